@@ -91,6 +91,8 @@ pub struct Options {
     pub raft: raft::Config,
     /// The caps of sessions. They are a part of the format: equal on all nodes.
     pub sessions: Limits,
+    /// The levels that this program supports.
+    pub levels: Levels,
     /// How long all members must have run a new release before the cluster uses what it brings.
     pub upgrade_after: Duration,
     /// Whether acknowledged writes are on disk (not with `--unsafe-no-fsync`).
@@ -123,6 +125,7 @@ pub struct Replica<D: Disk> {
 /// Who this node is, as storage and the command line have it, and what it saw last of its leader.
 struct Own {
     member: Member,
+    levels: Levels,
     boot: BootNumber,
     fsync: bool,
     started: Instant,
@@ -165,6 +168,7 @@ impl<D: Disk> Replica<D> {
                 boot: recovered.boot,
                 fsync: options.fsync,
                 started: now,
+                levels: options.levels,
                 leader_seen: (None, Term::ZERO),
                 full_since: None,
                 space: Space::default(),

@@ -115,6 +115,7 @@ fn open_with(
         address: format!("127.0.0.1:{}", 9001 + node),
         raft: Config::new(Member::default(), id.0),
         sessions: Limits::STANDARD,
+        levels: Levels::OWN,
         upgrade_after: Duration::ZERO,
         fsync: true,
         snapshots,

@@ -169,6 +169,7 @@ impl Node {
             address: format!("127.0.0.1:{id}"),
             raft: Config::new(Member::default(), id),
             sessions: Limits::STANDARD,
+            levels: Levels::OWN,
             upgrade_after: Duration::ZERO,
             fsync: true,
             snapshots: SnapshotOptions::default(),

@@ -107,6 +107,7 @@ fn bus(outside: Outside, is_founded: bool) -> MessageBus<Scripted> {
         boot: BootNumber(1),
         last_index: LogIndex(1),
         advertise: address(OWN).to_string(),
+        levels: Levels::OWN,
     };
     let peers = Peers::new(
         identity,

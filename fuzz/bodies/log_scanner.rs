@@ -8,6 +8,7 @@ use bytes::Bytes;
 use kvstore::storage::{Batch, Disk, OpenError, Options, Recovered, Storage};
 use kvstore::types::{BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use kvstore::wire::entry::{Configuration, Entry, HardState, Member, Payload, Reached};
+use kvstore::wire::level::Levels;
 
 use super::memory::Memory;
 use super::source::Source;
@@ -16,7 +17,7 @@ use super::source::Source;
 const VOTE: Member = Member { id: NodeId(2), incarnation: Incarnation(2) };
 const NODE: NodeId = NodeId(2);
 const INCARNATION: Incarnation = Incarnation(5);
-const OPTIONS: Options = Options { segment_bytes: 16 << 10, sync: true };
+const OPTIONS: Options = Options { segment_bytes: 16 << 10, sync: true, levels: Levels::OWN };
 const PAGE: usize = 4096;
 const RECORD_HEADER: usize = 40;
 const TURNS: u64 = 40;

@@ -11,11 +11,12 @@ use kvstore::types::{
 };
 use kvstore::wire::client::{Command, Operation, Write};
 use kvstore::wire::entry::{Configuration, Entry, HardState, Member, Payload, Snapshot, SnapshotId};
+use kvstore::wire::level::Levels;
 
 use super::memory::Memory;
 use super::source::Source;
 
-const OPTIONS: Options = Options { segment_bytes: 16 << 10, sync: true };
+const OPTIONS: Options = Options { segment_bytes: 16 << 10, sync: true, levels: Levels::OWN };
 const INDEX: u64 = 9;
 
 /// The first byte says whether the rest are changes to a snapshot's file, or to the state in it.

@@ -23,7 +23,7 @@ use crate::time::{Duration, Instant};
 use crate::types::{LogIndex, NodeId};
 use crate::wire::client::{MemberChange, MemberList, Refused, ResponseBody, SeenMembers};
 use crate::wire::entry::{Admission, Configuration, Goal, Member, MemberRole, MemberRow};
-use crate::wire::level::{Levels, Release, after};
+use crate::wire::level::{Release, after};
 use crate::wire::peer::{Admit, Knock, Message, RoomLevel};
 
 /// Who lacks more than was written in this time is not up to date.
@@ -310,7 +310,7 @@ impl<D: Disk> Replica<D> {
         let log = self.raft.log();
         let program = |since, levels| Program { levels, runs_for: now.since(since) };
         let upgrade = Upgrade {
-            own: program(self.own.started, Levels::OWN),
+            own: program(self.own.started, self.own.levels),
             next: self.configuration().and_then(|known| after(known.level)),
             after: self.membership.upgrade_after,
         };

@@ -68,6 +68,7 @@ use crate::raft;
 use crate::replica::{self, Replica, Transport};
 use crate::storage::{Disk, Recovered, Storage};
 use crate::time::{Clock, Duration, Instant};
+use crate::wire::level::Levels;
 use crate::worker::Wake;
 
 /// The token of signals; connections and the listener never have it.
@@ -136,7 +137,7 @@ impl<D: Disk> Server<D> {
         let limits = Limits::for_descriptors(descriptors, entries.len());
         let last_index = replica.durable_index();
         let advertise = config.advertise.clone();
-        let identity = Identity { node, incarnation, boot, last_index, advertise };
+        let identity = Identity { node, incarnation, boot, last_index, advertise, levels: Levels::OWN };
         let peers = Peers::new(
             identity,
             config.timing.heartbeat,
@@ -286,6 +287,7 @@ fn replica_options(config: &Config, seed: u64) -> replica::Options {
             ..raft::Config::new(crate::wire::entry::Member::default(), seed)
         },
         sessions: crate::kv::Limits::STANDARD,
+        levels: Levels::OWN,
         upgrade_after: config.upgrade_after,
         fsync: config.fsync,
     }

@@ -229,6 +229,7 @@ mod tests {
             address: "b:2".to_owned(),
             raft: Config::new(Member::default(), 1),
             sessions: Limits::STANDARD,
+            levels: crate::wire::level::Levels::OWN,
             upgrade_after: Duration::ZERO,
             fsync: false,
             snapshots: SnapshotOptions::default(),

@@ -69,6 +69,8 @@ pub struct Identity {
     pub last_index: LogIndex,
     /// The `HOST:PORT` at which others reach it.
     pub advertise: String,
+    /// The levels that its program supports.
+    pub levels: Levels,
 }
 
 impl Identity {
@@ -258,7 +260,7 @@ impl Peers {
             advertise: self.identity.advertise.clone(),
             met: met.into_iter().collect(),
             admitted: admission.map_or(LogIndex::ZERO, |admission| admission.index),
-            levels: Levels::OWN,
+            levels: self.identity.levels,
         }
     }
 

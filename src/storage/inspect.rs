@@ -137,7 +137,7 @@ fn begin_start<D: Disk>(
     survey: &mut Option<Survey<D::File>>,
 ) -> Result<Start, OpenError> {
     recovery::check_restored(disk)?;
-    recovery::survey(disk, None, survey)?;
+    recovery::survey(disk, None, options.levels, survey)?;
     let snapshot = survey.as_ref().and_then(Survey::snapshot_id);
     recovery::sort_files(disk, options, snapshot)?;
     let torn = survey.as_ref().and_then(|survey| {

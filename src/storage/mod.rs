@@ -71,6 +71,7 @@ use wal::{Obsolete, Wal};
 
 use crate::types::{BootNumber, Incarnation, LogIndex, NodeId};
 use crate::wire::entry::{Admission, Entry, HardState, Member, Reached, Snapshot};
+use crate::wire::level::Levels;
 use crate::worker::Wake;
 
 /// The size of segments, unless the whole log is to be small.
@@ -84,11 +85,13 @@ pub struct Options {
     /// Whether anything is synced at all: false for `--unsafe-no-fsync` alone. A crash of the
     /// machine may then leave a directory that is refused as damaged, or that lost its end.
     pub sync: bool,
+    /// The levels that this program supports: a log of another one is refused.
+    pub levels: Levels,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { segment_bytes: MAX_SEGMENT_BYTES, sync: true }
+        Self { segment_bytes: MAX_SEGMENT_BYTES, sync: true, levels: Levels::OWN }
     }
 }
 
@@ -236,7 +239,7 @@ impl<D: Disk> Storage<D> {
     ) -> Result<(Self, Recovered), OpenError> {
         let options = options.rounded();
         let mut survey = None;
-        recovery::survey(&mut disk, Some(node), &mut survey)?;
+        recovery::survey(&mut disk, Some(node), options.levels, &mut survey)?;
         let snapshot = survey.as_ref().and_then(recovery::Survey::snapshot_id);
         let Sorted { spares, useless } = recovery::sort_files(&mut disk, options, snapshot)?;
         // A snapshot that the log no longer names is removed last: the record that names its successor could be

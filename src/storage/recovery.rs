@@ -115,6 +115,7 @@ pub(super) fn segment_numbers<D: Disk>(disk: &mut D) -> Result<Vec<u64>, OpenErr
 pub(super) fn survey<D: Disk>(
     disk: &mut D,
     node: Option<NodeId>,
+    levels: Levels,
     survey: &mut Option<Survey<D::File>>,
 ) -> Result<(), OpenError> {
     for number in segment_numbers(disk)? {
@@ -132,7 +133,7 @@ pub(super) fn survey<D: Disk>(
         return Err(damaged(disk, name, scan.end, what));
     }
     survey.join_snapshot(disk)?;
-    survey.check_level(disk)
+    survey.check_level(disk, levels)
 }
 
 /// A directory without a log is a new one, unless it holds what only a log leaves.
@@ -385,14 +386,14 @@ impl<F> Survey<F> {
     }
 
     /// A program that has given up the cluster's level would write what no other member can read.
-    fn check_level<D: Disk<File = F>>(&self, disk: &D) -> Result<(), OpenError> {
+    fn check_level<D: Disk<File = F>>(&self, disk: &D, levels: Levels) -> Result<(), OpenError> {
         let of_entry = |entry: &Entry| match &entry.payload {
             Payload::Configuration(configuration) => Some(configuration.level),
             Payload::NoOp { .. } | Payload::Command(_) => None,
         };
         let of_snapshot = self.snapshot.as_ref().map(|known| known.snapshot.configuration.level);
         let level = self.entries.iter().rev().find_map(of_entry).or(of_snapshot);
-        let checked = level.map_or(Ok(()), |level| Levels::OWN.check(level));
+        let checked = level.map_or(Ok(()), |level| levels.check(level));
         checked.map_err(|cause| OpenError::Level { path: disk.path_of(&self.last.name), cause })
     }
 

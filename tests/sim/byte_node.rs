@@ -17,6 +17,7 @@ use kvstore::storage::{Recovered, WriteError};
 use kvstore::time::{Duration, Instant};
 use kvstore::wire::client::Response;
 use kvstore::wire::frame::FrameKind;
+use kvstore::wire::level::Levels;
 use kvstore::wire::peer::Message;
 
 use super::checker::violated;
@@ -96,6 +97,7 @@ impl ByteNode {
             boot: recovered.boot,
             last_index: replica.durable_index(),
             advertise: address(site),
+            levels: Levels::OWN,
         };
         let mut rng = Rng::new(seed, 8);
         // One list may serve all nodes: the own entry is found out by dialling it.

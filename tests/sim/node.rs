@@ -18,6 +18,7 @@ use kvstore::wire::Writer;
 use kvstore::wire::client::Response;
 use kvstore::wire::entry::Member;
 use kvstore::wire::hello::Welcome;
+use kvstore::wire::level::Levels;
 use kvstore::wire::peer::Message;
 use kvstore::worker::Wake;
 
@@ -208,7 +209,8 @@ impl SimNode {
     /// Starts a process, unless the directory says that the cluster has removed it; gives what storage recovered.
     pub(crate) fn start(&mut self, now: Instant, start: Start) -> Result<Recovered, OpenError> {
         let Member { id, incarnation } = self.member();
-        let options = storage::Options { segment_bytes: start.segment_bytes, sync: true };
+        let options =
+            storage::Options { segment_bytes: start.segment_bytes, sync: true, levels: Levels::OWN };
         let (mut storage, recovered) = Storage::open(self.disk.clone(), id, options, incarnation)?;
         if recovered.admission.is_some_and(|admission| admission.removed.is_some()) {
             drop(storage);
@@ -222,6 +224,7 @@ impl SimNode {
             address: address(self.index),
             raft: raft::Config { heartbeat, election_min, election_max, seed: start.seed, ..start.caps.raft },
             sessions: start.caps.sessions,
+            levels: Levels::OWN,
             upgrade_after: Duration::ZERO,
             fsync: true,
             snapshots: start.snapshots,

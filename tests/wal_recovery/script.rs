@@ -7,6 +7,7 @@ use bytes::Bytes;
 use kvstore::storage::{Batch, OpenError, Options, Recovered, Storage};
 use kvstore::types::{BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use kvstore::wire::entry::{Configuration, Entry, HardState, Member, Payload, Reached};
+use kvstore::wire::level::Levels;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 
@@ -15,7 +16,7 @@ use crate::disk::SimDisk;
 /// The node whose directory it is.
 pub(crate) const NODE: NodeId = NodeId(2);
 /// The smallest segments: two pages of records each.
-pub(crate) const SMALL: Options = Options { segment_bytes: 16 << 10, sync: true };
+pub(crate) const SMALL: Options = Options { segment_bytes: 16 << 10, sync: true, levels: Levels::OWN };
 
 /// Another node.
 pub(crate) fn peer(id: u64) -> Member {

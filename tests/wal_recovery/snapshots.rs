@@ -592,7 +592,7 @@ fn replaced_snapshot_is_closed_beside_the_log_once_nobody_reads_it() {
 #[test]
 fn room_for_a_snapshot_is_what_is_left_of_the_disk() {
     let disk = SimDisk::new(1);
-    let options = Options { segment_bytes: 16 << 10, sync: true };
+    let options = Options { segment_bytes: 16 << 10, ..SMALL };
     let (mut storage, _) = Storage::open(disk.clone(), NODE, options, Incarnation(9)).unwrap();
     disk.leave_free(80 << 10);
     assert_eq!(storage.reserve_bytes(50, 2), 50 + (32 << 10));

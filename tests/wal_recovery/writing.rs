@@ -59,7 +59,7 @@ fn marker_is_written_once_after_a_sync_and_never_synced() {
 #[test]
 fn next_segment_is_made_once_and_synced_in_parts() {
     let disk = SimDisk::new(1);
-    let (mut storage, _) = open(&disk, Options { segment_bytes: 1 << 20, sync: true });
+    let (mut storage, _) = open(&disk, Options { segment_bytes: 1 << 20, ..SMALL });
     disk.set_fault(Fault::None);
     storage.prepare_segment();
     assert_eq!(disk.operations().1, 4, "a sync of the log need not wait for all of it");
@@ -75,7 +75,7 @@ fn next_segment_is_made_once_and_synced_in_parts() {
 #[test]
 fn log_whose_next_segment_is_not_ready_goes_on_in_a_small_one() {
     let disk = SimDisk::new(1);
-    let options = Options { segment_bytes: 4 << 20, sync: true };
+    let options = Options { segment_bytes: 4 << 20, ..SMALL };
     let (mut storage, mut model) = open(&disk, options);
     let wake: Wake = Arc::new(|| {});
     storage.start_workers(&wake).unwrap();
@@ -166,7 +166,7 @@ fn segment_size_may_change_between_starts() {
     let mut model = Model::default();
     let mut rng = Rng::seed_from_u64(1);
     for (start, kib) in [16, 64, 1, 32, 17].into_iter().enumerate() {
-        let (mut storage, found) = open(&disk, Options { segment_bytes: kib << 10, sync: true });
+        let (mut storage, found) = open(&disk, Options { segment_bytes: kib << 10, ..SMALL });
         assert_eq!(found, model);
         for turn in 0..20 {
             let turn = if start + turn == 0 { founding() } else { random_turn(&model, &mut rng, 2000) };

@@ -119,6 +119,7 @@ impl World {
             boot: BootNumber(boot),
             last_index: LogIndex(u64::from(configuration.is_some())),
             advertise: address(place).to_string(),
+            levels: Levels::OWN,
         };
         let heartbeat = Duration::from_millis(30);
         let peers = Peers::new(

@@ -11,7 +11,6 @@ use crate::time::{Duration, Instant};
 use crate::types::ClusterId;
 use crate::wire::entry::{Configuration, Member};
 use crate::wire::hello::{DialNumber, PeerHello, Refusal, RefusalReason};
-use crate::wire::level::Levels;
 
 /// How often a name is looked up that has led to this node itself: it may come to lead to another one.
 const OWN_PAUSE: Duration = Duration::from_secs(10);
@@ -177,7 +176,7 @@ impl Peers {
     /// The highest level that all who were met support.
     fn common_level(&self) -> u32 {
         let reports = self.diallers.iter().filter_map(|dialler| dialler.report.as_ref());
-        reports.map(|report| report.levels.highest).fold(Levels::OWN.highest, u32::min)
+        reports.map(|report| report.levels.highest).fold(self.identity.levels.highest, u32::min)
     }
 
     /// Where others reach a node that was met, as it says itself.

@@ -4,7 +4,6 @@ use super::Peers;
 use crate::server::config::PeerEntry;
 use crate::wire::entry::{Forgotten, Member};
 use crate::wire::hello::{PeerHello, Refusal, RefusalReason};
-use crate::wire::level::Levels;
 
 impl Peers {
     /// Whether a node may be linked to at all.
@@ -106,7 +105,7 @@ impl Peers {
     /// Whether a node's program supports what this node's cluster uses.
     pub(super) fn understands(&self, hello: &PeerHello) -> Result<(), Refusal> {
         // Before there is a cluster, of the level that it would have. After that also of one that is not committed yet.
-        let founding = Levels::OWN.highest.min(hello.levels.highest);
+        let founding = self.identity.levels.highest.min(hello.levels.highest);
         let levels = self.membership.configurations.iter().map(|all| all.level);
         let mut levels = levels.chain((!self.is_member()).then_some(founding));
         levels.try_for_each(|level| hello.levels.check(level)).map_err(|error| {

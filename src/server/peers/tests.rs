@@ -56,6 +56,7 @@ fn peers_at(own: u64, others: Vec<String>, configuration: Option<Configuration>)
         boot: BootNumber(1),
         last_index: LogIndex(0),
         advertise: format!("10.0.0.{own}:9"),
+        levels: Levels::OWN,
     };
     let entries = others.into_iter().map(|address| PeerEntry { node: None, address });
     let membership = configuration.as_ref().map(membership_of).unwrap_or_default();
@@ -208,6 +209,7 @@ fn boot_below_one_seen_before_is_refused() {
         boot: BootNumber(1),
         last_index: LogIndex(0),
         advertise: String::new(),
+        levels: Levels::OWN,
     };
     let stored = membership_of(&cluster_of(&[1, 2, 3]));
     let entry = PeerEntry { node: Some(NodeId(2)), address: "10.0.0.2:9".to_owned() };

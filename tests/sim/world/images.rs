@@ -4,6 +4,7 @@ use kvstore::kv::{Limits, SnapshotReader, StateMachine};
 use kvstore::storage::{self, OpenError, Recovered, Storage};
 use kvstore::types::LogIndex;
 use kvstore::wire::entry::Member;
+use kvstore::wire::level::Levels;
 
 use super::World;
 use crate::sim::checker::violated;
@@ -31,7 +32,8 @@ impl World {
         let committed = raft.log().committed().min(raft.log().stable());
         let image = self.nodes[node].disk.fork(self.streams.disks.u64());
         image.end_process(End::PowerCut);
-        let options = storage::Options { segment_bytes: self.plan.disk.segment_bytes, sync: true };
+        let options =
+            storage::Options { segment_bytes: self.plan.disk.segment_bytes, sync: true, levels: Levels::OWN };
         let Member { id, incarnation } = self.nodes[node].member();
         let recovered = match Storage::open(image, id, options, incarnation) {
             Ok((_, recovered)) => recovered,
@@ -70,7 +72,8 @@ impl World {
         let bit = self.streams.disks.index(content.len() * 8);
         content[bit / 8] ^= 1 << (bit % 8);
         image.put(&name, content);
-        let options = storage::Options { segment_bytes: self.plan.disk.segment_bytes, sync: true };
+        let options =
+            storage::Options { segment_bytes: self.plan.disk.segment_bytes, sync: true, levels: Levels::OWN };
         let Member { id, incarnation } = self.nodes[node].member();
         let opened = Storage::open(image, id, options, incarnation);
         self.trace.note(self.now, &[6, node as u64, u64::from(opened.is_ok())]);
