@@ -97,7 +97,7 @@ fn each_command_is_done_for_those_who_have_the_right_and_forbidden_to_all_others
         ("member promote 2", boss, 0, "admin"),
         ("member move 2 127.0.0.1:1", boss, 0, "admin"),
         ("member replace 2 3", boss, 0, "admin"),
-        ("member remove 2", boss, 0, "admin"),
+        ("member remove 3", boss, 0, "admin"),
         ("snapshot", boss, 0, "admin"),
         (&backup, boss, 0, "admin"),
         ("bench --clients 1 --seconds 1", boss, 0, "write:bench/"),
