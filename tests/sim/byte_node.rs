@@ -22,7 +22,7 @@ use kvstore::wire::peer::Message;
 
 use super::checker::violated;
 use super::disk::SimDisk;
-use super::node::{Sent, TurnEffects, address, node_at};
+use super::node::{Sent, TurnEffects};
 use super::open_tls;
 use super::pipes::{Left, Pipes};
 use super::rng::Rng;
@@ -60,12 +60,9 @@ impl Names {
     /// What is answered by now.
     fn take_found(&mut self, now: Instant, pipes: &Pipes) -> Vec<(String, Result<Vec<SocketAddr>, String>)> {
         let due = self.asked.extract_if(.., |(at, _)| *at <= now).collect::<Vec<_>>();
-        let answer = |(_, name): (Instant, String)| match self.rng.chance(Self::FAILURES_PER_MILLION) {
-            true => (name, Err("no such name".to_owned())),
-            false => {
-                let address = pipes.address(node_at(&name));
-                (name, Ok(vec![address]))
-            }
+        let answer = |(_, name): (Instant, String)| {
+            let found = pipes.book().resolve(&name).filter(|_| !self.rng.chance(Self::FAILURES_PER_MILLION));
+            (name, found.map(|address| vec![address]).ok_or_else(|| "no such name".to_owned()))
         };
         due.into_iter().map(answer).collect()
     }
@@ -74,8 +71,9 @@ impl Names {
 /// What a process is told at its start, besides its replica.
 pub(crate) struct Surroundings<'a> {
     pub(crate) site: usize,
-    /// The nodes of `--peers`.
-    pub(crate) listed: Vec<usize>,
+    pub(crate) advertise: String,
+    pub(crate) peers: Vec<String>,
+    pub(crate) levels: Levels,
     pub(crate) limits: Limits,
     pub(crate) heartbeat: Duration,
     pub(crate) recovered: &'a Recovered,
@@ -90,20 +88,20 @@ impl ByteNode {
         pipes: Pipes,
         surroundings: Surroundings<'_>,
     ) -> Self {
-        let Surroundings { site, listed, limits, heartbeat, recovered, seed } = surroundings;
+        let Surroundings { site, advertise, peers, levels, limits, heartbeat, recovered, seed } =
+            surroundings;
         let identity = Identity {
             node: recovered.node,
             incarnation: recovered.incarnation,
             boot: recovered.boot,
             last_index: replica.durable_index(),
-            advertise: address(site),
-            levels: Levels::OWN,
+            advertise: advertise.clone(),
+            levels,
         };
         let mut rng = Rng::new(seed, 8);
         // One list may serve all nodes: the own entry is found out by dialling it.
-        let is_listed = |entry: &usize| *entry != site || seed.is_multiple_of(4);
-        let listed = listed.into_iter().filter(is_listed);
-        let entries = listed.map(|entry| PeerEntry { node: None, address: address(entry) });
+        let listed = peers.into_iter().filter(|entry| *entry != advertise || seed.is_multiple_of(4));
+        let entries = listed.map(|address| PeerEntry { node: None, address });
         let membership = membership(&replica);
         let seed = std::array::from_fn(|_| rng.u64() as u8);
         let entries = entries.collect();

@@ -59,8 +59,8 @@ pub(crate) struct SimClient {
 pub(crate) struct Workload {
     plan: ClientPlan,
     nodes: usize,
-    /// The nodes that people know to be members.
-    pub(crate) known: Vec<usize>,
+    /// Where people know members to be.
+    pub(crate) known: Vec<String>,
     pub(crate) rng: Rng,
     uses: Vec<u64>,
     values: u64,
@@ -111,15 +111,14 @@ impl SimClient {
 impl Workload {
     pub(crate) fn new(plan: ClientPlan, nodes: usize, rng: Rng) -> Self {
         let uses = vec![0; plan.keys];
-        Self { plan, nodes, known: (0..nodes).collect(), rng, uses, values: 0 }
+        Self { plan, nodes, known: (0..nodes).map(address).collect(), rng, uses, values: 0 }
     }
 
     /// A session that knows one node, some or all, in any order.
     pub(crate) fn session(&mut self) -> Session {
         let known = self.rng.between(1, self.known.len() as u64) as usize;
-        let endpoints = self.rng.shuffled(&self.known).into_iter().take(known).map(address);
-        let endpoints: Vec<String> = endpoints.collect();
-        Session::new(&endpoints, self.rng.u64())
+        let endpoints = self.rng.shuffled(&self.known);
+        Session::new(&endpoints[..known], self.rng.u64())
     }
 
     /// How long a client waits before its next request.

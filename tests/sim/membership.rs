@@ -21,6 +21,8 @@ pub(crate) struct Membership {
     admitted: BTreeSet<Member>,
     /// Their disks were emptied.
     lost: BTreeSet<Member>,
+    /// The highest level that any log ever had.
+    level: u32,
     pub(crate) counts: MemberCounts,
 }
 
@@ -38,6 +40,14 @@ pub(crate) struct MemberCounts {
     pub(crate) disks_back: u64,
     /// Processes that ended since the cluster had removed them.
     pub(crate) removals_learnt: u64,
+    /// Nodes that got another name or address.
+    pub(crate) moves: u64,
+    /// Copies that ran beside their originals.
+    pub(crate) copies: u64,
+    /// Clusters that went on to the next level.
+    pub(crate) levels_raised: u64,
+    /// Programs that ended, or did not start, since they were too old.
+    pub(crate) programs_refused: u64,
     /// The longest time until all that was asked for had come about, once all was well.
     pub(crate) settled_within: Duration,
     /// How long runs were in which members changed, and that count.
@@ -67,6 +77,11 @@ impl Membership {
         self.admitted.contains(&member)
     }
 
+    /// Whether any log ever had this level.
+    pub(crate) fn has_seen_level(&self, level: u32) -> bool {
+        self.level >= level
+    }
+
     /// A turn was taken.
     pub(crate) fn on_turn(&mut self, node: Member, log: &Log) {
         let Some(last) = log.configuration() else { return };
@@ -74,6 +89,7 @@ impl Membership {
         if self.last.get(&node).is_none_or(|(known, configuration)| (*known, configuration) != (at, last)) {
             let all: Vec<&Configuration> = log.configurations().collect();
             all.windows(2).for_each(|pair| check_step(pair[0], pair[1]));
+            self.level = self.level.max(last.level);
             self.last.insert(node, (at, last.clone()));
         }
     }
@@ -83,6 +99,7 @@ impl Membership {
         if let Some((_, before)) = &self.committed {
             check_step(before, next);
             self.counts.configurations += 1;
+            self.counts.levels_raised += u64::from(next.level > before.level);
             let (old, new) = (voters(before), voters(next));
             self.counts.votes_given += new.difference(&old).count() as u64;
             self.counts.votes_taken += old.difference(&new).count() as u64;
@@ -156,6 +173,10 @@ impl MemberCounts {
         self.disks_lost += other.disks_lost;
         self.disks_back += other.disks_back;
         self.removals_learnt += other.removals_learnt;
+        self.moves += other.moves;
+        self.copies += other.copies;
+        self.levels_raised += other.levels_raised;
+        self.programs_refused += other.programs_refused;
         self.settled_within = self.settled_within.max(other.settled_within);
         self.counted += other.counted;
     }

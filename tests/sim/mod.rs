@@ -1,5 +1,6 @@
 //! The simulator: whole clusters with their clients in one thread, reproducible from a seed.
 
+mod addresses;
 mod byte_node;
 pub(crate) mod case;
 mod checker;

@@ -48,6 +48,7 @@ pub(crate) struct Process {
     pub(crate) number: u64,
     pub(crate) engine: Engine,
     pub(crate) boot: BootNumber,
+    pub(crate) levels: Levels,
     pub(crate) clock: LocalClock,
     pub(crate) schedule: Schedule,
     pub(crate) leaving: bool,
@@ -69,8 +70,10 @@ pub(crate) struct SimNode {
     /// The disk before, and its directory.
     unmounted: Option<(SimDisk, u64)>,
     pub(crate) purpose: Purpose,
-    /// The nodes that the last process was told of by `--peers`.
-    pub(crate) listed: Vec<usize>,
+    /// Its `--peers`: who was meant by each entry, and the entry.
+    pub(crate) peers: Vec<(usize, String)>,
+    /// The program that the next process runs.
+    pub(crate) installed: Levels,
     pub(crate) process: Option<Process>,
     /// It has power. Without it nothing answers, not even with a refusal.
     pub(crate) is_on: bool,
@@ -134,6 +137,8 @@ pub(crate) struct Refusal {
 /// What a process is started with.
 pub(crate) struct Start {
     pub(crate) number: u64,
+    pub(crate) site: usize,
+    pub(crate) advertise: String,
     pub(crate) timing: Timing,
     pub(crate) caps: Caps,
     pub(crate) snapshots: SnapshotOptions,
@@ -144,12 +149,12 @@ pub(crate) struct Start {
     pub(crate) pipes: Option<(Pipes, Limits)>,
 }
 
-/// The address of a node, for clients.
+/// The name with which a node begins. In message mode it keeps it.
 pub(crate) fn address(node: usize) -> String {
     format!("node:{}", node + 1)
 }
 
-/// The node behind an address.
+/// The node behind such a name.
 pub(crate) fn node_at(address: &str) -> usize {
     let number = address.strip_prefix("node:").and_then(|number| number.parse::<usize>().ok());
     number.expect("an address that the simulator gave out") - 1
@@ -168,15 +173,15 @@ pub(crate) fn index_of(id: NodeId) -> usize {
 impl SimNode {
     pub(crate) fn new(index: usize, disk: SimDisk) -> Self {
         let slow_until = (Instant::ZERO, Duration::ZERO);
-        let (purpose, listed) = (Purpose::Node, Vec::new());
         Self {
             index,
             disk,
             directory: 1,
             directories: 1,
             unmounted: None,
-            purpose,
-            listed,
+            purpose: Purpose::Node,
+            peers: Vec::new(),
+            installed: Levels::OWN,
             process: None,
             is_on: true,
             slow_until,
@@ -187,6 +192,17 @@ impl SimNode {
     pub(crate) fn member(&self) -> Member {
         let incarnation = Incarnation(1_000 * self.directory + self.index as u64);
         Member { id: id_of(self.index), incarnation }
+    }
+
+    /// A clone of this machine, with this copy of its disk.
+    pub(crate) fn with_disk(&self, disk: SimDisk) -> Self {
+        let installed = self.process.as_ref().map_or(self.installed, |process| process.levels);
+        Self {
+            directory: self.directory,
+            peers: self.peers.clone(),
+            installed,
+            ..Self::new(self.index, disk)
+        }
     }
 
     /// The machine gets an empty disk.
@@ -209,8 +225,8 @@ impl SimNode {
     /// Starts a process, unless the directory says that the cluster has removed it; gives what storage recovered.
     pub(crate) fn start(&mut self, now: Instant, start: Start) -> Result<Recovered, OpenError> {
         let Member { id, incarnation } = self.member();
-        let options =
-            storage::Options { segment_bytes: start.segment_bytes, sync: true, levels: Levels::OWN };
+        let levels = self.installed;
+        let options = storage::Options { segment_bytes: start.segment_bytes, sync: true, levels };
         let (mut storage, recovered) = Storage::open(self.disk.clone(), id, options, incarnation)?;
         if recovered.admission.is_some_and(|admission| admission.removed.is_some()) {
             drop(storage);
@@ -221,22 +237,31 @@ impl SimNode {
         storage.start_workers(&wake).expect("threads are not simulated");
         let Timing { heartbeat, election_min, election_max } = start.timing;
         let options = Options {
-            address: address(self.index),
+            address: start.advertise.clone(),
             raft: raft::Config { heartbeat, election_min, election_max, seed: start.seed, ..start.caps.raft },
             sessions: start.caps.sessions,
-            levels: Levels::OWN,
-            upgrade_after: Duration::ZERO,
+            levels,
+            upgrade_after: election_max * 2,
             fsync: true,
             snapshots: start.snapshots,
         };
         let local = start.clock.at(now);
         let replica = Replica::new(options, storage, recovered.clone(), || local).unwrap();
+        let (listed, peers) = self.peers.iter().cloned().unzip();
         let engine = match start.pipes {
-            None => Engine::Messages(Box::new(MessageNode::new(replica, self.listed.clone()))),
+            None => Engine::Messages(Box::new(MessageNode::new(replica, listed))),
             Some((pipes, limits)) => {
-                let (site, seed, listed) = (self.index, start.seed, self.listed.clone());
-                let surroundings =
-                    Surroundings { site, listed, limits, heartbeat, recovered: &recovered, seed };
+                let Start { site, advertise, seed, .. } = start;
+                let surroundings = Surroundings {
+                    site,
+                    advertise,
+                    peers,
+                    levels,
+                    limits,
+                    heartbeat,
+                    recovered: &recovered,
+                    seed,
+                };
                 Engine::Bytes(Box::new(ByteNode::start(local, replica, pipes, surroundings)))
             }
         };
@@ -244,6 +269,7 @@ impl SimNode {
             number: start.number,
             engine,
             boot: recovered.boot,
+            levels,
             clock: start.clock,
             schedule: Schedule { turn_at: None, busy_until: now, paused_until: now },
             leaving: false,
@@ -299,6 +325,14 @@ impl Process {
         match &mut self.engine {
             Engine::Messages(messages) => messages.replica.begin_hand_over(now),
             Engine::Bytes(bytes) => bytes.node.begin_hand_over(now),
+        }
+    }
+
+    /// Why the process must end, if it has found in its last turn that it cannot take part.
+    pub(crate) fn take_unfit(&mut self) -> Option<String> {
+        match &mut self.engine {
+            Engine::Messages(_) => None,
+            Engine::Bytes(bytes) => bytes.node.take_unfit(),
         }
     }
 

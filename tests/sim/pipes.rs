@@ -20,6 +20,7 @@ use std::rc::Rc;
 
 use kvstore::net::{ConnectionId, Readiness};
 
+use super::addresses::AddressBook;
 use super::disk::SimDisk;
 use super::node::Connection;
 use super::pipe_plan::{PipePlan, SocketFault};
@@ -28,18 +29,6 @@ use super::rng::Rng;
 pub(crate) use self::flights::{Arrival, Piece};
 pub(crate) use self::watch::Left;
 use self::watch::Watch;
-
-/// The address of a site that has moved so often; sites are nodes first, then clients.
-pub(super) fn address_of(site: usize, moves: u8) -> SocketAddr {
-    SocketAddr::from(([10, 0, moves, u8::try_from(site + 1).expect("few sites")], 9000))
-}
-
-/// The site that has, or once had, this address, and how often it had moved then.
-pub(super) fn site_at(address: SocketAddr) -> (usize, u8) {
-    let SocketAddr::V4(address) = address else { unreachable!("the simulator gave it out") };
-    let [_, _, moves, site] = address.ip().octets();
-    (usize::from(site) - 1, moves)
-}
 
 /// All pipes and doors; clones are handles to the same.
 #[derive(Clone)]
@@ -50,6 +39,7 @@ pub(crate) struct State {
     pub(super) rng: Rng,
     pub(super) sites: Vec<Site>,
     pub(super) pipes: BTreeMap<Connection, Pipe>,
+    book: AddressBook,
     made: u64,
     actions: Vec<Action>,
     woken: Vec<(Connection, usize)>,
@@ -71,8 +61,6 @@ pub(crate) enum Door {
 #[derive(Default)]
 pub(super) struct Site {
     is_node: bool,
-    /// How often it has got another address.
-    pub(super) moves: u8,
     pub(super) is_on: bool,
     pub(super) door: Door,
     pub(super) backlog: VecDeque<Connection>,
@@ -99,8 +87,8 @@ pub(super) struct Pipe {
     /// What the end of this index has written.
     pub(super) flows: [Flow; 2],
     pub(super) dial: Dial,
-    /// It was dialled where the other end is not any more.
-    pub(super) is_astray: bool,
+    /// What was dialled.
+    address: SocketAddr,
 }
 
 /// What became of a dial.
@@ -185,14 +173,15 @@ pub(crate) enum Flight {
 }
 
 impl Pipes {
-    /// No pipe yet; the first `nodes` of the sites are nodes.
+    /// No pipe yet; the first `nodes` of the sites are nodes, and so is the last one, where copies run.
     pub(crate) fn new(sites: usize, nodes: usize, plan: PipePlan, rng: Rng) -> Self {
-        let site = |site| Site { is_node: site < nodes, is_on: true, ..Site::default() };
+        let site = |site| Site { is_node: site < nodes || site == sites - 1, is_on: true, ..Site::default() };
         Self(Rc::new(RefCell::new(State {
             plan,
             rng,
             sites: (0..sites).map(site).collect(),
             pipes: BTreeMap::new(),
+            book: AddressBook::new(sites),
             made: 0,
             actions: Vec::new(),
             woken: Vec::new(),
@@ -301,18 +290,9 @@ impl Pipes {
         }
     }
 
-    /// From now on a site has another address, of which its name tells.
-    pub(crate) fn relocate(&self, site: usize) {
-        let state = &mut *self.state();
-        let moves = &mut state.sites[site].moves;
-        *moves = moves.wrapping_add(1);
-        let is_late = |pipe: &&mut Pipe| pipe.ends[1].site == site && pipe.dial == Dial::UnderWay;
-        state.pipes.values_mut().filter(is_late).for_each(|pipe| pipe.is_astray = true);
-    }
-
-    /// Where a site's name leads.
-    pub(crate) fn address(&self, site: usize) -> SocketAddr {
-        address_of(site, self.state().sites[site].moves)
+    /// Who has which name and address.
+    pub(crate) fn book(&self) -> RefMut<'_, AddressBook> {
+        RefMut::map(self.state(), |state| &mut state.book)
     }
 
     /// A machine gets power, or loses it: then nothing is said on its behalf.

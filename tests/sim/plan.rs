@@ -76,6 +76,14 @@ pub(crate) enum Fault {
     MemberCommand,
     /// A machine loses its disk for good, if the cluster can do without.
     LostDisk,
+    /// Byte mode: nodes come back under other names and addresses.
+    Move,
+    /// Byte mode: a name leads nowhere, or to the wrong address.
+    WrongName,
+    /// Byte mode: a copy of a running node's directory is started elsewhere.
+    Copy,
+    /// Byte mode: a node is upgraded, or goes back.
+    Install,
 }
 
 /// Faults of byte streams.
@@ -295,7 +303,22 @@ impl Plan {
             if rng.chance(800_000) {
                 self.faults.means.insert(Fault::LostDisk, rng.pick(&[ms(2_000), ms(6_000)]));
             }
+            if self.pipes.mode == Mode::Bytes {
+                // Never both: a copy is told from its original by an address that leads to the original.
+                let of_places: &[Fault] = rng.pick(&[&[Fault::Move, Fault::WrongName][..], &[Fault::Copy]]);
+                for fault in of_places {
+                    self.faults.means.insert(*fault, rng.pick(&[ms(1_500), ms(6_000)]));
+                }
+                if rng.chance(500_000) {
+                    self.faults.means.insert(Fault::Install, rng.pick(&[ms(300), ms(1_000)]));
+                }
+            }
         }
+    }
+
+    /// Whether this fault comes in this run.
+    pub(crate) fn has(&self, fault: Fault) -> bool {
+        self.faults.means.contains_key(&fault)
     }
 }
 

@@ -85,7 +85,7 @@ impl Rng {
     }
 
     /// Some of these, in a random order.
-    pub(crate) fn shuffled<T: Copy>(&mut self, all: &[T]) -> Vec<T> {
+    pub(crate) fn shuffled<T: Clone>(&mut self, all: &[T]) -> Vec<T> {
         let mut rest = all.to_vec();
         let mut shuffled = Vec::with_capacity(rest.len());
         while !rest.is_empty() {

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use kvstore::net::{ConnectionId, Door, Socket};
 
 use super::node::Connection;
-use super::pipes::{Dial, Pipes, site_at};
+use super::pipes::{Dial, Pipes};
 
 /// The system's numbers of errors.
 pub(super) const EAGAIN: i32 = 11;
@@ -33,7 +33,7 @@ impl Driver {
 
 impl SimSocket {
     /// A client's dial.
-    pub(crate) fn dial_from(pipes: &Pipes, site: usize, to: usize) -> Self {
+    pub(crate) fn dial_from(pipes: &Pipes, site: usize, to: SocketAddr) -> Self {
         let pipe = pipes.state().dial(site, to, None);
         Self { pipes: pipes.clone(), pipe, side: 0 }
     }
@@ -52,11 +52,7 @@ impl Socket for SimSocket {
         if state.is_exhausted(driver.site) {
             return Err(io::Error::from_raw_os_error(EMFILE));
         }
-        let (site, moves) = site_at(address);
-        let pipe = state.dial(driver.site, site, Some(id));
-        if state.sites[site].moves != moves {
-            state.pipes.get_mut(&pipe).expect("it was just made").is_astray = true;
-        }
+        let pipe = state.dial(driver.site, address, Some(id));
         Ok(Self { pipes: driver.pipes.clone(), pipe, side: 0 })
     }
 

@@ -7,6 +7,7 @@
 mod asking;
 mod backups;
 pub(crate) mod behind;
+mod copies;
 mod faults;
 mod images;
 mod leaders;
@@ -14,8 +15,10 @@ mod lines;
 mod links;
 mod liveness;
 mod members;
+mod moves;
 pub(crate) mod narrow;
 mod pipes;
+mod releases;
 mod turns;
 pub(crate) mod wide;
 
@@ -51,6 +54,8 @@ pub(crate) struct World {
     queue: Queue,
     streams: Streams,
     pub(crate) nodes: Vec<SimNode>,
+    /// A machine that runs with a copy of another one's disk.
+    copy: Option<SimNode>,
     network: Network,
     clients: Clients,
     pub(crate) checker: Checker,
@@ -113,6 +118,8 @@ enum Phase {
 enum Event {
     /// A process takes its turn, unless that was put off.
     Turn { node: usize },
+    /// The copy takes its turn.
+    TurnOfCopy,
     /// Something arrives at a process, if it still runs.
     Arrive { node: usize, process: u64, input: Input, other: u64 },
     /// Two nodes try to connect.
@@ -137,8 +144,8 @@ enum Event {
     DiskLost { node: usize },
     /// A disk that was lost had only not been mounted.
     DiskBack { node: usize },
-    /// Operators look after the machines.
-    LookAfterMembers,
+    /// Operators look after the machines. They last saw a leader then.
+    LookAfterMembers { led_at: Instant },
     /// Ways are open again.
     Unblock(Vec<(usize, usize)>),
     /// Ways are cut.
@@ -228,7 +235,7 @@ impl World {
         let nodes: Vec<SimNode> = nodes.collect();
         let mut workload = Workload::new(plan.clients.clone(), plan.nodes, Rng::new(seed, 5));
         let all = (0..plan.clients.count).map(|index| SimClient::new(index, &mut workload)).collect();
-        let sites = plan.nodes + plan.clients.count;
+        let sites = plan.nodes + plan.clients.count + 1;
         let pipes = Pipes::new(sites, plan.nodes, plan.pipes.clone(), Rng::new(seed, 9));
         let network = Network::new(sites, plan.weather.clone(), pipes, Rng::new(seed, 6));
         let checker = Checker::new(Reference::new(plan.caps.sessions));
@@ -237,6 +244,7 @@ impl World {
             queue: Queue::default(),
             streams,
             nodes,
+            copy: None,
             network,
             clients: Clients {
                 all,
@@ -260,6 +268,7 @@ impl World {
 
     fn schedule_beginning(&mut self) {
         self.set_spares_aside();
+        self.install_first_releases();
         for node in 0..self.plan.nodes {
             let at = self.now + self.streams.starts.duration(Duration::ZERO, Duration::from_millis(20));
             self.queue.add(at, Event::Start { node });
@@ -302,7 +311,8 @@ impl World {
             Event::Start { node } => self.start(node),
             Event::DiskLost { node } => self.on_disk_lost(node),
             Event::DiskBack { node } => self.on_disk_back(node),
-            Event::LookAfterMembers => self.look_after_members(),
+            Event::LookAfterMembers { led_at } => self.look_after_members(led_at),
+            Event::TurnOfCopy => self.take_turn_of_copy(),
             Event::Unblock(ways) if self.phase == Phase::Turmoil => self.unblock(&ways),
             Event::Block(ways) if self.phase == Phase::Turmoil => self.block(&ways),
             Event::Unblock(_) | Event::Block(_) => {} // all ways were opened meanwhile
@@ -323,6 +333,11 @@ impl World {
     /// The process on a node, if one runs.
     fn process_number(&self, node: usize) -> Option<u64> {
         self.nodes[node].process.as_ref().map(|process| process.number)
+    }
+
+    /// Whether all founders have the first entry.
+    fn is_founded(&self) -> bool {
+        self.checker.founded_count() >= self.plan.nodes - self.plan.spares
     }
 
     fn is_bytes(&self) -> bool {

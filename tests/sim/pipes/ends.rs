@@ -1,6 +1,7 @@
 //! What sockets do: dial, accept, read, write, and go.
 
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 
 use kvstore::net::{ConnectionId, Readiness};
 
@@ -15,13 +16,17 @@ impl State {
     }
 
     /// A new connection, about to be dialled.
-    pub(in crate::sim) fn dial(&mut self, from: usize, to: usize, id: Option<ConnectionId>) -> Connection {
+    pub(in crate::sim) fn dial(
+        &mut self,
+        from: usize,
+        address: SocketAddr,
+        id: Option<ConnectionId>,
+    ) -> Connection {
         self.made += 1;
         let name = Connection(self.made);
-        let mut ends = [End::new(from, id), End::new(to, None)];
+        let mut ends = [End::new(from, id), End::new(self.book.holder(address), None)];
         ends[1].is_gone = true; // until the dial arrives
-        self.pipes
-            .insert(name, Pipe { ends, flows: Default::default(), dial: Dial::UnderWay, is_astray: false });
+        self.pipes.insert(name, Pipe { ends, flows: Default::default(), dial: Dial::UnderWay, address });
         self.act(name, 0, Deed::Dialled);
         name
     }

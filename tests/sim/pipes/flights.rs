@@ -3,6 +3,7 @@
 use kvstore::time::{Duration, Instant};
 
 use super::{Dial, Door, Pipes};
+use crate::sim::addresses::refuses_when_vacant;
 use crate::sim::node::Connection;
 use crate::sim::pipe_plan::SocketFault;
 
@@ -77,14 +78,15 @@ impl Pipes {
     /// A dial arrives; what it finds. None if that is silence.
     pub(crate) fn on_syn(&self, name: Connection) -> Option<Door> {
         let state = &mut *self.state();
-        let pipe = state.pipes.get(&name)?;
-        let site = &state.sites[pipe.ends[1].site];
-        if pipe.ends[0].is_gone || !site.is_on {
-            return None;
+        let pipe = state.pipes.get_mut(&name).filter(|pipe| !pipe.ends[0].is_gone)?;
+        if state.book.is_vacant(pipe.address) {
+            return refuses_when_vacant(pipe.address).then_some(Door::Closed);
         }
-        if pipe.is_astray {
-            // Nobody is there, or somebody who listens on no such port.
-            return state.rng.chance(500_000).then_some(Door::Closed);
+        // The address may have changed hands since the dial began.
+        pipe.ends[1].site = state.book.holder(pipe.address);
+        let site = &state.sites[pipe.ends[1].site];
+        if !site.is_on {
+            return None;
         }
         let door = site.door;
         match door {

@@ -79,10 +79,10 @@ impl World {
     }
 
     fn dial_node(&mut self, client: usize, link: LinkId, address: &str) {
-        let (node, site) = (node_at(address), self.site_of(client));
         if self.is_bytes() {
-            return self.dial_line(client, link, node);
+            return self.dial_line(client, link, address);
         }
+        let (node, site) = (node_at(address), self.site_of(client));
         let this = &mut self.clients.all[client];
         this.links.insert(link, ClientLink { node, connection: None });
         let life = this.life;

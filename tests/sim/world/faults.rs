@@ -116,6 +116,10 @@ impl World {
             }
             Fault::MemberCommand => self.command_members(),
             Fault::LostDisk => self.lose_disk(node),
+            Fault::Move => self.move_nodes(node),
+            Fault::WrongName => self.mislead(node),
+            Fault::Copy => self.start_copy(node),
+            Fault::Install => self.install_any(node),
             of_sockets => self.on_socket_fault(of_sockets, node),
         }
     }

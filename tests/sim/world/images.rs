@@ -4,9 +4,9 @@ use kvstore::kv::{Limits, SnapshotReader, StateMachine};
 use kvstore::storage::{self, OpenError, Recovered, Storage};
 use kvstore::types::LogIndex;
 use kvstore::wire::entry::Member;
-use kvstore::wire::level::Levels;
 
 use super::World;
+use super::releases::NEW;
 use crate::sim::checker::violated;
 use crate::sim::disk::End;
 use crate::sim::reference;
@@ -33,7 +33,7 @@ impl World {
         let image = self.nodes[node].disk.fork(self.streams.disks.u64());
         image.end_process(End::PowerCut);
         let options =
-            storage::Options { segment_bytes: self.plan.disk.segment_bytes, sync: true, levels: Levels::OWN };
+            storage::Options { segment_bytes: self.plan.disk.segment_bytes, sync: true, levels: NEW };
         let Member { id, incarnation } = self.nodes[node].member();
         let recovered = match Storage::open(image, id, options, incarnation) {
             Ok((_, recovered)) => recovered,
@@ -73,7 +73,7 @@ impl World {
         content[bit / 8] ^= 1 << (bit % 8);
         image.put(&name, content);
         let options =
-            storage::Options { segment_bytes: self.plan.disk.segment_bytes, sync: true, levels: Levels::OWN };
+            storage::Options { segment_bytes: self.plan.disk.segment_bytes, sync: true, levels: NEW };
         let Member { id, incarnation } = self.nodes[node].member();
         let opened = Storage::open(image, id, options, incarnation);
         self.trace.note(self.now, &[6, node as u64, u64::from(opened.is_ok())]);

@@ -79,8 +79,13 @@ fn is_nonsense(error: &io::Error) -> bool {
 
 impl World {
     /// A client's session wants a connection.
-    pub(super) fn dial_line(&mut self, client: usize, link: LinkId, node: usize) {
-        let socket = SimSocket::dial_from(&self.network.pipes, self.site_of(client), node);
+    pub(super) fn dial_line(&mut self, client: usize, link: LinkId, name: &str) {
+        let Some(address) = self.network.pipes.book().resolve(name) else {
+            let error = io::Error::from(io::ErrorKind::NotFound);
+            return self.clients.all[client].session.on_lost(self.now, link, &error);
+        };
+        let node = self.network.pipes.book().holder(address);
+        let socket = SimSocket::dial_from(&self.network.pipes, self.site_of(client), address);
         let pipe = socket.pipe();
         self.clients.all[client].links.insert(link, ClientLink { node, connection: Some(pipe) });
         self.clients
@@ -184,7 +189,8 @@ impl World {
 
     /// An operator connects to a node and asks for something, whatever becomes of it.
     pub(super) fn operate(&mut self, node: usize, request: &Request) {
-        let socket = SimSocket::dial_from(&self.network.pipes, self.site_of(0), node);
+        let address = self.network.pipes.book().address(node);
+        let socket = SimSocket::dial_from(&self.network.pipes, self.site_of(0), address);
         self.clients.lines.insert(
             socket.pipe(),
             Line::new(Owner::Operator(request.clone()), socket, self.plan.pipes.is_secured),

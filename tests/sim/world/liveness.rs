@@ -14,7 +14,7 @@ use super::{Event, Phase, World};
 use crate::sim::checker::violated;
 use crate::sim::disk::{self, End, SimDisk};
 use crate::sim::linear_order;
-use crate::sim::node::{Engine, id_of, index_of};
+use crate::sim::node::{Engine, id_of};
 use crate::sim::operations::Asked;
 
 /// How a node outside the core is broken for ever.
@@ -61,7 +61,7 @@ impl World {
     /// Chooses a majority and heals it; breaks the others for good. Within 20 election timeouts
     /// there must be a leader, then terms must stand still and every request be answered.
     pub(crate) fn check_liveness(&mut self) {
-        if self.checker.founded_count() < self.plan.nodes - self.plan.spares {
+        if !self.is_founded() {
             return; // the founding needs all nodes
         }
         let core = self.choose_core();
@@ -226,7 +226,7 @@ impl World {
     pub(super) fn knows_core(&self, client: usize) -> bool {
         let Phase::Liveness { core } = &self.phase else { return true };
         let members = self.clients.all[client].session.members();
-        members.iter().any(|member| core.contains(&index_of(member.id)))
+        members.iter().any(|member| core.iter().any(|node| self.advertise(*node) == member.address))
     }
 
     /// In a healed cluster no request fails that began after it had settled.

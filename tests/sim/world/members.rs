@@ -5,11 +5,12 @@ use kvstore::time::{Duration, Instant};
 use kvstore::types::NodeId;
 use kvstore::wire::client::{MemberChange, Request, RequestBody};
 use kvstore::wire::entry::{Configuration, MemberRole, MemberRow};
+use kvstore::wire::level::Levels;
 
 use super::{Event, Phase, World};
 use crate::sim::checker::violated;
 use crate::sim::disk::{End, SimDisk};
-use crate::sim::node::{Purpose, SimNode, address, id_of, index_of};
+use crate::sim::node::{Purpose, SimNode, id_of, index_of};
 
 /// What a process has said may arrive so long after its end, and it is taken for alive.
 const LATEST_WORDS: Duration = Duration::from_secs(2);
@@ -23,7 +24,7 @@ impl World {
         self.nodes[founders..].iter_mut().for_each(|node| node.purpose = Purpose::Spare);
         if self.plan.spares > 0 {
             self.clients.workload.known.truncate(founders);
-            self.queue.add(self.now, Event::LookAfterMembers);
+            self.queue.add(self.now, Event::LookAfterMembers { led_at: self.now });
         }
     }
 
@@ -42,10 +43,10 @@ impl World {
 
     /// The nodes of `--peers`. The start line of a member stays as it was, however old it is. Who is to come is told
     /// of some of the voters.
-    pub(super) fn peers_of(&mut self, node: usize) -> Vec<usize> {
+    pub(super) fn peers_of(&mut self, node: usize) -> Vec<(usize, String)> {
         let machine = &self.nodes[node];
-        if !machine.listed.is_empty() && self.checker.membership.was_admitted(machine.member()) {
-            return machine.listed.clone();
+        if !machine.peers.is_empty() && self.checker.membership.was_admitted(machine.member()) {
+            return machine.peers.clone();
         }
         let mut all = self.members();
         if let Some(now) = self.checker.membership.configuration().filter(|_| self.plan.spares > 0) {
@@ -55,7 +56,12 @@ impl World {
             let count = self.streams.starts.between(1, all.len().max(1) as u64) as usize;
             all = self.streams.starts.shuffled(&all).into_iter().take(count).collect();
         }
-        all
+        self.with_addresses(all)
+    }
+
+    /// These nodes, as somebody would list them now.
+    pub(super) fn with_addresses(&self, nodes: Vec<usize>) -> Vec<(usize, String)> {
+        nodes.into_iter().map(|node| (node, self.advertise(node))).collect()
     }
 
     /// An operator looks who the members are, and wants others; at times two do so at once, and at times one asks
@@ -99,7 +105,7 @@ impl World {
                 let new = if outside.is_empty() { rng.pick(&all) } else { rng.pick(&outside) };
                 MemberChange::Replace { old: id, new: Some(new) }
             }
-            4 => MemberChange::Move { id, address: address(index_of(id)) },
+            4 => MemberChange::Move { id, address: self.advertise(index_of(id)) },
             _ => {
                 let count = if rng.chance(800_000) { 1 } else { 2 };
                 let ids = rng.shuffled(&all).into_iter().take(count).collect();
@@ -179,18 +185,21 @@ impl World {
 
     /// Operators do what commands ask of them: they start who was invited, and say what shall become of members whose
     /// disks are lost.
-    pub(super) fn look_after_members(&mut self) {
+    pub(super) fn look_after_members(&mut self, led_at: Instant) {
         let is_turmoil = self.phase == Phase::Turmoil;
         if !is_turmoil && self.phase != Phase::Settling {
             return;
         }
+        let led_at = if self.leader().is_some() { self.now } else { led_at };
         if let Some(now) = self.checker.membership.configuration().cloned() {
-            self.clients.workload.known = self.members();
+            self.clients.workload.known =
+                self.members().into_iter().map(|node| self.advertise(node)).collect();
             now.rows().iter().for_each(|row| self.look_after(row));
             self.restart_the_lost(&now);
+            self.look_after_moves(&now, led_at);
         }
         let pause = self.streams.faults.duration(Duration::from_millis(20), Duration::from_millis(400));
-        self.queue.add(self.now + pause, Event::LookAfterMembers);
+        self.queue.add(self.now + pause, Event::LookAfterMembers { led_at });
     }
 
     fn look_after(&mut self, row: &MemberRow) {
@@ -217,7 +226,7 @@ impl World {
         }
     }
 
-    fn ask_leader(&mut self, change: MemberChange) {
+    pub(super) fn ask_leader(&mut self, change: MemberChange) {
         let Some(leader) = self.leader() else { return };
         let seen = self.nodes[leader].process.as_ref().expect("it leads").replica().seen_members();
         let body = RequestBody::ChangeMembers { seen, change };
@@ -225,26 +234,27 @@ impl World {
         self.queue.add(self.now, Event::Operator { node: leader, request });
     }
 
-    /// Whoever knows only nodes that are members no more is told of others.
+    /// Whoever knows only nodes that have moved or are members no more is told of others.
     fn restart_the_lost(&mut self, now: &Configuration) {
         for node in (0..self.plan.nodes).filter(|node| self.is_lost(*node, now)).collect::<Vec<_>>() {
-            self.nodes[node].listed.clear();
+            self.nodes[node].peers.clear();
             self.end_process(node, End::Kill);
         }
     }
 
-    /// Whether a process knows only nodes that are members no more, by its start line and its log.
+    /// Whether a process knows only nodes that have moved or are members no more, by its start line and its log.
     fn is_lost(&self, node: usize, now: &Configuration) -> bool {
         let machine = &self.nodes[node];
         let Some(process) = &machine.process else { return false };
-        let is_there =
-            |other: usize| other != node && now.voters().any(|voter| voter == self.nodes[other].member());
-        let members = process.replica().configurations();
-        let members = members
-            .iter()
-            .flat_map(Configuration::members)
-            .filter(|known| now.member(known.id) == Some(*known));
-        let mut known = members.map(|member| index_of(member.id)).chain(machine.listed.iter().copied());
+        let is_there = |(other, address): (usize, &String)| {
+            let votes = now.voters().any(|voter| voter == self.nodes[other].member());
+            other != node && votes && *address == self.advertise(other)
+        };
+        let configurations = process.replica().configurations();
+        let rows = configurations.iter().flat_map(Configuration::rows);
+        let rows = rows.filter(|row| row.member() == now.member(row.id));
+        let listed = machine.peers.iter().map(|(other, address)| (*other, address));
+        let mut known = rows.map(|row| (index_of(row.id), &row.address)).chain(listed);
         let is_last = now.voters().all(|voter| index_of(voter.id) == node);
         !is_last && !known.any(is_there)
     }
@@ -256,6 +266,7 @@ impl World {
         }
         self.phase = Phase::Settling;
         self.heal();
+        self.finish_upgrade();
         let began = self.now;
         while !self.is_settled() {
             if self.now.since(began) > LONGEST_CHANGE {
@@ -276,7 +287,10 @@ impl World {
             let known = machine.process.as_ref().and_then(|process| process.replica().configuration());
             let is_here =
                 row.member() == Some(machine.member()) && known == self.checker.membership.configuration();
-            is_here && row.goal.is_none() && row.role != MemberRole::Joining
+            is_here
+                && row.address == self.advertise(machine.index)
+                && row.goal.is_none()
+                && row.role != MemberRole::Joining
         };
         let leader = self.leader().and_then(|leader| self.nodes[leader].process.as_ref());
         let last = leader.and_then(|process| process.replica().configuration());
@@ -286,7 +300,9 @@ impl World {
             (node.purpose != Purpose::Node || node.process.is_some()) && !self.is_lost(node.index, now)
         };
         let is_whole = |now: &Configuration| {
-            now.rows().iter().all(is_reached) && self.nodes.iter().all(|node| is_well(node, now))
+            now.level == Levels::OWN.highest
+                && now.rows().iter().all(is_reached)
+                && self.nodes.iter().all(|node| is_well(node, now))
         };
         last == now && now.is_some_and(is_whole)
     }

@@ -13,9 +13,6 @@ use crate::sim::plan::Fault;
 /// After a segment was lost the sender waits so long before it sends it again.
 const RETRANSMISSION: Duration = Duration::from_millis(200);
 
-/// So many of a million processes start where their node had another address before, under the same name.
-const RELOCATIONS_PER_MILLION: u64 = 200_000;
-
 /// Something that is over again.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Relief {
@@ -25,6 +22,8 @@ pub(super) enum Relief {
     Descriptors(usize),
     /// A door is opened, or closed for good, as its process lives or not.
     Door(usize),
+    /// All names lead where they should.
+    Names,
 }
 
 impl World {
@@ -128,6 +127,7 @@ impl World {
             let Some(sites) = self.network.pipes.sites_of(pipe) else { continue };
             match sites[side].checked_sub(self.plan.nodes) {
                 None => self.schedule_turn_when_free(sites[side]),
+                Some(_) if sites[side] == self.site_of_copy() => self.queue.add(self.now, Event::TurnOfCopy),
                 Some(_) => self.on_line_ready(pipe),
             }
         }
@@ -205,6 +205,7 @@ impl World {
                 self.release_held(false);
             }
             Relief::Descriptors(node) => self.network.pipes.set_exhausted(node, false),
+            Relief::Names => self.network.pipes.book().correct(),
             Relief::Door(node) => self.settle_door(node),
         }
     }
@@ -219,9 +220,7 @@ impl World {
     pub(super) fn open_door(&mut self, node: usize) {
         self.network.pipes.set_power(node, true);
         self.network.pipes.set_exhausted(node, false);
-        if self.streams.faults.chance(RELOCATIONS_PER_MILLION) {
-            self.network.pipes.relocate(node);
-        }
+        self.draw_relocation(node);
         self.network.pipes.set_door(node, Door::Open);
         self.launch(&[self.now]);
         self.release_held(false);
@@ -244,6 +243,8 @@ impl World {
             self.network.pipes.set_exhausted(node, false);
             self.settle_door(node);
         }
+        self.end_copy();
+        self.network.pipes.book().correct();
         self.network.pipes.end_stalls();
         self.forget_operators();
         self.release_held(true);

@@ -24,23 +24,8 @@ impl World {
         if self.nodes[node].process.is_some() {
             return;
         }
-        self.nodes[node].listed = self.peers_of(node);
-        let ppm = self.plan.clock_error_ppm;
-        let rate = 1_000_000 - ppm + self.streams.starts.between(0, 2 * ppm);
-        let origin = Instant::from_millis(self.streams.starts.pick(&[0, 0, 1 << 31, 1 << 42]));
-        let start = Start {
-            number: self.take_number(),
-            timing: self.plan.timing,
-            caps: self.plan.caps,
-            snapshots: self.plan.snapshots,
-            segment_bytes: self.plan.disk.segment_bytes,
-            seed: self.streams.starts.u64(),
-            clock: LocalClock::new(self.now, origin, rate),
-            pipes: self.is_bytes().then(|| {
-                let limits = self.plan.pipes.limits(&self.plan.caps, &self.plan.snapshots);
-                (self.network.pipes.clone(), limits)
-            }),
-        };
+        self.nodes[node].peers = self.peers_of(node);
+        let start = self.draw_start(node);
         self.network.pipes.set_power(node, true);
         self.trace.speaker(Some((self.now, node)));
         let result = self.nodes[node].start(self.now, start);
@@ -71,7 +56,34 @@ impl World {
                 self.nodes[node].disk.end_process(End::PowerCut);
                 self.queue.add(self.now + Duration::from_millis(50), Event::Start { node });
             }
+            Err(error @ OpenError::Level { .. }) => {
+                self.on_unfit(node, self.nodes[node].installed, &error.to_string());
+                self.nodes[node].disk.end_process(End::Kill);
+                self.queue.add(self.now + Duration::from_millis(50), Event::Start { node });
+            }
             Err(error) => violated!("a sound disk is not refused", "node {}: {error}", node + 1),
+        }
+    }
+
+    /// What the next process of a node is started with.
+    pub(super) fn draw_start(&mut self, node: usize) -> Start {
+        let ppm = self.plan.clock_error_ppm;
+        let rate = 1_000_000 - ppm + self.streams.starts.between(0, 2 * ppm);
+        let origin = Instant::from_millis(self.streams.starts.pick(&[0, 0, 1 << 31, 1 << 42]));
+        Start {
+            number: self.take_number(),
+            site: node,
+            advertise: self.advertise(node),
+            timing: self.plan.timing,
+            caps: self.plan.caps,
+            snapshots: self.plan.snapshots,
+            segment_bytes: self.plan.disk.segment_bytes,
+            seed: self.streams.starts.u64(),
+            clock: LocalClock::new(self.now, origin, rate),
+            pipes: self.is_bytes().then(|| {
+                let limits = self.plan.pipes.limits(&self.plan.caps, &self.plan.snapshots);
+                (self.network.pipes.clone(), limits)
+            }),
         }
     }
 
@@ -147,6 +159,7 @@ impl World {
         if self.checker.on_turn(member, replica, &effects) && effects.failed.is_none() {
             self.on_snapshot(node);
         }
+        self.check_level(node);
         self.check_leader_of(node, &before, &effects);
         let departures = self.departures(node, &effects);
         self.dispatch(node, &effects, &departures);
@@ -164,6 +177,10 @@ impl World {
         } else if removal.is_ok_and(|is_removed| is_removed) {
             self.checker.membership.counts.removals_learnt += 1;
             self.trace.line(self.now, || format!("node {} learns that it was removed", node + 1));
+            self.end_process(node, End::Kill);
+        } else if let Some(why) = process.take_unfit() {
+            let levels = process.levels;
+            self.on_unfit(node, levels, &why);
             self.end_process(node, End::Kill);
         } else if process.may_exit(process.clock.at(self.now)) {
             self.trace.line(self.now, || format!("node {} has left", node + 1));
@@ -314,6 +331,9 @@ impl World {
     /// A process ends, with or without its machine.
     pub(super) fn end_process(&mut self, node: usize, how: End) {
         let Some(process) = self.nodes[node].process.take() else { return };
+        if self.copy.as_ref().is_some_and(|copy| copy.index == node) {
+            self.end_copy();
+        }
         let has_power = how == End::Kill;
         self.nodes[node].disk.end_process(how);
         self.nodes[node].is_on = has_power;
