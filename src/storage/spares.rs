@@ -72,12 +72,15 @@ impl Spares {
         self.ready.push(name);
     }
 
+    /// The log has filled a segment, and needs the next one.
+    pub(super) fn on_roll(&mut self) {
+        let is_late = self.ready.is_empty();
+        self.hurry = if is_late { MAX_HURRY.min(self.hurry + 2) } else { self.hurry.saturating_sub(1) };
+    }
+
     /// One that is ready.
     pub(super) fn take(&mut self) -> Option<String> {
-        let spare = self.ready.pop();
-        self.hurry =
-            if spare.is_some() { self.hurry.saturating_sub(1) } else { MAX_HURRY.min(self.hurry + 2) };
-        spare
+        self.ready.pop()
     }
 
     /// All that are ready but the one that the log needs next.
@@ -128,12 +131,12 @@ mod tests {
         let mut spares = Spares::default();
         let usual = spares.part_bytes();
         for _ in 0..10 {
-            assert_eq!(spares.take(), None);
+            spares.on_roll();
         }
         assert_eq!(spares.part_bytes(), 4 << 20);
         for _ in 0..4 {
             spares.add(SPARE.to_owned());
-            assert!(spares.take().is_some());
+            spares.on_roll();
         }
         assert_eq!(spares.part_bytes(), usual);
     }

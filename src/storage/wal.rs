@@ -277,6 +277,7 @@ impl<F> Wal<F> {
     ) -> Result<(), WriteError> {
         let segment = self.active.header.segment + 1;
         let opening = Opening { options: self.options, segment, chain: self.chain, synced: self.synced };
+        self.spares.on_roll();
         let (active, chain) = opening.begin(disk, &mut self.spares, summary, Some(record))?;
         if self.options.sync {
             (self.synced, self.marked) = (chain.last, chain.last);
