@@ -18,6 +18,9 @@ pub(super) const DIAL_PATIENCE: Duration = Duration::from_millis(100);
 /// How long a dial, its handshake included, may take at all.
 pub(super) const DIAL_LIMIT: Duration = Duration::from_secs(1);
 
+/// The trouble with an address of the leader that leads to somebody else.
+pub(super) const ASTRAY: &str = "another node answers there";
+
 /// One dial and the connection that comes of it. Never used twice, so that what an old connection
 /// has still to say cannot be taken for a new one's words.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -60,6 +63,8 @@ pub(super) struct Node {
     pub(super) trouble: Option<Trouble>,
     /// The leader that it named last.
     follows: Option<NodeId>,
+    /// The leader that it said last to be at its own address.
+    pub(super) hides: Option<NodeId>,
 }
 
 /// The nodes that a client knows.
@@ -141,7 +146,7 @@ impl KnownNodes {
     /// Forgets who was asked and awaited: for the next request.
     pub(super) fn begin_request(&mut self) {
         self.begin_round();
-        self.nodes.iter_mut().for_each(|node| node.awaited = false);
+        self.nodes.iter_mut().for_each(|node| (node.awaited, node.hides) = (false, None));
     }
 
     pub(super) fn node(&self, index: usize) -> &Node {
@@ -320,6 +325,8 @@ impl KnownNodes {
             self.leader = None;
         }
         self.nodes[from].follows = leader.as_ref().map(|leader| leader.id);
+        let hidden = leader.as_ref().filter(|leader| self.nodes[from].stands_in_for(leader));
+        self.nodes[from].hides = hidden.map(|leader| leader.id);
         let from_id = self.nodes[from].id;
         let Some(leader) = leader.filter(|leader| Some(leader.id) != from_id) else { return false };
         self.add_member(&leader);
@@ -340,6 +347,14 @@ impl KnownNodes {
     /// What to say if others follow a leader that cannot be reached from here.
     pub(super) fn unreachable_leader(&self) -> Option<Error> {
         let leader = self.leader.filter(|_| self.leader_link().is_none())?;
+        let hides = |node: &&Node| node.hides == Some(leader) && node.follows == Some(leader);
+        if let Some(Node { address, .. }) = self.nodes.iter().find(hides) {
+            return Some(Error::LeaderUnreachable {
+                leader,
+                address: address.clone(),
+                cause: ASTRAY.to_owned(),
+            });
+        }
         let follows = |node: &Node| node.follows == Some(leader) && matches!(node.link, Link::Up { .. });
         let is_followed = self.nodes.iter().any(follows);
         // The last address is the one that clients are told; those that the caller gave stand first.
@@ -434,6 +449,7 @@ impl KnownNodes {
                 awaited: false,
                 trouble: None,
                 follows: None,
+                hides: None,
             });
         }
     }
@@ -447,6 +463,11 @@ impl Node {
             Link::Dialling { since, .. } => at_once || since + DIAL_PATIENCE <= now,
             Link::Down | Link::Up { .. } => false,
         }
+    }
+
+    /// Whether the address of this member has led to another node, as a name does that is out of date.
+    fn stands_in_for(&self, member: &MemberAddress) -> bool {
+        self.address == member.address && self.id != Some(member.id)
     }
 
     pub(super) fn is_demoted(&self, now: Instant) -> bool {

@@ -3,6 +3,7 @@
 use super::{Answer, Asked, BUSY_FACTOR, LinkId, OwnSession, Pending, Session};
 use crate::client::attempts::{Attempt, NamedBy, Verdict, meaning_of};
 use crate::client::error::{Error, Identity, UnknownReason};
+use crate::client::known_nodes::ASTRAY;
 use crate::client::known_nodes::Route;
 use crate::time::Instant;
 use crate::types::{ClusterTime, Revision, Sequence};
@@ -103,7 +104,10 @@ impl Session {
                 let refusal = self.pending_mut().refusal.take().expect("it was noted above");
                 self.finish(Err(refusal));
             }
-            Verdict::AskOn if is_lost_alone => self.ask_for_others(now, index),
+            // It may have just started: its next welcome may name others.
+            Verdict::AskOn if is_lost_alone => self.hang_up(now, index, "it knew no leader"),
+            // The next dial looks the name up again.
+            Verdict::AskOn if self.known.node(index).hides.is_some() => self.hang_up(now, index, ASTRAY),
             Verdict::AskOn => {}
             Verdict::AskLater => self.pause(now, BUSY_FACTOR),
             Verdict::Renew(cluster_time) => self.renew(now, cluster_time),
@@ -127,11 +131,10 @@ impl Session {
         route == Some(Route::Given) && self.known.next(Route::Given, now, false).is_none()
     }
 
-    /// The only node that this client knows has no leader. It named no others in its welcome, since it
-    /// had just started, perhaps: it is asked for another welcome.
-    fn ask_for_others(&mut self, now: Instant, index: usize) {
+    /// Closes the connection to a node, so that the next round dials it again.
+    fn hang_up(&mut self, now: Instant, index: usize, why: &str) {
         if let Some(link) = self.known.node(index).link.id() {
-            self.give_up(now, link, "it knew no leader");
+            self.give_up(now, link, why);
         }
     }
 

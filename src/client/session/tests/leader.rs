@@ -281,3 +281,35 @@ fn copy_that_a_dead_leader_did_not_take_whole_has_the_others_asked_at_once() {
     script.welcome(C);
     assert_eq!(script.pull(), "put c seq 1 ack 1 silent 1@5, wait 100");
 }
+
+/// A put whose client has found node `b` under the name of the leader `a`.
+fn with_put_astray() -> Script {
+    let mut script = Script::new(&[A]);
+    script.put();
+    script.pull();
+    script.welcome_from(id(B), A, &[A]);
+    script.pull();
+    script.redirect(A, 5, Some(A));
+    assert!(script.pull().starts_with("close a"));
+    script
+}
+
+#[test]
+fn leaders_name_that_has_led_to_a_follower_is_dialled_again() {
+    let mut script = with_put_astray();
+    script.advance(50);
+    assert!(script.pull().starts_with("dial a"));
+    script.welcome(A);
+    assert!(script.pull().starts_with("put a"));
+    script.written(A, 11, false);
+    script.done();
+}
+
+#[test]
+fn leaders_address_that_always_leads_to_a_follower_is_named_in_the_error() {
+    let error = with_put_astray().error_at_deadline();
+    assert!(
+        matches!(&error, Error::LeaderUnreachable { cause, .. } if cause == "another node answers there"),
+        "{error}"
+    );
+}
