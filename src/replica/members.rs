@@ -78,11 +78,10 @@ impl Members {
         self.unlinked.entry(peer).or_insert(now);
     }
 
-    /// The cluster has removed this member.
+    /// The cluster has removed this member. Its address goes with its link: a later entry may have let it in again.
     pub(super) fn forget(&mut self, member: Member) {
         self.seen.remove(&member);
         self.told.remove(&member);
-        self.addresses.remove(&member);
     }
 
     /// Forgets the rooms of members that have not been linked for so long.
@@ -260,6 +259,16 @@ mod tests {
         assert_eq!(members.take_unjudged(), [(member(2), reached(4, 80, 90))]);
         assert_eq!(members.take_unstored(), [(member(2), reached(4, 80, 90))]);
         assert_eq!((members.take_unstored(), members.take_unjudged()), (vec![], vec![]));
+    }
+
+    #[test]
+    fn address_of_a_linked_member_outlasts_an_old_removal_that_is_applied_again() {
+        let mut members = Members::new(member(1), "a:1".to_owned(), Vec::new());
+        members.on_link_up(Instant::ZERO, member(2), BootNumber(1), "b:2", Levels::OWN);
+        members.forget(member(2));
+        assert!(members.found_address(member(2)).is_some());
+        members.on_link_down(Instant::ZERO, member(2));
+        assert_eq!(members.found_address(member(2)), None);
     }
 
     #[test]
