@@ -218,7 +218,20 @@ fn hello(source: &mut Source<'_>) -> PeerHello {
     let dial = DialNumber(u64::from(source.byte()));
     let admitted = LogIndex(source.number(4));
     let (node, levels) = (NodeId(node), Levels::OWN);
-    PeerHello { cluster, node, incarnation, boot, last_index, dial, advertise, met, admitted, levels }
+    let has_moved = dial.0 % 4 == 3;
+    PeerHello {
+        cluster,
+        node,
+        incarnation,
+        boot,
+        last_index,
+        dial,
+        advertise,
+        met,
+        admitted,
+        has_moved,
+        levels,
+    }
 }
 
 /// What was told so far of nodes and clients.

@@ -26,17 +26,20 @@ pub(super) struct Addresses {
 }
 
 /// When a name may be asked for.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct LookUp {
     is_under_way: bool,
     not_before: Instant,
+    /// When the last one began, and the last one that found addresses.
+    began: Instant,
+    found_as_of: Instant,
 }
 
 impl Addresses {
     /// Those of a `HOST:PORT`.
     pub(super) fn of(entry: &str) -> Self {
         let known: Vec<SocketAddr> = entry.parse().into_iter().collect();
-        let look_up = known.is_empty().then_some(LookUp { is_under_way: false, not_before: Instant::ZERO });
+        let look_up = known.is_empty().then(LookUp::default);
         Self { known, answered: None, look_up }
     }
 
@@ -46,6 +49,11 @@ impl Addresses {
 
     pub(super) fn is_known(&self) -> bool {
         !self.known.is_empty()
+    }
+
+    /// The last moment at which these are known to have been the right ones.
+    pub(super) fn as_of(&self, now: Instant) -> Instant {
+        self.look_up.as_ref().map_or(now, |look_up| look_up.found_as_of)
     }
 
     /// An answer of the name service is under way.
@@ -59,7 +67,7 @@ impl Addresses {
         let look_up = self.look_up.as_mut().filter(may_begin);
         let begins = look_up.is_some();
         if let Some(look_up) = look_up {
-            *look_up = LookUp { is_under_way: true, not_before: now + LOOK_UP_PAUSE };
+            *look_up = LookUp { is_under_way: true, not_before: now + LOOK_UP_PAUSE, began: now, ..*look_up };
         }
         begins
     }
@@ -68,6 +76,9 @@ impl Addresses {
     pub(super) fn on_looked_up(&mut self, mut found: Vec<SocketAddr>) -> bool {
         if let Some(look_up) = &mut self.look_up {
             look_up.is_under_way = false;
+            if !found.is_empty() {
+                look_up.found_as_of = look_up.began;
+            }
         }
         if found.is_empty() {
             return false;

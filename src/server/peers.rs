@@ -38,6 +38,7 @@ use rand::{RngExt, SeedableRng};
 use self::discovery::Meeting;
 pub use self::list::warn_of_list;
 pub use self::members::Membership;
+use self::verification::Claim;
 pub use self::verification::Inquirer;
 use self::whereabouts::Elsewhere;
 pub use self::whereabouts::Seen;
@@ -131,7 +132,7 @@ pub struct Peers {
     diallers: Vec<Dialler>,
     handshaken: BTreeMap<ConnectionId, Handshaken>,
     /// Who has come in and is not confirmed.
-    claims: BTreeMap<ConnectionId, PeerHello>,
+    claims: BTreeMap<ConnectionId, Claim>,
     links: BTreeMap<Member, ConnectionId>,
     /// How far each member was seen to have come.
     reached: BTreeMap<Member, Reached>,
@@ -187,12 +188,13 @@ impl Peers {
         }
     }
 
-    /// Begins: dials every entry; a node alone founds at once.
+    /// Begins: dials every entry at which somebody is missed; a node alone founds at once.
     pub fn start(&mut self, now: Instant) {
         self.doubt_own_address(now);
-        (0..self.diallers.len()).for_each(|entry| self.dial(now, entry));
+        let listed = self.diallers.len();
         // Those that `--peers` lacks are dialled by this.
         self.place_members(now);
+        (0..listed).for_each(|entry| self.on_dial_timer(now, entry));
         self.found_if_ready();
     }
 
@@ -249,6 +251,7 @@ impl Peers {
         let mut dials = self.diallers.iter().filter_map(|dialler| dialler.dial);
         let dial = dials.find(|dial| dial.connection == connection);
         let admission = self.membership.admission;
+        let noted = self.membership.row(self.identity.node).map(|row| &row.address);
         let met = if admission.is_some() { BTreeSet::new() } else { self.met() };
         PeerHello {
             cluster: admission.map(|admission| admission.cluster),
@@ -260,6 +263,7 @@ impl Peers {
             advertise: self.identity.advertise.clone(),
             met: met.into_iter().collect(),
             admitted: admission.map_or(LogIndex::ZERO, |admission| admission.index),
+            has_moved: admission.is_some() && noted != Some(&self.identity.advertise),
             levels: self.identity.levels,
         }
     }
@@ -372,7 +376,7 @@ impl Peers {
             _ if pause == Duration::ZERO => {}
             Failure::Refused => self.on_seen(now, entry, Seen::Nobody),
             Failure::ClosedEarly | Failure::Other => self.on_seen(now, entry, Seen::Silence),
-            Failure::Refusal => {}
+            Failure::Refusal => self.ask_who_refuses(now, entry),
         }
     }
 
@@ -406,9 +410,9 @@ impl Peers {
             && self.elsewhere(hello.node) == Elsewhere::No
         {
             self.diallers[dialled].on_other_way(hello.member());
-            self.end_dial(connection);
-            self.effects.extend([Effect::Close(connection), Effect::DialAfter(dialled, dialler::MAX_PAUSE)]);
-            return Ok(());
+            // The other end takes this connection for a link already, and must be told.
+            let message = format!("node {} is looked for at its address in the log first", hello.node);
+            return Err(Refusal::new(RefusalReason::Early, message));
         }
         self.learn(dialled, &hello);
         if self.diallers[dialled].dial.is_some_and(|dial| dial.is_outdated) {
@@ -487,9 +491,10 @@ impl Peers {
 
     /// A connection whose other end is known is a link, or may become one.
     fn admit(&mut self, connection: ConnectionId, handshaken: Handshaken) {
-        let node = handshaken.hello.member();
+        let (node, now) = (handshaken.hello.member(), handshaken.since);
         self.handshaken.insert(connection, handshaken);
         self.choose_link(node);
+        self.check_new_addresses(now);
         self.admit_members();
         self.announce();
         self.found_if_ready();

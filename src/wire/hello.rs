@@ -3,7 +3,7 @@
 //! ```text
 //! PeerHello    cluster option u128 | node u64 | incarnation u64 | boot u64 | last index u64
 //!              | dial u64 | advertise string | met: list of (id u64, incarnation u64)
-//!              | admitted u64 | lowest level u32 | highest level u32
+//!              | admitted u64 | has moved bool | lowest level u32 | highest level u32
 //! Inquiry      node u64 | advertise string | list of dial u64
 //! Confirmation node u64 | incarnation u64 | boot u64 | list of dial u64
 //! ClientHello  empty
@@ -51,6 +51,8 @@ pub struct PeerHello {
     pub met: Vec<Member>,
     /// At this index of its cluster's log the sender was a member; zero before it is one.
     pub admitted: LogIndex,
+    /// The sender is a member, and its own log does not have it at `advertise`: it has moved, or it is a copy.
+    pub has_moved: bool,
     /// What the sender's program supports.
     pub levels: Levels,
 }
@@ -69,7 +71,8 @@ impl PeerHello {
 
 layout! {
     struct PeerHello {
-        cluster, node, incarnation, boot, last_index, dial, advertise, met: UpTo<MAX_MEMBERS>, admitted, levels
+        cluster, node, incarnation, boot, last_index, dial, advertise, met: UpTo<MAX_MEMBERS>, admitted, has_moved,
+        levels
     }
     if PeerHello::has_id, "node id"
 }

@@ -68,6 +68,24 @@ fn nodes_that_come_back_with_their_addresses_rotated_find_each_other() -> Result
 }
 
 #[test]
+fn nodes_that_stay_and_get_names_in_place_of_addresses_are_noted_by_these() -> Result<()> {
+    let mut cluster = founded_with(3, &SOON)?;
+    let names = [0, 1, 2].map(|node| format!("localhost:{}", cluster.port(node)));
+    (0..3).try_for_each(|node| kill(&mut cluster, node))?;
+    for node in 0..3 {
+        let mut command = Command::new(program());
+        command.args(["--id", &(node + 1).to_string(), "--port", &cluster.port(node).to_string()]);
+        command.args(["--advertise", &names[node], "--peers", &names.join(",")]);
+        command.args(SOON).arg("--data-dir").arg(cluster.data(node));
+        cluster.start_as(node, command)?;
+    }
+    eventually("a list with the names", || {
+        let list = kv(&cluster, 0, "--json member list").ok().filter(|list| list.status == 0)?.json();
+        (0..3).all(|node| list["members"][node]["addr"] == names[node]).then_some(())
+    })
+}
+
+#[test]
 fn two_nodes_that_swap_their_addresses_are_found_by_the_one_that_stays() -> Result<()> {
     let mut cluster = founded_with(3, &SOON)?;
     [0, 1].into_iter().try_for_each(|node| kill(&mut cluster, node))?;

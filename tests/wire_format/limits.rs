@@ -113,6 +113,7 @@ fn hello(met: usize) -> PeerHello {
         advertise: "a".repeat(wire::MAX_ADDRESS_BYTES),
         met: (0..met as u64).map(member).collect(),
         admitted: LogIndex(1),
+        has_moved: false,
         levels: Levels::OWN,
     }
 }

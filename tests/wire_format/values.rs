@@ -334,12 +334,12 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
 
 pub(super) fn peer_hello() -> impl Strategy<Value = PeerHello> {
     let numbers = (any::<Option<u128>>(), 1..=u64::MAX, any::<(u64, u64, u64, u64)>());
-    (numbers, text(), vec(member(), 0..5), any::<(u64, u32, u32)>()).prop_map(
+    (numbers, text(), vec(member(), 0..5), any::<(u64, bool, u32, u32)>()).prop_map(
         |(
             (cluster, node, (incarnation, boot, last_index, dial)),
             advertise,
             met,
-            (admitted, lowest, highest),
+            (admitted, has_moved, lowest, highest),
         )| PeerHello {
             cluster: cluster.map(ClusterId),
             node: NodeId(node),
@@ -350,6 +350,7 @@ pub(super) fn peer_hello() -> impl Strategy<Value = PeerHello> {
             advertise,
             met,
             admitted: LogIndex(admitted),
+            has_moved,
             levels: Levels { lowest, highest },
         },
     )

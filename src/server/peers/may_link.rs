@@ -127,10 +127,11 @@ impl Peers {
             None if self.membership.has_for_good(member) => Ok(()),
             Some(_) if self.membership.has(member) => Ok(()),
             // An older configuration says nothing of who came later: then the word of a member counts, and that of
-            // `--peers`. While this node was away, all whom it knows may have left.
+            // `--peers`. While this node was away, all whom it knows may have left. A member's word would let in a copy,
+            // too, so it counts only for a node that is where its own log has it.
             Some(_) if hello.admitted > self.membership.committed => {
                 let is_listed = entry.is_some_and(|entry| self.diallers[entry].origin.is_listed);
-                match is_listed || self.membership.vouched.contains(&member) {
+                match is_listed || self.membership.vouched.contains(&member) && !hello.has_moved {
                     true => Ok(()),
                     false => Err(Refusal::new(
                         RefusalReason::Early,

@@ -94,6 +94,7 @@ impl Peers {
         if before.since != self.membership.since {
             self.handshaken.values_mut().for_each(|handshaken| handshaken.told = false);
         }
+        self.check_new_addresses(now);
         self.admit_members();
     }
 

@@ -85,6 +85,7 @@ fn hello(id: u64, boot: u64) -> PeerHello {
         advertise: format!("10.0.0.{id}:9"),
         met: Vec::new(),
         admitted: LogIndex(1),
+        has_moved: false,
         levels: Levels::OWN,
     }
 }

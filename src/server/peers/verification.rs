@@ -18,11 +18,18 @@ use std::net::SocketAddr;
 use super::whereabouts::{Elsewhere, Seen};
 use super::{Effect, Handshaken, Peers};
 use crate::net::ConnectionId;
-use crate::server::dialler::{Dialler, Trouble, min_pause};
+use crate::server::dialler::{Dialler, MAX_PAUSE, Trouble, min_pause};
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
 use crate::wire::entry::Member;
 use crate::wire::hello::{Confirmation, DialNumber, Inquiry, PeerHello, Refusal, RefusalReason};
+
+/// A connection that has come in, and is not confirmed.
+#[derive(Debug)]
+pub(super) struct Claim {
+    hello: PeerHello,
+    since: Instant,
+}
 
 #[derive(Debug, Default)]
 enum State {
@@ -43,6 +50,10 @@ pub struct Inquirer {
     /// The addresses that were asked since there was somebody to ask about. Most often the first one settles it:
     /// while the node answers where it always did, nobody at another address of its name can pass for it.
     tried: Vec<SocketAddr>,
+    /// What the present inquiry finds was true at this moment or later.
+    as_of: Instant,
+    /// What the last inquiry found, and the same moment for that.
+    pub(super) found: (Seen, Instant),
 }
 
 impl Inquirer {
@@ -51,8 +62,9 @@ impl Inquirer {
         !matches!(self.state, State::Idle)
     }
 
-    /// An inquiry is wanted: begins it, or says how long it must wait. Nothing if one is on its way.
-    fn begin(&mut self, now: Instant, heartbeat: Duration) -> Option<Duration> {
+    /// An inquiry is wanted: begins it, or says how long it must wait. Nothing if one is on its way. The next one
+    /// may begin after `pause`.
+    fn begin(&mut self, now: Instant, pause: Duration) -> Option<Duration> {
         if !matches!(self.state, State::Idle) {
             return None;
         }
@@ -60,7 +72,7 @@ impl Inquirer {
             self.state = State::Waiting;
             return Some(self.not_before.since(now));
         }
-        self.not_before = now + min_pause(heartbeat);
+        self.not_before = now + pause;
         self.state = State::Asking(Vec::new());
         Some(Duration::ZERO)
     }
@@ -120,6 +132,11 @@ impl Peers {
         }
     }
 
+    /// What those say of themselves who wait to be confirmed.
+    pub(super) fn claimants(&self) -> impl Iterator<Item = &PeerHello> {
+        self.claims.values().map(|claim| &claim.hello)
+    }
+
     /// Whether a connection waits until it is confirmed.
     #[must_use]
     pub fn is_claim(&self, connection: ConnectionId) -> bool {
@@ -140,7 +157,9 @@ impl Peers {
         let state = std::mem::take(&mut inquirer.state);
         // Another address of the same name may yet answer.
         if matches!(state, State::Asking(_)) && addresses.next(&inquirer.tried).is_none() {
-            self.on_seen(now, entry, if is_refused { Seen::Nobody } else { Seen::Silence });
+            let seen = if is_refused { Seen::Nobody } else { Seen::Silence };
+            inquirer.found = (seen, inquirer.as_of);
+            self.on_seen(now, entry, seen);
         }
         self.inquire_at(now, entry);
     }
@@ -150,25 +169,26 @@ impl Peers {
         let inquirer = &mut self.diallers[entry].inquirer;
         let tried = inquirer.tried.last().copied();
         let State::Asking(asked) = std::mem::take(&mut inquirer.state) else { return };
-        let is_answered = |hello: &PeerHello| {
-            (hello.node, hello.incarnation) == (answer.node, answer.incarnation)
+        let member = Member { id: answer.node, incarnation: answer.incarnation };
+        inquirer.found = (Seen::Node(member), inquirer.as_of);
+        self.on_answer_of(now, entry, member);
+        self.on_found_at(entry, member, answer.boot);
+        let is_answered = |Claim { hello, since }: &Claim| {
+            hello.member() == member
                 && asked.contains(&hello.dial)
+                && self.is_original(entry, member.id, *since)
         };
-        let answered = self.claims.iter().filter(|(_, hello)| is_answered(hello));
+        let answered = self.claims.iter().filter(|(_, claim)| is_answered(claim));
         let answered: Vec<ConnectionId> = answered.map(|(connection, _)| *connection).collect();
-        self.on_answer_of(now, entry, Member { id: answer.node, incarnation: answer.incarnation });
-        // A copy may answer where a member was once.
-        let is_there = self.may_answer(entry, answer.node);
-        let answered: Vec<ConnectionId> = if is_there { answered } else { Vec::new() };
         if let Some(address) = tried.filter(|_| !answered.is_empty()) {
-            let member = Member { id: answer.node, incarnation: answer.incarnation };
             self.note_way(entry, member);
-            let says_so = |id: &ConnectionId| self.claims[id].advertise == self.diallers[entry].entry.address;
+            let says_so =
+                |id: &ConnectionId| self.claims[id].hello.advertise == self.diallers[entry].entry.address;
             let is_new = self.is_member() && answered.iter().any(says_so);
             self.diallers[entry].on_confirmation(member, address, is_new);
         }
         for connection in answered {
-            let hello = self.claims.remove(&connection).expect("listed");
+            let hello = self.claims.remove(&connection).expect("listed").hello;
             let result = if hello.boot == answer.boot && answer.dials.contains(&hello.dial) {
                 self.effects.push(Effect::Admit(connection));
                 self.on_confirmed(now, entry, connection, hello)
@@ -193,7 +213,7 @@ impl Peers {
         hello: PeerHello,
     ) -> Result<(), Refusal> {
         let links = self.handshaken.values().map(|handshaken| &handshaken.hello);
-        let is_shown = links.chain(self.claims.values()).any(|other| other.dial == hello.dial);
+        let is_shown = links.chain(self.claimants()).any(|other| other.dial == hello.dial);
         if hello.dial == DialNumber::NONE || is_shown {
             let why = "its connection has no number: run the same version of kvstore on both nodes";
             return Err(self.not_confirmed(hello.node, why));
@@ -202,7 +222,7 @@ impl Peers {
             self.entry_of_claimed(&hello);
         }
         let (id, is_of_cluster) = (hello.node, hello.cluster.is_some());
-        self.claims.insert(connection, hello);
+        self.claims.insert(connection, Claim { hello, since: now });
         let at: Vec<usize> = (0..self.diallers.len()).filter(|entry| self.may_answer(*entry, id)).collect();
         if at.is_empty() {
             self.claims.remove(&connection);
@@ -275,14 +295,14 @@ impl Peers {
     /// Nobody has confirmed this claim in the time that there is for it.
     #[must_use]
     pub fn refusal_of_overdue(&self, claim: ConnectionId) -> Option<Refusal> {
-        let (id, own) = (self.claims.get(&claim)?.node, self.identity.node);
+        let (id, own) = (self.claims.get(&claim)?.hello.node, self.identity.node);
         let mut asked = (0..self.diallers.len()).filter(|entry| self.may_answer(*entry, id));
         let first = asked.next().map_or("any address", |entry| self.address(entry));
         let others = match asked.count() {
             0 => String::new(),
             others => format!(" or {others} more"),
         };
-        let moved_to = &self.claims.get(&claim)?.advertise;
+        let moved_to = &self.claims.get(&claim)?.hello.advertise;
         let noted = self.membership.row(id).map(|row| &row.address);
         let why = if noted.is_some_and(|noted| !noted.is_empty() && noted != moved_to) {
             let cure = match self.has_leader {
@@ -314,20 +334,45 @@ impl Peers {
         Refusal::new(RefusalReason::NotConfirmed, message)
     }
 
+    /// Asks at an entry, if a claim waits for that or a linked member says that it is there now.
     pub(super) fn inquire_at(&mut self, now: Instant, entry: usize) {
-        let is_wanted = self.claims.values().any(|hello| self.may_answer(entry, hello.node));
-        let Dialler { entry: at, addresses, inquirer, .. } = &mut self.diallers[entry];
-        if !is_wanted {
-            return inquirer.tried.clear();
+        if self.claimants().any(|hello| self.may_answer(entry, hello.node)) {
+            self.inquire(now, entry, min_pause(self.heartbeat));
+        } else if self.with_new_address().any(|hello| hello.advertise == self.address(entry)) {
+            self.inquire(now, entry, MAX_PAUSE);
+        } else {
+            self.diallers[entry].inquirer.tried.clear();
         }
+    }
+
+    /// A refusal does not say who refuses. Where the log has a member, that may be another node by now.
+    pub(super) fn ask_who_refuses(&mut self, now: Instant, entry: usize) {
+        if self.is_member() && self.is_missed_at(entry) {
+            self.inquire(now, entry, min_pause(self.heartbeat));
+        }
+    }
+
+    fn inquire(&mut self, now: Instant, entry: usize, pause: Duration) {
+        let Dialler { entry: at, addresses, inquirer, .. } = &mut self.diallers[entry];
         if addresses.begin_look_up(now) {
             self.effects.push(Effect::LookUp(at.address.clone()));
         }
         if !addresses.is_known() {
-            return; // the answer leads here again
+            // The answer of the name service leads here again, or else a timer.
+            if !addresses.is_looked_up() && !inquirer.is_busy() {
+                inquirer.state = State::Waiting;
+                self.effects.push(Effect::InquireAfter(entry, MAX_PAUSE));
+            }
+            return;
         }
-        match inquirer.begin(now, self.heartbeat) {
-            Some(Duration::ZERO) => self.effects.push(Effect::Inquire(entry)),
+        match inquirer.begin(now, pause) {
+            Some(Duration::ZERO) => {
+                let is_first_address = inquirer.tried.is_empty() || addresses.next(&inquirer.tried).is_none();
+                if is_first_address {
+                    inquirer.as_of = addresses.as_of(now);
+                }
+                self.effects.push(Effect::Inquire(entry));
+            }
             Some(pause) => self.effects.push(Effect::InquireAfter(entry, pause)),
             None => {}
         }
@@ -335,17 +380,17 @@ impl Peers {
 
     /// The dials that an entry may know of.
     fn claimed_at(&self, entry: usize) -> Vec<DialNumber> {
-        let claims = self.claims.values().filter(|hello| self.may_answer(entry, hello.node));
+        let claims = self.claimants().filter(|hello| self.may_answer(entry, hello.node));
         claims.map(|hello| hello.dial).take(Inquiry::MAX_DIALS).collect()
     }
 
     /// Whether a dial of this entry may lead to a node that others reach at `advertise`: not if `--peers`
     /// gives the entry to another one or has that address elsewhere, and not if another member was
-    /// found where this dial leads since this node started. Of members only what they say themselves counts: all
-    /// may have moved.
+    /// found where this dial leads since this node started. A member may always be where it says and where
+    /// the log has it, whatever `--peers` says.
     pub(super) fn may_lead_to(&self, entry: usize, node: NodeId, advertise: &str) -> bool {
         let dialler = &self.diallers[entry];
-        if self.is_let_in() && dialler.entry.address == advertise {
+        if self.is_let_in() && (dialler.entry.address == advertise || self.is_noted_at(entry, node)) {
             return true;
         }
         let found = dialler.found().filter(|found| self.is_member() && self.membership.has(*found));

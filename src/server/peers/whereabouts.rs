@@ -6,6 +6,12 @@
 //! a cable. Then the addresses of `--peers` count while no leader is known: after all nodes have moved at once, nothing else is
 //! left. Otherwise people must say where the member is (`kv_client member move`).
 //!
+//! What was found there a moment ago is not enough for a node that comes from elsewhere: a machine is often stopped to be
+//! cloned, and started again. So the address in the log is asked, and its name looked up, after that node has come.
+//!
+//! A member may also stay where it is and advertise another name. It is linked by the old one, and asked for at the new one
+//! until it answers there: then the leader notes that.
+//!
 //! An address in the log keeps nobody else away: whoever is not at its own may be at that of another member, which may
 //! have moved, too, or be dead.
 //!
@@ -16,7 +22,7 @@ use super::{Effect, Identity, Peers};
 use crate::server::config::PeerEntry;
 use crate::server::dialler::{Dialler, min_pause};
 use crate::time::{Duration, Instant};
-use crate::types::NodeId;
+use crate::types::{BootNumber, NodeId};
 use crate::wire::entry::Member;
 use crate::wire::hello::PeerHello;
 
@@ -53,14 +59,65 @@ const DOUBT: Duration = Duration::from_secs(2);
 impl Peers {
     /// Where else this node may be.
     pub(super) fn elsewhere(&self, id: NodeId) -> Elsewhere {
-        let at = (0..self.diallers.len()).filter(|entry| self.is_noted_at(*entry, id));
-        let of = |dialler: &Dialler| match dialler.seen {
+        let all = self.noted_for(id).map(|dialler| self.elsewhere_by(id, dialler.seen));
+        all.min().unwrap_or(Elsewhere::Anywhere)
+    }
+
+    /// The same, by what was seen at one address that the log has for it.
+    fn elsewhere_by(&self, id: NodeId, seen: Seen) -> Elsewhere {
+        match seen {
             Seen::Nobody => Elsewhere::Anywhere,
             Seen::Node(other) if other.id != id || !self.membership.has(other) => Elsewhere::Anywhere,
             Seen::Silence if !self.has_leader => Elsewhere::Listed,
             Seen::Unknown | Seen::Node(_) | Seen::Silence => Elsewhere::No,
+        }
+    }
+
+    /// The entries at which the log has a node.
+    fn noted_for(&self, id: NodeId) -> impl Iterator<Item = &Dialler> {
+        self.diallers.iter().filter(move |dialler| dialler.origin.noted.contains(&id))
+    }
+
+    /// Whether a node that came in at `since` and answers at this entry is the member, and no copy of it.
+    pub(super) fn is_original(&self, entry: usize, id: NodeId, since: Instant) -> bool {
+        let has_left = |dialler: &Dialler| {
+            let (seen, as_of) = dialler.inquirer.found;
+            as_of >= since && self.elsewhere_by(id, seen) == Elsewhere::Anywhere
         };
-        at.map(|entry| of(&self.diallers[entry])).min().unwrap_or(Elsewhere::Anywhere)
+        let is_expected = self.is_noted_at(entry, id) || self.diallers[entry].origin.is_listed;
+        self.may_answer(entry, id) && (is_expected || self.noted_for(id).all(has_left))
+    }
+
+    /// Linked members that advertise another address than the log has, and were not found there yet.
+    pub(super) fn with_new_address(&self) -> impl Iterator<Item = &PeerHello> {
+        let links = self.links.values().map(|link| &self.handshaken[link]);
+        let unchecked = links.filter(|link| !link.is_where_it_says).map(|link| &link.hello);
+        unchecked
+            .filter(|hello| self.membership.row(hello.node).is_some_and(|row| row.address != hello.advertise))
+    }
+
+    /// Asks for each of those at its new address.
+    pub(super) fn check_new_addresses(&mut self, now: Instant) {
+        for hello in self.with_new_address().cloned().collect::<Vec<_>>() {
+            if let Some(entry) = self.entry_of_claimed(&hello) {
+                self.inquire_at(now, entry);
+            }
+        }
+    }
+
+    /// This process has answered an inquiry at an entry, which may be its new address.
+    pub(super) fn on_found_at(&mut self, entry: usize, member: Member, boot: BootNumber) {
+        let Some(link) = self.links.get(&member).and_then(|link| self.handshaken.get_mut(link)) else {
+            return;
+        };
+        let PeerHello { advertise, levels, .. } = &link.hello;
+        if !link.is_where_it_says
+            && link.hello.boot == boot
+            && *advertise == self.diallers[entry].entry.address
+        {
+            link.is_where_it_says = true;
+            self.effects.push(Effect::Up(member, boot, advertise.clone(), *levels));
+        }
     }
 
     /// This node begins. The only voter asks at the addresses of `--peers`, and where the log has it, if that is elsewhere.
@@ -162,8 +219,7 @@ impl Peers {
             return;
         }
         if elsewhere == Elsewhere::Anywhere {
-            let claims: Vec<PeerHello> =
-                self.claims.values().filter(|hello| hello.node == id).cloned().collect();
+            let claims: Vec<PeerHello> = self.claimants().filter(|hello| hello.node == id).cloned().collect();
             for hello in claims {
                 self.entry_of_claimed(&hello);
             }
@@ -206,7 +262,7 @@ impl Peers {
                 Elsewhere::Listed | Elsewhere::Anywhere => {}
             }
             let says_so = |hello: &PeerHello| hello.node == node && hello.advertise == dialler.entry.address;
-            if self.claims.values().any(says_so) && !dialler.is_own() {
+            if self.claimants().any(says_so) && !dialler.is_own() {
                 return true;
             }
         }

@@ -37,6 +37,7 @@ fn hello(cluster: Option<ClusterId>, node: u64, incarnation: u64, boot: u64) -> 
         advertise: "127.0.0.1:1".to_owned(),
         met: Vec::new(),
         admitted: LogIndex(1),
+        has_moved: false,
         levels: Levels::OWN,
     }
 }

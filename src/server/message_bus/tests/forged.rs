@@ -13,6 +13,7 @@ fn hello_of(node: u64, boot: u64, dial: u64) -> PeerHello {
         advertise: "elsewhere:1".to_owned(),
         met: Vec::new(),
         admitted: crate::types::LogIndex(1),
+        has_moved: false,
         levels: Levels::OWN,
     }
 }

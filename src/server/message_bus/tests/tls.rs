@@ -221,6 +221,7 @@ fn certificate_of_another_node_or_a_user_is_refused_to_who_says_it_is_a_node() {
                 advertise: address(2).to_string(),
                 met: Vec::new(),
                 admitted: LogIndex::ZERO,
+                has_moved: false,
                 levels: Levels::OWN,
             };
             hello.encode(out);

@@ -245,9 +245,8 @@ fn member_from_another_address_is_asked_there_only_once_nobody_is_at_its_own() {
 #[test]
 fn copy_at_a_listed_address_is_no_link_while_the_member_is_at_its_own() {
     let mut peers = founded_behind_proxies(1);
-    peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap();
+    assert_eq!(reason(peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1))), RefusalReason::Early);
     assert_eq!(peers.link(member(2)), None);
-    assert!(peers.take_effects().contains(&Effect::Close(connection(1000))));
     let own = (0..9).find(|entry| peers.address(*entry) == "10.0.0.2:9").unwrap();
     peers.on_dial(own, connection(7));
     peers.on_hello(at(1), connection(7), Some(own), hello(2, 1)).unwrap();
@@ -265,7 +264,7 @@ fn members_whose_addresses_are_all_silent_find_each_other_by_the_list_unless_som
                 peers.on_dial_failed(at(1), entry, connection(entry as u32), Failure::Other);
             }
         }
-        peers.on_hello(at(2), connection(1000), Some(0), hello(2, 1)).unwrap();
+        assert_eq!(peers.on_hello(at(2), connection(1000), Some(0), hello(2, 1)).is_err(), has_leader);
         assert_eq!(peers.link(member(2)).is_some(), !has_leader);
     }
 }
@@ -415,4 +414,68 @@ fn member_that_comes_without_the_last_configuration_is_told_of_it_once() {
         peers.set_membership(at(2), moved(6));
         assert_eq!(told(&mut peers), 1, "its leader may have moved since it came");
     }
+}
+
+fn entry_at(peers: &Peers, address: &str) -> usize {
+    peers.diallers.iter().position(|dialler| dialler.entry.address == address).unwrap()
+}
+
+/// The inquiry that is due at an address is answered; without an answer, nobody listens there.
+fn answer_at(peers: &mut Peers, now: Instant, address: &str, answer: Option<Confirmation>) {
+    let entry = entry_at(peers, address);
+    peers.on_inquiry_timer(now, entry);
+    peers.on_inquire(entry);
+    peers.inquiry(entry);
+    answer.iter().for_each(|answer| peers.on_confirmation(now, entry, answer));
+    peers.on_inquiry_ended(now, entry, answer.is_none());
+}
+
+#[test]
+fn copy_whose_original_was_down_a_moment_ago_waits_until_that_was_asked_again() {
+    for is_back in [true, false] {
+        let mut peers = founded(1);
+        peers.on_dial_failed(at(0), 0, connection(1000), Failure::Refused);
+        peers.on_hello(at(100), connection(1), None, moved(2, 1)).unwrap();
+        answer_at(&mut peers, at(101), "10.0.9.2:9", Some(confirmation(2, 1, &[1])));
+        assert_eq!(peers.link(member(2)), None);
+        answer_at(&mut peers, at(102), "10.0.0.2:9", is_back.then(|| confirmation(2, 1, &[])));
+        answer_at(&mut peers, at(120), "10.0.9.2:9", Some(confirmation(2, 1, &[1])));
+        assert_eq!(peers.link(member(2)).is_some(), !is_back);
+    }
+}
+
+#[test]
+fn copy_whose_original_has_a_name_waits_until_that_was_looked_up_again() {
+    let rows = [(member(1), "10.0.0.1:9".to_owned()), (member(2), "two:9".to_owned())];
+    let mut peers = peers_at(1, Vec::new(), Configuration::founding(ClusterId(9), 1, rows));
+    let found = Ok(vec!["10.0.0.2:9".parse().unwrap()]);
+    peers.on_looked_up(at(0), "two:9", &found);
+    peers.on_hello(at(600), connection(1), None, moved(2, 1)).unwrap();
+    for (millis, is_linked) in [(601, false), (650, true)] {
+        answer_at(&mut peers, at(millis), "two:9", None);
+        answer_at(&mut peers, at(millis), "10.0.9.2:9", Some(confirmation(2, 1, &[1])));
+        assert_eq!(peers.link(member(2)).is_some(), is_linked);
+        peers.on_looked_up(at(millis + 1), "two:9", &found);
+    }
+}
+
+#[test]
+fn copy_of_a_member_that_the_log_does_not_know_yet_is_not_vouched_for() {
+    let mut peers = founded(1);
+    let vouched = [member(9)].into();
+    peers.set_membership(at(0), Membership { vouched, ..membership_of(&cluster_of(&[1, 2, 3])) });
+    let copy = PeerHello { admitted: LogIndex(50), has_moved: true, ..moved(9, 1) };
+    assert_eq!(reason(peers.on_hello(at(1), connection(1), None, copy)), RefusalReason::Early);
+    assert!(!peers.hello(connection(2)).has_moved);
+    peers.identity.advertise = "10.0.9.1:9".to_owned();
+    assert!(peers.hello(connection(2)).has_moved);
+}
+
+#[test]
+fn stranger_that_refuses_at_a_members_address_is_asked_who_it_is() {
+    let mut peers = founded(1);
+    peers.on_dial_failed(at(0), 0, connection(1000), Failure::Refusal);
+    assert_eq!(asked(&mut peers), ["10.0.0.2:9"]);
+    answer_at(&mut peers, at(1), "10.0.0.2:9", Some(confirmation(7, 1, &[])));
+    assert_eq!(peers.elsewhere(NodeId(2)), Elsewhere::Anywhere);
 }
