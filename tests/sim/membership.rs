@@ -9,6 +9,7 @@ use kvstore::wire::entry::{Configuration, Member};
 use kvstore::wire::peer::Message;
 
 use super::checker::violated;
+use super::pipe_plan::Mode;
 
 /// Who belongs to the cluster, who did, and whose disks are lost.
 #[derive(Default)]
@@ -182,7 +183,7 @@ impl MemberCounts {
     }
 
     /// What never happened.
-    pub(crate) fn missing(&self) -> Vec<&'static str> {
+    pub(crate) fn missing(&self, mode: Mode) -> Vec<&'static str> {
         let Self { configurations, votes_given, votes_taken, disks_lost, removals_learnt, .. } = *self;
         let named = [
             (configurations, "configuration committed"),
@@ -191,6 +192,12 @@ impl MemberCounts {
             (disks_lost, "disk lost"),
             (removals_learnt, "removal learnt"),
         ];
-        named.into_iter().filter(|(count, _)| *count == 0).map(|(_, name)| name).collect()
+        let of_bytes = [(self.moves, "move"), (self.copies, "copy"), (self.levels_raised, "level raised")];
+        named
+            .into_iter()
+            .chain(of_bytes.into_iter().filter(|_| mode == Mode::Bytes))
+            .filter(|(count, _)| *count == 0)
+            .map(|(_, name)| name)
+            .collect()
     }
 }

@@ -306,6 +306,8 @@ impl Plan {
             if self.pipes.mode == Mode::Bytes {
                 // Never both: a copy is told from its original by an address that leads to the original.
                 let of_places: &[Fault] = rng.pick(&[&[Fault::Move, Fault::WrongName][..], &[Fault::Copy]]);
+                // A client may be connected to one node under several of its names.
+                self.pipes.clients *= 4;
                 for fault in of_places {
                     self.faults.means.insert(*fault, rng.pick(&[ms(1_500), ms(6_000)]));
                 }

@@ -133,7 +133,7 @@ impl Stats {
         if self.disks.refusing == 0 && self.runs >= RUNS_WITH_ALL_OF_SNAPSHOTS {
             found.push("no request refused for want of space".to_owned());
         }
-        let missing = self.members.missing();
+        let missing = self.members.missing(mode);
         if !missing.is_empty() && self.members.counted >= TIME_WITH_ALL_OF_MEMBERS {
             found.push(format!("no {missing:?}"));
         }

@@ -27,6 +27,8 @@ pub(super) struct Watch {
     pub(super) late_in: u64,
     /// Its introduction: where it ends, and which boot of whom it names.
     pub(super) hello: Option<(u64, (Member, BootNumber))>,
+    /// It has sent a message.
+    is_link: bool,
     /// What it said as a leader: where that ends, and in which term it was.
     pub(super) as_leader: VecDeque<(u64, Term)>,
 }
@@ -87,6 +89,7 @@ impl State {
                     watch.hello = Some((end, (hello.member(), hello.boot)));
                 }
                 FrameKind::Message => {
+                    watch.is_link = true;
                     watch.as_leader.extend(leader_term(&frame.payload).map(|term| (end, term)))
                 }
                 _ => {}
@@ -103,8 +106,8 @@ impl State {
         }
     }
 
-    /// Whether a process talks to an older boot of another site than one that it knows: it has read
-    /// that one's introduction and, who was dialled only once that was confirmed, given its own.
+    /// Whether a process talks to an older boot of another site than one that it believes: it has read
+    /// that one's introduction, and has answered it or, if it has dialled, sent a message.
     fn is_outlived(&self, site: usize, to: usize, name: Connection, side: usize) -> bool {
         let boot_behind = |pipe: &Pipe, side: usize| {
             let (end, boot) = pipe.ends[1 - side].watch.hello?;
@@ -114,10 +117,11 @@ impl State {
         self.pipes.values().any(|pipe| {
             let mine = (0..2).find(|end| pipe.ends[*end].site == site && pipe.ends[1 - *end].site == to);
             mine.is_some_and(|end| {
-                let has_answered = pipe.ends[end].watch.hello.is_some();
+                let watch = &pipe.ends[end].watch;
+                let is_believed = if end == 0 { watch.is_link } else { watch.hello.is_some() };
                 let is_later =
                     boot_behind(pipe, end).is_some_and(|(other, boot)| other == member && here < boot);
-                !pipe.ends[end].is_gone && has_answered && is_later
+                !pipe.ends[end].is_gone && is_believed && is_later
             })
         })
     }
@@ -135,7 +139,15 @@ fn leader_term(payload: &Bytes) -> Option<Term> {
 impl Watch {
     pub(super) fn new() -> Self {
         let (blocked_in, late_in, hello, as_leader) = (None, 0, None, VecDeque::new());
-        Self { written: BytesMut::new(), opened: Default::default(), blocked_in, late_in, hello, as_leader }
+        Self {
+            written: BytesMut::new(),
+            opened: Default::default(),
+            blocked_in,
+            late_in,
+            hello,
+            is_link: false,
+            as_leader,
+        }
     }
 
     /// The next whole frame, and how much must have arrived for it to be read; so much was `written` in all.

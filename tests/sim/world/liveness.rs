@@ -225,8 +225,13 @@ impl World {
     /// Whether a client knows a node that is well: else nobody can help it.
     pub(super) fn knows_core(&self, client: usize) -> bool {
         let Phase::Liveness { core } = &self.phase else { return true };
+        self.knows_any(client, core)
+    }
+
+    /// Whether a client has the present address of one of these nodes.
+    pub(super) fn knows_any(&self, client: usize, nodes: &[usize]) -> bool {
         let members = self.clients.all[client].session.members();
-        members.iter().any(|member| core.iter().any(|node| self.advertise(*node) == member.address))
+        members.iter().any(|member| nodes.iter().any(|node| self.advertise(*node) == member.address))
     }
 
     /// In a healed cluster no request fails that began after it had settled.

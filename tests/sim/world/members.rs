@@ -45,7 +45,9 @@ impl World {
     /// of some of the voters.
     pub(super) fn peers_of(&mut self, node: usize) -> Vec<(usize, String)> {
         let machine = &self.nodes[node];
-        if !machine.peers.is_empty() && self.checker.membership.was_admitted(machine.member()) {
+        // A list that names only the node itself would make a cluster of one.
+        let names_others = machine.peers.iter().any(|(_, address)| *address != self.advertise(node));
+        if names_others && self.checker.membership.was_admitted(machine.member()) {
             return machine.peers.clone();
         }
         let mut all = self.members();
@@ -279,6 +281,14 @@ impl World {
             self.run_until(self.now + Duration::from_millis(20));
         }
         self.checker.membership.counts.settled_within = self.now.since(began);
+        // Clients that know no address of any member are started anew.
+        let members = self.members();
+        self.clients.workload.known = members.iter().map(|node| self.advertise(*node)).collect();
+        for client in 0..self.plan.clients.count {
+            if !self.knows_any(client, &members) {
+                self.end_client(client);
+            }
+        }
     }
 
     fn is_settled(&self) -> bool {

@@ -106,7 +106,7 @@ impl World {
                 self.ask_leader(MemberChange::Move { id: row.id, address: self.advertise(node) });
             }
         }
-        if self.now.since(led_at) > PATIENCE {
+        if self.now.since(led_at) > PATIENCE && now.rows().len() > 1 {
             self.correct_start_lines();
         }
     }
