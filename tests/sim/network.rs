@@ -1,5 +1,7 @@
 //! Ways between sites: nodes first, then clients. A message takes a while, is lost, or comes twice.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use kvstore::time::{Duration, Instant};
 use kvstore::wire::peer::Message;
@@ -14,6 +16,8 @@ pub(crate) struct Network {
     pub(crate) weather: Weather,
     /// In byte mode, the sockets.
     pub(crate) pipes: Pipes,
+    /// Pairs of nodes that had no link in common, and will try again.
+    pub(crate) to_meet: BTreeSet<(usize, usize)>,
     rng: Rng,
     sites: usize,
     /// How many reasons there are for which nothing gets from one site to another.
@@ -30,7 +34,7 @@ impl Network {
     pub(crate) fn new(sites: usize, weather: Weather, pipes: Pipes, rng: Rng) -> Self {
         let (blocked, last_arrival) = (vec![0; sites * sites], vec![Instant::ZERO; sites * sites]);
         let lag = vec![(Instant::ZERO, Duration::ZERO); sites * sites];
-        Self { weather, pipes, rng, sites, blocked, last_arrival, lag }
+        Self { weather, pipes, to_meet: BTreeSet::new(), rng, sites, blocked, last_arrival, lag }
     }
 
     fn way(&self, from: usize, to: usize) -> usize {

@@ -23,7 +23,7 @@ mod turns;
 pub(crate) mod wide;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BinaryHeap};
 
 use bytes::Bytes;
 use kvstore::client::session::LinkId;
@@ -65,8 +65,6 @@ pub(crate) struct World {
     phase: Phase,
     /// Every request is answered that begins later than this.
     settled_at: Instant,
-    /// Pairs of nodes that had no link in common, and will try again.
-    to_meet: BTreeSet<(usize, usize)>,
 }
 
 /// The random streams that belong to nobody else.
@@ -259,7 +257,6 @@ impl World {
             trace: Trace::new(is_printed),
             phase: Phase::Turmoil,
             settled_at: Instant::MAX,
-            to_meet: BTreeSet::new(),
             plan,
         };
         world.schedule_beginning();

@@ -114,6 +114,13 @@ impl World {
                 let client = self.streams.faults.index(self.plan.clients.count);
                 self.end_client(client);
             }
+            other => self.on_fault_of_members(other, node),
+        }
+    }
+
+    /// What changes the members, their addresses or their programs.
+    fn on_fault_of_members(&mut self, fault: Fault, node: usize) {
+        match fault {
             Fault::MemberCommand => self.command_members(),
             Fault::LostDisk => self.lose_disk(node),
             Fault::Move => self.move_nodes(node),

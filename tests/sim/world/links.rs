@@ -29,7 +29,7 @@ impl World {
 
     /// Two nodes that have no connection in common try to get one.
     pub(super) fn on_dial(&mut self, one: usize, other: usize) {
-        self.to_meet.remove(&(one.min(other), one.max(other)));
+        self.network.to_meet.remove(&(one.min(other), one.max(other)));
         let ends = [self.link_between(one, other), self.link_between(other, one)];
         if ends[0].is_some() && ends[0] == ends[1] {
             return;
@@ -126,7 +126,7 @@ impl World {
             let at = self.now + self.network.latency();
             self.queue.add(at, Event::Arrive { node: peer, process, input, other: 0 });
         }
-        if self.to_meet.insert((node.min(peer), node.max(peer))) {
+        if self.network.to_meet.insert((node.min(peer), node.max(peer))) {
             self.queue.add(self.now + REDIAL, Event::Dial { one: node, other: peer });
         }
     }
