@@ -78,6 +78,11 @@ pub enum CredentialError {
     /// The authority is no such thing.
     #[error("its authority cannot be used: {0}")]
     Authority(String),
+    /// No authority is left to believe.
+    #[error(
+        "its authority is in the list of revoked certificates beside it: put a file of another authority in its place"
+    )]
+    AuthorityRevoked,
 }
 
 impl Credential {
@@ -136,6 +141,9 @@ impl Credential {
         // Whoever has stolen its key need not show a certificate that is known here.
         let roots = believed.roots.iter().zip(is_revoked).filter(|(_, is_revoked)| !is_revoked);
         let believed = Arc::new(roots.map(|(root, _)| root.clone()).collect::<RootCertStore>());
+        if believed.is_empty() {
+            return Err(CredentialError::AuthorityRevoked);
+        }
         Self::new(certificate, expires, &chain, &key, believed, Arc::new(revoked))
     }
 
@@ -296,13 +304,11 @@ impl CredentialFiles {
     /// # Errors
     /// See [`CredentialError`].
     pub fn read(&mut self, now: i64) -> Result<Option<Credential>, CredentialError> {
-        let revoked = Texts::read_list(&self.path)?;
-        let pem = match self.last.revoked == revoked {
-            true => Texts::read_pem(&self.path)?,
-            // Who is revoked is kept out, whatever has become of the certificate beside the list.
-            false => self.last.pem.clone(),
-        };
-        let found = Texts { pem, revoked };
+        // A new list is taken first, by itself: who is revoked is kept out, whatever has become of the certificate.
+        let mut found = Texts { pem: self.last.pem.clone(), revoked: Texts::read_list(&self.path)? };
+        if found == self.last || matches!(found.parse(), Err(CredentialError::AuthorityRevoked)) {
+            found.pem = Texts::read_pem(&self.path)?;
+        }
         if self.last == found || self.found.as_ref() != Some(&found) {
             self.found = Some(found);
             return Ok(None);

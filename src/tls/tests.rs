@@ -526,6 +526,24 @@ fn files_are_used_again_once_they_have_changed_and_make_sense() {
 }
 
 #[test]
+fn files_whose_only_authority_was_revoked_can_be_replaced() {
+    let directory = tempfile::TempDir::new().unwrap();
+    let (path, list) = (directory.path().join("node-1.pem"), directory.path().join(Revoked::FILE));
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.distinguished_name.push(DnType::CommonName, "stolen");
+    params.serial_number = Some(0x4fa2.into());
+    let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
+    let stolen = Authority(CertifiedIssuer::self_signed(params, key).unwrap());
+    std::fs::write(&path, stolen.issue(NODE_1)).unwrap();
+    let (mut files, _) = CredentialFiles::open(path.clone(), NodeId(1)).unwrap();
+    std::fs::write(&list, "4fa2\n").unwrap();
+    assert!(matches!(read_twice(&mut files), Err(CredentialError::AuthorityRevoked)));
+    std::fs::write(&path, Authority::new().issue(NODE_1)).unwrap();
+    assert!(read_twice(&mut files).unwrap().unwrap().revoked().has("4fa2"));
+}
+
+#[test]
 fn files_that_are_being_copied_are_used_once_they_are_whole() {
     let (directory, authority) = (tempfile::TempDir::new().unwrap(), Authority::new());
     let (path, list) = (directory.path().join("node-1.pem"), directory.path().join(Revoked::FILE));
