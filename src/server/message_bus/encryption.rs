@@ -1,6 +1,6 @@
 //! Which connections speak TLS, and whom certificates let in.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use super::{MessageBus, Party};
 use crate::net::{ConnectionId, Socket};
@@ -25,8 +25,8 @@ pub struct Encryption {
     /// Whether plain text is taken where there is TLS, too. Whoever speaks it may do everything.
     pub(super) takes_plain: bool,
     /// The entries of `--peers` whose next dial is in plain text, while that is taken: a node that knows no TLS yet ends
-    /// the connection.
-    plain_next: BTreeSet<usize>,
+    /// the connection. For each, whether such a dial was made.
+    plain_next: BTreeMap<usize, bool>,
     /// Whether others than this machine may come in with plain text.
     is_exposed: bool,
     /// Why the files of the credential are not read anew, for `status`.
@@ -63,15 +63,20 @@ impl Encryption {
     }
 
     /// What a dial to an entry begins with, if it speaks TLS.
-    pub(super) fn dial(&self, entry: usize) -> Option<Tls> {
-        let credential = self.credential.as_ref().filter(|_| !self.plain_next.contains(&entry));
-        credential.map(Credential::dial_as_node)
+    pub(super) fn dial(&mut self, entry: usize) -> Option<Tls> {
+        if let Some(is_tried) = self.plain_next.get_mut(&entry) {
+            *is_tried = true;
+            return None;
+        }
+        self.credential.as_ref().map(Credential::dial_as_node)
     }
 
-    /// A dial to an entry has failed, by turns over TLS and in plain text.
+    /// A dial to an entry has failed. TLS and plain text are tried by turns, also if a dial and an inquiry fail together.
     pub(super) fn on_dial_failed(&mut self, entry: usize, failure: Failure) {
-        if !self.plain_next.remove(&entry) && self.takes_plain && failure == Failure::ClosedEarly {
-            self.plain_next.insert(entry);
+        if self.plain_next.get(&entry) == Some(&true) {
+            self.plain_next.remove(&entry);
+        } else if self.takes_plain && failure == Failure::ClosedEarly {
+            self.plain_next.insert(entry, false);
         }
     }
 
@@ -246,6 +251,23 @@ impl<S: Socket> MessageBus<S> {
         }
         if let Some(party) = self.dismiss(id) {
             self.on_parted(id, party, &CloseCause::Refusal);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plain_text_is_tried_once_however_many_dials_over_tls_failed_together() {
+        for together in 1..=3 {
+            let mut encryption = Encryption { takes_plain: true, ..Encryption::default() };
+            (0..together).for_each(|_| encryption.on_dial_failed(0, Failure::ClosedEarly));
+            assert!(encryption.plain_next.contains_key(&0));
+            encryption.dial(0);
+            encryption.on_dial_failed(0, Failure::Refusal);
+            assert!(encryption.plain_next.is_empty());
         }
     }
 }
