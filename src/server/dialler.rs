@@ -251,11 +251,13 @@ impl Dialler {
         self.is_other_way &= self.node != Some(node);
     }
 
-    /// A member answers that has another address in the log, where it is looked for first.
+    /// A member answers that has another address in the log, where it is looked for first. The dial is about to fail.
     pub(super) fn on_other_way(&mut self, node: Member) {
-        self.on_handshake(node);
+        self.node = Some(node);
         self.is_other_way = true;
-        self.state = State::Waiting;
+        if let Some(dial) = self.dial {
+            self.addresses.on_answered(dial.address);
+        }
     }
 
     /// There is a link to the node behind this entry, whoever dialled it.

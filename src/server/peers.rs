@@ -40,7 +40,6 @@ pub use self::list::warn_of_list;
 pub use self::members::Membership;
 use self::verification::Claim;
 pub use self::verification::Inquirer;
-use self::whereabouts::Elsewhere;
 pub use self::whereabouts::Seen;
 use super::addresses::LOOK_UP_PAUSE;
 use super::config::PeerEntry;
@@ -188,13 +187,12 @@ impl Peers {
         }
     }
 
-    /// Begins: dials every entry at which somebody is missed; a node alone founds at once.
+    /// Begins: dials every entry; a node alone founds at once.
     pub fn start(&mut self, now: Instant) {
         self.doubt_own_address(now);
-        let listed = self.diallers.len();
+        (0..self.diallers.len()).for_each(|entry| self.dial(now, entry));
         // Those that `--peers` lacks are dialled by this.
         self.place_members(now);
-        (0..listed).for_each(|entry| self.on_dial_timer(now, entry));
         self.found_if_ready();
     }
 
@@ -405,15 +403,7 @@ impl Peers {
         }
         self.may_link(entry, &hello)?;
         let Some(dialled) = entry else { return self.claim(now, connection, hello) };
-        if self.is_member()
-            && !self.is_noted_at(dialled, hello.node)
-            && self.elsewhere(hello.node) == Elsewhere::No
-        {
-            self.diallers[dialled].on_other_way(hello.member());
-            // The other end takes this connection for a link already, and must be told.
-            let message = format!("node {} is looked for at its address in the log first", hello.node);
-            return Err(Refusal::new(RefusalReason::Early, message));
-        }
+        self.check_place(dialled, hello.member())?;
         self.learn(dialled, &hello);
         if self.diallers[dialled].dial.is_some_and(|dial| dial.is_outdated) {
             self.effects.push(Effect::Hello(connection));

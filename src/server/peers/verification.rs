@@ -39,6 +39,8 @@ enum State {
     Waiting,
     /// About these.
     Asking(Vec<DialNumber>),
+    /// The answer is there, and its connection is about to end.
+    Answered,
 }
 
 /// The inquiries at one entry: one at a time, and a few in each heartbeat at most. More patience with
@@ -50,6 +52,8 @@ pub struct Inquirer {
     /// The addresses that were asked since there was somebody to ask about. Most often the first one settles it:
     /// while the node answers where it always did, nobody at another address of its name can pass for it.
     tried: Vec<SocketAddr>,
+    /// The last address gave no answer, and the name has more.
+    has_more_to_try: bool,
     /// What the present inquiry finds was true at this moment or later.
     as_of: Instant,
     /// What the last inquiry found, and the same moment for that.
@@ -154,9 +158,9 @@ impl Peers {
     /// An inquiry has ended, with or without an answer; `is_refused`: nobody listens there.
     pub fn on_inquiry_ended(&mut self, now: Instant, entry: usize, is_refused: bool) {
         let Dialler { addresses, inquirer, .. } = &mut self.diallers[entry];
-        let state = std::mem::take(&mut inquirer.state);
-        // Another address of the same name may yet answer.
-        if matches!(state, State::Asking(_)) && addresses.next(&inquirer.tried).is_none() {
+        let is_unanswered = matches!(std::mem::take(&mut inquirer.state), State::Asking(_));
+        inquirer.has_more_to_try = is_unanswered && addresses.next(&inquirer.tried).is_some();
+        if is_unanswered && !inquirer.has_more_to_try {
             let seen = if is_refused { Seen::Nobody } else { Seen::Silence };
             inquirer.found = (seen, inquirer.as_of);
             self.on_seen(now, entry, seen);
@@ -168,7 +172,7 @@ impl Peers {
     pub fn on_confirmation(&mut self, now: Instant, entry: usize, answer: &Confirmation) {
         let inquirer = &mut self.diallers[entry].inquirer;
         let tried = inquirer.tried.last().copied();
-        let State::Asking(asked) = std::mem::take(&mut inquirer.state) else { return };
+        let State::Asking(asked) = std::mem::replace(&mut inquirer.state, State::Answered) else { return };
         let member = Member { id: answer.node, incarnation: answer.incarnation };
         inquirer.found = (Seen::Node(member), inquirer.as_of);
         self.on_answer_of(now, entry, member);
@@ -334,13 +338,16 @@ impl Peers {
         Refusal::new(RefusalReason::NotConfirmed, message)
     }
 
-    /// Asks at an entry, if a claim waits for that or a linked member says that it is there now.
+    /// Asks at an entry, if a claim waits for that, a linked member says that it is there now, or a missing member may
+    /// be at another address of its name.
     pub(super) fn inquire_at(&mut self, now: Instant, entry: usize) {
         if self.claimants().any(|hello| self.may_answer(entry, hello.node)) {
             self.inquire(now, entry, min_pause(self.heartbeat));
         } else if self.with_new_address().any(|hello| hello.advertise == self.address(entry)) {
             self.inquire(now, entry, MAX_PAUSE);
-        } else {
+        } else if self.diallers[entry].inquirer.has_more_to_try && self.is_missed_at(entry) {
+            self.inquire(now, entry, min_pause(self.heartbeat));
+        } else if !self.diallers[entry].inquirer.is_busy() {
             self.diallers[entry].inquirer.tried.clear();
         }
     }

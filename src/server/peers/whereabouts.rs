@@ -24,7 +24,7 @@ use crate::server::dialler::{Dialler, min_pause};
 use crate::time::{Duration, Instant};
 use crate::types::{BootNumber, NodeId};
 use crate::wire::entry::Member;
-use crate::wire::hello::PeerHello;
+use crate::wire::hello::{PeerHello, Refusal, RefusalReason};
 
 /// What the last dial or inquiry at an entry found.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -76,6 +76,18 @@ impl Peers {
     /// The entries at which the log has a node.
     fn noted_for(&self, id: NodeId) -> impl Iterator<Item = &Dialler> {
         self.diallers.iter().filter(move |dialler| dialler.origin.noted.contains(&id))
+    }
+
+    /// Refuses a member that answers a dial at this entry, while it may still be where the log has it.
+    pub(super) fn check_place(&mut self, entry: usize, member: Member) -> Result<(), Refusal> {
+        let id = member.id;
+        if !self.is_member() || self.is_noted_at(entry, id) || self.elsewhere(id) != Elsewhere::No {
+            return Ok(());
+        }
+        self.diallers[entry].on_other_way(member);
+        // The other end takes this connection for a link already, and must be told.
+        let message = format!("node {id} is looked for at its address in the log first");
+        Err(Refusal::new(RefusalReason::Early, message))
     }
 
     /// Whether a node that came in at `since` and answers at this entry is the member, and no copy of it.

@@ -1,6 +1,7 @@
 //! Who says that it is a node is believed when that node owns up to the dial.
 
 use super::*;
+use crate::server::peers::whereabouts::Elsewhere;
 
 #[test]
 fn claim_waits_for_the_node_that_it_names_and_changes_nothing_meanwhile() {
@@ -159,8 +160,8 @@ fn node_owns_up_to_its_living_dials_only() {
 fn dial_passed_on_to_another_member_than_the_one_known_there_is_not_owned_up_to() {
     // Node 1 was met at entry 0; then somebody else has its address, and shows the redial to node 3.
     let mut peers = founded_behind_proxies(2);
-    peers.on_hello(at(0), connection(1000), Some(0), hello(1, 1)).unwrap();
-    peers.on_closed(at(1), connection(1000));
+    peers.on_hello(at(0), connection(1000), Some(0), hello(1, 1)).unwrap_err();
+    peers.on_dial_failed(at(1), 0, connection(1000), Failure::Refusal);
     peers.on_dial(0, connection(1002));
     let number = peers.hello(connection(1002)).dial;
     assert_eq!(peers.confirmation(&inquiry_of(3, "else:3", &[number])).dials, []);
@@ -478,4 +479,39 @@ fn stranger_that_refuses_at_a_members_address_is_asked_who_it_is() {
     assert_eq!(asked(&mut peers), ["10.0.0.2:9"]);
     answer_at(&mut peers, at(1), "10.0.0.2:9", Some(confirmation(7, 1, &[])));
     assert_eq!(peers.elsewhere(NodeId(2)), Elsewhere::Anywhere);
+}
+
+#[test]
+fn stranger_that_refuses_is_asked_at_each_address_of_the_members_name() {
+    let rows = [(member(1), "10.0.0.1:9".to_owned()), (member(2), "two:9".to_owned())];
+    let mut peers = peers_at(1, Vec::new(), Configuration::founding(ClusterId(9), 1, rows));
+    let found: Vec<SocketAddr> = ["[::2]:9", "10.0.0.2:9"].map(|address| address.parse().unwrap()).into();
+    peers.on_looked_up(at(0), "two:9", &Ok(found.clone()));
+    let entry = entry_at(&peers, "two:9");
+    peers.ask_who_refuses(at(0), entry);
+    let mut tried = BTreeSet::new();
+    for millis in [100, 200] {
+        assert_eq!(asked(&mut peers), ["two:9"]);
+        tried.insert(peers.on_inquire(entry));
+        peers.on_inquiry_ended(at(millis), entry, true);
+    }
+    assert_eq!(tried, found.into_iter().collect());
+    assert!(asked(&mut peers).is_empty());
+}
+
+#[test]
+fn inquiry_that_was_answered_late_does_not_count_as_silence_when_it_ends() {
+    let mut peers = founded(1);
+    peers.on_hello(at(0), connection(1), None, moved(2, 1)).unwrap();
+    answer_at(&mut peers, at(100), "10.0.0.2:9", Some(confirmation(7, 1, &[])));
+    assert_eq!(peers.diallers[0].seen, Seen::Node(member(7)));
+}
+
+#[test]
+fn listed_address_at_which_a_member_was_refused_is_dialled_again_after_a_pause() {
+    let mut peers = founded_behind_proxies(1);
+    peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap_err();
+    peers.take_effects();
+    peers.on_dial_failed(at(0), 0, connection(1000), Failure::Refusal);
+    assert!(matches!(peers.take_effects()[..], [Effect::DialAfter(0, pause)] if pause > Duration::ZERO));
 }
