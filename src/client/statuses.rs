@@ -80,7 +80,7 @@ fn status_at(address: String, timeout: Duration, tls: Option<Credential>) -> Res
     client.status().map(|reply| reply.value).map_err(|_| client.session.first_trouble())
 }
 
-/// One view of each node, by id.
+/// One view of each node, by id; and of each copy of one.
 fn views(answers: &Answers) -> Vec<NodeView> {
     // Where each node of a cluster is said to be. There is more than one cluster if somebody mixed them up.
     let mut told: BTreeMap<(ClusterId, NodeId), BTreeSet<&str>> = BTreeMap::new();
@@ -106,8 +106,21 @@ fn views(answers: &Answers) -> Vec<NodeView> {
         }),
     });
     let mut views: Vec<NodeView> = members.chain(others).collect();
+    for (address, answer) in answers {
+        let Some(status) = answer.as_ref().ok().filter(|status| status.cluster.is_ok()) else { continue };
+        if !views.iter().flat_map(|view| &view.status).any(|shown| is_same_process(shown, status)) {
+            let (id, address) = (Some(status.id), address.clone());
+            views.push(NodeView { id, address, status: Ok(status.clone()), misdirected: None });
+        }
+    }
     views.sort_by_key(|view| (view.id.is_none(), view.id));
     views
+}
+
+/// A node may answer under several names, but advertises one address.
+fn is_same_process(one: &NodeStatus, other: &NodeStatus) -> bool {
+    let own = [one, other].map(|status| status.members.iter().find(|member| member.id == status.id));
+    (&one.cluster, one.id) == (&other.cluster, other.id) && !matches!(own, [Some(a), Some(b)] if a != b)
 }
 
 /// The view of a member that is `told` to be at these addresses. `None` if a node in no cluster has taken its

@@ -40,6 +40,7 @@ pub use self::list::warn_of_list;
 pub use self::members::Membership;
 use self::verification::Claim;
 pub use self::verification::Inquirer;
+use self::whereabouts::Doubt;
 pub use self::whereabouts::Seen;
 use super::addresses::LOOK_UP_PAUSE;
 use super::config::PeerEntry;
@@ -137,8 +138,7 @@ pub struct Peers {
     reached: BTreeMap<Member, Reached>,
     /// Members whose link was lost, and the boot behind it, until it is known what became of it.
     suspects: BTreeMap<Member, BootNumber>,
-    /// This node may be a copy, and asks about that until then at most.
-    doubt_until: Option<Instant>,
+    doubt: Doubt,
     meeting: Meeting,
     random: StdRng,
     effects: Vec<Effect>,
@@ -181,7 +181,7 @@ impl Peers {
             claims: BTreeMap::new(),
             links: BTreeMap::new(),
             suspects: BTreeMap::new(),
-            doubt_until: None,
+            doubt: Doubt::None,
             random: StdRng::from_seed(seed),
             effects: Vec::new(),
         }

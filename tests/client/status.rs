@@ -44,7 +44,8 @@ fn status_is_a_table_that_lines_up() {
 #[test]
 fn status_asks_a_member_whose_address_only_another_node_knows() {
     let with = |id, members: Vec<MemberAddress>| {
-        node(move |status| (status.id, status.members) = (NodeId(id), members.clone()))
+        let role = if id == 1 { RoleName::Leader } else { RoleName::Follower };
+        node(move |status| (status.id, status.role, status.members) = (NodeId(id), role, members.clone()))
     };
     let nobody = bound();
     let gone = address_of(&nobody);
@@ -56,7 +57,7 @@ fn status_asks_a_member_whose_address_only_another_node_knows() {
     assert_eq!((status, stdout.lines().count()), (0, 6), "{stdout}{stderr}");
     assert_eq!(stdout.lines().next(), Some("node 1 leads; node 3 is unreachable (connection refused)"));
     assert_eq!(rows[4], ["3", &gone, "unreachable"]);
-    assert_eq!(rows[5], ["4", &fourth.address, "leader"]);
+    assert_eq!(rows[5], ["4", &fourth.address, "follower"]);
 }
 
 #[test]

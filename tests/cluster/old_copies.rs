@@ -11,10 +11,12 @@ use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Options};
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, free_ports};
-use crate::setup::{Ending, client_of, founded, founded_with, kv, program, run};
+use crate::cluster::{Cluster, free_ports, list_of_others};
+use crate::setup::{
+    CALM, Ending, client_of, eventually, founded, founded_with, kv, program, run, with_options,
+};
 
-/// That of [`CALM`](crate::setup::CALM).
+/// That of [`CALM`].
 const HEARTBEAT: Duration = Duration::from_millis(200);
 
 fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
@@ -142,6 +144,10 @@ fn copy_of_a_node_that_runs_is_refused_beside_it_in_both_logs() -> Result<()> {
     let is_told = |line: &String| line.contains("refuses this node") && line.contains(said);
     ensure!(lines.map_while(Result::ok).any(|line| is_told(&line)));
     cluster.wait_until_whole()?;
+    let mut status = Command::new(env!("CARGO_BIN_EXE_kv_client"));
+    status.args(["--port", &format!("{},{}", cluster.port(0), port[0].number()), "status"]);
+    let status = run(status, b"")?;
+    ensure!(status.text().contains("node 2 runs twice"), "{status:?}");
     Ok(())
 }
 
@@ -190,5 +196,40 @@ fn only_voter_that_is_reached_under_another_name_is_no_copy_of_itself() -> Resul
     renamed.args(["--advertise", &format!("localhost:{}", cluster.port(0))]);
     cluster.start_as(0, renamed)?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
+    Ok(())
+}
+
+#[test]
+fn copy_from_the_time_of_one_voter_ends_if_it_asks_the_others_and_else_is_shown() -> Result<()> {
+    let mut cluster =
+        Cluster::new(program(), 3, |node, ports| with_options(list_of_others(node, &ports[..1]), &CALM))?;
+    cluster.start(0)?;
+    ensure!(kv(&cluster, 0, "put key old")?.status == 0);
+    kill(&mut cluster, 0)?;
+    let old = cluster.directory().join("old");
+    copy(&cluster.data(0), &old)?;
+    (0..3).try_for_each(|node| cluster.start(node))?;
+    for words in ["member add 2 --wait", "member add 3 --wait"] {
+        ensure!(kv(&cluster, 0, words)?.status == 0);
+    }
+    wait_until_told(&cluster, 0)?;
+    kill(&mut cluster, 0)?;
+    exchange(&cluster, 0, &old)?;
+
+    let mut asking = cluster.command(0);
+    asking.args(["--peers", &cluster.endpoint(1)]);
+    let ended = run(asking, b"")?;
+    ensure!(ended.status == 1 && ended.stderr.contains("is an old copy"), "{ended:?}");
+    ensure!(!ended.stderr.contains("elected leader"), "{ended:?}");
+
+    let since = Instant::now();
+    cluster.start(0)?;
+    for node in 0..3 {
+        cluster.wait_for_line(node, since, |line| line.contains("stop node 1 at once"))?;
+    }
+    let status = eventually("both leaders in the status", || {
+        kv(&cluster, 1, "status").ok().filter(|status| status.stderr.contains("both lead"))
+    })?;
+    ensure!(status.status == 1, "{status:?}");
     Ok(())
 }

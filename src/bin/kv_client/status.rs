@@ -23,7 +23,7 @@ const FIELDS: [&str; 9] =
 pub(crate) struct ClusterView<'a> {
     nodes: &'a [NodeView],
     clusters: BTreeSet<ClusterId>,
-    /// The newest term's leader, if the nodes belong to one cluster.
+    /// The newest term's leader, if the nodes belong to one cluster that is not split.
     leader: Option<NodeId>,
     term: Term,
     /// The leader's commit index, or the highest if it does not answer.
@@ -37,7 +37,8 @@ impl<'a> ClusterView<'a> {
             statuses().filter_map(|status| status.cluster.clone().ok()).collect();
         let term = statuses().map(|status| status.term).max().unwrap_or(Term::ZERO);
         let of_term = || statuses().filter(|status| status.term == term);
-        let leader = of_term().find_map(|status| status.leader).filter(|_| clusters.len() == 1);
+        let leader = of_term().find_map(|status| status.leader);
+        let leader = leader.filter(|_| clusters.len() == 1 && rivals(nodes).is_none());
         let leads = of_term().find(|status| status.role == RoleName::Leader);
         let commit = leads.or(statuses().max_by_key(|status| status.commit));
         Self { nodes, clusters, leader, term, commit: commit.map_or(LogIndex(0), |status| status.commit) }
@@ -104,9 +105,14 @@ impl<'a> ClusterView<'a> {
         match (self.clusters.len(), self.leader) {
             (0, _) => format!("there is no cluster yet: {}", waits.next().map_or("", String::as_str)),
             (1, Some(leader)) => format!("node {leader} leads"),
-            (1, None) => {
-                "no leader is known: a majority of the nodes must run and reach each other".to_owned()
-            }
+            (1, None) => match rivals(self.nodes) {
+                Some([one, other]) => format!(
+                    "the nodes at {one} and {other} both lead: stop at once every node whose directory was put back from a copy"
+                ),
+                None => {
+                    "no leader is known: a majority of the nodes must run and reach each other".to_owned()
+                }
+            },
             (clusters, _) => format!("these nodes belong to {clusters} clusters: name those of one"),
         }
     }
@@ -114,6 +120,13 @@ impl<'a> ClusterView<'a> {
     /// What is wrong with a node.
     fn remark(&self, node: &NodeView) -> Option<String> {
         let NodeView { id, address, status, misdirected } = node;
+        let seat = |node: &NodeView| Some((node.status.as_ref().ok()?.cluster.clone().ok()?, node.id?));
+        if let Some((cluster, id)) = seat(node)
+            && let Some(first) = self.nodes.iter().find(|other| seat(other) == Some((cluster, id)))
+            && first.address != *address
+        {
+            return Some(format!("node {id} runs twice, at {} and {address}: stop the copy", first.address));
+        }
         match (id, status) {
             (_, Ok(status)) if status.cluster.is_err() && !self.clusters.is_empty() => {
                 let is_member = |other: &NodeStatus| other.members.iter().any(|member| member.id == status.id);
@@ -175,6 +188,14 @@ impl<'a> ClusterView<'a> {
             }
         }
     }
+}
+
+/// The addresses of two leaders of which neither will give way: they have the same term, or one knows no other member.
+fn rivals(nodes: &[NodeView]) -> Option<[&str; 2]> {
+    let answers = nodes.iter().filter_map(|node| Some((node.address.as_str(), node.status.as_ref().ok()?)));
+    let mut leaders = answers.filter(|(_, status)| status.role == RoleName::Leader);
+    let ((here, one), (there, other)) = (leaders.next()?, leaders.next()?);
+    (one.term == other.term || one.members.len() == 1 || other.members.len() == 1).then_some([here, there])
 }
 
 /// What a node's disk has left, and whether that is less than it keeps in reserve.

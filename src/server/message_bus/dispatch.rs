@@ -121,6 +121,8 @@ impl<S: Socket> MessageBus<S> {
                 self.on_peer_hello(id, Some(entry), payload);
             }
             (Party::Dialled(_) | Party::Peer, FrameKind::Refusal) => self.on_refusal(id, payload),
+            // The dial of the same address is refused, too, and logs why.
+            (Party::Inquiring(_), FrameKind::Refusal) => self.close(id, &CloseCause::Refusal),
             (Party::Unknown, FrameKind::Inquiry) => self.on_inquiry(id, payload),
             (Party::Inquiring(entry), FrameKind::Confirmation) => {
                 let entry = *entry;

@@ -240,6 +240,7 @@ impl<S: Socket> MessageBus<S> {
     }
 
     pub(super) fn on_refusal(&mut self, id: ConnectionId, payload: Bytes) {
+        let mut as_old_copy = None;
         let (reason, message) = match decode_all(payload, Refusal::decode) {
             Ok(refusal) => {
                 let party = self.hub.get(id).map(|connection| &connection.party);
@@ -257,6 +258,9 @@ impl<S: Socket> MessageBus<S> {
                 self.inbox.extend(refusal.removed.filter(|_| may_remove).map(Inbound::Removed));
                 let is_unsupported = refusal.reason == RefusalReason::Level && is_of_cluster;
                 self.inbox.extend(is_unsupported.then(|| Inbound::Unfit(refusal.line())));
+                if matches!(refusal.reason, RefusalReason::OldBoot | RefusalReason::OldCopy) && may_remove {
+                    as_old_copy = Some(refusal.line());
+                }
                 (Some(refusal.reason), refusal.line())
             }
             Err(error) => (None, format!("for a reason that cannot be read ({error})")),
@@ -271,6 +275,9 @@ impl<S: Socket> MessageBus<S> {
         };
         self.log_refusal(reason, line);
         self.close(id, &CloseCause::Refusal);
+        if let Some(line) = as_old_copy {
+            self.peers.on_refused_as_old_copy(line);
+        }
     }
 
     pub(super) fn on_message(&mut self, id: ConnectionId, payload: Bytes) {

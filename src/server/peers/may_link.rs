@@ -1,6 +1,7 @@
 //! Who may be linked to at all, and why not.
 
 use super::Peers;
+use super::whereabouts::Doubt;
 use crate::server::config::PeerEntry;
 use crate::wire::entry::{Forgotten, Member};
 use crate::wire::hello::{PeerHello, Refusal, RefusalReason};
@@ -11,6 +12,9 @@ impl Peers {
         if hello.node == self.identity.node {
             let message = format!("id {} is this node's own: give each node its own --id", hello.node);
             return Err(Refusal::new(RefusalReason::DuplicateId, message));
+        }
+        if self.doubt == Doubt::Confirmed {
+            return Err(self.refusal_by_old_copy());
         }
         self.belongs(hello, entry)?;
         self.check_memory(hello)?;
@@ -126,6 +130,10 @@ impl Peers {
             // Whoever has no entry yet is let in once nothing can undo it.
             None if self.membership.has_for_good(member) => Ok(()),
             Some(_) if self.membership.has(member) => Ok(()),
+            // Nobody is admitted without the only voter, so it has forgotten that. Anybody can say so: it goes on.
+            Some(_) if hello.admitted > self.membership.since && self.is_sure_only_voter() => {
+                Err(self.refusal_of_forgotten(member))
+            }
             // An older configuration says nothing of who came later: then the word of a member counts, and that of
             // `--peers`. While this node was away, all whom it knows may have left. A member's word would let in a copy,
             // too, so it counts only for a node that is where its own log has it.
@@ -142,6 +150,19 @@ impl Peers {
             Some(_) => Err(self.removal_of(member)),
             None => Err(self.refusal_of_newcomer(member)),
         }
+    }
+
+    fn is_sure_only_voter(&self) -> bool {
+        self.membership.configurations.len() == 1 && self.membership.is_only_voter(self.identity.member())
+    }
+
+    fn refusal_of_forgotten(&self, member: Member) -> Refusal {
+        let own = self.identity.node;
+        let message = format!(
+            "node {member} says that it has joined the cluster, and node {own}, its only voter, knows nothing of that: if \
+             the directory of node {own} was put back from a copy, stop node {own} at once, for it serves old data"
+        );
+        Refusal::new(RefusalReason::Contradiction, message)
     }
 
     fn removal_of(&self, member: Member) -> Refusal {

@@ -48,6 +48,11 @@ impl Membership {
         self.configurations.last()?.row(id)
     }
 
+    /// Whether this member is a majority by itself, in the last configuration.
+    pub(super) fn is_only_voter(&self, member: Member) -> bool {
+        self.configurations.last().is_some_and(|last| last.voters().eq([member]))
+    }
+
     /// Whether the first directory of this node that comes is let in.
     pub(super) fn awaits(&self, member: Member) -> bool {
         self.row(member.id).is_some_and(MemberRow::is_awaited) && !self.has(member)
@@ -172,7 +177,7 @@ impl Peers {
         let may_lead_to =
             |member: Member| !self.links.contains_key(&member) && self.elsewhere(member.id) > Elsewhere::No;
         let is_of_use = dialler.origin.is_members() || dialler.origin.is_listed && others.any(may_lead_to);
-        let is_asked = dialler.origin.is_listed && self.doubt_until.is_some();
+        let is_asked = dialler.origin.is_listed && self.is_in_doubt();
         self.membership.admission.is_none() || is_of_use || is_asked
     }
 

@@ -51,6 +51,17 @@ pub(super) enum Elsewhere {
     Anywhere,
 }
 
+/// Whether this node itself is a copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Doubt {
+    /// Nothing says so.
+    None,
+    /// It may be, and asks about that until then at most.
+    Until(Instant),
+    /// A member has refused it as an old copy.
+    Confirmed,
+}
+
 /// More entries than this are not kept of nodes that only say where they are.
 const MAX_CLAIMED: usize = 16;
 /// How long the only voter waits for an answer from where it was before.
@@ -135,9 +146,8 @@ impl Peers {
     /// This node begins. The only voter asks at the addresses of `--peers`, and where the log has it, if that is elsewhere.
     pub(super) fn doubt_own_address(&mut self, now: Instant) {
         let own = self.identity.member();
-        let last = self.membership.configurations.last();
-        let last = last.filter(|last| last.voters().eq([own]));
-        let Some(address) = last.and_then(|last| last.row(own.id)).map(|row| row.address.clone()) else {
+        let row = self.membership.row(own.id).filter(|_| self.membership.is_only_voter(own));
+        let Some(address) = row.map(|row| row.address.clone()) else {
             return;
         };
         let Identity { node, advertise, .. } = &self.identity;
@@ -149,7 +159,7 @@ impl Peers {
                 self.diallers.push(Dialler::new(PeerEntry { node: None, address }));
             }
         }
-        self.doubt_until = Some(now + DOUBT);
+        self.doubt = Doubt::Until(now + DOUBT);
     }
 
     /// Whether this node may yet turn out to be a copy of one that runs. Until that is known it must not lead.
@@ -157,14 +167,42 @@ impl Peers {
         let is_open = |dialler: &Dialler| matches!(dialler.seen, Seen::Unknown | Seen::Silence);
         let mut asked = self.diallers.iter().filter(|dialler| dialler.origin.is_listed);
         let is_open = asked.any(is_open);
-        self.doubt_until = self.doubt_until.filter(|until| now < *until && is_open);
-        self.doubt_until.is_some()
+        if matches!(self.doubt, Doubt::Until(until) if until <= now || !is_open) {
+            self.doubt = Doubt::None;
+        }
+        self.doubt != Doubt::None
+    }
+
+    /// Whether this node is still asking if it is a copy.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        matches!(self.doubt, Doubt::Until(_))
+    }
+
+    /// A node of the cluster refuses this one as an old copy, with this line. From now on it links to nobody: with others
+    /// who do not know that, such as more copies, it could be a majority. The only voter is one without links, so it ends.
+    pub fn on_refused_as_old_copy(&mut self, line: String) {
+        self.doubt = Doubt::Confirmed;
+        if self.membership.is_only_voter(self.identity.member()) {
+            self.effects.push(Effect::End(line));
+        }
+        for (node, connection) in self.links.clone() {
+            self.drop_link(connection, node, self.refusal_by_old_copy());
+        }
+    }
+
+    /// What this node tells others once it knows that it is an old copy.
+    pub(super) fn refusal_by_old_copy(&self) -> Refusal {
+        let Identity { node, advertise, .. } = &self.identity;
+        let message = format!(
+            "node {node} at {advertise} was refused as an old copy, and takes no part: its log names the cure"
+        );
+        Refusal::new(RefusalReason::Contradiction, message)
     }
 
     /// A node has answered at this entry that has the same directory, or is this very one.
     pub(super) fn on_twin(&mut self, entry: usize) {
         let is_other = self.diallers[entry].dial.is_some_and(|dial| !dial.leads_here);
-        if is_other && self.doubt_until.is_some() {
+        if is_other && self.is_in_doubt() {
             let (node, address) = (self.identity.node, self.address(entry));
             self.effects.push(Effect::End(format!(
                 "node {node} runs at {address} with the same data directory, so this is a copy, or what that was copied from, \
@@ -217,7 +255,7 @@ impl Peers {
     #[must_use]
     pub fn advice_on_silence(&self) -> Option<&'static str> {
         match self.has_leader {
-            _ if !self.is_member() || self.doubt_until.is_some() => None,
+            _ if !self.is_member() || self.is_in_doubt() => None,
             true => Some("trying again"),
             false => {
                 Some("trying again; if addresses have changed, start the nodes with the new ones in --peers")

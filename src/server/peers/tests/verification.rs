@@ -515,3 +515,14 @@ fn listed_address_at_which_a_member_was_refused_is_dialled_again_after_a_pause()
     peers.on_dial_failed(at(0), 0, connection(1000), Failure::Refusal);
     assert!(matches!(peers.take_effects()[..], [Effect::DialAfter(0, pause)] if pause > Duration::ZERO));
 }
+
+#[test]
+fn node_that_was_refused_as_an_old_copy_ends_its_links_and_takes_no_more() {
+    let mut peers = founded(1);
+    peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap();
+    peers.on_refused_as_old_copy("node 3 says so".to_owned());
+    assert!(peers.take_effects().contains(&Effect::Down(member(2))));
+    assert!(come_in(&mut peers, at(9_000), 1, hello(2, 1)).is_err());
+    assert!(peers.on_hello(at(9_000), connection(1001), Some(1), hello(3, 1)).is_err());
+    assert_eq!(peers.connections().count(), 0);
+}
