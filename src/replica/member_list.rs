@@ -162,8 +162,14 @@ pub(super) fn what_comes(
 
 /// The same where nothing changes.
 pub(super) fn so_already(now: &Configuration, facts: &Facts, change: &MemberChange) -> String {
-    let start = start_line(now, facts, now, change);
-    ["it is so already".to_owned()].into_iter().chain(start).collect::<Vec<_>>().join(". ")
+    let more = match change {
+        // The id may be mistyped.
+        MemberChange::Remove { ids, .. } if ids.iter().all(|id| now.row(*id).is_none()) => {
+            Some(format!("Not among the members: {}", nodes_in_words(ids)))
+        }
+        _ => start_line(now, facts, now, change),
+    };
+    ["it is so already".to_owned()].into_iter().chain(more).collect::<Vec<_>>().join(". ")
 }
 
 /// How the node is started that a change waits for, if it waits for one. It asks these members to be let in, and learns of

@@ -28,7 +28,7 @@ pub struct WriteError {
 #[derive(Debug, Error)]
 pub enum OpenError {
     /// Another process has it open.
-    #[error("{path} is in use by {}: stop it, or choose another directory (--data-dir)", process(*.pid))]
+    #[error("{path} is in use by {}: stop that first; a second node needs a --data-dir of its own", process(*.pid))]
     Locked {
         /// The directory.
         path: String,

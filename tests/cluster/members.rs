@@ -204,7 +204,7 @@ fn changes_that_would_stop_the_cluster_are_refused_with_the_cure() -> Result<()>
     check_refused(&cluster, "promote 9", "9")?;
     check_refused(&cluster, "replace 30 2", "there is no node 30")?;
     let absent = change(&cluster, 0, "remove 9")?;
-    ensure!(absent.text().contains("it is so already"), "{absent:?}");
+    ensure!(absent.text().contains("it is so already. Not among the members: node"), "{absent:?}");
     let waited = kv(&cluster, 0, "--json --timeout-ms 500 member add 4 --wait")?;
     ensure!(waited.status == 1 && waited.json()["error"] == "timed_out", "nobody came: {waited:?}");
     change(&cluster, 0, "add 5 --read-only")?;
