@@ -47,7 +47,10 @@ pub enum TlsError {
         "it does not speak TLS there: start the node with --tls, or use neither --tls nor KVSTORE_TLS here"
     )]
     Plain,
-    /// The rules of TLS are broken, or there is no version or cipher that both ends know.
+    /// There is no version or cipher that both ends know.
+    #[error("the other end must speak TLS 1.3, with X25519 or P-256 ({0:?})")]
+    Incompatible(rustls::PeerIncompatible),
+    /// The rules of TLS are broken.
     #[error("TLS failed: {0}")]
     Protocol(rustls::Error),
 }
@@ -58,6 +61,7 @@ impl From<rustls::Error> for TlsError {
             rustls::Error::AlertReceived(alert) => Self::Refused(in_words(alert)),
             rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => Self::Plain,
             rustls::Error::InvalidCertificate(error) => Self::Certificate(verifier::take_reason(&error)),
+            rustls::Error::PeerIncompatible(why) => Self::Incompatible(why),
             error => Self::Protocol(error),
         }
     }

@@ -83,6 +83,12 @@ pub enum CredentialError {
         "its authority is in the list of revoked certificates beside it: put a file of another authority in its place"
     )]
     AuthorityRevoked,
+    /// A running node would lose all its links and clients by it.
+    #[error(
+        "it has none of the authorities that are believed so far: add the certificate of the old authority to its end or, \
+         if all nodes change at once, restart them"
+    )]
+    OtherAuthority,
 }
 
 impl Credential {
@@ -313,10 +319,20 @@ impl CredentialFiles {
             self.found = Some(found);
             return Ok(None);
         }
+        if self.last.revoked.is_some() && found.revoked.is_none() {
+            let why = "it is gone: copy it anew, or restart the node to let in again whom it named";
+            return Err(CredentialError::Revoked(why.to_owned()));
+        }
         let credential = found.parse()?;
         self.check_owner(&credential)?;
         if self.last.pem != found.pem {
             check_time(credential.certificate(), now)?;
+            // By the new list: an authority that is revoked need not be kept.
+            let before = Texts { pem: self.last.pem.clone(), revoked: found.revoked.clone() }.parse();
+            let is_kept = |root| credential.believed.roots.contains(root);
+            if before.as_ref().is_ok_and(|before| !before.believed.roots.iter().any(is_kept)) {
+                return Err(CredentialError::OtherAuthority);
+            }
         }
         self.last = found;
         Ok(Some(credential))

@@ -500,7 +500,7 @@ fn files_are_used_again_once_they_have_changed_and_make_sense() {
     let certificate = |pem: &str| pem.find("-----BEGIN CERTIFICATE").unwrap();
     let unfit = format!("{}{}", &second[..certificate(&second)], &first[certificate(&first)..]);
     let mut foreign = [NODE_2, ALICE, "kvstore://test/node/1"].map(|name| authority.issue(name)).to_vec();
-    foreign.push(authority.issue_until(NODE_1, 2025));
+    foreign.extend([authority.issue_until(NODE_1, 2025), Authority::new().issue(NODE_1)]);
     for wrong in
         ["", &second[..second.len() / 2], &unfit].into_iter().chain(foreign.iter().map(String::as_str))
     {
@@ -523,6 +523,8 @@ fn files_are_used_again_once_they_have_changed_and_make_sense() {
         assert!(read_twice(&mut files).is_err(), "nobody who is in it may be let in by mistake: {wrong:?}");
         assert!(Credential::read(&path).is_err());
     }
+    std::fs::remove_file(&list).unwrap();
+    assert!(read_twice(&mut files).is_err(), "nor by a list that is gone");
 }
 
 #[test]

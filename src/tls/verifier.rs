@@ -35,7 +35,12 @@ pub(super) fn take_reason(error: &CertificateError) -> String {
 
 fn cause(error: &CertificateError) -> String {
     match error {
-        CertificateError::Other(OtherError(cause)) => cause.to_string(),
+        CertificateError::Other(OtherError(cause)) => match cause.to_string().as_str() {
+            "CaUsedAsEndEntity" => "it is an authority's; take a user's file (`kvstore certs user`)",
+            "EndEntityUsedAsCa" => "its signer is no authority; take a file that was made for this cluster",
+            other => other,
+        }
+        .to_owned(),
         error => error.to_string(),
     }
 }

@@ -217,6 +217,8 @@ fn browser_without_a_certificate_sees_the_cluster_through_a_door_of_kv_client() 
     ensure!(lines.any(|line| line.is_ok_and(|line| line == reader)), "others could read it");
     let state = lines.find(|line| line.as_ref().is_ok_and(|line| line.contains("\"role\":\"leader\"")));
     ensure!(state.is_some(), "no state came");
+    let mut answers = (1..100).flat_map(|other| ask(&format!("/events?of=127.0.0.1:{other}")));
+    ensure!(answers.any(|text| text.starts_with("HTTP/1.1 503 ")), "it opens ports without end");
     Ok(())
 }
 
@@ -252,14 +254,12 @@ fn without_a_certificate_nothing_is_reached_but_one_word_for_probes() -> Result<
     let (cluster, files) = secured(1)?;
     ensure!(kv_as(&cluster, files.path(), "boss", "put secret 1234")?.status == 0);
     let port = cluster.port(0);
-    for (path, status) in [
-        ("/livez", "200 OK"),
-        ("/readyz", "200 OK"),
-        ("/", "403 Forbidden"),
-        ("/metrics", "403 Forbidden"),
-        ("/status", "403 Forbidden"),
-        ("/events", "403 Forbidden"),
-    ] {
+    let (_, table) = include_str!("../../docs/operations.md")
+        .split_once("### Without a certificate")
+        .context("no table")?;
+    for path in ["/livez", "/readyz", "/", "/metrics", "/status", "/events"] {
+        let row = table.lines().find(|row| row.contains(&format!("`{path}`"))).context(path)?;
+        let status = row.rsplit('`').nth(1).context(path)?;
         let answer = anonymous(port, format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
         let answer = String::from_utf8(answer)?;
         let (head, body) = answer.split_once("\r\n\r\n").with_context(|| format!("{path}: {answer:?}"))?;

@@ -24,6 +24,8 @@ use crate::terminal::{reader_may_leave, stdout};
 /// Nodes that are watched tell something every second.
 const PATIENCE: Duration = Duration::from_secs(5);
 const MAX_HEAD_BYTES: usize = 8 << 10;
+/// Each address takes a port and a thread, and any program on this machine may name one.
+const MAX_ADDRESSES: usize = 64;
 
 /// What the browser finds at the door.
 struct Door {
@@ -79,10 +81,12 @@ fn let_in(
 impl Door {
     fn serve(self: &Arc<Self>, browser: &mut TcpStream) -> io::Result<()> {
         match read_request(browser)? {
-            Some((_, Some(node))) => {
-                let news = self.news_of(node)?;
-                answer(browser, &format!("307 Temporary Redirect\r\nLocation: http://{news}/events"), "")
-            }
+            Some((_, Some(node))) => match self.news_of(node) {
+                Ok(news) => {
+                    answer(browser, &format!("307 Temporary Redirect\r\nLocation: http://{news}/events"), "")
+                }
+                Err(error) => answer(browser, "503 Service Unavailable", &error.to_string()),
+            },
             Some((request, None)) => self.pass_on(&self.nodes, &request, browser),
             None => answer(browser, "404 Not Found", "here are / and /events, for browsers on this machine"),
         }
@@ -93,6 +97,9 @@ impl Door {
         let mut news = self.news.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(address) = news.get(&node) {
             return Ok(*address);
+        }
+        if news.len() == MAX_ADDRESSES {
+            return Err(io::Error::other("too many addresses were asked for: start `kv_client view` again"));
         }
         let (listener, address) = listen()?;
         news.insert(node.clone(), address);

@@ -128,6 +128,10 @@ impl CertsFlags {
             Command::List => self.list(out),
             Command::Renew { name } if name == "authority" => self.renew_authority(out),
             Command::Renew { name } => self.renew(name, out),
+            Command::Revoke { which } if which == "authority" => bail!(
+                "the authority cannot revoke itself: make another one with `kvstore certs --dir NEW init`, and change over \
+                 to it as docs/operations.md tells"
+            ),
             Command::Revoke { which } => self.revoke(which, out),
         }
     }
@@ -172,6 +176,10 @@ impl CertsFlags {
         let made = authority.issue(&identity, hosts, life)?;
         folder.add(&name_of(&identity), &made)?;
         self.tell(&made.certificate, &before, "made", out)?;
+        let list = self.dir.join(Revoked::FILE);
+        if matches!(identity.who(), Who::Node(_)) && list.exists() {
+            writeln!(out, "Copy {} beside it, or the node lets in whoever was revoked.", list.display())?;
+        }
         warn_of_end(&authority, out)
     }
 
@@ -189,7 +197,11 @@ impl CertsFlags {
         let made = authority.issue(&before.certificate.identity, &before.hosts, before.life())?;
         folder.replace(name, &made)?;
         self.tell(&made.certificate, &still_valid, "renewed", out)?;
-        writeln!(out, "Copy it over the old file: a node takes it within seconds, without a restart.")?;
+        let takes = match before.certificate.identity.who() {
+            Who::Node(_) => "a node takes it within seconds, without a restart",
+            Who::User { .. } => "a client takes it at its next start",
+        };
+        writeln!(out, "Copy it over the old file: {takes}.")?;
         warn_of_end(&authority, out)
     }
 
