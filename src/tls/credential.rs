@@ -85,8 +85,8 @@ pub enum CredentialError {
     AuthorityRevoked,
     /// A running node would lose all its links and clients by it.
     #[error(
-        "it has none of the authorities that are believed so far: add the certificate of the old authority to its end or, \
-         if all nodes change at once, restart them"
+        "it has none of the authorities that are believed so far: change the authority in the four steps of \
+         docs/operations.md or, if all nodes and users change at once, restart the nodes"
     )]
     OtherAuthority,
 }
@@ -310,18 +310,21 @@ impl CredentialFiles {
     /// # Errors
     /// See [`CredentialError`].
     pub fn read(&mut self, now: i64) -> Result<Option<Credential>, CredentialError> {
+        let list = Texts::read_list(&self.path)?;
+        let is_list_gone = list.is_none() && self.last.revoked.is_some();
         // A new list is taken first, by itself: who is revoked is kept out, whatever has become of the certificate.
-        let mut found = Texts { pem: self.last.pem.clone(), revoked: Texts::read_list(&self.path)? };
+        let mut found =
+            Texts { pem: self.last.pem.clone(), revoked: list.or_else(|| self.last.revoked.clone()) };
         if found == self.last || matches!(found.parse(), Err(CredentialError::AuthorityRevoked)) {
             found.pem = Texts::read_pem(&self.path)?;
+        }
+        if is_list_gone && self.last == found {
+            let why = "it is gone: copy it anew, or restart the node to let in again whom it named";
+            return Err(CredentialError::Revoked(why.to_owned()));
         }
         if self.last == found || self.found.as_ref() != Some(&found) {
             self.found = Some(found);
             return Ok(None);
-        }
-        if self.last.revoked.is_some() && found.revoked.is_none() {
-            let why = "it is gone: copy it anew, or restart the node to let in again whom it named";
-            return Err(CredentialError::Revoked(why.to_owned()));
         }
         let credential = found.parse()?;
         self.check_owner(&credential)?;

@@ -524,7 +524,9 @@ fn files_are_used_again_once_they_have_changed_and_make_sense() {
         assert!(Credential::read(&path).is_err());
     }
     std::fs::remove_file(&list).unwrap();
-    assert!(read_twice(&mut files).is_err(), "nor by a list that is gone");
+    assert!(files.read(NOW).is_err(), "nor by a list that is gone");
+    std::fs::write(&path, &first).unwrap();
+    assert!(read_twice(&mut files).unwrap().expect("renewed all the same").revoked().has("beef"));
 }
 
 #[test]
