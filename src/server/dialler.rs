@@ -290,7 +290,8 @@ impl Dialler {
             return false;
         }
         self.state = State::Waiting;
-        self.failures == 0
+        // A second name of a member waits: its dial could displace the link to the address in the log, and then be refused.
+        self.failures == 0 && (!self.is_other_way || self.origin.is_members())
     }
 
     /// The dial, or its handshake, failed; after which pause to dial again. There is none before an address that
@@ -424,6 +425,13 @@ mod tests {
         let (mut dialler, _) = linked();
         assert!(dialler.on_link_lost(true));
         assert!(dialler.is_waiting());
+    }
+
+    #[test]
+    fn second_name_of_a_member_is_not_redialled_at_once() {
+        let (mut dialler, _) = dialler();
+        dialler.on_other_way(MEMBER);
+        assert!(!dialler.on_link_lost(true) && dialler.is_waiting());
     }
 
     #[test]

@@ -73,7 +73,8 @@ impl Encryption {
 
     /// A dial to an entry has failed. TLS and plain text are tried by turns, also if a dial and an inquiry fail together.
     pub(super) fn on_dial_failed(&mut self, entry: usize, failure: Failure) {
-        if self.plain_next.get(&entry) == Some(&true) {
+        // Where nobody listens, the next process may know TLS.
+        if self.plain_next.get(&entry) == Some(&true) || failure == Failure::Refused {
             self.plain_next.remove(&entry);
         } else if self.takes_plain && failure == Failure::ClosedEarly {
             self.plain_next.insert(entry, false);
@@ -258,6 +259,14 @@ impl<S: Socket> MessageBus<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn node_that_was_down_is_dialled_over_tls_first() {
+        let mut encryption = Encryption { takes_plain: true, ..Encryption::default() };
+        encryption.on_dial_failed(0, Failure::ClosedEarly);
+        encryption.on_dial_failed(0, Failure::Refused);
+        assert!(encryption.plain_next.is_empty());
+    }
 
     #[test]
     fn plain_text_is_tried_once_however_many_dials_over_tls_failed_together() {
