@@ -19,8 +19,8 @@
 //! | `Written` | the result | the result |
 //! | `NotLeader`, `NoLeader`, `NoCluster`, `LeadershipLost` | ask on | ask on |
 //! | `Busy` | ask again after a longer pause | the same |
-//! | `TooLarge`, `Malformed`, `TransferFailed`, `NoSpace`, `Members`, `MembersMoved` | that refusal, definite | unknown |
-//! | `SequenceReused`, `Forbidden` | that refusal, definite | the same |
+//! | `TooLarge`, `Malformed`, `TransferFailed`, `NoSpace`, `Members`, `MembersMoved`, `Forbidden` | that refusal, definite | unknown |
+//! | `SequenceReused` | that refusal, definite | the same |
 //! | `SessionExpired` of an unused id, own | once: a new session, ask on; then definite | the same |
 //! | `SessionExpired` of an unused id, given | that refusal, definite | the same |
 //! | `SessionExpired` otherwise, own | once: a new session, ask on; then definite | unknown |
@@ -31,7 +31,7 @@
 //!
 //! `SequenceReused` speaks for all copies: the number has a result, and it is that of another write. Had any
 //! copy of this one been applied, the result would be its own; and none will be, since a number has one result.
-//! So does `Forbidden`: all copies were sent with the same certificate.
+//! `Forbidden` does not: after `Client::set_tls`, connections may have certificates with different rights.
 //!
 //! A new session is safe after `SessionExpired`, though the write changes its name: no copy under the old name was
 //! applied, or it would have been found, and an id that is found expired can never open a session again. Of an unused
@@ -195,7 +195,7 @@ pub(super) fn meaning_of(
         Refused::NoSpace(message) => definite(Error::NoSpace(message.clone())),
         Refused::Members(message) => definite(Error::Members(message.clone())),
         Refused::MembersMoved => definite(Error::MembersMoved),
-        Refused::Forbidden(message) => Verdict::End(Error::Forbidden(message.clone())),
+        Refused::Forbidden(message) => definite(Error::Forbidden(message.clone())),
         Refused::SequenceReused => Verdict::End(Error::SequenceReused),
         Refused::SessionExpired { unused: false, .. } if doubt_of_session => {
             unknown(UnknownReason::SessionExpired)
@@ -240,7 +240,7 @@ mod tests {
             (Refused::Malformed(message()), ["definite", "unknown", "definite", "unknown"]),
             (Refused::TransferFailed(message()), ["definite", "unknown", "definite", "unknown"]),
             (Refused::NoSpace(message()), ["definite", "unknown", "definite", "unknown"]),
-            (Refused::Forbidden(message()), ["definite"; 4]),
+            (Refused::Forbidden(message()), ["definite", "unknown", "definite", "unknown"]),
             (Refused::SequenceReused, ["definite"; 4]),
             (expired(true), ["renew", "renew", "definite", "definite"]),
             (expired(false), ["renew", "unknown", "unknown", "unknown"]),

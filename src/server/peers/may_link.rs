@@ -130,7 +130,8 @@ impl Peers {
             // Whoever has no entry yet is let in once nothing can undo it.
             None if self.membership.has_for_good(member) => Ok(()),
             Some(_) if self.membership.has(member) => Ok(()),
-            // Nobody is admitted without the only voter, so it has forgotten that. Anybody can say so: it goes on.
+            // Nobody is admitted without the only voter, so this node looks like an old copy. It only warns,
+            // because a stranger could forge this hello.
             Some(_) if hello.admitted > self.membership.since && self.is_sure_only_voter() => {
                 Err(self.refusal_of_forgotten(member))
             }

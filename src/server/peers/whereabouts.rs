@@ -179,7 +179,7 @@ impl Peers {
     }
 
     /// A node of the cluster refuses this one as an old copy, with this line. From now on it links to nobody: with others
-    /// who do not know that, such as more copies, it could be a majority. The only voter is one without links, so it ends.
+    /// who do not know that, such as more copies, it could be a majority. The only voter could lead alone, so it ends.
     pub fn on_refused_as_old_copy(&mut self, line: String) {
         self.doubt = Doubt::Confirmed;
         if self.membership.is_only_voter(self.identity.member()) {
