@@ -148,11 +148,11 @@ fn who_was_revoked_is_refused_and_a_renewed_node_goes_on_without_a_restart() -> 
     made(files.path(), "revoke writer")?;
     cluster.wait_for_line(0, since, |line| line.contains("was replaced, and is used from now on"))?;
     fs::write(files.path().join("certs/writer.pem"), kept)?;
-    let refused = eventually("a refusal", || {
-        kv_as(&cluster, files.path(), "writer", "put app/a 2 --timeout-ms 1000")
-            .ok()
-            .filter(|put| put.status != 0)
+    // The node may have read its own file before the list was written.
+    eventually("a refusal", || {
+        kv_as(&cluster, files.path(), "writer", "get app/a").ok().filter(|get| get.status != 0)
     })?;
+    let refused = kv_as(&cluster, files.path(), "writer", "put app/a 2")?;
     ensure!(refused.status == 4 && refused.stderr.contains("of writer was revoked"), "{refused:?}");
     let get = kv_as(&cluster, files.path(), "boss", "get app/a")?;
     ensure!(get.text() == "1\n", "{get:?}");
@@ -189,8 +189,10 @@ fn client_whose_certificate_ends_goes_on_with_another_one() -> Result<()> {
     let mut client = Client::connect(options.with_tls(Credential::read(&file)?))?;
     client.put("app/a", "1")?;
     made(files.path(), "revoke writer")?;
-    let refused = eventually("a refusal", || client.put("app/a", "2").err())?;
-    ensure!(matches!(refused, Error::Barred(_)), "{refused:?}");
+    // By reads: the outcome of a write that is under way when the node closes the connection is unknown.
+    eventually("a refusal", || client.get("app/a").err())?;
+    let refused = client.put("app/a", "2");
+    ensure!(matches!(refused, Err(Error::Barred(_))), "{refused:?}");
     made(files.path(), "user writer --can write:app/")?;
     client.set_tls(Credential::read(&file)?);
     client.put("app/a", "3")?;
