@@ -38,9 +38,14 @@ impl Hash64 {
         let (words, rest) = bytes.as_chunks::<8>();
         let start = self.number(bytes.len() as u64);
         let hash = words.iter().fold(start, |hash, word| hash.number(u64::from_le_bytes(*word)));
-        let mut last = [0; 8];
-        last[..rest.len()].copy_from_slice(rest);
-        if rest.is_empty() { hash } else { hash.number(u64::from_le_bytes(last)) }
+        if rest.is_empty() {
+            return hash;
+        }
+        // The rest as a word, filled up with zeroes. A copy of unknown length would be a call.
+        hash.number(match bytes.last_chunk() {
+            Some(last) => u64::from_le_bytes(*last) >> (64 - 8 * rest.len()),
+            None => rest.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte)),
+        })
     }
 
     /// Takes in 0, or 1 and the bytes.
@@ -72,6 +77,17 @@ mod tests {
         assert_eq!(Hash64::new(1).finish(), 0xAE00_5A7F_4119_3FF1);
         let hash = Hash64::new(1).number(2).bytes(b"a key of 19 bytes..").option(None);
         assert_eq!(hash.finish(), 0x30F5_5DBA_E2BC_3C7F);
+    }
+
+    #[test]
+    fn bytes_of_any_length_go_in_as_words_filled_up_with_zeroes() {
+        for length in 0..=24_u8 {
+            let mut bytes: Vec<u8> = (1..=length).collect();
+            let hash = Hash64::new(1).bytes(&bytes);
+            bytes.resize(bytes.len().next_multiple_of(8), 0);
+            let words = bytes.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word));
+            assert_eq!(hash.0, words.fold(Hash64::new(1).number(length.into()), Hash64::number).0);
+        }
     }
 
     #[test]

@@ -69,11 +69,13 @@ impl Reader {
     }
 
     /// Ends the reading: `Err` if bytes are left over.
+    #[inline]
     pub fn finish(self) -> Result<(), DecodeError> {
         if self.bytes.is_empty() { Ok(()) } else { Err(DecodeError::Trailing(self.bytes.len())) }
     }
 
     /// Takes exactly `count` bytes as they are.
+    #[inline]
     pub fn take(&mut self, count: usize) -> Result<Bytes, DecodeError> {
         if count > self.bytes.len() {
             return Err(DecodeError::Truncated { needed: count, left: self.bytes.len() });
@@ -96,16 +98,19 @@ impl Reader {
     }
 
     /// Takes one byte.
+    #[inline]
     pub fn u8(&mut self) -> Result<u8, DecodeError> {
         self.number::<1>().map(|[byte]| byte)
     }
 
     /// Takes four bytes, little-endian.
+    #[inline]
     pub fn u32(&mut self) -> Result<u32, DecodeError> {
         Ok(LittleEndian::read_u32(&self.number::<4>()?))
     }
 
     /// Takes eight bytes, little-endian.
+    #[inline]
     pub fn u64(&mut self) -> Result<u64, DecodeError> {
         Ok(LittleEndian::read_u64(&self.number::<8>()?))
     }
@@ -125,6 +130,7 @@ impl Reader {
     }
 
     /// Takes a `u32` length of at most `limit`, then that many bytes.
+    #[inline]
     pub fn byte_string(&mut self, what: &'static str, limit: usize) -> Result<Bytes, DecodeError> {
         let length = self.u32()? as usize;
         if length > limit {
