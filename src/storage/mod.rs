@@ -313,10 +313,10 @@ impl<D: Disk> Storage<D> {
         self.write(|wal, disk, _| wal.mark_synced(disk))
     }
 
-    /// Has the disk make the log's next segment, unless one is ready or being made. To be called long before it is
-    /// needed; an [`Event`] tells if there is no room for it.
+    /// Has the disk make the log's next segment, unless one is ready or being made, or the log has hardly grown since
+    /// the start. To be called in every turn; an [`Event`] tells if there is no room for it.
     pub fn prepare_segment(&mut self) {
-        if self.wal.spares().len() == 0 {
+        if self.wal.wants_spare() {
             self.wal.spares().expect_one();
             let part_bytes = self.wal.spares().part_bytes();
             self.begin(Work::MakeSpare { part_bytes });

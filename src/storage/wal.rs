@@ -30,6 +30,9 @@ use crate::wire::Writer;
 pub(super) const UNFINISHED_SEGMENT: &str = "large.tmp";
 /// The size of a segment where no spare is ready.
 const SMALL_BYTES: u64 = 1 << 20;
+/// After a start no spare is made until the log has grown by this much, or has no more than this left. Starts come together with
+/// elections and changes of members, whose syncs would wait for those of the spare.
+const GROWTH_BYTES: usize = 128 << 10;
 
 /// The name of a segment's file.
 pub(super) fn segment_name(segment: u64) -> String {
@@ -140,6 +143,8 @@ pub(super) struct Wal<F> {
     /// A page of zeroes, but for the last marker at its beginning. They are all of one length.
     marker_page: Vec<u8>,
     spares: Spares,
+    /// The offset in the active segment from which on a spare is wanted.
+    spare_wanted_from: usize,
     /// All segments, the active one last.
     held: VecDeque<Held>,
 }
@@ -169,7 +174,9 @@ impl<F> Wal<F> {
     ) -> Self {
         assert!(synced <= chain.last, "record {synced} is durable, but the last is {}", chain.last);
         let marker_page = vec![0; PAGE_BYTES];
-        Self { options, active, chain, synced, marked: synced, marker_page, spares, held }
+        let nearly_full = (active.header.size_bytes as usize).saturating_sub(GROWTH_BYTES);
+        let spare_wanted_from = nearly_full.min(active.offset + GROWTH_BYTES);
+        Self { options, active, chain, synced, marked: synced, marker_page, spares, spare_wanted_from, held }
     }
 
     /// What the operator chose.
@@ -185,6 +192,11 @@ impl<F> Wal<F> {
     /// The spares, those that the disk is making included.
     pub(super) fn spares(&mut self) -> &mut Spares {
         &mut self.spares
+    }
+
+    /// Whether it is time to make a spare.
+    pub(super) fn wants_spare(&self) -> bool {
+        self.spares.len() == 0 && self.active.offset >= self.spare_wanted_from
     }
 
     /// What segments to come have taken of the disk.
@@ -278,6 +290,7 @@ impl<F> Wal<F> {
         let segment = self.active.header.segment + 1;
         let opening = Opening { options: self.options, segment, chain: self.chain, synced: self.synced };
         self.spares.on_roll();
+        self.spare_wanted_from = 0;
         let (active, chain) = opening.begin(disk, &mut self.spares, summary, Some(record))?;
         if self.options.sync {
             (self.synced, self.marked) = (chain.last, chain.last);

@@ -123,6 +123,9 @@ fn with_small_disks(nodes: &[usize]) -> Result<Option<(Cluster, Vec<SmallDisk>)>
     }
     (0..3).try_for_each(|node| cluster.start(node))?;
     cluster.wait_until_whole()?;
+    // A log that grows has its next segment prepared, which takes room.
+    cluster.client()?.put("ballast", vec![7; 200 << 10])?;
+    eventually("a spare", || disks.iter().all(|disk| disk.0.join("spare.wal").exists()).then_some(()))?;
     Ok(Some((cluster, disks)))
 }
 
@@ -130,8 +133,6 @@ fn with_small_disks(nodes: &[usize]) -> Result<Option<(Cluster, Vec<SmallDisk>)>
 fn nodes_on_full_disks_refuse_writes_say_so_and_heal_by_themselves() -> Result<()> {
     let Some((mut cluster, disks)) = with_small_disks(&[0, 1])? else { return Ok(()) };
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
-    // Until the next segment is prepared, which takes room.
-    eventually("a spare", || disks.iter().all(|disk| disk.0.join("spare.wal").exists()).then_some(()))?;
     let since = Instant::now();
     disks.iter().try_for_each(|disk| disk.fill(4 << 20))?;
     for node in [0, 1] {
@@ -163,7 +164,6 @@ fn nodes_on_full_disks_refuse_writes_say_so_and_heal_by_themselves() -> Result<(
 fn follower_whose_log_finds_no_room_ends_and_comes_back_well() -> Result<()> {
     let Some((mut cluster, disks)) = with_small_disks(&[2])? else { return Ok(()) };
     let disk = &disks[0];
-    eventually("a spare", || disk.0.join("spare.wal").exists().then_some(()))?;
     disk.fill(0)?;
     let since = Instant::now();
     let client = &mut cluster.client()?;

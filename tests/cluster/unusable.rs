@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use crate::cluster::Cluster;
 use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
-use crate::setup::{Ended, eventually, founded, kv, kv_client, prepared, program, run};
+use crate::setup::{Ended, founded, kv, kv_client, prepared, program, run};
 
 /// Every name that a node gives to a file of its own.
 const NAMES: [&str; 9] = [
@@ -214,7 +214,6 @@ fn file_system_that_goes_over_to_reading_alone_ends_the_node_which_comes_back_wi
     cluster.start(0)?;
     cluster.wait_until_whole()?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
-    eventually("a spare", || place.join("spare.wal").exists().then_some(()))?;
     let since = Instant::now();
     disk.remount("abort")?;
     // It cannot be stored, so it is not acknowledged; whether the next start finds it is another matter.

@@ -57,9 +57,24 @@ fn marker_is_written_once_after_a_sync_and_never_synced() {
 }
 
 #[test]
+fn next_segment_of_a_log_that_grows_little_between_starts_is_made_just_before_it_is_needed() {
+    let disk = SimDisk::new(1);
+    let options = Options { segment_bytes: 1 << 20, ..SMALL };
+    open(&disk, options).0.persist(&founding().batch()).unwrap();
+    for index in 2..=10 {
+        let (mut storage, _) = open(&disk, options);
+        storage.persist(&commands_of(index, 100 << 10).batch()).unwrap();
+        storage.prepare_segment();
+        assert_eq!(disk.names().contains(&"spare.wal".to_owned()), index == 10, "{index}");
+    }
+}
+
+#[test]
 fn next_segment_is_made_once_and_synced_in_parts() {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk, Options { segment_bytes: 1 << 20, ..SMALL });
+    storage.persist(&founding().batch()).unwrap();
+    storage.persist(&commands_of(2, 128 << 10).batch()).unwrap();
     disk.set_fault(Fault::None);
     storage.prepare_segment();
     assert_eq!(disk.operations().1, 4, "a sync of the log need not wait for all of it");
@@ -79,9 +94,9 @@ fn log_whose_next_segment_is_not_ready_goes_on_in_a_small_one() {
     let (mut storage, mut model) = open(&disk, options);
     let wake: Wake = Arc::new(|| {});
     storage.start_workers(&wake).unwrap();
-    storage.prepare_segment();
     for turn in [founding()].into_iter().chain((2..14).map(|index| commands_of(index, 512 << 10))) {
         storage.persist(&turn.batch()).unwrap();
+        storage.prepare_segment();
         model.apply(&turn);
     }
     let sizes = |disk: &SimDisk| {
