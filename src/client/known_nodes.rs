@@ -52,6 +52,8 @@ pub(super) struct Node {
     pub(super) given: bool,
     pub(super) id: Option<NodeId>,
     pub(super) link: Link,
+    /// The cluster that its last welcome named.
+    cluster: Option<ClusterId>,
     demoted_until: Instant,
     /// It had its turn in this round.
     asked: bool,
@@ -202,20 +204,26 @@ impl KnownNodes {
         link
     }
 
-    /// A handshake was completed; whether it brought news of a leader. `None` if the node belongs
-    /// to another cluster than those before: the link must be closed.
+    /// A handshake was completed; whether it brought news of a leader. `None` if the node is not
+    /// in the cluster of those before: the link must be closed.
     pub(super) fn on_connected(&mut self, link: LinkId, index: usize, welcome: &Welcome) -> Option<bool> {
-        if self.cluster.is_some() && welcome.cluster.is_some() && self.cluster != welcome.cluster {
+        if self.cluster.is_some() && self.cluster != welcome.cluster {
             return None;
         }
-        self.cluster = self.cluster.or(welcome.cluster);
+        self.cluster = welcome.cluster;
         let node = &mut self.nodes[index];
         node.link = Link::Up { link };
         node.id = Some(welcome.node);
+        node.cluster = welcome.cluster;
         node.follows = welcome.leader;
         self.on_heard(index);
         self.learn(&welcome.members);
         Some(welcome.leader.is_some_and(|leader| self.on_leader(welcome.term, leader)))
+    }
+
+    /// Whether a connected node has not named this client's cluster: it was in none then, and may have joined any since.
+    pub(super) fn may_be_stranger(&self, index: usize) -> bool {
+        self.nodes[index].cluster != self.cluster
     }
 
     /// A word of this node arrived: whatever was held against it is void.
@@ -443,6 +451,7 @@ impl KnownNodes {
                 given,
                 id: None,
                 link: Link::Down,
+                cluster: None,
                 demoted_until: Instant::ZERO,
                 asked: false,
                 second_chance: false,

@@ -268,7 +268,8 @@ impl Session {
     pub fn on_connected(&mut self, now: Instant, link: LinkId, welcome: &Welcome) {
         let Some(index) = self.known.by_link(link) else { return };
         let Some(is_news) = self.known.on_connected(link, index, welcome) else {
-            self.known.on_lost(index, now, "belongs to another cluster".into());
+            let why = if welcome.cluster.is_some() { "belongs to another cluster" } else { "in no cluster" };
+            self.known.on_lost(index, now, why.into());
             self.closing.push(link);
             return;
         };

@@ -19,6 +19,7 @@ struct Script {
     revision: u64,
     leader: Option<u64>,
     term: u64,
+    cluster: Option<u128>,
     cluster_time: u64,
     /// The newest link to each node, and the newest request sent to it.
     links: [LinkId; 3],
@@ -40,6 +41,7 @@ impl Script {
             revision: 10,
             leader: Some(1),
             term: 5,
+            cluster: Some(1),
             cluster_time: 1_000_000,
             links: [LinkId(0); 3],
             sent: [None, None, None],
@@ -165,7 +167,7 @@ impl Script {
         let address = |index: usize| if known.contains(&index) { NAMES[index] } else { "" };
         let member = |index: usize| MemberAddress { id: id(index), address: address(index).into() };
         let welcome = Welcome {
-            cluster: Some(ClusterId(1)),
+            cluster: self.cluster.map(ClusterId),
             node: who,
             cluster_time: ClusterTime(self.cluster_time),
             revision: Revision(self.revision),

@@ -258,23 +258,36 @@ fn id_made_of_the_time_of_a_node_that_knows_little_is_given_up_once_that_has_ref
 }
 
 #[test]
-fn node_of_another_cluster_is_not_talked_to() {
-    let mut script = Script::with_put_at_leader();
-    script.lost(A);
+fn node_of_another_cluster_or_of_none_is_not_talked_to() {
+    for cluster in [Some(2), None] {
+        let mut script = Script::with_put_at_leader();
+        script.lost(A);
+        script.pull();
+        script.cluster = cluster;
+        script.welcome(B);
+        assert!(script.pull().starts_with("close b, wait"), "{cluster:?}");
+    }
+}
+
+#[test]
+fn node_that_was_in_no_cluster_must_name_its_cluster_before_it_is_asked_again() {
+    let mut script = Script::new(&[A, B]);
+    script.put();
     script.pull();
-    let stranger = Welcome {
-        cluster: Some(ClusterId(2)),
-        node: NodeId(2),
-        cluster_time: ClusterTime(0),
-        revision: Revision(0),
-        term: Term(9),
-        leader: Some(NodeId(2)),
-        members: Vec::new(),
-    };
-    script.session.on_connected(script.now, script.links[B], &stranger);
-    let words = script.session.pull(script.now);
-    assert!(matches!(words, Action::Close { link } if link == script.links[B]));
-    assert!(script.pull().starts_with("wait"));
+    (script.cluster, script.leader) = (None, None);
+    script.welcome_of(A, &[]);
+    script.pull();
+    script.refused(A, Refused::NoCluster("not invited".into()));
+    script.pull();
+    (script.cluster, script.leader) = (Some(1), Some(2));
+    script.welcome_of(B, &[B]);
+    script.pull();
+    script.written(B, 11, false);
+    script.done();
+    script.put();
+    script.pull();
+    script.advance(100);
+    assert_eq!(script.pull(), "close a, dial a, wait 200");
 }
 
 #[test]
