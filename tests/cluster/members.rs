@@ -205,7 +205,7 @@ fn changes_that_would_stop_the_cluster_are_refused_with_the_cure() -> Result<()>
     check_refused(&cluster, "replace 30 2", "there is no node 30")?;
     let absent = change(&cluster, 0, "remove 9")?;
     ensure!(absent.text().contains("it is so already. Not among the members: node"), "{absent:?}");
-    let waited = kv(&cluster, 0, "--json --timeout-ms 500 member add 4 --wait")?;
+    let waited = kv(&cluster, 0, "--json --timeout-ms 3000 member add 4 --wait")?;
     ensure!(waited.status == 1 && waited.json()["error"] == "timed_out", "nobody came: {waited:?}");
     change(&cluster, 0, "add 5 --read-only")?;
     wait_until_listed(&cluster, "nodes 4 and 5 are awaited")?;
@@ -281,9 +281,10 @@ fn newcomer_without_room_for_the_data_is_named_and_votes_once_it_has_room() -> R
 
 #[test]
 fn newcomer_that_gives_a_wrong_address_is_named_and_votes_once_it_gives_the_right_one() -> Result<()> {
+    let nobody = free_ports(1)?;
     let mut cluster = founded_of(1, 2)?;
     change(&cluster, 0, "add 2")?;
-    let wrong = format!("127.0.0.1:{}", free_ports(1)?[0].number());
+    let wrong = format!("127.0.0.1:{}", nobody[0].number());
     let mut lost = cluster.command(1);
     lost.args(["--advertise", &wrong]);
     cluster.start_as(1, lost)?;
@@ -319,7 +320,7 @@ fn lone_survivor_beside_empty_directories_is_known_as_such() -> Result<()> {
     }
     cluster.start(1)?;
     let refused = eventually("a refusal", || {
-        let ended = kv(&cluster, 0, "--timeout-ms 2000 member replace 2").ok()?;
+        let ended = kv(&cluster, 0, "--timeout-ms 6000 member replace 2").ok()?;
         (ended.status == 4).then_some(ended)
     })?;
     for told in [

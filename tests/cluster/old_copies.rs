@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Options};
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, free_ports, list_of_others};
+use crate::cluster::{Cluster, PATIENCE, free_ports, list_of_others};
 use crate::setup::{
     CALM, Ending, client_of, eventually, founded, founded_with, kv, program, run, with_options,
 };
@@ -178,7 +178,7 @@ fn copy_of_the_only_voter_ends_beside_it_and_serves_once_it_is_gone() -> Result<
     kill(&mut cluster, 0)?;
     let _moved = Ending(elsewhere().stderr(Stdio::null()).spawn()?);
     let options = Options::new([format!("127.0.0.1:{}", port[0].number())]);
-    let value = Client::connect(options)?.get(b"key")?.value;
+    let value = Client::connect(options.with_timeout(PATIENCE))?.get(b"key")?.value;
     ensure!(value.is_some_and(|value| value.as_ref() == b"original"));
     // What it was copied from lacks what is written from now on.
     let mut left_behind = cluster.command(0);

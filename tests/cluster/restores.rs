@@ -42,7 +42,6 @@ fn backup_of_a_lost_cluster(bytes: usize) -> Result<(PathBuf, Written, tempfile:
     let file = directory.path().join("all.backup");
     let made = backup(&cluster, 2, &file, &[])?;
     ensure!(made.status == 0, "{made:?}");
-    drop(cluster);
     written.stop();
     Ok((file, before, directory))
 }

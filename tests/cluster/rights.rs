@@ -44,7 +44,9 @@ pub(crate) fn secured(nodes: usize) -> Result<(Cluster, TempDir)> {
         let own = ["--tls", &own].into_iter().chain(CALM).map(str::to_owned);
         list_of_others(node, ports).into_iter().chain(own).collect()
     })?;
+    let since = Instant::now();
     (0..nodes).try_for_each(|node| cluster.start(node))?;
+    cluster.wait_for(since, |line| line.text.contains("elected leader"))?;
     Ok((cluster, files))
 }
 

@@ -10,7 +10,13 @@ use crate::stage::{Scene, Stage};
 /// A change of members that must succeed, whoever leads meanwhile.
 fn change(stage: &Stage, asked: usize, words: &str) -> Result<()> {
     stage.note(&format!("member {words}"));
-    let done = kv(&stage.cluster, asked, &format!("member {words}"))?;
+    // A voter that has just started, or waits for its disk, is silent: a removal is rightly refused then.
+    let refusals = ["add --force", "the cluster would stop"];
+    let done = eventually("a leader that hears all who stay", || {
+        let done = kv(&stage.cluster, asked, &format!("member {words}"));
+        let is_early = done.as_ref().is_ok_and(|done| refusals.iter().any(|why| done.stderr.contains(why)));
+        (!is_early).then_some(done)
+    })??;
     ensure!(done.status == 0, "member {words}: {done:?}");
     Ok(())
 }

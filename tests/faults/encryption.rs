@@ -22,7 +22,9 @@ fn restart_all(stage: &mut Stage, options: impl Fn(usize) -> Vec<String>) -> Res
         command.args(&options);
         let since = Instant::now();
         stage.cluster.start_as(node, command)?;
-        stage.cluster.wait_for_line(node, since, |line| line.contains("new leader"))?;
+        stage.cluster.wait_for_line(node, since, |line| {
+            line.contains("new leader") || line.contains("elected leader")
+        })?;
         stage.load.wait_for(20)?;
     }
     Ok(())
