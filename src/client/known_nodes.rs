@@ -20,6 +20,8 @@ pub(super) const DIAL_LIMIT: Duration = Duration::from_secs(1);
 
 /// The trouble with an address of the leader that leads to somebody else.
 pub(super) const ASTRAY: &str = "another node answers there";
+/// The trouble with a node that has an empty directory.
+pub(super) const NO_CLUSTER: &str = "in no cluster";
 
 /// One dial and the connection that comes of it. Never used twice, so that what an old connection
 /// has still to say cannot be taken for a new one's words.
@@ -52,8 +54,8 @@ pub(super) struct Node {
     pub(super) given: bool,
     pub(super) id: Option<NodeId>,
     pub(super) link: Link,
-    /// The cluster that its last welcome named.
-    cluster: Option<ClusterId>,
+    /// Whether its last welcome named a cluster.
+    named_cluster: bool,
     demoted_until: Instant,
     /// It had its turn in this round.
     asked: bool,
@@ -214,16 +216,19 @@ impl KnownNodes {
         let node = &mut self.nodes[index];
         node.link = Link::Up { link };
         node.id = Some(welcome.node);
-        node.cluster = welcome.cluster;
+        node.named_cluster = welcome.cluster.is_some();
         node.follows = welcome.leader;
         self.on_heard(index);
         self.learn(&welcome.members);
         Some(welcome.leader.is_some_and(|leader| self.on_leader(welcome.term, leader)))
     }
 
-    /// Whether a connected node has not named this client's cluster: it was in none then, and may have joined any since.
-    pub(super) fn may_be_stranger(&self, index: usize) -> bool {
-        self.nodes[index].cluster != self.cluster
+    /// The connections whose welcome named no cluster. Their nodes may have joined any since.
+    pub(super) fn links_without_cluster(&self) -> impl Iterator<Item = LinkId> {
+        self.nodes.iter().filter_map(|node| match node.link {
+            Link::Up { link } if !node.named_cluster => Some(link),
+            _ => None,
+        })
     }
 
     /// A word of this node arrived: whatever was held against it is void.
@@ -349,7 +354,7 @@ impl KnownNodes {
     /// This node is in no cluster: it is asked after the others for a while.
     pub(super) fn on_no_cluster(&mut self, from: usize, now: Instant) {
         self.nodes[from].follows = None;
-        self.nodes[from].demote(now, "in no cluster");
+        self.nodes[from].demote(now, NO_CLUSTER);
     }
 
     /// What to say if others follow a leader that cannot be reached from here.
@@ -451,7 +456,7 @@ impl KnownNodes {
                 given,
                 id: None,
                 link: Link::Down,
-                cluster: None,
+                named_cluster: false,
                 demoted_until: Instant::ZERO,
                 asked: false,
                 second_chance: false,

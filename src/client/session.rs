@@ -47,7 +47,7 @@ use rand::rngs::StdRng;
 use super::Reply;
 use super::attempts::{Attempts, NamedBy};
 use super::error::{Error, Identity};
-use super::known_nodes::{KnownNodes, Link, Node, Route};
+use super::known_nodes::{KnownNodes, Link, NO_CLUSTER, Node, Route};
 use super::own_session::OwnSession;
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterTime, Revision};
@@ -190,7 +190,8 @@ struct Pending {
 /// be called after each of them until it says [`Action::Wait`].
 ///
 /// Invariants: one request at a time; every copy of a write carries the same identity, but where
-/// no copy can have been applied and the session is renewed; a request ends at its deadline.
+/// no copy can have been applied and the session is renewed; a request ends at its deadline; once a welcome has named a
+/// cluster, there are connections only to nodes whose welcome named that one.
 #[derive(Debug)]
 pub struct Session {
     known: KnownNodes,
@@ -268,11 +269,16 @@ impl Session {
     pub fn on_connected(&mut self, now: Instant, link: LinkId, welcome: &Welcome) {
         let Some(index) = self.known.by_link(link) else { return };
         let Some(is_news) = self.known.on_connected(link, index, welcome) else {
-            let why = if welcome.cluster.is_some() { "belongs to another cluster" } else { "in no cluster" };
-            self.known.on_lost(index, now, why.into());
-            self.closing.push(link);
-            return;
+            return match welcome.cluster {
+                Some(_) => self.give_up(now, link, "belongs to another cluster"),
+                None => self.on_empty_node(now, index),
+            };
         };
+        if welcome.cluster.is_some() {
+            for link in self.known.links_without_cluster().collect::<Vec<_>>() {
+                self.give_up(now, link, NO_CLUSTER);
+            }
+        }
         self.cut_pause_if(is_news);
         if self.next_spare.0 == Instant::MAX {
             self.put_off_spare(now);
@@ -345,6 +351,10 @@ impl Session {
             Some(attempt) => {
                 self.known.on_answered(index);
                 self.on_answer(now, index, &attempt, settles, response);
+                // Only the welcome of a new connection can tell which cluster the node joins.
+                if self.known.links_without_cluster().any(|other| other == link) {
+                    self.give_up(now, link, NO_CLUSTER);
+                }
             }
             None => self.own.on_stray_answered(request, link, &response.body),
         }

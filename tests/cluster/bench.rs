@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::cluster::Cluster;
-use crate::setup::{founded, kv, stop};
+use crate::setup::{founded, kv, run, stop};
 
 /// A load that runs beside the test.
 struct Running {
@@ -140,5 +140,18 @@ fn bench_in_an_open_loop_counts_the_wait_for_a_stopped_leader() -> Result<()> {
     ensure!(number(&summary, "longest_gap_ms")? >= 500.0, "{summary}");
     // Two hundred of six hundred were due while it was stopped. A closed loop would have one slow answer.
     ensure!(number(&summary, "p99_us")? >= 500_000.0, "{summary}");
+    Ok(())
+}
+
+#[test]
+fn bench_that_is_given_nodes_of_two_clusters_writes_to_one() -> Result<()> {
+    let clusters = [founded(1)?, founded(1)?];
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
+    command.args(["--port", &format!("{},{}", clusters[0].port(0), clusters[1].port(0))]);
+    command.args("--timeout-ms 20000 bench --clients 4 --count 40".split(' '));
+    let ended = run(command, b"")?;
+    ensure!(ended.status == 0, "{ended:?}");
+    let (first, second) = (kv(&clusters[0], 0, "scan")?, kv(&clusters[1], 0, "scan")?);
+    ensure!(first.stdout.is_empty() != second.stdout.is_empty(), "{first:?}, {second:?}");
     Ok(())
 }

@@ -3,8 +3,7 @@
 use super::{Answer, Asked, BUSY_FACTOR, LinkId, OwnSession, Pending, Session};
 use crate::client::attempts::{Attempt, NamedBy, Verdict, meaning_of};
 use crate::client::error::{Error, Identity, UnknownReason};
-use crate::client::known_nodes::ASTRAY;
-use crate::client::known_nodes::Route;
+use crate::client::known_nodes::{ASTRAY, NO_CLUSTER, Route};
 use crate::time::Instant;
 use crate::types::{ClusterTime, Revision, Sequence};
 use crate::wire::client::{Refused, RequestBody, Response, ResponseBody};
@@ -116,6 +115,18 @@ impl Session {
                 self.pending_mut().refusal = Some(error);
             }
             Verdict::End(error) => self.finish(Err(error)),
+        }
+    }
+
+    /// This client knows its cluster, and a node's welcome names none. That ends a request which is about this node alone.
+    pub(super) fn on_empty_node(&mut self, now: Instant, index: usize) {
+        self.hang_up(now, index, NO_CLUSTER);
+        let is_only_given = self.known.node(index).given && self.endpoints().len() == 1;
+        if is_only_given && self.was_last_given(now) {
+            let address = &self.known.node(index).address;
+            let why =
+                format!("the node at {address} has no data; `kv_client status` tells what it waits for");
+            self.finish(Err(Error::NoCluster(why)));
         }
     }
 

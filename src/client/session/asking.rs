@@ -61,11 +61,6 @@ impl Session {
     /// Sends to a node, dials it, or waits for the dial that is under way.
     fn turn_to(&mut self, index: usize, now: Instant) -> Action {
         match self.known.node(index).link {
-            // The welcome of a new connection tells.
-            Link::Up { link } if self.known.may_be_stranger(index) => {
-                self.give_up(now, link, "in no cluster");
-                self.pull(now)
-            }
             Link::Up { link } => Action::Send { link, request: self.next_copy(index, link, now) },
             Link::Down => self.dial(index, now),
             Link::Dialling { .. } => self.wait(now),

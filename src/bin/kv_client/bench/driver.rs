@@ -16,7 +16,7 @@ use kvstore::client::connection::Said;
 use kvstore::client::session::Trouble;
 use kvstore::client::{Action, Answer, Error, LinkId, Options, Session};
 use kvstore::time::{Clock, Duration, Instant};
-use kvstore::types::NodeId;
+use kvstore::types::{ClusterId, NodeId};
 use kvstore::wire::client::{Request, Response};
 use kvstore::wire::hello::Welcome;
 
@@ -96,6 +96,8 @@ pub(super) struct Driver {
     timeout: Duration,
     /// The node that led when we heard of it last.
     leader: Option<NodeId>,
+    /// The first that a welcome named. All clients keep to it, though they begin at different nodes.
+    cluster: Option<ClusterId>,
 }
 
 impl Driver {
@@ -127,6 +129,7 @@ impl Driver {
             finished: Vec::new(),
             timeout: *timeout,
             leader: None,
+            cluster: None,
         })
     }
 
@@ -376,6 +379,9 @@ impl Driver {
 
     fn on_welcome(&mut self, slot: usize, now: Instant, welcome: Welcome) {
         let Some(connection) = self.connections.slots.get_mut(slot) else { return };
+        if welcome.cluster.is_some_and(|cluster| cluster != *self.cluster.get_or_insert(cluster)) {
+            return self.lose(slot, now, &"belongs to another cluster".into());
+        }
         self.leader = welcome.leader.or(self.leader);
         for (lane, link) in &connection.links {
             self.lanes[*lane].session.on_connected(now, *link, &welcome);

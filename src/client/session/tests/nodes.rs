@@ -269,25 +269,50 @@ fn node_of_another_cluster_or_of_none_is_not_talked_to() {
     }
 }
 
-#[test]
-fn node_that_was_in_no_cluster_must_name_its_cluster_before_it_is_asked_again() {
+/// A put was sent to node `a`, whose welcome named no cluster.
+fn with_put_at_an_empty_node() -> Script {
     let mut script = Script::new(&[A, B]);
     script.put();
     script.pull();
     (script.cluster, script.leader) = (None, None);
     script.welcome_of(A, &[]);
-    script.pull();
-    script.refused(A, Refused::NoCluster("not invited".into()));
+    assert!(script.pull().starts_with("put a"));
+    script
+}
+
+#[test]
+fn connection_whose_welcome_named_no_cluster_is_closed_after_one_answer() {
+    let mut refused = with_put_at_an_empty_node();
+    refused.refused(A, Refused::NoCluster("not invited".into()));
+    assert_eq!(refused.pull(), "close a, dial b, wait 100");
+    let mut founded_meanwhile = with_put_at_an_empty_node();
+    founded_meanwhile.written(A, 11, false);
+    assert_eq!(founded_meanwhile.pull(), "close a, done");
+}
+
+#[test]
+fn late_answer_of_a_node_that_named_no_cluster_is_ignored_once_another_has_named_one() {
+    let mut script = with_put_at_an_empty_node();
+    script.advance(500);
     script.pull();
     (script.cluster, script.leader) = (Some(1), Some(2));
     script.welcome_of(B, &[B]);
-    script.pull();
+    script.written(A, 99, false);
+    assert!(script.pull().starts_with("close a, put b"));
     script.written(B, 11, false);
-    script.done();
-    script.put();
+    assert_eq!(script.done().revision, Revision(11));
+}
+
+#[test]
+fn stale_read_of_a_node_that_was_emptied_since_the_last_one_fails_at_once() {
+    let mut script = Script::with_get_answered_by_the_only_node_given();
+    script.lost(A);
+    script.get(true);
     script.pull();
-    script.advance(100);
-    assert_eq!(script.pull(), "close a, dial a, wait 200");
+    script.cluster = None;
+    script.welcome(A);
+    assert_eq!(script.pull(), "close a, failed");
+    assert!(matches!(script.error(), Error::NoCluster(_)));
 }
 
 #[test]
