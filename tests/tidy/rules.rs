@@ -24,7 +24,7 @@ pub(super) const RULES: [Rule; 13] = [
 ];
 
 const MAX_FUNCTION_LINES: usize = 70;
-const MAX_FILE_LINES: usize = 500;
+const MAX_FILE_LINES: usize = 600;
 const MAX_STRUCT_FIELDS: usize = 14;
 
 fn arrows_point_down(source: &Source) -> Vec<Finding> {

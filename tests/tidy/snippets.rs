@@ -196,18 +196,18 @@ fn function_is_found_from_71_lines_on() {
 }
 
 #[test]
-fn file_is_found_from_501_lines_before_its_tests_on() {
+fn file_is_found_from_601_lines_before_its_tests_on() {
     let file = |lines: usize, tests: &str| format!("{}fn last() {{}}\n{tests}", "\n".repeat(lines - 1));
-    let long = "\n".repeat(600);
-    let finding = "1: 501 lines apart from tests, at most 500 are allowed";
+    let long = "\n".repeat(700);
+    let finding = "1: 601 lines apart from tests, at most 600 are allowed";
     for (path, tests) in [
         ("src/raft/log.rs", format!("#[cfg(test)]\nmod tests {{{long}}}")),
         ("tests/cluster.rs", format!("#[test]\nfn t() {{}}{long}")),
     ] {
-        assert_tidy(path, &file(500, &tests));
-        assert_found(path, &file(501, &tests), finding);
+        assert_tidy(path, &file(600, &tests));
+        assert_found(path, &file(601, &tests), finding);
     }
-    let early = format!("#[cfg(test)]\nmod tests;\n{}fn last() {{}}", "\n".repeat(500));
+    let early = format!("#[cfg(test)]\nmod tests;\n{}fn last() {{}}", "\n".repeat(600));
     assert_found("src/raft/log.rs", &early, finding);
 }
 
