@@ -34,14 +34,14 @@ const CONNECTED: u32 = 4;
 /// The same for a crowd: each handshake takes its time, and there are two more for each client.
 const CROWD_CONNECTED: u32 = 8;
 
-/// Rounds of each load, their length in seconds, and fail-overs.
-const WHOLE: (usize, u32, usize) = (5, 3, 15);
+/// Rounds of each load, the seconds of each that are left out and that are measured, and fail-overs.
+const WHOLE: (usize, u32, u32, usize) = (5, CONNECTED, 3, 15);
 /// The same for a quick look: `cargo bench --bench tls -- --quick`.
-const QUICK: (usize, u32, usize) = (1, 1, 1);
+const QUICK: (usize, u32, u32, usize) = (1, 0, 1, 1);
 
 fn main() -> Result<()> {
     let is_quick = std::env::args().any(|word| word == "--quick" || word == "--test");
-    let (rounds, seconds, fail_overs) = if is_quick { QUICK } else { WHOLE };
+    let (rounds, warm_up, seconds, fail_overs) = if is_quick { QUICK } else { WHOLE };
     let directory = TempDir::new()?;
     let files = directory.path().join("certs");
     let hosts = ["127.0.0.1"; 3];
@@ -61,18 +61,20 @@ fn main() -> Result<()> {
         ("puts a second, 64 clients", "--clients 64", "ops_per_s"),
         ("puts a second, 64 clients, 16 in flight each", "--clients 64 --pipeline 16", "ops_per_s"),
     ] {
-        let seconds = CONNECTED + seconds;
+        let seconds = warm_up + seconds;
         let mut seen = [Vec::new(), Vec::new()];
         for _ in 0..rounds {
             for (rival, seen) in rivals.iter().zip(&mut seen) {
                 let summary = finish(rival.begin(&format!("{words} --seconds {seconds}"))?)?;
-                let figures = since(CONNECTED, &summary, field);
+                let figures = since(warm_up, &summary, field);
                 seen.push(figures.iter().sum::<f64>() / figures.len() as f64);
             }
         }
         print_row(name, seen);
     }
-    let one = measure_fail_overs(&mut rivals, fail_overs, 1, |summary| summary["longest_gap_ms"].as_f64())?;
+    let one = measure_fail_overs(&mut rivals, fail_overs, 1, warm_up, |summary| {
+        summary["longest_gap_ms"].as_f64()
+    })?;
     let worst = one.clone().map(|seen| vec![seen.into_iter().fold(0.0, f64::max)]);
     print_row(&format!("SIGKILL to the next write, median of {fail_overs}, ms"), one);
     print_row("the same, the longest", worst);
@@ -80,22 +82,23 @@ fn main() -> Result<()> {
     let last = |summary: &Value| {
         since(CROWD_CONNECTED, summary, "max_us").into_iter().reduce(f64::max).map(|us| us / 1e3)
     };
-    let all = measure_fail_overs(&mut rivals, rounds, CROWD, last)?;
+    let all = measure_fail_overs(&mut rivals, rounds, CROWD, CROWD_CONNECTED, last)?;
     print_row(&format!("until the last of {CROWD} clients is answered, ms"), all);
     Ok(())
 }
 
-/// The leader of each cluster is killed, by turns, while so many clients write.
+/// The leader of each cluster is killed, by turns, when so many clients have written for `warm_up` seconds.
 fn measure_fail_overs(
     rivals: &mut [Rival; 2],
     rounds: usize,
     clients: usize,
+    warm_up: u32,
     figure: impl Fn(&Value) -> Option<f64>,
 ) -> Result<[Vec<f64>; 2]> {
     let mut seen = [Vec::new(), Vec::new()];
     for _ in 0..rounds {
         for (rival, seen) in rivals.iter_mut().zip(&mut seen) {
-            seen.push(figure(&rival.fail_over(clients)?).context("a figure")?);
+            seen.push(figure(&rival.fail_over(clients, warm_up)?).context("a figure")?);
         }
     }
     Ok(seen)
@@ -244,14 +247,14 @@ impl Rival {
     }
 
     /// What a load came to whose leader was killed.
-    fn fail_over(&mut self, clients: usize) -> Result<Value> {
+    fn fail_over(&mut self, clients: usize, warm_up: u32) -> Result<Value> {
         let leader = self.leader()?;
         // One client as fast as it can would measure the disk's pauses.
-        let (pace, connected) = if clients == 1 { (" --rate 500", CONNECTED) } else { ("", CROWD_CONNECTED) };
-        let mut load = self.begin(&format!("--clients {clients}{pace} --seconds {}", connected + 1))?;
+        let pace = if clients == 1 { " --rate 500" } else { "" };
+        let mut load = self.begin(&format!("--clients {clients}{pace} --seconds {}", warm_up + 1))?;
         // The heading of what it measures: all are connected.
         load.stderr.as_mut().context("no stderr")?.read_exact(&mut [0])?;
-        thread::sleep(Duration::from_secs(connected.into()));
+        thread::sleep(Duration::from_secs(warm_up.into()));
         self.cluster.signal(leader, Signal::KILL)?;
         self.cluster.wait_for_exit(leader)?;
         let summary = finish(load)?;
