@@ -204,6 +204,10 @@ impl Peers {
             return self.belongs(hello, entry).is_ok();
         }
         let mut reports = self.diallers.iter().filter_map(|dialler| dialler.report.as_ref());
-        reports.any(|report| report.member == hello.member()) || self.membership.has(hello.member())
+        let member = hello.member();
+        // A link may outlast the reason for it, and must still give way to that of a later boot.
+        reports.any(|report| report.member == member)
+            || self.membership.has(member)
+            || self.links.contains_key(&member)
     }
 }

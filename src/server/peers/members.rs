@@ -77,7 +77,10 @@ impl Peers {
         }
         let expected = self.place_members(now);
         if self.membership.admission.is_none() {
-            return;
+            // Those who admit this node may name members that are connected already, and were not believed so far.
+            let nodes: BTreeSet<Member> =
+                self.handshaken.values().map(|other| other.hello.member()).collect();
+            return nodes.into_iter().for_each(|node| self.choose_link(node));
         }
         // They may be looked at seldom, since nobody was missed there.
         expected.into_iter().for_each(|entry| self.on_dial_timer(now, entry));

@@ -181,6 +181,27 @@ fn link_older_than_any_race_gives_way_since_the_other_end_has_lost_it() {
 }
 
 #[test]
+fn newcomer_prefers_the_link_of_a_later_boot_also_to_a_node_that_its_last_admission_lacks() {
+    let mut peers = peers(3, &[2], None);
+    let admitted_among = |ids: &[u64]| Membership { admission: None, ..membership_of(&cluster_of(ids)) };
+    peers.set_membership(at(0), admitted_among(&[2, 3]));
+    come_in(&mut peers, at(1), 1, hello(2, 1)).unwrap();
+    peers.set_membership(at(2), admitted_among(&[1, 3]));
+    assert_eq!(peers.link(member(2)), Some(connection(1)));
+    come_in(&mut peers, at(5), 2, hello(2, 2)).unwrap();
+    assert_eq!(peers.link(member(2)), Some(connection(2)));
+}
+
+#[test]
+fn newcomer_that_is_admitted_links_to_members_that_are_connected_already() {
+    let mut peers = peers(3, &[2], None);
+    come_in(&mut peers, at(0), 1, hello(2, 1)).unwrap();
+    assert_eq!(peers.link(member(2)), None);
+    peers.set_membership(at(1), Membership { admission: None, ..membership_of(&cluster_of(&[1, 2, 3])) });
+    assert_eq!(peers.link(member(2)), Some(connection(1)));
+}
+
+#[test]
 fn link_of_a_later_boot_wins_and_proves_the_death_of_the_one_before() {
     let mut peers = founded(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
