@@ -1,4 +1,4 @@
-//! Clients: what they may ask and leave unread, and the answers that wait for them.
+//! Clients: their introductions and requests, what they may ask and leave unread, and the answers that wait for them.
 //!
 //! A client may ask for more in one breath than could ever wait as bytes: a thousand gets of large
 //! values are a few kilobytes. Its answers are values that the store holds anyway; bytes are made of
@@ -9,17 +9,23 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use bytes::Bytes;
+
 use super::connection_limits::Limits;
+use super::connections::{Connections, Hub, Inbound, Party, decode_all, malformed};
 use super::hub::{CloseCause, Connection, Rank};
-use super::message_bus::{Hub, Party};
+use super::rights;
 use super::shares::Shares;
 use crate::net::{ConnectionId, Socket};
+use crate::replica::ClientConnection;
 use crate::time::{Duration, Instant};
 use crate::tls::MAX_RECORD_BYTES;
+use crate::types::Revision;
 use crate::types::identity::Identity;
-use crate::wire::MAX_CLIENT_FRAME_BYTES;
-use crate::wire::client::{Refused, Response, ResponseBody};
+use crate::wire::client::{Refused, Request, RequestError, Response, ResponseBody};
 use crate::wire::frame::{self, FrameKind, HEADER_BYTES};
+use crate::wire::hello::{ClientHello, Refusal, RefusalReason};
+use crate::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES};
 
 /// How long a client may ask nothing. Its library connects again when it has something to ask.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -48,7 +54,7 @@ const LEAST_WRITE_BYTES: u64 = 4 << 10;
 #[derive(Debug)]
 pub(super) struct Client {
     /// Whose certificate it has shown; nobody's in plain text.
-    pub(super) identity: Option<Identity>,
+    identity: Option<Identity>,
     /// When it asked last.
     asked_at: Instant,
     /// Requests that were passed on and have no answer yet.
@@ -67,7 +73,7 @@ pub(super) struct Client {
 
 impl Client {
     /// It was let in at this time.
-    pub(super) fn new(identity: Option<Identity>, now: Instant) -> Self {
+    fn new(identity: Option<Identity>, now: Instant) -> Self {
         Self {
             identity,
             asked_at: now,
@@ -127,10 +133,74 @@ impl Clients {
         !self.postponed.is_empty()
     }
 
-    /// A request of a client is passed on.
-    pub(super) fn on_request(&mut self, client: &mut Client, now: Instant) {
+    /// Somebody introduces itself as a client.
+    pub(super) fn on_hello<S: Socket>(
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+        payload: Bytes,
+    ) -> Result<(), Refusal> {
+        let identity = connections.identify(id)?;
+        decode_all("introduction", payload, ClientHello::decode)?;
+        if !connections.limits.admit_client() {
+            let most = connections.limits.limits.clients;
+            let message = format!("{most} clients are connected, and no more are allowed: try again later");
+            return Err(Refusal::new(RefusalReason::Busy, message));
+        }
+        let client = Client::new(identity, connections.hub.now);
+        connections.recognise(id, Party::Client(client), Rank::Later);
+        connections.inbox.push_back(Inbound::ClientHello(ClientConnection(id.to_u64())));
+        Ok(())
+    }
+
+    /// Passes a request on if its client has the right to it, and answers it otherwise.
+    ///
+    /// # Errors
+    /// It has not even a number to answer to.
+    pub(super) fn on_request<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+        payload: Bytes,
+    ) -> Result<(), Refusal> {
+        let Connections { hub, traffic, inbox, .. } = connections;
+        let now = hub.now;
+        let Some(Connection { party: Party::Client(client), .. }) = hub.get_mut(id) else { return Ok(()) };
         client.asked_at = now;
         self.set_unanswered(client, client.unanswered + 1);
+        let (request, refused) = match Request::decode(payload) {
+            Ok(request) => {
+                traffic.on_request(&request.body);
+                // Before anybody looks whether it has a result already: that may hold a value.
+                let Err(refused) = rights::check(client.identity.as_ref(), &request.body) else {
+                    inbox.push_back(Inbound::Request(ClientConnection(id.to_u64()), request));
+                    return Ok(());
+                };
+                (request.id, refused)
+            }
+            Err(RequestError { id: Some(request), error: error @ DecodeError::TooLong { .. } }) => {
+                (request, Refused::TooLarge(error.to_string()))
+            }
+            Err(RequestError { id: Some(request), error }) => {
+                (request, Refused::Malformed(error.to_string()))
+            }
+            Err(RequestError { id: None, error }) => return Err(malformed(format!("request: {error}"))),
+        };
+        // The answer reflects no state at all.
+        let response = Response { id: request, revision: Revision(0), body: ResponseBody::Refused(refused) };
+        self.answer(connections, id, &response);
+        Ok(())
+    }
+
+    /// A client's connection has ended.
+    pub(super) fn on_gone<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+        mut client: Client,
+    ) {
+        self.forget(id, &mut client);
+        connections.limits.on_client_gone();
+        connections.inbox.push_back(Inbound::ClientGone(ClientConnection(id.to_u64())));
     }
 
     /// A client was read from. Keeps what clients have sent of incomplete frames within its bound.
@@ -159,11 +229,12 @@ impl Clients {
     /// Answers a client: now, or once it has taken the answers before.
     pub(super) fn answer<S: Socket>(
         &mut self,
-        hub: &mut Hub<S>,
-        limits: Limits,
+        connections: &mut Connections<S>,
         id: ConnectionId,
         response: &Response,
     ) {
+        let Connections { hub, limits, traffic, .. } = connections;
+        traffic.on_response(&response.body);
         let Some(Connection { stream, party: Party::Client(client), .. }) = hub.get_mut(id) else { return };
         if stream.unsent() <= SOFT_OUTPUT_BYTES && client.withheld.is_empty() {
             frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
@@ -172,7 +243,7 @@ impl Clients {
                 self.output.update(id, &mut client.output_bytes, unsent);
             }
             self.set_unanswered(client, client.unanswered.saturating_sub(1));
-            if unsent > limits.client_output_bytes {
+            if unsent > limits.limits.client_output_bytes {
                 return self.give_up(hub, id, "it does not read its answers");
             }
             return hub.note_output(id);
@@ -264,7 +335,7 @@ impl Clients {
     }
 
     /// What a client has sent or has not taken is dropped with it.
-    pub(super) fn forget(&mut self, id: ConnectionId, client: &mut Client) {
+    fn forget(&mut self, id: ConnectionId, client: &mut Client) {
         self.slowest.remove(&(client.input_since, id));
         self.input.update(id, &mut client.input_bytes, 0);
         self.withheld.update(id, &mut client.withheld_bytes, 0);

@@ -175,6 +175,11 @@ impl ConnectionLimits {
         &self.viewers
     }
 
+    /// Whether one more may watch.
+    pub(super) fn has_room_for_viewer(&self) -> bool {
+        self.viewers.len() < self.limits.viewers
+    }
+
     /// A connection was recognised as a node's or a client's, or closed.
     pub(super) fn forget(&mut self, connection: ConnectionId) {
         self.unknown.iter_mut().for_each(|alike| _ = alike.remove(&connection));

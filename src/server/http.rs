@@ -1,6 +1,6 @@
 //! HTTP, as much of it as probes, collectors and browsers need: GET and HEAD, one request after the other.
 //!
-//! Bytes in, bytes out: which connection they belong to is the message bus' business, and what a page shows is that of
+//! Bytes in, bytes out: which connection they belong to is the business of `http_connections`, and what a page shows is that of
 //! `pages`. No page shows a key, a value or a client's name, and none changes anything.
 
 use std::net::IpAddr;

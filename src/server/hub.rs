@@ -11,11 +11,12 @@ use std::net::SocketAddr;
 use slab::Slab;
 use thiserror::Error;
 
-use crate::net::{ConnectionId, Door, Readiness, Socket, Stream};
+use crate::net::{self, ConnectionId, Door, Readiness, Socket, Stream};
 use crate::time::{Duration, Instant};
 use crate::timer_wheel::{TimerKey, TimerWheel};
-use crate::tls::Tls;
+use crate::tls::{Tls, TlsError};
 use crate::wire::frame::FrameError;
+use crate::wire::hello::Refusal;
 
 /// How long the rest of a request may take to arrive, and output may wait without any progress.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,12 +37,28 @@ pub(super) enum CloseCause {
     /// What arrived is not our protocol.
     #[error("{0}")]
     Frame(#[from] FrameError),
-    /// One side refused the other, and said so.
+    /// This node refuses the other end, and tells it why.
+    #[error("{}", .0.message)]
+    Refusing(Refusal),
+    /// The other end has refused this node.
     #[error("refused")]
-    Refusal,
+    Refused,
     /// This node wants it so.
     #[error("{0}")]
     Own(&'static str),
+}
+
+impl From<Refusal> for CloseCause {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refusing(refusal)
+    }
+}
+
+impl CloseCause {
+    /// Why TLS has failed, if that is the cause.
+    pub(super) fn tls_error(&self) -> Option<&TlsError> {
+        if let Self::Io(error) = self { net::tls_error(error) } else { None }
+    }
 }
 
 /// How soon a connection is served.

@@ -1,59 +1,48 @@
-//! Which node or client is behind each connection, and what arrives from it.
+//! From bytes to whoever understands them, within budgets.
 //!
-//! The first frame on a connection says who is there; only then are larger frames taken. After it,
-//! a node's frames are messages and a client's are requests. All that the replica must learn of
-//! leaves here as an [`Inbound`], in the order in which it happened; what the replica has to say
-//! comes in by its [`Transport`].
+//! The bus reads connections and cuts frames out of their input. It decides nothing about them, but passes each on:
 //!
-//! A connection that begins with another letter speaks HTTP: it asks for pages, and the node shows them.
+//! ```text
+//! MessageBus            reads within budgets; passes on frames, timers and the ends of connections
+//!   links               other nodes: dials, introductions, messages
+//!   clients             requests, rights, answers that wait
+//!   http_connections    probes, collectors, viewers
+//!   handshakes          who waits for the costly steps of TLS
+//!     connections       who is behind each connection; accepting, refusing, closing
+//!       hub             the streams, their timers, and which of them have work
+//! ```
 //!
-//! Three know no more than their own part, and meet here: `hub` has the streams, `clients` what clients are owed, and
-//! [`Peers`] the rules of links between nodes, which `links` carries out.
+//! Each calls only those that are indented further. All that the replica must learn leaves as an [`Inbound`], in the order
+//! in which it happened; what the replica has to say comes in by its [`Transport`].
 //!
-//! It knows no poll: readiness and time are handed in, by the server's loop or by a simulator.
+//! There is no poll here: readiness and time are handed in, by the server's loop or by a simulator.
 
-mod dispatch;
-mod encryption;
-mod handshakes;
-mod http_connections;
-mod lifetimes;
-mod links;
-mod viewers;
+use std::net::SocketAddr;
 
-use std::collections::VecDeque;
-
-use super::clients::{Client, Clients};
-use super::connection_limits::{ConnectionLimits, Limits};
-use super::http::Page;
-use super::hub::{self, CloseCause, Connection, Rank, Timer};
+use super::clients::Clients;
+use super::connection_limits::Limits;
+pub use super::connections::Inbound;
+use super::connections::{Connections, Party, malformed};
+pub use super::encryption::Encryption;
+use super::handshakes::{self, Handshakes, NODE_STEPS_PER_TURN, Queue, STEPS_PER_TURN};
+use super::http;
+use super::http_connections::{self, VIEWER_OUTPUT_BYTES};
+use super::hub::{CloseCause, Connection, Rank, Timer};
+use super::links::Links;
 use super::peers::{Membership, Peers};
-use super::rate_limited_log::RateLimitedLog;
-use super::steps::{Steps, Way};
-use super::traffic::Traffic;
+use super::traffic::HandshakeEnd;
 use crate::net::{ConnectionId, Door, Readiness, Socket};
 use crate::replica::{ClientConnection, Transport};
-use crate::time::{Duration, Instant};
+use crate::time::Instant;
 use crate::timer_wheel::TimerKey;
-use crate::types::{BootNumber, LogIndex};
-use crate::wire::client::{Bound, Request, Response, SecurityStatus};
-use crate::wire::entry::{Configuration, Member, Reached};
-use crate::wire::frame::{self, FrameKind, HEADER_BYTES};
-use crate::wire::hello::Welcome;
-use crate::wire::level::Levels;
-use crate::wire::peer::{Knock, Message};
-use crate::wire::{MAX_HELLO_BYTES, MAX_PEER_FRAME_BYTES, Writer};
-
-pub use encryption::Encryption;
-use handshakes::Handshakes;
-use http_connections::HttpConnection;
-use viewers::VIEWER_OUTPUT_BYTES;
-
-/// How long a connection may take to introduce itself.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A member that says nothing for less than this is not called silent, however short heartbeats are.
-const SHORTEST_SILENCE: Duration = Duration::from_millis(500);
-/// How long a refusal may take to be read.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::tls::Tls;
+use crate::types::LogIndex;
+use crate::wire::client::{Bound, Response, SecurityStatus};
+use crate::wire::entry::{Member, Reached};
+use crate::wire::frame::{self, Frame, FrameKind, HEADER_BYTES};
+use crate::wire::hello::{Refusal, Welcome};
+use crate::wire::peer::Message;
+use crate::wire::{MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_PEER_FRAME_BYTES};
 
 const HELLO_BUDGET: ReadBudget = ReadBudget { bytes: MAX_HELLO_BYTES as usize + HEADER_BYTES, frames: 1 };
 const CLIENT_BUDGET: ReadBudget = ReadBudget { bytes: 64 << 10, frames: 128 };
@@ -87,91 +76,18 @@ impl ReadBudget {
     }
 }
 
-/// What has happened, for the replica.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Inbound {
-    /// A member sent a message.
-    Message(Member, Message),
-    /// A client asks something.
-    Request(ClientConnection, Request),
-    /// A client has introduced itself and waits for its welcome.
-    ClientHello(ClientConnection),
-    /// A client's connection is closed.
-    ClientGone(ClientConnection),
-    /// Somebody wants to see a page over HTTP, and waits for it.
-    Http(ConnectionId, Page),
-    /// There is a (new) link to a member, with this boot, whose program supports these levels. The address is empty
-    /// unless the member was found where it says that it is.
-    LinkUp(Member, BootNumber, String, Levels),
-    /// The link to a member was lost.
-    LinkDown(Member),
-    /// The process behind the lost link is dead.
-    PeerDead(Member),
-    /// The cluster is to be founded.
-    Found(Configuration),
-    /// Somebody who was invited wants to come in.
-    Knock(Knock),
-    /// The cluster has removed this node, by the configuration at this index.
-    Removed(LogIndex),
-    /// This node's program does not support the level of its cluster, or it is a copy: the cure.
-    Unfit(String),
-}
-
-/// Who is behind a connection.
-#[derive(Debug)]
-pub(super) enum Party {
-    /// It came in and has not said what it is.
-    Unknown,
-    /// We dialled this entry, and it has not answered.
-    Dialled(usize),
-    /// We ask at this entry whether others' claims are true.
-    Inquiring(usize),
-    /// It came in and says that it is a node. It is not read before that is confirmed.
-    Claimant,
-    /// A node that has introduced itself.
-    Peer,
-    /// A client that has introduced itself.
-    Client(Client),
-    /// A probe, a collector or a browser.
-    Http(HttpConnection),
-    /// It is told why, if it was refused, and closed. What arrives is thrown away until the other end closes:
-    /// closing at once, with input unread, would reset the connection and lose the last frame.
-    Closing,
-}
-
-/// The streams of a node, each with who is behind it.
-pub(super) type Hub<S> = hub::Hub<S, Party>;
-
-/// How nodes are looked after that do not belong to a cluster yet.
-#[derive(Debug, Default)]
-struct Telling {
-    /// A timer for that runs.
-    is_timer_set: bool,
-    /// When it was last logged what the founding waits for.
-    logged_at: Instant,
-}
-
 /// All connections of a node, and who is behind them.
 ///
 /// Invariants: of each client that was admitted, exactly one `ClientHello` and one `ClientGone`
 /// leave; of each member, `LinkUp` and `LinkDown` by turns, but for an `Up` after an `Up` where
 /// another link took over, or has shown where the member is.
 pub struct MessageBus<S: Socket> {
-    hub: Hub<S>,
-    encryption: Encryption,
-    handshakes: Handshakes,
+    pub(super) connections: Connections<S>,
+    pub(super) links: Links,
     clients: Clients,
-    limits: ConnectionLimits,
-    peers: Peers,
-    /// Names that are to be looked up, as `HOST:PORT`.
-    look_ups: Vec<String>,
-    /// The timer of each entry's next dial.
-    redials: Vec<Option<TimerKey>>,
-    telling: Telling,
-    inbox: VecDeque<Inbound>,
-    log: RateLimitedLog,
-    traffic: Traffic,
-    steps: Steps,
+    handshakes: Handshakes,
+    /// What was read in this turn of all who have not introduced themselves.
+    strangers_bytes: usize,
     /// Timers that fire now.
     fired: Vec<(TimerKey, Timer)>,
 }
@@ -186,24 +102,10 @@ impl<S: Socket> MessageBus<S> {
         encryption: Encryption,
         now: Instant,
     ) -> Self {
-        let mut bus = Self {
-            hub: Hub::new(driver, now),
-            encryption,
-            handshakes: Handshakes::default(),
-            clients: Clients::new(),
-            limits: ConnectionLimits::new(limits),
-            look_ups: Vec::new(),
-            redials: Vec::new(),
-            peers,
-            telling: Telling { logged_at: now, ..Telling::default() },
-            inbox: VecDeque::new(),
-            log: RateLimitedLog::default(),
-            traffic: Traffic::default(),
-            steps: Steps::default(),
-            fired: Vec::new(),
-        };
-        bus.look_after_founding();
-        bus.peers.start(now);
+        let mut connections = Connections::new(driver, limits, encryption, now);
+        let links = Links::start(&mut connections, peers);
+        let (clients, handshakes) = (Clients::new(), Handshakes::default());
+        let mut bus = Self { connections, links, clients, handshakes, strangers_bytes: 0, fired: Vec::new() };
         bus.settle();
         bus
     }
@@ -211,24 +113,26 @@ impl<S: Socket> MessageBus<S> {
     /// Each `HOST:PORT` whose name must be looked up, since the last call. What comes of it goes to
     /// [`MessageBus::on_looked_up`], whenever that is.
     pub fn take_look_ups(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.look_ups)
+        std::mem::take(&mut self.links.look_ups)
+    }
+
+    /// The name service has told where a `HOST:PORT` is, or why it cannot.
+    pub fn on_looked_up(&mut self, now: Instant, address: &str, found: &Result<Vec<SocketAddr>, String>) {
+        self.connections.hub.now = now;
+        self.links.on_looked_up(&mut self.connections, address, found);
+        self.settle();
     }
 
     /// The next thing that has happened.
     pub fn next_inbound(&mut self) -> Option<Inbound> {
-        self.inbox.pop_front()
+        self.connections.inbox.pop_front()
     }
 
     /// The log says something else of the members.
     pub fn set_membership(&mut self, membership: Membership) {
-        self.peers.set_membership(self.hub.now, membership);
-        self.look_after_founding();
+        self.links.peers.set_membership(self.connections.hub.now, membership);
+        self.links.look_after_founding(&mut self.connections);
         self.settle();
-    }
-
-    /// Whether this node may yet turn out to be a copy of one that runs.
-    pub(super) fn may_be_copy(&mut self, now: Instant) -> bool {
-        self.peers.may_be_copy(now)
     }
 
     /// How far this node's disk has come, how much is committed, whether a leader is known, and what was seen of other members since the last
@@ -240,125 +144,134 @@ impl<S: Socket> MessageBus<S> {
         has_leader: bool,
         reached: Vec<(Member, Reached)>,
     ) {
-        self.peers.set_has_leader(self.hub.now, has_leader);
-        self.peers.set_last_index(last_index);
-        self.peers.set_committed(committed);
+        self.links.peers.set_has_leader(self.connections.hub.now, has_leader);
+        self.links.peers.set_last_index(last_index);
+        self.links.peers.set_committed(committed);
         for (node, reached) in reached {
-            self.peers.on_reached(node, reached);
+            self.links.peers.on_reached(node, reached);
         }
         self.settle();
     }
 
     /// An event names a connection. One that was closed meanwhile is no longer known.
     pub fn on_event(&mut self, id: ConnectionId, readiness: Readiness) {
-        self.hub.on_event(id, readiness);
+        self.connections.hub.on_event(id, readiness);
     }
 
     /// An event says that somebody wants to connect.
     pub fn on_listener_ready(&mut self, door: Door) {
-        self.hub.on_listener_ready(door);
+        self.connections.hub.on_listener_ready(door);
     }
 
     /// Whether something is left to do for which no event will come.
     #[must_use]
     pub fn has_work(&self) -> bool {
-        self.hub.has_work()
+        self.connections.hub.has_work()
             || self.clients.has_work()
-            || !self.inbox.is_empty()
+            || !self.connections.inbox.is_empty()
             || !self.handshakes.is_empty()
-            || self.has_unwanted()
+            || self.connections.encryption.has_unwanted()
     }
 
     /// How many nodes (and connections that have not said what they are) may have input.
     #[must_use]
     pub fn ready_peers(&self) -> usize {
-        self.hub.ready(Rank::First)
+        self.connections.hub.ready(Rank::First)
     }
 
     /// How many clients may have input.
     #[must_use]
     pub fn ready_clients(&self) -> usize {
-        self.hub.ready(Rank::Later)
-    }
-
-    /// What was counted on the way.
-    pub(super) fn traffic(&self) -> &Traffic {
-        &self.traffic
+        self.connections.hub.ready(Rank::Later)
     }
 
     /// The link to a member.
     #[must_use]
     pub fn link(&self, node: Member) -> Option<ConnectionId> {
-        self.peers.link(node)
-    }
-
-    /// Whether there is a link to a member, and it has not fallen silent: the connections of a process that was stopped
-    /// stay, and so do those whose cable was cut.
-    pub(super) fn hears(&self, node: Member) -> bool {
-        let link = self.link(node).and_then(|id| self.hub.get(id));
-        // Members tell each other how they stand, after ten heartbeats at the latest.
-        link.is_some_and(|link| !link.is_silent(self.hub.now, 3 * self.silence()))
-    }
-
-    /// After four heartbeats without one, or without an answer to one, the other end counts as silent.
-    fn silence(&self) -> Duration {
-        SHORTEST_SILENCE.max(4 * self.peers.heartbeat())
-    }
-
-    /// Whether the link to a member has input that was not read yet, or of which no message could be made
-    /// yet: its frame is still arriving.
-    #[must_use]
-    pub fn has_unread(&self, node: Member) -> bool {
-        let link = self.link(node).and_then(|id| self.hub.get(id));
-        link.is_some_and(|link| link.has_input() || link.may_end_soon(self.hub.now, self.peers.heartbeat()))
+        self.links.peers.link(node)
     }
 
     /// Reads from the node that has waited longest, within its budget; or from somebody unknown, if there is time for more of
     /// those in this turn.
     pub fn read_next_peer(&mut self, now: Instant) {
-        self.hub.now = now;
-        let Some(id) = self.hub.next_ready(Rank::First) else { return };
-        let party = self.hub.get(id).map(|connection| &connection.party);
+        self.connections.hub.now = now;
+        let Some(id) = self.connections.hub.next_ready(Rank::First) else { return };
+        let party = self.connections.party(id);
         let (is_peer, is_unknown) =
             (matches!(party, Some(Party::Peer)), matches!(party, Some(Party::Unknown)));
-        if is_unknown && self.handshakes.strangers_bytes >= STRANGERS_BYTES {
-            return self.hub.enlist(id);
+        if is_unknown && self.strangers_bytes >= STRANGERS_BYTES {
+            return self.connections.hub.enlist(id);
         }
-        self.hub.work = 0;
+        self.connections.hub.work = 0;
         self.read(id, if is_peer { PEER_BUDGET } else { HELLO_BUDGET });
-        self.handshakes.strangers_bytes += if is_unknown { self.hub.work } else { 0 };
+        self.strangers_bytes += if is_unknown { self.connections.hub.work } else { 0 };
         self.settle();
     }
 
     /// Reads from the client that has waited longest, within its budget. How much that was: a frame at least,
     /// since a crowd of whom each sends a byte takes its time, too.
     pub fn read_next_client(&mut self, now: Instant) -> ReadBudget {
-        self.hub.now = now;
-        let Some(id) = self.hub.next_ready(Rank::Later) else { return ReadBudget::NONE };
-        self.hub.work = 0;
-        let used = self.read(id, CLIENT_BUDGET);
+        self.connections.hub.now = now;
+        let Some(id) = self.connections.hub.next_ready(Rank::Later) else { return ReadBudget::NONE };
+        self.connections.hub.work = 0;
+        let frames = self.read(id, CLIENT_BUDGET);
         self.settle();
-        ReadBudget { frames: used.frames.max(1), bytes: self.hub.work }
+        ReadBudget { frames: frames.max(1), bytes: self.connections.hub.work }
+    }
+
+    /// Lets in who waits outside, a bounded number at once.
+    pub fn accept(&mut self, now: Instant) {
+        self.connections.hub.now = now;
+        for _ in 0..self.connections.limits.accepts_per_turn() {
+            match self.handshakes.has_room().then(|| self.connections.accept()).flatten() {
+                Some((id, Door::Side)) => http_connections::begin(&mut self.connections, id, Door::Side),
+                Some((_, Door::Main)) => {}
+                None => break,
+            }
+        }
+        self.settle();
+    }
+
+    /// Does as many steps of TLS handshakes as the turn has time for that began at `now`: one at least. `clock` tells
+    /// the time.
+    pub fn shake_hands(&mut self, now: Instant, mut clock: impl FnMut() -> Instant) {
+        (self.connections.hub.now, self.strangers_bytes) = (now, 0);
+        if self.handshakes.is_empty() {
+            return;
+        }
+        self.handshakes.close_late(&mut self.connections);
+        for _ in 0..NODE_STEPS_PER_TURN {
+            self.handshake_step(Queue::Nodes);
+        }
+        let begun = clock();
+        let end = begun + begun.since(now);
+        for _ in 0..STEPS_PER_TURN {
+            self.handshake_step(Queue::Others);
+            if clock() >= end {
+                break;
+            }
+        }
+        self.flush();
     }
 
     /// When [`MessageBus::fire_timers`] must be called at the latest.
     #[must_use]
     pub fn next_wake(&self) -> Option<Instant> {
-        self.hub.timers.next_wake()
+        self.connections.hub.timers.next_wake()
     }
 
     /// Fires what is due.
     pub fn fire_timers(&mut self, now: Instant) {
-        self.hub.now = now;
+        self.connections.hub.now = now;
         let mut fired = std::mem::take(&mut self.fired);
-        self.hub.timers.advance(now, &mut fired);
+        self.connections.hub.timers.advance(now, &mut fired);
         for (key, timer) in fired.drain(..) {
             match timer {
                 Timer::Connection(id) => self.on_connection_timer(id, key),
-                Timer::Accept => self.hub.resume_accepting(),
-                Timer::Redial(entry) => self.on_redial(entry),
-                Timer::Inquiry(entry) => self.peers.on_inquiry_timer(now, entry),
-                Timer::Founding => self.on_founding_timer(),
+                Timer::Accept => self.connections.hub.resume_accepting(),
+                Timer::Redial(entry) => self.links.on_redial(&mut self.connections, entry),
+                Timer::Inquiry(entry) => self.links.peers.on_inquiry_timer(now, entry),
+                Timer::Founding => self.links.on_founding_timer(&mut self.connections),
             }
         }
         self.fired = fired;
@@ -367,113 +280,253 @@ impl<S: Socket> MessageBus<S> {
 
     /// Answers a client's introduction.
     pub fn welcome(&mut self, client: ClientConnection, welcome: &Welcome) {
-        self.queue(ConnectionId::from_u64(client.0), FrameKind::Welcome, |out| welcome.encode(out));
+        self.connections
+            .queue(ConnectionId::from_u64(client.0), FrameKind::Welcome, |out| welcome.encode(out));
     }
 
     /// Puts out who is unwanted, and closes the sockets of what has ended, as many of both as one turn may. Call it at the
     /// turn's end.
     pub fn reap(&mut self) {
-        self.put_out();
-        self.hub.reap();
+        self.connections.encryption.put_out(&mut self.connections.hub);
+        self.settle();
+        self.connections.hub.reap();
     }
 
     /// Closes what cannot go on, and does what the rules of links ask for, until there is nothing more.
     fn settle(&mut self) {
         loop {
-            while let Some((id, cause)) = self.hub.next_failed() {
-                self.close(id, &cause);
+            while let Some((id, cause)) = self.connections.hub.next_failed() {
+                self.end(id, cause);
             }
-            let effects = self.peers.take_effects();
+            let effects = self.links.peers.take_effects();
             if effects.is_empty() {
                 return;
             }
             for effect in effects {
-                self.run_effect(effect);
+                self.links.run_effect(&mut self.connections, effect);
             }
         }
     }
 
-    /// Queues a frame on a connection, if it still exists and is not about to end.
-    fn queue(&mut self, id: ConnectionId, kind: FrameKind, write: impl FnOnce(&mut Writer)) {
-        let Some(Connection { stream, party, .. }) = self.hub.get_mut(id) else { return };
-        if matches!(party, Party::Closing) {
-            return;
+    /// One connection's turn, unless it waits for a step of its handshake. How many frames it gave.
+    fn read(&mut self, id: ConnectionId, budget: ReadBudget) -> usize {
+        let frames = if handshakes::is_costly(&self.connections, id) { 0 } else { self.read_now(id, budget) };
+        self.handshakes.postpone(&mut self.connections, id);
+        frames
+    }
+
+    /// The same, whatever it takes.
+    fn read_now(&mut self, id: ConnectionId, mut budget: ReadBudget) -> usize {
+        let Some(Connection { stream, party, .. }) = self.connections.hub.get(id) else { return 0 };
+        if let Party::Client(client) = party {
+            budget.frames = budget.frames.min(client.room(stream.unsent()));
         }
-        frame::encode(kind, stream.output(), write);
-        if stream.unsent() > self.limits.limits.peer_output_bytes {
-            self.hub.fail(id, CloseCause::Own("it does not read what it is sent"));
+        let mut frames = 0;
+        let result = if !stream.is_connected() {
+            self.links.finish_connect(&mut self.connections, id).map_err(CloseCause::Io)
+        } else if matches!(party, Party::Http(_)) {
+            http_connections::read(&mut self.connections, id)
+        } else if budget.frames > 0 {
+            let result = self.read_frames(id, budget, &mut frames);
+            self.connections.hub.on_read(id, frames > 0);
+            self.clients.on_read(&mut self.connections.hub, id);
+            result
+        } else if stream.is_write_closed() {
+            Err(CloseCause::Own("it takes no answers any more"))
         } else {
-            self.hub.note_output(id);
+            Ok(()) // it is read again once its answers have left
+        };
+        if let Err(cause) = result {
+            self.end(id, cause);
+        }
+        frames
+    }
+
+    /// Reads within the budget, and takes in each whole frame.
+    fn read_frames(
+        &mut self,
+        id: ConnectionId,
+        budget: ReadBudget,
+        frames: &mut usize,
+    ) -> Result<(), CloseCause> {
+        let mut bytes = 0;
+        // It may have ended by its last frame.
+        loop {
+            let is_unknown = matches!(self.connections.party(id), Some(Party::Unknown));
+            if is_unknown && !self.connections.on_first_bytes(id)? {
+                break;
+            }
+            let Some(Connection { stream, party, has_more, .. }) = self.connections.hub.get_mut(id) else {
+                break;
+            };
+            let limit = match party {
+                Party::Client(_) => MAX_CLIENT_FRAME_BYTES,
+                Party::Peer => MAX_PEER_FRAME_BYTES,
+                _ => MAX_HELLO_BYTES,
+            };
+            if matches!(party, Party::Closing) {
+                stream.input.clear();
+            }
+            let is_http = stream.input.first().is_some_and(|byte| http::is_first_byte(*byte));
+            if is_http && matches!(party, Party::Unknown) {
+                http_connections::begin(&mut self.connections, id, Door::Main);
+                break;
+            }
+            *has_more = *frames == budget.frames && !stream.input.is_empty();
+            if *has_more {
+                break;
+            }
+            if let Some(frame) = frame::cut(&mut stream.input, limit)? {
+                *frames += 1;
+                if let Err(refusal) = self.on_frame(id, frame) {
+                    self.end(id, refusal.into());
+                }
+            } else if stream.is_readable() && bytes < budget.bytes {
+                bytes += self.connections.hub.read(id, budget.bytes - bytes)?;
+            } else {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes a frame to whoever looks after its sender.
+    fn on_frame(&mut self, id: ConnectionId, Frame { kind, payload }: Frame) -> Result<(), Refusal> {
+        let Self { connections, links, clients, .. } = self;
+        let Some(party) = connections.party(id) else { return Ok(()) };
+        match (party, kind) {
+            (Party::Client(_), FrameKind::Request) => clients.on_request(connections, id, payload)?,
+            (Party::Peer, FrameKind::Message) => links.on_message(connections, id, payload)?,
+            (Party::Unknown, FrameKind::ClientHello) => Clients::on_hello(connections, id, payload)?,
+            (Party::Unknown | Party::Peer, FrameKind::PeerHello) => {
+                links.on_hello(connections, id, None, payload)?
+            }
+            (&Party::Dialled(entry), FrameKind::PeerHello) => {
+                links.on_hello(connections, id, Some(entry), payload)?
+            }
+            (Party::Dialled(_) | Party::Peer, FrameKind::Refusal) => {
+                links.on_refusal(connections, id, payload)
+            }
+            (Party::Unknown, FrameKind::Inquiry) => links.on_inquiry(connections, id, payload)?,
+            (&Party::Inquiring(entry), FrameKind::Confirmation) => {
+                links.on_confirmation(connections, id, entry, payload)?
+            }
+            // The dial of the same address is refused, too, and logs why.
+            (Party::Inquiring(_), FrameKind::Refusal) => self.end(id, CloseCause::Refused),
+            (Party::Closing, _) => {}
+            (_, kind) => return Err(malformed(format!("no frame of kind {kind:?} is expected here"))),
+        }
+        Ok(())
+    }
+
+    /// One step of the handshake of the next in a queue.
+    fn handshake_step(&mut self, queue: Queue) {
+        let Some(id) = self.handshakes.next(&mut self.connections, queue) else { return };
+        let Some(Connection { stream, .. }) = self.connections.hub.get_mut(id) else { return };
+        let is_hello = stream.tls().is_some_and(Tls::is_greeted);
+        match stream.answer_hello() {
+            Err(error) => self.end(id, error.into()),
+            Ok(()) if is_hello => self.connections.hub.on_read(id, false),
+            Ok(()) => _ = self.read_now(id, HELLO_BUDGET),
+        }
+        if self.connections.tls(id).is_some_and(Tls::may_seal) {
+            self.connections.traffic.on_handshake(HandshakeEnd::Ok);
+        }
+    }
+
+    /// A connection is to be looked at: it had a time by which something was due, or may have stalled.
+    fn on_connection_timer(&mut self, id: ConnectionId, key: TimerKey) {
+        let now = self.connections.hub.now;
+        let Some(connection) = self.connections.hub.on_timer(id, key) else { return };
+        let due = match &connection.party {
+            Party::Client(client) => connection.stalls_at().into_iter().chain([client.idle_at(now)]).min(),
+            Party::Http(http) => http.due(connection, now),
+            Party::Peer => connection.stalls_at(),
+            _ => Some(now),
+        };
+        match due {
+            None => {}
+            Some(at) if at > now => self.connections.hub.set_timer(id, at),
+            Some(_) => {
+                let refusal = self.links.peers.refusal_of_overdue(id);
+                self.end(id, refusal.map_or(CloseCause::Own("it took too long"), CloseCause::Refusing));
+            }
+        }
+    }
+
+    /// Ends a connection, and tells whoever looked after it.
+    fn end(&mut self, id: ConnectionId, cause: CloseCause) {
+        match self.connections.end(id, cause) {
+            Some((Party::Client(client), _)) => self.clients.on_gone(&mut self.connections, id, client),
+            Some((party, cause)) => self.links.on_gone(&mut self.connections, id, &party, &cause),
+            None => {}
         }
     }
 }
 
 impl<S: Socket> Transport for MessageBus<S> {
     fn send(&mut self, to: Member, message: &Message) {
-        let Some(id) = self.peers.link(to) else { return };
-        self.steps.on_message(self.hub.now, Way::Out, to.id, message);
-        if let Message::Heartbeat(heartbeat) = message {
-            self.traffic.on_heartbeat(self.hub.now, to.id, heartbeat);
-        }
-        if matches!(message, Message::Heartbeat(_) | Message::HeartbeatResponse(_)) {
-            let silence = self.silence();
-            self.hub.get_mut(id).into_iter().for_each(|link| link.due_within = Some(silence));
-        }
-        self.queue(id, FrameKind::Message, |out| message.encode(out));
+        self.links.send(&mut self.connections, to, message);
     }
 
     fn reply(&mut self, client: ClientConnection, response: &Response) {
-        self.traffic.on_response(&response.body);
-        let id = ConnectionId::from_u64(client.0);
-        self.clients.answer(&mut self.hub, self.limits.limits, id, response);
+        self.clients.answer(&mut self.connections, ConnectionId::from_u64(client.0), response);
     }
 
     fn on_synced(&mut self, now: Instant) {
-        self.hub.now = now;
+        self.connections.hub.now = now;
     }
 
     /// To nodes first and all of it, to clients as much as one flush may.
     fn flush(&mut self) {
         loop {
-            let nodes = self.hub.take_dirty(Rank::First);
+            let nodes = self.connections.hub.take_dirty(Rank::First);
             if nodes.is_empty() {
                 break;
             }
             for id in nodes {
-                self.hub.flush(id);
+                self.connections.hub.flush(id);
             }
             self.settle();
         }
-        self.clients.flush(&mut self.hub);
+        self.clients.flush(&mut self.connections.hub);
         self.settle();
     }
 
     /// Each bound, with the largest use of any one connection where it holds for each.
     fn bounds(&self) -> Vec<Bound> {
-        let limits = self.limits.limits;
+        let limits = self.connections.limits.limits;
         let most_others = |bytes: fn(&Connection<S, Party>) -> usize| {
-            self.peers.connections().filter_map(|id| self.hub.get(id)).map(bytes).max().unwrap_or(0)
+            self.links
+                .peers
+                .connections()
+                .filter_map(|id| self.connections.hub.get(id))
+                .map(bytes)
+                .max()
+                .unwrap_or(0)
         };
         let input = most_others(|connection| connection.stream.input.len());
         let output = most_others(|connection| connection.stream.unsent());
-        let viewers = self.limits.viewers().iter().filter_map(|id| self.hub.get(*id));
+        let viewers = self.connections.limits.viewers().iter().filter_map(|id| self.connections.hub.get(*id));
         let viewer_output = viewers.map(|viewer| viewer.stream.unsent()).max().unwrap_or(0);
         let others = [
             ("peer_input_bytes", input, MAX_PEER_FRAME_BYTES as usize + HEADER_BYTES),
             ("peer_output_bytes", output, limits.peer_output_bytes),
             ("viewer_output_bytes", viewer_output, VIEWER_OUTPUT_BYTES),
         ];
-        let all = self.limits.counts().into_iter().chain(self.clients.bounds(limits)).chain(others);
+        let all =
+            self.connections.limits.counts().into_iter().chain(self.clients.bounds(limits)).chain(others);
         all.map(|(name, used, cap)| Bound { name: name.to_owned(), used: used as u64, cap: cap as u64 })
             .collect()
     }
 
     fn security(&self) -> SecurityStatus {
-        self.encryption.status()
+        self.connections.encryption.status()
     }
 
     fn waiting_for(&self) -> String {
-        self.peers
+        self.links
+            .peers
             .waiting()
             .map_or_else(|| "the cluster is being founded".to_owned(), |waiting| waiting.to_string())
     }

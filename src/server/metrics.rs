@@ -38,7 +38,11 @@ pub(super) fn text<D: Disk, S: Socket>(node: &View<'_, D, S>) -> String {
     storage(&mut out, node, &status);
     clients(&mut out, node);
     out.family("counter", "handshakes_total", "TLS handshakes that others began, by their end.");
-    node.bus.traffic().handshakes().for_each(|(result, count)| out.sample_of("result", result, count));
+    node.bus
+        .connections
+        .traffic
+        .handshakes()
+        .for_each(|(result, count)| out.sample_of("result", result, count));
     out.family("gauge", "bound_used", "What is used of each bound of docs/bounds.md.");
     status.bounds.iter().for_each(|bound| out.sample_of("bound", &bound.name, bound.used));
     out.family("gauge", "bound_limit", "The cap of each bound of docs/bounds.md.");
@@ -95,13 +99,13 @@ fn members<D: Disk, S: Socket>(out: &mut Text, node: &View<'_, D, S>) {
     let help = "Whether there is a link to the other member, and something comes over it.";
     out.family("gauge", "link_up", help);
     for member in &others {
-        out.sample_of("member", member.id, u8::from(node.bus.hears(*member)));
+        out.sample_of("member", member.id, u8::from(node.hears(*member)));
     }
     let acknowledged: Vec<_> = node.replica.raft().acknowledged().collect();
     let help = "On the leader: how soon the member answers heartbeats, smoothed.";
     out.family("gauge", "round_trip_seconds", help);
     for (member, _) in &acknowledged {
-        if let Some(took) = node.bus.traffic().round_trip(member.id) {
+        if let Some(took) = node.bus.connections.traffic.round_trip(member.id) {
             out.sample_of("member", member.id, took.as_secs_f64());
         }
     }
@@ -130,9 +134,13 @@ fn storage<D: Disk, S: Socket>(out: &mut Text, node: &View<'_, D, S>, status: &N
 
 fn clients<D: Disk, S: Socket>(out: &mut Text, node: &View<'_, D, S>) {
     out.family("counter", "requests_total", "Requests of clients, by kind.");
-    node.bus.traffic().requests().for_each(|(kind, count)| out.sample_of("kind", kind, count));
+    node.bus.connections.traffic.requests().for_each(|(kind, count)| out.sample_of("kind", kind, count));
     out.family("counter", "responses_total", "Answers to clients, by what they came to.");
-    node.bus.traffic().responses().for_each(|(result, count)| out.sample_of("result", result, count));
+    node.bus
+        .connections
+        .traffic
+        .responses()
+        .for_each(|(result, count)| out.sample_of("result", result, count));
 }
 
 /// The text as it grows: families, each with its samples.

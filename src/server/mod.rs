@@ -14,20 +14,24 @@
 //! * **Nothing else waits.** The poll sleeps, and the sync of the log blocks. All else that the disk has to do, and
 //!   looking up host names, is done by threads that wake the poll when they are done.
 //!
-//! Below the loop, `node` joins the replica and the connections. Of these, `message_bus` knows who is behind each: `hub`
-//! has their streams, `connection_limits` says how many there may be, `clients` what clients are owed, and `peers`,
-//! `dialler` and `founding` hold the rules of links between nodes. None of them knows mio or a clock. `listen_address`
-//! takes the port before anything is written. Who asks over HTTP (`http`) is shown `pages`, with `metrics` on one of them.
+//! Below the loop, [`node`] joins the replica and the connections; [`message_bus`] has the map of the modules that serve
+//! those. None of them knows mio or a clock. `listen_address` takes the port before anything is written. Who asks over HTTP
+//! is shown `pages`, with `metrics` on one of them.
 
 mod addresses;
 mod clients;
 pub mod config;
 pub mod connection_limits;
+mod connections;
 mod dialler;
+mod encryption;
 mod error;
 mod founding;
+mod handshakes;
 pub mod http;
+mod http_connections;
 mod hub;
+mod links;
 mod listen_address;
 pub mod message_bus;
 mod metrics;
@@ -55,6 +59,7 @@ use signal_hook_mio::v1_0::Signals;
 
 use self::config::Config;
 use self::connection_limits::Limits;
+use self::connections::Connections;
 pub use self::error::{RunError, StartError};
 pub use self::listen_address::{Ports, take_ports};
 use self::message_bus::MessageBus;
@@ -147,8 +152,8 @@ impl<D: Disk> Server<D> {
             random.random(),
         );
         let mut bus = MessageBus::new(driver, peers, limits, ports.encryption, now);
-        bus.set_exposed(config.is_exposed());
-        bus.set_steps(Steps::new(boot, clock.unix_origin()));
+        bus.connections.encryption.is_exposed = config.is_exposed();
+        bus.connections.steps = Steps::new(boot, clock.unix_origin());
         let node = Node::new(bus, replica, config.timing.heartbeat, now);
         Ok(Self { clock, world, directory: config.data_dir.display().to_string(), node })
     }
@@ -240,10 +245,11 @@ impl World {
                         node.bus_mut().on_looked_up(now, &address, &found);
                     }
                     if let Some(renewal) = &mut self.renewal {
+                        let Connections { encryption, hub, .. } = &mut node.bus_mut().connections;
                         if let Some(credential) = renewal.take_changed(now) {
-                            node.bus_mut().renew(credential);
+                            encryption.renew(hub, credential);
                         }
-                        node.bus_mut().set_credential_trouble(renewal.trouble());
+                        renewal.trouble().clone_into(&mut encryption.trouble);
                     }
                 }
                 Token(bits) => {

@@ -3,9 +3,11 @@
 //! Everything is here but the sleep, the clock and the signals, so that a simulator can run the
 //! very same node over its own sockets, disk and time.
 
+use super::http_connections;
 use super::message_bus::{Inbound, MessageBus, ReadBudget};
 use super::pages::{Pages, View};
 use super::peers::Membership;
+use super::steps::What;
 use super::turns::Turns;
 use crate::net::Socket;
 use crate::replica::{Replica, Transport};
@@ -99,8 +101,12 @@ impl<D: Disk, S: Socket> Node<D, S> {
         self.bus.has_work() || self.may_read_clients(now) || self.replica.has_work(now)
     }
 
+    fn has_viewers(&self) -> bool {
+        !self.bus.connections.limits.viewers().is_empty()
+    }
+
     fn next_wake(&self) -> Option<Instant> {
-        let look = self.bus.has_viewers().then(|| self.pages.next_look());
+        let look = self.has_viewers().then(|| self.pages.next_look());
         let wakes = [self.bus.next_wake(), self.replica.next_wake(), self.replica.exit_at(), look];
         wakes.into_iter().flatten().min()
     }
@@ -132,8 +138,8 @@ impl<D: Disk, S: Socket> Node<D, S> {
         self.deliver(now);
         let leader = self.replica.leader();
         let is_awaited = match leader {
-            Some(leader) => self.bus.has_unread(leader),
-            None => self.bus.may_be_copy(now),
+            Some(leader) => self.bus.links.has_unread(&self.bus.connections, leader),
+            None => self.bus.links.peers.may_be_copy(now),
         };
         if is_awaited {
             self.replica.on_unread(now, leader);
@@ -159,16 +165,18 @@ impl<D: Disk, S: Socket> Node<D, S> {
 
     /// Notes the steps of this turn, and tells those who watch.
     fn tell_viewers(&mut self, now: Instant) {
+        // Later than `now` if the disk has taken some time.
+        let (at, steps) = (self.bus.connections.hub.now, &mut self.bus.connections.steps);
         for event in self.replica.events() {
-            self.bus.on_role_event(self.replica.raft().config().member.id, *event);
+            steps.on_role_event(at, self.replica.raft().config().member.id, *event);
         }
         if self.pages.has_new_snapshot(self.replica.snapshot_index()) {
-            self.bus.on_snapshot(self.replica.raft().term());
+            steps.note(at, What::Snapshot, None, self.replica.raft().term());
         }
-        if self.bus.has_viewers() {
+        if self.has_viewers() {
             let node = View { replica: &self.replica, bus: &self.bus, turns: &self.turns };
             let news = self.pages.news(now, &node);
-            self.bus.tell_viewers(news.as_deref());
+            http_connections::tell_viewers(&mut self.bus.connections, news.as_deref());
         }
     }
 
@@ -228,7 +236,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
                 Inbound::Http(id, page) => {
                     let node = View { replica: &self.replica, bus: &self.bus, turns: &self.turns };
                     let answer = self.pages.show(now, page, &node);
-                    self.bus.answer_http(id, &answer);
+                    http_connections::answer(&mut self.bus.connections, id, &answer);
                 }
                 Inbound::LinkUp(node, boot, address, levels) => {
                     self.replica.on_link_up(now, node, boot, &address, levels);

@@ -40,7 +40,7 @@ pub(super) fn state<D: Disk, S: Socket>(node: &View<'_, D, S>) -> Value {
         "commit": status.commit.0,
         "last": status.last_index.0,
         "terms": terms.map(|term| term.0).collect::<Vec<_>>(),
-        "deadline_us": deadline.map(|at| node.bus.steps().micros_at(at)),
+        "deadline_us": deadline.map(|at| node.bus.connections.steps.micros_at(at)),
         "patience_us": raft.config().election_max.as_micros(),
         "commits": commits.count(),
         "commits_up_to_us": classes.collect::<Vec<_>>(),
@@ -53,7 +53,7 @@ fn members<D: Disk, S: Socket>(node: &View<'_, D, S>, status: &NodeStatus) -> Ve
     let acknowledged: Vec<_> = node.replica.raft().acknowledged().collect();
     let member = |known: &MemberAddress| {
         let row = node.replica.configuration().and_then(|configuration| configuration.row(known.id));
-        let has_link = row.and_then(MemberRow::member).is_some_and(|member| node.bus.hears(member));
+        let has_link = row.and_then(MemberRow::member).is_some_and(|member| node.hears(member));
         let acknowledged = acknowledged.iter().find(|(member, _)| member.id == known.id);
         json!({
             "id": known.id.0,

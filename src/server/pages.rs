@@ -13,6 +13,7 @@ use crate::storage::Disk;
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
 use crate::wire::client::{NodeStatus, RoleName};
+use crate::wire::entry::Member;
 use crate::wire::hello::MemberAddress;
 use crate::wire::peer::Message;
 
@@ -35,6 +36,11 @@ pub(super) struct View<'a, D: Disk, S: Socket> {
 }
 
 impl<D: Disk, S: Socket> View<'_, D, S> {
+    /// Whether there is a link to a member that has not fallen silent.
+    pub(super) fn hears(&self, member: Member) -> bool {
+        self.bus.links.hears(&self.bus.connections, member)
+    }
+
     /// What the node tells in `kv_client status`.
     pub(super) fn status(&self) -> NodeStatus {
         let mut status = self.replica.status();
@@ -97,12 +103,12 @@ impl Pages {
                             "only pages of a member may watch: open one by its address",
                         )
                     }
-                    () if !node.bus.has_room_for_viewer() => {
+                    () if !node.bus.connections.limits.has_room_for_viewer() => {
                         Answer::line("503 Service Unavailable", "as many watch this node as may")
                     }
                     () => {
                         (self.told, self.next_look) = (None, now);
-                        Answer::events(node.bus.steps().after(seen), origin)
+                        Answer::events(node.bus.connections.steps.after(seen), origin)
                     }
                 }
             }
@@ -123,8 +129,8 @@ impl Pages {
             return None;
         }
         // At the same moments on all nodes, as far as their clocks agree: a view compares them.
-        let since_look =
-            Duration::from_micros(node.bus.steps().micros_at(now)).as_nanos() % LOOK_PERIOD.as_nanos();
+        let since_look = Duration::from_micros(node.bus.connections.steps.micros_at(now)).as_nanos()
+            % LOOK_PERIOD.as_nanos();
         self.next_look = now + (LOOK_PERIOD - Duration::from_nanos(since_look as u64));
         let state = overview::state(node);
         let is_told = |(then, told): &(Instant, _)| *told == state && now.since(*then) < TELLING_PERIOD;
@@ -133,7 +139,10 @@ impl Pages {
         }
         let (_, state) = self.told.insert((now, state));
         // For the difference between clocks; it is no news.
-        Some(format!("{{\"at_us\":{},\"state\":{state}}}", node.bus.steps().micros_at(node.bus.now())))
+        Some(format!(
+            "{{\"at_us\":{},\"state\":{state}}}",
+            node.bus.connections.steps.micros_at(node.bus.connections.hub.now)
+        ))
     }
 
     /// When to look again whether there is something to tell viewers.

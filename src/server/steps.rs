@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 
 use serde_json::json;
 
-use crate::raft::Cause;
+use crate::raft::{Cause, Event};
 use crate::time::{Duration, Instant};
 use crate::types::{BootNumber, NodeId, Term};
 use crate::wire::peer::Message;
@@ -118,6 +118,19 @@ impl Steps {
         if let Some((what, term)) = What::of(message, way) {
             self.note(at, what, Some(member), term);
         }
+    }
+
+    /// Notes that the part of node `own` in the cluster has changed.
+    pub(super) fn on_role_event(&mut self, now: Instant, own: NodeId, event: Event) {
+        let (at, what, member, term) = match event {
+            Event::ElectionStarted { term, cause } => (now, What::ElectionStarted(cause), own, term),
+            Event::Won { term } => (now, What::Elected, own, term),
+            Event::Elected { term, committed, .. } => (committed, What::FirstCommit, own, term),
+            Event::NewLeader { leader, term } => (now, What::NewLeader, leader.id, term),
+            Event::SteppingDown { to, .. } => (now, What::SteppingDown, own, to),
+            Event::ProtocolViolation { .. } => return,
+        };
+        self.note(at, what, Some(member), term);
     }
 
     /// Microseconds between 1970 and a moment.

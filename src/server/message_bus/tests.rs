@@ -7,13 +7,19 @@ use rand::{RngExt, SeedableRng};
 use super::*;
 use crate::net::memory::{Host, MemorySocket, Network};
 use crate::server::config::PeerEntry;
+use crate::server::connection_limits::ConnectionLimits;
 use crate::server::peers::Identity;
 use crate::server::peers::tests::{member, membership_of};
+use crate::time::Duration;
 use crate::tls::authority::Authority;
 use crate::tls::{Credential, Revoked};
+use crate::types::BootNumber;
 use crate::types::NodeId;
 use crate::types::{ClusterId, Incarnation, Revision};
+use crate::wire::Writer;
+use crate::wire::client::Request;
 use crate::wire::client::{Outcome, Refused, RequestBody, ResponseBody};
+use crate::wire::entry::Configuration;
 use crate::wire::entry::Member;
 use crate::wire::frame::Frame;
 use crate::wire::hello::{DialNumber, PeerHello, Refusal, RefusalReason};
@@ -200,6 +206,15 @@ impl World {
 }
 
 impl TestNode {
+    fn has_unread(&self, member: Member) -> bool {
+        self.bus.links.has_unread(&self.bus.connections, member)
+    }
+
+    fn renew(&mut self, credential: Credential) {
+        let Connections { encryption, hub, .. } = &mut self.bus.connections;
+        encryption.renew(hub, credential);
+    }
+
     /// One turn as the server's loop has it; whether anything happened.
     fn turn(&mut self, network: &Network, now: Instant) -> bool {
         let (events, is_listener_ready) = network.take_events(self.at);
@@ -293,9 +308,9 @@ fn heartbeat(round: u64) -> Message {
 fn link_that_takes_nothing_is_closed_at_its_cap() {
     let mut world = World::founded(2);
     let bytes = vec![7; 1 << 20];
-    let link = world.node(1).bus.peers.link(member(2)).unwrap();
+    let link = world.node(1).bus.link(member(2)).unwrap();
     for _ in 0..17 {
-        world.node(1).bus.queue(link, FrameKind::Message, |out| out.put(&bytes));
+        world.node(1).bus.connections.queue(link, FrameKind::Message, |out| out.put(&bytes));
     }
     world.node(1).bus.send(member(2), &Message::TimeoutNow(TimeoutNow { term: crate::types::Term(1) }));
     world.node(1).bus.flush();

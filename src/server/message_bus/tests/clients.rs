@@ -24,7 +24,7 @@ fn client_is_welcomed_asks_and_is_answered() {
     world.settle();
     assert_eq!(world.inbound(1), [Inbound::ClientGone(name)]);
     world.node(1).bus.reply(name, &response(6, 3));
-    assert_eq!(world.node(1).bus.hub.len(), 0);
+    assert_eq!(world.node(1).bus.connections.hub.len(), 0);
 }
 
 #[test]
@@ -119,8 +119,8 @@ fn frame_that_has_no_place_is_refused_in_every_role() {
 #[test]
 fn message_that_is_none_ends_the_link_without_a_panic() {
     let mut world = World::founded(2);
-    let link = world.node(2).bus.peers.link(member(1)).unwrap();
-    world.node(2).bus.queue(link, FrameKind::Message, |out| out.put(b"\xff\xff"));
+    let link = world.node(2).bus.link(member(1)).unwrap();
+    world.node(2).bus.connections.queue(link, FrameKind::Message, |out| out.put(b"\xff\xff"));
     world.node(2).bus.flush();
     world.settle();
     assert_eq!(world.inbound(1)[0], Inbound::LinkDown(member(2)));
@@ -192,7 +192,7 @@ fn clients_that_are_being_refused_count_as_unknown() {
         world.settle();
         refused.push(client);
     }
-    assert_eq!(world.node(1).bus.hub.len(), LIMITS.unknown);
+    assert_eq!(world.node(1).bus.connections.hub.len(), LIMITS.unknown);
 }
 
 #[test]
@@ -412,7 +412,7 @@ fn answer_to_a_write_for_which_there_is_no_room_is_no_refusal_but_the_end() {
 fn flush_writes_no_more_to_clients_than_its_share_and_the_rest_in_their_order() {
     const ANSWER_BYTES: usize = 200 << 10;
     let mut world = World::founded(2);
-    world.node(1).bus.limits = ConnectionLimits::new(Limits { clients: 50, ..LIMITS });
+    world.node(1).bus.connections.limits = ConnectionLimits::new(Limits { clients: 50, ..LIMITS });
     let mut clients: Vec<(TestClient, ClientConnection)> = (0..50).map(|_| world.welcomed(1)).collect();
     for (id, (client, name)) in clients.iter_mut().enumerate() {
         client.receive();
@@ -468,7 +468,7 @@ fn frame_that_comes_byte_by_byte_counts_from_its_first() {
     let (mut client, name) = world.welcomed(1);
     let id = ConnectionId::from_u64(name.0);
     let partial = |world: &mut World| {
-        let party = &world.node(1).bus.hub.get(id).unwrap().party;
+        let party = &world.node(1).bus.connections.hub.get(id).unwrap().party;
         let Party::Client(client) = party else { panic!("{party:?}") };
         (client.input_since, client.input_bytes)
     };
@@ -510,11 +510,19 @@ fn answers_withheld_for_a_client_that_goes_hold_on_to_nothing_any_more() {
 #[test]
 fn link_may_have_more_waiting_than_a_client() {
     let mut world = World::founded(2);
-    let link = world.node(1).bus.peers.link(member(2)).unwrap();
-    world.node(1).bus.queue(link, FrameKind::Message, |out| out.put(&vec![0; LIMITS.client_output_bytes]));
+    let link = world.node(1).bus.link(member(2)).unwrap();
+    world
+        .node(1)
+        .bus
+        .connections
+        .queue(link, FrameKind::Message, |out| out.put(&vec![0; LIMITS.client_output_bytes]));
     world.node(1).bus.settle();
     assert_eq!(world.node(1).bus.link(member(2)), Some(link));
-    world.node(1).bus.queue(link, FrameKind::Message, |out| out.put(&vec![0; LIMITS.peer_output_bytes]));
+    world
+        .node(1)
+        .bus
+        .connections
+        .queue(link, FrameKind::Message, |out| out.put(&vec![0; LIMITS.peer_output_bytes]));
     world.node(1).bus.settle();
     assert_ne!(world.node(1).bus.link(member(2)), Some(link), "but not without bound");
 }
@@ -608,7 +616,7 @@ fn answer_does_not_overtake_those_that_are_withheld() {
     }
     let queued = |world: &mut World| {
         let id = ConnectionId::from_u64(name.0);
-        world.node(1).bus.hub.get(id).unwrap().stream.unsent()
+        world.node(1).bus.connections.hub.get(id).unwrap().stream.unsent()
     };
     let mut answers = Vec::new();
     while queued(&mut world) > SOFT_OUTPUT_BYTES {
@@ -628,7 +636,8 @@ fn answer_does_not_overtake_those_that_are_withheld() {
 fn crowd_that_ends_at_once_is_written_to_and_closed_in_several_turns() {
     const CROWD: usize = 3_000;
     let mut world = World::founded(1);
-    world.node(1).bus.limits = ConnectionLimits::new(Limits { clients: CROWD, unknown: 256, ..LIMITS });
+    world.node(1).bus.connections.limits =
+        ConnectionLimits::new(Limits { clients: CROWD, unknown: 256, ..LIMITS });
     let mut clients: Vec<(TestClient, ClientConnection)> = (0..CROWD).map(|_| world.welcomed(1)).collect();
     for (client, name) in &mut clients {
         client.receive();
@@ -641,7 +650,7 @@ fn crowd_that_ends_at_once_is_written_to_and_closed_in_several_turns() {
     (0..2).for_each(|_| world.node(1).bus.flush());
     assert!(!world.node(1).bus.has_work());
     for (_, name) in &clients {
-        world.node(1).bus.close(ConnectionId::from_u64(name.0), &CloseCause::Own("tested"));
+        world.node(1).bus.end(ConnectionId::from_u64(name.0), CloseCause::Own("tested"));
     }
     while world.node(1).bus.next_inbound().is_some() {}
     for is_done in [false, false, true] {

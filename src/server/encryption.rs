@@ -2,13 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::{MessageBus, Party};
+use super::connections::{Hub, Party};
+use super::dialler::Failure;
+use super::hub::CloseCause;
 use crate::net::{ConnectionId, Socket};
-use crate::server::dialler::Failure;
-use crate::server::http;
-use crate::server::hub::{CloseCause, Connection};
-use crate::server::traffic::HandshakeEnd;
-use crate::tls::{self, Certificate, Credential, Tls};
+use crate::tls::{Certificate, Credential, Tls};
 use crate::types::NodeId;
 use crate::types::identity::{Identity, Who};
 use crate::wire::client::SecurityStatus;
@@ -28,9 +26,9 @@ pub struct Encryption {
     /// the connection. For each, whether such a dial was made.
     plain_next: BTreeMap<usize, bool>,
     /// Whether others than this machine may come in with plain text.
-    is_exposed: bool,
+    pub(super) is_exposed: bool,
     /// Why the files of the credential are not read anew, for `status`.
-    trouble: String,
+    pub(super) trouble: String,
     /// Who is still to be put out: those whose certificate was revoked, or whose authority is believed no more.
     unwanted: Vec<(ConnectionId, Unwanted)>,
 }
@@ -58,8 +56,14 @@ impl Encryption {
         }
     }
 
-    fn refuses_plain(&self) -> bool {
+    /// Whether the node's own port takes TLS only.
+    pub(super) fn refuses_plain(&self) -> bool {
         self.credential.is_some() && !self.takes_plain
+    }
+
+    /// The TLS state for a connection that came in, if this node speaks TLS.
+    pub(super) fn accept(&self) -> Option<Tls> {
+        self.credential.as_ref().map(Credential::accept)
     }
 
     /// What a dial to an entry begins with, if it speaks TLS.
@@ -85,7 +89,7 @@ impl Encryption {
     ///
     /// # Errors
     /// Why it may not come in.
-    fn identify(&self, tls: Option<&Tls>) -> Result<Option<Identity>, Refusal> {
+    pub(super) fn identify(&self, tls: Option<&Tls>) -> Result<Option<Identity>, Refusal> {
         let refused = |why: String| Err(Refusal::new(RefusalReason::Certificate, why));
         let (Some(credential), Some(tls)) = (&self.credential, tls) else { return Ok(None) };
         let Some(shown) = tls.peer() else {
@@ -113,64 +117,11 @@ impl Encryption {
             )),
         }
     }
-}
-
-impl<S: Socket> MessageBus<S> {
-    /// Says whether others than this machine may come in with plain text.
-    pub fn set_exposed(&mut self, is_exposed: bool) {
-        self.encryption.is_exposed = is_exposed;
-    }
-
-    /// Says why the files of the credential are not read anew; nothing, if they are.
-    pub fn set_credential_trouble(&mut self, trouble: &str) {
-        trouble.clone_into(&mut self.encryption.trouble);
-    }
-
-    /// The first bytes of a connection that came in have arrived: they say what it speaks. Whether it may go on so.
-    pub(super) fn on_first_bytes(&mut self, id: ConnectionId) -> Result<bool, CloseCause> {
-        let Some(Connection { stream, party, .. }) = self.hub.get_mut(id) else { return Ok(false) };
-        let Some(first) = stream.input.first().filter(|_| stream.tls().is_none()) else { return Ok(true) };
-        let speaks_http = http::is_first_byte(*first);
-        if *first != tls::FIRST_BYTE {
-            // Whoever comes in at the side door has no certificate, and gets at figures only.
-            let refuses = self.encryption.refuses_plain() && matches!(party, Party::Unknown);
-            if refuses {
-                self.refuse_plain(id, speaks_http);
-            }
-            return Ok(!refuses);
-        }
-        let Some(credential) = &self.encryption.credential else {
-            // In plain text, which the other end knows for what it is.
-            let why = "it speaks TLS, and this node was started without --tls FILE";
-            self.refuse(id, Refusal::new(RefusalReason::Certificate, why));
-            return Ok(false);
-        };
-        stream.secure(credential.accept())?;
-        Ok(true)
-    }
-
-    fn refuse_plain(&mut self, id: ConnectionId, speaks_http: bool) {
-        let why = "this node speaks TLS only: give a certificate with --tls FILE";
-        if !speaks_http {
-            return self.refuse(id, Refusal::new(RefusalReason::Certificate, why));
-        }
-        if let Some(connection) = self.hub.get_mut(id) {
-            let answer = http::Answer::line("400 Bad Request", "this node speaks TLS only: ask https://");
-            answer.encode(http::LAST, connection.stream.output());
-        }
-        self.dismiss(id);
-    }
-
-    /// Whose certificate is behind a connection; nobody's in plain text.
-    pub(super) fn identify(&self, id: ConnectionId) -> Result<Option<Identity>, Refusal> {
-        let tls = self.hub.get(id).and_then(|connection| connection.stream.tls());
-        self.encryption.identify(tls)
-    }
 
     /// Whether a connection may be a node's; if it says which, that one's.
-    pub(super) fn identify_node(&self, id: ConnectionId, says: Option<NodeId>) -> Result<(), Refusal> {
+    pub(super) fn identify_node(&self, tls: Option<&Tls>, says: Option<NodeId>) -> Result<(), Refusal> {
         let refused = |why: String| Err(Refusal::new(RefusalReason::Certificate, why));
-        match self.identify(id)?.as_ref().map(Identity::who) {
+        match self.identify(tls)?.as_ref().map(Identity::who) {
             None => Ok(()),
             Some(Who::Node(node)) if says.is_none_or(|says| says == *node) => Ok(()),
             Some(Who::Node(node)) => refused(format!(
@@ -186,8 +137,8 @@ impl<S: Socket> MessageBus<S> {
     /// This node's certificate was renewed, or others were revoked: who has shown one of those is put out. If an authority is
     /// believed no more, all must come anew, since nobody has noted who was let in by which. Everybody is looked at, and that
     /// takes its time; but no stranger can cause it.
-    pub fn renew(&mut self, credential: Credential) {
-        let before = self.encryption.credential.as_ref();
+    pub(super) fn renew<S: Socket>(&mut self, hub: &Hub<S>, credential: Credential) {
+        let before = self.credential.as_ref();
         let is_doubted = before.is_some_and(|before| !credential.believes_all_of(before));
         let judge = |tls: &Tls| match tls.peer() {
             _ if is_doubted => Some(Unwanted::Authority),
@@ -196,62 +147,30 @@ impl<S: Socket> MessageBus<S> {
             }
             _ => None,
         };
-        let connections = self.hub.connections();
+        let connections = hub.connections();
         let unwanted =
             connections.filter_map(|(id, connection)| Some((id, judge(connection.stream.tls()?)?)));
-        self.encryption.unwanted.extend(unwanted);
-        self.encryption.credential = Some(credential);
+        self.unwanted.extend(unwanted);
+        self.credential = Some(credential);
     }
 
     /// Whether some are still to be put out.
     pub(super) fn has_unwanted(&self) -> bool {
-        !self.encryption.unwanted.is_empty()
+        !self.unwanted.is_empty()
     }
 
-    /// Puts out whoever is unwanted since [`MessageBus::renew`], as many as one turn may.
-    pub(super) fn put_out(&mut self) {
-        for _ in 0..PUT_OUT_PER_TURN {
-            let Some((id, why)) = self.encryption.unwanted.pop() else { break };
-            match (self.hub.get(id).map(|connection| &connection.party), why, self.identify(id)) {
-                (Some(_), Unwanted::Authority, _) => {
-                    self.close(id, &CloseCause::Own("an authority is believed no more"));
-                }
-                (Some(Party::Http(_)), ..) => self.close(id, &CloseCause::Own("its certificate was revoked")),
-                (Some(_), _, Err(refusal)) => self.refuse(id, refusal),
-                _ => {}
-            }
-        }
-        self.settle();
-    }
-
-    /// TLS with the other end has failed. It is logged here; the other end has an alert by now.
-    pub(super) fn on_tls_failed(&mut self, id: ConnectionId, error: &tls::TlsError) {
-        let Some(connection) = self.hub.get(id) else { return };
-        match connection.party {
-            Party::Dialled(entry) => {
-                let line = format!("no link to {}: {error}", self.peers.address(entry));
-                self.peers.on_refusal(entry, &line);
-                self.log.warn(self.hub.now, line);
-            }
-            Party::Peer | Party::Claimant => {
-                self.log.warn(self.hub.now, format!("a link has ended: {error}"));
-            }
-            _ => {
-                if matches!(connection.party, Party::Unknown) {
-                    self.traffic.on_handshake(HandshakeEnd::Failed);
-                }
-                let from = self.from(id);
-                let line = match error {
-                    tls::TlsError::Refused(why) => {
-                        format!("somebody{from} refuses this node: {why}, unless the wrong file is there")
-                    }
-                    error => format!("refused a connection{from}: {error}"),
-                };
-                self.log.warn_of_stranger(self.hub.now, line);
-            }
-        }
-        if let Some(party) = self.dismiss(id) {
-            self.on_parted(id, party, &CloseCause::Refusal);
+    /// Makes those connections fail that are unwanted since [`Encryption::renew`], as many as one turn may end.
+    pub(super) fn put_out<S: Socket>(&mut self, hub: &mut Hub<S>) {
+        let kept = self.unwanted.len().saturating_sub(PUT_OUT_PER_TURN);
+        for (id, why) in self.unwanted.split_off(kept) {
+            let Some(connection) = hub.get(id) else { continue };
+            let cause = match (&connection.party, why, self.identify(connection.stream.tls())) {
+                (_, Unwanted::Authority, _) => CloseCause::Own("an authority is believed no more"),
+                (Party::Http(_), ..) => CloseCause::Own("its certificate was revoked"),
+                (.., Err(refusal)) => refusal.into(),
+                _ => continue,
+            };
+            hub.fail(id, cause);
         }
     }
 }

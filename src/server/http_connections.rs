@@ -1,0 +1,202 @@
+//! Connections that speak HTTP: one request at a time, and the next is read once its answer has left.
+//!
+//! A viewer is one that was answered with a stream of events, which never ends.
+
+use super::connections::{Connections, Inbound, Party};
+use super::http::{self, Answer, Entrance, MAX_HEAD_BYTES, Manner, Then};
+use super::hub::{CloseCause, Connection, Rank};
+use crate::net::{ConnectionId, Door, Socket};
+use crate::time::{Duration, Instant};
+
+/// How long a request may take to arrive.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a connection may ask nothing: longer than collectors pause, so that they keep theirs.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// What may wait for one viewer. Beyond it, it is told nothing until it has read some.
+pub(super) const VIEWER_OUTPUT_BYTES: usize = 64 << 10;
+/// Steps were lost that a viewer has not seen.
+const GAP: &str = "event: gap\ndata: {}\n\n";
+/// What a viewer says is thrown away; so much of it at once.
+const THROWN_AWAY_BYTES: usize = 1 << 10;
+
+/// What is known of one of them.
+#[derive(Debug)]
+pub(super) struct HttpConnection {
+    door: Door,
+    /// How the answer must look that it waits for.
+    owed: Option<Manner>,
+    /// What follows once its last answer has left.
+    then: Then,
+    /// When it got its last answer, or came.
+    answered_at: Instant,
+    /// The next step that it is told of, if it watches this node.
+    next_step: Option<u64>,
+}
+
+impl HttpConnection {
+    /// When the connection has kept this node waiting for too long; `now` if its TLS handshake is not over.
+    pub(super) fn due<S: Socket>(&self, connection: &Connection<S, Party>, now: Instant) -> Option<Instant> {
+        // At the address of `--http`, a connection counts as HTTP before its handshake.
+        if connection.stream.tls().is_some_and(|tls| !tls.may_seal()) {
+            return Some(now);
+        }
+        let input_since = connection.input_since.filter(|_| !connection.has_input());
+        let ends_at = input_since.map_or(self.answered_at + IDLE_TIMEOUT, |since| since + HEAD_TIMEOUT);
+        connection.stalls_at().into_iter().chain(self.next_step.is_none().then_some(ends_at)).min()
+    }
+}
+
+/// A connection begins as HTTP does, or came in where nothing else is spoken.
+pub(super) fn begin<S: Socket>(connections: &mut Connections<S>, id: ConnectionId, door: Door) {
+    let answered_at = connections.hub.now;
+    let http = HttpConnection { door, owed: None, then: Then::GoOn, answered_at, next_step: None };
+    if let Some(connection) = connections.hub.get_mut(id) {
+        connection.has_more = true;
+    }
+    connections.recognise(id, Party::Http(http), Rank::Later);
+    count(connections, id);
+}
+
+/// Of too many, the one that has asked nothing for longest makes room.
+fn count<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) {
+    if let Some(idle) = connections.limits.on_http(id) {
+        connections.close(idle, &CloseCause::Own("idle while others wanted to ask over HTTP"));
+    }
+}
+
+/// One connection's turn: the next request, if the answer to the last one has left.
+///
+/// # Errors
+/// The connection must end.
+pub(super) fn read<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) -> Result<(), CloseCause> {
+    let Some(Connection { stream, party: Party::Http(http), .. }) = connections.hub.get(id) else {
+        return Ok(());
+    };
+    if http.next_step.is_some() {
+        return read_viewer(connections, id);
+    }
+    if http.owed.is_some() || stream.unsent() > 0 {
+        // It is read again once that has left; unless it can never take it.
+        let never = stream.is_write_closed();
+        return if never { Err(CloseCause::Own("it takes no answers any more")) } else { Ok(()) };
+    }
+    match http.then {
+        Then::GoOn => {}
+        Then::Close => return Err(CloseCause::Own("it has its last answer")),
+        Then::Refuse => {
+            connections.dismiss(id);
+            return Ok(());
+        }
+    }
+    let has_request = read_request(connections, id)?;
+    connections.hub.on_read(id, has_request);
+    if let Some(since) = connections.hub.get(id).and_then(|connection| connection.input_since)
+        && !has_request
+    {
+        connections.hub.set_timer(id, since + HEAD_TIMEOUT);
+    }
+    Ok(())
+}
+
+/// Reads until a request is whole, and passes it on. Whether there was one.
+fn read_request<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) -> Result<bool, CloseCause> {
+    let mut read_bytes = 0;
+    while connections.on_first_bytes(id)? {
+        let refusal = connections.identify(id).err();
+        let Some(Connection { stream, party: Party::Http(http), has_more, .. }) = connections.hub.get_mut(id)
+        else {
+            break;
+        };
+        // In TLS a browser finds out by itself who is behind a name.
+        let is_loopback = stream.tls().is_none() && stream.socket().is_at_loopback();
+        let stranger = refusal.as_ref().filter(|_| http.door == Door::Main);
+        let stranger = stranger.map(|refusal| refusal.message.as_str());
+        let entrance = Entrance { door: http.door, is_loopback, stranger };
+        if let Some(request) = http::cut(&mut stream.input, entrance) {
+            // It is looked at again once the answer has left.
+            (*has_more, http.owed) = (true, Some(request.manner));
+            count(connections, id);
+            match request.page {
+                Ok(page) => connections.inbox.push_back(Inbound::Http(id, page)),
+                Err(refusal) => answer(connections, id, &refusal),
+            }
+            return Ok(true);
+        }
+        *has_more = false;
+        // TLS may bring bytes for ever and no text.
+        if !stream.is_readable() || read_bytes >= MAX_HEAD_BYTES {
+            break;
+        }
+        // What was not taken for a request is shorter than the longest head.
+        let room = MAX_HEAD_BYTES - stream.input.len();
+        read_bytes += connections.hub.read(id, room)?;
+    }
+    Ok(false)
+}
+
+/// Answers the request that a connection waits for.
+pub(super) fn answer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId, answer: &Answer) {
+    let now = connections.hub.now;
+    let Some(Connection { stream, party: Party::Http(http), .. }) = connections.hub.get_mut(id) else {
+        return;
+    };
+    let Some(manner) = http.owed.take() else { return };
+    (http.then, http.answered_at) = (manner.then, now);
+    answer.encode(manner, stream.output());
+    match answer.first_step() {
+        Some(_) if manner.is_head => http.then = Then::Close,
+        Some(step) => {
+            http.next_step = Some(step);
+            connections.limits.on_viewer(id);
+        }
+        None => {}
+    }
+    connections.hub.note_output(id);
+}
+
+/// Tells all viewers of new steps, and of this node's state if it is given. One that has too much waiting is not
+/// told of the state, since the next one says it all; steps wait for it as long as they are kept.
+pub(super) fn tell_viewers<S: Socket>(connections: &mut Connections<S>, state: Option<&str>) {
+    for id in connections.limits.viewers().to_vec() {
+        let Some(Connection { stream, party: Party::Http(http), .. }) = connections.hub.get_mut(id) else {
+            continue;
+        };
+        let Some(next) = &mut http.next_step else { continue };
+        let room = VIEWER_OUTPUT_BYTES.saturating_sub(stream.unsent());
+        let mut text = String::new();
+        let (first, events) = connections.steps.events_from(*next);
+        if *next < first && GAP.len() <= room {
+            text.push_str(GAP);
+            *next = first;
+        }
+        if *next == first {
+            for event in events {
+                if text.len() + event.len() > room {
+                    break;
+                }
+                text.push_str(event);
+                *next += 1;
+            }
+        }
+        if let Some(state) = state.map(|state| format!("event: state\ndata: {state}\n\n"))
+            && text.len() + state.len() <= room
+        {
+            text.push_str(&state);
+        }
+        if !text.is_empty() {
+            stream.output().put(text.as_bytes());
+            connections.hub.note_output(id);
+        }
+    }
+}
+
+/// A viewer has nothing to say; but its end is heard.
+fn read_viewer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) -> Result<(), CloseCause> {
+    connections.hub.read(id, THROWN_AWAY_BYTES)?;
+    if let Some(connection) = connections.hub.get_mut(id) {
+        connection.stream.input.clear();
+        connection.has_more = false;
+    }
+    connections.hub.on_read(id, true);
+    Ok(())
+}

@@ -1,0 +1,486 @@
+//! Other nodes: dials, introductions and messages. [`Peers`] has the rules, without sockets or timers; [`Links`] tells it
+//! what happens on connections, and does what it asks for.
+
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use log::{debug, info};
+
+use super::connections::{Connections, HANDSHAKE_TIMEOUT, Inbound, Party, decode_all, malformed};
+use super::dialler::{DIAL_TIMEOUT, Failure};
+use super::hub::{CloseCause, Rank, Timer};
+use super::peers::{Effect, Peers};
+use super::steps::{Way, What};
+use crate::net::{ConnectionId, Socket};
+use crate::replica::check_commands;
+use crate::time::{Duration, Instant};
+use crate::timer_wheel::TimerKey;
+use crate::types::Term;
+use crate::wire::DecodeError;
+use crate::wire::entry::Member;
+use crate::wire::frame::FrameKind;
+use crate::wire::hello::{Confirmation, Inquiry, PeerHello, Refusal, RefusalReason};
+use crate::wire::peer::Message;
+
+/// A member that says nothing for less than this is not called silent, however short heartbeats are.
+const SHORTEST_SILENCE: Duration = Duration::from_millis(500);
+/// How long a node that came in may remain unconfirmed. Less than it waits for an answer, so that it
+/// learns why there was none.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
+/// After how long without an acknowledgement the system closes a link between nodes. A cable that is
+/// mended finds TCP waiting for as long again as it was cut; a redial finds it at once, and proves
+/// nothing but that the other process lives.
+const PEER_USER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a founding is looked after.
+const FOUNDING_PERIOD: Duration = Duration::from_millis(250);
+/// How often it is logged what it waits for.
+const FOUNDING_LINE_PERIOD: Duration = Duration::from_secs(1);
+
+/// The connections to other nodes.
+#[derive(Debug)]
+pub(super) struct Links {
+    pub(super) peers: Peers,
+    /// Names that are to be looked up, as `HOST:PORT`.
+    pub(super) look_ups: Vec<String>,
+    /// The timer of each entry's next dial.
+    redials: Vec<Option<TimerKey>>,
+    has_founding_timer: bool,
+    /// When it was last logged what the founding waits for.
+    founding_logged_at: Instant,
+}
+
+impl Links {
+    /// Begins to dial the entries that `peers` was made with.
+    pub(super) fn start<S: Socket>(connections: &mut Connections<S>, peers: Peers) -> Self {
+        let now = connections.hub.now;
+        let (look_ups, redials) = (Vec::new(), Vec::new());
+        let mut links = Self { peers, look_ups, redials, has_founding_timer: false, founding_logged_at: now };
+        links.look_after_founding(connections);
+        links.peers.start(now);
+        links
+    }
+
+    /// Does one thing that the rules ask for.
+    pub(super) fn run_effect<S: Socket>(&mut self, connections: &mut Connections<S>, effect: Effect) {
+        match effect {
+            Effect::Dial(entry) => self.dial(connections, entry),
+            Effect::DialAfter(entry, pause) => self.dial_after(connections, entry, pause),
+            Effect::LookUp(address) => self.look_ups.push(address),
+            Effect::Hello(id) => self.queue_hello(connections, id),
+            Effect::Inquire(entry) => self.inquire(connections, entry),
+            Effect::InquireAfter(entry, pause) => {
+                connections.hub.timers.insert(connections.hub.now + pause, Timer::Inquiry(entry));
+            }
+            Effect::Admit(id) => become_peer(connections, id),
+            Effect::Close(id) => drop(connections.dismiss(id)),
+            Effect::Refuse(id, refusal) => self.end(connections, id, refusal.into()),
+            Effect::TellAdmitted(id, admit) => {
+                let message = Message::Admit(admit);
+                connections.queue(id, FrameKind::Message, |out| message.encode(out));
+                self.look_after_founding(connections);
+            }
+            Effect::Knock(knock) => connections.inbox.push_back(Inbound::Knock(knock)),
+            Effect::Up(node, boot, address, levels) => {
+                debug!("there is a link to node {node}, boot {boot}");
+                connections.inbox.push_back(Inbound::LinkUp(node, boot, address, levels));
+            }
+            Effect::Down(node) => {
+                debug!("the link to node {node} is lost");
+                connections.steps.note(connections.hub.now, What::LinkLost, Some(node.id), Term::ZERO);
+                connections.inbox.push_back(Inbound::LinkDown(node));
+            }
+            Effect::Dead(node) => {
+                connections.steps.note(connections.hub.now, What::KnownDead, Some(node.id), Term::ZERO);
+                connections.inbox.push_back(Inbound::PeerDead(node));
+            }
+            Effect::Found(configuration) => connections.inbox.push_back(Inbound::Found(configuration)),
+            Effect::End(cure) => connections.inbox.push_back(Inbound::Unfit(cure)),
+        }
+    }
+
+    fn dial<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
+        self.cancel_redial(connections, entry);
+        let id = connections.hub.next_id();
+        let address = self.peers.on_dial(entry, id);
+        if let Err(error) = connect(connections, address, Party::Dialled(entry)) {
+            self.on_dial_failed(connections, id, entry, &error.into());
+        }
+    }
+
+    /// It is logged once in a while: a member that cannot be reached is no secret, and a node that
+    /// reaches nobody should say so. Before the founding its own line names who is missing.
+    fn on_dial_failed<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+        entry: usize,
+        cause: &CloseCause,
+    ) {
+        let (now, address) = (connections.hub.now, self.peers.address(entry));
+        if let CloseCause::Refusing(refusal) = cause {
+            let line = format!("refused {address}: {}", refusal.message);
+            self.peers.on_refusal(entry, &line);
+            connections.log_refusal(Some(refusal.reason), line);
+        } else if let Some(error) = cause.tls_error() {
+            let line = format!("no link to {address}: {error}");
+            self.peers.on_refusal(entry, &line);
+            connections.log.warn(now, line);
+        } else if let Some(advice) = self.peers.advice_on_silence()
+            && let CloseCause::Io(error) = cause
+            && error.kind() != ErrorKind::UnexpectedEof
+        {
+            connections.log.warn(now, format!("no link to {address}: {error}; {advice}"));
+        }
+        connections.encryption.on_dial_failed(entry, failure(cause));
+        self.peers.on_dial_failed(now, entry, id, failure(cause));
+    }
+
+    /// The connection of a node has ended, or that of a dial to one.
+    pub(super) fn on_gone<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+        party: &Party,
+        cause: &CloseCause,
+    ) {
+        match *party {
+            Party::Dialled(entry) => self.on_dial_failed(connections, id, entry, cause),
+            Party::Inquiring(entry) => {
+                connections.encryption.on_dial_failed(entry, failure(cause));
+                self.peers.on_inquiry_ended(connections.hub.now, entry, failure(cause) == Failure::Refused);
+            }
+            Party::Claimant | Party::Peer => self.peers.on_closed(connections.hub.now, id),
+            _ => {}
+        }
+    }
+
+    fn end<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId, cause: CloseCause) {
+        if let Some((party, cause)) = connections.end(id, cause) {
+            self.on_gone(connections, id, &party, &cause);
+        }
+    }
+
+    /// Asks at an entry about those who came in, on a connection of its own.
+    fn inquire<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
+        let address = self.peers.on_inquire(entry);
+        if connect(connections, address, Party::Inquiring(entry)).is_err() {
+            self.peers.on_inquiry_ended(connections.hub.now, entry, false);
+        }
+    }
+
+    /// The name service has told where an entry of the list is, or why it cannot. That is logged once in a
+    /// while, as the name may be mistyped.
+    pub(super) fn on_looked_up<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        address: &str,
+        found: &Result<Vec<SocketAddr>, String>,
+    ) {
+        let now = connections.hub.now;
+        if let Err(error) = found {
+            let line = format!(
+                "no address yet of {address}: {error}; trying again; correct the name or the name \
+                 service if it is not about to appear"
+            );
+            match self.peers.is_address_of_cluster(address) {
+                true => connections.log.warn(now, line),
+                false => connections.log.warn_of_stranger(now, line),
+            }
+        }
+        self.peers.on_looked_up(now, address, found);
+    }
+
+    fn cancel_redial<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
+        if let Some(timer) = self.redials.get_mut(entry).and_then(Option::take) {
+            connections.hub.timers.cancel(timer);
+        }
+    }
+
+    fn dial_after<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize, pause: Duration) {
+        self.cancel_redial(connections, entry);
+        self.redials.resize(self.redials.len().max(entry + 1), None);
+        self.redials[entry] =
+            Some(connections.hub.timers.insert(connections.hub.now + pause, Timer::Redial(entry)));
+    }
+
+    /// The pause before the next dial of an entry is over.
+    pub(super) fn on_redial<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
+        self.redials[entry] = None;
+        self.peers.on_dial_timer(connections.hub.now, entry);
+    }
+
+    /// A dial has ended, perhaps; if well, this node introduces itself, or asks.
+    pub(super) fn finish_connect<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+    ) -> io::Result<()> {
+        let Some(connection) = connections.hub.get_mut(id) else { return Ok(()) };
+        if !connection.stream.finish_connect()? {
+            return Ok(());
+        }
+        // TLS begins only now: its hello takes arithmetic, and a dead node refuses many dials.
+        if let Party::Dialled(entry) | Party::Inquiring(entry) = connection.party
+            && let Some(tls) = connections.encryption.dial(entry)
+        {
+            connection.stream.secure(tls)?;
+        }
+        if let Party::Inquiring(entry) = connection.party {
+            let inquiry = self.peers.inquiry(entry);
+            connections.queue(id, FrameKind::Inquiry, |out| inquiry.encode(out));
+        } else {
+            self.queue_hello(connections, id);
+        }
+        connections.hub.set_timer(id, connections.hub.now + HANDSHAKE_TIMEOUT);
+        connections.hub.enlist(id);
+        Ok(())
+    }
+
+    fn queue_hello<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
+        let hello = self.peers.hello(id);
+        connections.queue(id, FrameKind::PeerHello, |out| hello.encode(out));
+    }
+
+    /// A node introduces itself; `entry` is what was dialled, if this node did.
+    pub(super) fn on_hello<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+        entry: Option<usize>,
+        payload: Bytes,
+    ) -> Result<(), Refusal> {
+        let hello = decode_all("introduction", payload, PeerHello::decode)?;
+        connections.encryption.identify_node(connections.tls(id), Some(hello.node))?;
+        self.peers.on_hello(connections.hub.now, id, entry, hello)?;
+        // If it is neither, it is a duplicate or this node itself: an effect will close it.
+        if self.peers.is_handshaken(id) {
+            become_peer(connections, id);
+        } else if self.peers.is_claim(id) {
+            self.become_claimant(connections, id);
+        }
+        Ok(())
+    }
+
+    fn become_claimant<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
+        let Some(connection) = connections.hub.get_mut(id) else { return };
+        (connection.party, connection.rank) = (Party::Claimant, Rank::Never);
+        connections.hub.set_timer(id, connections.hub.now + CONFIRMATION_TIMEOUT);
+        if let Some(oldest) = connections.limits.on_claim(id) {
+            self.end(connections, oldest, CloseCause::Own("not confirmed while others waited"));
+        }
+    }
+
+    /// Somebody wants to know which dials are this node's.
+    pub(super) fn on_inquiry<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+        payload: Bytes,
+    ) -> Result<(), Refusal> {
+        let inquiry = decode_all("inquiry", payload, Inquiry::decode)?;
+        connections.encryption.identify_node(connections.tls(id), None)?;
+        let confirmation = self.peers.confirmation(&inquiry);
+        connections.queue(id, FrameKind::Confirmation, |out| confirmation.encode(out));
+        connections.dismiss(id);
+        Ok(())
+    }
+
+    /// The answer to an inquiry at this entry.
+    pub(super) fn on_confirmation<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+        entry: usize,
+        payload: Bytes,
+    ) -> Result<(), Refusal> {
+        let confirmation = decode_all("confirmation", payload, Confirmation::decode)?;
+        self.peers.on_confirmation(connections.hub.now, entry, &confirmation);
+        self.end(connections, id, CloseCause::Own("it has answered"));
+        Ok(())
+    }
+
+    /// Another node refuses this one.
+    pub(super) fn on_refusal<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+        payload: Bytes,
+    ) {
+        let mut as_old_copy = None;
+        let (reason, message) = match decode_all("refusal", payload, Refusal::decode) {
+            Ok(refusal) => {
+                let (may_remove, is_of_cluster) = match connections.party(id) {
+                    Some(Party::Dialled(entry)) => {
+                        (self.peers.may_remove(*entry), self.peers.is_of_cluster(*entry))
+                    }
+                    _ => {
+                        let node = self.peers.node_behind(id);
+                        let is_member = node.is_some_and(|member| self.peers.has_in_log(member));
+                        (is_member, is_member)
+                    }
+                };
+                // These end this node: nobody else may say so.
+                connections.inbox.extend(refusal.removed.filter(|_| may_remove).map(Inbound::Removed));
+                let is_unsupported = refusal.reason == RefusalReason::Level && is_of_cluster;
+                connections.inbox.extend(is_unsupported.then(|| Inbound::Unfit(refusal.line())));
+                if matches!(refusal.reason, RefusalReason::OldBoot | RefusalReason::OldCopy) && may_remove {
+                    as_old_copy = Some(refusal.line());
+                }
+                (Some(refusal.reason), refusal.line())
+            }
+            Err(unread) => (None, format!("for a reason that cannot be read ({})", unread.message)),
+        };
+        let line = match connections.party(id) {
+            Some(Party::Dialled(entry)) => {
+                let line = format!("{} refuses this node: {message}", self.peers.address(*entry));
+                self.peers.on_refusal(*entry, &line);
+                line
+            }
+            _ => format!("a node ends its link to this node: {message}"),
+        };
+        connections.log_refusal(reason, line);
+        self.end(connections, id, CloseCause::Refused);
+        if let Some(line) = as_old_copy {
+            self.peers.on_refused_as_old_copy(line);
+        }
+    }
+
+    /// A frame of Raft has come over a link.
+    pub(super) fn on_message<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+        payload: Bytes,
+    ) -> Result<(), Refusal> {
+        let decoded = Message::decode(payload);
+        if let Some(cure) = newer_than_this_program(&decoded) {
+            // To go on without it would be to skip an entry.
+            if self.peers.node_behind(id).is_some() {
+                connections.inbox.push_back(Inbound::Unfit(cure.clone()));
+            }
+            return Err(malformed(cure));
+        }
+        let message = decoded.map_err(|error| malformed(format!("message: {error}")))?;
+        // Before the founding a node may talk to us that we have not met ourselves. It is not
+        // believed; once we have met it, it says the same again.
+        let Some(from) = self.peers.node_behind(id) else { return Ok(()) };
+        connections.steps.on_message(connections.hub.now, Way::In, from.id, &message);
+        if let Message::HeartbeatResponse(answer) = &message {
+            connections.traffic.on_heartbeat_answered(connections.hub.now, from.id, answer);
+        }
+        connections.inbox.push_back(Inbound::Message(from, message));
+        Ok(())
+    }
+
+    /// Queues a message for a member, if there is a link to it.
+    pub(super) fn send<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        to: Member,
+        message: &Message,
+    ) {
+        let Some(id) = self.peers.link(to) else { return };
+        connections.steps.on_message(connections.hub.now, Way::Out, to.id, message);
+        if let Message::Heartbeat(heartbeat) = message {
+            connections.traffic.on_heartbeat(connections.hub.now, to.id, heartbeat);
+        }
+        if matches!(message, Message::Heartbeat(_) | Message::HeartbeatResponse(_)) {
+            let silence = self.silence();
+            connections.hub.get_mut(id).into_iter().for_each(|link| link.due_within = Some(silence));
+        }
+        connections.queue(id, FrameKind::Message, |out| message.encode(out));
+    }
+
+    /// Whether there is a link to a member, and it has not fallen silent: the connections of a process that was stopped
+    /// stay, and so do those whose cable was cut.
+    pub(super) fn hears<S: Socket>(&self, connections: &Connections<S>, node: Member) -> bool {
+        let link = self.peers.link(node).and_then(|id| connections.hub.get(id));
+        // Members tell each other how they stand, after ten heartbeats at the latest.
+        link.is_some_and(|link| !link.is_silent(connections.hub.now, 3 * self.silence()))
+    }
+
+    /// After four heartbeats without one, or without an answer to one, the other end counts as silent.
+    fn silence(&self) -> Duration {
+        SHORTEST_SILENCE.max(4 * self.peers.heartbeat())
+    }
+
+    /// Whether the link to a member has input that was not read yet, or of which no message could be made
+    /// yet: its frame is still arriving.
+    pub(super) fn has_unread<S: Socket>(&self, connections: &Connections<S>, node: Member) -> bool {
+        let link = self.peers.link(node).and_then(|id| connections.hub.get(id));
+        link.is_some_and(|link| {
+            link.has_input() || link.may_end_soon(connections.hub.now, self.peers.heartbeat())
+        })
+    }
+
+    /// Logs what the founding waits for, and admits those again who have not heard that they are members.
+    pub(super) fn on_founding_timer<S: Socket>(&mut self, connections: &mut Connections<S>) {
+        self.has_founding_timer = false;
+        let waiting = self.peers.waiting();
+        if let Some(waiting) = &waiting
+            && connections.hub.now.since(self.founding_logged_at) >= FOUNDING_LINE_PERIOD
+        {
+            info!("no cluster yet: {waiting}");
+            self.founding_logged_at = connections.hub.now;
+        }
+        if self.peers.is_member() {
+            self.peers.admit_members_again();
+        }
+        if waiting.is_some() || self.peers.has_untold() {
+            self.look_after_founding(connections);
+        }
+    }
+
+    /// Sets the founding's timer, if it is not set.
+    pub(super) fn look_after_founding<S: Socket>(&mut self, connections: &mut Connections<S>) {
+        if !self.has_founding_timer {
+            self.has_founding_timer = true;
+            connections.hub.timers.insert(connections.hub.now + FOUNDING_PERIOD, Timer::Founding);
+        }
+    }
+}
+
+fn connect<S: Socket>(connections: &mut Connections<S>, address: SocketAddr, party: Party) -> io::Result<()> {
+    let id = connections.hub.dial(address, party)?;
+    connections.hub.set_timer(id, connections.hub.now + DIAL_TIMEOUT);
+    Ok(())
+}
+
+fn become_peer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) {
+    let Some(connection) = connections.hub.get(id) else { return };
+    if matches!(connection.party, Party::Peer) {
+        return;
+    }
+    if let Err(error) = connection.stream.socket().set_user_timeout(PEER_USER_TIMEOUT) {
+        debug!("a link has no timeout of its own: {error}"); // it has that of all connections
+    }
+    connections.recognise(id, Party::Peer, Rank::First);
+}
+
+/// What to install, if a message has an entry that this program cannot read. It is asked before anything is stored: when an
+/// entry is applied, it is too late to refuse it.
+fn newer_than_this_program(message: &Result<Message, DecodeError>) -> Option<String> {
+    match message {
+        Err(DecodeError::Level(error)) => Some(error.to_string()),
+        Ok(Message::AppendEntries(append)) => {
+            check_commands(&append.entries).err().map(|error| error.to_string())
+        }
+        _ => None,
+    }
+}
+
+/// What the end of a dial, or of a connection before its handshake, proves.
+fn failure(cause: &CloseCause) -> Failure {
+    use ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionRefused, ConnectionReset, UnexpectedEof};
+    match cause {
+        _ if cause.tls_error().is_some() => Failure::Refusal,
+        CloseCause::Io(error) => match error.kind() {
+            ConnectionRefused => Failure::Refused,
+            UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe => Failure::ClosedEarly,
+            _ => Failure::Other,
+        },
+        CloseCause::Refusing(_) | CloseCause::Refused => Failure::Refusal,
+        _ => Failure::Other,
+    }
+}
