@@ -17,10 +17,13 @@ const MAX_ADDRESSES: usize = 16;
 /// The addresses of one entry.
 #[derive(Debug)]
 pub(super) struct Addresses {
-    /// In the order in which they are tried. Once there are some, there always are.
+    /// In the order of the name service. Once there are some, there always are.
     known: Vec<SocketAddr>,
     /// The one at which the node answered last, if it is still among them.
     answered: Option<SocketAddr>,
+    /// The one at which a dial ended in a refusal last. A node is there, so it is tried next. Otherwise, behind silent
+    /// addresses, two nodes would each take too long to verify the other's dial, and refuse each other for ever.
+    refused: Option<SocketAddr>,
     /// None if the entry is an address and no name.
     look_up: Option<LookUp>,
 }
@@ -40,7 +43,7 @@ impl Addresses {
     pub(super) fn of(entry: &str) -> Self {
         let known: Vec<SocketAddr> = entry.parse().into_iter().collect();
         let look_up = known.is_empty().then(LookUp::default);
-        Self { known, answered: None, look_up }
+        Self { known, answered: None, refused: None, look_up }
     }
 
     pub(super) fn is_name(&self) -> bool {
@@ -86,18 +89,20 @@ impl Addresses {
         found.truncate(MAX_ADDRESSES);
         let has_new = found.iter().any(|address| !self.known.contains(address));
         self.known = found;
-        if let Some(answered) = self.answered.take() {
-            self.on_answered(answered);
-        }
+        self.answered = self.answered.filter(|answered| self.known.contains(answered));
         has_new
     }
 
     /// The node has answered at this address: it is the first to try from now on.
     pub(super) fn on_answered(&mut self, address: SocketAddr) {
-        if let Some(place) = self.known.iter().position(|known| *known == address) {
-            self.known[..=place].rotate_right(1);
+        if self.known.contains(&address) {
             self.answered = Some(address);
         }
+    }
+
+    /// A dial to this address ends in a refusal, by either side.
+    pub(super) fn on_refusal(&mut self, address: SocketAddr) {
+        self.refused = Some(address);
     }
 
     /// Where the node answered last; none if its name does not lead there any more.
@@ -107,7 +112,9 @@ impl Addresses {
 
     /// The first that was not tried.
     pub(super) fn next(&self, tried: &[SocketAddr]) -> Option<SocketAddr> {
-        self.known.iter().copied().find(|address| !tried.contains(address))
+        let preferred = [self.answered, self.refused].into_iter().flatten();
+        let preferred = preferred.filter(|address| self.known.contains(address));
+        preferred.chain(self.known.iter().copied()).find(|address| !tried.contains(address))
     }
 }
 
@@ -138,6 +145,23 @@ mod tests {
         addresses.on_looked_up(vec![address(1)]);
         assert!(!addresses.begin_look_up(Instant::from_millis(30_499)));
         assert!(addresses.begin_look_up(Instant::from_millis(30_500)));
+    }
+
+    #[test]
+    fn address_at_which_a_node_refused_is_tried_before_those_of_which_nothing_is_known() {
+        let mut addresses = Addresses::of("db2:9001");
+        let all = || (1..=5).map(address).collect();
+        addresses.on_looked_up(all());
+        addresses.on_refusal(address(5));
+        addresses.on_looked_up(all());
+        assert_eq!((addresses.next(&[]), addresses.answered()), (Some(address(5)), None));
+        addresses.on_answered(address(3));
+        assert_eq!(
+            (addresses.next(&[]), addresses.next(&[address(3)])),
+            (Some(address(3)), Some(address(5)))
+        );
+        addresses.on_looked_up(vec![address(1)]);
+        assert_eq!((addresses.next(&[]), addresses.next(&[address(1)])), (Some(address(1)), None));
     }
 
     #[test]

@@ -335,6 +335,9 @@ impl Dialler {
 
     /// The dial is about to end with a refusal, of which this line tells. Its cause may be known here already.
     pub(super) fn on_refusal(&mut self, line: String) {
+        if let Some(dial) = self.dial {
+            self.addresses.on_refusal(dial.address);
+        }
         if !matches!(self.trouble, Some(Trouble::Other(_))) {
             self.trouble = Some(Trouble::Refusal(line, self.dial.map(|dial| dial.address)));
         }
