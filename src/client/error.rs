@@ -36,15 +36,15 @@ pub enum Error {
     Barred(String),
     /// Nodes answered, but none knew a leader. Whoever runs the nodes can help.
     #[error(
-        "no leader found: start a majority of the nodes, or allow more time; if their addresses have changed, start them \
-         with the new ones in --peers"
+        "no leader found: a majority of the nodes must run with their data (`kv_client status` tells who does not); if \
+         their addresses have changed, start them with the new ones in --peers"
     )]
     NoLeader,
     /// The nodes that answered follow a leader that cannot be reached from here: it runs, and the address that
     /// clients are told is not right for this one. Whoever runs the nodes can help.
     #[error(
         "node {leader} leads, but cannot be reached from here at {address}, where clients are sent ({cause}): \
-         start it with an --advertise that is right for its clients"
+         name an address of it that can be reached, or start it with an --advertise that is right for its clients"
     )]
     LeaderUnreachable {
         /// The leader.

@@ -170,6 +170,11 @@ impl KnownNodes {
         self.leader.is_some() && self.nodes[index].id == self.leader
     }
 
+    /// Whether clients are sent to another address for this node than the one at which it was found.
+    pub(super) fn has_other_address(&self, index: usize) -> bool {
+        self.nodes.iter().any(|node| !node.given && node.id == self.nodes[index].id)
+    }
+
     /// Whether a copy waits at the leader, under any address of it.
     pub(super) fn leader_is_awaited(&self) -> bool {
         self.nodes.iter().any(|node| node.awaited && self.leader.is_some() && node.id == self.leader)

@@ -18,6 +18,7 @@
 //! | a connection breaks, or the leader cannot be dialled | all others are asked at once, and told that this leader is silent |
 //! | the leader is silent for [`LEADER_PATIENCE`], or twice as long as it took lately | the same; its late answer is still welcome |
 //! | a node that does not lead is silent for [`PARKED_PATIENCE`], one that reads for [`READ_PATIENCE`] | all others are asked at once |
+//! | a node under another address than its own names a leader that cannot be dialled | that address is dialled anew: it may be a load balancer's |
 //! | it goes on asking for [`SPARE_PAUSE_MIN`] and longer | it connects to the others, one by one |
 //! | nobody can be asked, and somebody's certificate is not accepted | the end: more dials would not help |
 //! | nobody listens where a node is asked for its status | the same |

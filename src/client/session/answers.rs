@@ -107,6 +107,7 @@ impl Session {
             Verdict::AskOn if is_lost_alone => self.hang_up(now, index, "it knew no leader"),
             // The next dial looks the name up again.
             Verdict::AskOn if self.known.node(index).hides.is_some() => self.hang_up(now, index, ASTRAY),
+            Verdict::AskOn if self.known.node(index).given => self.try_again_for_leader(now, index),
             Verdict::AskOn => {}
             Verdict::AskLater => self.pause(now, BUSY_FACTOR),
             Verdict::Renew(cluster_time) => self.renew(now, cluster_time),
@@ -140,6 +141,18 @@ impl Session {
     fn was_last_given(&self, now: Instant) -> bool {
         let route = self.pending.as_ref().map(|pending| pending.asked.route());
         route == Some(Route::Given) && self.known.next(Route::Given, now, false).is_none()
+    }
+
+    /// If the leader cannot be reached where clients are sent, an address that the caller gave is dialled anew: behind it may
+    /// be a load balancer, whose next choice is the leader.
+    fn try_again_for_leader(&mut self, now: Instant, index: usize) {
+        let is_alias = self.known.has_other_address(index);
+        if let Some(error @ Error::LeaderUnreachable { .. }) =
+            self.known.unreachable_leader().filter(|_| is_alias)
+        {
+            self.pending_mut().refusal = Some(error);
+            self.hang_up(now, index, "it does not lead");
+        }
     }
 
     /// Closes the connection to a node, so that the next round dials it again.

@@ -313,3 +313,35 @@ fn leaders_address_that_always_leads_to_a_follower_is_named_in_the_error() {
         "{error}"
     );
 }
+
+/// A put whose client was given a load balancer, `c`, which has led to node 2. Node 1 leads, and cannot be dialled.
+fn with_put_behind_a_balancer() -> Script {
+    let mut script = Script::new(&[C]);
+    script.put();
+    script.pull();
+    script.welcome_from(id(B), C, &[A, B]);
+    script.pull();
+    script.lost(A);
+    assert!(script.pull().starts_with("put c"));
+    script.lost(B);
+    script.redirect(C, 5, Some(A));
+    assert!(script.pull().starts_with("close c"));
+    script
+}
+
+#[test]
+fn balancer_that_has_led_to_a_follower_is_dialled_again_if_the_leader_cannot_be() {
+    let mut script = with_put_behind_a_balancer();
+    script.advance(50);
+    assert!(script.pull().contains("dial c"));
+    script.welcome_from(id(A), C, &[A, B]);
+    assert!(script.pull().starts_with("put c"));
+    script.written(C, 11, false);
+    script.done();
+}
+
+#[test]
+fn balancer_that_never_leads_to_the_leader_ends_with_the_leaders_address() {
+    let error = with_put_behind_a_balancer().error_at_deadline();
+    assert!(matches!(&error, Error::LeaderUnreachable { address, .. } if address == "a:1"), "{error}");
+}
