@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use kvstore::types::{ClusterId, NodeId, Term};
+use kvstore::types::{ClusterId, LogIndex, NodeId, Term};
 use kvstore::wire::client::{NodeStatus, Refused, RequestBody, ResponseBody, RoleName};
 use kvstore::wire::hello::MemberAddress;
 
@@ -92,7 +92,7 @@ fn status_does_not_believe_an_emptied_node_that_answers_first() {
 
     let (status, stdout, stderr) = line(&outside.address, "status");
     assert_eq!((status, stdout.lines().count()), (1, 2), "{stdout}");
-    assert_eq!(stderr, "kv_client: there is no cluster yet: node 2 is in a cluster already\n");
+    assert_eq!(stderr, "kv_client: node 1 is in no cluster: node 2 is in a cluster already\n");
 }
 
 #[test]
@@ -134,6 +134,20 @@ fn member_whose_address_another_cluster_has_is_said_to_be_elsewhere() {
     let (status, _, stderr) = line(&ours.address, "status");
     let told = "node 3 is unreachable (node 3 of another cluster answers there)";
     assert!(status == 1 && stderr.contains(told), "{status}: {stderr}");
+}
+
+#[test]
+fn status_of_two_clusters_names_the_leader_of_each_and_counts_lag_within_each() {
+    let alone = node(|status| {
+        (status.cluster, status.commit, status.applied) = (Ok(ClusterId(8)), LogIndex(2), LogIndex(2))
+    });
+    let other = node(|status| (status.id, status.leader) = (NodeId(2), Some(NodeId(2))));
+    let (status, stdout, stderr) = line(&format!("{},{}", alone.address, other.address), "status");
+    for (node, leader) in [(&alone, 1), (&other, 2)] {
+        assert!(stderr.contains(&format!("one at {} (node {leader} leads)", node.address)), "{stderr}");
+    }
+    let lags: Vec<_> = stdout.lines().filter_map(|row| row.split_whitespace().nth(8)).collect();
+    assert_eq!((status, lags), (1, vec!["LAG", "0", "1"]), "{stdout}");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use kvstore::client::NodeView;
 use kvstore::tls::{NOTICE_SECONDS, day};
-use kvstore::types::{ClusterId, LogIndex, NodeId, Term};
+use kvstore::types::{ClusterId, LogIndex, NodeId, Term, in_words};
 use kvstore::wire::client::{NodeStatus, RoleName};
 use serde_json::{Value, json};
 
@@ -26,8 +26,6 @@ pub(crate) struct ClusterView<'a> {
     /// The newest term's leader, if the nodes belong to one cluster that is not split.
     leader: Option<NodeId>,
     term: Term,
-    /// The leader's commit index, or the highest if it does not answer.
-    commit: LogIndex,
 }
 
 impl<'a> ClusterView<'a> {
@@ -39,9 +37,7 @@ impl<'a> ClusterView<'a> {
         let of_term = || statuses().filter(|status| status.term == term);
         let leader = of_term().find_map(|status| status.leader);
         let leader = leader.filter(|_| clusters.len() == 1 && rivals(nodes).is_none());
-        let leads = of_term().find(|status| status.role == RoleName::Leader);
-        let commit = leads.or(statuses().max_by_key(|status| status.commit));
-        Self { nodes, clusters, leader, term, commit: commit.map_or(LogIndex(0), |status| status.commit) }
+        Self { nodes, clusters, leader, term }
     }
 
     fn statuses(&self) -> impl Iterator<Item = &'a NodeStatus> {
@@ -101,9 +97,12 @@ impl<'a> ClusterView<'a> {
     }
 
     fn headline(&self) -> String {
-        let mut waits = self.statuses().filter_map(|status| status.cluster.as_ref().err());
+        let mut waits =
+            self.statuses().filter_map(|status| Some((status.id, status.cluster.as_ref().err()?)));
         match (self.clusters.len(), self.leader) {
-            (0, _) => format!("there is no cluster yet: {}", waits.next().map_or("", String::as_str)),
+            (0, _) => waits
+                .next()
+                .map_or_else(String::new, |(id, why)| format!("node {id} is in no cluster: {why}")),
             (1, Some(leader)) => format!("node {leader} leads"),
             (1, None) => match rivals(self.nodes) {
                 Some([one, other]) => format!(
@@ -113,8 +112,23 @@ impl<'a> ClusterView<'a> {
                     "no leader is known: a majority of the nodes must run and reach each other".to_owned()
                 }
             },
-            (clusters, _) => format!("these nodes belong to {clusters} clusters: name those of one"),
+            (count, _) => {
+                let each: Vec<String> = self.clusters.iter().map(|cluster| self.describe(*cluster)).collect();
+                format!("these nodes belong to {count} clusters, {}: name those of one", in_words(&each))
+            }
         }
+    }
+
+    /// One of several clusters: where its nodes are, and who leads it.
+    fn describe(&self, cluster: ClusterId) -> String {
+        let is_of_it = |status: &NodeStatus| status.cluster == Ok(cluster);
+        let nodes = self.nodes.iter().filter(|node| node.status.as_ref().is_ok_and(is_of_it));
+        let addresses: Vec<&str> = nodes.map(|node| node.address.as_str()).collect();
+        let newest = self.statuses().filter(|status| is_of_it(status));
+        let leader =
+            newest.max_by_key(|status| (status.term, status.leader)).and_then(|status| status.leader);
+        let leader = leader.map_or_else(|| "no leader".to_owned(), |leader| format!("node {leader} leads"));
+        format!("one at {} ({leader})", addresses.join(","))
     }
 
     /// What is wrong with a node.
@@ -149,8 +163,12 @@ impl<'a> ClusterView<'a> {
         }
     }
 
-    fn lag(&self, status: &NodeStatus) -> u64 {
-        self.commit.0.saturating_sub(status.applied.0)
+    /// The commit index of the leader of this node's cluster, or the highest there if the leader does not answer.
+    fn commit(&self, of: &NodeStatus) -> LogIndex {
+        let statuses = || self.statuses().filter(|status| status.cluster == of.cluster);
+        let term = statuses().map(|status| status.term).max();
+        let leads = statuses().find(|status| status.role == RoleName::Leader && Some(status.term) == term);
+        leads.or(statuses().max_by_key(|status| status.commit)).map_or(of.commit, |status| status.commit)
     }
 
     fn row(&self, node: &NodeView) -> Vec<String> {
@@ -165,7 +183,7 @@ impl<'a> ClusterView<'a> {
                 row.push(or_nothing(status.leader));
                 let indexes = [status.commit, status.applied, status.last_index];
                 row.extend(indexes.map(|index| index.to_string()));
-                row.push(self.lag(status).to_string());
+                row.push(self.commit(status).0.saturating_sub(status.applied.0).to_string());
             }
         }
         if let Ok(status) = &node.status {
@@ -179,7 +197,7 @@ impl<'a> ClusterView<'a> {
     fn node_json(&self, node: &NodeView) -> Value {
         let NodeView { id, address, status, .. } = node;
         match status {
-            Ok(status) => status.to_json(address, self.commit),
+            Ok(status) => status.to_json(address, self.commit(status)),
             Err(why) => {
                 let id = id.map(|id| id.0);
                 let who = json!({ "id": id, "addr": address, "reachable": false, "message": why });
