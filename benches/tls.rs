@@ -29,13 +29,15 @@ const CROWD: usize = 1_000;
 /// Connections that say hello, or half of it, and nothing more.
 const STRANGERS: usize = 4_000;
 
+/// After so many seconds one client is connected to all nodes.
+const ONE_CONNECTED: u32 = 1;
 /// After so many seconds each client is connected to all nodes. Loads are measured from then on.
 const CONNECTED: u32 = 4;
 /// The same for a crowd: each handshake takes its time, and there are two more for each client.
 const CROWD_CONNECTED: u32 = 8;
 
 /// Rounds of each load, the seconds of each that are left out and that are measured, and fail-overs.
-const WHOLE: (usize, u32, u32, usize) = (5, CONNECTED, 3, 15);
+const WHOLE: (usize, u32, u32, usize) = (9, CONNECTED, 3, 100);
 /// The same for a quick look: `cargo bench --bench tls -- --quick`.
 const QUICK: (usize, u32, u32, usize) = (1, 0, 1, 1);
 
@@ -56,6 +58,12 @@ fn main() -> Result<()> {
 
     let mut rivals = [Rival::start(None)?, Rival::start(Some(&files))?];
     println!("\n{:<44} {:>10} {:>10} {:>7}", "three nodes", "plain", "TLS", "ratio");
+    // Before the loads: the system frees the memory of a killed process before it closes its sockets.
+    let gap = |summary: &Value| summary["longest_gap_ms"].as_f64();
+    let one = measure_fail_overs(&mut rivals, fail_overs, 1, warm_up.min(ONE_CONNECTED), gap)?;
+    let slow = one.clone().map(|seen| vec![quantile(seen, 0.99)]);
+    print_row(&format!("SIGKILL to the next write, median of {fail_overs}, ms"), one);
+    print_row("the same, 99 %", slow);
     for (name, words, field) in [
         ("put of one client, p50, µs", "--clients 1", "p50_us"),
         ("puts a second, 64 clients", "--clients 64", "ops_per_s"),
@@ -72,12 +80,6 @@ fn main() -> Result<()> {
         }
         print_row(name, seen);
     }
-    let one = measure_fail_overs(&mut rivals, fail_overs, 1, warm_up, |summary| {
-        summary["longest_gap_ms"].as_f64()
-    })?;
-    let worst = one.clone().map(|seen| vec![seen.into_iter().fold(0.0, f64::max)]);
-    print_row(&format!("SIGKILL to the next write, median of {fail_overs}, ms"), one);
-    print_row("the same, the longest", worst);
     measure_storm(&rivals[1], rounds)?;
     let last = |summary: &Value| {
         since(CROWD_CONNECTED, summary, "max_us").into_iter().reduce(f64::max).map(|us| us / 1e3)
@@ -281,7 +283,12 @@ fn print_row(name: &str, seen: [Vec<f64>; 2]) {
     println!("{name:<44} {plain:>10.1} {tls:>10.1} {:>7.2}", tls / plain);
 }
 
-fn median(mut seen: Vec<f64>) -> f64 {
+fn median(seen: Vec<f64>) -> f64 {
+    quantile(seen, 0.5)
+}
+
+/// The least figure that this share of all does not exceed.
+fn quantile(mut seen: Vec<f64>, share: f64) -> f64 {
     seen.sort_by(f64::total_cmp);
-    seen[seen.len() / 2]
+    seen[(share * seen.len() as f64).ceil() as usize - 1]
 }
