@@ -89,3 +89,11 @@ fn backup_that_was_begun_on_standard_output_is_not_begun_anew() {
     assert_eq!((status, stdout.len()), (4, 9), "{stderr}");
     assert!(stderr.contains("what was written is no backup"), "{stderr}");
 }
+
+#[test]
+fn backup_whose_reader_has_gone_ends_quietly_and_is_no_success() {
+    let (node, (reader, writer)) = (slow_node(), std::io::pipe().unwrap());
+    drop(reader);
+    let ended = command(&node.address).args(["backup", "-"]).stdout(writer).output().unwrap();
+    assert_eq!((ended.status.code(), ended.stderr.as_slice()), (Some(4), &b""[..]), "{ended:?}");
+}

@@ -138,3 +138,15 @@ fn stderr_that_nobody_reads_changes_no_exit_status() {
     let status = kvstore().args(["inspect", "/nowhere/at/all"]).stderr(unread()).status().unwrap();
     assert_eq!(status.code(), Some(1));
 }
+
+#[test]
+fn closed_stream_is_neither_an_empty_value_nor_a_place_for_a_backup() {
+    let node = Store::node();
+    for (words, expected) in [("put k - <&-", 2), ("backup - >&-", 2), ("put k - </dev/null", 0)] {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &format!("exec \"$@\" {words}"), "sh", env!("CARGO_BIN_EXE_kv_client")]);
+        let ended = shell.args(["--endpoints", &node.address]).output().unwrap();
+        let says_so = String::from_utf8_lossy(&ended.stderr).contains("is closed");
+        assert_eq!((ended.status.code(), says_so), (Some(expected), expected != 0), "{words}: {ended:?}");
+    }
+}

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::thread;
@@ -357,5 +358,37 @@ fn revoked_certificate_stays_in_the_list_when_its_time_is_over_until_another_nee
     fs::write(&list, fs::read_to_string(&list)? + &others)?;
     ensure!(revoke("carol")? == (0, "bob carol".to_owned()));
     ensure!(revoke("dora")? == (1, "bob carol".to_owned()), "nobody is forgotten whose time is not over");
+    Ok(())
+}
+
+#[test]
+fn rights_in_a_list_may_have_blanks_behind_their_commas() -> Result<()> {
+    let directory = TempDir::new()?;
+    made(directory.path(), "init prod 127.0.0.1")?;
+    let mut command = Command::new(program());
+    command.current_dir(directory.path()).args(["certs", "user", "al", "--can", "read:a/, write:b/"]);
+    let ended = run(command, b"")?;
+    ensure!(ended.status == 0 && ended.text().contains("(read:a/,write:b/)"), "{ended:?}");
+    Ok(())
+}
+
+#[test]
+fn directory_that_may_not_be_read_is_not_said_to_lack_its_authority() -> Result<()> {
+    let directory = TempDir::new()?;
+    made(directory.path(), "init prod 127.0.0.1")?;
+    let (certs, copy) = (directory.path().join("certs"), directory.path().join("program"));
+    fs::copy(program(), &copy)?;
+    let allow = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode));
+    allow(directory.path(), 0o755)?;
+    allow(&certs, 0)?;
+    let mut command = Command::new(copy);
+    command.args(["certs", "list", "--dir"]).arg(&certs);
+    if rustix::process::getuid().is_root() {
+        command.uid(65_534).gid(65_534);
+    }
+    let ended = run(command, b"");
+    allow(&certs, 0o700)?;
+    let ended = ended?;
+    ensure!(ended.status == 1 && ended.stderr.contains("Permission denied"), "{ended:?}");
     Ok(())
 }

@@ -48,6 +48,9 @@ pub(crate) fn make(client: &mut Client, target: &Target<'_>) -> Result<Reply<(Sn
             if beginnings > MOST_BEGINNINGS {
                 return Err(Failure::Overtaken);
             }
+            // Before the write, which may wait for a slow reader.
+            mebibytes[0].store(reply.value.offset >> 20, Relaxed);
+            mebibytes[1].store(reply.value.snapshot.bytes.div_ceil(1 << 20), Relaxed);
             Ok((write(&mut draft, target, &leftover, &reply)?, reply))
         });
         let (is_whole, reply) = match written {
@@ -60,9 +63,6 @@ pub(crate) fn make(client: &mut Client, target: &Target<'_>) -> Result<Reply<(Sn
                 return Err(failure);
             }
         };
-        let BackupChunk { snapshot, offset, chunk } = &reply.value;
-        mebibytes[0].store((offset + chunk.len() as u64) >> 20, Relaxed);
-        mebibytes[1].store(snapshot.bytes >> 20, Relaxed);
         if is_whole && let Some(draft) = draft.take() {
             let (snapshot, SnapshotId { bytes, .. }) =
                 draft.finish().map_err(|error| failure(error, reply.node))?;
@@ -155,6 +155,9 @@ impl Target<'_> {
             Target::Stdout if io::stdout().is_terminal() => {
                 let message = "a backup is no text for a terminal: redirect standard output, or name a file";
                 Err(Failure::Place(message.to_owned()))
+            }
+            Target::Stdout if stdout().was_closed() => {
+                Err(Failure::Place("standard output is closed: redirect it, or name a file".to_owned()))
             }
             Target::Stdout => Ok(()),
         }

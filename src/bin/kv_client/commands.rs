@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use kvstore::client::{Client, Comparison, Error, MemberChange, Options, Reply};
+use kvstore::storage::BackupError;
 use kvstore::types::NodeId;
 use kvstore::wire::MAX_VALUE_BYTES;
 use kvstore::wire::client::{MAX_SCAN_ROWS, Operation, Outcome};
@@ -26,6 +27,7 @@ use crate::view;
 /// A definite no.
 const NO: u8 = 1;
 const DONE: u8 = 0;
+const NOT_DONE: u8 = 4;
 
 /// Runs the command that the arguments name.
 pub(crate) fn run(arguments: &Arguments, output: &mut Output) -> Result<u8, Failure> {
@@ -63,8 +65,15 @@ impl Runner<'_> {
                     true => Target::Stdout,
                     false => Target::File { path: Path::new(file), may_replace: *force },
                 };
-                let backup = backup::make(&mut self.client, &target)?;
-                done(self.output.backup(&backup))
+                match backup::make(&mut self.client, &target) {
+                    // Its reader has gone, and says why. The status still tells that there is no backup.
+                    Err(Failure::Backup(BackupError::File { cause, .. }))
+                        if cause.kind() == ErrorKind::BrokenPipe =>
+                    {
+                        Ok(NOT_DONE)
+                    }
+                    backup => done(self.output.backup(&backup?)),
+                }
             }
             Command::Transfer { id } => {
                 let reply = self.client.transfer(NodeId(*id))?;
@@ -250,6 +259,9 @@ impl Runner<'_> {
 
 /// Standard input to its end, but never more than a value can hold.
 fn read_value() -> Result<Vec<u8>, Failure> {
+    if stdin().was_closed() {
+        return Err(Failure::Input(io::Error::other("it is closed; an empty value is written as ''")));
+    }
     if io::stdin().is_terminal() {
         complain("kv_client: reading the value from the terminal; Ctrl-D at the beginning of a line ends it");
     }

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind, Read, Stderr, Stdin, Stdout, Write};
 use std::os::fd::AsFd;
 
 use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::{OFlags, fcntl_getfl, fstat, stat};
 
 /// A stream that waits until it can go on.
 pub(crate) struct Patient<S>(S);
@@ -22,6 +23,14 @@ pub(crate) fn stderr() -> Patient<Stderr> {
 }
 
 impl<S: AsFd> Patient<S> {
+    /// Whether the program was started with this stream closed. Rust's runtime then opens `/dev/null` in its place, for
+    /// reading and writing; a shell's `</dev/null` or `>/dev/null` opens it for one of the two.
+    pub(crate) fn was_closed(&self) -> bool {
+        let is_both = fcntl_getfl(&self.0).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
+        let devices = fstat(&self.0).and_then(|own| Ok((own.st_rdev, stat("/dev/null")?.st_rdev)));
+        is_both && devices.is_ok_and(|(own, null)| own == null)
+    }
+
     fn when<T>(&mut self, ready: PollFlags, mut act: impl FnMut(&mut S) -> io::Result<T>) -> io::Result<T> {
         loop {
             match act(&mut self.0) {

@@ -35,7 +35,8 @@ impl Folder {
 
     /// The directory of a cluster that has an authority.
     pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
-        if !path.join(AUTHORITY).exists() {
+        // Where that cannot be told, the lock fails and says why.
+        if path.join(AUTHORITY).try_exists().is_ok_and(|exists| !exists) {
             let dir = path.display();
             bail!(
                 "there is no {AUTHORITY} in {dir}: name its directory with --dir, or begin with `kvstore certs init`"

@@ -71,7 +71,7 @@ enum Command {
         /// Letters, digits and . _ - @
         name: String,
         /// What it may do; may be given several times [default: observe]
-        #[arg(long, value_name = "RIGHT", value_delimiter = ',')]
+        #[arg(long, value_name = "RIGHT", value_delimiter = ',', value_parser = |right: &str| right.trim_start().parse::<Right>())]
         can: Vec<Right<'static>>,
         /// How long it is valid
         #[arg(long, value_name = "N", default_value_t = 365, value_parser = clap::value_parser!(u16).range(1..=3650))]
