@@ -24,7 +24,8 @@ fn demo(place: &Path) -> Command {
 /// Starts one, and waits until its nodes run. With it: its directory, and the process of its first node.
 fn running(place: &Path) -> Result<(Child, PathBuf, Pid)> {
     let mut demo = demo(place).stdout(Stdio::piped()).spawn()?;
-    let mut told = BufReader::new(demo.stdout.take().context("a demo without stdout")?).lines();
+    // The pipe stays open: a demo ends when its reader has gone.
+    let mut told = BufReader::new(demo.stdout.as_mut().context("a demo without stdout")?).lines();
     let line = told.next().context("the demo says nothing")??;
     let directory = PathBuf::from(line.split("data in ").last().context("no directory")?);
     let pid = fs::read_to_string(directory.join("node-1/lock"))?.parse().ok().and_then(Pid::from_raw);
