@@ -321,7 +321,7 @@ impl<D: Disk> Replica<D> {
             let was_heard = now.since(progress.heard_at) < self.raft.config().election_min;
             let fact = Fact {
                 answers: was_heard && self.members.is_linked(member),
-                is_current: progress.match_index >= second_ago,
+                is_current: progress.match_index >= second_ago.max(log.configured_at()),
                 is_ready: progress.is_ready && has_room,
                 links: self.members.links_of(member),
                 address: self.members.found_address(member).cloned(),

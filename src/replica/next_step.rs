@@ -33,7 +33,8 @@ pub(super) struct Facts {
 pub(super) struct Fact {
     /// It is linked, and was heard a moment ago.
     pub(super) answers: bool,
-    /// It lacks no more than the last second of the log.
+    /// It lacks no more than the last second of the log, and has the last configuration. So it has answered after the
+    /// command: a voter that froze just before that still counts as one that answers.
     pub(super) is_current: bool,
     /// It keeps up with every commit, and its disk has room.
     pub(super) is_ready: bool,

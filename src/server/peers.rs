@@ -397,7 +397,7 @@ impl Peers {
             return self.on_own_hello(now, connection, entry, hello.dial);
         }
         self.check_advertise(&hello)?;
-        self.note_knock(&hello);
+        self.note_knock(now, &hello);
         if let Some(entry) = entry {
             self.on_answer_of(now, entry, hello.member());
         }

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use crate::cluster::{Cluster, free_ports, list_of_others};
 use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
-use crate::setup::{CALM, Ended, eventually, kv, program, run, voters, with_options};
+use crate::setup::{CALM, Ended, eventually, kv, program, run, stop, voters, with_options};
 use crate::writers::{Writers, check_nothing_is_lost};
 
 /// Some nodes at so many places that are founded among themselves; those at the other places know the first.
@@ -287,13 +287,55 @@ fn newcomer_that_gives_a_wrong_address_is_named_and_votes_once_it_gives_the_righ
     let wrong = format!("127.0.0.1:{}", nobody[0].number());
     let mut lost = cluster.command(1);
     lost.args(["--advertise", &wrong]);
+    let since = Instant::now();
     cluster.start_as(1, lost)?;
-    let listed = wait_until_listed(&cluster, "node 2 is silent")?;
-    ensure!(listed.contains(&format!("all others reach it at {wrong}")), "{listed}");
+    for node in 0..2 {
+        cluster.wait_for_line(node, since, |line| line.contains(&format!("does not find it at {wrong}")))?;
+    }
+    wait_until_listed(&cluster, "node 2 is awaited")?;
     kill(&mut cluster, 1)?;
     cluster.start(1)?;
     change(&cluster, 0, "add 2 --wait")?;
     ensure!(voters(&cluster, 0)? == [1, 2]);
+    Ok(())
+}
+
+#[test]
+fn newcomer_that_nobody_reaches_does_not_take_the_place_of_a_directory_that_comes_back() -> Result<()> {
+    let nobody = free_ports(1)?;
+    let mut cluster = founded_of(3, 3)?;
+    kill(&mut cluster, 2)?;
+    wait_until_listed(&cluster, "node 3 is silent")?;
+    change(&cluster, 0, "replace 3")?;
+    let (data, kept) = (cluster.data(2), cluster.directory().join("kept"));
+    fs::rename(&data, &kept)?;
+    let (mut lost, since) = (cluster.command(2), Instant::now());
+    lost.args(["--advertise", &format!("127.0.0.1:{}", nobody[0].number())]);
+    cluster.start_as(2, lost)?;
+    cluster.wait_for_line(2, since, |line| line.contains("does not find it at"))?;
+    kill(&mut cluster, 2)?;
+    fs::remove_dir_all(&data)?;
+    fs::rename(&kept, &data)?;
+    cluster.start(2)?;
+    wait_until_listed(&cluster, "3 voters: one may fail")?;
+    Ok(())
+}
+
+#[test]
+fn removal_that_comes_just_after_another_voter_froze_waits_for_that_one() -> Result<()> {
+    let cluster = founded_of(3, 3)?;
+    // A new leader takes no step at first.
+    change(&cluster, 0, "add 4")?;
+    change(&cluster, 0, "remove 4 --wait")?;
+    stop(&cluster, 2)?;
+    // On a slow machine the leader may know by now that node 3 is silent, and refuse.
+    let is_accepted = kv(&cluster, 0, "member remove 2 --force")?.status == 0;
+    let listed = wait_until_listed(&cluster, "node 3 is silent")?;
+    ensure!(listed.contains("3 voters") && kv(&cluster, 0, "put still serves")?.status == 0, "{listed}");
+    cluster.signal(2, Signal::CONT)?;
+    if is_accepted {
+        wait_until_listed(&cluster, "2 voters")?;
+    }
     Ok(())
 }
 

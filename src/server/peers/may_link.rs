@@ -149,7 +149,7 @@ impl Peers {
                 }
             }
             Some(_) => Err(self.removal_of(member)),
-            None => Err(self.refusal_of_newcomer(member)),
+            None => Err(self.refusal_of_newcomer(member, &hello.advertise)),
         }
     }
 
@@ -173,9 +173,18 @@ impl Peers {
     }
 
     /// What somebody with an empty directory is told: which command lets it in.
-    fn refusal_of_newcomer(&self, member: Member) -> Refusal {
+    fn refusal_of_newcomer(&self, member: Member, address: &str) -> Refusal {
         let id = member.id;
         let command = format!("kv_client --port {} member", self.port_of_own());
+        if self.membership.awaits(member) && self.is_missing_at(address, member) {
+            let message = format!(
+                "node {id} is invited, but node {} does not find it at {address}: start it with a --host and an \
+                 --advertise at which all members reach it",
+                self.identity.node
+            );
+            // What was found there may be from before its start.
+            return Refusal::new(RefusalReason::Early, message);
+        }
         if self.membership.awaits(member) || self.membership.has(member) {
             let message = format!("node {id} is let in as soon as a majority of the members agrees");
             return Refusal::new(RefusalReason::Early, message);

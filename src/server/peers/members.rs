@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::whereabouts::Elsewhere;
+use super::whereabouts::{Elsewhere, Seen};
 use super::{Effect, Peers};
 use crate::net::ConnectionId;
 use crate::server::config::PeerEntry;
@@ -240,12 +240,31 @@ impl Peers {
         self.is_member() && self.handshaken.values().any(|handshaken| handshaken.hello.cluster.is_none())
     }
 
-    /// Somebody introduces himself who was invited: the leader learns of it.
-    pub(super) fn note_knock(&mut self, hello: &PeerHello) {
+    /// A node introduces itself that was invited. The leader learns of it once it has answered at the address that it
+    /// gives: one that nobody can reach must not use up the invitation, or take the place of a directory that may come back.
+    pub(super) fn note_knock(&mut self, now: Instant, hello: &PeerHello) {
         let member = hello.member();
         let may_come = self.is_member() && hello.cluster.is_none() && self.understands(hello).is_ok();
-        if may_come && self.membership.awaits(member) {
-            self.effects.push(Effect::Knock(Knock { member, address: hello.advertise.clone() }));
+        if may_come
+            && self.membership.awaits(member)
+            && let Some(entry) = self.entry_of_claimed(hello)
+        {
+            self.diallers[entry].inquirer.invited = Some(member);
+            self.inquire_at(now, entry);
         }
+    }
+
+    /// This node has answered an inquiry at an entry. It may be the invited one that gave this address.
+    pub(super) fn knock_if_invited(&mut self, entry: usize, member: Member) {
+        let Dialler { entry, inquirer, .. } = &mut self.diallers[entry];
+        if inquirer.invited.take() == Some(member) && self.membership.awaits(member) {
+            self.effects.push(Effect::Knock(Knock { member, address: entry.address.clone() }));
+        }
+    }
+
+    /// Whether this node was looked for at an address, and not found.
+    pub(super) fn is_missing_at(&self, address: &str, member: Member) -> bool {
+        let dialler = self.diallers.iter().find(|dialler| dialler.entry.address == address);
+        dialler.is_some_and(|dialler| ![Seen::Unknown, Seen::Node(member)].contains(&dialler.seen))
     }
 }

@@ -58,6 +58,8 @@ pub struct Inquirer {
     as_of: Instant,
     /// What the last inquiry found, and the same moment for that.
     pub(super) found: (Seen, Instant),
+    /// An invited node that says it is there, until an inquiry has told whether it is.
+    pub(super) invited: Option<Member>,
 }
 
 impl Inquirer {
@@ -162,7 +164,7 @@ impl Peers {
         inquirer.has_more_to_try = is_unanswered && addresses.next(&inquirer.tried).is_some();
         if is_unanswered && !inquirer.has_more_to_try {
             let seen = if is_refused { Seen::Nobody } else { Seen::Silence };
-            inquirer.found = (seen, inquirer.as_of);
+            (inquirer.found, inquirer.invited) = ((seen, inquirer.as_of), None);
             self.on_seen(now, entry, seen);
         }
         self.inquire_at(now, entry);
@@ -177,6 +179,7 @@ impl Peers {
         inquirer.found = (Seen::Node(member), inquirer.as_of);
         self.on_answer_of(now, entry, member);
         self.on_found_at(entry, member, answer.boot);
+        self.knock_if_invited(entry, member);
         let is_answered = |Claim { hello, since }: &Claim| {
             hello.member() == member
                 && asked.contains(&hello.dial)
@@ -232,8 +235,7 @@ impl Peers {
             self.claims.remove(&connection);
             let own = self.identity.node;
             if is_of_cluster && !self.is_member() {
-                let message = format!("node {own} is not let in yet");
-                return Err(Refusal::new(RefusalReason::Early, message));
+                return Err(self.refusal_before_admission());
             }
             let why = format!(
                 "--peers of node {own} has no address for it: add {id}=HOST:PORT there, and start node {own} again"
@@ -299,14 +301,19 @@ impl Peers {
     /// Nobody has confirmed this claim in the time that there is for it.
     #[must_use]
     pub fn refusal_of_overdue(&self, claim: ConnectionId) -> Option<Refusal> {
-        let (id, own) = (self.claims.get(&claim)?.hello.node, self.identity.node);
+        let hello = &self.claims.get(&claim)?.hello;
+        let (id, own) = (hello.node, self.identity.node);
+        if hello.cluster.is_some() && !self.is_let_in() {
+            // One member in `--peers` is enough, so it is no mistake that this one is not found there.
+            return Some(self.refusal_before_admission());
+        }
         let mut asked = (0..self.diallers.len()).filter(|entry| self.may_answer(*entry, id));
         let first = asked.next().map_or("any address", |entry| self.address(entry));
         let others = match asked.count() {
             0 => String::new(),
             others => format!(" or {others} more"),
         };
-        let moved_to = &self.claims.get(&claim)?.hello.advertise;
+        let moved_to = &hello.advertise;
         let noted = self.membership.row(id).map(|row| &row.address);
         let why = if noted.is_some_and(|noted| !noted.is_empty() && noted != moved_to) {
             let cure = match self.has_leader {
@@ -331,6 +338,11 @@ impl Peers {
         Some(self.not_confirmed(id, &why))
     }
 
+    /// What a member of a cluster is told by a node that is in none.
+    fn refusal_before_admission(&self) -> Refusal {
+        Refusal::new(RefusalReason::Early, format!("node {} is not let in yet", self.identity.node))
+    }
+
     /// Both ends log this: it names the nodes, and nothing that strangers may have made up.
     fn not_confirmed(&self, claimed: NodeId, why: &str) -> Refusal {
         let own = self.identity.node;
@@ -338,10 +350,12 @@ impl Peers {
         Refusal::new(RefusalReason::NotConfirmed, message)
     }
 
-    /// Asks at an entry, if a claim waits for that, a linked member says that it is there now, or a missing member may
-    /// be at another address of its name.
+    /// Asks at an entry, if a claim or an invited node waits for that, a linked member says that it is there now, or a
+    /// missing member may be at another address of its name.
     pub(super) fn inquire_at(&mut self, now: Instant, entry: usize) {
-        if self.claimants().any(|hello| self.may_answer(entry, hello.node)) {
+        let invited = self.diallers[entry].inquirer.invited;
+        let is_invited = invited.is_some_and(|member| self.membership.awaits(member));
+        if is_invited || self.claimants().any(|hello| self.may_answer(entry, hello.node)) {
             self.inquire(now, entry, min_pause(self.heartbeat));
         } else if self.with_new_address().any(|hello| hello.advertise == self.address(entry)) {
             self.inquire(now, entry, MAX_PAUSE);
