@@ -312,20 +312,32 @@ impl CredentialFiles {
     pub fn read(&mut self, now: i64) -> Result<Option<Credential>, CredentialError> {
         let list = Texts::read_list(&self.path)?;
         let is_list_gone = list.is_none() && self.last.revoked.is_some();
-        // A new list is taken first, by itself: who is revoked is kept out, whatever has become of the certificate.
-        let mut found =
-            Texts { pem: self.last.pem.clone(), revoked: list.or_else(|| self.last.revoked.clone()) };
-        if found == self.last || matches!(found.parse(), Err(CredentialError::AuthorityRevoked)) {
-            found.pem = Texts::read_pem(&self.path)?;
-        }
-        if is_list_gone && self.last == found {
+        let revoked = list.or_else(|| self.last.revoked.clone());
+        let pem = Texts::read_pem(&self.path);
+        let found = Texts { pem: pem.as_ref().unwrap_or(&self.last.pem).clone(), revoked };
+        let before = self.found.replace(found.clone());
+        if found == self.last {
             let why = "it is gone: copy it anew, or restart the node to let in again whom it named";
-            return Err(CredentialError::Revoked(why.to_owned()));
+            return pem.and(if is_list_gone {
+                Err(CredentialError::Revoked(why.to_owned()))
+            } else {
+                Ok(None)
+            });
         }
-        if self.last == found || self.found.as_ref() != Some(&found) {
-            self.found = Some(found);
-            return Ok(None);
+        let Some(before) = before.filter(|before| before.revoked == found.revoked) else { return Ok(None) };
+        // Both at once, if they can be used: the new list may name the old certificate.
+        let both = if before == found { self.take(found.clone(), now).map(Some) } else { Ok(None) };
+        if found.revoked == self.last.revoked || matches!(both, Ok(Some(_))) {
+            return both;
         }
+        // Who is revoked is kept out, whatever has become of the certificate.
+        self.take(Texts { pem: self.last.pem.clone(), revoked: found.revoked }, now)
+            .map(Some)
+            .map_err(|error| both.err().unwrap_or(error))
+    }
+
+    /// Uses these from now on, if they are fit.
+    fn take(&mut self, found: Texts, now: i64) -> Result<Credential, CredentialError> {
         let credential = found.parse()?;
         self.check_owner(&credential)?;
         if self.last.pem != found.pem {
@@ -338,7 +350,7 @@ impl CredentialFiles {
             }
         }
         self.last = found;
-        Ok(Some(credential))
+        Ok(credential)
     }
 
     fn check_owner(&self, credential: &Credential) -> Result<(), CredentialError> {
@@ -355,7 +367,7 @@ impl CredentialFiles {
 }
 
 /// What the files of a credential say.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct Texts {
     /// All parts, whether they are one file or three.
     pem: Vec<u8>,

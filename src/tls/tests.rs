@@ -530,6 +530,21 @@ fn files_are_used_again_once_they_have_changed_and_make_sense() {
 }
 
 #[test]
+fn new_certificate_and_the_list_that_revokes_the_old_one_are_used_together() {
+    let (directory, authority) = (tempfile::TempDir::new().unwrap(), Authority::new());
+    let (path, list) = (directory.path().join("node-1.pem"), directory.path().join(Revoked::FILE));
+    let (old, new) = (authority.issue(NODE_1), authority.issue(NODE_1));
+    std::fs::write(&path, &old).unwrap();
+    let (mut files, before) = CredentialFiles::open(path.clone(), NodeId(1)).unwrap();
+    let serial = &before.certificate().serial;
+    std::fs::write(&path, &new).unwrap();
+    std::fs::write(&list, format!("{serial}\n")).unwrap();
+    let renewed = read_twice(&mut files).unwrap().unwrap();
+    assert!(renewed.revoked().has(serial));
+    assert_eq!(renewed.certificate(), credential(&new).certificate());
+}
+
+#[test]
 fn files_whose_only_authority_was_revoked_can_be_replaced() {
     let directory = tempfile::TempDir::new().unwrap();
     let (path, list) = (directory.path().join("node-1.pem"), directory.path().join(Revoked::FILE));

@@ -392,3 +392,20 @@ fn directory_that_may_not_be_read_is_not_said_to_lack_its_authority() -> Result<
     ensure!(ended.status == 1 && ended.stderr.contains("Permission denied"), "{ended:?}");
     Ok(())
 }
+
+#[test]
+fn list_of_revoked_ones_that_was_moved_away_is_not_begun_anew() -> Result<()> {
+    let directory = TempDir::new()?;
+    let directory = directory.path();
+    for words in ["init prod 127.0.0.1", "user alice", "user bob", "revoke alice"] {
+        made(directory, words)?;
+    }
+    let (list, moved) = (directory.join("certs/revoked"), directory.join("revoked"));
+    fs::rename(&list, &moved)?;
+    let ended = certs(directory, "revoke bob")?;
+    ensure!(ended.status == 1 && ended.stderr.contains("copy it back") && !list.exists(), "{ended:?}");
+    fs::rename(&moved, &list)?;
+    made(directory, "revoke bob")?;
+    ensure!(fs::read_to_string(&list)?.lines().count() == 2);
+    Ok(())
+}

@@ -154,8 +154,10 @@ fn who_was_revoked_is_refused_and_a_renewed_node_goes_on_without_a_restart() -> 
     eventually("a refusal", || {
         kv_as(&cluster, files.path(), "writer", "get app/a").ok().filter(|get| get.status != 0)
     })?;
-    let refused = kv_as(&cluster, files.path(), "writer", "put app/a 2")?;
-    ensure!(refused.status == 4 && refused.stderr.contains("of writer was revoked"), "{refused:?}");
+    for words in ["put app/a 2", "view"] {
+        let refused = kv_as(&cluster, files.path(), "writer", words)?;
+        ensure!(refused.status == 4 && refused.stderr.contains("of writer was revoked"), "{refused:?}");
+    }
     let get = kv_as(&cluster, files.path(), "boss", "get app/a")?;
     ensure!(get.text() == "1\n", "{get:?}");
     Ok(())

@@ -33,6 +33,12 @@ const NOT_DONE: u8 = 4;
 pub(crate) fn run(arguments: &Arguments, output: &mut Output) -> Result<u8, Failure> {
     if matches!(arguments.command, Command::View) {
         let Options { endpoints, tls, .. } = arguments.options();
+        // A browser would not show why it is refused. Nodes that do not run yet may be watched for.
+        if tls.is_some()
+            && let Err(barred @ Error::Barred(_)) = Client::connect(arguments.options())?.cluster_status()
+        {
+            return Err(barred.into());
+        }
         return view::open(tls, endpoints).map(|never| match never {});
     }
     let mut client = Client::connect(arguments.options())?;

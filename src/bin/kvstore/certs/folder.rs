@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use kvstore::tls::{Certificate, Revoked};
 use tempfile::{Builder, NamedTempFile};
 
@@ -16,6 +16,8 @@ use super::issued::{self, Issued, now};
 pub(super) const AUTHORITY: &str = "authority.pem";
 /// Every certificate that was made, without its key: whoever got a file away from here can still be revoked.
 const ISSUED: &str = "issued.pem";
+/// The first line of [`ISSUED`] once a certificate was revoked. Readers of PEM skip it.
+const HAS_LIST: &str = "Some of these are revoked: the file \"revoked\" names them.\n";
 /// What the names of files begin with that are not finished.
 const DRAFT: &str = ".kvstore-draft-";
 
@@ -82,6 +84,12 @@ impl Folder {
     pub(super) fn revoked(&self) -> anyhow::Result<Revoked> {
         let list = self.path.join(Revoked::FILE);
         if !list.exists() {
+            // A new list would lack the earlier ones, and nodes would let those in again.
+            ensure!(
+                !self.read(ISSUED)?.contains(HAS_LIST),
+                "{} is gone, though certificates were revoked: copy it back from a node",
+                list.display()
+            );
             return Ok(Revoked::default());
         }
         Revoked::parse(&self.read(Revoked::FILE)?).with_context(|| format!("cannot use {}", list.display()))
@@ -148,6 +156,10 @@ impl Folder {
         // No secret; and a copy is often made by somebody else than the node's user, who must read it.
         draft.as_file().set_permissions(Permissions::from_mode(0o644))?;
         self.finish(Revoked::FILE, draft, true)?;
+        let issued = self.read(ISSUED)?;
+        if !issued.contains(HAS_LIST) {
+            self.finish(ISSUED, self.draft(ISSUED, &format!("{HAS_LIST}{issued}"))?, true)?;
+        }
         for issued in meant {
             let file = self.path.join(format!("{}.pem", issued.name()));
             // It may have a newer one.
