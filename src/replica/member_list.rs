@@ -149,9 +149,16 @@ pub(super) fn what_comes(
         MemberChange::Remove { ids, .. } => {
             let leaving = now.rows().iter().map(|row| row.id).filter(|id| ids.contains(id));
             let leaving: Vec<NodeId> = leaving.collect();
+            let stays = |row: &&MemberRow| {
+                row.goal.is_some() && next.row(row.id).is_some_and(|row| row.goal.is_none())
+            };
+            let staying: Vec<NodeId> = now.rows().iter().filter(stays).map(|row| row.id).collect();
+            let staying = (!staying.is_empty())
+                .then(|| format!(". Not replaced any more: {}", nodes_in_words(&staying)));
             format!(
-                "on the way out: {}. What runs ends by itself: do not stop it before",
-                nodes_in_words(&leaving)
+                "on the way out: {}. What runs ends by itself: do not stop it before{}",
+                nodes_in_words(&leaving),
+                staying.unwrap_or_default()
             )
         }
         MemberChange::Move { .. } => return String::new(),
@@ -193,9 +200,17 @@ fn start_line(
     let mut others: Vec<&MemberRow> = others.collect();
     others.sort_by_key(|row| !facts.answers(row.member()));
     let peers: Vec<&str> = others.iter().take(NAMED_PEERS).map(|row| row.address.as_str()).collect();
+    let alone = match now.rows() {
+        [only] => format!(
+            "\nAdd its address to --peers of node {}, too. Without that, a start with an empty directory there would found \
+             a second cluster",
+            only.id
+        ),
+        _ => String::new(),
+    };
     Some(format!(
         "On its machine, with the --host, --advertise and --tls that it needs:\n    \
-         kvstore --id {id} --port {} --peers {}",
+         kvstore --id {id} --port {} --peers {}{alone}",
         port.unwrap_or("PORT"),
         peers.join(",")
     ))

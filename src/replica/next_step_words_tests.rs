@@ -21,6 +21,22 @@ fn start_line_names_three_members_and_those_that_answer_first() {
     assert!(told.ends_with("--id 6 --port PORT --peers db1:9001,db4:9001,db5:9001"), "{told}");
 }
 
+#[test]
+fn who_removes_a_successor_is_told_of_all_who_stay_because_of_that() {
+    let first = wish(&cluster(&[1, 2, 3]), &[2, 3], &replace(2, Some(4))).unwrap();
+    let second = wish(&first, &[2, 3], &replace(4, Some(6))).unwrap();
+    let undone = wish(&second, &[2, 3], &remove(&[6], false)).unwrap();
+    let told = what_comes(&second, &facts(&second, &[2, 3]), &undone, &remove(&[6], false));
+    assert!(told.ends_with("Not replaced any more: nodes 2 and 4"), "{told}");
+}
+
+#[test]
+fn who_lets_a_cluster_of_one_grow_is_told_to_give_the_first_node_peers() {
+    let (one, add) = (cluster(&[1]), MemberChange::Add { id: NodeId(2), read_only: false });
+    let told = what_comes(&one, &facts(&one, &[]), &wish(&one, &[], &add).unwrap(), &add);
+    assert!(told.contains("--peers db1:9001\nAdd its address to --peers of node 1, too"), "{told}");
+}
+
 /// The first command in a text for people.
 fn advised(text: &str) -> Option<MemberChange> {
     let mut words = text.split_once("member ")?.1.split(' ');

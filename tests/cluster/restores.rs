@@ -114,6 +114,9 @@ fn directory_of_a_survivor_is_restored_with_its_whole_log() -> Result<()> {
     anew.start(0)?;
     ensure!(kv_client(&anew, 0, &["get", "fill-000039"])?.status == 0);
     ensure!(inspect(&cluster.data(2), &[])?.status == 0, "the old directory is as it was");
+    fs::write(cluster.data(1).join("0000000001.wal"), [7; 8192])?;
+    let damaged = restore(&prepared(1)?, 0, &cluster.data(1))?;
+    ensure!(damaged.status == 1 && damaged.stderr.contains("directory of another node"), "{damaged:?}");
     Ok(())
 }
 

@@ -12,7 +12,9 @@ use clap::{Arg, ArgMatches, Args, Command, CommandFactory};
 use kvstore::kv::{Limits, SnapshotReader, SnapshotWriter, StateMachine};
 use kvstore::replica::whole_state;
 use kvstore::server::config::{Config, Flags};
-use kvstore::storage::{BackupError, FileDisk, Options, RestoreError, SnapshotCheck, inspect, restore};
+use kvstore::storage::{
+    BackupError, FileDisk, OpenError, Options, RestoreError, SnapshotCheck, inspect, restore,
+};
 use kvstore::types::{ClusterId, Incarnation};
 use kvstore::wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use kvstore::wire::entry::{Configuration, Member, Snapshot};
@@ -34,6 +36,18 @@ pub(crate) struct RestoreFlags {
     file: PathBuf,
     #[command(flatten)]
     node: Flags,
+}
+
+/// What a start says of damage is of no use to whoever restores: there is no majority that goes on.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{path} is damaged at offset {offset}: {what}. Nothing was restored. Take the directory of another node or a backup; \
+     or else a .snap file of this directory, if it has one, which lacks what was written after it"
+)]
+struct DamagedSurvivor {
+    path: String,
+    offset: u64,
+    what: String,
 }
 
 /// What a state stands for, and the state.
@@ -63,7 +77,8 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
     match made {
         Ok(told) => after_printing(writeln!(stdout(), "{told}"), ExitCode::SUCCESS),
         Err(error) => {
-            complain(format_args!("kvstore: {}", refusal(&file, &error)));
+            let why = if error.is::<DamagedSurvivor>() { error.to_string() } else { refusal(&file, &error) };
+            complain(format_args!("kvstore: {why}"));
             ExitCode::FAILURE
         }
     }
@@ -73,7 +88,10 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
 fn read_directory(directory: &Path) -> anyhow::Result<Found> {
     let _progress = watch_reading();
     let inspection = inspect(&mut FileDisk::read_only(directory)?);
-    inspection.verdict?;
+    inspection.verdict.map_err(|error| match error {
+        OpenError::Damaged { path, offset, what } => DamagedSurvivor { path, offset, what }.into(),
+        error => anyhow::Error::from(error),
+    })?;
     let whole = inspection.recovered.map(|found| whole_state(found, Limits::STANDARD)).transpose()?.flatten();
     whole.context("no cluster's data are in this directory")
 }
