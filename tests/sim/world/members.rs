@@ -270,6 +270,8 @@ impl World {
         self.heal();
         self.finish_upgrade();
         let began = self.now;
+        // A command of the turmoil's last moment may wait at a leader that was paused.
+        self.run_until(self.now + Duration::from_secs(1));
         while !self.is_settled() {
             if self.now.since(began) > LONGEST_CHANGE {
                 let now = self.checker.membership.configuration().map(Configuration::rows);
