@@ -33,8 +33,8 @@ pub(super) struct Facts {
 pub(super) struct Fact {
     /// It is linked, and was heard a moment ago.
     pub(super) answers: bool,
-    /// It lacks no more than the last second of the log, and has the last configuration. So it has answered after the
-    /// command: a voter that froze just before that still counts as one that answers.
+    /// It lacks no more than the last second of the log, and has the last configuration, so it was alive after the
+    /// command. `answers` alone would not do: that still holds for a voter that froze a moment ago.
     pub(super) is_current: bool,
     /// It keeps up with every commit, and its disk has room.
     pub(super) is_ready: bool,

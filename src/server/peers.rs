@@ -304,6 +304,7 @@ impl Peers {
             let has_new = dialler.on_looked_up(found.clone());
             let (is_waiting, is_known) = (dialler.is_waiting(), dialler.addresses.is_known());
             if !is_known && !dialler.addresses.is_looked_up() {
+                dialler.inquirer.invited = None; // if it still runs, it says hello again
                 self.on_seen(now, entry, Seen::Silence);
             }
             if is_waiting && (has_new || !is_known) && self.is_worth_a_dial(entry) {

@@ -156,9 +156,9 @@ impl Target<'_> {
                 let message = "a backup is no text for a terminal: redirect standard output, or name a file";
                 Err(Failure::Place(message.to_owned()))
             }
-            Target::Stdout if stdout().was_closed() => {
-                Err(Failure::Place("standard output is closed: redirect it, or name a file".to_owned()))
-            }
+            Target::Stdout if stdout().was_closed() => Err(Failure::Place(
+                "standard output is closed, or /dev/null: redirect it, or name a file".to_owned(),
+            )),
             Target::Stdout => Ok(()),
         }
     }

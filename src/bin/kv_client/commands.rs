@@ -266,7 +266,9 @@ impl Runner<'_> {
 /// Standard input to its end, but never more than a value can hold.
 fn read_value() -> Result<Vec<u8>, Failure> {
     if stdin().was_closed() {
-        return Err(Failure::Input(io::Error::other("it is closed; an empty value is written as ''")));
+        return Err(Failure::Input(io::Error::other(
+            "it is closed, or /dev/null; an empty value is written as ''",
+        )));
     }
     if io::stdin().is_terminal() {
         complain("kv_client: reading the value from the terminal; Ctrl-D at the beginning of a line ends it");

@@ -98,7 +98,7 @@ fn read_directory(directory: &Path) -> anyhow::Result<Found> {
 
 fn read_pipe() -> anyhow::Result<Found> {
     anyhow::ensure!(!io::stdin().is_terminal(), "it is a terminal");
-    anyhow::ensure!(!stdin().was_closed(), "it is closed");
+    anyhow::ensure!(!stdin().was_closed(), "it is closed, or /dev/null");
     let (mut check, mut reader) = (SnapshotCheck::begin(None), SnapshotReader::new(Limits::STANDARD));
     let _progress = watch_reading();
     let mut buffer = vec![0; READ_BYTES];

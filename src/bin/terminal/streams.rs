@@ -24,7 +24,8 @@ pub(crate) fn stderr() -> Patient<Stderr> {
 
 impl<S: AsFd> Patient<S> {
     /// Whether the program was started with this stream closed. Rust's runtime then opens `/dev/null` in its place, for
-    /// reading and writing; a shell's `</dev/null` or `>/dev/null` opens it for one of the two.
+    /// reading and writing; a shell's `</dev/null` or `>/dev/null` opens it for one of the two. Some programs, such as
+    /// Python, hand down `/dev/null` as the runtime does: that cannot be told apart, so messages name both.
     pub(crate) fn was_closed(&self) -> bool {
         let is_both = fcntl_getfl(&self.0).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
         let devices = fstat(&self.0).and_then(|own| Ok((own.st_rdev, stat("/dev/null")?.st_rdev)));

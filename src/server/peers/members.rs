@@ -256,8 +256,8 @@ impl Peers {
 
     /// This node has answered an inquiry at an entry. It may be the invited one that gave this address.
     pub(super) fn knock_if_invited(&mut self, entry: usize, member: Member) {
-        let Dialler { entry, inquirer, .. } = &mut self.diallers[entry];
-        if inquirer.invited.take() == Some(member) && self.membership.awaits(member) {
+        let Dialler { entry, inquirer, addresses, .. } = &mut self.diallers[entry];
+        if inquirer.take_invited(member, addresses) && self.membership.awaits(member) {
             self.effects.push(Effect::Knock(Knock { member, address: entry.address.clone() }));
         }
     }

@@ -3,6 +3,7 @@ use crate::types::ClusterId;
 use crate::wire::entry::Admission;
 use crate::wire::hello::{Confirmation, Inquiry};
 
+mod invited;
 mod verification;
 
 const HEARTBEAT: Duration = Duration::from_millis(30);

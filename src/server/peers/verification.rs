@@ -18,6 +18,7 @@ use std::net::SocketAddr;
 use super::whereabouts::{Elsewhere, Seen};
 use super::{Effect, Handshaken, Peers};
 use crate::net::ConnectionId;
+use crate::server::addresses::Addresses;
 use crate::server::dialler::{Dialler, MAX_PAUSE, Trouble, min_pause};
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
@@ -66,6 +67,12 @@ impl Inquirer {
     /// Whether an inquiry is on its way, or will be.
     pub(super) fn is_busy(&self) -> bool {
         !matches!(self.state, State::Idle)
+    }
+
+    /// This node has answered: whether it is the invited one. If not, that is still asked for at the name's other addresses.
+    pub(super) fn take_invited(&mut self, member: Member, addresses: &Addresses) -> bool {
+        let is_last = addresses.next(&self.tried).is_none();
+        self.invited.take_if(|invited| *invited == member || is_last) == Some(member)
     }
 
     /// An inquiry is wanted: begins it, or says how long it must wait. Nothing if one is on its way. The next one

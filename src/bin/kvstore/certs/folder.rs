@@ -37,8 +37,8 @@ impl Folder {
 
     /// The directory of a cluster that has an authority.
     pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
-        // Where that cannot be told, the lock fails and says why.
-        if path.join(AUTHORITY).try_exists().is_ok_and(|exists| !exists) {
+        // Without the right to look, the lock fails and says so.
+        if path.join(AUTHORITY).metadata().is_err_and(|error| error.kind() != ErrorKind::PermissionDenied) {
             let dir = path.display();
             bail!(
                 "there is no {AUTHORITY} in {dir}: name its directory with --dir, or begin with `kvstore certs init`"
@@ -87,7 +87,8 @@ impl Folder {
             // A new list would lack the earlier ones, and nodes would let those in again.
             ensure!(
                 !self.read(ISSUED)?.contains(HAS_LIST),
-                "{} is gone, though certificates were revoked: copy it back from a node",
+                "{} is gone, though certificates were revoked: copy it back from a node. If no copy is left, delete the \
+                 first line of {ISSUED}, and revoke them all again",
                 list.display()
             );
             return Ok(Revoked::default());

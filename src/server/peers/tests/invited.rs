@@ -1,0 +1,71 @@
+//! The leader hears of an invited node once that was found at the address which it gives.
+
+use super::*;
+use crate::wire::entry::{MemberRole, MemberRow};
+
+/// The entry of the address that node 2 gives.
+const CLAIMED: usize = 0;
+
+/// Node 1, alone, which has invited node 2.
+fn inviting() -> Peers {
+    let (directory, address, role) = (None, String::new(), MemberRole::Joining);
+    let mut rows = cluster_of(&[1]).rows().to_vec();
+    rows.push(MemberRow { id: NodeId(2), directory, address, role, goal: None, level: 0 });
+    peers(1, &[], Configuration::new(ClusterId(9), 1, rows))
+}
+
+/// Node 2 says hello, and is refused for now: with these words.
+fn say_hello(peers: &mut Peers, now: Instant, advertise: &str) -> String {
+    let hello = PeerHello { advertise: advertise.to_owned(), ..hello_before_founding(2, &[]) };
+    peers.on_hello(now, connection(1), None, dialling(1, hello)).unwrap_err().message
+}
+
+/// An inquiry is wanted, and this node answers it, or nobody listens.
+fn answer(peers: &mut Peers, now: Instant, node: Option<u64>) {
+    assert!(peers.take_effects().contains(&Effect::Inquire(CLAIMED)));
+    peers.on_inquire(CLAIMED);
+    if let Some(node) = node {
+        peers.inquiry(CLAIMED);
+        peers.on_confirmation(now, CLAIMED, &confirmation(node, 1, &[]));
+    }
+    peers.on_inquiry_ended(now, CLAIMED, node.is_none());
+}
+
+fn knock(address: &str) -> Effect {
+    Effect::Knock(Knock { member: member(2), address: address.to_owned() })
+}
+
+#[test]
+fn invited_node_knocks_only_once_it_answers_at_its_address() {
+    let mut peers = inviting();
+    say_hello(&mut peers, at(0), "10.0.0.2:9");
+    assert_eq!(peers.effects, [Effect::Inquire(CLAIMED)]);
+    answer(&mut peers, at(1), None);
+    assert_eq!(peers.take_effects(), []);
+    assert!(say_hello(&mut peers, at(100), "10.0.0.2:9").contains("does not find it at 10.0.0.2:9"));
+    answer(&mut peers, at(101), Some(2));
+    assert_eq!(peers.take_effects(), [knock("10.0.0.2:9")]);
+}
+
+#[test]
+fn invited_node_is_found_behind_another_node_at_the_first_address_of_its_name() {
+    let mut peers = inviting();
+    say_hello(&mut peers, at(0), "db2:9");
+    peers.on_looked_up(
+        at(1),
+        "db2:9",
+        &Ok(["10.0.0.7:9", "10.0.0.2:9"].map(|at| at.parse().unwrap()).to_vec()),
+    );
+    answer(&mut peers, at(100), Some(7));
+    answer(&mut peers, at(101), Some(2));
+    assert_eq!(peers.take_effects(), [knock("db2:9")]);
+}
+
+#[test]
+fn name_of_an_invited_node_that_leads_nowhere_is_not_looked_up_for_ever() {
+    let mut peers = inviting();
+    say_hello(&mut peers, at(0), "nowhere:9");
+    assert_eq!(peers.take_effects(), [Effect::LookUp("nowhere:9".to_owned())]);
+    peers.on_looked_up(at(1), "nowhere:9", &Err("no such name".to_owned()));
+    assert_eq!(peers.take_effects(), []);
+}
