@@ -73,6 +73,11 @@ pub trait Disk: Sized {
     /// Removes a file.
     fn remove(&mut self, name: &str) -> io::Result<()>;
 
+    /// Cuts so many bytes off a file that has no name any more, if it is longer than that. Whether it did: a disk need not.
+    fn shorten(&mut self, _file: &Self::File, _bytes: u64) -> bool {
+        false
+    }
+
     /// Makes all names durable.
     fn sync_dir(&mut self) -> io::Result<()>;
 
@@ -434,6 +439,12 @@ impl Disk for FileDisk {
         std::fs::remove_file(self.path.join(name))
     }
 
+    fn shorten(&mut self, file: &File, bytes: u64) -> bool {
+        // Somebody may have given it a second name, to keep it.
+        let found = file.metadata().ok().filter(|found| found.nlink() == 0 && found.len() > bytes);
+        found.is_some_and(|found| file.set_len(found.len() - bytes).is_ok())
+    }
+
     fn sync_dir(&mut self) -> io::Result<()> {
         self.directory.sync_all()
     }
@@ -472,6 +483,20 @@ mod tests {
     use std::os::fd::OwnedFd;
 
     use super::*;
+
+    #[test]
+    fn file_is_shortened_only_once_it_has_no_name_at_all() {
+        let directory = tempfile::TempDir::new().unwrap();
+        let mut disk = FileDisk::open(directory.path()).unwrap();
+        let file = disk.create("file").unwrap();
+        disk.write_at(&file, 0, b"12345").unwrap();
+        std::fs::hard_link(directory.path().join("file"), directory.path().join("kept")).unwrap();
+        disk.remove("file").unwrap();
+        assert!(!disk.shorten(&file, 2));
+        disk.remove("kept").unwrap();
+        assert_eq!([(); 3].map(|()| disk.shorten(&file, 2)), [true, true, false]);
+        assert_eq!(disk.size(&file).unwrap(), 1);
+    }
 
     /// The system refuses to sync a pipe: by this one sees that it is asked.
     #[test]

@@ -5,7 +5,7 @@ use std::fmt;
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
 
-use super::jobs::Outcome;
+use super::jobs::{Outcome, free};
 use super::{Disk, Options, WriteError, wal};
 use crate::wire::entry::{Snapshot, SnapshotId};
 
@@ -109,9 +109,11 @@ impl<F> Draft<F> {
     }
 
     /// Removes the file, and drops what it was made of.
-    pub(super) fn discard<D: Disk<File = F>>(self, disk: &mut D) -> Result<(), WriteError> {
+    pub(super) fn discard<D: Disk<File = F>>(self, disk: &mut D, options: Options) -> Result<(), WriteError> {
         let name = self.name.as_deref().filter(|_| self.is_named()).unwrap_or(UNFINISHED_SNAPSHOT);
-        if self.file.is_some() { wal::remove(disk, name) } else { Ok(()) }
+        let Some(file) = &self.file else { return Ok(()) };
+        wal::remove(disk, name)?;
+        free(disk, options, file)
     }
 }
 

@@ -16,6 +16,10 @@ use super::reading::Extract;
 use super::wal::{self, Obsolete};
 use super::{Disk, Options, WriteError, spares};
 
+/// What is freed of a large file at once. Where the file system tells the device of each freed block, syncs of the log
+/// wait for that: up to 70 ms for a whole GiB, and 5 ms in such parts.
+const FREED_BYTES: u64 = 4 << 20;
+
 /// A piece of work, for [`Disk::begin`].
 #[derive(Debug)]
 pub struct Job<F> {
@@ -49,7 +53,9 @@ pub(super) enum Work<F> {
     Discard(Draft<F>),
     /// Reads a part of a snapshot.
     Read(Extract<F>),
-    /// Closes a file that has lost its name: the system frees what it took then.
+    /// Takes the name from a snapshot that was replaced. It stays open, so the system frees nothing yet.
+    Unlink(String, Arc<F>),
+    /// Frees and closes a snapshot that has lost its name.
     Close(Arc<F>),
     /// Drops something large.
     Drop(Box<dyn Send>),
@@ -75,7 +81,7 @@ impl<F> Job<F> {
     pub fn kind(&self) -> Kind {
         match self.work {
             Work::Write { .. } | Work::Discard(_) | Work::Close(_) | Work::Drop(_) => Kind::Snapshots,
-            Work::MakeSpare { .. } | Work::Clear(_) => Kind::Files,
+            Work::MakeSpare { .. } | Work::Clear(_) | Work::Unlink(..) => Kind::Files,
             Work::Read(_) => Kind::Reads,
         }
     }
@@ -90,12 +96,12 @@ impl<F> Job<F> {
                 wal::clear(disk, options, obsolete).map(|made| Outcome::Spares { expected: made.len(), made })
             }
             Work::Write { draft, needed_bytes } => draft.write(disk, options, needed_bytes),
-            Work::Discard(draft) => draft.discard(disk).map(|()| Outcome::Nothing),
+            Work::Discard(draft) => draft.discard(disk, options).map(|()| Outcome::Nothing),
             Work::Read(extract) => extract.read(disk),
-            Work::Close(file) => {
-                drop(file);
-                Ok(Outcome::Nothing)
+            Work::Unlink(name, _open) => {
+                wal::clear(disk, options, vec![Obsolete::File(name)]).map(|_| Outcome::Nothing)
             }
+            Work::Close(file) => free(disk, options, &file).map(|()| Outcome::Nothing),
             Work::Drop(unwanted) => {
                 drop(unwanted);
                 Ok(Outcome::Nothing)
@@ -104,12 +110,24 @@ impl<F> Job<F> {
     }
 }
 
+/// Gives back what a snapshot takes that has lost its name, part by part.
+pub(super) fn free<D: Disk>(disk: &mut D, options: Options, file: &D::File) -> Result<(), WriteError> {
+    while disk.shorten(file, FREED_BYTES) {
+        match wal::sync(disk, options, "", file) {
+            Err(error) if !error.is_full => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
 impl<F> fmt::Debug for Work<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::MakeSpare { .. } => "MakeSpare",
             Self::Clear(_) => "Clear",
             Self::Read(_) => "Read",
+            Self::Unlink(..) => "Unlink",
             Self::Close(_) => "Close",
             Self::Write { .. } => "Write",
             Self::Discard(_) => "Discard",

@@ -85,20 +85,21 @@ impl<D: Disk> Storage<D> {
     /// gone.
     pub fn open_snapshot(&mut self) -> Result<Option<OpenSnapshot<D::File>>, WriteError> {
         let Some(id) = self.summary.state.snapshot else { return Ok(None) };
-        let opened = self.opened.iter().find(|(index, _)| *index == id.index);
-        let file = match opened {
-            Some((_, file)) => Arc::clone(file),
-            None => {
-                let name = snapshot_name(id.index);
-                let file = self.write(|_, disk, _| {
-                    disk.open(&name).map_err(|cause| wal::failed(disk, "open", &name, &cause))
-                })?;
-                let file = Arc::new(file);
-                self.opened.push((id.index, Arc::clone(&file)));
-                file
-            }
-        };
+        let file = self.snapshot_file(id.index);
+        let file = self.write(|_, disk, _| {
+            file.map_err(|cause| wal::failed(disk, "open", &snapshot_name(id.index), &cause))
+        })?;
         Ok(Some(OpenSnapshot { file, id, awaited: None, checked: SnapshotCheck::default() }))
+    }
+
+    /// The file of a snapshot, which all who need it share until [`Storage::close_replaced`].
+    pub(super) fn snapshot_file(&mut self, index: LogIndex) -> io::Result<Arc<D::File>> {
+        if let Some((_, file)) = self.opened.iter().find(|(opened, _)| *opened == index) {
+            return Ok(Arc::clone(file));
+        }
+        let file = Arc::new(self.disk.open(&snapshot_name(index))?);
+        self.opened.push((index, Arc::clone(&file)));
+        Ok(file)
     }
 
     /// Gives at most `max_bytes` of a snapshot's file from `offset` on; none at its end. `None` as long as the disk
@@ -147,8 +148,8 @@ impl<D: Disk> Storage<D> {
         Ok(Some(bytes))
     }
 
-    /// Closes a snapshot that was replaced and that nobody reads any more. The system frees then what it took, which
-    /// takes long: no work for the loop.
+    /// Closes a snapshot that was replaced and that no reader and no job holds any more. Freeing what it took is slow:
+    /// no work for the loop.
     pub(super) fn close_replaced(&mut self) {
         let current = self.summary.state.snapshot.map(|snapshot| snapshot.index);
         let is_unread = |(index, file): &(LogIndex, Arc<D::File>)| {

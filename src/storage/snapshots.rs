@@ -269,7 +269,12 @@ impl<D: Disk> Storage<D> {
         let payload = to_bytes(&(id, resets_log));
         self.write(|wal, disk, summary| wal.append(disk, summary, (RecordKind::Snapshot, &payload)))?;
         if let Some(before) = self.summary.apply_snapshot(id, resets_log) {
-            self.begin(Work::Clear(vec![Obsolete::File(snapshot_name(before.index))]));
+            let name = snapshot_name(before.index);
+            let work = match self.snapshot_file(before.index) {
+                Ok(file) => Work::Unlink(name, file),
+                Err(_) => Work::Clear(vec![Obsolete::File(name)]), // then it is freed all at once
+            };
+            self.begin(work);
         }
         self.release_log();
         Ok(())

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvstore::storage::{Event, Kind, OpenError, OpenSnapshot, Options, Recovered, Storage, WriteError};
+use kvstore::storage::{
+    Event, FileDisk, Kind, OpenError, OpenSnapshot, Options, Recovered, Storage, WriteError,
+};
 use kvstore::types::{ClusterTime, Incarnation, LogIndex, Term};
 use kvstore::wire::entry::{Entry, HardState, Payload, Snapshot, SnapshotId};
 use kvstore::worker::Wake;
@@ -587,6 +589,31 @@ fn replaced_snapshot_is_closed_beside_the_log_once_nobody_reads_it() {
     drop(readers);
     settle(&mut storage);
     assert_eq!(disk.take_begun().len(), 1, "what closes it frees what it took");
+}
+
+#[test]
+fn large_snapshot_that_was_replaced_is_freed_in_parts_once_nobody_reads_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let disk = FileDisk::open(directory.path()).unwrap();
+    let (mut storage, _) = Storage::open(disk, NODE, Options::default(), Incarnation(9)).unwrap();
+    storage.persist(&founding().batch()).unwrap();
+    let entries = (2..=3).map(|index| command(index, 0, 10)).collect();
+    storage.persist(&Turn { entries, ..Turn::default() }.batch()).unwrap();
+    let save = |storage: &mut Storage<FileDisk>, index| {
+        let slices = std::iter::repeat_n(Bytes::from(vec![7; 64 << 10]), 160);
+        storage.write_snapshot(snapshot_of(index, Term(0)), 10 << 20, slices);
+        assert_eq!(storage.next_event(), Ok(Some(Event::SnapshotWritten)));
+        storage.save_snapshot().unwrap();
+        assert_eq!(storage.next_event(), Ok(None));
+    };
+    save(&mut storage, 2);
+    let reader = storage.open_snapshot().unwrap().unwrap();
+    let watched = std::fs::File::open(directory.path().join("0000000002.snap")).unwrap();
+    save(&mut storage, 3);
+    assert_eq!(watched.metadata().unwrap().len(), reader.id().bytes);
+    drop(reader);
+    assert_eq!(storage.next_event(), Ok(None));
+    assert!(watched.metadata().unwrap().len() <= 4 << 20);
 }
 
 #[test]
