@@ -88,6 +88,11 @@ impl World {
             // Who leads now may be broken.
             self.run_until(self.now + self.plan.timing.election_max * SETTLING_TIMEOUTS);
         }
+        // A leader's slow disk shows only at the next write, which may come late; then that leader is rightly deposed.
+        let has_slow_disk = |leader: usize| self.nodes[leader].slow_until.0 == Instant::MAX;
+        if self.leader().is_some_and(has_slow_disk) {
+            self.run_until(self.now + STABLE + self.plan.timing.election_max * SETTLING_TIMEOUTS);
+        }
         let terms = (self.led_term(), self.highest_term(&core));
         if terms.0.is_none() {
             violated!("a healed majority elects", "no leader for {:?}: {terms:?}", shown(&core));
