@@ -106,7 +106,7 @@ pub struct Options {
 /// Invariants: the state machine's revision is the log's applied index; every answer goes through
 /// `answers` and leaves in `process_ready`, never before what it tells is durable on a majority.
 pub struct Replica<D: Disk> {
-    own: Own,
+    own: ThisNode,
     raft: Raft,
     state: StateMachine,
     storage: Storage<D>,
@@ -123,7 +123,7 @@ pub struct Replica<D: Disk> {
 }
 
 /// Who this node is, as storage and the command line have it, and what it saw last of its leader.
-struct Own {
+struct ThisNode {
     member: Member,
     levels: Levels,
     boot: BootNumber,
@@ -163,7 +163,7 @@ impl<D: Disk> Replica<D> {
         check_commands(&recovered.entries)?;
         let now = clock();
         Ok(Self {
-            own: Own {
+            own: ThisNode {
                 member: own,
                 boot: recovered.boot,
                 fsync: options.fsync,

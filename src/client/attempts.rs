@@ -59,7 +59,7 @@ pub(super) enum NamedBy {
 
 /// What a refusal of one copy means for the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Meaning {
     /// Ask another node, or the same one later.
     AskOn,
     /// Ask again after a pause that gives the nodes time to drain.
@@ -177,18 +177,18 @@ pub(super) fn meaning_of(
     doubt: bool,
     renewed: bool,
     identity: Option<&Identity>,
-) -> Verdict {
-    let unknown = |reason| Verdict::End(Error::Unknown { identity: identity.cloned(), reason });
+) -> Meaning {
+    let unknown = |reason| Meaning::End(Error::Unknown { identity: identity.cloned(), reason });
     let definite = |error: Error| match doubt {
         true => unknown(UnknownReason::LaterRefusal(error.to_string())),
-        false => Verdict::End(error),
+        false => Meaning::End(error),
     };
     let doubt_of_session = doubt || named_by == NamedBy::Caller;
     match refused {
         Refused::NotLeader { .. } | Refused::NoLeader | Refused::NoCluster(_) | Refused::LeadershipLost => {
-            Verdict::AskOn
+            Meaning::AskOn
         }
-        Refused::Busy(_) => Verdict::AskLater,
+        Refused::Busy(_) => Meaning::AskLater,
         Refused::TooLarge(message) => definite(Error::TooLarge(message.clone())),
         Refused::Malformed(message) => definite(Error::Malformed(message.clone())),
         Refused::TransferFailed(message) => definite(Error::TransferFailed(message.clone())),
@@ -196,16 +196,16 @@ pub(super) fn meaning_of(
         Refused::Members(message) => definite(Error::Members(message.clone())),
         Refused::MembersMoved => definite(Error::MembersMoved),
         Refused::Forbidden(message) => definite(Error::Forbidden(message.clone())),
-        Refused::SequenceReused => Verdict::End(Error::SequenceReused),
+        Refused::SequenceReused => Meaning::End(Error::SequenceReused),
         Refused::SessionExpired { unused: false, .. } if doubt_of_session => {
             unknown(UnknownReason::SessionExpired)
         }
         Refused::SessionExpired { cluster_time, .. } if named_by == NamedBy::Session && !renewed => {
-            Verdict::Renew(*cluster_time)
+            Meaning::Renew(*cluster_time)
         }
-        Refused::SessionExpired { .. } => Verdict::End(Error::SessionExpired),
+        Refused::SessionExpired { .. } => Meaning::End(Error::SessionExpired),
         Refused::OutcomeForgotten if doubt_of_session => unknown(UnknownReason::OutcomeForgotten),
-        Refused::OutcomeForgotten => Verdict::End(Error::OutcomeForgotten),
+        Refused::OutcomeForgotten => Meaning::End(Error::OutcomeForgotten),
     }
 }
 
@@ -216,11 +216,11 @@ mod tests {
     /// What the table says, in a word.
     fn row(refused: &Refused, named_by: NamedBy, doubt: bool, renewed: bool) -> &'static str {
         match meaning_of(refused, named_by, doubt, renewed, None) {
-            Verdict::AskOn => "ask on",
-            Verdict::AskLater => "ask later",
-            Verdict::Renew(_) => "renew",
-            Verdict::End(error) if error.is_definite() => "definite",
-            Verdict::End(_) => "unknown",
+            Meaning::AskOn => "ask on",
+            Meaning::AskLater => "ask later",
+            Meaning::Renew(_) => "renew",
+            Meaning::End(error) if error.is_definite() => "definite",
+            Meaning::End(_) => "unknown",
         }
     }
 

@@ -38,7 +38,7 @@ pub(super) enum News {
     /// It is about to: some bytes have arrived.
     Progress,
     /// The dial failed or the connection is over. Always the last, and to be followed
-    /// by [`Connections::close`].
+    /// by [`NodeConnections::close`].
     Lost(Trouble),
 }
 
@@ -48,7 +48,7 @@ type Dialled = (LinkId, io::Result<Connection<TcpSocket>>);
 /// Invariant: whoever was dialled stands in `connections` until it is closed, with `None` while the dial
 /// lasts.
 #[derive(Debug)]
-pub(super) struct Connections {
+pub(super) struct NodeConnections {
     connections: BTreeMap<LinkId, Option<Connection<TcpSocket>>>,
     dials: Receiver<Dialled>,
     reports: Sender<Dialled>,
@@ -61,7 +61,7 @@ pub(super) struct Connections {
     pub(super) tls: Option<Credential>,
 }
 
-impl Connections {
+impl NodeConnections {
     /// # Errors
     /// This process may not open anything more.
     pub(super) fn new(tls: Option<Credential>) -> io::Result<Self> {

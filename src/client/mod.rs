@@ -79,7 +79,7 @@ use crate::wire::MAX_KEY_BYTES;
 use crate::wire::client::{MAX_SCAN_ROWS, Request, RequestBody, ResponseBody, SessionInfo};
 use check::{check_endpoints, check_key, check_operation, check_size};
 use connection::Said;
-use connections::{Connections, News};
+use connections::{News, NodeConnections};
 
 /// How to reach a cluster.
 #[derive(Clone, Debug)]
@@ -162,7 +162,7 @@ const LONG_WAIT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Client {
     session: Session,
-    connections: Connections,
+    connections: NodeConnections,
     clock: Clock,
     timeout: Duration,
     tell: Option<fn(&Error)>,
@@ -181,7 +181,7 @@ impl Client {
         let no_poll = |error| Error::Unreachable(format!("this process can open nothing more: {error}"));
         Ok(Self {
             session: Session::new(&options.endpoints, rand::random()),
-            connections: Connections::new(options.tls).map_err(no_poll)?,
+            connections: NodeConnections::new(options.tls).map_err(no_poll)?,
             clock: Clock::start(),
             timeout: options.timeout,
             tell: None,

@@ -54,7 +54,7 @@ use crate::wire::client::{
 };
 use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use digest::Hash64;
-use sessions::{Sessions, Verdict};
+use sessions::{SessionCheck, Sessions};
 use store::Store;
 
 /// Sets the digest of a whole state apart from the hashes that it is made of.
@@ -269,11 +269,11 @@ impl StateMachine {
         }
         let recorded = Recorded { revision: self.revision, outcome: self.outcome(write) };
         match self.sessions.record(write, &recorded, self.cluster_time) {
-            Verdict::Recorded(Recorded { revision, outcome }) => {
+            SessionCheck::Recorded(Recorded { revision, outcome }) => {
                 Applied::Written { revision, outcome, cached: true }
             }
-            Verdict::Refused(refused) => Applied::Refused(refused),
-            Verdict::New => {
+            SessionCheck::Refused(refused) => Applied::Refused(refused),
+            SessionCheck::New => {
                 if recorded.outcome == Outcome::Done {
                     self.perform(&write.operation);
                 }

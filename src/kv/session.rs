@@ -44,7 +44,7 @@ pub(super) enum Known<'a> {
 
 /// Kept bytes and the digest of some part of the sessions. Both are sums.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Tally {
+pub(super) struct Totals {
     pub(super) kept_bytes: u64,
     pub(super) digest: u64,
 }
@@ -65,7 +65,7 @@ pub(super) struct Session {
     last_revision: Revision,
     last_stamp: ClusterTime,
     records: VecDeque<Record>,
-    records_tally: Tally,
+    records_tally: Totals,
 }
 
 /// A write that was applied.
@@ -90,7 +90,7 @@ impl Session {
             last_stamp: stamp,
             // Most sessions are of commands that write once; by default there is room for four.
             records: VecDeque::with_capacity(1),
-            records_tally: Tally::default(),
+            records_tally: Totals::default(),
         }
     }
 
@@ -119,7 +119,7 @@ impl Session {
             last_revision: take(bytes, "revision")?,
             last_stamp: take(bytes, "stamp")?,
             records: bytes.list(|bytes| Ok(take::<Record>(bytes, "record")?.with_own_bytes()))?.into(),
-            records_tally: Tally::default(),
+            records_tally: Totals::default(),
         };
         session.records.iter().for_each(|record| session.records_tally.add(record.tally()));
         Ok(session)
@@ -197,7 +197,7 @@ impl Session {
     }
 
     /// What the session adds to the sums over all sessions.
-    pub(super) fn tally(&self) -> Tally {
+    pub(super) fn tally(&self) -> Totals {
         let hash = hash_client(Hash64::new(SESSION_DOMAIN), &self.client)
             .number(self.floor.0)
             .number(self.last_sequence.0)
@@ -205,13 +205,13 @@ impl Session {
             .number(self.last_stamp.0)
             // Binds the records, whose own hashes do not name it, to this session.
             .number(self.records_tally.digest);
-        Tally { kept_bytes: self.records_tally.kept_bytes, digest: hash.finish() }
+        Totals { kept_bytes: self.records_tally.kept_bytes, digest: hash.finish() }
     }
 
     /// The tally computed anew, after asserting the invariants.
     #[cfg(test)]
-    pub(super) fn recomputed_tally(&self, window: usize) -> Tally {
-        let mut sum = Tally::default();
+    pub(super) fn recomputed_tally(&self, window: usize) -> Totals {
+        let mut sum = Totals::default();
         self.records.iter().for_each(|record| sum.add(record.tally()));
         assert_eq!(sum, self.records_tally);
         assert!(self.records.iter().is_sorted_by(|a, b| a.sequence < b.sequence));
@@ -241,7 +241,7 @@ impl Record {
         self
     }
 
-    fn tally(&self) -> Tally {
+    fn tally(&self) -> Totals {
         let Recorded { revision, outcome } = &self.recorded;
         let hash =
             Hash64::new(RECORD_DOMAIN).number(self.sequence.0).number(self.fingerprint).number(revision.0);
@@ -252,7 +252,7 @@ impl Record {
                 hash.number(2).option(current.as_deref()).number(u64::from(*truncated))
             }
         };
-        Tally { kept_bytes: kept_bytes(outcome), digest: hash.finish() }
+        Totals { kept_bytes: kept_bytes(outcome), digest: hash.finish() }
     }
 }
 
@@ -264,15 +264,15 @@ impl Keyed for Arc<Session> {
     }
 }
 
-impl Tally {
+impl Totals {
     /// Counts a part in.
-    pub(super) fn add(&mut self, part: Tally) {
+    pub(super) fn add(&mut self, part: Totals) {
         self.kept_bytes += part.kept_bytes;
         self.digest = self.digest.wrapping_add(part.digest);
     }
 
     /// Counts a part out.
-    pub(super) fn subtract(&mut self, part: Tally) {
+    pub(super) fn subtract(&mut self, part: Totals) {
         self.kept_bytes = self.kept_bytes.checked_sub(part.kept_bytes).expect("only what was added leaves");
         self.digest = self.digest.wrapping_sub(part.digest);
     }

@@ -39,7 +39,7 @@ use std::sync::Arc;
 
 use super::ended::{Ended, LibraryId};
 use super::limits::Limits;
-use super::session::{Known, Recorded, Session, Tally, kept_bytes};
+use super::session::{Known, Recorded, Session, Totals, kept_bytes};
 use super::tree::{Keyed, Leaves, Tree};
 use crate::time::Duration;
 use crate::types::{ClientId, ClusterTime};
@@ -63,7 +63,7 @@ impl Limits {
         recorded: &Recorded,
         stamp: ClusterTime,
         room: u64,
-    ) -> Verdict {
+    ) -> SessionCheck {
         let kept = session.kept_bytes();
         session.acknowledge(write.acknowledged);
         let room = room + kept - session.kept_bytes() + session.freed_by_next(self.window);
@@ -74,17 +74,17 @@ impl Limits {
             }
             Known::New => {
                 session.record(write, recorded.clone(), stamp, self.window);
-                Verdict::New
+                SessionCheck::New
             }
-            Known::Recorded(recorded) => Verdict::Recorded(recorded.clone()),
-            Known::Reused => Verdict::Refused(Refused::SequenceReused),
-            Known::Forgotten => Verdict::Refused(Refused::OutcomeForgotten),
+            Known::Recorded(recorded) => SessionCheck::Recorded(recorded.clone()),
+            Known::Reused => SessionCheck::Refused(Refused::SequenceReused),
+            Known::Forgotten => SessionCheck::Refused(Refused::OutcomeForgotten),
         }
     }
 
     /// Names the cap that is reached, and what the reader can do.
-    fn busy(&self, client: &ClientId, cap: &str) -> Verdict {
-        Verdict::Refused(Refused::Busy(match client {
+    fn busy(&self, client: &ClientId, cap: &str) -> SessionCheck {
+        SessionCheck::Refused(Refused::Busy(match client {
             ClientId::Library { .. } => {
                 let seconds = self.grace.as_secs();
                 format!("{cap}; sessions make room {seconds} s after their last write: try again later")
@@ -97,7 +97,7 @@ impl Limits {
 }
 
 /// What is to be done with a write.
-pub(super) enum Verdict {
+pub(super) enum SessionCheck {
     /// Nothing: it was done before, and this is what came of it.
     Recorded(Recorded),
     /// Nothing: it must not be done.
@@ -128,7 +128,7 @@ pub(super) struct Sessions {
 #[derive(Clone, Default)]
 struct Table {
     sessions: Tree<Vec<Arc<Session>>>,
-    tally: Tally,
+    tally: Totals,
 }
 
 /// When a library session was alive for the last time, rounded up by [`Limits::counted_from`].
@@ -159,7 +159,7 @@ impl Sessions {
     ///
     /// Its acknowledgement counts first and whatever becomes of the write, so that it frees room even where
     /// there is none for the write itself.
-    pub(super) fn record(&mut self, write: &Write, recorded: &Recorded, stamp: ClusterTime) -> Verdict {
+    pub(super) fn record(&mut self, write: &Write, recorded: &Recorded, stamp: ClusterTime) -> SessionCheck {
         self.make_room_for_result(&write.client, kept_bytes(&recorded.outcome), stamp);
         let (limits, room) = (self.limits, self.room(&write.client));
         let judged = self.table_mut(&write.client).change(&write.client, |session| {
@@ -172,17 +172,17 @@ impl Sessions {
     }
 
     /// Judges the first write of a session, and opens that.
-    fn record_first(&mut self, write: &Write, recorded: &Recorded, stamp: ClusterTime) -> Verdict {
+    fn record_first(&mut self, write: &Write, recorded: &Recorded, stamp: ClusterTime) -> SessionCheck {
         let (limits, most) = (self.limits, self.limits.quota(&write.client).sessions);
         if let Some(refused) = self.refusal_to_open(&write.client, stamp) {
-            return Verdict::Refused(refused);
+            return SessionCheck::Refused(refused);
         }
         if !self.make_room_for_session(&write.client, stamp) {
             return limits.busy(&write.client, &format!("all {most} sessions are in use"));
         }
         let mut session = Session::open(write, stamp);
         let verdict = limits.check_and_record(&mut session, write, recorded, stamp, self.room(&write.client));
-        if matches!(verdict, Verdict::New) {
+        if matches!(verdict, SessionCheck::New) {
             self.open(session);
         }
         verdict
@@ -395,7 +395,7 @@ impl Sessions {
     #[cfg(test)]
     pub(super) fn recomputed_digest(&self) -> u64 {
         for (table, quota) in [(&self.library, &self.limits.library), (&self.named, &self.limits.named)] {
-            let mut sum = Tally::default();
+            let mut sum = Totals::default();
             table.sessions.iter().for_each(|session| sum.add(session.recomputed_tally(self.limits.window)));
             assert_eq!(sum, table.tally);
             assert!(table.sessions.len() <= quota.sessions && sum.kept_bytes <= quota.kept_bytes);

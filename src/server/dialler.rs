@@ -72,7 +72,7 @@ pub(super) struct Dial {
     pub connection: ConnectionId,
     /// Where it leads.
     pub address: SocketAddr,
-    /// By which this node owns up to it.
+    /// By which this node confirms that the dial is its own.
     pub number: DialNumber,
     /// The cluster was founded since it began.
     pub is_outdated: bool,

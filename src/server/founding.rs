@@ -31,7 +31,7 @@ pub(super) struct Report {
 
 /// What a node knows of itself.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Own<'a> {
+pub(super) struct ThisNode<'a> {
     /// Who it is.
     pub member: Member,
     /// Where others reach it.
@@ -60,7 +60,7 @@ impl Entry<'_> {
 
 /// What follows from all that was told.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Decision {
     /// This node founds a cluster of these members.
     Found(Vec<Member>),
     /// Not this node, or not yet.
@@ -129,29 +129,29 @@ impl fmt::Display for Waiting {
 
 /// Applies the rules.
 #[must_use]
-pub(super) fn decide(own: Own<'_>, entries: &[Entry<'_>]) -> Verdict {
-    let Own { member, address } = own;
+pub(super) fn decide(own: ThisNode<'_>, entries: &[Entry<'_>]) -> Decision {
+    let ThisNode { member, address } = own;
     let contradiction = same_node(entries).or_else(|| same_id(member, address, entries));
     if let Some(waiting) = contradiction.or_else(|| in_cluster(entries)) {
-        return Verdict::Wait(waiting);
+        return Decision::Wait(waiting);
     }
     if let Some(waiting) = entries.iter().find_map(trouble) {
-        return Verdict::Wait(waiting);
+        return Decision::Wait(waiting);
     }
     let missing = entries.iter().filter(|entry| entry.report.is_none());
     let missing: Vec<String> = missing.map(|entry| entry.name()).collect();
     if !missing.is_empty() {
-        return Verdict::Wait(Waiting::Missing(missing));
+        return Decision::Wait(Waiting::Missing(missing));
     }
     let met = met(member, entries);
     if let Some(waiting) = other_set(&met, entries) {
-        return Verdict::Wait(waiting);
+        return Decision::Wait(waiting);
     }
     let founder = met.iter().map(|member| member.id).min().unwrap_or(member.id);
     if founder == member.id {
-        Verdict::Found(met.into_iter().collect())
+        Decision::Found(met.into_iter().collect())
     } else {
-        Verdict::Wait(Waiting::Founder(founder))
+        Decision::Wait(Waiting::Founder(founder))
     }
 }
 
@@ -228,32 +228,32 @@ mod tests {
     }
 
     /// Node `own` with one entry a report.
-    fn verdict(own: u64, reports: &[Option<Report>]) -> Verdict {
+    fn verdict(own: u64, reports: &[Option<Report>]) -> Decision {
         let addresses = ["b:2", "c:3"];
         let entries: Vec<Entry<'_>> = reports
             .iter()
             .zip(addresses)
             .map(|(report, address)| Entry { address, report: report.as_ref(), trouble: None })
             .collect();
-        decide(Own { member: member(own), address: "a:1" }, &entries)
+        decide(ThisNode { member: member(own), address: "a:1" }, &entries)
     }
 
     fn waiting(own: u64, reports: &[Option<Report>]) -> Waiting {
         match verdict(own, reports) {
-            Verdict::Wait(waiting) => waiting,
+            Decision::Wait(waiting) => waiting,
             found => panic!("{found:?}"),
         }
     }
 
     #[test]
     fn node_without_peers_founds_at_once() {
-        assert_eq!(verdict(1, &[]), Verdict::Found(vec![member(1)]));
+        assert_eq!(verdict(1, &[]), Decision::Found(vec![member(1)]));
     }
 
     #[test]
     fn lowest_id_that_met_all_and_hears_the_same_from_all_founds() {
         let all = [report(2, &[1, 2, 3]), report(3, &[3, 2, 1])];
-        assert_eq!(verdict(1, &all), Verdict::Found(vec![member(1), member(2), member(3)]));
+        assert_eq!(verdict(1, &all), Decision::Found(vec![member(1), member(2), member(3)]));
     }
 
     #[test]
@@ -313,8 +313,8 @@ mod tests {
         let said = |troubles: [Option<&Trouble>; 2]| {
             let entry = |(address, trouble)| Entry { address, report: None, trouble };
             let entries = ["b:2", "c:3"].into_iter().zip(troubles).map(entry).collect::<Vec<_>>();
-            match decide(Own { member: member(1), address: "a:1" }, &entries) {
-                Verdict::Wait(waiting) => waiting.to_string(),
+            match decide(ThisNode { member: member(1), address: "a:1" }, &entries) {
+                Decision::Wait(waiting) => waiting.to_string(),
                 found => panic!("{found:?}"),
             }
         };

@@ -45,7 +45,7 @@ pub use self::whereabouts::Seen;
 use super::addresses::LOOK_UP_PAUSE;
 use super::config::PeerEntry;
 use super::dialler::{self, Dial, Dialler, Failure};
-use super::founding::{Verdict, Waiting};
+use super::founding::{Decision, Waiting};
 use crate::net::ConnectionId;
 use crate::time::{Duration, Instant};
 use crate::types::{BootNumber, Incarnation, LogIndex, NodeId};
@@ -276,8 +276,8 @@ impl Peers {
             return Some(Waiting::Admitted);
         }
         match self.verdict() {
-            Verdict::Wait(waiting) => Some(waiting),
-            Verdict::Found(_) => None,
+            Decision::Wait(waiting) => Some(waiting),
+            Decision::Found(_) => None,
         }
     }
 

@@ -1,7 +1,7 @@
 //! Answers: what they mean, and how a request ends.
 
 use super::{Answer, Asked, BUSY_FACTOR, LinkId, OwnSession, Pending, Session};
-use crate::client::attempts::{Attempt, NamedBy, Verdict, meaning_of};
+use crate::client::attempts::{Attempt, Meaning, NamedBy, meaning_of};
 use crate::client::error::{Error, Identity, UnknownReason};
 use crate::client::known_nodes::{ASTRAY, NO_CLUSTER, Route};
 use crate::time::Instant;
@@ -99,23 +99,23 @@ impl Session {
         }
         let is_about_one = matches!(refused, Refused::NoCluster(_)) && self.was_last_given(now);
         match verdict {
-            Verdict::AskOn if is_about_one => {
+            Meaning::AskOn if is_about_one => {
                 let refusal = self.pending_mut().refusal.take().expect("it was noted above");
                 self.finish(Err(refusal));
             }
             // It may have just started: its next welcome may name others.
-            Verdict::AskOn if is_lost_alone => self.hang_up(now, index, "it knew no leader"),
+            Meaning::AskOn if is_lost_alone => self.hang_up(now, index, "it knew no leader"),
             // The next dial looks the name up again.
-            Verdict::AskOn if self.known.node(index).hides.is_some() => self.hang_up(now, index, ASTRAY),
-            Verdict::AskOn if self.known.node(index).given => self.try_again_for_leader(now, index),
-            Verdict::AskOn => {}
-            Verdict::AskLater => self.pause(now, BUSY_FACTOR),
-            Verdict::Renew(cluster_time) => self.renew(now, cluster_time),
+            Meaning::AskOn if self.known.node(index).hides.is_some() => self.hang_up(now, index, ASTRAY),
+            Meaning::AskOn if self.known.node(index).given => self.try_again_for_leader(now, index),
+            Meaning::AskOn => {}
+            Meaning::AskLater => self.pause(now, BUSY_FACTOR),
+            Meaning::Renew(cluster_time) => self.renew(now, cluster_time),
             // What is full is one node's disk, and any other will do.
-            Verdict::End(error @ Error::NoSpace(_)) if self.others_may_do(now) => {
+            Meaning::End(error @ Error::NoSpace(_)) if self.others_may_do(now) => {
                 self.pending_mut().refusal = Some(error);
             }
-            Verdict::End(error) => self.finish(Err(error)),
+            Meaning::End(error) => self.finish(Err(error)),
         }
     }
 

@@ -6,7 +6,7 @@ use rand::RngExt;
 
 use super::{Effect, Peers};
 use crate::net::ConnectionId;
-use crate::server::founding::{self, Own, Report, Verdict, Waiting};
+use crate::server::founding::{self, Decision, Report, ThisNode, Waiting};
 use crate::time::{Duration, Instant};
 use crate::types::ClusterId;
 use crate::wire::entry::{Configuration, Member};
@@ -131,13 +131,13 @@ impl Peers {
             .collect()
     }
 
-    pub(super) fn verdict(&self) -> Verdict {
-        let own = Own { member: self.identity.member(), address: &self.identity.advertise };
+    pub(super) fn verdict(&self) -> Decision {
+        let own = ThisNode { member: self.identity.member(), address: &self.identity.advertise };
         match founding::decide(own, &self.entries()) {
             // A name that leads here by mistake, and only for now perhaps, must not begin a cluster of one. Elsewhere
             // the lists of the others tell of the mistake.
-            Verdict::Found(members) if members.len() == 1 && !self.aliases().is_empty() => {
-                Verdict::Wait(Waiting::Alone(self.aliases()))
+            Decision::Found(members) if members.len() == 1 && !self.aliases().is_empty() => {
+                Decision::Wait(Waiting::Alone(self.aliases()))
             }
             verdict => verdict,
         }
@@ -163,7 +163,7 @@ impl Peers {
         if self.is_member() || self.meeting.founding {
             return;
         }
-        if let Verdict::Found(members) = self.verdict() {
+        if let Decision::Found(members) = self.verdict() {
             let cluster = ClusterId(self.random.random());
             let voters = members.into_iter().map(|member| (member, self.advertised_by(member)));
             let configuration = Configuration::founding(cluster, self.common_level(), voters);

@@ -570,7 +570,7 @@ fn node_cannot_become_another_one_on_its_link() {
 }
 
 #[test]
-fn dial_whose_link_was_lost_is_owned_up_to_no_more() {
+fn dial_whose_link_was_lost_is_confirmed_no_more() {
     let mut peers = founded(1);
     let dial = peers.diallers[0].dial.expect("it is dialled");
     peers.on_hello(at(0), dial.connection, Some(0), hello(2, 1)).unwrap();

@@ -253,7 +253,7 @@ impl Peers {
         Ok(())
     }
 
-    /// A dial that has ended is not owned up to any more.
+    /// A dial that has ended is not confirmed any more.
     pub(super) fn end_dial(&mut self, connection: ConnectionId) {
         for dialler in &mut self.diallers {
             dialler.dial = dialler.dial.filter(|dial| dial.connection != connection);

@@ -154,7 +154,7 @@ fn identity(cluster: &Cluster, node: usize) -> Result<Confirmation> {
     let answer = raw.next()?.filter(|frame| frame.kind == FrameKind::Confirmation);
     let answer = answer.context("no answer to an inquiry")?;
     let confirmation = Confirmation::decode(&mut Reader::new(answer.payload))?;
-    ensure!(confirmation.dials.is_empty(), "a node owns up to a dial that is not its own");
+    ensure!(confirmation.dials.is_empty(), "a node confirms a dial that is not its own");
     Ok(confirmation)
 }
 
@@ -225,7 +225,7 @@ fn forged_introduction_of_a_dead_member_is_not_believed_and_keeps_nobody_out() -
 }
 
 /// Waits for this node's next dial to the listener. Gives its number, and all that was accepted until
-/// then: a dial that is closed is not owned up to in any case.
+/// then: a dial that is closed is not confirmed in any case.
 fn next_dial(listener: &TcpListener, node: u64) -> Result<(DialNumber, Vec<Raw>)> {
     let mut accepted = Vec::new();
     loop {

@@ -23,8 +23,8 @@ use kvstore::wire::hello::Welcome;
 use super::connection::{Connection, Numbering};
 use super::figures::{Figures, Interval};
 use super::pace::Pace;
-use super::sockets::{Connections, SocketPoll};
-use super::workload::{Asked, Task, Workload};
+use super::sockets::{Pool, SocketPoll};
+use super::workload::{Call, Task, Workload};
 
 /// The client of idle connections.
 const NOBODY: usize = usize::MAX;
@@ -88,7 +88,7 @@ pub(super) struct Driver {
     free: VecDeque<usize>,
     due: Vec<Instant>,
     next_due: Instant,
-    connections: Connections,
+    connections: Pool,
     /// All answers that arrived.
     answers: usize,
     /// Requests that ended in this turn.
@@ -113,7 +113,7 @@ impl Driver {
             let session = Session::new(&endpoints, seed.wrapping_add(number as u64));
             Lane { session, client, links: Vec::new(), task: None }
         };
-        let mut connections = Connections::new(tls.clone());
+        let mut connections = Pool::new(tls.clone());
         connections.look_up(endpoints);
         let lanes: Vec<Lane> = (0..size.clients * size.pipeline).map(lane).collect();
         Ok(Self {
@@ -243,8 +243,8 @@ impl Driver {
             let session = &mut self.lanes[lane].session;
             let deadline = now + self.timeout;
             match &task.asked {
-                Asked::Write(operation) => session.begin_write(now, deadline, operation.clone(), None),
-                Asked::Read(body) => session.begin(now, deadline, body.clone()),
+                Call::Write(operation) => session.begin_write(now, deadline, operation.clone(), None),
+                Call::Read(body) => session.begin(now, deadline, body.clone()),
             }
             self.lanes[lane].task = Some(Begun { task, intended: due });
             self.drive(lane, now);
@@ -255,7 +255,7 @@ impl Driver {
         for (Begun { task, intended }, result) in self.finished.drain(..) {
             match result {
                 Ok(answer) => {
-                    if matches!(task.asked, Asked::Write(_)) {
+                    if matches!(task.asked, Call::Write(_)) {
                         self.leader = Some(answer.node);
                     }
                     let outcome = load.workload.on_answer(task, answer.value);

@@ -28,7 +28,7 @@ const EVENTS: usize = 1024;
 const POLL_GRAIN: Duration = Duration::from_millis(1);
 
 /// Connections by slot, and what they share.
-pub(super) struct Connections {
+pub(super) struct Pool {
     pub(super) slots: Slab<Connection>,
     /// Those to which something was queued in this turn.
     pub(super) unsent: Vec<usize>,
@@ -45,7 +45,7 @@ pub(super) struct Connections {
     tls: Option<Credential>,
 }
 
-impl Connections {
+impl Pool {
     pub(super) fn new(tls: Option<Credential>) -> Self {
         Self {
             slots: Slab::new(),

@@ -1,4 +1,4 @@
-//! Who says that it is a node is believed when that node owns up to the dial.
+//! Who says that it is a node is believed when that node confirms the dial.
 
 use super::*;
 use crate::server::peers::whereabouts::Elsewhere;
@@ -56,7 +56,7 @@ fn claim_that_would_be_refused_by_the_time_it_is_confirmed_is_refused() {
 }
 
 #[test]
-fn dial_that_is_closed_as_a_duplicate_is_owned_up_to_no_more() {
+fn dial_that_is_closed_as_a_duplicate_is_confirmed_no_more() {
     let mut peers = founded(2);
     let number = peers.hello(connection(1000)).dial;
     peers.on_hello(at(0), connection(1000), Some(0), hello(1, 1)).unwrap();
@@ -157,7 +157,7 @@ fn node_owns_up_to_its_living_dials_only() {
 }
 
 #[test]
-fn dial_passed_on_to_another_member_than_the_one_known_there_is_not_owned_up_to() {
+fn dial_passed_on_to_another_member_than_the_one_known_there_is_not_confirmed() {
     // Node 1 was met at entry 0; then somebody else has its address, and shows the redial to node 3.
     let mut peers = founded_behind_proxies(2);
     peers.on_hello(at(0), connection(1000), Some(0), hello(1, 1)).unwrap_err();
@@ -190,7 +190,7 @@ fn member_that_has_another_ones_address_now_is_linked_by_a_node_that_was_just_le
 }
 
 #[test]
-fn dial_passed_on_to_a_member_whose_address_is_another_entry_is_not_owned_up_to() {
+fn dial_passed_on_to_a_member_whose_address_is_another_entry_is_not_confirmed() {
     // This node has just started and has met nobody yet.
     let mut peers = founded_behind_proxies(2);
     let (to_first, third) = (peers.hello(connection(1000)).dial, peers.address(1).to_owned());
