@@ -92,6 +92,8 @@ impl<D: Disk> Replica<D> {
         // The next snapshot is the leader's, if it offers one.
         let offered = self.snapshots.sizes.offered.filter(|(_, until)| now < *until);
         let snapshot_bytes = offered.map_or(0, |(bytes, _)| bytes).max(self.state.snapshot_bytes());
+        // It will find the room of the one that was just replaced.
+        let snapshot_bytes = snapshot_bytes.saturating_sub(self.storage.obsolete_bytes());
         let reserve_bytes = self.storage.reserve_bytes(snapshot_bytes, RESERVED_SEGMENTS);
         let last_bytes = self.storage.reserve_bytes(snapshot_bytes, LAST_SEGMENTS);
         // Well above it, so that a disk at the mark does not change its mind all the time.

@@ -73,6 +73,10 @@ fn hint(cause: &io::Error) -> String {
     let cure = match cause.kind() {
         io::ErrorKind::IsADirectory => Some("name a backup, or a snapshot's file in it"),
         io::ErrorKind::InvalidFilename => Some("rename it: a backup's name must be UTF-8"),
+        io::ErrorKind::UnexpectedEof => Some(
+            "it became shorter while it was read, as a snapshot does that a running node has replaced: make a hard link \
+             first (`ln`), or use `kv_client backup`",
+        ),
         _ => cure(cause),
     };
     cure.map(|cure| format!("; {cure}")).unwrap_or_default()

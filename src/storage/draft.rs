@@ -109,11 +109,17 @@ impl<F> Draft<F> {
     }
 
     /// Removes the file, and drops what it was made of.
-    pub(super) fn discard<D: Disk<File = F>>(self, disk: &mut D, options: Options) -> Result<(), WriteError> {
+    pub(super) fn discard<D: Disk<File = F>>(
+        self,
+        disk: &mut D,
+        options: Options,
+    ) -> Result<Outcome<F>, WriteError> {
         let name = self.name.as_deref().filter(|_| self.is_named()).unwrap_or(UNFINISHED_SNAPSHOT);
-        let Some(file) = &self.file else { return Ok(()) };
-        wal::remove(disk, name)?;
-        free(disk, options, file)
+        if let Some(file) = &self.file {
+            wal::remove(disk, name)?;
+            free(disk, options, file)?;
+        }
+        Ok(Outcome::Freed(self.written_bytes))
     }
 }
 

@@ -69,8 +69,8 @@ use snapshots::Writing;
 use state::{LogSummary, State};
 use wal::{Obsolete, Wal};
 
-use crate::types::{BootNumber, Incarnation, LogIndex, NodeId};
-use crate::wire::entry::{Admission, Entry, HardState, Member, Reached, Snapshot};
+use crate::types::{BootNumber, Incarnation, NodeId};
+use crate::wire::entry::{Admission, Entry, HardState, Member, Reached, Snapshot, SnapshotId};
 use crate::wire::level::Levels;
 use crate::worker::Wake;
 
@@ -203,10 +203,12 @@ pub struct Storage<D: Disk> {
     is_disk_writing: bool,
     /// Jobs that the disk has done at once.
     done: VecDeque<Done<D::File>>,
-    /// Files of snapshots that somebody reads or has read, by index.
-    opened: Vec<(LogIndex, Arc<D::File>)>,
+    /// Files of snapshots that somebody reads or has read.
+    opened: Vec<(SnapshotId, Arc<D::File>)>,
     /// Parts of them that the disk is to read.
     reads: usize,
+    /// What snapshots still take of the disk that were replaced or given up, at most.
+    obsolete_bytes: u64,
     failed: Option<WriteError>,
 }
 
@@ -268,6 +270,7 @@ impl<D: Disk> Storage<D> {
             is_disk_writing: false,
             done: VecDeque::new(),
             opened: Vec::new(),
+            obsolete_bytes: 0,
             reads: 0,
             failed: None,
         };
@@ -367,6 +370,10 @@ impl<D: Disk> Storage<D> {
                     self.reads -= 1;
                     // Unless nobody wants them any more.
                     _ = to.send(bytes);
+                    None
+                }
+                Outcome::Freed(bytes) => {
+                    self.obsolete_bytes -= bytes;
                     None
                 }
                 Outcome::Nothing => None,

@@ -191,8 +191,13 @@ impl<D: Disk> Storage<D> {
     pub fn abandon_snapshot(&mut self) {
         // What the disk is at is discarded when it comes back.
         if let Some(draft) = self.writing.take().and_then(|writing| writing.draft) {
-            self.begin(Work::Discard(draft));
+            self.discard(draft);
         }
+    }
+
+    fn discard(&mut self, draft: Draft<D::File>) {
+        self.obsolete_bytes += draft.written_bytes();
+        self.begin(Work::Discard(draft));
     }
 
     /// Has the disk write what there is, unless it is at a part.
@@ -223,7 +228,7 @@ impl<D: Disk> Storage<D> {
             }
             // It was given up meanwhile.
             (None, Some(draft)) => {
-                self.begin(Work::Discard(draft));
+                self.discard(draft);
                 None
             }
             (None, None) => None,
@@ -249,6 +254,13 @@ impl<D: Disk> Storage<D> {
         self.disk.free_space().ok()
     }
 
+    /// Bytes of snapshots that were replaced or given up and are not yet free, at most. They will be, once their readers
+    /// and the disk are done.
+    #[must_use]
+    pub fn obsolete_bytes(&self) -> u64 {
+        self.obsolete_bytes
+    }
+
     /// What a snapshot of so many bytes and so many more segments will take: what was made of spares and of the
     /// snapshot takes nothing any more, nor does what is being made.
     #[must_use]
@@ -270,8 +282,11 @@ impl<D: Disk> Storage<D> {
         self.write(|wal, disk, summary| wal.append(disk, summary, (RecordKind::Snapshot, &payload)))?;
         if let Some(before) = self.summary.apply_snapshot(id, resets_log) {
             let name = snapshot_name(before.index);
-            let work = match self.snapshot_file(before.index) {
-                Ok(file) => Work::Unlink(name, file),
+            let work = match self.snapshot_file(before) {
+                Ok(file) => {
+                    self.obsolete_bytes += before.bytes;
+                    Work::Unlink(name, file)
+                }
                 Err(_) => Work::Clear(vec![Obsolete::File(name)]), // then it is freed all at once
             };
             self.begin(work);

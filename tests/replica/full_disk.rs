@@ -111,6 +111,34 @@ fn snapshot_for_the_rest_of_which_there_is_no_room_any_more_is_given_up_and_take
 }
 
 #[test]
+fn replaced_snapshot_that_is_not_yet_free_makes_nobody_refuse_writes() {
+    const READER: ClientConnection = ClientConnection(10);
+    let disk = Free::default();
+    let mut world = World::founded_on(vec![Free::clone(&disk)], LATE);
+    world.put_much();
+    let body = RequestBody::Backup { snapshot: None, offset: 0 };
+    let now = world.now;
+    world.node(0).on_request(now, READER, Request { id: 1, time_left_ms: 5_000, silent_leader: None, body });
+    world.pass(200);
+    let ResponseBody::BackupChunk { snapshot, .. } = world.answer(1).unwrap().1.body else {
+        panic!("no backup");
+    };
+    assert_eq!(world.write_at_leader(2, put(1_001, "key", "value")), written(false));
+    let reserve_bytes = world.status(0).disk.reserve_bytes;
+    world.ask(0, 3, RequestBody::Snapshot);
+    world.settle();
+    assert!(matches!(world.answer(3).unwrap().1.body, ResponseBody::SnapshotSaved(_)));
+    // The disk had a little more than the reserve, and now holds both snapshots.
+    disk.set(reserve_bytes + 20_000 - snapshot.bytes);
+    world.pass(150);
+    assert_eq!(world.write_at_leader(4, put(1_002, "key", "value")), written(false));
+    // Should its room not come back, it is missing.
+    world.node(0).on_client_gone(READER);
+    world.pass(150);
+    assert!(is_no_space(&world.write_at_leader(5, put(1_003, "key", "value"))));
+}
+
+#[test]
 fn disk_that_does_not_say_that_it_is_full_is_tried_now_and_then_and_ends_no_process() {
     let disk = FreeBytes::secret();
     let mut world = World::founded_on(vec![Free::clone(&disk)], LATE);
