@@ -1,8 +1,8 @@
 //! What a node or a user has to show: a private key, the certificate that names its owner, and the authorities by whose
 //! signature others are believed.
 
-use std::fs;
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -23,6 +23,8 @@ use crate::types::identity::Who;
 
 /// What Kubernetes calls the parts, in a directory.
 const PARTS: [&str; 3] = ["tls.key", "tls.crt", "ca.crt"];
+/// The most that is read of one file. All public authorities together take a quarter of it.
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// A key with its certificate and authorities, ready for use. Clones share it.
 #[derive(Clone, Debug)]
@@ -382,7 +384,7 @@ impl Texts {
 
     fn read_pem(path: &Path) -> Result<Vec<u8>, CredentialError> {
         let read = |path: &Path| {
-            fs::read(path).map_err(|error| CredentialError::File(path.display().to_string(), error))
+            read_file(path).map_err(|error| CredentialError::File(path.display().to_string(), error))
         };
         if path.is_dir() {
             let parts = PARTS.iter().map(|part| read(&path.join(part)));
@@ -394,7 +396,7 @@ impl Texts {
     fn read_list(path: &Path) -> Result<Option<Vec<u8>>, CredentialError> {
         let directory = if path.is_dir() { path } else { path.parent().unwrap_or(Path::new("")) };
         let list = directory.join(Revoked::FILE);
-        match fs::read(&list) {
+        match read_file(&list) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(CredentialError::Revoked(format!("{}: {error}", list.display()))),
             Ok(list) => Ok(Some(list)),
@@ -404,6 +406,15 @@ impl Texts {
     fn parse(&self) -> Result<Credential, CredentialError> {
         let revoked = self.revoked.as_ref().map(|list| Revoked::parse(&String::from_utf8_lossy(list)));
         Credential::from_pem(&self.pem, revoked.transpose()?.unwrap_or_default())
+    }
+}
+
+/// A path that was mistyped may name a backup, or a device that has no end.
+fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    let mut text = Vec::new();
+    match File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut text)? as u64 {
+        ..=MAX_FILE_BYTES => Ok(text),
+        _ => Err(io::Error::other("it has more than 1 MiB, so it is not the right file")),
     }
 }
 

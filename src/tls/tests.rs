@@ -479,6 +479,12 @@ fn credential_that_is_not_whole_says_what_is_missing() {
     assert_eq!(*whole.certificate().identity.who(), Who::Node(NodeId(1)));
 }
 
+#[test]
+fn credential_in_a_file_without_an_end_is_refused() {
+    let error = Credential::read(std::path::Path::new("/dev/zero")).unwrap_err().to_string();
+    assert!(error.contains("more than 1 MiB"), "{error}");
+}
+
 /// What is found in files that nobody changes any more.
 fn read_twice(files: &mut CredentialFiles) -> Result<Option<Credential>, CredentialError> {
     assert!(matches!(files.read(NOW), Ok(None) | Err(_)), "somebody may be writing there");
