@@ -58,19 +58,15 @@ impl Secured {
 
     /// What `kv_client` says that is kept out. It does not use up its time.
     fn refused(&self, file: Option<&Path>) -> Result<String> {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
-        command.args([
-            "--port",
-            &self.cluster.port(0).to_string(),
-            "--timeout-ms",
-            "3600000",
-            "put",
-            "key",
-            "stolen",
-        ]);
-        let ended = run_with(&mut command, file)?;
-        ensure!(ended.status == 4, "{ended:?}");
-        Ok(ended.stderr)
+        let refusal = |words: &[&str]| {
+            let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
+            command.args(["--port", &self.cluster.port(0).to_string(), "--timeout-ms", "3600000"]);
+            let ended = run_with(command.args(words), file)?;
+            ensure!(ended.status == 4, "{words:?}: {ended:?}");
+            Ok(ended.stderr)
+        };
+        refusal(&["status"])?;
+        refusal(&["put", "key", "stolen"])
     }
 }
 

@@ -112,14 +112,15 @@ impl Runner<'_> {
         }
     }
 
-    /// Where nobody answers no leader is known either: a definite no, and no request that failed.
+    /// Where nobody answers no leader is known either: a definite no, and no request that failed. But whoever is kept
+    /// out learns nothing about a leader, and a script must not take that for a cluster without one.
     fn status(&mut self) -> Result<u8, Failure> {
         match self.client.cluster_status() {
             Ok(nodes) => {
                 let cluster = ClusterView::of(&nodes);
                 ended(if cluster.has_leader() { DONE } else { NO }, self.output.status(&cluster))
             }
-            Err(wrong @ Error::Invalid(_)) => Err(wrong.into()),
+            Err(error @ (Error::Invalid(_) | Error::Barred(_))) => Err(error.into()),
             Err(error) => {
                 self.output.failure(&error.into());
                 Ok(NO)
