@@ -88,12 +88,13 @@ impl<D: Disk> Replica<D> {
     }
 
     fn room_now(&mut self, now: Instant, before: RoomLevel) -> Room {
+        // The next snapshot can use this room. Without it, each new snapshot would make a tight disk seem full for a moment.
+        let freeing_bytes = self.storage.freeing_bytes();
         let Some(free_bytes) = self.storage.free_bytes() else { return Room::default() };
         // The next snapshot is the leader's, if it offers one.
         let offered = self.snapshots.sizes.offered.filter(|(_, until)| now < *until);
         let snapshot_bytes = offered.map_or(0, |(bytes, _)| bytes).max(self.state.snapshot_bytes());
-        // It will find the room of the one that was just replaced.
-        let snapshot_bytes = snapshot_bytes.saturating_sub(self.storage.obsolete_bytes());
+        let snapshot_bytes = snapshot_bytes.saturating_sub(freeing_bytes);
         let reserve_bytes = self.storage.reserve_bytes(snapshot_bytes, RESERVED_SEGMENTS);
         let last_bytes = self.storage.reserve_bytes(snapshot_bytes, LAST_SEGMENTS);
         // Well above it, so that a disk at the mark does not change its mind all the time.

@@ -1,6 +1,7 @@
 //! The file of a snapshot that is being written. Nothing builds on it yet, so it may find the disk full.
 
 use std::fmt;
+use std::sync::Arc;
 
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
@@ -18,7 +19,7 @@ pub(super) type Source = Box<dyn Iterator<Item = Bytes> + Send>;
 /// A snapshot's file that no record names.
 pub(super) struct Draft<F> {
     /// Missing until something is written.
-    file: Option<F>,
+    file: Option<Arc<F>>,
     written_bytes: u64,
     /// The last four bytes of the last piece: at the end of this node's own snapshot, the checksum of all of it.
     checksum: u32,
@@ -48,6 +49,11 @@ impl<F> Draft<F> {
     /// Whether it is whole, and durable under its name.
     pub(super) fn is_named(&self) -> bool {
         self.source.is_none() && self.name.is_some()
+    }
+
+    /// Its file, once something is written.
+    pub(super) fn file(&self) -> Option<&Arc<F>> {
+        self.file.as_ref()
     }
 
     /// How much is written.
@@ -90,7 +96,7 @@ impl<F> Draft<F> {
     fn write_part<D: Disk<File = F>>(&mut self, disk: &mut D, options: Options) -> Result<bool, WriteError> {
         let file = match &mut self.file {
             Some(file) => file,
-            none => none.insert(wal::create(disk, UNFINISHED_SNAPSHOT)?),
+            none => none.insert(Arc::new(wal::create(disk, UNFINISHED_SNAPSHOT)?)),
         };
         let upto = self.written_bytes + options.part_bytes();
         while let Some(source) = self.source.as_mut().filter(|_| self.written_bytes < upto) {
@@ -109,17 +115,11 @@ impl<F> Draft<F> {
     }
 
     /// Removes the file, and drops what it was made of.
-    pub(super) fn discard<D: Disk<File = F>>(
-        self,
-        disk: &mut D,
-        options: Options,
-    ) -> Result<Outcome<F>, WriteError> {
+    pub(super) fn discard<D: Disk<File = F>>(self, disk: &mut D, options: Options) -> Result<(), WriteError> {
         let name = self.name.as_deref().filter(|_| self.is_named()).unwrap_or(UNFINISHED_SNAPSHOT);
-        if let Some(file) = &self.file {
-            wal::remove(disk, name)?;
-            free(disk, options, file)?;
-        }
-        Ok(Outcome::Freed(self.written_bytes))
+        let Some(file) = &self.file else { return Ok(()) };
+        wal::remove(disk, name)?;
+        free(disk, options, file)
     }
 }
 

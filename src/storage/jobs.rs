@@ -55,8 +55,8 @@ pub(super) enum Work<F> {
     Read(Extract<F>),
     /// Takes the name from a snapshot that was replaced. It stays open, so the system frees nothing yet.
     Unlink(String, Arc<F>),
-    /// Frees and closes a snapshot of so many bytes that has lost its name.
-    Close(Arc<F>, u64),
+    /// Frees and closes a snapshot that has lost its name.
+    Close(Arc<F>),
     /// Drops something large.
     Drop(Box<dyn Send>),
 }
@@ -71,8 +71,6 @@ pub(super) enum Outcome<F> {
     NoRoomForSnapshot,
     /// Bytes of a snapshot, and who waits for them.
     Read(Sender<Bytes>, Bytes),
-    /// So many bytes of a snapshot that was replaced or given up are free again.
-    Freed(u64),
     /// Nothing that anybody waits for.
     Nothing,
 }
@@ -82,7 +80,7 @@ impl<F> Job<F> {
     #[must_use]
     pub fn kind(&self) -> Kind {
         match self.work {
-            Work::Write { .. } | Work::Discard(_) | Work::Close(..) | Work::Drop(_) => Kind::Snapshots,
+            Work::Write { .. } | Work::Discard(_) | Work::Close(_) | Work::Drop(_) => Kind::Snapshots,
             Work::MakeSpare { .. } | Work::Clear(_) | Work::Unlink(..) => Kind::Files,
             Work::Read(_) => Kind::Reads,
         }
@@ -98,12 +96,12 @@ impl<F> Job<F> {
                 wal::clear(disk, options, obsolete).map(|made| Outcome::Spares { expected: made.len(), made })
             }
             Work::Write { draft, needed_bytes } => draft.write(disk, options, needed_bytes),
-            Work::Discard(draft) => draft.discard(disk, options),
+            Work::Discard(draft) => draft.discard(disk, options).map(|()| Outcome::Nothing),
             Work::Read(extract) => extract.read(disk),
             Work::Unlink(name, _open) => {
                 wal::clear(disk, options, vec![Obsolete::File(name)]).map(|_| Outcome::Nothing)
             }
-            Work::Close(file, bytes) => free(disk, options, &file).map(|()| Outcome::Freed(bytes)),
+            Work::Close(file) => free(disk, options, &file).map(|()| Outcome::Nothing),
             Work::Drop(unwanted) => {
                 drop(unwanted);
                 Ok(Outcome::Nothing)
@@ -130,7 +128,7 @@ impl<F> fmt::Debug for Work<F> {
             Self::Clear(_) => "Clear",
             Self::Read(_) => "Read",
             Self::Unlink(..) => "Unlink",
-            Self::Close(..) => "Close",
+            Self::Close(_) => "Close",
             Self::Write { .. } => "Write",
             Self::Discard(_) => "Discard",
             Self::Drop(_) => "Drop",

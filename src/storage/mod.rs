@@ -48,7 +48,7 @@ mod wal;
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 pub use backup::{BackupError, BackupWriter, read_backup};
 pub use disk::{Disk, FileDisk};
@@ -69,8 +69,8 @@ use snapshots::Writing;
 use state::{LogSummary, State};
 use wal::{Obsolete, Wal};
 
-use crate::types::{BootNumber, Incarnation, NodeId};
-use crate::wire::entry::{Admission, Entry, HardState, Member, Reached, Snapshot, SnapshotId};
+use crate::types::{BootNumber, Incarnation, LogIndex, NodeId};
+use crate::wire::entry::{Admission, Entry, HardState, Member, Reached, Snapshot};
 use crate::wire::level::Levels;
 use crate::worker::Wake;
 
@@ -203,12 +203,12 @@ pub struct Storage<D: Disk> {
     is_disk_writing: bool,
     /// Jobs that the disk has done at once.
     done: VecDeque<Done<D::File>>,
-    /// Files of snapshots that somebody reads or has read.
-    opened: Vec<(SnapshotId, Arc<D::File>)>,
+    /// Files of snapshots that somebody reads or has read, by index.
+    opened: Vec<(LogIndex, Arc<D::File>)>,
     /// Parts of them that the disk is to read.
     reads: usize,
-    /// What snapshots still take of the disk that were replaced or given up, at most.
-    obsolete_bytes: u64,
+    /// Files of snapshots that nobody needs any more, as long as the disk is freeing them.
+    freeing: Vec<Weak<D::File>>,
     failed: Option<WriteError>,
 }
 
@@ -270,7 +270,7 @@ impl<D: Disk> Storage<D> {
             is_disk_writing: false,
             done: VecDeque::new(),
             opened: Vec::new(),
-            obsolete_bytes: 0,
+            freeing: Vec::new(),
             reads: 0,
             failed: None,
         };
@@ -370,10 +370,6 @@ impl<D: Disk> Storage<D> {
                     self.reads -= 1;
                     // Unless nobody wants them any more.
                     _ = to.send(bytes);
-                    None
-                }
-                Outcome::Freed(bytes) => {
-                    self.obsolete_bytes -= bytes;
                     None
                 }
                 Outcome::Nothing => None,

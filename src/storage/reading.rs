@@ -85,7 +85,7 @@ impl<D: Disk> Storage<D> {
     /// gone.
     pub fn open_snapshot(&mut self) -> Result<Option<OpenSnapshot<D::File>>, WriteError> {
         let Some(id) = self.summary.state.snapshot else { return Ok(None) };
-        let file = self.snapshot_file(id);
+        let file = self.snapshot_file(id.index);
         let file = self.write(|_, disk, _| {
             file.map_err(|cause| wal::failed(disk, "open", &snapshot_name(id.index), &cause))
         })?;
@@ -93,12 +93,12 @@ impl<D: Disk> Storage<D> {
     }
 
     /// The file of a snapshot, which all who need it share until [`Storage::close_replaced`].
-    pub(super) fn snapshot_file(&mut self, id: SnapshotId) -> io::Result<Arc<D::File>> {
-        if let Some((_, file)) = self.opened.iter().find(|(opened, _)| *opened == id) {
+    pub(super) fn snapshot_file(&mut self, index: LogIndex) -> io::Result<Arc<D::File>> {
+        if let Some((_, file)) = self.opened.iter().find(|(opened, _)| *opened == index) {
             return Ok(Arc::clone(file));
         }
-        let file = Arc::new(self.disk.open(&snapshot_name(id.index))?);
-        self.opened.push((id, Arc::clone(&file)));
+        let file = Arc::new(self.disk.open(&snapshot_name(index))?);
+        self.opened.push((index, Arc::clone(&file)));
         Ok(file)
     }
 
@@ -151,12 +151,14 @@ impl<D: Disk> Storage<D> {
     /// Closes a snapshot that was replaced and that no reader and no job holds any more. Freeing what it took is slow:
     /// no work for the loop.
     pub(super) fn close_replaced(&mut self) {
-        let current = self.summary.state.snapshot;
-        let is_unread =
-            |(id, file): &(SnapshotId, Arc<D::File>)| Some(*id) != current && Arc::strong_count(file) == 1;
+        let current = self.summary.state.snapshot.map(|snapshot| snapshot.index);
+        let is_unread = |(index, file): &(LogIndex, Arc<D::File>)| {
+            Some(*index) != current && Arc::strong_count(file) == 1
+        };
         if let Some(unread) = self.opened.iter().position(is_unread) {
-            let (id, file) = self.opened.swap_remove(unread);
-            self.begin(Work::Close(file, id.bytes));
+            let (_, file) = self.opened.swap_remove(unread);
+            self.note_freeing(&file);
+            self.begin(Work::Close(file));
         }
     }
 }

@@ -10,6 +10,8 @@
 //! The loop waits for the record alone. The first two steps are jobs of the disk ([`super::jobs`]), and
 //! [`Event::SnapshotWritten`] tells of their end.
 
+use std::sync::{Arc, Weak};
+
 use bytes::Bytes;
 
 use super::disk::Disk;
@@ -196,7 +198,9 @@ impl<D: Disk> Storage<D> {
     }
 
     fn discard(&mut self, draft: Draft<D::File>) {
-        self.obsolete_bytes += draft.written_bytes();
+        if let Some(file) = draft.file() {
+            self.note_freeing(file);
+        }
         self.begin(Work::Discard(draft));
     }
 
@@ -254,11 +258,17 @@ impl<D: Disk> Storage<D> {
         self.disk.free_space().ok()
     }
 
-    /// Bytes of snapshots that were replaced or given up and are not yet free, at most. They will be, once their readers
-    /// and the disk are done.
-    #[must_use]
-    pub fn obsolete_bytes(&self) -> u64 {
-        self.obsolete_bytes
+    /// Bytes that will be free in a moment: what is left of snapshots that were replaced or given up, and that nobody reads.
+    pub fn freeing_bytes(&mut self) -> u64 {
+        let files = self.freeing.iter().filter_map(Weak::upgrade);
+        files.filter_map(|file| self.disk.size(&file).ok()).sum()
+    }
+
+    /// Counts a file in [`Storage::freeing_bytes`] until it is closed.
+    pub(super) fn note_freeing(&mut self, file: &Arc<D::File>) {
+        let file = Arc::downgrade(file);
+        self.freeing.retain(|other| other.strong_count() > 0 && !other.ptr_eq(&file));
+        self.freeing.push(file);
     }
 
     /// What a snapshot of so many bytes and so many more segments will take: what was made of spares and of the
@@ -282,9 +292,12 @@ impl<D: Disk> Storage<D> {
         self.write(|wal, disk, summary| wal.append(disk, summary, (RecordKind::Snapshot, &payload)))?;
         if let Some(before) = self.summary.apply_snapshot(id, resets_log) {
             let name = snapshot_name(before.index);
-            let work = match self.snapshot_file(before) {
+            let work = match self.snapshot_file(before.index) {
                 Ok(file) => {
-                    self.obsolete_bytes += before.bytes;
+                    let has_readers = Arc::strong_count(&file) > 2; // besides this one and that of `opened`
+                    if !has_readers {
+                        self.note_freeing(&file);
+                    }
                     Work::Unlink(name, file)
                 }
                 Err(_) => Work::Clear(vec![Obsolete::File(name)]), // then it is freed all at once

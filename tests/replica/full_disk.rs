@@ -111,31 +111,40 @@ fn snapshot_for_the_rest_of_which_there_is_no_room_any_more_is_given_up_and_take
 }
 
 #[test]
-fn replaced_snapshot_that_is_not_yet_free_makes_nobody_refuse_writes() {
+fn room_of_a_replaced_snapshot_counts_as_free_while_it_is_freed_and_not_while_it_is_read() {
     const READER: ClientConnection = ClientConnection(10);
-    let disk = Free::default();
-    let mut world = World::founded_on(vec![Free::clone(&disk)], LATE);
-    world.put_much();
-    let body = RequestBody::Backup { snapshot: None, offset: 0 };
-    let now = world.now;
-    world.node(0).on_request(now, READER, Request { id: 1, time_left_ms: 5_000, silent_leader: None, body });
-    world.pass(200);
-    let ResponseBody::BackupChunk { snapshot, .. } = world.answer(1).unwrap().1.body else {
-        panic!("no backup");
-    };
-    assert_eq!(world.write_at_leader(2, put(1_001, "key", "value")), written(false));
-    let reserve_bytes = world.status(0).disk.reserve_bytes;
-    world.ask(0, 3, RequestBody::Snapshot);
-    world.settle();
-    assert!(matches!(world.answer(3).unwrap().1.body, ResponseBody::SnapshotSaved(_)));
-    // The disk had a little more than the reserve, and now holds both snapshots.
-    disk.set(reserve_bytes + 20_000 - snapshot.bytes);
-    world.pass(150);
-    assert_eq!(world.write_at_leader(4, put(1_002, "key", "value")), written(false));
-    // Should its room not come back, it is missing.
-    world.node(0).on_client_gone(READER);
-    world.pass(150);
-    assert!(is_no_space(&world.write_at_leader(5, put(1_003, "key", "value"))));
+    for is_read in [false, true] {
+        let disk = Free::default();
+        let mut world = World::founded_on(vec![Free::clone(&disk)], LATE);
+        world.put_much();
+        let (now, body) = (world.now, RequestBody::Backup { snapshot: None, offset: 0 });
+        let backup = Request { id: 1, time_left_ms: 5_000, silent_leader: None, body };
+        world.node(0).on_request(now, READER, backup);
+        world.pass(200);
+        let ResponseBody::BackupChunk { snapshot, .. } = world.answer(1).unwrap().1.body else {
+            panic!("no backup");
+        };
+        if !is_read {
+            world.node(0).on_client_gone(READER);
+        }
+        assert_eq!(world.write_at_leader(2, put(1_001, "key", "value")), written(false));
+        let reserve_bytes = world.status(0).disk.reserve_bytes;
+        world.ask(0, 3, RequestBody::Snapshot);
+        world.until_drafts(1);
+        world.until_drafts(0);
+        disk.set_stalled(true);
+        world.settle();
+        assert!(matches!(world.answer(3).unwrap().1.body, ResponseBody::SnapshotSaved(_)));
+        // The disk had a little more than the reserve, and now holds both snapshots.
+        disk.set(reserve_bytes + 20_000 - snapshot.bytes);
+        world.pass(150);
+        assert_eq!(is_no_space(&world.write_at_leader(4, put(1_002, "key", "value"))), is_read);
+        world.node(0).on_client_gone(READER);
+        disk.set_stalled(false);
+        world.pass(150);
+        let answer = world.write_at_leader(5, put(1_003, "key", "value"));
+        assert!(is_no_space(&answer), "the room has not come back, and counts no more: {answer:?}");
+    }
 }
 
 #[test]

@@ -22,6 +22,8 @@ pub(crate) struct FreeBytes {
     refusals: Cell<u32>,
     /// Jobs of which nobody was told yet.
     jobs: Cell<usize>,
+    /// Jobs are not done, but wait.
+    is_stalled: Cell<bool>,
 }
 
 impl Default for FreeBytes {
@@ -32,6 +34,7 @@ impl Default for FreeBytes {
             is_secret: false,
             refusals: Cell::new(0),
             jobs: Cell::new(0),
+            is_stalled: Cell::new(false),
         }
     }
 }
@@ -60,6 +63,10 @@ impl FreeBytes {
         self.bytes.set(bytes);
     }
 
+    pub(crate) fn set_stalled(&self, is_stalled: bool) {
+        self.is_stalled.set(is_stalled);
+    }
+
     /// A file that shall grow by so many bytes takes what is left of them; nothing is an error.
     fn take(&self, bytes: u64) -> io::Result<u64> {
         if !self.is_counted || bytes == 0 {
@@ -85,13 +92,20 @@ impl FreeBytes {
 pub(crate) struct LimitedDisk {
     disk: FileDisk,
     free: Free,
+    stalled: Vec<Job<File>>,
     done: VecDeque<Done<File>>,
     has_told: bool,
 }
 
 impl LimitedDisk {
     pub(crate) fn open(path: &Path, free: Free) -> Self {
-        Self { disk: FileDisk::open(path).unwrap(), free, done: VecDeque::new(), has_told: false }
+        Self {
+            disk: FileDisk::open(path).unwrap(),
+            free,
+            stalled: Vec::new(),
+            done: VecDeque::new(),
+            has_told: false,
+        }
     }
 
     /// What the file of this name takes; nothing if there is none.
@@ -158,6 +172,10 @@ impl Disk for LimitedDisk {
     }
 
     fn begin(&mut self, job: Job<File>) -> Option<Done<File>> {
+        if self.free.is_stalled.get() {
+            self.stalled.push(job);
+            return None;
+        }
         let done = job.run(self);
         self.done.push_back(done);
         self.free.jobs.set(self.free.jobs.get() + 1);
@@ -165,6 +183,9 @@ impl Disk for LimitedDisk {
     }
 
     fn next_done(&mut self) -> Option<Done<File>> {
+        for job in std::mem::take(&mut self.stalled) {
+            self.begin(job);
+        }
         self.has_told = !self.has_told && !self.done.is_empty();
         let done = if self.has_told { self.done.pop_front() } else { None };
         self.free.jobs.set(self.free.jobs.get() - usize::from(done.is_some()));

@@ -611,10 +611,8 @@ fn large_snapshot_that_was_replaced_is_freed_in_parts_once_nobody_reads_it() {
     let watched = std::fs::File::open(directory.path().join("0000000002.snap")).unwrap();
     save(&mut storage, 3);
     assert_eq!(watched.metadata().unwrap().len(), reader.id().bytes);
-    assert_eq!(storage.obsolete_bytes(), reader.id().bytes);
     drop(reader);
     assert_eq!(storage.next_event(), Ok(None));
-    assert_eq!(storage.obsolete_bytes(), 0);
     assert!(watched.metadata().unwrap().len() <= 4 << 20);
 }
 
