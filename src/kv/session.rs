@@ -56,7 +56,7 @@ pub(super) struct Totals {
 ///   what makes writes exactly-once; below the floor nobody knows, so nothing is applied.
 /// - `records` ascend strictly by sequence, all at or above `floor`, at most a window of them.
 /// - `floor` never falls, and neither do the `last_*`.
-/// - `records_tally` is the sum over `records`.
+/// - `records_totals` is the sum over `records`.
 #[derive(Clone)]
 pub(super) struct Session {
     client: ClientId,
@@ -65,7 +65,7 @@ pub(super) struct Session {
     last_revision: Revision,
     last_stamp: ClusterTime,
     records: VecDeque<Record>,
-    records_tally: Totals,
+    records_totals: Totals,
 }
 
 /// A write that was applied.
@@ -90,7 +90,7 @@ impl Session {
             last_stamp: stamp,
             // Most sessions are of commands that write once; by default there is room for four.
             records: VecDeque::with_capacity(1),
-            records_tally: Totals::default(),
+            records_totals: Totals::default(),
         }
     }
 
@@ -119,9 +119,9 @@ impl Session {
             last_revision: take(bytes, "revision")?,
             last_stamp: take(bytes, "stamp")?,
             records: bytes.list(|bytes| Ok(take::<Record>(bytes, "record")?.with_own_bytes()))?.into(),
-            records_tally: Totals::default(),
+            records_totals: Totals::default(),
         };
-        session.records.iter().for_each(|record| session.records_tally.add(record.tally()));
+        session.records.iter().for_each(|record| session.records_totals.add(record.totals()));
         Ok(session)
     }
 
@@ -167,7 +167,7 @@ impl Session {
         self.last_stamp = stamp;
         let record =
             Record { sequence: write.sequence, fingerprint: fingerprint(&write.operation), recorded };
-        self.records_tally.add(record.tally());
+        self.records_totals.add(record.totals());
         self.records.insert(at, record);
         if self.records.len() > window {
             self.forget_lowest();
@@ -176,7 +176,7 @@ impl Session {
 
     /// Bytes of results that the session keeps.
     pub(super) fn kept_bytes(&self) -> u64 {
-        self.records_tally.kept_bytes
+        self.records_totals.kept_bytes
     }
 
     /// Bytes that the next record frees because the window is full.
@@ -197,27 +197,27 @@ impl Session {
     }
 
     /// What the session adds to the sums over all sessions.
-    pub(super) fn tally(&self) -> Totals {
+    pub(super) fn totals(&self) -> Totals {
         let hash = hash_client(Hash64::new(SESSION_DOMAIN), &self.client)
             .number(self.floor.0)
             .number(self.last_sequence.0)
             .number(self.last_revision.0)
             .number(self.last_stamp.0)
             // Binds the records, whose own hashes do not name it, to this session.
-            .number(self.records_tally.digest);
-        Totals { kept_bytes: self.records_tally.kept_bytes, digest: hash.finish() }
+            .number(self.records_totals.digest);
+        Totals { kept_bytes: self.records_totals.kept_bytes, digest: hash.finish() }
     }
 
-    /// The tally computed anew, after asserting the invariants.
+    /// The totals computed anew, after asserting the invariants.
     #[cfg(test)]
-    pub(super) fn recomputed_tally(&self, window: usize) -> Totals {
+    pub(super) fn recomputed_totals(&self, window: usize) -> Totals {
         let mut sum = Totals::default();
-        self.records.iter().for_each(|record| sum.add(record.tally()));
-        assert_eq!(sum, self.records_tally);
+        self.records.iter().for_each(|record| sum.add(record.totals()));
+        assert_eq!(sum, self.records_totals);
         assert!(self.records.iter().is_sorted_by(|a, b| a.sequence < b.sequence));
         assert!(self.records.front().is_none_or(|record| record.sequence >= self.floor));
         assert!(self.records.len() <= window);
-        self.tally()
+        self.totals()
     }
 
     fn position(&self, sequence: Sequence) -> Result<usize, usize> {
@@ -226,7 +226,7 @@ impl Session {
 
     fn forget_lowest(&mut self) {
         if let Some(record) = self.records.pop_front() {
-            self.records_tally.subtract(record.tally());
+            self.records_totals.subtract(record.totals());
             self.floor = self.floor.max(record.sequence.next());
         }
     }
@@ -241,7 +241,7 @@ impl Record {
         self
     }
 
-    fn tally(&self) -> Totals {
+    fn totals(&self) -> Totals {
         let Recorded { revision, outcome } = &self.recorded;
         let hash =
             Hash64::new(RECORD_DOMAIN).number(self.sequence.0).number(self.fingerprint).number(revision.0);

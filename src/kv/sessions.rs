@@ -124,11 +124,11 @@ pub(super) struct Sessions {
 
 /// The sessions of one kind.
 ///
-/// Invariant: `tally` is the sum over `sessions`.
+/// Invariant: `totals` is the sum over `sessions`.
 #[derive(Clone, Default)]
 struct Table {
     sessions: Tree<Vec<Arc<Session>>>,
-    tally: Totals,
+    totals: Totals,
 }
 
 /// When a library session was alive for the last time, rounded up by [`Limits::counted_from`].
@@ -166,9 +166,9 @@ impl Sessions {
             let before = session.alive();
             (limits.check_and_record(session, write, recorded, stamp, room), before, session.alive())
         });
-        let Some((verdict, before, after)) = judged else { return self.record_first(write, recorded, stamp) };
+        let Some((check, before, after)) = judged else { return self.record_first(write, recorded, stamp) };
         self.move_deadline(&write.client, before, after);
-        verdict
+        check
     }
 
     /// Judges the first write of a session, and opens that.
@@ -181,11 +181,11 @@ impl Sessions {
             return limits.busy(&write.client, &format!("all {most} sessions are in use"));
         }
         let mut session = Session::open(write, stamp);
-        let verdict = limits.check_and_record(&mut session, write, recorded, stamp, self.room(&write.client));
-        if matches!(verdict, SessionCheck::New) {
+        let check = limits.check_and_record(&mut session, write, recorded, stamp, self.room(&write.client));
+        if matches!(check, SessionCheck::New) {
             self.open(session);
         }
-        verdict
+        check
     }
 
     /// Why a client that has no session may not open one.
@@ -341,7 +341,7 @@ impl Sessions {
 
     /// How many bytes of results are kept.
     pub(super) fn kept_bytes(&self) -> u64 {
-        self.library.tally.kept_bytes + self.named.tally.kept_bytes
+        self.library.totals.kept_bytes + self.named.totals.kept_bytes
     }
 
     /// What is used of each cap.
@@ -352,7 +352,7 @@ impl Sessions {
         ];
         let bounds = kinds.into_iter().flat_map(|(kind, table, closed, quota)| {
             let (sessions, cap) = ((table.sessions.len() + closed) as u64, quota.sessions as u64);
-            let (kept, kept_cap) = (table.tally.kept_bytes, quota.kept_bytes);
+            let (kept, kept_cap) = (table.totals.kept_bytes, quota.kept_bytes);
             [
                 Bound { name: format!("{kind}_sessions"), used: sessions, cap },
                 Bound { name: format!("{kind}_kept_bytes"), used: kept, cap: kept_cap },
@@ -363,7 +363,7 @@ impl Sessions {
 
     /// Equal for equal sessions.
     pub(super) fn digest(&self) -> u64 {
-        let digests = [self.library.tally.digest, self.named.tally.digest, self.ended.digest()];
+        let digests = [self.library.totals.digest, self.named.totals.digest, self.ended.digest()];
         digests.into_iter().fold(0, u64::wrapping_add)
     }
 
@@ -396,8 +396,8 @@ impl Sessions {
     pub(super) fn recomputed_digest(&self) -> u64 {
         for (table, quota) in [(&self.library, &self.limits.library), (&self.named, &self.limits.named)] {
             let mut sum = Totals::default();
-            table.sessions.iter().for_each(|session| sum.add(session.recomputed_tally(self.limits.window)));
-            assert_eq!(sum, table.tally);
+            table.sessions.iter().for_each(|session| sum.add(session.recomputed_totals(self.limits.window)));
+            assert_eq!(sum, table.totals);
             assert!(table.sessions.len() <= quota.sessions && sum.kept_bytes <= quota.kept_bytes);
         }
         assert!(self.library.sessions.len() + self.ended.len() <= self.limits.library.sessions);
@@ -427,20 +427,20 @@ impl Sessions {
 
     /// Bytes of results that are left to the sessions of this client's kind.
     fn room(&self, client: &ClientId) -> u64 {
-        self.limits.quota(client).kept_bytes.saturating_sub(self.table(client).tally.kept_bytes)
+        self.limits.quota(client).kept_bytes.saturating_sub(self.table(client).totals.kept_bytes)
     }
 }
 
 impl Table {
     fn insert(&mut self, session: Session) {
-        self.tally.add(session.tally());
+        self.totals.add(session.totals());
         let replaced = self.sessions.insert(Arc::new(session));
         assert!(replaced.is_none(), "a session is opened once");
     }
 
     fn remove(&mut self, client: &ClientId) -> Option<Arc<Session>> {
         let session = self.sessions.remove(client)?;
-        self.tally.subtract(session.tally());
+        self.totals.subtract(session.totals());
         Some(session)
     }
 
@@ -448,9 +448,9 @@ impl Table {
     fn change<R>(&mut self, client: &ClientId, change: impl FnOnce(&mut Session) -> R) -> Option<R> {
         self.sessions.update(client, |session| {
             let session = Arc::make_mut(session);
-            self.tally.subtract(session.tally());
+            self.totals.subtract(session.totals());
             let result = change(session);
-            self.tally.add(session.tally());
+            self.totals.add(session.totals());
             result
         })
     }

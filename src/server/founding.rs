@@ -228,7 +228,7 @@ mod tests {
     }
 
     /// Node `own` with one entry a report.
-    fn verdict(own: u64, reports: &[Option<Report>]) -> Decision {
+    fn decision(own: u64, reports: &[Option<Report>]) -> Decision {
         let addresses = ["b:2", "c:3"];
         let entries: Vec<Entry<'_>> = reports
             .iter()
@@ -239,7 +239,7 @@ mod tests {
     }
 
     fn waiting(own: u64, reports: &[Option<Report>]) -> Waiting {
-        match verdict(own, reports) {
+        match decision(own, reports) {
             Decision::Wait(waiting) => waiting,
             found => panic!("{found:?}"),
         }
@@ -247,13 +247,13 @@ mod tests {
 
     #[test]
     fn node_without_peers_founds_at_once() {
-        assert_eq!(verdict(1, &[]), Decision::Found(vec![member(1)]));
+        assert_eq!(decision(1, &[]), Decision::Found(vec![member(1)]));
     }
 
     #[test]
     fn lowest_id_that_met_all_and_hears_the_same_from_all_founds() {
         let all = [report(2, &[1, 2, 3]), report(3, &[3, 2, 1])];
-        assert_eq!(verdict(1, &all), Decision::Found(vec![member(1), member(2), member(3)]));
+        assert_eq!(decision(1, &all), Decision::Found(vec![member(1), member(2), member(3)]));
     }
 
     #[test]

@@ -275,7 +275,7 @@ impl Peers {
         if self.membership.has(self.identity.member()) {
             return Some(Waiting::Admitted);
         }
-        match self.verdict() {
+        match self.decision() {
             Decision::Wait(waiting) => Some(waiting),
             Decision::Found(_) => None,
         }

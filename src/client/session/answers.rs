@@ -89,7 +89,7 @@ impl Session {
             Refused::NoCluster(_) => self.known.on_no_cluster(index, now),
             _ => {}
         }
-        let verdict =
+        let meaning =
             meaning_of(&refused, pending.named_by, doubt, pending.renewed, pending.identity.as_ref());
         let is_lost = matches!(refused, Refused::NoLeader | Refused::NoCluster(_));
         let is_lost_alone = is_lost && self.known.nodes().len() == 1;
@@ -98,7 +98,7 @@ impl Session {
             self.cut_pause_if(is_news);
         }
         let is_about_one = matches!(refused, Refused::NoCluster(_)) && self.was_last_given(now);
-        match verdict {
+        match meaning {
             Meaning::AskOn if is_about_one => {
                 let refusal = self.pending_mut().refusal.take().expect("it was noted above");
                 self.finish(Err(refusal));

@@ -131,7 +131,7 @@ impl Peers {
             .collect()
     }
 
-    pub(super) fn verdict(&self) -> Decision {
+    pub(super) fn decision(&self) -> Decision {
         let own = ThisNode { member: self.identity.member(), address: &self.identity.advertise };
         match founding::decide(own, &self.entries()) {
             // A name that leads here by mistake, and only for now perhaps, must not begin a cluster of one. Elsewhere
@@ -139,7 +139,7 @@ impl Peers {
             Decision::Found(members) if members.len() == 1 && !self.aliases().is_empty() => {
                 Decision::Wait(Waiting::Alone(self.aliases()))
             }
-            verdict => verdict,
+            decision => decision,
         }
     }
 
@@ -163,7 +163,7 @@ impl Peers {
         if self.is_member() || self.meeting.founding {
             return;
         }
-        if let Decision::Found(members) = self.verdict() {
+        if let Decision::Found(members) = self.decision() {
             let cluster = ClusterId(self.random.random());
             let voters = members.into_iter().map(|member| (member, self.advertised_by(member)));
             let configuration = Configuration::founding(cluster, self.common_level(), voters);

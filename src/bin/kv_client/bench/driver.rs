@@ -242,7 +242,7 @@ impl Driver {
             let task = (load.next)(load.workload);
             let session = &mut self.lanes[lane].session;
             let deadline = now + self.timeout;
-            match &task.asked {
+            match &task.call {
                 Call::Write(operation) => session.begin_write(now, deadline, operation.clone(), None),
                 Call::Read(body) => session.begin(now, deadline, body.clone()),
             }
@@ -255,7 +255,7 @@ impl Driver {
         for (Begun { task, intended }, result) in self.finished.drain(..) {
             match result {
                 Ok(answer) => {
-                    if matches!(task.asked, Call::Write(_)) {
+                    if matches!(task.call, Call::Write(_)) {
                         self.leader = Some(answer.node);
                     }
                     let outcome = load.workload.on_answer(task, answer.value);

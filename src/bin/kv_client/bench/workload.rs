@@ -18,7 +18,7 @@ const VALUES: usize = 4096;
 pub(super) struct Task {
     /// Which key, from 0.
     pub(super) key: u64,
-    pub(super) asked: Call,
+    pub(super) call: Call,
 }
 
 /// What it asks of that key.
@@ -70,14 +70,14 @@ impl Workload {
         if reads {
             let key = self.distribution.read(&mut self.rng);
             let stale = self.op == Op::StaleGet;
-            return Task { key, asked: Call::Read(RequestBody::Get { key: name(key), stale }) };
+            return Task { key, call: Call::Read(RequestBody::Get { key: name(key), stale }) };
         }
         let key = self.distribution.write(&mut self.rng);
         match self.op {
             Op::Cas => {
                 let (expected, new) = (self.seen.get(&key).cloned(), self.value());
                 let operation = Operation::CompareAndSet { key: name(key), expected, new };
-                Task { key, asked: Call::Write(operation) }
+                Task { key, call: Call::Write(operation) }
             }
             _ => self.put(key),
         }
@@ -86,12 +86,12 @@ impl Workload {
     /// A put of one key.
     pub(super) fn put(&mut self, key: u64) -> Task {
         let operation = Operation::Put { key: name(key), value: self.value() };
-        Task { key, asked: Call::Write(operation) }
+        Task { key, call: Call::Write(operation) }
     }
 
     /// Takes note of what came of a request.
     pub(super) fn on_answer(&mut self, task: Task, body: ResponseBody) -> Outcome {
-        match (task.asked, body) {
+        match (task.call, body) {
             (Call::Read(_), ResponseBody::Value(None)) => Outcome::NotFound,
             (Call::Write(Operation::CompareAndSet { new, .. }), ResponseBody::Written { outcome, .. }) => {
                 let current = match &outcome {
@@ -145,7 +145,7 @@ mod tests {
     }
 
     fn expected_of(task: &Task) -> Option<Bytes> {
-        match &task.asked {
+        match &task.call {
             Call::Write(Operation::CompareAndSet { expected, .. }) => expected.clone(),
             other => panic!("{other:?} is no comparison"),
         }
@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn mixed_load_reads_as_often_as_it_was_told() {
         let mut workload = workload(Op::Mixed, 64);
-        let reads = (0..10_000).filter(|_| matches!(workload.next().asked, Call::Read(_))).count();
+        let reads = (0..10_000).filter(|_| matches!(workload.next().call, Call::Read(_))).count();
         assert!((1_800..2_200).contains(&reads), "{reads} of 10,000");
     }
 
@@ -169,7 +169,7 @@ mod tests {
         assert_eq!(workload.on_answer(first, answer), mismatch);
         let second = workload.next();
         assert_eq!(expected_of(&second), Some(workload.block.slice(17..17 + 5_000)));
-        let Call::Write(Operation::CompareAndSet { new, .. }) = &second.asked else { unreachable!() };
+        let Call::Write(Operation::CompareAndSet { new, .. }) = &second.call else { unreachable!() };
         let new = new.clone();
         let answer = ResponseBody::Written { outcome: Outcome::Done, cached: false };
         assert_eq!(workload.on_answer(second, answer), Outcome::Done);
