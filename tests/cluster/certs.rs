@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::thread;
@@ -13,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore::tls::{Credential, Revoked};
 use tempfile::TempDir;
 
-use crate::setup::{Ended, program, run};
+use crate::setup::{Ended, as_another, program, run};
 use crate::tls::later;
 
 /// `kvstore certs` in a directory.
@@ -376,17 +375,11 @@ fn rights_in_a_list_may_have_blanks_behind_their_commas() -> Result<()> {
 fn directory_that_may_not_be_read_is_not_said_to_lack_its_authority() -> Result<()> {
     let directory = TempDir::new()?;
     made(directory.path(), "init prod 127.0.0.1")?;
-    let (certs, copy) = (directory.path().join("certs"), directory.path().join("program"));
-    fs::copy(program(), &copy)?;
+    let certs = directory.path().join("certs");
     let allow = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode));
     allow(directory.path(), 0o755)?;
     allow(&certs, 0)?;
-    let mut command = Command::new(copy);
-    command.args(["certs", "list", "--dir"]).arg(&certs);
-    if rustix::process::getuid().is_root() {
-        command.uid(65_534).gid(65_534);
-    }
-    let ended = run(command, b"");
+    let ended = as_another(directory.path(), ["certs", "list", "--dir", &certs.to_string_lossy()]);
     allow(&certs, 0o700)?;
     let ended = ended?;
     ensure!(ended.status == 1 && ended.stderr.contains("Permission denied"), "{ended:?}");

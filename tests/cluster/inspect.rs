@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::{FileExt, PermissionsExt};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -17,7 +16,7 @@ use kvstore::wire::entry::{Configuration, Entry, Member, Payload, Snapshot};
 use rustix::process::Signal;
 
 use crate::cluster::Cluster;
-use crate::setup::{Ended, eventually, founded, kv, prepared, program, run};
+use crate::setup::{Ended, as_another, eventually, founded, kv, prepared, program, run};
 
 const SEGMENT: &str = "0000000001.wal";
 
@@ -170,23 +169,6 @@ fn inspect_of_a_running_nodes_directory_is_refused_and_harms_nobody() -> Result<
     Ok(())
 }
 
-/// Runs the program as somebody who owns nothing here, if this is root; else as ourselves.
-fn as_another(cluster: &Cluster, arguments: &[OsString]) -> Result<Ended> {
-    let copy = cluster.directory().join("program");
-    if !copy.exists() {
-        // By another process: a file that a fork of this one still has open for writing cannot be run.
-        let mut command = Command::new("cp");
-        command.arg(program()).arg(&copy);
-        ensure!(run(command, b"")?.status == 0, "the program cannot be copied");
-    }
-    let mut command = Command::new(copy);
-    command.args(arguments);
-    if rustix::process::getuid().is_root() {
-        command.uid(65_534).gid(65_534);
-    }
-    run(command, b"")
-}
-
 #[test]
 fn inspect_and_start_of_what_may_not_be_written_refuse_in_the_same_words() -> Result<()> {
     let cluster = killed()?;
@@ -207,7 +189,8 @@ fn inspect_and_start_of_what_may_not_be_written_refuse_in_the_same_words() -> Re
             fs::set_permissions(file.path(), fs::Permissions::from_mode(mode))?;
         }
         fs::set_permissions(&data, fs::Permissions::from_mode(of_directory))?;
-        let (said, started) = (as_another(&cluster, &inspect)?, as_another(&cluster, &start)?);
+        let (said, started) =
+            (as_another(cluster.directory(), &inspect)?, as_another(cluster.directory(), &start)?);
         fs::set_permissions(&data, fs::Permissions::from_mode(0o755))?;
         let refusal = said.text().lines().last().and_then(|line| line.strip_prefix("would refuse: "));
         let refusal = refusal.with_context(|| format!("a refusal: {said:?}"))?;

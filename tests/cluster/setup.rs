@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::io::{Read, Write};
 use std::os::fd::AsFd;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -222,4 +223,25 @@ fn gather(mut stream: impl Read + Send + 'static) -> thread::JoinHandle<Vec<u8>>
         let _ = stream.read_to_end(&mut bytes);
         bytes
     })
+}
+
+/// Runs the program as somebody who owns nothing here, if this is root; else as ourselves. It is copied into `directory`,
+/// which everybody must be able to enter.
+pub(crate) fn as_another<A: AsRef<OsStr>>(
+    directory: &Path,
+    arguments: impl IntoIterator<Item = A>,
+) -> Result<Ended> {
+    let copy = directory.join("program");
+    if !copy.exists() {
+        // By another process: a file that a fork of this one still has open for writing cannot be run.
+        let mut command = Command::new("cp");
+        command.arg(program()).arg(&copy);
+        ensure!(run(command, b"")?.status == 0, "the program cannot be copied");
+    }
+    let mut command = Command::new(copy);
+    command.args(arguments);
+    if rustix::process::getuid().is_root() {
+        command.uid(65_534).gid(65_534);
+    }
+    run(command, b"")
 }

@@ -4,7 +4,6 @@
 use std::fs;
 use std::io;
 use std::os::unix::fs::{PermissionsExt, symlink};
-use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
@@ -15,7 +14,7 @@ use rustix::process::Signal;
 use crate::cluster::Cluster;
 use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
-use crate::setup::{Ended, founded, kv, kv_client, prepared, program, run};
+use crate::setup::{Ended, as_another, founded, kv, kv_client, prepared, program, run};
 
 /// Every name that a node gives to a file of its own.
 const NAMES: [&str; 9] = [
@@ -130,31 +129,20 @@ fn file_that_may_not_be_read_is_named_with_the_cure() -> Result<()> {
     stop(&mut cluster)?;
     let data = cluster.data(0);
     fs::set_permissions(cluster.directory(), fs::Permissions::from_mode(0o755))?;
-    let program = cluster.directory().join("program");
-    fs::copy(crate::setup::program(), &program)?;
     fs::set_permissions(&data, fs::Permissions::from_mode(0o777))?;
-    let as_another = |arguments: &mut dyn Iterator<Item = &std::ffi::OsStr>| {
-        let mut command = Command::new(&program);
-        command.args(arguments);
-        if rustix::process::getuid().is_root() {
-            command.uid(65_534).gid(65_534);
-        }
-        run(command, b"")
-    };
     for unreadable in ["lock", "0000000001.wal"] {
         for file in fs::read_dir(&data)? {
             let file = file?;
             let mode = if file.file_name() == unreadable { 0 } else { 0o666 };
             fs::set_permissions(file.path(), fs::Permissions::from_mode(mode))?;
         }
-        let start = as_another(&mut cluster.command(0).get_args())?;
+        let start = as_another(cluster.directory(), cluster.command(0).get_args())?;
         let words = format!("cannot use {}: Permission denied", data.join(unreadable).display());
         ensure!(
             refusal(&start)?.contains(&words) && refusal(&start)?.contains("run as the user who owns it"),
             "{start:?}"
         );
-        let inspect = Command::new("inspect");
-        let said = as_another(&mut [inspect.get_program(), data.as_os_str()].into_iter())?;
+        let said = as_another(cluster.directory(), [Path::new("inspect"), &data])?;
         let said_so = said.text().contains(refusal(&start)?) || said.stderr == start.stderr;
         ensure!(said.status == 1 && said_so, "{said:?}");
     }
