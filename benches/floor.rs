@@ -15,6 +15,8 @@
 #[path = "../src/bin/kvstore/demo/cluster.rs"]
 #[expect(unused, reason = "the demo uses all of it")]
 mod cluster;
+#[path = "../src/bin/kvstore/demo/percentile.rs"]
+mod percentile;
 #[path = "floor/processes.rs"]
 mod processes;
 
@@ -32,6 +34,7 @@ use kvstore::wire::hello::Welcome;
 use kvstore::wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
 
 use cluster::{Cluster, Port, free_ports, list_of_others};
+use percentile::percentile;
 use processes::Floor;
 
 const VALUE: [u8; 64] = [b'v'; 64];
@@ -168,12 +171,6 @@ impl Candidate {
             micros(0.99),
         );
     }
-}
-
-/// The least value that at least this share of them does not exceed (nearest rank).
-fn percentile<T: Copy>(ascending: &[T], share: f64) -> T {
-    let rank = (share * ascending.len() as f64).ceil() as usize;
-    ascending[rank.saturating_sub(1)]
 }
 
 /// Measures all candidates in turns: whatever disturbs the machine disturbs each of them alike.

@@ -4,6 +4,8 @@
 #[path = "../src/bin/kvstore/demo/cluster.rs"]
 #[expect(unused, reason = "the demo uses all of it")]
 mod cluster;
+#[path = "../src/bin/kvstore/demo/percentile.rs"]
+mod percentile;
 
 use std::hint::black_box;
 use std::io::{self, Read, Write};
@@ -21,6 +23,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use cluster::{Cluster, list_of_others};
+use percentile::percentile;
 
 const HANDSHAKES: u32 = 500;
 
@@ -256,6 +259,7 @@ impl Rival {
         let mut load = self.begin(&format!("--clients {clients}{pace} --seconds {}", warm_up + 1))?;
         // The heading of what it measures: all are connected.
         load.stderr.as_mut().context("no stderr")?.read_exact(&mut [0])?;
+        // How long the load runs before the kill is chosen here, not waited for.
         thread::sleep(Duration::from_secs(warm_up.into()));
         self.cluster.signal(leader, Signal::KILL)?;
         self.cluster.wait_for_exit(leader)?;
@@ -287,8 +291,7 @@ fn median(seen: Vec<f64>) -> f64 {
     quantile(seen, 0.5)
 }
 
-/// The least figure that this share of all does not exceed.
 fn quantile(mut seen: Vec<f64>, share: f64) -> f64 {
     seen.sort_by(f64::total_cmp);
-    seen[(share * seen.len() as f64).ceil() as usize - 1]
+    percentile(&seen, share)
 }

@@ -12,6 +12,7 @@ mod bystander;
 mod cleanup;
 mod cluster;
 mod footprint;
+mod percentile;
 mod proxy;
 mod quest;
 mod soak;

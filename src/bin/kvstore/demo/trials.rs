@@ -12,6 +12,7 @@ use super::OutputError;
 use super::cleanup::{own_program, prepare, prepare_with_cables};
 use super::cluster::{Cluster, list_of_others};
 use super::footprint::Footprint;
+use super::percentile::percentile;
 use super::proxy::{Mesh, Weather};
 
 const NODES: usize = 3;
@@ -233,12 +234,6 @@ fn column(trials: &[Trial], value: impl Fn(&Trial) -> f64) -> Vec<f64> {
     let mut values: Vec<f64> = trials.iter().map(value).collect();
     values.sort_by(f64::total_cmp);
     values
-}
-
-/// The least value that at least this share of them does not exceed (nearest rank).
-pub(super) fn percentile<T: Copy>(ascending: &[T], share: f64) -> T {
-    let rank = (share * ascending.len() as f64).ceil() as usize;
-    ascending[rank.saturating_sub(1)]
 }
 
 /// Bars on a scale that doubles, so that a tail is seen beside the bulk.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use kvstore::client::{Client, Error};
 
 use super::super::OutputError;
-use super::super::trials::percentile;
+use super::super::percentile::percentile;
 
 /// Each loader writes its own keys, one after the other and again.
 const KEYS: u64 = 1_000;
