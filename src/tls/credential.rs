@@ -319,12 +319,9 @@ impl CredentialFiles {
         let found = Texts { pem: pem.as_ref().unwrap_or(&self.last.pem).clone(), revoked };
         let before = self.found.replace(found.clone());
         if found == self.last {
+            pem?;
             let why = "it is gone: copy it anew, or restart the node to let in again whom it named";
-            return pem.and(if is_list_gone {
-                Err(CredentialError::Revoked(why.to_owned()))
-            } else {
-                Ok(None)
-            });
+            return if is_list_gone { Err(CredentialError::Revoked(why.to_owned())) } else { Ok(None) };
         }
         let Some(before) = before.filter(|before| before.revoked == found.revoked) else { return Ok(None) };
         // Both at once, if they can be used: the new list may name the old certificate.

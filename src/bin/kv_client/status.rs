@@ -34,9 +34,7 @@ impl<'a> ClusterView<'a> {
         let clusters: BTreeSet<ClusterId> =
             statuses().filter_map(|status| status.cluster.clone().ok()).collect();
         let term = statuses().map(|status| status.term).max().unwrap_or(Term::ZERO);
-        let of_term = || statuses().filter(|status| status.term == term);
-        let leader = of_term().find_map(|status| status.leader);
-        let leader = leader.filter(|_| clusters.len() == 1 && rivals(nodes).is_none());
+        let leader = newest_leader(statuses()).filter(|_| clusters.len() == 1 && rivals(nodes).is_none());
         Self { nodes, clusters, leader, term }
     }
 
@@ -124,9 +122,7 @@ impl<'a> ClusterView<'a> {
         let is_of_it = |status: &NodeStatus| status.cluster == Ok(cluster);
         let nodes = self.nodes.iter().filter(|node| node.status.as_ref().is_ok_and(is_of_it));
         let addresses: Vec<&str> = nodes.map(|node| node.address.as_str()).collect();
-        let newest = self.statuses().filter(|status| is_of_it(status));
-        let leader =
-            newest.max_by_key(|status| (status.term, status.leader)).and_then(|status| status.leader);
+        let leader = newest_leader(self.statuses().filter(|status| is_of_it(status)));
         let leader = leader.map_or_else(|| "no leader".to_owned(), |leader| format!("node {leader} leads"));
         format!("one at {} ({leader})", addresses.join(","))
     }
@@ -206,6 +202,11 @@ impl<'a> ClusterView<'a> {
             }
         }
     }
+}
+
+/// The leader of the newest term, if one of these nodes knows it.
+fn newest_leader<'a>(statuses: impl Iterator<Item = &'a NodeStatus>) -> Option<NodeId> {
+    statuses.max_by_key(|status| (status.term, status.leader))?.leader
 }
 
 /// The addresses of two leaders of which neither will give way: they have the same term, or one knows no other member.

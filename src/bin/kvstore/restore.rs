@@ -38,18 +38,6 @@ pub(crate) struct RestoreFlags {
     node: Flags,
 }
 
-/// What a start says of damage is of no use to whoever restores: there is no majority that goes on.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "{path} is damaged at offset {offset}: {what}. Nothing was restored. Take the directory of another node or a backup; \
-     or else a .snap file of this directory, if it has one, which lacks what was written after it"
-)]
-struct DamagedSurvivor {
-    path: String,
-    offset: u64,
-    what: String,
-}
-
 /// What a state stands for, and the state.
 type Found = (Snapshot, StateMachine);
 
@@ -77,7 +65,14 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
     match made {
         Ok(told) => after_printing(writeln!(stdout(), "{told}"), ExitCode::SUCCESS),
         Err(error) => {
-            let why = if error.is::<DamagedSurvivor>() { error.to_string() } else { refusal(&file, &error) };
+            let why = match error.downcast_ref() {
+                // The cure that a start names is of no use here: there is no majority that goes on.
+                Some(OpenError::Damaged { path, offset, what }) => format!(
+                    "{path} is damaged at offset {offset}: {what}. Nothing was restored. Take the directory of another node \
+                     or a backup; or else a .snap file of this directory, if it has one, which lacks what was written after it"
+                ),
+                _ => refusal(&file, &error),
+            };
             complain(format_args!("kvstore: {why}"));
             ExitCode::FAILURE
         }
@@ -88,10 +83,7 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
 fn read_directory(directory: &Path) -> anyhow::Result<Found> {
     let _progress = watch_reading();
     let inspection = inspect(&mut FileDisk::read_only(directory)?);
-    inspection.verdict.map_err(|error| match error {
-        OpenError::Damaged { path, offset, what } => DamagedSurvivor { path, offset, what }.into(),
-        error => anyhow::Error::from(error),
-    })?;
+    inspection.verdict?;
     let whole = inspection.recovered.map(|found| whole_state(found, Limits::STANDARD)).transpose()?.flatten();
     whole.context("no cluster's data are in this directory")
 }
