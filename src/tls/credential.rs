@@ -40,9 +40,12 @@ pub struct Credential {
 /// Why there is no credential in a file. Whoever made or copied it can act on it.
 #[derive(Debug, Error)]
 pub enum CredentialError {
-    /// The file or directory, or a part of it, cannot be read.
+    /// The file cannot be read.
+    #[error("the file cannot be read: {0}")]
+    File(io::Error),
+    /// One of the three files of a directory cannot be read.
     #[error("{0}: {1}")]
-    File(String, io::Error),
+    Part(&'static str, io::Error),
     /// It is damaged.
     #[error("{0} in it cannot be read as PEM: copy the file anew")]
     Pem(&'static str),
@@ -380,14 +383,13 @@ impl Texts {
     }
 
     fn read_pem(path: &Path) -> Result<Vec<u8>, CredentialError> {
-        let read = |path: &Path| {
-            read_file(path).map_err(|error| CredentialError::File(path.display().to_string(), error))
-        };
         if path.is_dir() {
-            let parts = PARTS.iter().map(|part| read(&path.join(part)));
+            let parts = PARTS
+                .iter()
+                .map(|part| read_file(&path.join(part)).map_err(|error| CredentialError::Part(part, error)));
             return Ok(parts.collect::<Result<Vec<_>, _>>()?.join(&b'\n'));
         }
-        read(path)
+        read_file(path).map_err(CredentialError::File)
     }
 
     fn read_list(path: &Path) -> Result<Option<Vec<u8>>, CredentialError> {

@@ -482,7 +482,7 @@ fn credential_that_is_not_whole_says_what_is_missing() {
 #[test]
 fn credential_in_a_file_without_an_end_is_refused() {
     let error = Credential::read(std::path::Path::new("/dev/zero")).unwrap_err().to_string();
-    assert!(error.contains("more than 1 MiB"), "{error}");
+    assert!(error.starts_with("the file cannot be read: it has more than 1 MiB"), "{error}");
 }
 
 /// What is found in files that nobody changes any more.

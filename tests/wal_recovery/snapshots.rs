@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvstore::storage::{
-    Event, FileDisk, Kind, OpenError, OpenSnapshot, Options, Recovered, Storage, WriteError,
+    BackupError, Event, FileDisk, Kind, OpenError, OpenSnapshot, Options, Recovered, Storage, WriteError,
+    read_backup,
 };
 use kvstore::types::{ClusterTime, Incarnation, LogIndex, Term};
 use kvstore::wire::entry::{Entry, HardState, Payload, Snapshot, SnapshotId};
@@ -614,6 +615,14 @@ fn large_snapshot_that_was_replaced_is_freed_in_parts_once_nobody_reads_it() {
     drop(reader);
     assert_eq!(storage.next_event(), Ok(None));
     assert!(watched.metadata().unwrap().len() <= 4 << 20);
+
+    // Another program that reads the file at such a moment is told what has happened.
+    let (mut disk, name) = FileDisk::of_file(&directory.path().join("0000000003.snap")).unwrap();
+    let read = read_backup::<_, BackupError>(&mut disk, &name, |_, _| {
+        drop(std::fs::File::create(directory.path().join(&name)).unwrap());
+        Ok(())
+    });
+    assert!(read.unwrap_err().to_string().contains("it became shorter while it was read"));
 }
 
 #[test]

@@ -69,7 +69,7 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
                 // The cure that a start names is of no use here: there is no majority that goes on.
                 Some(OpenError::Damaged { path, offset, what }) => format!(
                     "{path} is damaged at offset {offset}: {what}. Nothing was restored. Take the directory of another node \
-                     or a backup; or else a .snap file of this directory, if it has one, which lacks what was written after it"
+                     or a backup. If only the log is damaged, a .snap file of this directory will do, but lacks later writes"
                 ),
                 _ => refusal(&file, &error),
             };
