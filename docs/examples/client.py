@@ -187,12 +187,17 @@ def load(client, seconds):
     assert all(rows.get(b"load-%08d" % n) == b"%d" % n for n in range(count)), "a write was lost"
     return f"{count} puts acknowledged, all there; the slowest took {slowest * 1000:.0f} ms"
 
+def printable(data):
+    """Escapes what would break a line of output, such as a newline."""
+    text = data.decode(errors="surrogateescape")
+    return text if text.isprintable() else repr(data)
+
 def main(addresses, command, *words):
     client = Client(addresses.split(","))
     words = [word.encode() for word in words]
     if command == "scan":
         for key, value in client.scan(*words):
-            print(key.decode(), value.decode(), sep="\t")
+            print(printable(key), printable(value), sep="\t")
     else:
         print(load(client, *words) if command == "load" else getattr(client, command)(*words))
 

@@ -168,6 +168,24 @@ fn key_with_a_tab_and_a_newline_is_one_object_in_json() {
 }
 
 #[test]
+fn scan_prints_any_key_and_value_as_one_line_with_two_fields() {
+    let cases: [(&[u8], &str); 7] = [
+        (b"a\nb\tc", r"$'a\nb\tc'"),
+        (b"\r\x1b[2J", r"$'\r\x1b[2J'"),
+        (b"\xff'\\", r"$'\xff\'\\'"),
+        ("a\u{2028}".as_bytes(), r"$'a\xe2\x80\xa8'"),
+        (br"$'a\nb'", r"$'$\'a\\nb\''"),
+        (br#"{"a": "b\n"}"#, r#"{"a": "b\n"}"#),
+        ("grün".as_bytes(), "grün"),
+    ];
+    for (bytes, printed) in cases {
+        let (node, bytes) = (Store::node(), OsStr::from_bytes(bytes));
+        assert!(run(&node.address, &[OsStr::new("put"), bytes, bytes]).status.success());
+        assert_eq!(line(&node.address, "scan").1, format!("{printed}\t{printed}\n"));
+    }
+}
+
+#[test]
 fn put_of_a_dash_reads_standard_input() {
     let node = Store::node();
     let mut put = command(&node.address);

@@ -1,9 +1,11 @@
 //! What people and programs read: text, or one JSON object a line.
 //!
 //! Results go to standard output, and so does every JSON object; to stderr where standard output takes a
-//! backup. In either form an error is also one line on stderr. Bytes are printed as they are; in JSON they are a string if they are UTF-8,
+//! backup. In either form an error is also one line on stderr. A single value is printed unchanged, and
+//! [`scan_field`] quotes what would break a line of a scan. In JSON, bytes are a string if they are UTF-8,
 //! else hexadecimal under the field's name with `_hex`.
 
+use std::borrow::Cow;
 use std::fmt::Display;
 use std::io::{self, BufWriter, Write};
 
@@ -131,10 +133,7 @@ impl Output {
                 put_bytes(&mut object, "value", value);
                 self.object(object)?;
             } else {
-                self.out.write_all(key)?;
-                self.out.write_all(b"\t")?;
-                self.out.write_all(value)?;
-                self.out.write_all(b"\n")?;
+                writeln!(self.out, "{}\t{}", scan_field(key), scan_field(value))?;
             }
         }
         Ok(())
@@ -234,6 +233,19 @@ impl Output {
 
     fn object(&mut self, object: Object) -> io::Result<()> {
         writeln!(self.out, "{}", Value::Object(object))
+    }
+}
+
+/// Formats a key or value for one line of a scan.
+///
+/// Printable text is unchanged, including its backslashes. Anything else is quoted as `$'...'`, which bash reads back. So
+/// is text that starts with `$'`, so that different bytes never print the same.
+fn scan_field(bytes: &[u8]) -> Cow<'_, str> {
+    // Some tools also split lines at Unicode's line and paragraph separators.
+    let needs_escape = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
+    match str::from_utf8(bytes) {
+        Ok(text) if !text.contains(needs_escape) && !text.starts_with("$'") => text.into(),
+        _ => format!("$'{}'", bytes.escape_ascii()).into(),
     }
 }
 
