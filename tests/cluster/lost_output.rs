@@ -1,13 +1,15 @@
-//! Commands of `kvstore` whose standard output takes nothing: its reader has gone, or its disk is full.
+//! `kvstore` with output that cannot be written: the reader has gone, the disk is full, or the pipe is full.
 
 use std::fs::{self, OpenOptions};
+use std::io::{PipeReader, PipeWriter, Write};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use rustix::process::Signal;
+use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::backups::backup;
-use crate::setup::{founded, program};
+use crate::setup::{Ending, eventually, founded, kv, prepared, program};
 
 #[test]
 fn reader_that_has_gone_changes_no_status_and_lost_output_is_an_error() -> Result<()> {
@@ -44,5 +46,34 @@ fn reader_that_has_gone_changes_no_status_and_lost_output_is_an_error() -> Resul
         ensure!(ended.status.code() == Some(1) && stderr.contains(expected), "{words:?}: {stderr}");
         _ = fs::remove_dir_all(&new);
     }
+    Ok(())
+}
+
+/// Returns a pipe on which the next write blocks for as long as the reader is kept.
+fn full_pipe() -> Result<(PipeReader, PipeWriter)> {
+    let (reader, mut writer) = std::io::pipe()?;
+    fcntl_setfl(&writer, OFlags::NONBLOCK)?;
+    while writer.write(b".").is_ok() {}
+    fcntl_setfl(&writer, OFlags::empty())?;
+    Ok((reader, writer))
+}
+
+#[test]
+fn node_starts_fails_and_exits_although_its_output_is_a_full_pipe() -> Result<()> {
+    let cluster = prepared(1)?;
+    let (_reader, pipe) = full_pipe()?;
+    let start = |options: &[&str]| -> Result<Ending> {
+        let mut command = cluster.command(0);
+        Ok(Ending(command.args(options).stdout(pipe.try_clone()?).stderr(pipe.try_clone()?).spawn()?))
+    };
+    let exit_code = |mut node: Ending| -> Result<Option<i32>> {
+        Ok(eventually("the node exits", || node.0.try_wait().ok().flatten())?.code())
+    };
+    let node = start(&[])?;
+    eventually("the node serves", || kv(&cluster, 0, "put key value").ok().filter(|put| put.status == 0))?;
+    ensure!(exit_code(start(&[])?)? == Some(1), "the port is in use");
+    ensure!(exit_code(start(&["--no-such-option"])?)? == Some(2));
+    kill_process(Pid::from_child(&node.0), Signal::TERM)?;
+    ensure!(exit_code(node)? == Some(0));
     Ok(())
 }

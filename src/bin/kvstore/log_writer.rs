@@ -3,12 +3,15 @@
 //! A pipe that nobody reads blocks its writer once it is full; a node that stood still for that
 //! would be deposed. So lines are handed to a thread through a bounded queue, and when the queue is
 //! full they are dropped and counted.
+//!
+//! A node's other output, such as the reason for a failed start, goes through [`write_with_timeout`], so a full pipe cannot
+//! keep the node from starting or exiting either.
 
-use std::env;
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
 use std::sync::mpsc::{self, Receiver, SyncSender, TrySendError};
-use std::thread;
 use std::time::Duration;
+use std::{env, panic, thread};
 
 use env_logger::Target;
 use log::{LevelFilter, warn};
@@ -39,6 +42,7 @@ pub(crate) fn init() -> LogWriter {
     let (queue, orders) = mpsc::sync_channel(QUEUE_LINES);
     thread::spawn(move || write_out(&orders));
     let writer = LogWriter { queue, dropped: 0 };
+    report_panics(writer.clone());
     let wanted = env::var("RUST_LOG").unwrap_or_default();
     let filters = check(&wanted);
     env_logger::Builder::new()
@@ -51,6 +55,37 @@ pub(crate) fn init() -> LogWriter {
         warn!("RUST_LOG: {unknown:?} is no level (off, error, warn, info, debug, trace): info is taken");
     }
     writer
+}
+
+/// Writes `line` and a newline to `stream`, and waits for at most [`FLUSH_TIMEOUT`]. Errors are ignored, because there is
+/// nowhere left to report them.
+pub(crate) fn write_with_timeout<W: Write + 'static>(stream: fn() -> W, line: &str) {
+    let line = format!("{line}\n");
+    let write = move || _ = stream().write_all(line.as_bytes());
+    let (done, is_done) = mpsc::sync_channel(1);
+    let write_on_thread = write.clone();
+    let spawned = thread::Builder::new().spawn(move || {
+        write_on_thread();
+        _ = done.send(());
+    });
+    match spawned {
+        Ok(_) => _ = is_done.recv_timeout(FLUSH_TIMEOUT),
+        // The line may report this very shortage of threads, so it must not be lost.
+        Err(_) => write(),
+    }
+}
+
+/// Replaces the default panic hook, which would block on a full pipe while the node keeps its port and its directory lock.
+fn report_panics(log: LogWriter) {
+    panic::set_hook(Box::new(move |panic| {
+        let mut report = format!("thread '{}' {panic}", thread::current().name().unwrap_or("<unnamed>"));
+        let backtrace = Backtrace::capture();
+        if backtrace.status() == BacktraceStatus::Captured {
+            report = format!("{report}\n{backtrace}");
+        }
+        log.flush();
+        write_with_timeout(stderr, &report);
+    }));
 }
 
 /// What is logged, or the first word that is no level. env_logger would take that for the name of a module, and log

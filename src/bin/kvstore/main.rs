@@ -21,7 +21,8 @@ use kvstore::server::{self, Ports, Server, StartError, prepare_process};
 use kvstore::storage::{FileDisk, Options, Storage, inspect};
 use kvstore::types::Incarnation;
 use kvstore::wire::address;
-use terminal::{complain, one_line, print_help, reader_may_leave, stdout, take_limit_as_error};
+use log_writer::write_with_timeout;
+use terminal::{complain, one_line, print_help, reader_may_leave, stderr, stdout, take_limit_as_error};
 
 /// The exit status of wrong usage.
 const WRONG_USAGE: u8 = 2;
@@ -91,7 +92,7 @@ fn after_printing(printed: io::Result<()>, status: ExitCode) -> ExitCode {
 }
 
 fn wrong_usage(line: &str) -> ExitCode {
-    complain(format_args!("kvstore: {line} (see kvstore --help)"));
+    write_with_timeout(stderr, &format!("kvstore: {line} (see kvstore --help)"));
     ExitCode::from(WRONG_USAGE)
 }
 
@@ -111,7 +112,7 @@ fn run_node(flags: Flags, ends_with: Option<i32>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            complain(format_args!("kvstore: {error}"));
+            write_with_timeout(stderr, &format!("kvstore: {error}"));
             ExitCode::FAILURE
         }
     }
@@ -159,13 +160,7 @@ fn serve(config: &Config) -> anyhow::Result<()> {
     let options = Options { sync: config.fsync, ..Options::for_log(config.snapshot_log_bytes) };
     let (storage, recovered) = Storage::open(disk, config.node, options, Incarnation(rand::random()))?;
     let server = Server::open(config, ports, storage, recovered, rand::random())?;
-    // Nobody may be listening to stdout; the node is wanted all the same.
-    _ = writeln!(
-        stdout(),
-        "kvstore: node {} listening on {}, data in {}",
-        config.node,
-        config.listen,
-        config.data_dir.display()
-    );
+    let (node, listen, data) = (config.node, &config.listen, config.data_dir.display());
+    write_with_timeout(stdout, &format!("kvstore: node {node} listening on {listen}, data in {data}"));
     Ok(server.run()?)
 }
