@@ -23,8 +23,8 @@ impl Client {
     }
 
     /// Changes the members. Returns when the goal is committed, with a word on what that means or on what to do
-    /// next; the leader goes on with it. What is so already is no error. But do not ask twice to replace a lost directory: once
-    /// the new one is there, the second request would replace that.
+    /// next; the leader goes on with it. A goal that is already met is not an error. Repeating the replacement of a lost
+    /// directory while the new node is down replaces the new directory too.
     ///
     /// # Errors
     /// [`Error::Members`] if it is refused: nothing was done then. All others leave it open only where
@@ -76,16 +76,7 @@ impl Client {
         let before = &*first.get_or_insert_with(|| list.value.clone());
         let meant = leaving(before, change);
         let is_other = leaving(&list.value, change).iter().any(|found| !meant.contains(found));
-        let is_done = match change {
-            MemberChange::Replace { new: None, .. } => is_other,
-            // Whoever looks only now may have mistyped the id.
-            MemberChange::Replace { old, new: Some(new) } => {
-                let has = |list: &MemberList, id| list.members.iter().any(|member| member.row.id == id);
-                has(before, *old) && !has(&list.value, *old) && has(&list.value, *new)
-            }
-            _ => false,
-        };
-        if is_done {
+        if is_other && matches!(change, MemberChange::Replace { new: None, .. }) {
             return Ok(list.map(|_| "it is so already".to_owned()));
         }
         if is_other {

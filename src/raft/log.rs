@@ -196,6 +196,13 @@ impl Log {
             .chain(later.filter_map(|at| self.configuration_of(*at)))
     }
 
+    /// Returns every configuration that is still in memory, oldest first. The history is complete if the
+    /// [base](Log::base) is at index 0.
+    pub fn configuration_history(&self) -> impl Iterator<Item = &Configuration> {
+        let indexes = [self.base().index].into_iter().chain(self.configured_at.iter().copied());
+        indexes.filter_map(|index| self.configuration_at(index))
+    }
+
     /// All members that have come by one of [these](Log::configurations).
     #[must_use]
     pub fn members(&self) -> Vec<Member> {

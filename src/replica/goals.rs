@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use super::member_list::few;
 use super::next_step::{Facts, is_voter, with_addresses, with_row, with_rows};
-use crate::types::{NodeId, in_words, nodes_in_words};
+use crate::raft::Log;
+use crate::types::{LogIndex, NodeId, in_words, nodes_in_words};
 use crate::wire::MAX_MEMBERS;
 use crate::wire::address::parse_reachable;
 use crate::wire::client::MemberChange;
@@ -86,6 +87,25 @@ pub(super) fn plan(now: &Configuration, facts: &Facts, change: &MemberChange) ->
         MemberChange::Remove { ids, force } => return remove(now, facts, ids, *force),
     };
     next.map(Plan::Change).ok_or_else(|| "there is no such cluster".to_owned())
+}
+
+/// Returns whether `change` repeats a replacement that has finished.
+///
+/// The current configuration looks the same after a finished replacement as it does for a mistyped id, so this consults
+/// the earlier configurations in `log`.
+pub(super) fn is_finished_replacement(log: &Log, facts: &Facts, change: &MemberChange) -> bool {
+    let (MemberChange::Replace { old, new }, Some(now)) = (change, log.configuration()) else { return false };
+    let Some(successor) = now.row(new.unwrap_or(*old)).filter(|row| row.goal.is_none()) else { return false };
+    let mut history = log.configuration_history().filter_map(|configuration| configuration.row(*old));
+    if successor.id == *old {
+        // Every healthy member responds, so success also requires proof of an earlier directory.
+        let had_other_directory =
+            history.any(|row| row.directory.is_some() && row.directory != successor.directory);
+        had_other_directory && facts.answers(successor.member())
+    } else {
+        let may_have_been_member = history.next().is_some() || log.base().index > LogIndex::ZERO;
+        may_have_been_member && now.row(*old).is_none()
+    }
 }
 
 /// Somebody has changed his mind.

@@ -174,6 +174,14 @@ pub(super) fn so_already(now: &Configuration, facts: &Facts, change: &MemberChan
         MemberChange::Remove { ids, .. } if ids.iter().all(|id| now.row(*id).is_none()) => {
             Some(format!("Not among the members: {}", nodes_in_words(ids)))
         }
+        MemberChange::Replace { old, .. } if now.row(*old).is_none() => {
+            Some(format!("Not among the members: node {old}"))
+        }
+        MemberChange::Replace { old, new: None }
+            if now.row(*old).is_some_and(|row| row.goal.is_none() && facts.answers(row.member())) =>
+        {
+            Some(format!("Node {old} responds from its new directory. To replace it again, stop it first"))
+        }
         _ => start_line(now, facts, now, change),
     };
     ["it is so already".to_owned()].into_iter().chain(more).collect::<Vec<_>>().join(". ")

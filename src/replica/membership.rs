@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::goals::{Plan, plan};
+use super::goals::{Plan, is_finished_replacement, plan};
 use super::member_list::{so_already, what_comes};
 use super::next_step::{Fact, Facts, Step, next_step};
 use super::parking::Arrival;
@@ -360,7 +360,11 @@ impl<D: Disk> Replica<D> {
             return self.refuse(waiter, Refused::MembersMoved);
         }
         let facts = self.facts(now);
-        let (next, told) = match plan(configuration, &facts, change) {
+        let planned = match is_finished_replacement(self.raft.log(), &facts, change) {
+            true => Ok(Plan::Nothing),
+            false => plan(configuration, &facts, change),
+        };
+        let (next, told) = match planned {
             Err(why) => return self.refuse(waiter, Refused::Members(why)),
             // That it is so must be committed, too: others may have elected another leader, and changed it.
             Ok(Plan::Nothing) => (configuration.clone(), so_already(configuration, &facts, change)),

@@ -88,14 +88,6 @@ fn forced_removal_that_crosses_another_one_is_refused_with_who_left() {
     );
 }
 
-#[test]
-fn replacement_whose_answer_was_lost_is_known_by_who_came_and_who_left() {
-    let replace = |new| MemberChange::Replace { old: NodeId(3), new: Some(NodeId(new)) };
-    assert_eq!(after_a_lost_answer(&replace(4), (4, 1)), Ok("it is so already".to_owned()));
-    let other = after_a_lost_answer(&replace(5), (4, 1));
-    assert!(matches!(other, Err(Error::Unknown { .. })), "somebody else did that: {other:?}");
-}
-
 /// A leader that notes each change, and what it says whenever it is asked for the members after that.
 fn noting(mut later: impl FnMut(usize) -> Reaction + Send + 'static) -> FakeNode {
     let mut looks = None;

@@ -183,6 +183,7 @@ fn certificate_that_was_revoked_is_listed_so_though_its_file_was_taken_away() ->
     made(directory, "renew alice")?;
     fs::rename(directory.join("certs/alice.pem"), directory.join("stolen.pem"))?;
     made(directory, "revoke alice")?;
+    made(directory, "revoke alice")?; // repeating it succeeds and adds nothing to the list
     let serials: Vec<String> = listed(directory, "alice")?.into_iter().map(|row| row[3].clone()).collect();
     let revoked = fs::read_to_string(directory.join("certs/revoked"))?;
     let expected: String = serials.iter().map(|serial| format!("{serial} alice\n")).collect();

@@ -89,6 +89,8 @@ fn lost_machine_is_replaced_by_one_command_and_one_start_line() -> Result<()> {
     cluster.start(2)?;
     cluster.wait_for_line(2, since, |line| line.contains("member replace 3"))?;
     change(&cluster, 0, "replace 3 --wait")?;
+    let repeated = change(&cluster, 0, "replace 3 --wait")?;
+    ensure!(repeated.text().contains("Node 3 responds from its new directory"), "{repeated:?}");
     let written = load.stop();
     ensure!(cluster.wait_until_whole()? == 0 && cluster.status(2)?.term.0 == 1, "leadership has moved");
     check_nothing_is_lost(&cluster, 2, &written)?;
@@ -193,6 +195,42 @@ fn member_that_comes_back_at_another_address_is_found_and_listed_there() -> Resu
         kv(&cluster, 0, "member list").ok().filter(|list| list.text().contains(&at))
     })?;
     ensure!(kv(&cluster, 0, "put after yes")?.status == 0);
+    Ok(())
+}
+
+#[test]
+fn command_whose_goal_is_met_succeeds_and_a_mistyped_replacement_does_not() -> Result<()> {
+    let mut cluster = founded_of(2, 4)?;
+    cluster.start(2)?;
+    cluster.start(3)?;
+    let commands = [
+        "member add 3 --read-only --wait",
+        "member promote 3 --wait",
+        "member replace 2 4 --wait",
+        &format!("member move 3 {} --wait", cluster.endpoint(2)),
+        "member remove 4 --force --wait",
+        "transfer 1",
+        "session close billing",
+    ];
+    for command in commands {
+        for attempt in 1..=2 {
+            let ended = kv(&cluster, 0, command)?;
+            ensure!(ended.status == 0, "{command}, attempt {attempt}: {ended:?}");
+        }
+    }
+    check_refused(&cluster, "replace 20 3", "there is no node 20")?;
+    check_refused(&cluster, "replace 2 30", "there is no node 2")?;
+
+    // After a restart from a snapshot, the log no longer shows that node 2 was a member.
+    for node in [0, 2] {
+        ensure!(kv(&cluster, node, "snapshot")?.status == 0);
+    }
+    for node in [0, 2] {
+        kill(&mut cluster, node)?;
+        cluster.start(node)?;
+    }
+    let repeated = change(&cluster, 0, "replace 2 3 --timeout-ms 60000")?;
+    ensure!(repeated.text().contains("Not among the members: node 2"), "{repeated:?}");
     Ok(())
 }
 
