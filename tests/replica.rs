@@ -34,6 +34,8 @@ mod leaving;
 mod limited_disk;
 #[path = "replica/peer_status.rs"]
 mod peer_status;
+#[path = "replica/quorum.rs"]
+mod quorum;
 #[path = "replica/space.rs"]
 mod space;
 #[path = "replica/snapshots.rs"]

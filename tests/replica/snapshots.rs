@@ -477,6 +477,55 @@ fn snapshot_half_received_whose_log_comes_by_itself_is_given_up_and_an_own_one_t
     assert!(matches!(answer, ResponseBody::SnapshotSaved(saved) if saved.index == LogIndex(6)), "{answer:?}");
 }
 
+/// Installing the snapshot would discard the entries after it, which the follower has already acknowledged.
+#[test]
+fn snapshot_that_the_log_overtakes_while_it_is_synced_is_not_installed() {
+    for is_committed in [false, true] {
+        let mut world = World::founded(3);
+        world.pass(1);
+        world.cut_off.insert(2);
+        world.put_numbers(1..4);
+        world.ask(0, 1, RequestBody::Snapshot);
+        world.settle();
+        let ResponseBody::SnapshotSaved(snapshot) = world.answer(1).unwrap().1.body else {
+            panic!("the leader took no snapshot");
+        };
+        let file =
+            std::fs::read(world.directory.path().join(format!("0/{:010}.snap", snapshot.index))).unwrap();
+        world.put_numbers(4..7);
+        let (now, term) = (world.now, world.node(0).raft().term());
+
+        world.free[2].set_stalled(true);
+        let chunk = InstallSnapshot { term, snapshot, offset: 0, chunk: file.into() };
+        world.node(2).on_message(now, member(1), Message::InstallSnapshot(chunk));
+        (0..3).for_each(|_| world.turn(2));
+        let result = InstallResult::Received { chunk: 0, offset: snapshot.bytes };
+        let received = Message::InstallSnapshotResponse(InstallSnapshotResponse { term, snapshot, result });
+        assert!(world.sent_by(2).contains(&received), "the whole snapshot waits for the disk");
+
+        let prev = world.node(2).raft().log().last();
+        let log = world.node(0).raft().log();
+        let last_index = log.last_index();
+        let append = AppendEntries {
+            term,
+            prev_log_index: prev.index,
+            prev_log_term: prev.term,
+            entries: log.entries_from(prev.index.next(), usize::MAX),
+            leader_commit: if is_committed { last_index } else { prev.index },
+        };
+        world.node(2).on_message(now, member(1), Message::AppendEntries(append));
+        world.turn(2);
+        assert_eq!(world.node(2).durable_index(), last_index);
+
+        world.free[2].set_stalled(false);
+        world.turn(2);
+        world.settle();
+        assert_eq!((world.snapshot_index(2), world.node(2).durable_index()), (LogIndex::ZERO, last_index));
+        world.cut_off.clear();
+        world.assert_same(1..7);
+    }
+}
+
 /// The file of a snapshot at entry 5 that is intact, and whose state a later program may have written.
 fn snapshot_of_the_future() -> (SnapshotId, Bytes) {
     let directory = TempDir::new().unwrap();
