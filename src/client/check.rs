@@ -1,6 +1,7 @@
 //! Arguments that make no request are refused before a byte is sent: then the refusal is definite.
 
 use super::error::Error;
+use crate::wire::address::parse_reachable;
 use crate::wire::client::{MemberChange, Operation};
 use crate::wire::{MAX_KEY_BYTES, MAX_MEMBERS, MAX_VALUE_BYTES};
 
@@ -33,12 +34,15 @@ pub(super) fn check_operation(operation: &Operation) -> Result<(), Error> {
     }
 }
 
-/// Whether a change names no more members than a cluster has.
+/// Checks that a change names no more members than a cluster can have, and no invalid address.
 pub(super) fn check_change(change: &MemberChange) -> Result<(), Error> {
     match change {
         MemberChange::Remove { ids, .. } if ids.len() > MAX_MEMBERS => {
             let all = ids.len();
             Err(Error::Invalid(format!("{all} members are named, and a cluster has at most {MAX_MEMBERS}")))
+        }
+        MemberChange::Move { address, .. } if parse_reachable(address).as_ref() != Some(address) => {
+            Err(Error::Invalid(format!("{address:?} is not a HOST:PORT at which a node can be reached")))
         }
         _ => Ok(()),
     }

@@ -1,7 +1,7 @@
 //! The connections of a blocking client: how they are dialled, and the poll on which its caller's thread waits.
 //!
 //! Names are resolved by a call that may take its time, so each dial has a thread, for as long as it
-//! lasts and a second at most. All the rest happens on the caller's own thread, since another one
+//! lasts. Dials to the same name [share one lookup](super::lookups). All the rest happens on the caller's own thread, since another one
 //! that reads would cost every answer a switch between the two.
 
 use std::collections::BTreeMap;
@@ -16,6 +16,7 @@ use rustix::io::Errno;
 
 use super::connection::{Connection, Said};
 use super::known_nodes::{DIAL_LIMIT, LinkId};
+use super::lookups::Lookups;
 use super::trouble::Trouble;
 use crate::net::{Readiness, Stream, TcpSocket, finish_connect, resolve};
 use crate::time::{Clock, Duration, Instant};
@@ -27,6 +28,9 @@ const READ_BYTES: usize = 64 << 10;
 const LONGEST_WAIT: Duration = Duration::from_secs(3_600);
 /// How long one address of a name that has several may keep us from the next.
 const ADDRESS_LIMIT: Duration = Duration::from_millis(250);
+
+/// Shared by all clients in the process, because a lookup can outlive the client that started it.
+static LOOKUPS: Lookups = Lookups::new();
 
 /// What is new on a connection.
 #[derive(Debug)]
@@ -186,7 +190,7 @@ fn dial(
 fn connect(name: &str, tls: Option<&Credential>) -> io::Result<Connection<TcpSocket>> {
     let unresolved =
         |cause: io::Error| io::Error::new(cause.kind(), format!("the name cannot be resolved: {cause}"));
-    connect_to_one_of(&resolve(name).map_err(unresolved)?, tls)
+    connect_to_one_of(&LOOKUPS.resolve(name, DIAL_LIMIT, resolve).map_err(unresolved)?, tls)
 }
 
 /// Tries every address of a name in turn. All together they have [`DIAL_LIMIT`], so that one at which

@@ -67,8 +67,8 @@ pub enum Error {
     /// not tried again: that would not make room.
     #[error("no space: {0}")]
     NoSpace(String),
-    /// A node did not understand the request: the two programs are of different make.
-    #[error("refused as malformed: {0}: use a client and a node of the same version")]
+    /// A node could not decode the request, or found it invalid. The text says which.
+    #[error("refused as malformed: {0}")]
     Malformed(String),
     /// The number names another write already. The caller must choose a new one.
     #[error("seq reused: this client id used this number for another write: choose a new number")]

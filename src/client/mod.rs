@@ -55,6 +55,7 @@ pub mod connection;
 mod connections;
 mod error;
 mod known_nodes;
+mod lookups;
 mod members;
 mod own_session;
 pub mod session;
@@ -257,7 +258,7 @@ impl Client {
     }
 
     /// One page of the rows whose keys begin with `prefix` and come after `after`, at most `limit`
-    /// of them, and at most 10,000 or 1 MiB; linearizable.
+    /// of them, and at most 10,000 or 1 MiB; linearizable. An empty `after` is the same as `None`.
     pub fn scan(
         &mut self,
         prefix: impl AsRef<[u8]>,
@@ -265,7 +266,9 @@ impl Client {
         limit: u32,
     ) -> Result<Reply<Page>, Error> {
         check_size("prefix", prefix.as_ref(), MAX_KEY_BYTES)?;
-        let after = after.map(Bytes::copy_from_slice);
+        check_size("`after` key", after.unwrap_or_default(), MAX_KEY_BYTES)?;
+        // Every key sorts after the empty string, which the protocol does not accept as a key.
+        let after = after.filter(|after| !after.is_empty()).map(Bytes::copy_from_slice);
         let limit = limit.min(MAX_SCAN_ROWS);
         let body = RequestBody::Scan { prefix: copy(prefix), after, limit, stale: false };
         self.call(body, part!(ResponseBody::Rows { rows, more } => Page { rows, more }))

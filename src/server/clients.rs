@@ -181,7 +181,7 @@ impl Clients {
                 (request, Refused::TooLarge(error.to_string()))
             }
             Err(RequestError { id: Some(request), error }) => {
-                (request, Refused::Malformed(error.to_string()))
+                (request, Refused::Malformed(format!("{error}: use a client and a node of the same version")))
             }
             Err(RequestError { id: None, error }) => return Err(malformed(format!("request: {error}"))),
         };

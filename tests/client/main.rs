@@ -1,5 +1,6 @@
 //! The client over real sockets, against nodes that a test scripts.
 
+mod arguments;
 mod backups;
 mod command_line;
 mod deadlines;

@@ -57,6 +57,7 @@ fn close_sent_again_after_fail_over_is_answered_alike_and_spares_a_session_opene
     expect(&cluster, 2, WRITE, 0, "OK (cached)\n")?;
     let own = kv(&cluster, 1, "--client-id shop --seq 9 session close shop")?;
     ensure!(own.status == 4 && own.stderr.contains("cannot end its own session"), "{own:?}");
+    ensure!(!own.stderr.contains("version"), "{own:?}");
     Ok(())
 }
 
