@@ -20,7 +20,7 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, Result, bail, ensure};
 use kvstore::server::config::{
     Config, DEFAULT_ELECTION_MS, DEFAULT_HEARTBEAT_MS, DEFAULT_SNAPSHOT_LOG_KIB, DEFAULT_UPGRADE_AFTER_SECS,
-    Flags,
+    DiscoveryFlags, Flags,
 };
 use kvstore::server::{Server, take_ports};
 use kvstore::storage::{FileDisk, Options, Storage};
@@ -68,7 +68,7 @@ fn serve(words: &[String]) -> Result<()> {
     let config = Config::check(Flags {
         id: option("--id")?.parse()?,
         port: option("--port")?.parse()?,
-        peers: Some(option("--peers")?.clone()),
+        discovery: DiscoveryFlags { peers: Some(option("--peers")?.clone()), join: false },
         host: "127.0.0.1".into(),
         advertise: None,
         data_dir: Some(PathBuf::from(option("--data-dir")?)),

@@ -210,15 +210,15 @@ fn start_line(
     let peers: Vec<&str> = others.iter().take(NAMED_PEERS).map(|row| row.address.as_str()).collect();
     let alone = match now.rows() {
         [only] => format!(
-            "\nAdd its address to --peers of node {}, too. Without that, a start with an empty directory there would found \
-             a second cluster",
+            "\nAdd --join to the command line of node {}, and the new address to its --peers. Otherwise it may bootstrap \
+             a second cluster if it starts with an empty directory",
             only.id
         ),
         _ => String::new(),
     };
     Some(format!(
         "On its machine, with the --host, --advertise and --tls that it needs:\n    \
-         kvstore --id {id} --port {} --peers {}{alone}",
+         kvstore --id {id} --port {} --peers {} --join{alone}",
         port.unwrap_or("PORT"),
         peers.join(",")
     ))

@@ -18,7 +18,7 @@ fn start_line_names_three_members_and_those_that_answer_first() {
     let add = MemberChange::Add { id: NodeId(6), read_only: false };
     let known = facts(&all, &[4, 5]);
     let told = what_comes(&all, &known, &wish(&all, &[4, 5], &add).unwrap(), &add);
-    assert!(told.ends_with("--id 6 --port PORT --peers db1:9001,db4:9001,db5:9001"), "{told}");
+    assert!(told.ends_with("--id 6 --port PORT --peers db1:9001,db4:9001,db5:9001 --join"), "{told}");
 }
 
 #[test]
@@ -34,7 +34,7 @@ fn who_removes_a_successor_is_told_of_all_who_stay_because_of_that() {
 fn who_lets_a_cluster_of_one_grow_is_told_to_give_the_first_node_peers() {
     let (one, add) = (cluster(&[1]), MemberChange::Add { id: NodeId(2), read_only: false });
     let told = what_comes(&one, &facts(&one, &[]), &wish(&one, &[], &add).unwrap(), &add);
-    assert!(told.contains("--peers db1:9001\nAdd its address to --peers of node 1, too"), "{told}");
+    assert!(told.contains("--peers db1:9001 --join\nAdd --join to the command line of node 1"), "{told}");
 }
 
 /// The first command in a text for people.

@@ -36,6 +36,8 @@ const MAX_SNAPSHOT_LOG_KIB: u64 = 1 << 30;
 
 /// The flags of `kvstore`, as typed. What is written here is their help.
 #[derive(Args, Clone, Debug, PartialEq, Eq)]
+// clap leaves the group of a struct with a flattened field empty, and `Option<Flags>` would then always be `None`.
+#[group(args = ["id", "port"])]
 pub struct Flags {
     /// This node's number in the cluster, 1 or more, unique.
     #[arg(long, value_name = "N")]
@@ -43,9 +45,9 @@ pub struct Flags {
     /// The one TCP port, for peers and clients alike.
     #[arg(long, value_name = "P")]
     pub port: u16,
-    /// The other nodes, comma separated, each PORT, HOST:PORT or ID=HOST:PORT. None: a cluster of one.
-    #[arg(long, value_name = "LIST")]
-    pub peers: Option<String>,
+    /// How the node finds its cluster.
+    #[command(flatten)]
+    pub discovery: DiscoveryFlags,
     /// The address to listen on.
     #[arg(long, value_name = "ADDR", default_value = DEFAULT_HOST)]
     pub host: String,
@@ -82,6 +84,17 @@ pub struct Flags {
     pub unsafe_no_fsync: bool,
 }
 
+/// The flags that say how a node finds its cluster.
+#[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
+pub struct DiscoveryFlags {
+    /// The other nodes, comma separated, each PORT, HOST:PORT or ID=HOST:PORT. None: a cluster of one.
+    #[arg(long, value_name = "LIST")]
+    pub peers: Option<String>,
+    /// Never bootstrap a new cluster, even if the data directory is empty. Set it on every node once the cluster exists.
+    #[arg(long)]
+    pub join: bool,
+}
+
 /// What a node is told at its start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
@@ -93,6 +106,8 @@ pub struct Config {
     pub advertise: String,
     /// The other nodes.
     pub peers: Vec<PeerEntry>,
+    /// Whether the node must never bootstrap a cluster.
+    pub join: bool,
     /// An entry that is left out, since it has this node elsewhere, or another one here. In a cluster it is outdated, and
     /// does no harm. A node that has none yet would be founded or let in as somebody else: then it is wrong usage.
     pub outdated: Option<ConfigError>,
@@ -239,7 +254,8 @@ impl Config {
         if !address::is_loopback(&flags.host) && flags.tls.is_none() && !flags.insecure {
             return Err(ConfigError::Exposed(flags.host));
         }
-        let list = flags.peers.map(|list| peers(&list, node, &[&listen, &advertise])).transpose()?;
+        let list =
+            flags.discovery.peers.map(|list| peers(&list, node, &[&listen, &advertise])).transpose()?;
         let (peers, outdated) = list.unwrap_or_default();
         let http = flags.http.map(|address| side_door(&address, &listen)).transpose()?;
         let (election_min, election_max) = election(&flags.election_ms)?;
@@ -253,6 +269,7 @@ impl Config {
             listen,
             advertise,
             peers,
+            join: flags.discovery.join,
             outdated,
             data_dir: flags.data_dir.unwrap_or_else(|| PathBuf::from(format!("data/node-{node}"))),
             timing: Timing {
@@ -377,11 +394,15 @@ fn heartbeat_fits(heartbeat: u64, min: u64) -> Result<(), ConfigError> {
 mod tests {
     use super::*;
 
+    fn listing(peers: &str) -> DiscoveryFlags {
+        DiscoveryFlags { peers: Some(peers.to_owned()), join: false }
+    }
+
     fn flags() -> Flags {
         Flags {
             id: 1,
             port: 9001,
-            peers: Some("9002,9003".to_owned()),
+            discovery: listing("9002,9003"),
             host: "127.0.0.1".to_owned(),
             advertise: None,
             data_dir: None,
@@ -397,7 +418,7 @@ mod tests {
     }
 
     fn with_peers(list: &str) -> Result<Vec<PeerEntry>, ConfigError> {
-        Config::check(Flags { peers: Some(list.to_owned()), ..flags() }).map(|config| config.peers)
+        Config::check(Flags { discovery: listing(list), ..flags() }).map(|config| config.peers)
     }
 
     fn entry(node: Option<u64>, address: &str) -> PeerEntry {
@@ -445,7 +466,8 @@ mod tests {
             ("1=h:9002", ConfigError::OwnId("1=h:9002".to_owned())),
             ("2=9001", ConfigError::OwnAddress("2=9001".to_owned())),
         ] {
-            let config = Config::check(Flags { peers: Some(format!("9002,{wrong}")), ..flags() }).unwrap();
+            let config =
+                Config::check(Flags { discovery: listing(&format!("9002,{wrong}")), ..flags() }).unwrap();
             assert_eq!((config.peers, config.outdated), (vec![entry(None, "127.0.0.1:9002")], Some(error)));
         }
     }
@@ -455,7 +477,11 @@ mod tests {
         for list in ["", " ", ",,"] {
             assert_eq!(with_peers(list), Err(ConfigError::NoPeers));
         }
-        assert_eq!(Config::check(Flags { peers: None, ..flags() }).map(|config| config.peers), Ok(vec![]));
+        assert_eq!(
+            Config::check(Flags { discovery: DiscoveryFlags::default(), ..flags() })
+                .map(|config| config.peers),
+            Ok(vec![])
+        );
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! *accepted and then closed* before the handshake proves nothing: a dying process does that for a
 //! moment, if its listener is not the first that it closes. So it is repeated at once, a few times, and
 //! then every few milliseconds for one heartbeat. Silence proves nothing either. After that, and for
-//! entries that never answered, pauses grow to a quarter of a second: a node that comes back is found soon, and
+//! entries that never answered, pauses grow to [`MAX_PAUSE`]: a node that comes back is found soon, and
 //! a dead one costs next to nothing.
 //!
 //! Where an entry has several addresses, all of them are tried before a pause.
@@ -27,8 +27,9 @@ use crate::wire::hello::DialNumber;
 
 /// How long a connect may take. The system itself would try for minutes.
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_millis(300);
-/// The longest pause. Longer ones would show in the time of a fail-over.
-pub(super) const MAX_PAUSE: Duration = Duration::from_millis(250);
+/// The longest pause, whatever the heartbeat. An empty node waits a multiple of it before it bootstraps, so a longer
+/// pause would delay the first leader of every new cluster.
+pub(super) const MAX_PAUSE: Duration = Duration::from_millis(80);
 /// Undecided redials that are repeated without any pause.
 const AT_ONCE: u32 = 5;
 /// The pause of undecided redials after those.
@@ -359,7 +360,7 @@ impl Dialler {
     /// The pause before the next dial: growing, with jitter.
     pub(super) fn next_pause(&mut self, heartbeat: Duration, jitter: &mut StdRng) -> Duration {
         let first = min_pause(heartbeat);
-        let longest = first.saturating_mul(1 << self.failures.min(8)).min(MAX_PAUSE.max(first));
+        let longest = first.saturating_mul(1 << self.failures.min(8)).min(MAX_PAUSE);
         self.failures = self.failures.saturating_add(1);
         let nanos = u64::try_from(longest.as_nanos()).unwrap_or(u64::MAX);
         Duration::from_nanos(jitter.random_range(nanos / 2..=nanos))
@@ -421,6 +422,12 @@ mod tests {
             assert!(pause >= longest / 2 && pause <= longest, "{pause:?}");
             longest = (longest * 2).min(MAX_PAUSE);
         }
+    }
+
+    #[test]
+    fn slow_heartbeat_does_not_lengthen_the_longest_pause() {
+        let (mut dialler, mut jitter) = dialler();
+        assert!(dialler.next_pause(Duration::from_secs(10), &mut jitter) <= MAX_PAUSE);
     }
 
     #[test]

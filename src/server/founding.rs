@@ -5,6 +5,10 @@
 //! **every** entry, **all ids differ**, **none is in a cluster**, and **all report the same set**.
 //! So no two nodes can found two clusters out of one set of directories: whoever founds has been
 //! told by all others that they know the same set, and in that set one id is the lowest.
+//!
+//! An empty directory does not prove that there is no cluster: the disk may not be mounted. So each node also has a
+//! [`Veto`]. While it applies, the node does not bootstrap and leaves itself out of the set that it reports, which
+//! stops the other nodes too.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -67,6 +71,35 @@ pub(super) enum Decision {
     Wait(Waiting),
 }
 
+/// Why a node takes no part in a bootstrap, whatever its peers report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Veto {
+    /// The node has just started, and an existing cluster may still dial it within this many redial pauses.
+    Delay(u32),
+    /// This node of this cluster has dialled it.
+    Dialled(NodeId, ClusterId),
+    /// The node was started with `--join`.
+    Join,
+}
+
+impl fmt::Display for Veto {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Veto::Delay(_) => f.write_str("waiting briefly in case an existing cluster dials this node"),
+            Veto::Dialled(id, cluster) => write!(
+                f,
+                "node {id} of cluster {cluster} has dialled this node, so it will not bootstrap. Check that \
+                 --data-dir is mounted, or name a member in --peers; for a new cluster, stop that one and restart \
+                 this node"
+            ),
+            Veto::Join => f.write_str(
+                "the data directory is empty and --join forbids a bootstrap. Check that --data-dir is mounted, or \
+                 name a member in --peers; for a new cluster, start without --join",
+            ),
+        }
+    }
+}
+
 /// Why a node does not found. Its text is what the log says once a second.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Waiting {
@@ -86,6 +119,8 @@ pub enum Waiting {
     OtherSet(NodeId, String, Vec<NodeId>),
     /// This node is let in, and has nothing yet.
     Admitted,
+    /// This node takes no part in a bootstrap.
+    Veto(Veto),
     /// All is well; the node with the lowest id founds.
     Founder(NodeId),
 }
@@ -97,6 +132,7 @@ impl fmt::Display for Waiting {
                 write!(f, "no link yet to {}: start it, or correct --peers", addresses.join(", "))
             }
             Waiting::Refused(line) => f.write_str(line),
+            Waiting::Veto(veto) => veto.fmt(f),
             Waiting::Admitted => f.write_str("this node is let in, and takes the data from the leader"),
             Waiting::SameNode(id, at) => write!(
                 f,
@@ -120,7 +156,10 @@ impl fmt::Display for Waiting {
             Waiting::OtherSet(id, address, met) => {
                 let met: Vec<String> = met.iter().map(|id| format!("node {id}")).collect();
                 let met = if met.is_empty() { "nobody".to_owned() } else { met.join(", ") };
-                write!(f, "node {id} at {address} has met {met} so far: each must list all the others")
+                write!(
+                    f,
+                    "node {id} at {address} has met {met} so far: each must list all the others. If they do, see its log"
+                )
             }
             Waiting::Founder(id) => write!(f, "waiting for node {id} to found it"),
         }
@@ -246,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn node_without_peers_founds_at_once() {
+    fn node_without_peers_bootstraps_alone() {
         assert_eq!(decision(1, &[]), Decision::Found(vec![member(1)]));
     }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use log::{debug, info};
 
 use super::connections::{Connections, HANDSHAKE_TIMEOUT, Inbound, Party, decode_all, malformed};
-use super::dialler::{DIAL_TIMEOUT, Failure};
+use super::dialler::{DIAL_TIMEOUT, Failure, MAX_PAUSE};
 use super::hub::{CloseCause, Rank, Timer};
 use super::peers::{Effect, Peers};
 use super::steps::{Way, What};
@@ -32,8 +32,6 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// mended finds TCP waiting for as long again as it was cut; a redial finds it at once, and proves
 /// nothing but that the other process lives.
 const PEER_USER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a founding is looked after.
-const FOUNDING_PERIOD: Duration = Duration::from_millis(250);
 /// How often it is logged what it waits for.
 const FOUNDING_LINE_PERIOD: Duration = Duration::from_secs(1);
 
@@ -414,9 +412,11 @@ impl Links {
         })
     }
 
-    /// Logs what the founding waits for, and admits those again who have not heard that they are members.
+    /// Runs every [`MAX_PAUSE`] while it is needed. Advances the bootstrap delay, logs why there is no cluster yet, and
+    /// repeats `Admit` to members that have not received it.
     pub(super) fn on_founding_timer<S: Socket>(&mut self, connections: &mut Connections<S>) {
         self.has_founding_timer = false;
+        self.peers.on_redial_pause_elapsed();
         let waiting = self.peers.waiting();
         if let Some(waiting) = &waiting
             && connections.hub.now.since(self.founding_logged_at) >= FOUNDING_LINE_PERIOD
@@ -436,7 +436,7 @@ impl Links {
     pub(super) fn look_after_founding<S: Socket>(&mut self, connections: &mut Connections<S>) {
         if !self.has_founding_timer {
             self.has_founding_timer = true;
-            connections.hub.timers.insert(connections.hub.now + FOUNDING_PERIOD, Timer::Founding);
+            connections.hub.timers.insert(connections.hub.now + MAX_PAUSE, Timer::Founding);
         }
     }
 }

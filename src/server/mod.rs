@@ -143,7 +143,7 @@ impl<D: Disk> Server<D> {
         let last_index = replica.durable_index();
         let advertise = config.advertise.clone();
         let identity = Identity { node, incarnation, boot, last_index, advertise, levels: Levels::OWN };
-        let peers = Peers::new(
+        let mut peers = Peers::new(
             identity,
             config.timing.heartbeat,
             entries,
@@ -151,6 +151,9 @@ impl<D: Disk> Server<D> {
             &reached,
             random.random(),
         );
+        if config.join {
+            peers.forbid_bootstrap();
+        }
         let mut bus = MessageBus::new(driver, peers, limits, ports.encryption, now);
         bus.connections.encryption.is_exposed = config.is_exposed();
         bus.connections.steps = Steps::new(boot, clock.unix_origin());
@@ -323,7 +326,7 @@ mod tests {
         let flags = |port| Flags {
             id: 1,
             port,
-            peers: None,
+            discovery: config::DiscoveryFlags::default(),
             host: "127.0.0.1".to_owned(),
             advertise: None,
             data_dir: None,

@@ -187,13 +187,12 @@ impl Peers {
         }
     }
 
-    /// Begins: dials every entry; a node alone founds at once.
+    /// Dials every entry.
     pub fn start(&mut self, now: Instant) {
         self.doubt_own_address(now);
         (0..self.diallers.len()).for_each(|entry| self.dial(now, entry));
         // Those that `--peers` lacks are dialled by this.
         self.place_members(now);
-        self.found_if_ready();
     }
 
     /// What is to be done, since the last call.
@@ -396,6 +395,9 @@ impl Peers {
         }
         if hello.member() == self.identity.member() {
             return self.on_own_hello(now, connection, entry, hello.dial);
+        }
+        if entry.is_none() {
+            self.veto_if_dialled_by_cluster(&hello);
         }
         self.check_advertise(&hello)?;
         self.note_knock(now, &hello);

@@ -33,6 +33,7 @@ mod reads;
 mod repeated_writes;
 mod restores;
 mod rights;
+mod second_cluster;
 mod setup;
 mod signals;
 mod strangers;

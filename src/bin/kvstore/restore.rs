@@ -160,14 +160,15 @@ fn tell((snapshot, state): &Found, is_of_node: bool, config: &Config, start: &st
     )
 }
 
-/// The command line that starts the node, as a shell takes it, with all that the restore was told of it.
+/// Returns the shell command that starts the node, with the options that `restore` was given. It always
+/// has `--join`, since the cluster now exists.
 fn start_command(told: &ArgMatches, data_dir: &Path) -> String {
     let flags = Flags::augment_args(Command::new("kvstore"));
-    let is_typed = |option: &&Arg| {
+    let is_wanted = |option: &&Arg| {
         let id = option.get_id().as_str();
-        id != "data_dir" && told.value_source(id) == Some(ValueSource::CommandLine)
+        id == "join" || id != "data_dir" && told.value_source(id) == Some(ValueSource::CommandLine)
     };
-    let words = flags.get_arguments().filter(is_typed).map(|option| {
+    let words = flags.get_arguments().filter(is_wanted).map(|option| {
         let name = format!(" --{}", option.get_long().unwrap_or_default());
         let values = told.get_raw(option.get_id().as_str()).into_iter().flatten();
         let values = values.filter(|_| option.get_action().takes_values()).map(|value| value.as_bytes());
@@ -187,6 +188,6 @@ mod tests {
                     --election-ms 500-900 --snapshot-log-kib 64 --http 10.0.0.2:9102 --upgrade-after-secs 86400 \
                     --tls certs --insecure --unsafe-no-fsync --data-dir data/node-2";
         let told = Cli::command().get_matches_from(line.split(' '));
-        assert_eq!(start_command(&told, Path::new("data/node-2")), line);
+        assert_eq!(start_command(&told, Path::new("data/node-2")), line.replace("--host", "--join --host"));
     }
 }

@@ -6,14 +6,19 @@ use rand::RngExt;
 
 use super::{Effect, Peers};
 use crate::net::ConnectionId;
-use crate::server::founding::{self, Decision, Report, ThisNode, Waiting};
+use crate::server::founding::{self, Decision, Report, ThisNode, Veto, Waiting};
 use crate::time::{Duration, Instant};
-use crate::types::ClusterId;
+use crate::types::{ClusterId, LogIndex};
 use crate::wire::entry::{Configuration, Member};
 use crate::wire::hello::{DialNumber, PeerHello, Refusal, RefusalReason};
 
 /// How often a name is looked up that has led to this node itself: it may come to lead to another one.
 const OWN_PAUSE: Duration = Duration::from_secs(10);
+
+/// The bootstrap delay, in longest redial pauses. A live cluster dials a missing member within one pause; the rest is
+/// for the handshake and for a busy machine. Pauses are counted one by one, so that a stall of this process cannot use
+/// up the delay while a dial waits unread.
+pub(super) const BOOTSTRAP_DELAY_PAUSES: u32 = 3;
 
 /// What the founding has come to.
 #[derive(Debug)]
@@ -22,16 +27,44 @@ pub(super) struct Meeting {
     announced: BTreeSet<Member>,
     /// This node founds.
     founding: bool,
+    veto: Option<Veto>,
 }
 
 impl Meeting {
     /// Nobody was met yet.
     pub(super) fn new() -> Self {
-        Self { announced: BTreeSet::new(), founding: false }
+        Self { announced: BTreeSet::new(), founding: false, veto: Some(Veto::Delay(BOOTSTRAP_DELAY_PAUSES)) }
     }
 }
 
 impl Peers {
+    /// Forbids this node to bootstrap, alone or with others (`--join`).
+    pub fn forbid_bootstrap(&mut self) {
+        self.meeting.veto = Some(Veto::Join);
+    }
+
+    /// Advances the bootstrap delay by one longest redial pause.
+    pub fn on_redial_pause_elapsed(&mut self) {
+        if let Some(Veto::Delay(pauses)) = self.meeting.veto {
+            self.meeting.veto = (pauses > 1).then(|| Veto::Delay(pauses - 1));
+            self.announce();
+            self.found_if_ready();
+        }
+    }
+
+    /// Rules out a bootstrap if the hello of an incoming connection comes from a member of a cluster.
+    ///
+    /// The hello cannot be verified, since an empty node may know no member's address. So the veto is kept in memory
+    /// only, and the node can still join: a forged hello costs a restart at most.
+    pub(super) fn veto_if_dialled_by_cluster(&mut self, hello: &PeerHello) {
+        // A node whose first entry is not durable yet may lose it, and must then be able to bootstrap again.
+        let Some(cluster) = hello.cluster.filter(|_| hello.last_index > LogIndex::ZERO) else { return };
+        if !self.is_member() && matches!(self.meeting.veto, None | Some(Veto::Delay(_))) {
+            self.meeting.veto = Some(Veto::Dialled(hello.node, cluster));
+            self.announce();
+        }
+    }
+
     /// An entry that was dialled has answered.
     pub(super) fn learn(&mut self, entry: usize, hello: &PeerHello) {
         let is_member = self.is_member();
@@ -110,11 +143,12 @@ impl Peers {
     }
 
     /// Whom this node has met, as others are told. It names itself only once all of its list have answered: whoever
-    /// lists fewer would else found a cluster without the rest, beside one in which they may be.
+    /// lists fewer would else found a cluster without the rest, beside one in which they may be. It also leaves
+    /// itself out while it has a [`Veto`].
     pub(super) fn met(&self) -> BTreeSet<Member> {
         let (own, entries) = (self.identity.member(), self.entries());
         let mut met = founding::met(own, &entries);
-        if entries.iter().any(|entry| entry.report.is_none()) {
+        if self.meeting.veto.is_some() || entries.iter().any(|entry| entry.report.is_none()) {
             met.remove(&own);
         }
         met
@@ -133,13 +167,18 @@ impl Peers {
 
     pub(super) fn decision(&self) -> Decision {
         let own = ThisNode { member: self.identity.member(), address: &self.identity.advertise };
-        match founding::decide(own, &self.entries()) {
+        match (founding::decide(own, &self.entries()), self.meeting.veto) {
             // A name that leads here by mistake, and only for now perhaps, must not begin a cluster of one. Elsewhere
             // the lists of the others tell of the mistake.
-            Decision::Found(members) if members.len() == 1 && !self.aliases().is_empty() => {
+            (Decision::Found(members), _) if members.len() == 1 && !self.aliases().is_empty() => {
                 Decision::Wait(Waiting::Alone(self.aliases()))
             }
-            decision => decision,
+            // The other reasons to wait are more specific, such as the command that lets this node join.
+            (
+                Decision::Found(_) | Decision::Wait(Waiting::Founder(_) | Waiting::OtherSet(..)),
+                Some(veto),
+            ) => Decision::Wait(Waiting::Veto(veto)),
+            (decision, _) => decision,
         }
     }
 

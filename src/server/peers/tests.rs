@@ -3,6 +3,7 @@ use crate::types::ClusterId;
 use crate::wire::entry::Admission;
 use crate::wire::hello::{Confirmation, Inquiry};
 
+mod bootstrap;
 mod invited;
 mod verification;
 
@@ -49,7 +50,19 @@ fn peers(own: u64, others: &[u64], configuration: Option<Configuration>) -> Peer
     peers_at(own, others.iter().map(|id| format!("10.0.0.{id}:9")).collect(), configuration)
 }
 
+/// Returns a node whose bootstrap delay has passed.
 fn peers_at(own: u64, others: Vec<String>, configuration: Option<Configuration>) -> Peers {
+    let mut peers = just_started(own, others, configuration);
+    pass_bootstrap_delay(&mut peers);
+    peers.take_effects();
+    peers
+}
+
+fn pass_bootstrap_delay(peers: &mut Peers) {
+    (0..discovery::BOOTSTRAP_DELAY_PAUSES).for_each(|_| peers.on_redial_pause_elapsed());
+}
+
+fn just_started(own: u64, others: Vec<String>, configuration: Option<Configuration>) -> Peers {
     let count = others.len();
     let identity = Identity {
         node: NodeId(own),

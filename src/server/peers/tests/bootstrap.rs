@@ -1,0 +1,77 @@
+//! When an empty node refuses to take part in a bootstrap.
+
+use super::*;
+use crate::server::founding::Veto;
+
+fn bootstraps(peers: &mut Peers) -> bool {
+    peers.take_effects().iter().any(|effect| matches!(effect, Effect::Found(_)))
+}
+
+/// Delivers a dial of node 7, whose address the node does not know, so that it rejects the dial.
+fn dial_with(peers: &mut Peers, hello: PeerHello) {
+    peers.on_hello(at(1), connection(7), None, dialling(7, hello)).unwrap_err();
+}
+
+/// Returns node 2, which has met node 1, its only peer.
+fn second_of_two() -> Peers {
+    let mut peers = just_started(2, vec!["10.0.0.1:9".to_owned()], None);
+    peers.on_hello(at(0), connection(1000), Some(0), hello_before_founding(1, &[1, 2])).unwrap();
+    peers.take_effects();
+    peers
+}
+
+fn agrees_to_bootstrap(peers: &Peers) -> bool {
+    peers.hello(connection(1000)).met.contains(&member(2))
+}
+
+#[test]
+fn node_without_peers_bootstraps_only_after_the_delay() {
+    let mut peers = just_started(1, Vec::new(), None);
+    for _ in 0..discovery::BOOTSTRAP_DELAY_PAUSES {
+        assert!(matches!(peers.waiting(), Some(Waiting::Veto(Veto::Delay(_)))));
+        assert!(!bootstraps(&mut peers));
+        peers.on_redial_pause_elapsed();
+    }
+    assert!(bootstraps(&mut peers));
+}
+
+#[test]
+fn node_that_a_cluster_has_dialled_never_bootstraps() {
+    let mut peers = just_started(1, Vec::new(), None);
+    dial_with(&mut peers, hello(7, 1));
+    pass_bootstrap_delay(&mut peers);
+    assert_eq!(peers.take_effects(), [], "an unverified dial must not store anything or stop the node");
+    assert_eq!(peers.waiting(), Some(Waiting::Veto(Veto::Dialled(NodeId(7), ClusterId(9)))));
+}
+
+#[test]
+fn dial_of_a_node_without_a_durable_cluster_does_not_prevent_a_bootstrap() {
+    for hello in [hello_before_founding(7, &[]), PeerHello { last_index: LogIndex::ZERO, ..hello(7, 1) }] {
+        let mut peers = just_started(1, Vec::new(), None);
+        dial_with(&mut peers, hello);
+        pass_bootstrap_delay(&mut peers);
+        assert!(bootstraps(&mut peers));
+    }
+}
+
+#[test]
+fn node_agrees_to_a_bootstrap_after_its_delay_and_withdraws_when_a_cluster_dials() {
+    let mut peers = second_of_two();
+    assert!(!agrees_to_bootstrap(&peers));
+    pass_bootstrap_delay(&mut peers);
+    assert!(agrees_to_bootstrap(&peers));
+    assert_eq!(peers.take_effects(), [Effect::Hello(connection(1000))]);
+    dial_with(&mut peers, hello(7, 1));
+    assert!(!agrees_to_bootstrap(&peers));
+    assert_eq!(peers.take_effects(), [Effect::Hello(connection(1000))]);
+}
+
+#[test]
+fn node_with_join_neither_bootstraps_nor_agrees_to_a_bootstrap() {
+    for mut peers in [just_started(2, Vec::new(), None), second_of_two()] {
+        peers.forbid_bootstrap();
+        pass_bootstrap_delay(&mut peers);
+        assert!(!bootstraps(&mut peers) && !agrees_to_bootstrap(&peers));
+        assert_eq!(peers.waiting(), Some(Waiting::Veto(Veto::Join)));
+    }
+}

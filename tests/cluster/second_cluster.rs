@@ -1,0 +1,91 @@
+//! Members that restart with empty directories must not become a second cluster that takes writes.
+
+use std::fs;
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use rustix::process::Signal;
+
+use crate::cluster::{Cluster, list_of_others};
+use crate::setup::{CALM, kv, program, with_options};
+
+/// Bootstraps a cluster of the first `initial` nodes, writes `key`, and grows it to `nodes`. The first nodes list only
+/// each other in `--peers`.
+fn grown(initial: usize, nodes: usize) -> Result<Cluster> {
+    let mut cluster = Cluster::new(program(), nodes, |node, ports| {
+        let join = if node < initial { &[][..] } else { &["--join"] };
+        with_options(list_of_others(node, &ports[..initial]), &[&CALM, join].concat())
+    })?;
+    (0..nodes).try_for_each(|node| cluster.start(node))?;
+    ensure!(kv(&cluster, 0, "put key value")?.status == 0);
+    for id in initial + 1..=nodes {
+        let added = kv(&cluster, 0, &format!("member add {id} --wait"))?;
+        ensure!(added.status == 0, "{added:?}");
+    }
+    ensure!(kv(&cluster, 0, &format!("transfer {nodes}"))?.status == 0);
+    cluster.wait_until_whole()?;
+    Ok(cluster)
+}
+
+fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
+    cluster.signal(node, Signal::KILL)?;
+    cluster.wait_for_exit(node)?;
+    Ok(())
+}
+
+/// Kills a node and moves its directory aside, as if its disk were not mounted.
+fn unmount(cluster: &mut Cluster, node: usize) -> Result<()> {
+    kill(cluster, node)?;
+    Ok(fs::rename(cluster.data(node), cluster.data(node).with_extension("aside"))?)
+}
+
+/// Checks that a node logs this reason to wait instead of bootstrapping. That line comes long after the bootstrap delay.
+fn check_waits(cluster: &mut Cluster, node: usize, since: Instant, reason: &str) -> Result<()> {
+    let is_outcome = |line: &str| line.contains("no cluster yet") || line.contains("cluster=");
+    let line = cluster.wait_for_line(node, since, is_outcome)?;
+    ensure!(line.text.contains(reason), "{}", line.text);
+    ensure!(cluster.status(node)?.cluster.is_err());
+    Ok(())
+}
+
+#[test]
+fn first_node_of_a_grown_cluster_does_not_bootstrap_while_its_disk_is_missing() -> Result<()> {
+    let mut cluster = grown(1, 3)?;
+    unmount(&mut cluster, 0)?;
+    let since = Instant::now();
+    cluster.start(0)?;
+    check_waits(&mut cluster, 0, since, "has dialled this node")?;
+    let mut client = cluster.client()?;
+    ensure!(client.get("key")?.value == Some("value".into()));
+    client.put("key", "new")?;
+
+    kill(&mut cluster, 0)?;
+    fs::remove_dir_all(cluster.data(0))?;
+    fs::rename(cluster.data(0).with_extension("aside"), cluster.data(0))?;
+    cluster.start(0)?;
+    cluster.wait_until_whole()?;
+    ensure!(cluster.client_of(0)?.get_stale("key")?.value == Some("new".into()));
+    Ok(())
+}
+
+#[test]
+fn two_emptied_nodes_that_list_only_each_other_do_not_bootstrap_beside_their_cluster() -> Result<()> {
+    let mut cluster = grown(2, 5)?;
+    (0..2).try_for_each(|node| unmount(&mut cluster, node))?;
+    let since = Instant::now();
+    (0..2).try_for_each(|node| cluster.start(node))?;
+    for node in 0..2 {
+        cluster.wait_for_line(node, since, |line| line.contains("has dialled this node"))?;
+        ensure!(cluster.status(node)?.cluster.is_err());
+    }
+    ensure!(cluster.client()?.get("key")?.value == Some("value".into()));
+    Ok(())
+}
+
+#[test]
+fn node_with_join_does_not_bootstrap_although_no_cluster_dials_it() -> Result<()> {
+    let mut cluster = Cluster::new(program(), 1, |_, _| vec!["--join".to_owned()])?;
+    let since = Instant::now();
+    cluster.start(0)?;
+    check_waits(&mut cluster, 0, since, "--join forbids a bootstrap")
+}
