@@ -255,7 +255,7 @@ impl Heard {
                 self.linked.insert(node, true);
             }
             Inbound::Knock(_) => assert!(is_founded, "only members are asked to let others in"),
-            Inbound::Removed(_) | Inbound::Unfit(_) => {}
+            Inbound::Removed(_) | Inbound::Unfit(_) => assert!(is_founded, "only members can stop a node"),
             Inbound::LinkDown(node) => {
                 assert_eq!(self.linked.insert(node, false), Some(true), "{node} had no link");
             }

@@ -286,6 +286,6 @@ fn advice_to_the_last(now: &Configuration, facts: &Facts, ids: &[NodeId]) -> Str
                 "no voter would be left. To let node {new} take the place of node {old}: member replace {old} {new}"
             )
         }
-        None => "the last voter cannot leave: stop it, and keep or delete its directory".to_owned(),
+        None => "the last voter cannot leave: stop it instead".to_owned(),
     }
 }

@@ -249,7 +249,9 @@ fn silent_voters(now: &Configuration, facts: &Facts) -> Option<String> {
             ": start it, or see its log if it runs. If its directory is lost: member replace {id}. If it runs elsewhere: \
              member move {id} ADDRESS"
         ),
-        Some(Goal::ReplacedBy(new)) if new == id => ": start it with an empty directory".to_owned(),
+        Some(Goal::ReplacedBy(new)) if new == id => {
+            ": move its old directory aside and start it with an empty directory".to_owned()
+        }
         Some(Goal::ReplacedBy(new)) => format!(", and node {new} takes its place"),
         Some(Goal::Leave) => " and leaves".to_owned(),
     };

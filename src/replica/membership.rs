@@ -32,6 +32,8 @@ const CURRENT: Duration = Duration::from_secs(1);
 const KNOCK_LIVES: Duration = Duration::from_secs(2);
 /// How long a leader that is to leave waits after a hand-over that failed, at first.
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(1);
+/// How many removed members a node remembers. Beyond this limit it forgets the earliest removal.
+const MAX_REMOVED: usize = 256;
 
 /// What this node knows of its own membership, and of who wants to come in.
 #[derive(Debug, Default)]
@@ -43,7 +45,10 @@ pub(super) struct Membership {
     /// This node was admitted by this member, with this configuration; or it was away, and was told the present one. That
     /// is of use until its log has come as far: a snapshot may be older, and name nobody who is still there.
     admitted: Option<(Admission, Configuration, Member)>,
-    /// Rises whenever `admitted` changes.
+    /// The members whose removal this process has applied, with its index. A restart rebuilds this from the entries
+    /// after the snapshot.
+    removed: BTreeMap<Member, LogIndex>,
+    /// Rises whenever `admitted` or `removed` changes.
     version: u64,
     /// Those who were invited and ask to come in, and when they asked last.
     knocks: BTreeMap<NodeId, (Knock, Instant)>,
@@ -77,6 +82,16 @@ impl Membership {
             self.admission = Some(admission);
             self.version += 1;
         }
+    }
+
+    fn record_removal(&mut self, member: Member, index: LogIndex) {
+        self.removed.insert(member, index);
+        if self.removed.len() > MAX_REMOVED
+            && let Some((&earliest, _)) = self.removed.iter().min_by_key(|(_, index)| **index)
+        {
+            self.removed.remove(&earliest);
+        }
+        self.version += 1;
     }
 
     /// Members have other links than before.
@@ -148,7 +163,14 @@ impl<D: Disk> Replica<D> {
         for member in removed {
             self.members.forget(member);
             self.storage.forget(member);
+            self.membership.record_removal(member, index);
         }
+    }
+
+    /// Returns the members whose removal this process has applied, each with the index of that removal.
+    #[must_use]
+    pub fn removed_members(&self) -> &BTreeMap<Member, LogIndex> {
+        &self.membership.removed
     }
 
     /// Before its first entry, a node takes part only in the cluster that admitted it last.

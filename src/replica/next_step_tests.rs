@@ -333,10 +333,7 @@ fn change_that_would_stop_the_cluster_or_lock_out_a_member_is_refused_with_the_c
         refused(&three, &[2], &taken),
         "node 2 answers at db2:9001: name the address at which others reach node 3"
     );
-    assert_eq!(
-        refused(&two, &[2], &remove(&[1, 2], true)),
-        "the last voter cannot leave: stop it, and keep or delete its directory"
-    );
+    assert_eq!(refused(&two, &[2], &remove(&[1, 2], true)), "the last voter cannot leave: stop it instead");
     for address in ["db9", "0.0.0.0:9001", "db9:9001\n", "\u{1b}[2J:9001"] {
         let nowhere = MemberChange::Move { id: NodeId(3), address: address.to_owned() };
         assert!(refused(&three, &[2], &nowhere).ends_with("is no HOST:PORT at which others reach a node"));

@@ -155,16 +155,18 @@ impl Clients {
     /// Passes a request on if its client has the right to it, and answers it otherwise.
     ///
     /// # Errors
-    /// It has not even a number to answer to.
+    /// The request has no id to respond to, or the client's certificate is that of a removed node.
     pub(super) fn on_request<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
         payload: Bytes,
     ) -> Result<(), Refusal> {
-        let Connections { hub, traffic, inbox, .. } = connections;
+        let Connections { hub, traffic, inbox, encryption, .. } = connections;
         let now = hub.now;
         let Some(Connection { party: Party::Client(client), .. }) = hub.get_mut(id) else { return Ok(()) };
+        // The connections of a removed node are closed over several turns.
+        encryption.check_client(client.identity.as_ref())?;
         client.asked_at = now;
         self.set_unanswered(client, client.unanswered + 1);
         let (request, refused) = match Request::decode(payload) {

@@ -128,9 +128,11 @@ impl<S: Socket> Connections<S> {
         self.hub.get(id)?.stream.tls()
     }
 
-    /// Whose certificate is behind a connection; nobody's in plain text.
+    /// Returns the identity of a client or HTTP connection, or `None` in plain text.
     pub(super) fn identify(&self, id: ConnectionId) -> Result<Option<Identity>, Refusal> {
-        self.encryption.identify(self.tls(id))
+        let identity = self.encryption.identify(self.tls(id))?;
+        self.encryption.check_client(identity.as_ref())?;
+        Ok(identity)
     }
 
     /// Accepts a connection, if one waits and can be accepted. Where it came in.

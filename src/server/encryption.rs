@@ -1,6 +1,6 @@
 //! Which connections speak TLS, and whom certificates let in.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::connections::{Hub, Party};
 use super::dialler::Failure;
@@ -31,12 +31,15 @@ pub struct Encryption {
     pub(super) trouble: String,
     /// Who is still to be put out: those whose certificate was revoked, or whose authority is believed no more.
     unwanted: Vec<(ConnectionId, Unwanted)>,
+    /// The nodes whose certificates have client permissions. `None` while this node has no configuration, and so no data.
+    members: Option<BTreeSet<NodeId>>,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Unwanted {
     Certificate,
     Authority,
+    RemovedNode,
 }
 
 impl Encryption {
@@ -118,6 +121,35 @@ impl Encryption {
         }
     }
 
+    /// Rejects a client that uses the certificate of a node that is not a member.
+    pub(super) fn check_client(&self, identity: Option<&Identity>) -> Result<(), Refusal> {
+        match (identity.map(Identity::who), &self.members) {
+            (Some(Who::Node(node)), Some(members)) if !members.contains(node) => Err(Refusal::new(
+                RefusalReason::Certificate,
+                format!(
+                    "node {node} is not a member, so its certificate has no client permissions: use a user's certificate"
+                ),
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Sets the current members, and marks the client and HTTP connections of removed nodes for closing.
+    pub(super) fn set_members<S: Socket>(&mut self, hub: &Hub<S>, members: Option<BTreeSet<NodeId>>) {
+        if self.members == members {
+            return;
+        }
+        self.members = members;
+        for (id, connection) in hub.connections() {
+            if matches!(connection.party, Party::Client(_) | Party::Http(_))
+                && let Some(Ok(certificate)) = connection.stream.tls().and_then(Tls::peer)
+                && self.check_client(Some(&certificate.identity)).is_err()
+            {
+                self.unwanted.push((id, Unwanted::RemovedNode));
+            }
+        }
+    }
+
     /// Whether a connection may be a node's; if it says which, that one's.
     pub(super) fn identify_node(&self, tls: Option<&Tls>, says: Option<NodeId>) -> Result<(), Refusal> {
         let refused = |why: String| Err(Refusal::new(RefusalReason::Certificate, why));
@@ -166,6 +198,7 @@ impl Encryption {
             let Some(connection) = hub.get(id) else { continue };
             let cause = match (&connection.party, why, self.identify(connection.stream.tls())) {
                 (_, Unwanted::Authority, _) => CloseCause::Own("an authority is believed no more"),
+                (_, Unwanted::RemovedNode, _) => CloseCause::Own("its certificate is that of a removed node"),
                 (Party::Http(_), ..) => CloseCause::Own("its certificate was revoked"),
                 (.., Err(refusal)) => refusal.into(),
                 _ => continue,

@@ -67,7 +67,7 @@ pub enum StartError {
     /// The cluster has removed the node.
     #[error(
         "node {node} was removed from the cluster at revision {index}; its data stay in {directory}. \
-         If another one has taken its place, nothing is left to do; to let it in again, empty the directory, and \
+         If another one has taken its place, nothing is left to do; to let it in again, move the directory aside and run \
          `kv_client member add {node}`"
     )]
     Removed {

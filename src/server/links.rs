@@ -20,7 +20,7 @@ use crate::types::Term;
 use crate::wire::DecodeError;
 use crate::wire::entry::Member;
 use crate::wire::frame::FrameKind;
-use crate::wire::hello::{Confirmation, Inquiry, PeerHello, Refusal, RefusalReason};
+use crate::wire::hello::{Confirmation, Inquiry, PeerHello, Refusal};
 use crate::wire::peer::Message;
 
 /// A member that says nothing for less than this is not called silent, however short heartbeats are.
@@ -72,7 +72,10 @@ impl Links {
             }
             Effect::Admit(id) => become_peer(connections, id),
             Effect::Close(id) => drop(connections.dismiss(id)),
-            Effect::Refuse(id, refusal) => self.end(connections, id, refusal.into()),
+            Effect::Refuse(id, refusal) => {
+                let rejection = self.peers.with_sender(id, refusal);
+                self.end(connections, id, rejection.into());
+            }
             Effect::TellAdmitted(id, admit) => {
                 let message = Message::Admit(admit);
                 connections.queue(id, FrameKind::Message, |out| message.encode(out));
@@ -250,7 +253,8 @@ impl Links {
     ) -> Result<(), Refusal> {
         let hello = decode_all("introduction", payload, PeerHello::decode)?;
         connections.encryption.identify_node(connections.tls(id), Some(hello.node))?;
-        self.peers.on_hello(connections.hub.now, id, entry, hello)?;
+        let result = self.peers.on_hello(connections.hub.now, id, entry, hello);
+        result.map_err(|rejection| self.peers.with_sender(id, rejection))?;
         // If it is neither, it is a duplicate or this node itself: an effect will close it.
         if self.peers.is_handshaken(id) {
             become_peer(connections, id);
@@ -298,50 +302,38 @@ impl Links {
         Ok(())
     }
 
-    /// Another node refuses this one.
+    /// Logs a rejection by another node and closes the connection. [`Peers::on_rejection`] decides whether more follows.
     pub(super) fn on_refusal<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
         payload: Bytes,
     ) {
-        let mut as_old_copy = None;
+        let entry = match connections.party(id) {
+            Some(Party::Dialled(entry)) => Some(*entry),
+            _ => None,
+        };
         let (reason, message) = match decode_all("refusal", payload, Refusal::decode) {
-            Ok(refusal) => {
-                let (may_remove, is_of_cluster) = match connections.party(id) {
-                    Some(Party::Dialled(entry)) => {
-                        (self.peers.may_remove(*entry), self.peers.is_of_cluster(*entry))
-                    }
-                    _ => {
-                        let node = self.peers.node_behind(id);
-                        let is_member = node.is_some_and(|member| self.peers.has_in_log(member));
-                        (is_member, is_member)
-                    }
-                };
-                // These end this node: nobody else may say so.
-                connections.inbox.extend(refusal.removed.filter(|_| may_remove).map(Inbound::Removed));
-                let is_unsupported = refusal.reason == RefusalReason::Level && is_of_cluster;
-                connections.inbox.extend(is_unsupported.then(|| Inbound::Unfit(refusal.line())));
-                if matches!(refusal.reason, RefusalReason::OldBoot | RefusalReason::OldCopy) && may_remove {
-                    as_old_copy = Some(refusal.line());
+            Ok(rejection) => {
+                let sender = rejection.sender.as_ref().map(|sender| sender.node);
+                if connections.encryption.identify_node(connections.tls(id), sender).is_ok() {
+                    let removal = self.peers.on_rejection(connections.hub.now, id, entry, &rejection);
+                    connections.inbox.extend(removal.map(Inbound::Removed));
                 }
-                (Some(refusal.reason), refusal.line())
+                (Some(rejection.reason), rejection.line())
             }
             Err(unread) => (None, format!("for a reason that cannot be read ({})", unread.message)),
         };
-        let line = match connections.party(id) {
-            Some(Party::Dialled(entry)) => {
-                let line = format!("{} refuses this node: {message}", self.peers.address(*entry));
-                self.peers.on_refusal(*entry, &line);
+        let line = match entry {
+            Some(entry) => {
+                let line = format!("{} refuses this node: {message}", self.peers.address(entry));
+                self.peers.on_refusal(entry, &line);
                 line
             }
-            _ => format!("a node ends its link to this node: {message}"),
+            None => format!("a node ends its link to this node: {message}"),
         };
         connections.log_refusal(reason, line);
         self.end(connections, id, CloseCause::Refused);
-        if let Some(line) = as_old_copy {
-            self.peers.on_refused_as_old_copy(line);
-        }
     }
 
     /// A frame of Raft has come over a link.
@@ -354,7 +346,7 @@ impl Links {
         let decoded = Message::decode(payload);
         if let Some(cure) = newer_than_this_program(&decoded) {
             // To go on without it would be to skip an entry.
-            if self.peers.node_behind(id).is_some() {
+            if self.peers.is_link_to_current_member(id) {
                 connections.inbox.push_back(Inbound::Unfit(cure.clone()));
             }
             return Err(malformed(cure));

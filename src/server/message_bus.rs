@@ -103,6 +103,7 @@ impl<S: Socket> MessageBus<S> {
         now: Instant,
     ) -> Self {
         let mut connections = Connections::new(driver, limits, encryption, now);
+        connections.encryption.set_members(&connections.hub, peers.member_ids());
         let links = Links::start(&mut connections, peers);
         let (clients, handshakes) = (Clients::new(), Handshakes::default());
         let mut bus = Self { connections, links, clients, handshakes, strangers_bytes: 0, fired: Vec::new() };
@@ -131,6 +132,7 @@ impl<S: Socket> MessageBus<S> {
     /// The log says something else of the members.
     pub fn set_membership(&mut self, membership: Membership) {
         self.links.peers.set_membership(self.connections.hub.now, membership);
+        self.connections.encryption.set_members(&self.connections.hub, self.links.peers.member_ids());
         self.links.look_after_founding(&mut self.connections);
         self.settle();
     }

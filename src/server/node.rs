@@ -268,5 +268,6 @@ pub fn membership<D: Disk>(replica: &Replica<D>) -> Membership {
         committed: log.committed(),
         since: log.configured_by(log.committed()),
         vouched: replica.vouched(),
+        removed: replica.removed_members().clone(),
     }
 }

@@ -26,6 +26,7 @@ mod link_choice;
 mod list;
 mod may_link;
 mod members;
+mod rejections;
 mod verification;
 mod whereabouts;
 
@@ -204,6 +205,12 @@ impl Peers {
     #[must_use]
     pub fn heartbeat(&self) -> Duration {
         self.heartbeat
+    }
+
+    /// Returns the ids of the members in the latest configuration, or `None` if this node has no configuration.
+    #[must_use]
+    pub fn member_ids(&self) -> Option<BTreeSet<NodeId>> {
+        Some(self.membership.configurations.last()?.members().map(|member| member.id).collect())
     }
 
     /// Whether this node belongs to a cluster.

@@ -66,7 +66,9 @@ pub enum OpenError {
         asked: NodeId,
     },
     /// A restore into the directory did not come to its end.
-    #[error("{path} was left by an unfinished restore: run `kvstore restore` again, or empty the directory")]
+    #[error(
+        "{path} was left by an unfinished restore: run `kvstore restore` again, or move the directory aside"
+    )]
     UnfinishedRestore {
         /// The file.
         path: String,

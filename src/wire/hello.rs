@@ -10,6 +10,7 @@
 //! Welcome      cluster option u128 | node u64 | cluster time u64 | revision u64 | term u64
 //!              | leader option u64 | list of (id u64, address string)
 //! Refusal      reason u8 | message string | of a removal: the index of a configuration u64
+//!              | optionally, up to the end of the frame: the sender's PeerHello
 //! ```
 
 use thiserror::Error;
@@ -218,8 +219,11 @@ pub struct Refusal {
     pub reason: RefusalReason,
     /// For people: cause and cure in one line.
     pub message: String,
-    /// Of a removal: index of a configuration without the other end. Whoever was let in later is not meant.
+    /// For [`RefusalReason::Removed`]: the index of the configuration that removed the receiver, or zero if the sender
+    /// has no record of a removal. It does not apply to a node that joined after that index.
     pub removed: Option<LogIndex>,
+    /// The sender's hello, if the receiver is to act on this rejection and so must verify its sender.
+    pub sender: Option<Box<PeerHello>>,
 }
 
 impl Refusal {
@@ -229,7 +233,7 @@ impl Refusal {
     /// A refusal for any reason but a removal.
     #[must_use]
     pub fn new(reason: RefusalReason, message: impl Into<String>) -> Self {
-        Self { reason, message: message.into(), removed: None }
+        Self { reason, message: message.into(), removed: None, sender: None }
     }
 
     /// The other end is not in the configuration at `index`.
@@ -251,6 +255,9 @@ impl Refusal {
         if let Some(index) = self.removed {
             out.u64(index.0);
         }
+        if let Some(sender) = &self.sender {
+            sender.encode(out);
+        }
     }
 
     /// Takes the encoding.
@@ -262,6 +269,7 @@ impl Refusal {
             reason,
             message: bytes.string("refusal message", Self::MAX_MESSAGE_BYTES)?,
             removed: if reason == RefusalReason::Removed { Some(LogIndex(bytes.u64()?)) } else { None },
+            sender: if bytes.remaining() > 0 { Some(Box::new(PeerHello::decode(bytes)?)) } else { None },
         })
     }
 }

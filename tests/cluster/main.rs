@@ -38,6 +38,7 @@ mod setup;
 mod signals;
 mod strangers;
 mod tls;
+mod trust;
 mod typed_quest;
 mod unusable;
 mod writers;

@@ -19,13 +19,13 @@ use crate::setup::{
 /// That of [`CALM`].
 const HEARTBEAT: Duration = Duration::from_millis(200);
 
-fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
+pub(crate) fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
     cluster.signal(node, Signal::KILL)?;
     cluster.wait_for_exit(node)?;
     Ok(())
 }
 
-fn copy(from: &Path, to: &Path) -> Result<()> {
+pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
@@ -35,7 +35,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// The node's directory as it is now, and in its place the copy.
-fn exchange(cluster: &Cluster, node: usize, copy: &Path) -> Result<()> {
+pub(crate) fn exchange(cluster: &Cluster, node: usize, copy: &Path) -> Result<()> {
     let kept = cluster.directory().join("kept");
     fs::rename(cluster.data(node), &kept)?;
     fs::rename(copy, cluster.data(node))?;
@@ -200,7 +200,7 @@ fn only_voter_that_is_reached_under_another_name_is_no_copy_of_itself() -> Resul
 }
 
 #[test]
-fn copy_from_the_time_of_one_voter_ends_if_it_asks_the_others_and_else_is_shown() -> Result<()> {
+fn copy_from_the_time_of_one_voter_does_not_lead_if_it_asks_the_others_and_else_is_shown() -> Result<()> {
     let mut cluster =
         Cluster::new(program(), 3, |node, ports| with_options(list_of_others(node, &ports[..1]), &CALM))?;
     cluster.start(0)?;
@@ -218,9 +218,13 @@ fn copy_from_the_time_of_one_voter_ends_if_it_asks_the_others_and_else_is_shown(
 
     let mut asking = cluster.command(0);
     asking.args(["--peers", &cluster.endpoint(1)]);
-    let ended = run(asking, b"")?;
-    ensure!(ended.status == 1 && ended.stderr.contains("is an old copy"), "{ended:?}");
-    ensure!(!ended.stderr.contains("elected leader"), "{ended:?}");
+    let since = Instant::now();
+    cluster.start_as(0, asking)?;
+    cluster.wait_for_line(0, since, |line| line.contains("is an old copy"))?;
+    // Longer than the two seconds for which the only voter waits at a silent address.
+    let put = client_of(&cluster, &[0], Duration::from_secs(3))?.put(b"key", b"lost");
+    ensure!(put.is_err() && cluster.status(0)?.leader.is_none(), "{put:?}");
+    kill(&mut cluster, 0)?;
 
     let since = Instant::now();
     cluster.start(0)?;

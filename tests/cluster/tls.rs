@@ -18,8 +18,8 @@ use crate::cluster::{Cluster, PATIENCE, list_of_others};
 use crate::setup::{CALM, Ended, Ending, certify, eventually, program, raise_descriptor_limit, run};
 
 /// Three nodes with certificates, and files for others.
-struct Secured {
-    cluster: Cluster,
+pub(crate) struct Secured {
+    pub(crate) cluster: Cluster,
     directory: TempDir,
 }
 
@@ -37,7 +37,7 @@ impl Secured {
         Ok(Self { cluster, directory })
     }
 
-    fn founded() -> Result<Self> {
+    pub(crate) fn founded() -> Result<Self> {
         let mut this = Self::prepared()?;
         (0..3).try_for_each(|node| this.cluster.start(node))?;
         let put = this.kv(0, "put key before")?;
@@ -45,19 +45,19 @@ impl Secured {
         Ok(this)
     }
 
-    fn file(&self, name: &str) -> PathBuf {
+    pub(crate) fn file(&self, name: &str) -> PathBuf {
         self.directory.path().join("prod").join(name)
     }
 
     /// `kv_client` as the administrator, asking a node.
-    fn kv(&self, node: usize, words: &str) -> Result<Ended> {
+    pub(crate) fn kv(&self, node: usize, words: &str) -> Result<Ended> {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
         command.args(["--port", &self.cluster.port(node).to_string(), "--timeout-ms", "20000"]);
         run_with(command.args(words.split(' ')), Some(&self.file("admin.pem")))
     }
 
     /// What `kv_client` says that is kept out. It does not use up its time.
-    fn refused(&self, file: Option<&Path>) -> Result<String> {
+    pub(crate) fn refused(&self, file: Option<&Path>) -> Result<String> {
         let refusal = |words: &[&str]| {
             let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
             command.args(["--port", &self.cluster.port(0).to_string(), "--timeout-ms", "3600000"]);

@@ -113,9 +113,10 @@ fn program_that_is_too_old_for_its_cluster_changes_nothing_and_names_the_one_to_
     fs::remove_dir_all(cluster.data(2))?;
     ensure!(kv(&cluster, 0, "member replace 3")?.status == 0);
     let since = Instant::now();
-    let refused = run(cluster.command(2), b"")?;
-    ensure!(refused.status == 1 && refused.stderr.contains(TOO_OLD), "{refused:?}");
+    cluster.start(2)?;
+    cluster.wait_for_line(2, since, |line| line.contains(TOO_OLD))?;
     cluster.wait_for(since, |line| line.node != 2 && line.text.contains("node 3 cannot take part"))?;
+    end(&mut cluster, 2)?;
 
     cluster.start_as(2, command_of(&cluster, 2, &next))?;
     cluster.wait_until_whole()?;

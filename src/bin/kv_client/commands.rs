@@ -136,7 +136,12 @@ impl Runner<'_> {
     /// With `--wait` there is no limit but one that was given.
     fn change_members(&mut self, change: &MemberChange, waits: bool) -> Result<u8, Failure> {
         let deadline = self.arguments.limit().map(|limit| Instant::now() + limit);
-        let reply = self.client.change_members(change)?;
+        let mut reply = self.client.change_members(change)?;
+        if self.arguments.options().tls.is_some()
+            && let Some(advice) = members::revocation_advice(change)
+        {
+            reply.value = format!("{}\n{advice}", reply.value);
+        }
         // People have something to do before the goal can be reached; programs want one object, of the end.
         if !self.arguments.json {
             reader_may_leave(self.output.members_changed(&reply).and_then(|()| self.output.flush()))?;

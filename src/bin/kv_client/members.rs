@@ -47,6 +47,21 @@ impl MemberCommand {
     }
 }
 
+/// Returns the commands that revoke the certificates of the nodes that `change` removes, if it removes any.
+pub(crate) fn revocation_advice(change: &MemberChange) -> Option<String> {
+    let revoke = |id: &NodeId| format!("\n    kvstore certs revoke node-{id}");
+    let (when, commands) = match change {
+        MemberChange::Remove { ids, .. } => ("Once a node has left", ids.iter().map(revoke).collect()),
+        MemberChange::Replace { old, new: Some(_) } => ("Once the old node has left", revoke(old)),
+        // Revoking by name covers every certificate of that id, so it must precede the new one.
+        MemberChange::Replace { old, new: None } => {
+            ("Before you issue a certificate for the new node", revoke(old))
+        }
+        _ => return None,
+    };
+    Some(format!("{when}, revoke the old certificate:{commands}"))
+}
+
 /// Without a leader it matters who is missing, and what helps if that is for good. This is asked within `limit`.
 pub(crate) fn explained(client: &mut Client, failure: Failure, limit: Duration) -> Failure {
     match failure {

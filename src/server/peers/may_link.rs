@@ -3,6 +3,7 @@
 use super::Peers;
 use super::whereabouts::Doubt;
 use crate::server::config::PeerEntry;
+use crate::types::LogIndex;
 use crate::wire::entry::{Forgotten, Member};
 use crate::wire::hello::{PeerHello, Refusal, RefusalReason};
 
@@ -17,6 +18,13 @@ impl Peers {
             return Err(self.refusal_by_old_copy());
         }
         self.belongs(hello, entry)?;
+        // `--peers` may still list a removed node, which can claim to have joined recently. Only a node that has no
+        // leader to update its log needs to take that risk.
+        let member = hello.member();
+        let is_known = self.membership.has(member) || self.membership.vouched.contains(&member);
+        if self.is_member() && self.has_leader && !is_known {
+            return Err(not_known_yet(member));
+        }
         self.check_memory(hello)?;
         entry.map_or(Ok(()), |entry| self.check_dialled(entry, hello.member(), &hello.advertise))
     }
@@ -54,7 +62,7 @@ impl Peers {
         };
         let message = format!(
             "node {node} {what}: its directory is an old copy. If node {node} also runs elsewhere, stop the copy; \
-             if the copy is all that is left, empty it and kv_client --port {} member replace {node}",
+             if the copy is all that is left, move it aside and run kv_client --port {} member replace {node}",
             self.port_of_own()
         );
         Err(Refusal::new(reason, message))
@@ -108,10 +116,11 @@ impl Peers {
 
     /// Whether a node's program supports what this node's cluster uses.
     pub(super) fn understands(&self, hello: &PeerHello) -> Result<(), Refusal> {
-        // Before there is a cluster, of the level that it would have. After that also of one that is not committed yet.
+        // Check every configuration, committed or not. Only two nodes that both have no cluster check the version at
+        // which they would bootstrap one.
         let founding = self.identity.levels.highest.min(hello.levels.highest);
         let levels = self.membership.configurations.iter().map(|all| all.level);
-        let mut levels = levels.chain((!self.is_member()).then_some(founding));
+        let mut levels = levels.chain((!self.is_member() && hello.cluster.is_none()).then_some(founding));
         levels.try_for_each(|level| hello.levels.check(level)).map_err(|error| {
             Refusal::new(RefusalReason::Level, format!("node {} cannot take part: {error}", hello.node))
         })
@@ -142,10 +151,7 @@ impl Peers {
                 let is_listed = entry.is_some_and(|entry| self.diallers[entry].origin.is_listed);
                 match is_listed || self.membership.vouched.contains(&member) && !hello.has_moved {
                     true => Ok(()),
-                    false => Err(Refusal::new(
-                        RefusalReason::Early,
-                        format!("node {member} is not known here yet"),
-                    )),
+                    false => Err(not_known_yet(member)),
                 }
             }
             Some(_) => Err(self.removal_of(member)),
@@ -166,10 +172,22 @@ impl Peers {
         Refusal::new(RefusalReason::Contradiction, message)
     }
 
+    /// Returns the rejection for a node of this cluster that is in no configuration here.
     fn removal_of(&self, member: Member) -> Refusal {
-        let index = self.membership.since;
-        let message = format!("node {member} was removed from the cluster at revision {index}");
+        let (index, own) = (self.removal_index(member), self.identity.node);
+        let message = match index {
+            LogIndex::ZERO => format!(
+                "node {own} has no record of node {member} as a member. If node {member} was removed, stop it; \
+                 otherwise stop node {own}, whose directory may be an old copy"
+            ),
+            index => format!("node {member} was removed from the cluster at revision {index}"),
+        };
         Refusal::of_removal(index, message)
+    }
+
+    /// Returns the index of the configuration that removed `member`, or zero if this node has no record of one.
+    fn removal_index(&self, member: Member) -> LogIndex {
+        self.membership.removed.get(&member).copied().unwrap_or(LogIndex::ZERO)
     }
 
     /// What somebody with an empty directory is told: which command lets it in.
@@ -198,7 +216,7 @@ impl Peers {
             None => format!("node {id} is not invited into this cluster: {command} add {id}"),
         };
         // It may have been let in before, and be on its way still.
-        Refusal::of_removal(self.membership.since, message)
+        Refusal::of_removal(self.removal_index(member), message)
     }
 
     /// This node as `kv_client --port` takes it.
@@ -219,4 +237,8 @@ impl Peers {
             || self.membership.has(member)
             || self.links.contains_key(&member)
     }
+}
+
+fn not_known_yet(member: Member) -> Refusal {
+    Refusal::new(RefusalReason::Early, format!("node {member} is not known here yet"))
 }

@@ -1,6 +1,6 @@
 //! What the log says of the members, and what follows for links and dials.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::whereabouts::{Elsewhere, Seen};
 use super::{Effect, Peers};
@@ -31,6 +31,8 @@ pub struct Membership {
     pub since: LogIndex,
     /// To whom the members have links, as they say: some of these may be members by entries that are not here yet.
     pub vouched: BTreeSet<Member>,
+    /// The members whose removal this process has applied, each with the index of the configuration that removed it.
+    pub removed: BTreeMap<Member, LogIndex>,
 }
 
 impl Membership {
@@ -46,6 +48,12 @@ impl Membership {
     /// The row of this id in the last configuration.
     pub(super) fn row(&self, id: NodeId) -> Option<&MemberRow> {
         self.configurations.last()?.row(id)
+    }
+
+    /// Returns the row of `member` in the latest configuration. Earlier ones do not count: after a restart nothing is
+    /// known to be committed, so they include members that were removed long ago.
+    pub(super) fn current_row(&self, member: Member) -> Option<&MemberRow> {
+        self.row(member.id).filter(|row| row.member() == Some(member))
     }
 
     /// Whether this member is a majority by itself, in the last configuration.
@@ -185,28 +193,14 @@ impl Peers {
     }
 
     /// Whether an entry stands in `--peers` or in the log, and not only in the words of somebody who came.
-    #[must_use]
-    pub fn is_of_cluster(&self, entry: usize) -> bool {
+    fn is_of_cluster(&self, entry: usize) -> bool {
         self.diallers[entry].origin.is_listed || self.diallers[entry].origin.is_members()
-    }
-
-    /// Whether who answers at an entry may say that this node is removed. Before this node has anything of its cluster,
-    /// only a member may, at its own address: in `--peers` there may be nodes of other clusters.
-    #[must_use]
-    pub fn may_remove(&self, entry: usize) -> bool {
-        self.diallers[entry].origin.is_members() || self.is_member() && self.is_of_cluster(entry)
     }
 
     /// Whether a `HOST:PORT` stands in `--peers` or in the log.
     #[must_use]
     pub fn is_address_of_cluster(&self, address: &str) -> bool {
         (0..self.diallers.len()).any(|entry| self.address(entry) == address && self.is_of_cluster(entry))
-    }
-
-    /// Whether the log has this member.
-    #[must_use]
-    pub fn has_in_log(&self, member: Member) -> bool {
-        self.membership.has(member)
     }
 
     /// Tells linked members that they belong to the cluster, if they do not know it. Those whose logs are behind are told

@@ -615,3 +615,71 @@ fn node_that_was_dialled_before_the_founding_and_answers_after_it_is_told_the_cl
     peers.on_hello(at(2), connection(1002), Some(1), hello(3, 1)).unwrap();
     assert!(!peers.take_effects().contains(&Effect::Hello(connection(1002))));
 }
+
+/// Returns a rejection that reports a removal at index 7.
+fn removal_by(sender: Option<PeerHello>) -> Refusal {
+    Refusal { sender: sender.map(Box::new), ..Refusal::of_removal(LogIndex(7), "removed") }
+}
+
+#[test]
+fn removal_counts_only_from_a_current_member_at_its_address() {
+    let mut peers = founded(1);
+    let dial = connection(1000);
+    peers.on_reached(member(2), Reached { boot: BootNumber(2), ..Reached::default() });
+    for sender in [
+        None,
+        Some(hello(3, 2)),
+        Some(hello(2, 1)),
+        Some(PeerHello { cluster: Some(ClusterId(8)), ..hello(2, 2) }),
+        Some(PeerHello { incarnation: Incarnation(7), ..hello(2, 2) }),
+    ] {
+        assert_eq!(peers.on_rejection(at(0), dial, Some(0), &removal_by(sender.clone())), None, "{sender:?}");
+    }
+    let removal = removal_by(Some(hello(2, 2)));
+    assert_eq!(peers.on_rejection(at(0), dial, None, &removal), None, "the connection is not a link");
+    assert_eq!(peers.on_rejection(at(0), dial, Some(0), &removal), Some(LogIndex(7)));
+    peers.set_committed(LogIndex(7));
+    assert_eq!(peers.on_rejection(at(0), dial, Some(0), &removal), None, "the committed log contradicts it");
+
+    // After a restart, the configuration from before the removal of node 2 is still listed.
+    let configurations = vec![cluster_of(&[1, 2, 3]), cluster_of(&[1, 3])];
+    peers.set_membership(at(1), Membership { configurations, ..membership_of(&cluster_of(&[1, 2, 3])) });
+    assert_eq!(peers.on_rejection(at(1), dial, Some(0), &removal), None);
+}
+
+#[test]
+fn removal_is_reported_only_by_a_node_that_has_applied_it() {
+    let mut peers = founded(1);
+    assert_eq!(come_in(&mut peers, at(0), 1, hello(4, 1)).unwrap_err().removed, Some(LogIndex::ZERO));
+    let removed = BTreeMap::from([(member(4), LogIndex(7))]);
+    peers.set_membership(at(1), Membership { removed, ..membership_of(&cluster_of(&[1, 2, 3])) });
+    assert_eq!(come_in(&mut peers, at(1), 1, hello(4, 1)).unwrap_err().removed, Some(LogIndex(7)));
+}
+
+#[test]
+fn old_copy_rejection_ends_links_only_if_its_sender_is_verified() {
+    let mut peers = founded(1);
+    peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap();
+    for (sender, stays_linked) in [(None, true), (Some(hello(4, 1)), true), (Some(hello(3, 1)), false)] {
+        let rejection =
+            Refusal { sender: sender.map(Box::new), ..Refusal::new(RefusalReason::OldCopy, "old") };
+        peers.on_rejection(at(0), connection(1001), Some(1), &rejection);
+        assert_eq!(peers.link(member(2)).is_some(), stays_linked);
+    }
+}
+
+#[test]
+fn node_with_a_leader_does_not_link_to_an_unknown_node_at_a_listed_address() {
+    let mut peers = peers(1, &[4], Some(cluster_of(&[1, 2, 3])));
+    peers.set_has_leader(at(0), true);
+    let claim = PeerHello { admitted: LogIndex(1 << 60), ..hello(4, 1) };
+    assert_eq!(reason(peers.on_hello(at(0), connection(1000), Some(0), claim)), RefusalReason::Early);
+}
+
+#[test]
+fn empty_node_does_not_invent_a_version_for_an_existing_cluster() {
+    let newer = PeerHello { levels: Levels { lowest: 2, highest: 3 }, ..hello(2, 1) };
+    let peers = peers(1, &[2], None);
+    assert_eq!(peers.understands(&newer), Ok(()));
+    assert_eq!(reason(peers.understands(&PeerHello { cluster: None, ..newer })), RefusalReason::Level);
+}

@@ -178,9 +178,18 @@ impl Peers {
         matches!(self.doubt, Doubt::Until(_))
     }
 
-    /// A node of the cluster refuses this one as an old copy, with this line. From now on it links to nobody: with others
-    /// who do not know that, such as more copies, it could be a majority. The only voter could lead alone, so it ends.
-    pub fn on_refused_as_old_copy(&mut self, line: String) {
+    /// Delays the only voter's first election while a node that its log lacks rejects it as an old copy. A copy from
+    /// before the cluster grew cannot verify such a node, so the delay ends [`DOUBT`] after the last rejection.
+    pub(super) fn extend_doubt(&mut self, now: Instant, entry: usize) {
+        if self.is_in_doubt() && self.diallers[entry].origin.is_listed {
+            self.diallers[entry].seen = Seen::Unknown;
+            self.doubt = Doubt::Until(now + DOUBT);
+        }
+    }
+
+    /// Handles a verified member's rejection of this node as an old copy. This node then links to no other: with nodes
+    /// that do not know it, such as more copies, it could form a majority. The only voter could lead alone, so it exits.
+    pub(super) fn on_refused_as_old_copy(&mut self, line: String) {
         self.doubt = Doubt::Confirmed;
         if self.membership.is_only_voter(self.identity.member()) {
             self.effects.push(Effect::End(line));

@@ -319,13 +319,22 @@ impl World {
         last == now && now.is_some_and(is_whole)
     }
 
-    /// A process whose directory was removed has learnt it by now, unless it was without an entry: it waits for another
-    /// invitation.
+    /// Checks that a removed node has exited if a member can establish its removal: one that has applied the removal, and
+    /// runs where the removed node's latest configuration has it. A node without entries waits for another invitation.
     pub(super) fn check_others_know(&self) {
         let members = self.members();
         for node in (0..self.plan.nodes).filter(|node| !members.contains(node)) {
-            let process = self.nodes[node].process.as_ref();
-            if process.is_some_and(|process| membership(process.replica()).admission.is_some()) {
+            let Some(process) = &self.nodes[node].process else { continue };
+            let known = membership(process.replica());
+            let can_report_removal = |other: &usize| {
+                let (machine, member) = (&self.nodes[*other], self.nodes[*other].member());
+                let row = known.configurations.last().and_then(|latest| latest.row(member.id));
+                let removed = machine.process.as_ref().map(|process| process.replica().removed_members());
+                let index = removed.and_then(|removed| removed.get(&self.nodes[node].member()));
+                row.is_some_and(|row| row.member() == Some(member) && row.address == self.advertise(*other))
+                    && index.zip(known.admission).is_some_and(|(index, joined)| *index > joined.index)
+            };
+            if members.iter().any(can_report_removal) {
                 violated!("who was removed learns it", "node {} takes itself for a member", node + 1);
             }
         }
