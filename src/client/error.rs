@@ -57,6 +57,13 @@ pub enum Error {
     /// The nodes that answered are in no cluster. Whoever runs the nodes can help.
     #[error("no cluster yet: {0}")]
     NoCluster(String),
+    /// The endpoints belong to different clusters; the text names both. All later calls of this client fail in the same
+    /// way, since it cannot know which cluster is meant.
+    #[error(
+        "the endpoints belong to different clusters: {0}. Correct the endpoints, or stop the node that started \
+         without its data (see `kv_client status`)"
+    )]
+    DifferentClusters(String),
     /// No answer came in time. The caller may ask again: that does no harm.
     #[error("no answer before the deadline: ask again, or allow more time")]
     TimedOut,
@@ -151,6 +158,7 @@ impl Error {
             Error::NoLeader => "no_leader",
             Error::LeaderUnreachable { .. } => "leader_unreachable",
             Error::NoCluster(_) => "no_cluster",
+            Error::DifferentClusters(_) => "different_clusters",
             Error::TimedOut => "timed_out",
             Error::Busy(_) => "busy",
             Error::NoSpace(_) => "no_space",

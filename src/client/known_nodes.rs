@@ -56,6 +56,8 @@ pub(super) struct Node {
     pub(super) link: Link,
     /// Whether its last welcome named a cluster.
     named_cluster: bool,
+    /// The caller gave the address, the cluster does not list it, and no dial has shown yet which cluster it is in.
+    needs_check: bool,
     demoted_until: Instant,
     /// It had its turn in this round.
     asked: bool,
@@ -83,7 +85,10 @@ pub(super) struct KnownNodes {
     leader_term: Term,
     /// The leader is known by what it did: its term may be a later one.
     term_is_least: bool,
-    cluster: Option<ClusterId>,
+    /// The first cluster that a node named, and that node's address.
+    cluster: Option<(ClusterId, String)>,
+    /// The error for all requests, once a checked endpoint has named another cluster.
+    conflict: Option<Error>,
     next_link: u64,
 }
 
@@ -95,6 +100,7 @@ impl KnownNodes {
             leader_term: Term::ZERO,
             term_is_least: false,
             cluster: None,
+            conflict: None,
             next_link: 1,
         };
         endpoints.iter().for_each(|address| known.add(address, true));
@@ -214,11 +220,26 @@ impl KnownNodes {
     /// A handshake was completed; whether it brought news of a leader. `None` if the node is not
     /// in the cluster of those before: the link must be closed.
     pub(super) fn on_connected(&mut self, link: LinkId, index: usize, welcome: &Welcome) -> Option<bool> {
-        if self.cluster.is_some() && self.cluster != welcome.cluster {
-            return None;
+        let Node { address, needs_check, .. } = &self.nodes[index];
+        match (&self.cluster, welcome.cluster) {
+            (Some((ours, first)), Some(theirs)) if *ours != theirs => {
+                if *needs_check {
+                    let both = format!("{first} is in cluster {ours}, and {address} is in cluster {theirs}");
+                    self.conflict.get_or_insert(Error::DifferentClusters(both));
+                }
+                return None;
+            }
+            (Some(_), None) => return None,
+            (None, Some(cluster)) => {
+                self.cluster = Some((cluster, address.clone()));
+                let is_member =
+                    |node: &Node| welcome.members.iter().any(|member| member.address == node.address);
+                self.nodes.iter_mut().for_each(|node| node.needs_check = node.given && !is_member(node));
+            }
+            (Some(_), Some(_)) | (None, None) => {}
         }
-        self.cluster = welcome.cluster;
         let node = &mut self.nodes[index];
+        node.needs_check = false;
         node.link = Link::Up { link };
         node.id = Some(welcome.node);
         node.named_cluster = welcome.cluster.is_some();
@@ -226,6 +247,25 @@ impl KnownNodes {
         self.on_heard(index);
         self.learn(&welcome.members);
         Some(welcome.leader.is_some_and(|leader| self.on_leader(welcome.term, leader)))
+    }
+
+    /// Returns an endpoint that must be dialled to find out which cluster it is in.
+    pub(super) fn next_to_check(&self) -> Option<usize> {
+        self.nodes.iter().position(|node| node.needs_check && node.link == Link::Down)
+    }
+
+    /// Returns when the newest dial began that is still checking an endpoint.
+    pub(super) fn checking_since(&self) -> Option<Instant> {
+        let since = |node: &Node| match node.link {
+            Link::Dialling { since, .. } if node.needs_check => Some(since),
+            _ => None,
+        };
+        self.nodes.iter().filter_map(since).max()
+    }
+
+    /// Returns [`Error::DifferentClusters`] if a checked endpoint has named another cluster.
+    pub(super) fn conflict(&self) -> Option<Error> {
+        self.conflict.clone()
     }
 
     /// The connections whose welcome named no cluster. Their nodes may have joined any since.
@@ -250,6 +290,7 @@ impl KnownNodes {
         let was_dialled = matches!(std::mem::replace(&mut node.link, Link::Down), Link::Dialling { .. });
         if was_dialled {
             node.asked = true;
+            node.needs_check = false;
         } else if node.awaited {
             node.asked = node.second_chance;
             node.second_chance = true;
@@ -287,7 +328,8 @@ impl KnownNodes {
                 // What came of the last one says more than that this one lasts.
                 let why = node.trouble.take().unwrap_or_else(|| "no answer".into());
                 node.demote(now, why);
-                is_slow |= began.is_some_and(|began| began <= since);
+                // A slow check says nothing about the members, so it is no reason to ask all of them.
+                is_slow |= !node.needs_check && began.is_some_and(|began| began <= since);
             }
             if since + DIAL_LIMIT <= now {
                 given_up.push(link);
@@ -462,6 +504,7 @@ impl KnownNodes {
                 id: None,
                 link: Link::Down,
                 named_cluster: false,
+                needs_check: false,
                 demoted_until: Instant::ZERO,
                 asked: false,
                 second_chance: false,

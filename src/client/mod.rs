@@ -86,7 +86,7 @@ use connections::{News, NodeConnections};
 #[derive(Clone, Debug)]
 pub struct Options {
     /// `HOST:PORT` of at least one node, in order of preference for reads. One that lives is
-    /// enough: it tells of the others.
+    /// enough: it tells of the others. Endpoints of different clusters give [`Error::DifferentClusters`].
     pub endpoints: Vec<String>,
     /// How long a call may take, retries and fail-over included.
     pub timeout: Duration,

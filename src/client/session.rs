@@ -31,6 +31,13 @@
 //! a client that sleeps through the election's end is. In a round every node is asked at most
 //! once, or twice if its connection broke, so nodes that redirect in circles cost one round.
 //!
+//! # Endpoints of different clusters
+//!
+//! A node that restarts without its data may bootstrap a cluster that lists none of the other members. So before the
+//! session sends anything to the first cluster that responds, it dials every endpoint that this cluster does not list, and
+//! waits up to [`ENDPOINT_CHECK_TIMEOUT`] for them. If one names another cluster, every request fails with
+//! [`Error::DifferentClusters`]. Each endpoint is checked once in the life of a session.
+//!
 //! # What it reports
 //!
 //! A result, a definite error, or [`Error::Unknown`]; the table of it stands above
@@ -72,6 +79,8 @@ pub const READ_PATIENCE: Duration = Duration::from_millis(250);
 pub const TRANSFER_PATIENCE: Duration = Duration::from_secs(2);
 /// The same for the next bytes of a backup: other work may delay them.
 pub const BACKUP_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a request waits for endpoints that the cluster does not list, at most a quarter of its timeout.
+pub const ENDPOINT_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a connection on which we wait may stay without a byte after that patience ended.
 pub const GIVE_UP: Duration = Duration::from_secs(1);
 /// The shortest pause between two rounds.

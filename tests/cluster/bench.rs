@@ -144,14 +144,14 @@ fn bench_in_an_open_loop_counts_the_wait_for_a_stopped_leader() -> Result<()> {
 }
 
 #[test]
-fn bench_that_is_given_nodes_of_two_clusters_writes_to_one() -> Result<()> {
+fn bench_that_is_given_nodes_of_two_clusters_writes_to_neither() -> Result<()> {
     let clusters = [founded(1)?, founded(1)?];
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     command.args(["--port", &format!("{},{}", clusters[0].port(0), clusters[1].port(0))]);
     command.args("--timeout-ms 20000 bench --clients 4 --count 40".split(' '));
     let ended = run(command, b"")?;
-    ensure!(ended.status == 0, "{ended:?}");
+    ensure!(ended.status == 4 && ended.stderr.contains("different clusters"), "{ended:?}");
     let (first, second) = (kv(&clusters[0], 0, "scan")?, kv(&clusters[1], 0, "scan")?);
-    ensure!(first.stdout.is_empty() != second.stdout.is_empty(), "{first:?}, {second:?}");
+    ensure!(first.stdout.is_empty() && second.stdout.is_empty(), "{first:?}, {second:?}");
     Ok(())
 }

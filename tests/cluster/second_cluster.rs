@@ -1,13 +1,14 @@
 //! Members that restart with empty directories must not become a second cluster that takes writes.
 
 use std::fs;
+use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use rustix::process::Signal;
 
 use crate::cluster::{Cluster, list_of_others};
-use crate::setup::{CALM, kv, program, with_options};
+use crate::setup::{CALM, Ended, kv, program, run, stop, with_options};
 
 /// Bootstraps a cluster of the first `initial` nodes, writes `key`, and grows it to `nodes`. The first nodes list only
 /// each other in `--peers`.
@@ -88,4 +89,39 @@ fn node_with_join_does_not_bootstrap_although_no_cluster_dials_it() -> Result<()
     let since = Instant::now();
     cluster.start(0)?;
     check_waits(&mut cluster, 0, since, "--join forbids a bootstrap")
+}
+
+/// Runs `kv_client` with all three nodes as its endpoints, node 1 first.
+fn kv_with_all_endpoints(cluster: &Cluster, words: &str) -> Result<Ended> {
+    let endpoints = [0, 1, 2].map(|node| cluster.endpoint(node)).join(",");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
+    command.args(["--endpoints", &endpoints, "--timeout-ms", "20000"]).args(words.split(' '));
+    run(command, b"")
+}
+
+#[test]
+fn client_names_both_clusters_after_a_node_has_bootstrapped_during_a_partition() -> Result<()> {
+    let mut cluster = grown(1, 3)?;
+    unmount(&mut cluster, 0)?;
+    (1..3).try_for_each(|node| stop(&cluster, node))?;
+    cluster.start(0)?;
+    // The stopped nodes accept connections and never respond, which must not use up the timeout.
+    let put = kv_with_all_endpoints(&cluster, "put key second")?;
+    ensure!(put.status == 0, "{put:?}");
+    (1..3).try_for_each(|node| cluster.signal(node, Signal::CONT))?;
+
+    let id_at = |node| anyhow::Ok(cluster.status(node)?.cluster.map_err(anyhow::Error::msg)?.to_string());
+    let ids = [id_at(0)?, id_at(1)?];
+    let names_both = |ended: &Ended| ids.iter().all(|id| ended.stderr.contains(id));
+    let commands =
+        ["put key lost", "get key", "get key --stale", "member list", "snapshot", "bench --seconds 1"];
+    for words in commands {
+        let ended = kv_with_all_endpoints(&cluster, words)?;
+        ensure!(ended.status == 4 && ended.stdout.is_empty() && names_both(&ended), "{words}: {ended:?}");
+    }
+    let status = kv_with_all_endpoints(&cluster, "status")?;
+    ensure!(status.status == 1 && names_both(&status), "{status:?}");
+    ensure!(kv(&cluster, 0, "get key")?.text() == "second\n");
+    ensure!(kv(&cluster, 1, "get key")?.text() == "value\n");
+    Ok(())
 }

@@ -7,6 +7,7 @@ use std::thread;
 use std::time::Instant;
 
 use bytes::Bytes;
+use kvstore::client::session::ENDPOINT_CHECK_TIMEOUT;
 use kvstore::client::{Client, Comparison, Error, MemberChange, Options, Reply};
 use kvstore::storage::BackupError;
 use kvstore::types::NodeId;
@@ -106,6 +107,7 @@ impl Runner<'_> {
                 ended.map_err(|failure| members::explained(&mut self.client, failure, limit / 4))
             }
             Command::Bench(load) => {
+                self.check_one_cluster()?;
                 let all_answered = bench::run(load, &self.arguments.options(), self.arguments.json)?;
                 Ok(if all_answered { DONE } else { NO })
             }
@@ -125,6 +127,20 @@ impl Runner<'_> {
                 self.output.failure(&error.into());
                 Ok(NO)
             }
+        }
+    }
+
+    /// Fails if the endpoints belong to different clusters. For commands that make connections of their own; these report
+    /// all other errors themselves.
+    fn check_one_cluster(&mut self) -> Result<(), Error> {
+        let Options { endpoints, timeout, .. } = self.arguments.options();
+        if endpoints.len() == 1 {
+            return Ok(());
+        }
+        self.client.set_timeout(timeout.min(4 * ENDPOINT_CHECK_TIMEOUT));
+        match self.client.status() {
+            Err(error @ Error::DifferentClusters(_)) => Err(error),
+            _ => Ok(()),
         }
     }
 
@@ -199,6 +215,7 @@ impl Runner<'_> {
     /// One snapshot on each of the nodes that are named, whatever becomes of the others. The status is that of the first
     /// that failed.
     fn snapshots(&mut self) -> Result<u8, Failure> {
+        self.check_one_cluster()?;
         let options = self.arguments.options();
         let _progress = Progress::begin("kv_client", || "waiting for a snapshot".to_owned());
         let take = |endpoint: &String| {

@@ -124,7 +124,7 @@ impl<'a> ClusterView<'a> {
         let addresses: Vec<&str> = nodes.map(|node| node.address.as_str()).collect();
         let leader = newest_leader(self.statuses().filter(|status| is_of_it(status)));
         let leader = leader.map_or_else(|| "no leader".to_owned(), |leader| format!("node {leader} leads"));
-        format!("one at {} ({leader})", addresses.join(","))
+        format!("one at {} ({leader}) with id {cluster}", addresses.join(","))
     }
 
     /// What is wrong with a node.

@@ -3,9 +3,9 @@
 use rand::RngExt;
 
 use super::{
-    Action, Asked, BACKUP_PATIENCE, GIVE_UP, LAST_COPY, LEADER_PATIENCE, LEADER_PATIENCE_MAX, LinkId,
-    PARKED_PATIENCE, PAUSE_MAX, PAUSE_MIN, Pending, READ_PATIENCE, SPARE_PAUSE_MAX, Session, TAKEN_WITHIN,
-    TRANSFER_PATIENCE,
+    Action, Asked, BACKUP_PATIENCE, ENDPOINT_CHECK_TIMEOUT, GIVE_UP, LAST_COPY, LEADER_PATIENCE,
+    LEADER_PATIENCE_MAX, LinkId, PARKED_PATIENCE, PAUSE_MAX, PAUSE_MIN, Pending, READ_PATIENCE,
+    SPARE_PAUSE_MAX, Session, TAKEN_WITHIN, TRANSFER_PATIENCE,
 };
 use crate::client::attempts::{Attempt, NamedBy};
 use crate::client::error::{Error, Identity};
@@ -17,6 +17,9 @@ use crate::wire::client::{Request, RequestBody, Write};
 impl Session {
     /// The next step of the request under way.
     pub(super) fn ask(&mut self, now: Instant) -> Action {
+        if let Some(action) = self.check_endpoints(now) {
+            return action;
+        }
         let pending = self.pending_mut();
         if pending.must_rest(now) {
             return Action::Wait { until: pending.deadline };
@@ -56,6 +59,21 @@ impl Session {
                 }
             },
         }
+    }
+
+    /// Returns the next step of checking the endpoints that the cluster does not list, or `None` if the request may go on.
+    fn check_endpoints(&mut self, now: Instant) -> Option<Action> {
+        if let Some(error) = self.known.conflict() {
+            self.end_lost(error);
+            return Some(self.pull(now));
+        }
+        if let Some(index) = self.known.next_to_check() {
+            return Some(self.dial(index, now));
+        }
+        let since = self.known.checking_since()?;
+        let Pending { began, deadline, .. } = *self.pending_mut();
+        let until = since + ENDPOINT_CHECK_TIMEOUT.min(deadline.since(began) / 4);
+        (now < until).then_some(Action::Wait { until: until.min(deadline) })
     }
 
     /// Sends to a node, dials it, or waits for the dial that is under way.

@@ -8,6 +8,7 @@ use crate::types::{ClientId, ClientName, ClusterId, NodeId, Sequence, Term};
 use crate::wire::client::{Outcome, Refused};
 use crate::wire::hello::{Refusal, RefusalReason};
 
+mod endpoint_check;
 mod leader;
 mod nodes;
 mod outcomes;

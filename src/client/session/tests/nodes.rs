@@ -296,7 +296,7 @@ fn late_answer_of_a_node_that_named_no_cluster_is_ignored_once_another_has_named
     script.advance(500);
     script.pull();
     (script.cluster, script.leader) = (Some(1), Some(2));
-    script.welcome_of(B, &[B]);
+    script.welcome_of(B, &[A, B]);
     script.written(A, 99, false);
     assert!(script.pull().starts_with("close a, put b"));
     script.written(B, 11, false);
