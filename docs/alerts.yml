@@ -1,8 +1,41 @@
 # Alerts for Prometheus 2 and later: name this file under `rule_files`. What each figure is: docs/metrics.md.
 # The thresholds are for a cluster with the default timings; with longer heartbeats raise them in proportion.
+# The first two rules expect the scrape job to be named `kvstore`.
 groups:
   - name: kvstore
     rules:
+      # Dead nodes export no metrics, so no other rule fires when all are dead. This one also fires if the job has no targets.
+      - alert: KvstoreClusterDown
+        expr: absent(up{job="kvstore"} == 1)
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "No kvstore node responds to Prometheus"
+      - alert: KvstoreNodeDown
+        expr: up{job="kvstore"} == 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is down, unreachable or still loading its data directory"
+      - alert: KvstoreNoFailureTolerated
+        expr: max by (job) (kvstore_tolerated_failures) < 1 and max by (job) (kvstore_voters) > 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster cannot lose another voter: see kv_client member list"
+      - alert: KvstoreJoinStalled
+        expr: kvstore_is_joining == 1
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has been joining for 30 minutes: see its log and kv_client member list"
+      # A generous estimate. If the node has a memory limit, compare with that instead.
+      - alert: KvstoreMemoryHigh
+        expr: process_resident_memory_bytes > 3 * kvstore_data_bytes + 256 * kvstore_keys + 2 * 2^30
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} uses far more memory than its data needs"
       - alert: KvstoreNoLeader
         expr: kvstore_has_leader == 0
         for: 10s

@@ -6,13 +6,13 @@
 use std::fmt::{Display, Write};
 use std::sync::LazyLock;
 
-use super::pages::View;
-use super::process::processor_time;
+use super::pages::{View, is_joining};
+use super::process::{processor_time, resident_bytes};
 use crate::histogram::Histogram;
 use crate::net::Socket;
 use crate::storage::Disk;
 use crate::wire::client::{NodeStatus, RoleName};
-use crate::wire::entry::Member;
+use crate::wire::entry::{Configuration, Member};
 
 /// Prometheus 3 takes nothing that does not say what it is.
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -34,6 +34,7 @@ pub(super) fn text<D: Disk, S: Socket>(node: &View<'_, D, S>) -> String {
     let mut out = Text { text: String::with_capacity(USUAL_BYTES), name: String::new() };
     consensus(&mut out, node, &status);
     durations(&mut out, node);
+    quorum(&mut out, node);
     members(&mut out, node);
     storage(&mut out, node, &status);
     clients(&mut out, node);
@@ -55,6 +56,10 @@ pub(super) fn text<D: Disk, S: Socket>(node: &View<'_, D, S>) -> String {
     out.sample_of("version", &status.version, 1);
     let seconds = processor_time().as_secs_f64();
     out.single("counter", "process_cpu_seconds_total", "Processor time of this process.", seconds);
+    out.family("gauge", "process_resident_memory_bytes", "Resident memory of this process.");
+    if let Some(bytes) = resident_bytes() {
+        out.sample("", bytes);
+    }
     out.text
 }
 
@@ -89,6 +94,20 @@ fn durations<D: Disk, S: Socket>(out: &mut Text, node: &View<'_, D, S>) {
     out.family("histogram", "turn_duration_seconds", "Turns of the event loop.");
     out.histogram("", node.turns.durations());
     out.single("counter", "long_turns_total", "Turns that took longer than a heartbeat.", node.turns.long());
+}
+
+fn quorum<D: Disk, S: Socket>(out: &mut Text, node: &View<'_, D, S>) {
+    let (local, configuration) = (node.replica.raft().config().member, node.replica.configuration());
+    let voters: Vec<Member> = configuration.into_iter().flat_map(Configuration::voters).collect();
+    out.single("gauge", "voters", "Members that have a vote.", voters.len());
+    let help = "How many more voters may fail, as seen from this node; negative without a majority.";
+    out.family("gauge", "tolerated_failures", help);
+    if !voters.is_empty() {
+        let connected = voters.iter().filter(|voter| **voter == local || node.hears(**voter)).count();
+        out.sample("", connected as i64 - (voters.len() / 2 + 1) as i64);
+    }
+    let is_joining = configuration.is_none_or(|configuration| is_joining(configuration, local));
+    out.single("gauge", "is_joining", "Whether this node has yet to finish joining.", u8::from(is_joining));
 }
 
 fn members<D: Disk, S: Socket>(out: &mut Text, node: &View<'_, D, S>) {

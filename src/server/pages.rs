@@ -13,7 +13,7 @@ use crate::storage::Disk;
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
 use crate::wire::client::{NodeStatus, RoleName};
-use crate::wire::entry::Member;
+use crate::wire::entry::{Configuration, Goal, Member, MemberRole};
 use crate::wire::hello::MemberAddress;
 use crate::wire::peer::Message;
 
@@ -157,7 +157,7 @@ impl Pages {
 
     /// Why this node does not serve clients, if it does not.
     fn what_is_missing<D: Disk>(&self, replica: &Replica<D>) -> Option<&'static str> {
-        let log = replica.raft().log();
+        let (log, local) = (replica.raft().log(), replica.raft().config().member);
         let has_caught_up = match self.committed_then {
             Some(index) => log.applied() >= index,
             // It has led since its start: then by the first entry of its term it has applied all before.
@@ -168,6 +168,10 @@ impl Pages {
             () if replica.admission().is_none() => Some("not founded"),
             () if replica.leader().is_none() => Some("no leader"),
             () if !has_caught_up => Some("catching up"),
+            // Uncommitted configurations count too: stopping another node could still undo the promotion.
+            () if log.configurations().any(|configuration| is_joining(configuration, local)) => {
+                Some("joining")
+            }
             () => None,
         }
     }
@@ -180,6 +184,16 @@ impl Pages {
         };
         text.clone()
     }
+}
+
+/// Returns whether `member` has yet to take its place in `configuration`. A read-only member never gets a vote, so it does
+/// not wait for one. A replacement is joining until the node that it replaces is removed, which counts towards the
+/// majority until then.
+pub(super) fn is_joining(configuration: &Configuration, member: Member) -> bool {
+    let local = configuration.row(member.id).filter(|local| local.member() == Some(member));
+    let mut others = configuration.rows().iter().filter(|other| other.id != member.id);
+    local.is_none_or(|local| local.role == MemberRole::Joining)
+        || others.any(|other| other.goal == Some(Goal::ReplacedBy(member.id)))
 }
 
 fn leads<D: Disk>(replica: &Replica<D>) -> bool {
@@ -197,8 +211,8 @@ fn is_of_member(origin: &str, members: &[MemberAddress]) -> bool {
         .any(|member| member.address == address || is_local && port(&member.address) == port(address))
 }
 
-/// The answer to a probe.
-fn yes_or_no(why_not: Option<&str>) -> Answer {
+/// Returns the response to a probe: 200, or 503 with the reason.
+pub(super) fn yes_or_no(why_not: Option<&str>) -> Answer {
     why_not.map_or_else(
         || Answer::line("200 OK", "ok"),
         |why_not| Answer::line("503 Service Unavailable", why_not),
@@ -216,7 +230,7 @@ mod tests {
     use crate::storage::{FileDisk, Storage};
     use crate::types::{ClusterId, ClusterTime, Incarnation, NodeId, Term};
     use crate::wire::client::Response;
-    use crate::wire::entry::{Configuration, Entry, Member, Payload};
+    use crate::wire::entry::{Entry, MemberRow, Payload};
     use crate::wire::peer::{Admit, AppendEntries};
 
     const NOW: Instant = Instant::ZERO;
@@ -298,5 +312,47 @@ mod tests {
         }
         replica.begin_hand_over(NOW);
         assert_eq!(pages.what_is_missing(&replica), Some("leaving"));
+    }
+
+    #[test]
+    fn joining_node_is_ready_once_its_vote_and_the_removal_of_its_predecessor_are_committed() {
+        use MemberRole::{Joining, Reader, Voter};
+        let directory = TempDir::new().unwrap();
+        let (mut replica, mut pages) = (follower(&directory), Pages::default());
+        let leader = Member { id: NodeId(1), incarnation: Incarnation(1) };
+        let member = |id, role, goal| {
+            let (directory, address) = (Some(Incarnation(id)), format!("db{id}:1"));
+            MemberRow { id: NodeId(id), directory, address, role, goal, level: 1 }
+        };
+        let configuration = |role, has_predecessor: bool| {
+            let mut members = vec![member(1, Voter, None), member(2, role, None)];
+            members.extend(has_predecessor.then(|| member(3, Voter, Some(Goal::ReplacedBy(NodeId(2))))));
+            Configuration::new(ClusterId(1), 0, members).unwrap()
+        };
+        let admit = Admit { index: LogIndex(1), configuration: configuration(Joining, true) };
+        replica.on_message(NOW, leader, Message::Admit(admit));
+        let steps = [
+            (Some(configuration(Joining, true)), 1, Some("joining")),
+            (Some(configuration(Voter, true)), 2, Some("joining")),
+            (Some(configuration(Voter, false)), 2, Some("joining")),
+            (None, 3, None),
+        ];
+        for (last, (next, committed, expected)) in (0..).zip(steps) {
+            let payload = next.map_or(Payload::NoOp { leader: leader.id }, Payload::Configuration);
+            let message = Message::AppendEntries(AppendEntries {
+                term: Term(1),
+                prev_log_index: LogIndex(last),
+                prev_log_term: Term(last.min(1)),
+                entries: vec![Entry::new(LogIndex(last + 1), Term(1), ClusterTime::ZERO, payload)],
+                leader_commit: LogIndex(committed),
+            });
+            pages.on_message(&message);
+            replica.on_message(NOW, leader, message);
+            replica.process_ready(NOW, || NOW, &mut Nowhere).unwrap();
+            assert_eq!(pages.what_is_missing(&replica), expected, "after entry {}", last + 1);
+        }
+        let local = replica.raft().config().member;
+        assert!(is_joining(&configuration(Joining, false), local));
+        assert!(!is_joining(&configuration(Reader, false), local));
     }
 }

@@ -46,6 +46,13 @@ pub(super) fn processor_time() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
+/// Returns the resident memory of this process, or `None` if `/proc` is not mounted. The read never waits for a disk.
+pub(super) fn resident_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"))?;
+    kib.trim().parse::<u64>().ok()?.checked_mul(1024)
+}
+
 /// SIGHUP has two meanings: the terminal was closed, or the log file was moved away. Only a node that logs to a
 /// terminal was started to end with it; `nohup` and log files show that it was not.
 fn is_ended_by_hangup() -> bool {

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 
 use crate::cluster::{Cluster, PATIENCE, free_ports};
-use crate::setup::{eventually, founded, kv, prepared, prepared_with, run, stop};
+use crate::setup::{PATIENT, eventually, founded, kv, prepared, prepared_with, run, stop};
 
 const ALERTS: &str = include_str!("../../docs/alerts.yml");
 
@@ -194,6 +194,30 @@ fn metrics_are_those_of_the_table_and_counters_never_fall() -> Result<()> {
 }
 
 #[test]
+fn metrics_count_voters_and_the_failures_that_the_cluster_tolerates() -> Result<()> {
+    let mut cluster = prepared_with(3, &PATIENT)?;
+    let wait_for_quorum = |cluster: &Cluster, expected: [Option<f64>; 3]| {
+        eventually(&format!("voters, tolerated failures and joining are {expected:?}"), || {
+            let samples = Scrape::of(cluster, 0).ok()?.samples;
+            let names = ["kvstore_voters", "kvstore_tolerated_failures", "kvstore_is_joining"];
+            (names.map(|name| samples.get(name).copied()) == expected).then_some(())
+        })
+    };
+    cluster.start(0)?;
+    wait_for_quorum(&cluster, [Some(0.0), None, Some(1.0)])?;
+    cluster.start(1)?;
+    cluster.start(2)?;
+    wait_for_quorum(&cluster, [3.0, 1.0, 0.0].map(Some))?;
+    for (node, tolerated) in [(1, 0.0), (2, -1.0)] {
+        cluster.signal(node, Signal::KILL)?;
+        wait_for_quorum(&cluster, [3.0, tolerated, 0.0].map(Some))?;
+    }
+    let resident = Scrape::of(&cluster, 0)?.samples["process_resident_memory_bytes"];
+    ensure!((1e6..1e9).contains(&resident), "{resident} bytes are resident");
+    Ok(())
+}
+
+#[test]
 fn alerts_name_only_metrics_that_exist() -> Result<()> {
     let table = include_str!("../../docs/metrics.md");
     let is_part = |sign: char| sign.is_ascii_lowercase() || sign == '_';
@@ -208,8 +232,10 @@ fn alerts_name_only_metrics_that_exist() -> Result<()> {
 
 #[test]
 fn each_alert_fires_when_what_it_watches_goes_wrong() -> Result<()> {
-    let all = format!("value: {} }}", ALERTS.matches("- alert: ").count());
-    ensure!(include_str!("alerts.yml").contains(&all), "alerts.yml expects others than there are");
+    for alert in ALERTS.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
+        let expectation = format!("alertname=\"{alert}\"");
+        ensure!(include_str!("alerts.yml").contains(&expectation), "no case expects {alert} to fire");
+    }
     promtool(&["test", "rules", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/alerts.yml")], "")
 }
 

@@ -10,6 +10,7 @@ use rustix::process::Signal;
 
 use crate::cluster::{Cluster, free_ports, list_of_others};
 use crate::full_disk::SmallDisk;
+use crate::http::page;
 use crate::inspect::inspect;
 use crate::setup::{CALM, Ended, eventually, kv, program, run, stop, voters, with_options};
 use crate::writers::{Writers, check_nothing_is_lost};
@@ -69,6 +70,21 @@ fn node_that_waits_for_its_invitation_gets_all_data_and_its_vote_under_load() ->
     check_nothing_is_lost(&cluster, 3, &written)?;
     let again = change(&cluster, 0, "add 4")?;
     ensure!(again.text().contains("it is so already"), "{again:?}");
+    Ok(())
+}
+
+#[test]
+fn rollout_may_stop_the_next_node_once_a_replacement_is_ready() -> Result<()> {
+    let mut cluster = founded_of(3, 4)?;
+    kill(&mut cluster, 2)?;
+    change(&cluster, 0, "replace 3 4")?;
+    cluster.start(3)?;
+    eventually("the replacement is ready", || {
+        (page(cluster.port(3), "/readyz").ok()?.0 == 200).then_some(())
+    })?;
+    kill(&mut cluster, 1)?;
+    let put = kv(&cluster, 0, "put key value")?;
+    ensure!(put.status == 0, "{put:?}");
     Ok(())
 }
 

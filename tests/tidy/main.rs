@@ -86,7 +86,13 @@ struct Place {
 }
 
 const CLOCKS: &[&str] = &["src/time.rs", "src/client/", "src/bin/"];
-const FILES: &[&str] = &["src/storage/disk.rs", "src/storage/disk/", "src/tls/credential.rs", "src/bin/"];
+const FILES: &[&str] = &[
+    "src/storage/disk.rs",
+    "src/storage/disk/",
+    "src/tls/credential.rs",
+    "src/server/process.rs",
+    "src/bin/",
+];
 const POLL: &[&str] = &["src/net/tcp.rs", "src/server/mod.rs", "src/bin/"];
 const SOCKETS: &[&str] = &["src/wire/address.rs", "src/net/", "src/server/", "src/client/", "src/bin/"];
 const THREADS: &[&str] = &["src/worker.rs", "src/storage/disk/", "src/client/", "src/bin/"];
