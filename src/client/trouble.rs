@@ -13,7 +13,7 @@ pub struct Trouble {
     pub(super) why: String,
     /// One end does not accept what the other has shown of itself: that needs somebody who acts, and no more dials.
     pub(super) is_barred: bool,
-    /// Nobody listens there, or the name leads nowhere: whoever only wants to know how the node is has the answer.
+    /// The connection was refused, the node is still loading, or the name does not resolve. A status request does not retry.
     pub(super) is_refused: bool,
 }
 
@@ -42,7 +42,9 @@ impl From<&io::Error> for Trouble {
         };
         let refusal = error.get_ref().and_then(|inner| inner.downcast_ref::<Refusal>());
         let is_stranger = refusal.is_some_and(|refusal| refusal.reason == RefusalReason::Certificate);
-        let is_refused = matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);
+        let is_loading = refusal.is_some_and(|refusal| refusal.reason == RefusalReason::Loading);
+        let is_refused =
+            is_loading || matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);
         Self { why, is_barred: is_stranger || tls_error(error).is_some(), is_refused }
     }
 }

@@ -42,12 +42,12 @@ pub struct TcpDriver {
     side: Option<TcpListener>,
 }
 
-/// A port that this process has taken. Nobody is accepted on it yet: dials are refused.
+/// A listening socket that is not registered with a poll yet.
 #[derive(Debug)]
 pub struct Port(socket2::Socket);
 
 impl Port {
-    /// Takes the port of `address`.
+    /// Listens on `address`.
     ///
     /// # Errors
     /// The address is taken (`AddrInUse`) or is not this machine's (`AddrNotAvailable`), or may
@@ -58,29 +58,53 @@ impl Port {
         // A restarted node takes its port back though old connections still linger on it.
         socket.set_reuse_address(true)?;
         socket.bind(&address.into())?;
+        socket.listen(BACKLOG)?;
         Ok(Self(socket))
+    }
+
+    /// Returns a second descriptor for the same socket.
+    ///
+    /// # Errors
+    /// The process cannot open another file.
+    pub fn try_clone(&self) -> io::Result<Self> {
+        self.0.try_clone().map(Self)
+    }
+
+    /// Accepts a connection without registering it with a poll.
+    ///
+    /// # Errors
+    /// `WouldBlock` if no connection is waiting.
+    pub fn accept(&self) -> io::Result<TcpSocket> {
+        let (socket, _) = self.0.accept()?;
+        socket.set_nonblocking(true)?;
+        socket.set_tcp_nodelay(true)?;
+        Ok(std::net::TcpStream::from(socket).into())
+    }
+}
+
+impl AsFd for Port {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
     }
 }
 
 impl TcpDriver {
-    /// Listens on a port.
+    /// Registers the main listener.
     ///
     /// # Errors
-    /// Somebody else, who took it at the same time, listens there already (`AddrInUse`).
+    /// The poll rejects the registration.
     pub fn listen(registry: Registry, Port(socket): Port) -> io::Result<Self> {
-        socket.listen(BACKLOG)?;
         let above = above_connections(&socket).map_or(socket, socket2::Socket::from);
         let mut listener = TcpListener::from_std(above.into());
         registry.register(&mut listener, LISTENER, Interest::READABLE)?;
         Ok(Self { registry, listener, side: None })
     }
 
-    /// Listens at a side door, too.
+    /// Registers the listener of `--http`.
     ///
     /// # Errors
     /// As [`TcpDriver::listen`].
     pub fn listen_at_side(&mut self, Port(socket): Port) -> io::Result<()> {
-        socket.listen(BACKLOG)?;
         let mut listener = TcpListener::from_std(socket.into());
         self.registry.register(&mut listener, SIDE_LISTENER, Interest::READABLE)?;
         self.side = Some(listener);
@@ -401,17 +425,6 @@ mod tests {
     fn address_that_is_taken_says_so() {
         let this = Loop::new();
         assert_eq!(Port::take(this.address).unwrap_err().kind(), ErrorKind::AddrInUse);
-    }
-
-    #[test]
-    fn port_that_is_taken_refuses_dials_until_it_is_listened_on() {
-        // An address of its own, which no other test listens on meanwhile.
-        let address = SocketAddr::from(([127, 0, 0, 7], free_address().port()));
-        let port = Port::take(address).unwrap();
-        assert_eq!(StdStream::connect(address).unwrap_err().kind(), ErrorKind::ConnectionRefused);
-        let poll = Poll::new().unwrap();
-        let _driver = TcpDriver::listen(poll.registry().try_clone().unwrap(), port).unwrap();
-        StdStream::connect(address).unwrap();
     }
 
     #[test]

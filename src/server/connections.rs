@@ -173,8 +173,7 @@ impl<S: Socket> Connections<S> {
             // Whoever comes in at the address of `--http` has no certificate, and gets figures only.
             return Ok(true);
         } else if http::is_first_byte(first) {
-            let answer = http::Answer::line("400 Bad Request", "this node speaks TLS only: ask https://");
-            answer.encode(http::LAST, stream.output());
+            http::Answer::tls_only().encode(http::LAST, stream.output());
             self.dismiss(id);
             return Ok(false);
         } else {

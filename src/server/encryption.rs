@@ -16,7 +16,7 @@ use crate::wire::hello::{Refusal, RefusalReason};
 pub(super) const PUT_OUT_PER_TURN: usize = 64;
 
 /// What connections may speak.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Encryption {
     /// What this node shows of itself. Without it there is no TLS.
     credential: Option<Credential>,

@@ -126,6 +126,11 @@ impl Answer {
         Self { status, content_type: "text/plain; charset=utf-8", body, reader: None }
     }
 
+    /// Returns the response to a plain-text request on a port that requires TLS.
+    pub(super) fn tls_only() -> Self {
+        Self::line("400 Bad Request", "this node speaks TLS only: ask https://")
+    }
+
     /// The step from which on events follow, if they do.
     pub(super) fn first_step(&self) -> Option<u64> {
         match self.body {
@@ -137,11 +142,13 @@ impl Answer {
     /// Appends the answer as it leaves.
     pub(super) fn encode(&self, manner: Manner, out: &mut Writer) {
         let Self { status, content_type, body, reader } = self;
-        let (body, length) = match body {
+        let is_stream = matches!(body, Body::Events(_));
+        let (body, framing) = match body {
             Body::Whole(body) => (body.as_ref(), format!("Content-Length: {}\r\n", body.len())),
-            Body::Events(_) => (RECONNECT, String::new()),
+            // Without this header nginx holds events back until its buffer is full.
+            Body::Events(_) => (RECONNECT, "X-Accel-Buffering: no\r\n".to_owned()),
         };
-        let is_last = manner.then != Then::GoOn || length.is_empty();
+        let is_last = manner.then != Then::GoOn || is_stream;
         let connection = if is_last { "Connection: close\r\n" } else { "" };
         let reader = reader.as_ref().map(|reader| {
             // A page in plain text may be anybody's: it gets nothing by the certificate of whoever looks at it.
@@ -150,7 +157,7 @@ impl Answer {
             format!("Access-Control-Allow-Origin: {reader}\r\n{credentials}")
         });
         let head = format!(
-            "HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\n{length}Allow: GET, HEAD\r\n\
+            "HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\n{framing}Allow: GET, HEAD\r\n\
              Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n{}{connection}\r\n",
             reader.unwrap_or_default()
         );

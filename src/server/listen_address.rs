@@ -5,8 +5,10 @@ use std::net::SocketAddr;
 
 use super::StartError;
 use super::config::Config;
+use super::connection_limits::Limits;
+use super::loading::LoadingResponder;
 use super::message_bus::Encryption;
-use crate::net::{Port, resolve};
+use crate::net::{self, Door, Port, resolve};
 use crate::tls::CredentialFiles;
 
 /// Ports that this process has taken: the node's own, and perhaps one for HTTP alone. With what it shows of itself there.
@@ -17,10 +19,11 @@ pub struct Ports {
     pub(super) encryption: Encryption,
     /// To be read again.
     pub(super) files: Option<CredentialFiles>,
+    /// Serves both ports until the event loop takes over.
+    pub(super) responder: LoadingResponder,
 }
 
-/// Takes the ports, which are this process' from then on. Nobody is accepted on it before the node has recovered:
-/// until then dials are refused as before, and others know that no process of this node is alive.
+/// Listens on the node's ports. Until the server opens, they respond to probes and reject clients and other nodes.
 ///
 /// A start does this before it opens its directory, so that one that fails for the command line's sake
 /// leaves no directory behind.
@@ -31,7 +34,13 @@ pub fn take_ports(config: &Config) -> Result<Ports, StartError> {
     let (encryption, files) = encryption(config)?;
     let main = take(&config.listen)?;
     let side = config.http.as_deref().map(take).transpose()?;
-    Ok(Ports { main, side, encryption, files })
+    let mut listeners = vec![(Door::Main, main.try_clone()?)];
+    if let Some(side) = &side {
+        listeners.push((Door::Side, side.try_clone()?));
+    }
+    let limits = Limits::for_descriptors(net::raise_descriptor_limit(), config.peers.len());
+    let responder = LoadingResponder::start(listeners, encryption.clone(), limits.unknown)?;
+    Ok(Ports { main, side, encryption, files, responder })
 }
 
 /// Reads what this node shows of itself, if it has that.

@@ -17,6 +17,7 @@
 //!
 //! There is no poll here: readiness and time are handed in, by the server's loop or by a simulator.
 
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
 use super::clients::Clients;
@@ -40,7 +41,7 @@ use crate::types::LogIndex;
 use crate::wire::client::{Bound, Response, SecurityStatus};
 use crate::wire::entry::{Member, Reached};
 use crate::wire::frame::{self, Frame, FrameKind, HEADER_BYTES};
-use crate::wire::hello::{Refusal, Welcome};
+use crate::wire::hello::{Refusal, RefusalReason, Welcome};
 use crate::wire::peer::Message;
 use crate::wire::{MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_PEER_FRAME_BYTES};
 
@@ -406,6 +407,11 @@ impl<S: Socket> MessageBus<S> {
             (&Party::Dialled(entry), FrameKind::PeerHello) => {
                 links.on_hello(connections, id, Some(entry), payload)?
             }
+            // This proves what a refused connection proves: the process that had this address before is dead.
+            (Party::Dialled(_) | Party::Inquiring(_), FrameKind::Refusal) if is_loading(&payload) => {
+                let error = io::Error::new(ErrorKind::ConnectionRefused, "it is loading its data directory");
+                self.end(id, CloseCause::Io(error));
+            }
             (Party::Dialled(_) | Party::Peer, FrameKind::Refusal) => {
                 links.on_refusal(connections, id, payload)
             }
@@ -464,6 +470,11 @@ impl<S: Socket> MessageBus<S> {
             None => {}
         }
     }
+}
+
+/// Returns whether a rejection frame comes from a node that is still loading.
+fn is_loading(rejection: &[u8]) -> bool {
+    rejection.first() == Some(&(RefusalReason::Loading as u8))
 }
 
 impl<S: Socket> Transport for MessageBus<S> {

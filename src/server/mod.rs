@@ -15,8 +15,8 @@
 //!   looking up host names, is done by threads that wake the poll when they are done.
 //!
 //! Below the loop, [`node`] joins the replica and the connections; [`message_bus`] has the map of the modules that serve
-//! those. None of them knows mio or a clock. `listen_address` takes the port before anything is written. Who asks over HTTP
-//! is shown `pages`, with `metrics` on one of them.
+//! those. None of them knows mio or a clock. `listen_address` takes the port before anything is written, and `loading`
+//! serves it until the loop starts. HTTP clients are shown `pages`, one of which has the `metrics`.
 
 mod addresses;
 mod clients;
@@ -33,6 +33,7 @@ mod http_connections;
 mod hub;
 mod links;
 mod listen_address;
+mod loading;
 pub mod message_bus;
 mod metrics;
 pub mod node;
@@ -52,7 +53,7 @@ use std::io;
 use std::sync::Arc;
 
 use log::{info, warn};
-use mio::{Events, Interest, Poll, Registry, Token, Waker};
+use mio::{Events, Interest, Poll, Token, Waker};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use signal_hook_mio::v1_0::Signals;
@@ -68,7 +69,7 @@ use self::peers::{Identity, Peers};
 pub use self::process::prepare_process;
 use self::renewal::Renewal;
 use self::steps::Steps;
-use crate::net::{self, ConnectionId, Door, Names, Port, TcpDriver, TcpSocket};
+use crate::net::{self, ConnectionId, Door, Names, TcpDriver, TcpSocket};
 use crate::raft;
 use crate::replica::{self, Replica, Transport};
 use crate::storage::{Disk, Recovered, Storage};
@@ -134,11 +135,15 @@ impl<D: Disk> Server<D> {
         storage.start_workers(&world.wake)?;
         let replica =
             Replica::new(replica_options(config, random.random()), storage, recovered, || clock.now())?;
+        drop(ports.responder);
         let now = clock.now();
         peers::warn_of_list(&config.peers, replica.configuration());
         let entries = config.peers.clone();
         let registry = world.poll.registry().try_clone()?;
-        let driver = listen(config, ports.main, ports.side, registry)?;
+        let mut driver = TcpDriver::listen(registry, ports.main)?;
+        if let Some(side) = ports.side {
+            driver.listen_at_side(side)?;
+        }
         let limits = Limits::for_descriptors(descriptors, entries.len());
         let last_index = replica.durable_index();
         let advertise = config.advertise.clone();
@@ -268,21 +273,6 @@ impl World {
 /// The time as certificates have it, in seconds since 1970.
 fn unix_seconds(clock: &Clock, now: Instant) -> i64 {
     0_i64.saturating_add_unsigned((clock.unix_origin() + now.since(Instant::ZERO)).as_secs())
-}
-
-/// Listens on the ports that were taken.
-fn listen(
-    config: &Config,
-    main: Port,
-    side: Option<Port>,
-    registry: Registry,
-) -> Result<TcpDriver, StartError> {
-    let mut driver =
-        TcpDriver::listen(registry, main).map_err(|cause| StartError::of_port(&config.listen, cause))?;
-    if let Some((port, address)) = side.zip(config.http.as_deref()) {
-        driver.listen_at_side(port).map_err(|cause| StartError::of_port(address, cause))?;
-    }
-    Ok(driver)
 }
 
 fn replica_options(config: &Config, seed: u64) -> replica::Options {

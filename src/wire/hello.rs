@@ -190,11 +190,13 @@ pub enum RefusalReason {
     Level = 13,
     /// The other end has no certificate, or not the right one.
     Certificate = 14,
+    /// The sender is loading its data directory, and has processed nothing from this connection.
+    Loading = 15,
 }
 
 impl RefusalReason {
     /// All of them.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Malformed,
         Self::FrameTooLarge,
         Self::WrongCluster,
@@ -208,6 +210,7 @@ impl RefusalReason {
         Self::Early,
         Self::Level,
         Self::Certificate,
+        Self::Loading,
     ];
 }
 

@@ -9,6 +9,7 @@ use rustix::process::{Signal, geteuid};
 use serde_json::{Value, json};
 
 use crate::cluster::{PATIENCE, free_ports};
+use crate::config_examples::start_nginx;
 use crate::http::read_answer;
 use crate::rights::{door, secured};
 use crate::setup::{Ending, eventually, founded, stop};
@@ -206,4 +207,16 @@ fn view_through_a_door_hears_every_node_of_a_cluster_that_speaks_tls() -> Result
     )?;
     let open = "return more.filter((source) => source.readyState === EventSource.OPEN).length";
     eventually("news in four windows", || (browser.run(open).ok()? == 9).then_some(()))
+}
+
+#[test]
+fn view_behind_the_documented_nginx_proxy_gets_events_from_every_node() -> Result<()> {
+    let Some(browser) = Browser::open("view_behind_the_documented_nginx_proxy")? else { return Ok(()) };
+    let (cluster, files) = secured(3)?;
+    let Some((_nginx, port)) = start_nginx(&cluster, files.path())? else { return Ok(()) };
+    browser.visit(&format!("http://127.0.0.1:{}/kvstore/", port.number()))?;
+    browser.wait_for("Node 1 leads term 1. 3 of 3 nodes are connected; one may fail.")?;
+    let heard =
+        "return [...feeds.values()].filter((feed) => feed.isFresh).map((feed) => feed.state.node).sort()";
+    eventually("events from all three nodes", || (browser.run(heard).ok()? == json!([1, 2, 3])).then_some(()))
 }

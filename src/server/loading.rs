@@ -1,0 +1,185 @@
+//! Serves a node's ports while it loads its data directory, which can take minutes.
+//!
+//! `/livez` responds with 200, so that a liveness probe does not kill the node, and every other page with 503. Clients and
+//! other nodes are rejected with [`RefusalReason::Loading`], which they treat like a refused connection: a client moves on
+//! to the next node, and a follower knows that the previous process at this address is dead.
+//!
+//! The main thread is busy loading, so a worker does this. It shares no state with the event loop.
+
+use std::collections::VecDeque;
+use std::io::{self, Read};
+use std::net::Shutdown;
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+
+use log::warn;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+
+use super::connections::HANDSHAKE_TIMEOUT;
+use super::encryption::Encryption;
+use super::http::{self, Answer, Entrance, MAX_HEAD_BYTES, Manner, Page, Then};
+use super::pages::yes_or_no;
+use crate::net::{Door, Port, Readiness, Socket, Stream, TcpSocket};
+use crate::time::{Clock, Instant};
+use crate::tls;
+use crate::wire::frame::{self, FrameKind};
+use crate::wire::hello::{Refusal, RefusalReason};
+use crate::worker::Worker;
+
+/// Serves the ports until it is dropped. After the drop the worker accepts no connection and holds no listener, but it
+/// still responds on the connections that it has accepted.
+#[derive(Debug)]
+pub(super) struct LoadingResponder {
+    /// Shutting this down stops the worker, which confirms by closing the other end.
+    stop: UnixStream,
+}
+
+impl LoadingResponder {
+    /// Starts serving `listeners`, with at most `max_connections` open at a time.
+    ///
+    /// # Errors
+    /// The process cannot open another file or start another thread.
+    pub(super) fn start(
+        listeners: Vec<(Door, Port)>,
+        encryption: Encryption,
+        max_connections: usize,
+    ) -> io::Result<Self> {
+        let (stop, stopped) = UnixStream::pair()?;
+        let serve = |responder: Responder| {
+            if let Err(error) = responder.run() {
+                warn!("cannot respond to probes until the data directory is loaded: {error}");
+            }
+        };
+        let (stop_signal, connections) = (Some(stopped), VecDeque::new());
+        let responder = Responder { listeners, stop_signal, encryption, connections, max_connections };
+        let submitted = Worker::start("loading", 1, serve, || ())?.submit(responder);
+        assert!(submitted.is_ok(), "a new worker accepts one job");
+        Ok(Self { stop })
+    }
+}
+
+impl Drop for LoadingResponder {
+    fn drop(&mut self) {
+        // An error means that the worker has already closed its end.
+        _ = self.stop.shutdown(Shutdown::Write);
+        _ = self.stop.read_to_end(&mut Vec::new());
+    }
+}
+
+/// The worker's state.
+///
+/// Invariant: `connections` is ordered by deadline.
+struct Responder {
+    listeners: Vec<(Door, Port)>,
+    /// Becomes readable when loading is over. Declared after `listeners`, because it must be closed after them.
+    stop_signal: Option<UnixStream>,
+    encryption: Encryption,
+    connections: VecDeque<EarlyConnection>,
+    max_connections: usize,
+}
+
+impl Responder {
+    fn run(mut self) -> io::Result<()> {
+        let clock = Clock::start();
+        while self.stop_signal.is_some() || !self.connections.is_empty() {
+            if self.wait(clock.now())? {
+                self.listeners.clear();
+                self.stop_signal = None;
+            }
+            let now = clock.now();
+            self.accept(now);
+            // A connection that fails is closed; the reason is of no use before the node runs.
+            self.connections.retain_mut(|connection| {
+                connection.serve(&self.encryption).unwrap_or(false) && now < connection.deadline
+            });
+        }
+        Ok(())
+    }
+
+    /// Waits for a socket or the next deadline. Returns whether the stop signal has arrived.
+    fn wait(&self, now: Instant) -> io::Result<bool> {
+        let listeners = self.listeners.iter().map(|(_, port)| port.as_fd());
+        let readers = self.stop_signal.iter().map(AsFd::as_fd).chain(listeners);
+        let mut files: Vec<_> = readers.map(|file| PollFd::from_borrowed_fd(file, PollFlags::IN)).collect();
+        files.extend(self.connections.iter().map(|EarlyConnection { stream, .. }| {
+            let output = if stream.has_output() { PollFlags::OUT } else { PollFlags::empty() };
+            PollFd::new(stream.socket(), PollFlags::IN | output)
+        }));
+        let timeout = self.connections.front().map(|oldest| oldest.deadline.since(now));
+        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
+        match poll(&mut files, timeout.as_ref()) {
+            Ok(_) | Err(Errno::INTR) => Ok(self.stop_signal.is_some() && !files[0].revents().is_empty()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Accepts at most one connection per listener. At the limit, closes the oldest connection.
+    fn accept(&mut self, now: Instant) {
+        for (door, port) in &self.listeners {
+            let Ok(socket) = port.accept() else { continue };
+            if self.connections.len() >= self.max_connections {
+                self.connections.pop_front();
+            }
+            let (stream, deadline) = (Stream::connected(socket), now + HANDSHAKE_TIMEOUT);
+            self.connections.push_back(EarlyConnection { stream, door: *door, deadline, responded: None });
+        }
+    }
+}
+
+/// A connection that was accepted during loading. It gets one response.
+struct EarlyConnection {
+    stream: Stream<TcpSocket>,
+    door: Door,
+    deadline: Instant,
+    /// What follows the response, once that is queued.
+    responded: Option<Then>,
+}
+
+impl EarlyConnection {
+    /// Reads once and writes what it can. Returns whether the connection stays open.
+    fn serve(&mut self, encryption: &Encryption) -> io::Result<bool> {
+        self.stream.on_event(Readiness { readable: true, writable: true, ..Readiness::default() });
+        self.stream.read(&mut [0; MAX_HEAD_BYTES])?;
+        if self.responded.is_some() {
+            self.stream.input.clear();
+        } else {
+            if self.stream.tls().is_none()
+                && self.stream.input.first() == Some(&tls::FIRST_BYTE)
+                && let Some(tls) = encryption.accept()
+            {
+                self.stream.secure(tls)?;
+            }
+            self.stream.answer_hello()?;
+            self.responded = self.respond(encryption);
+        }
+        self.stream.flush()?;
+        Ok(self.responded != Some(Then::Close) || self.stream.has_output())
+    }
+
+    /// Queues the response if enough of the request has arrived, and returns what follows it.
+    fn respond(&mut self, encryption: &Encryption) -> Option<Then> {
+        let stream = &mut self.stream;
+        let (is_main, is_plain) = (self.door == Door::Main, stream.tls().is_none());
+        if !http::is_first_byte(*stream.input.first()?) && is_main {
+            let rejection = Refusal::new(RefusalReason::Loading, "the node is loading its data directory");
+            frame::encode(FrameKind::Refusal, stream.output(), |out| rejection.encode(out));
+            return Some(Then::Refuse);
+        }
+        if is_main && is_plain && encryption.refuses_plain() {
+            Answer::tls_only().encode(http::LAST, stream.output());
+            return Some(Then::Refuse);
+        }
+        let is_loopback = is_plain && stream.socket().is_at_loopback();
+        // No page has content yet, so no certificate is needed.
+        let request =
+            http::cut(&mut stream.input, Entrance { door: self.door, is_loopback, stranger: None })?;
+        let response = match request.page {
+            Ok(page) => yes_or_no((page != Page::Alive).then_some("loading")),
+            Err(rejection) => rejection,
+        };
+        let then = if request.manner.then == Then::Refuse { Then::Refuse } else { Then::Close };
+        response.encode(Manner { then, ..request.manner }, stream.output());
+        Some(then)
+    }
+}
