@@ -5,8 +5,11 @@
 //! certificate names is told by [`Tls::peer`]; what that one may do is decided elsewhere.
 
 mod certificate;
+mod chain;
 mod credential;
+mod pem;
 mod records;
+mod rejection;
 mod revoked;
 mod verifier;
 
@@ -15,13 +18,15 @@ use std::io::{self, BufRead, Write};
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{ServerName, UnixTime};
 use rustls::server::{Accepted, AcceptedAlert, Acceptor, ServerConfig};
 use rustls::{AlertDescription, ClientConfig, ClientConnection, Connection, InvalidMessage, IoState};
 use thiserror::Error;
 
 pub use self::certificate::{Certificate, CertificateError, NOTICE_SECONDS, day};
-pub use self::credential::{Credential, CredentialError, CredentialFiles};
+use self::chain::Chain;
+pub use self::credential::{Credential, CredentialError, CredentialFiles, Expiry};
+pub use self::pem::PemError;
 pub use self::records::MAX_RECORD_BYTES;
 use self::records::Records;
 pub use self::revoked::Revoked;
@@ -41,7 +46,7 @@ pub enum TlsError {
     Certificate(String),
     /// The other end does not accept this one's.
     #[error("{0}")]
-    Refused(&'static str),
+    Refused(String),
     /// What arrives is no TLS.
     #[error(
         "it does not speak TLS there: start the node with --tls, or use neither --tls nor KVSTORE_TLS here"
@@ -58,7 +63,7 @@ pub enum TlsError {
 impl From<rustls::Error> for TlsError {
     fn from(error: rustls::Error) -> Self {
         match error {
-            rustls::Error::AlertReceived(alert) => Self::Refused(in_words(alert)),
+            rustls::Error::AlertReceived(alert) => Self::Refused(in_words(alert).to_owned()),
             rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => Self::Plain,
             rustls::Error::InvalidCertificate(error) => Self::Certificate(verifier::take_reason(&error)),
             rustls::Error::PeerIncompatible(why) => Self::Incompatible(why),
@@ -76,15 +81,14 @@ fn node_name() -> ServerName<'static> {
 fn in_words(alert: AlertDescription) -> &'static str {
     match alert {
         AlertDescription::CertificateExpired => {
-            "it says that this certificate has expired, or is not valid yet by its clock: renew it (`kvstore certs \
-             renew`), or set the clocks"
+            "it says that a certificate has expired, or is not valid yet by its clock"
         }
         AlertDescription::UnknownCA => {
             "it does not know the authority that signed this certificate: take one that was made for this cluster"
         }
         AlertDescription::DecryptError => {
-            "it does not know the authority that signed this certificate, or the way in which it was signed: take one \
-             that was made for this cluster; its log says more"
+            "it does not know the authority that signed this certificate, or the way in which it was signed, or the \
+             private key does not match: its log says which"
         }
         AlertDescription::UnsupportedCertificate => {
             "it takes this certificate for no such purpose: whoever dials needs clientAuth in its extended key usage, and \
@@ -103,6 +107,38 @@ fn in_words(alert: AlertDescription) -> &'static str {
     }
 }
 
+/// What the local end presents. An alert is a single byte, so the details of an error must come from here.
+#[derive(Debug)]
+struct Local {
+    chain: Arc<Chain>,
+    /// Why newer files are not in use, if they are not.
+    reload_error: Option<Arc<str>>,
+}
+
+impl Local {
+    /// Returns which local certificate `alert` is about, or `None` if it is not about a certificate.
+    fn explain(&self, alert: AlertDescription) -> Option<String> {
+        let leaf = self.chain.leaf();
+        let details = match alert {
+            AlertDescription::CertificateExpired => {
+                self.chain.explain_expiry_alert(rejection::seconds(UnixTime::now()))
+            }
+            AlertDescription::UnknownCA
+            | AlertDescription::DecryptError
+            | AlertDescription::UnsupportedCertificate
+            | AlertDescription::CertificateRevoked
+            | AlertDescription::AccessDenied
+            | AlertDescription::BadCertificate
+            | AlertDescription::CertificateUnknown => {
+                format!("this is {leaf}, serial {}, issued by {:?}", leaf.serial, leaf.issuer)
+            }
+            _ => return None,
+        };
+        let reload = self.reload_error.as_ref().map(|error| format!("; {error}")).unwrap_or_default();
+        Some(format!("{} ({details}){reload}", in_words(alert)))
+    }
+}
+
 /// One end of a connection.
 #[derive(Debug)]
 pub struct Tls {
@@ -112,6 +148,7 @@ pub struct Tls {
     has_ended: bool,
     says_it_is_a_node: bool,
     records: Records,
+    local: Option<Local>,
 }
 
 enum State {
@@ -127,7 +164,27 @@ enum State {
 
 impl Tls {
     fn new(state: State) -> Self {
-        Self { state, peer: None, has_ended: false, says_it_is_a_node: false, records: Records::default() }
+        Self {
+            state,
+            peer: None,
+            has_ended: false,
+            says_it_is_a_node: false,
+            records: Records::default(),
+            local: None,
+        }
+    }
+
+    fn presenting(self, local: Local) -> Self {
+        Self { local: Some(local), ..self }
+    }
+
+    /// Converts an error of `rustls`, naming the local certificate if the other end has rejected it.
+    fn explain(&self, error: rustls::Error) -> TlsError {
+        let explained = match (&error, &self.local) {
+            (rustls::Error::AlertReceived(alert), Some(local)) => local.explain(*alert),
+            _ => None,
+        };
+        explained.map_or_else(|| error.into(), TlsError::Refused)
     }
 
     fn dial(config: &Arc<ClientConfig>, protocols: Vec<Vec<u8>>) -> Self {
@@ -181,7 +238,7 @@ impl Tls {
                             let mut alert = Vec::new();
                             write(connection, &mut alert);
                             self.state = State::Failed(alert);
-                            return Err(error.into());
+                            return Err(self.explain(error));
                         }
                     }
                 }

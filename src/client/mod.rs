@@ -194,8 +194,8 @@ impl Client {
         self.timeout = timeout;
     }
 
-    /// Shows this credential from the next connection on: a program may run for longer than its certificate is valid.
-    /// Connections that stand go on as they are.
+    /// Uses `credential` for new connections. Open connections stay open. A credential from [`Credential::read`] reloads
+    /// its files for each new connection, so a renewal in place does not need this call.
     pub fn set_tls(&mut self, credential: Credential) {
         self.connections.tls = Some(credential);
     }

@@ -51,10 +51,11 @@ impl Encryption {
 
     /// What `status` tells of it.
     pub(super) fn status(&self) -> SecurityStatus {
-        let expires = self.credential.as_ref().map(Credential::expires);
+        let expiry = self.credential.as_ref().map(Credential::expiry);
         SecurityStatus {
             insecure: self.is_exposed,
-            certificate_expires: expires.map(|expires| expires.try_into().unwrap_or(0)),
+            certificate_expires: expiry.as_ref().map(|expiry| expiry.at.try_into().unwrap_or(0)),
+            expiring_ca: expiry.and_then(|expiry| expiry.ca).unwrap_or_default(),
             trouble: self.trouble.clone(),
         }
     }

@@ -48,6 +48,7 @@ fn encryption(config: &Config) -> Result<(Encryption, Option<CredentialFiles>), 
     let Some(path) = &config.tls else { return Ok((Encryption::default(), None)) };
     let (files, credential) = CredentialFiles::open(path.clone(), config.node)
         .map_err(|cause| StartError::Tls { path: path.display().to_string(), cause })?;
+    log::info!("{}", credential.trust_summary());
     Ok((Encryption::new(credential, config.insecure), Some(files)))
 }
 

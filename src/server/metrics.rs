@@ -50,7 +50,7 @@ pub(super) fn text<D: Disk, S: Socket>(node: &View<'_, D, S>) -> String {
     status.bounds.iter().for_each(|bound| out.sample_of("bound", &bound.name, bound.cap));
     let expires =
         status.security.certificate_expires.map_or("+Inf".to_owned(), |expires| expires.to_string());
-    let help = "When the node's certificate ends, in seconds since 1970; never, if it has none.";
+    let help = "When the node's certificate or a CA in its chain expires, in seconds since 1970.";
     out.single("gauge", "certificate_expiry_timestamp_seconds", help, expires);
     out.family("gauge", "build_info", "The version that runs; always 1.");
     out.sample_of("version", &status.version, 1);

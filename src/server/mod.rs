@@ -74,6 +74,7 @@ use crate::raft;
 use crate::replica::{self, Replica, Transport};
 use crate::storage::{Disk, Recovered, Storage};
 use crate::time::{Clock, Duration, Instant};
+use crate::tls::Expiry;
 use crate::wire::level::Levels;
 use crate::worker::Wake;
 
@@ -185,8 +186,10 @@ impl<D: Disk> Server<D> {
                 }
             }
             let times = || {
-                let expires = node.bus().security().certificate_expires.unwrap_or(0);
-                (unix_seconds(&clock, now), expires.try_into().unwrap_or(i64::MAX))
+                let security = node.bus().security();
+                let at = security.certificate_expires.unwrap_or(0).try_into().unwrap_or(i64::MAX);
+                let ca = Some(security.expiring_ca).filter(|ca| !ca.is_empty());
+                (unix_seconds(&clock, now), Expiry { at, ca })
             };
             let renewal = world.renewal.as_mut().map(|renewal| renewal.on_time(now, times));
             let wake = node.end_turn(now).into_iter().chain(renewal).min();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use log::{info, warn};
 
 use crate::time::{Duration, Instant};
-use crate::tls::{Credential, CredentialError, CredentialFiles, NOTICE_SECONDS, day};
+use crate::tls::{Credential, CredentialError, CredentialFiles, Expiry, NOTICE_SECONDS, day};
 use crate::worker::{Wake, Worker};
 
 /// How soon it is seen that somebody was revoked.
@@ -47,10 +47,10 @@ impl Renewal {
 
     /// Has the files read if it is time. When that will be again. `times` tells the time now, and when the certificate in use
     /// ends, in seconds since 1970.
-    pub(super) fn on_time(&mut self, now: Instant, times: impl FnOnce() -> (i64, i64)) -> Instant {
+    pub(super) fn on_time(&mut self, now: Instant, times: impl FnOnce() -> (i64, Expiry)) -> Instant {
         if now >= self.next_read {
-            let (unix_now, expires) = times();
-            self.remind(now, expires, expires.saturating_sub(unix_now));
+            let (unix_now, expiry) = times();
+            self.remind(now, &expiry, expiry.at.saturating_sub(unix_now));
             // If a disk is so slow that the last time is not over, that will do.
             _ = self.reader.submit(unix_now);
             self.next_read = now + PERIOD;
@@ -58,11 +58,14 @@ impl Renewal {
         self.next_read
     }
 
-    fn remind(&mut self, now: Instant, expires: i64, left: i64) {
+    fn remind(&mut self, now: Instant, expiry: &Expiry, left: i64) {
         if left < NOTICE_SECONDS && now >= self.next_reminder {
             self.next_reminder = now + REMINDER_PERIOD;
-            let (ends, day) = (if left > 0 { "is good until" } else { "expired on" }, day(expires));
-            warn!("this node's certificate {ends} {day}: renew it with `kvstore certs renew`");
+            let (ends, day) = (if left > 0 { "is good until" } else { "expired on" }, day(expiry.at));
+            match &expiry.ca {
+                None => warn!("this node's certificate {ends} {day}: renew it with `kvstore certs renew`"),
+                Some(ca) => warn!("{ca} in this node's chain {ends} {day}: replace it with a renewed one"),
+            }
         }
     }
 
@@ -72,8 +75,11 @@ impl Renewal {
             Ok(found) => {
                 self.failures = 0;
                 self.trouble.clear();
-                found.inspect(|_| {
-                    info!("the certificate or the list of revoked ones was replaced, and is used from now on")
+                found.inspect(|credential| {
+                    info!(
+                        "the certificate or the list of revoked ones was replaced, and is used from now on"
+                    );
+                    info!("{}", credential.trust_summary());
                 })
             }
             Err(error) => {

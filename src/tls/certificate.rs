@@ -3,9 +3,10 @@
 use rustls::pki_types::CertificateDer;
 use thiserror::Error;
 use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
+use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate, X509Version};
 
 use super::Revoked;
+use super::chain::ChainCertificate;
 use crate::types::identity::{Identity, IdentityError};
 
 /// What each of our names begins with.
@@ -42,7 +43,7 @@ pub enum CertificateError {
     )]
     Between(usize),
     /// One of these was revoked.
-    #[error("the authority {0} behind it was revoked: another one must sign it")]
+    #[error("{0} in its chain was revoked: get a certificate from another CA")]
     Revoked(String),
     /// The name cannot be read.
     #[error("the certificate names nobody: {0}")]
@@ -85,9 +86,9 @@ pub(super) fn check_between<'a>(
         all => return Err(CertificateError::Between(all.len())),
     };
     for authority in between {
-        let (.., serial) = Kind::of(authority)?;
+        let (_, serial) = Kind::of(authority)?;
         if revoked.has(&serial) {
-            return Err(CertificateError::Revoked(serial));
+            return Err(CertificateError::Revoked(ChainCertificate::read(authority)?.to_string()));
         }
     }
     Ok(between)
@@ -109,15 +110,19 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// And until when it is valid, in seconds since 1970, and its serial number.
-    pub(super) fn of(der: &[u8]) -> Result<(Self, i64, String), CertificateError> {
+    /// Returns the kind and the serial number of a certificate.
+    pub(super) fn of(der: &[u8]) -> Result<(Self, String), CertificateError> {
         let certificate = parse(der)?;
-        let kind = match certificate.is_ca() {
-            false => Self::Owner,
-            true if certificate.subject() == certificate.issuer() => Self::Root,
-            true => Self::Between,
+        // Version 1 has no extensions, so an old root cannot say that it is a CA.
+        let may_be_root = certificate.is_ca() || certificate.version() == X509Version::V1;
+        let kind = if may_be_root && certificate.subject() == certificate.issuer() {
+            Self::Root
+        } else if certificate.is_ca() {
+            Self::Between
+        } else {
+            Self::Owner
         };
-        Ok((kind, certificate.validity().not_after.timestamp(), serial(&certificate)))
+        Ok((kind, serial(&certificate)))
     }
 }
 
@@ -131,8 +136,10 @@ pub fn day(seconds: i64) -> String {
     time.map_or_else(|_| "another age".to_owned(), |time| time.to_datetime().date().to_string())
 }
 
-fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertificateError> {
-    X509Certificate::from_der(der)
-        .map(|(_, certificate)| certificate)
-        .map_err(|_| CertificateError::Unreadable)
+/// Parses exactly one certificate. Trailing bytes are an error, because they could be a second one.
+pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertificateError> {
+    match X509Certificate::from_der(der) {
+        Ok(([], certificate)) => Ok(certificate),
+        _ => Err(CertificateError::Unreadable),
+    }
 }

@@ -1,28 +1,36 @@
 //! What a node or a user has to show: a private key, the certificate that names its owner, and the authorities by whose
 //! signature others are believed.
 
+use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
+use log::warn;
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::NoServerSessionStorage;
 use rustls::{
     ClientConfig, ConfigBuilder, ConfigSide, RootCertStore, ServerConfig, WantsVerifier, WantsVersions,
 };
 use thiserror::Error;
 
-use super::certificate::{Certificate, CertificateError, Kind, check_between};
+use super::certificate::{Certificate, CertificateError, Kind, check_between, day};
+use super::chain::{Chain, ChainCertificate};
+use super::pem::{self, PemError};
+use super::rejection::{self, seconds};
 use super::verifier::{self, Rules};
-use super::{NODE_PROTOCOL, Revoked, Tls};
+use super::{Local, NODE_PROTOCOL, Revoked, Tls};
 use crate::types::NodeId;
 use crate::types::identity::Who;
 
 /// What Kubernetes calls the parts, in a directory.
-const PARTS: [&str; 3] = ["tls.key", "tls.crt", "ca.crt"];
+const PARTS: [&str; 3] = ["tls.key", "tls.crt", CA_FILE];
+/// The only file in a directory whose CAs are trusted.
+const CA_FILE: &str = "ca.crt";
+/// How messages refer to a file that has all parts.
+const SINGLE_FILE: &str = "the file";
 /// The most that is read of one file. All public authorities together take a quarter of it.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
@@ -30,11 +38,24 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 #[derive(Clone, Debug)]
 pub struct Credential {
     certificate: Arc<Certificate>,
-    expires: i64,
-    believed: Arc<RootCertStore>,
+    chain: Arc<Chain>,
+    trusted: Arc<RootCertStore>,
+    /// See [`Credential::trust_summary`].
+    trust_summary: Arc<str>,
     revoked: Arc<Revoked>,
     dialling: Arc<ClientConfig>,
     accepting: Arc<ServerConfig>,
+    /// Set by [`Credential::read`]. A node uses [`CredentialFiles`] instead, which keeps disk reads off its event loop.
+    source: Option<Arc<Mutex<Source>>>,
+}
+
+/// The first certificate in a chain to expire.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Expiry {
+    /// When it expires, in seconds since 1970.
+    pub at: i64,
+    /// Names the CA, or is `None` if the node's or user's certificate expires first.
+    pub ca: Option<String>,
 }
 
 /// Why there is no credential in a file. Whoever made or copied it can act on it.
@@ -46,9 +67,12 @@ pub enum CredentialError {
     /// One of the three files of a directory cannot be read.
     #[error("{0}: {1}")]
     Part(&'static str, io::Error),
-    /// It is damaged.
-    #[error("{0} in it cannot be read as PEM: copy the file anew")]
-    Pem(&'static str),
+    /// A part of the named file is damaged or not supported.
+    #[error("{0}, {1}")]
+    Pem(&'static str, PemError),
+    /// The named file has something that would have no effect there.
+    #[error("{0} contains {1}")]
+    Unexpected(&'static str, String),
     /// A part is missing.
     #[error(
         "there is no {0} in it: it must have a private key, its certificate and that of the authority, as PEM"
@@ -66,11 +90,6 @@ pub enum CredentialError {
          2048 bits or more, and a certificate for it"
     )]
     Key,
-    /// The private key is encrypted.
-    #[error(
-        "its private key is encrypted, and nobody is there to decrypt it: `openssl pkey -in FILE` does that"
-    )]
-    Encrypted,
     /// Other nodes and clients would refuse it.
     #[error("others would refuse it: {0}")]
     Refused(String),
@@ -98,100 +117,90 @@ pub enum CredentialError {
 
 impl Credential {
     /// Reads a PEM file that has all three parts, or a directory with `tls.key`, `tls.crt` and `ca.crt`; and the list of
-    /// revoked certificates beside it, if there is one.
+    /// revoked certificates beside it, if there is one. In a directory, only the CAs in `ca.crt` are trusted.
+    ///
+    /// [`Credential::dial`] reads the files again, so a long-running client picks up a renewed certificate. The other
+    /// methods describe the files as they were at this call.
     ///
     /// # Errors
     /// See [`CredentialError`].
     pub fn read(path: &Path) -> Result<Self, CredentialError> {
-        Texts::read(path)?.parse()
+        let texts = Texts::read(path)?;
+        let credential = texts.parse()?;
+        // A pipe can be read only once.
+        let path = std::path::absolute(path).ok().filter(|path| path.is_file() || path.is_dir());
+        let source = path.map(|path| Source { path, texts, credential: credential.clone(), error: None });
+        Ok(Self { source: source.map(|source| Arc::new(Mutex::new(source))), ..credential })
     }
 
-    /// Takes the parts out of one text. The owner's certificate is the first that is no authority's; all authorities in
-    /// the text are believed, so that one can be replaced by another, but for certificates that were `revoked`.
+    /// Parses one text with a private key, its certificate and CAs. Every CA in it is trusted unless it is `revoked`.
     ///
     /// # Errors
     /// See [`CredentialError`].
     pub fn from_pem(pem: &[u8], revoked: Revoked) -> Result<Self, CredentialError> {
-        const ENCRYPTED: &[u8] = b"ENCRYPTED";
-        if pem.windows(ENCRYPTED.len()).any(|part| part == ENCRYPTED) {
-            return Err(CredentialError::Encrypted);
-        }
-        let key = PrivateKeyDer::pem_slice_iter(pem).next().ok_or(CredentialError::Missing("private key"))?;
-        let key = key.map_err(|_| CredentialError::Pem("the private key"))?;
-        let certificates = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
-        let certificates = certificates.map_err(|_| CredentialError::Pem("a certificate"))?;
-        // What is shown: others may know only the root of those between.
-        let (mut chain, mut between, mut believed) = (Vec::new(), Vec::new(), RootCertStore::empty());
-        let mut ends = Vec::new();
-        let mut is_revoked = Vec::new();
-        for certificate in certificates {
-            let (kind, end, serial) = Kind::of(&certificate)?;
-            if kind == Kind::Owner {
-                chain.push(certificate);
-                continue;
-            }
-            let added = believed.add(certificate.clone());
-            added.map_err(|error| CredentialError::Authority(error.to_string()))?;
-            ends.push(end);
-            is_revoked.push(revoked.has(&serial));
-            between.extend((kind == Kind::Between).then_some(certificate));
-        }
-        let own = chain.first().ok_or(CredentialError::Missing("certificate of its owner"))?;
-        let certificate = Certificate::read(own)?;
-        if believed.is_empty() {
+        Self::from_files(&[(SINGLE_FILE, pem.to_vec())], revoked)
+    }
+
+    fn from_files(files: &[PemFile], revoked: Revoked) -> Result<Self, CredentialError> {
+        let Parts { key, leaf, trusted, untrusted } = Parts::parse(files)?;
+        let key = key.ok_or(CredentialError::Missing("private key"))?;
+        let leaf = leaf.ok_or(CredentialError::Missing("certificate of its owner"))?;
+        let certificate = Certificate::read(&leaf.der)?;
+        if trusted.is_empty() {
             return Err(CredentialError::Missing("certificate of the authority"));
         }
-        check_between(&between, &Revoked::default())?; // whom others let in is theirs to say
-        chain.truncate(1);
-        chain.append(&mut between);
-        let believed = Arc::new(believed);
-        let expires = match certificate.identity.who() {
-            Who::Node(_) => node_end(&certificate, &chain, &believed, &ends)?,
-            Who::User { .. } => certificate.expires, // whose authority may be another one than the nodes'
-        };
-        // Whoever has stolen its key need not show a certificate that is known here.
-        let roots = believed.roots.iter().zip(is_revoked).filter(|(_, is_revoked)| !is_revoked);
-        let believed = Arc::new(roots.map(|(root, _)| root.clone()).collect::<RootCertStore>());
-        if believed.is_empty() {
+        let chain = Chain::build(leaf, &trusted, &untrusted);
+        check_between(&chain.intermediates, &Revoked::default())?; // peers apply their own lists
+        // A user's certificate may come from a CA that only the nodes trust.
+        if let Who::Node(_) = certificate.identity.who() {
+            check_node_chain(&chain, &trusted)?;
+        }
+        let (revoked_cas, trusted): (Vec<_>, Vec<_>) =
+            trusted.into_iter().partition(|ca| revoked.has(&ca.serial));
+        if trusted.is_empty() {
             return Err(CredentialError::AuthorityRevoked);
         }
-        Self::new(certificate, expires, &chain, &key, believed, Arc::new(revoked))
+        let summary = summarize_trust(&trusted, &revoked_cas, &untrusted);
+        let cluster = certificate.identity.cluster().to_owned();
+        let rules = Arc::new(Rules { cluster, revoked: Arc::new(revoked), revoked_cas });
+        Self::new(certificate, chain, &key, root_store(&trusted)?, &summary, &rules)
     }
 
     fn new(
         certificate: Certificate,
-        expires: i64,
-        chain: &[CertificateDer<'static>],
+        chain: Chain,
         key: &PrivateKeyDer<'static>,
-        believed: Arc<RootCertStore>,
-        revoked: Arc<Revoked>,
+        trusted: Arc<RootCertStore>,
+        trust_summary: &str,
+        rules: &Arc<Rules>,
     ) -> Result<Self, CredentialError> {
         let provider = provider();
         let unfit =
             |error: rustls::server::VerifierBuilderError| CredentialError::Authority(error.to_string());
-        let rules = Rules { cluster: certificate.identity.cluster().to_owned(), revoked: revoked.clone() };
-        let nodes = verifier::of_nodes(believed.clone(), rules, &provider).map_err(unfit)?;
-        let clients = verifier::of_clients(believed.clone(), revoked.clone(), &provider).map_err(unfit)?;
+        let nodes = verifier::of_nodes(trusted.clone(), rules.clone(), &provider).map_err(unfit)?;
+        let clients = verifier::of_clients(trusted.clone(), rules.clone(), &provider).map_err(unfit)?;
         let mut dialling = versions(ClientConfig::builder_with_provider(provider.clone()))
             .dangerous() // by its name: the verifier is rustls' own, and one that remembers its reasons around it
             .with_custom_certificate_verifier(nodes)
-            .with_client_auth_cert(chain.to_vec(), key.clone_key())
+            .with_client_auth_cert(presented(&chain), key.clone_key())
             .map_err(of_key)?;
         // A ticket would skip the check of the certificate, is good for one node only, and saves no round trip.
         dialling.resumption = rustls::client::Resumption::disabled();
         let mut accepting = versions(ServerConfig::builder_with_provider(provider))
             .with_client_cert_verifier(clients)
-            .with_single_cert(chain.to_vec(), key.clone_key())
+            .with_single_cert(presented(&chain), key.clone_key())
             .map_err(of_key)?;
         accepting.send_tls13_tickets = 0;
         accepting.session_storage = Arc::new(NoServerSessionStorage {});
         Ok(Self {
             certificate: Arc::new(certificate),
-            expires,
-            believed,
-            revoked,
+            chain: Arc::new(chain),
+            trusted,
+            trust_summary: trust_summary.into(),
+            revoked: rules.revoked.clone(),
             dialling: Arc::new(dialling),
             accepting: Arc::new(accepting),
+            source: None,
         })
     }
 
@@ -201,10 +210,17 @@ impl Credential {
         &self.certificate
     }
 
-    /// Until when its owner's certificate is valid, in seconds since 1970; a node's no longer than its authority's.
+    /// Returns the first certificate to expire among the owner's and the CAs above it.
     #[must_use]
-    pub fn expires(&self) -> i64 {
-        self.expires
+    pub fn expiry(&self) -> Expiry {
+        let first = self.chain.first_to_expire();
+        Expiry { at: first.expires, ca: (first.kind != Kind::Owner).then(|| first.to_string()) }
+    }
+
+    /// Returns a line for the log that lists the trusted CAs, and any other CAs in the files with the reason why not.
+    #[must_use]
+    pub fn trust_summary(&self) -> &str {
+        &self.trust_summary
     }
 
     /// Who is not believed although an authority says who it is.
@@ -216,35 +232,171 @@ impl Credential {
     /// Whether all authorities are still believed that another one believes. A renewed one has the same key.
     #[must_use]
     pub fn believes_all_of(&self, other: &Self) -> bool {
-        other.believed.roots.iter().all(|root| self.believed.roots.contains(root))
+        other.trusted.roots.iter().all(|root| self.trusted.roots.contains(root))
     }
 
-    /// TLS as a client has it with a node.
+    /// Starts TLS as a client. A credential from [`Credential::read`] first reads its files again, and uses the last
+    /// usable contents if they are missing, damaged or expired.
     #[must_use]
     pub fn dial(&self) -> Tls {
-        Tls::dial(&self.dialling, Vec::new())
+        let Some(source) = &self.source else {
+            return Tls::dial(&self.dialling, Vec::new()).presenting(self.local(None));
+        };
+        let mut source = source.lock().unwrap_or_else(PoisonError::into_inner);
+        source.refresh();
+        let Source { credential, error, .. } = &*source;
+        Tls::dial(&credential.dialling, Vec::new()).presenting(credential.local(error.clone()))
     }
 
     /// TLS as a node has it with another that it dials.
     #[must_use]
     pub fn dial_as_node(&self) -> Tls {
-        Tls::dial(&self.dialling, vec![NODE_PROTOCOL.to_vec()])
+        Tls::dial(&self.dialling, vec![NODE_PROTOCOL.to_vec()]).presenting(self.local(None))
     }
 
-    /// TLS with whoever has dialled.
+    /// Starts TLS on an accepted connection.
     #[must_use]
     pub fn accept(&self) -> Tls {
-        Tls::accept(&self.accepting)
+        Tls::accept(&self.accepting).presenting(self.local(None))
+    }
+
+    fn local(&self, reload_error: Option<Arc<str>>) -> Local {
+        Local { chain: self.chain.clone(), reload_error }
+    }
+
+    /// Fails if peers would reject the dates in the chain at `now`, in seconds since 1970.
+    fn check_time(&self, now: i64) -> Result<(), CredentialError> {
+        self.chain.validity_error(now).map_or(Ok(()), |why| Err(CredentialError::Refused(why)))
     }
 }
 
-fn check_time(certificate: &Certificate, now: i64) -> Result<(), CredentialError> {
-    let error = match now {
-        now if now > certificate.expires => rustls::CertificateError::Expired,
-        now if now < certificate.begins => rustls::CertificateError::NotValidYet,
-        _ => return Ok(()),
-    };
-    Err(CredentialError::Refused(verifier::reason(&error, certificate)))
+/// The files of a client's credential.
+///
+/// Invariant: `credential` was parsed from `texts`, the last usable contents of the files.
+#[derive(Debug)]
+struct Source {
+    path: PathBuf,
+    texts: Texts,
+    credential: Credential,
+    /// Why the current contents are not in use, if they are not.
+    error: Option<Arc<str>>,
+}
+
+impl Source {
+    /// Reads the files again. A damaged certificate file does not delay a new revocation list, or the reverse.
+    fn refresh(&mut self) {
+        let pem = Texts::read_pem(&self.path)
+            .and_then(|pem| self.replace(Texts { pem, revoked: self.texts.revoked.clone() }));
+        let list = Texts::read_list(&self.path).and_then(|list| {
+            // Deleting the list must not make a revoked node trusted again.
+            let revoked = list.or_else(|| self.texts.revoked.clone());
+            self.replace(Texts { pem: self.texts.pem.clone(), revoked })
+        });
+        let error =
+            pem.and(list).err().map(|error| format!("cannot reload {}: {error}", self.path.display()));
+        if let Some(error) = error.as_deref().filter(|error| self.error.as_deref() != Some(error)) {
+            warn!("{error}");
+        }
+        self.error = error.map(Arc::from);
+    }
+
+    fn replace(&mut self, texts: Texts) -> Result<(), CredentialError> {
+        if texts != self.texts {
+            let credential = texts.parse()?;
+            if texts.pem != self.texts.pem {
+                credential.check_time(seconds(UnixTime::now()))?;
+            }
+            (self.texts, self.credential) = (texts, credential);
+        }
+        Ok(())
+    }
+}
+
+/// The contents of a credential's files, sorted by role.
+#[derive(Default)]
+struct Parts {
+    key: Option<PrivateKeyDer<'static>>,
+    leaf: Option<ChainCertificate>,
+    /// The CAs in `ca.crt`, or in the single file.
+    trusted: Vec<ChainCertificate>,
+    /// The CAs in `tls.crt` or `tls.key`. They only complete the local chain.
+    untrusted: Vec<ChainCertificate>,
+}
+
+impl Parts {
+    fn parse(files: &[PemFile]) -> Result<Self, CredentialError> {
+        let mut parts = Self::default();
+        for (file, text) in files {
+            let unexpected = |what| CredentialError::Unexpected(file, what);
+            let blocks = pem::parse(text).map_err(|error| CredentialError::Pem(file, error))?;
+            for key in blocks.keys {
+                if *file == CA_FILE || parts.key.as_ref().is_some_and(|first| *first != key) {
+                    return Err(unexpected("an extra private key: remove it".to_owned()));
+                }
+                parts.key = Some(key);
+            }
+            for (number, der) in (1..).zip(&blocks.certificates) {
+                let certificate = ChainCertificate::read(der).map_err(|_| {
+                    unexpected(format!("a damaged certificate (number {number}): copy the file again"))
+                })?;
+                parts.add(file, certificate).map_err(unexpected)?;
+            }
+        }
+        parts.untrusted.retain(|ca| !parts.trusted.contains(ca));
+        Ok(parts)
+    }
+
+    fn add(&mut self, file: &str, certificate: ChainCertificate) -> Result<(), String> {
+        if certificate.kind != Kind::Owner {
+            let is_trusted = [CA_FILE, SINGLE_FILE].contains(&file);
+            let cas = if is_trusted { &mut self.trusted } else { &mut self.untrusted };
+            if !cas.contains(&certificate) {
+                cas.push(certificate);
+            }
+            return Ok(());
+        }
+        match &self.leaf {
+            _ if file == CA_FILE => {
+                Err(format!("{certificate}, which is not a CA (it lacks CA:TRUE): remove it"))
+            }
+            Some(first) if *first != certificate => Err(format!(
+                "both {first} and {certificate}, and neither is a CA (they lack CA:TRUE): keep one"
+            )),
+            _ => {
+                self.leaf = Some(certificate);
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Returns the certificates to present in a handshake.
+fn presented(chain: &Chain) -> Vec<CertificateDer<'static>> {
+    [std::slice::from_ref(&chain.leaf().der), &chain.intermediates].concat()
+}
+
+fn root_store(cas: &[ChainCertificate]) -> Result<Arc<RootCertStore>, CredentialError> {
+    let mut store = RootCertStore::empty();
+    for ca in cas {
+        store.add(ca.der.clone()).map_err(|error| CredentialError::Authority(format!("{ca}: {error}")))?;
+    }
+    Ok(Arc::new(store))
+}
+
+fn summarize_trust(
+    trusted: &[ChainCertificate],
+    revoked: &[ChainCertificate],
+    untrusted: &[ChainCertificate],
+) -> String {
+    let groups =
+        [("trusted CAs", trusted), ("revoked", revoked), ("not trusted, as not in ca.crt", untrusted)];
+    let groups = groups.iter().filter(|(_, cas)| !cas.is_empty()).map(|(title, cas)| {
+        let cas = cas
+            .iter()
+            .map(|ca| format!("{:?} (serial {}, until {})", ca.subject, ca.serial, day(ca.expires)));
+        format!("{title}: {}", cas.collect::<Vec<_>>().join(", "))
+    });
+    groups.collect::<Vec<_>>().join("; ")
 }
 
 #[expect(clippy::needless_pass_by_value)] // for `map_err`
@@ -255,29 +407,18 @@ fn of_key(error: rustls::Error) -> CredentialError {
     }
 }
 
-/// Until when a node's certificate and the authority that signed it are valid. `ends` tells it of each that is believed: one
-/// that is to be replaced, or was, does not count.
-fn node_end(
-    certificate: &Certificate,
-    shown: &[CertificateDer<'_>],
-    believed: &Arc<RootCertStore>,
-    ends: &[i64],
-) -> Result<i64, CredentialError> {
-    let check =
-        |believed: &Arc<RootCertStore>| verifier::check_own(certificate, shown, believed, &provider());
-    check(believed).map_err(|error| match &error {
-        rustls::Error::InvalidCertificate(
-            rustls::CertificateError::UnknownIssuer | rustls::CertificateError::BadSignature,
-        ) => CredentialError::Missing("certificate of the authority that signed its owner's"),
-        rustls::Error::InvalidCertificate(error) => {
-            CredentialError::Refused(verifier::reason(error, certificate))
-        }
-        error => CredentialError::Refused(error.to_string()),
-    })?;
-    let has_signed =
-        |root: &TrustAnchor<'static>| check(&Arc::new(RootCertStore { roots: vec![root.clone()] })).is_ok();
-    let ends = believed.roots.iter().zip(ends).filter(|(root, _)| has_signed(root)).map(|(_, end)| *end);
-    Ok(ends.max().map_or(certificate.expires, |end| end.min(certificate.expires)))
+/// Fails if nodes that trust the same CAs would reject a node's chain, whatever the time.
+fn check_node_chain(chain: &Chain, trusted: &[ChainCertificate]) -> Result<(), CredentialError> {
+    let checked =
+        verifier::check_own(chain.accepted_until(), &presented(chain), &root_store(trusted)?, &provider());
+    checked.map_err(|error| {
+        CredentialError::Refused(match error {
+            rustls::Error::InvalidCertificate(error) => {
+                rejection::explain(&error, &chain.leaf().der, &chain.intermediates, &[])
+            }
+            error => error.to_string(),
+        })
+    })
 }
 
 /// What a node has on its disk: its credential, and beside it the list of revoked certificates, if there is one. Both may be
@@ -343,11 +484,11 @@ impl CredentialFiles {
         let credential = found.parse()?;
         self.check_owner(&credential)?;
         if self.last.pem != found.pem {
-            check_time(credential.certificate(), now)?;
+            credential.check_time(now)?;
             // By the new list: an authority that is revoked need not be kept.
             let before = Texts { pem: self.last.pem.clone(), revoked: found.revoked.clone() }.parse();
-            let is_kept = |root| credential.believed.roots.contains(root);
-            if before.as_ref().is_ok_and(|before| !before.believed.roots.iter().any(is_kept)) {
+            let is_kept = |root| credential.trusted.roots.contains(root);
+            if before.as_ref().is_ok_and(|before| !before.trusted.roots.iter().any(is_kept)) {
                 return Err(CredentialError::OtherAuthority);
             }
         }
@@ -368,13 +509,23 @@ impl CredentialFiles {
     }
 }
 
+/// The name of a file for messages, and its contents.
+type PemFile = (&'static str, Vec<u8>);
+
 /// What the files of a credential say.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 struct Texts {
     /// All parts, whether they are one file or three.
-    pem: Vec<u8>,
+    pem: Vec<PemFile>,
     /// Nothing, if there is no such file.
     revoked: Option<Vec<u8>>,
+}
+
+/// Omits the contents, which include the private key.
+impl fmt::Debug for Texts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Texts").finish_non_exhaustive()
+    }
 }
 
 impl Texts {
@@ -382,29 +533,29 @@ impl Texts {
         Ok(Self { pem: Self::read_pem(path)?, revoked: Self::read_list(path)? })
     }
 
-    fn read_pem(path: &Path) -> Result<Vec<u8>, CredentialError> {
-        if path.is_dir() {
-            let parts = PARTS
-                .iter()
-                .map(|part| read_file(&path.join(part)).map_err(|error| CredentialError::Part(part, error)));
-            return Ok(parts.collect::<Result<Vec<_>, _>>()?.join(&b'\n'));
+    fn read_pem(path: &Path) -> Result<Vec<PemFile>, CredentialError> {
+        if !path.is_dir() {
+            return Ok(vec![(SINGLE_FILE, read_file(path).map_err(CredentialError::File)?)]);
         }
-        read_file(path).map_err(CredentialError::File)
+        let read = |part| {
+            Ok((part, read_file(&path.join(part)).map_err(|error| CredentialError::Part(part, error))?))
+        };
+        PARTS.into_iter().map(read).collect()
     }
 
     fn read_list(path: &Path) -> Result<Option<Vec<u8>>, CredentialError> {
         let directory = if path.is_dir() { path } else { path.parent().unwrap_or(Path::new("")) };
         let list = directory.join(Revoked::FILE);
         match read_file(&list) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !list.is_symlink() => Ok(None),
             Err(error) => Err(CredentialError::Revoked(format!("{}: {error}", list.display()))),
             Ok(list) => Ok(Some(list)),
         }
     }
 
     fn parse(&self) -> Result<Credential, CredentialError> {
-        let revoked = self.revoked.as_ref().map(|list| Revoked::parse(&String::from_utf8_lossy(list)));
-        Credential::from_pem(&self.pem, revoked.transpose()?.unwrap_or_default())
+        let revoked = self.revoked.as_ref().map(|list| Revoked::parse(&pem::decode_text(list)));
+        Credential::from_files(&self.pem, revoked.transpose()?.unwrap_or_default())
     }
 }
 

@@ -14,24 +14,21 @@ impl Revoked {
     /// The most that are read.
     pub const MAX: usize = 4096;
 
-    /// Takes a serial number from each line, in hexadecimal digits, also as `openssl x509 -serial` writes it; what follows a
-    /// blank is for people.
+    /// Reads one serial number per line, in hexadecimal, also as `openssl x509 -serial` writes it. A name may follow it,
+    /// and `#` starts a comment.
     ///
     /// # Errors
-    /// A line that has none, too many of them, or no end: whoever is in a list that cannot be read must not be let in.
+    /// A line that has none or seems to have two, too many of them, or no end: whoever is in a list that cannot be read must not be let in.
     pub fn parse(text: &str) -> Result<Self, CredentialError> {
         if !text.ends_with('\n') {
             // A full disk, or a copy that was interrupted.
             let why = "it was cut short, as its last line has no end: copy it anew, or remove it if nobody was revoked";
             return Err(CredentialError::Revoked(why.to_owned()));
         }
-        let serials = text.lines().filter_map(|line| line.split_whitespace().next());
-        let serials = serials.map(|serial| {
-            let serial = serial.strip_prefix("serial=").unwrap_or(serial);
-            match serial.bytes().all(|digit| digit.is_ascii_hexdigit() || digit == b':') {
-                true => Ok(plain(serial)),
-                false => Err(CredentialError::Revoked(format!("{serial:?} is no serial number"))),
-            }
+        let serials = (1..).zip(text.lines()).filter_map(|(number, line)| {
+            parse_line(line)
+                .map_err(|why| CredentialError::Revoked(format!("line {number}: {why}")))
+                .transpose()
         });
         let serials = serials.collect::<Result<BTreeSet<String>, _>>()?;
         match serials.len() {
@@ -42,11 +39,53 @@ impl Revoked {
         }
     }
 
+    /// Returns the line that revokes `serial`. A `name` that looks like a serial number becomes a comment.
+    #[must_use]
+    pub fn line(serial: &str, name: &str) -> String {
+        if hides_serial(name) { format!("{serial} # {name}") } else { format!("{serial} {name}") }
+    }
+
     /// Whether a certificate has one of them.
     #[must_use]
     pub fn has(&self, serial: &str) -> bool {
         !self.0.is_empty() && self.0.contains(&plain(serial))
     }
+}
+
+/// Returns the serial number in `line`, or `None` for a blank line or a comment.
+fn parse_line(line: &str) -> Result<Option<String>, String> {
+    let (entry, comment) = line.split_once('#').unwrap_or((line, ""));
+    let (first, name) = entry.trim().split_once(char::is_whitespace).unwrap_or((entry.trim(), ""));
+    // Appending to a file without a final newline joins the new entry to the last word.
+    let is_joined = comment.split_whitespace().any(|word| word.find("serial=").is_some_and(|at| at > 0));
+    if is_joined || hides_serial(name) {
+        return Err(
+            "it seems to have a second serial number. Put each on a separate line, and `#` before a comment"
+                .to_owned(),
+        );
+    }
+    let serial = first.strip_prefix("serial=").unwrap_or(first);
+    let serial = serial.strip_prefix("0x").unwrap_or(serial);
+    match first {
+        "" => Ok(None),
+        _ if is_hex(serial) => Ok(Some(plain(serial))),
+        _ => Err(format!("{first:?} is not a hexadecimal serial number. Put `#` before a comment")),
+    }
+}
+
+fn is_hex(word: &str) -> bool {
+    word.contains(|c| c != ':') && word.chars().all(|c| c.is_ascii_hexdigit() || c == ':')
+}
+
+/// Returns whether the text after a serial number seems to contain another one, which would not be revoked.
+fn hides_serial(text: &str) -> bool {
+    /// The length of the serial numbers that `kvstore certs` issues. Other tools issue longer ones.
+    const DIGITS: usize = 16;
+    let first = text.split_whitespace().next().unwrap_or_default();
+    let first = first.strip_prefix("0x").unwrap_or(first);
+    text.contains("serial=")
+        || (is_hex(first) && first.contains(|c: char| c.is_ascii_digit()))
+        || text.replace(':', "").split(|c: char| !c.is_ascii_hexdigit()).any(|run| run.len() >= DIGITS)
 }
 
 /// Programs write the same number in several ways.
@@ -74,5 +113,19 @@ mod tests {
         let lines = |count: usize| (0..count).map(|serial| format!("{serial:x}\n")).collect::<String>();
         assert!(Revoked::parse(&lines(Revoked::MAX)).is_ok());
         assert!(Revoked::parse(&lines(Revoked::MAX + 1)).is_err());
+    }
+
+    #[test]
+    fn second_serial_on_a_line_is_an_error_and_comments_are_not() {
+        for line in
+            ["4fa2 4fa3", "4f a2 05", "4fa2 aliceserial=4FA3", "4fa2 al7a21045ef308700e bob", "# aserial=4F"]
+        {
+            let error = Revoked::parse(&format!("01\n{line}\n")).unwrap_err().to_string();
+            assert!(error.contains("line 2: it seems to have a second serial number"), "{line}: {error}");
+        }
+        assert!(Revoked::parse("serial=\n").is_err());
+        let text = format!("# serial=01\n0x02 ed left in 2026\r\n{}\n", Revoked::line("03", "db1"));
+        let revoked = Revoked::parse(&text).unwrap();
+        assert_eq!(["01", "02", "03", "db1"].map(|serial| revoked.has(serial)), [false, true, true, false]);
     }
 }

@@ -11,6 +11,8 @@ use super::*;
 use crate::types::NodeId;
 use crate::types::identity::Who;
 
+mod other_tools;
+
 const NODE_1: &str = "kvstore://prod/node/1";
 const NODE_2: &str = "kvstore://prod/node/2";
 /// In 2027.
@@ -311,10 +313,9 @@ fn certificate_that_is_refused_is_named_on_one_side_and_its_owner_told_on_the_ot
     assert!([client_says, node_says].iter().all(|said| said.contains("clientAuth")));
     let strange = format!("{}{}", other.issue(ALICE), authority.pem());
     let [client_says, node_says] = refusal(&strange, &node);
-    assert_eq!(
-        node_says,
-        "the certificate of \"alice\" was signed by an authority that is not known here: take a file that was made for this cluster"
-    );
+    let expected =
+        "the certificate of \"alice\" was signed by an authority that is not known here (\"CN=rcgen";
+    assert!(node_says.starts_with(expected), "{node_says}");
     assert!(client_says.contains("does not know the authority"), "{client_says}");
 }
 
@@ -372,7 +373,7 @@ fn authority_whose_time_is_over_is_believed_for_its_key_and_its_end_is_told() {
     let mut ends = pair(&authority.issue(ALICE), &authority.issue(NODE_1));
     shake_hands(&mut ends, usize::MAX).unwrap();
     assert!(ends.iter().all(Tls::may_seal));
-    assert_eq!(day(credential(&authority.issue(NODE_1)).expires()), "2025-01-01");
+    assert_eq!(day(credential(&authority.issue(NODE_1)).expiry().at), "2025-01-01");
 }
 
 #[test]
@@ -380,9 +381,9 @@ fn end_of_an_authority_that_is_to_be_replaced_or_was_is_not_the_nodes() {
     let (old, own) = (Authority::until(2025), Authority::new());
     for others in [old.pem(), Authority::until(2100).pem()] {
         let node = own.issue_until(NODE_1, 2030);
-        assert_eq!(day(credential(&(node + &others)).expires()), "2030-01-01");
+        assert_eq!(day(credential(&(node + &others)).expiry().at), "2030-01-01");
     }
-    assert_eq!(day(credential(&(old.issue(NODE_1) + &own.pem())).expires()), "2025-01-01");
+    assert_eq!(day(credential(&(old.issue(NODE_1) + &own.pem())).expiry().at), "2025-01-01");
 }
 
 #[test]
@@ -394,7 +395,7 @@ fn node_whose_certificate_others_would_refuse_is_told_so_by_its_own_file() {
     // Each authority here has the same name.
     let own = other.issue(NODE_1);
     let strange = own[..own.len() - other.pem().len()].to_owned() + &authority.pem();
-    assert!(read(strange).unwrap_err().contains("no certificate of the authority that signed its owner's"));
+    assert!(read(strange).unwrap_err().contains("node 1 was signed by an authority that is not"));
     let unnamed = authority.issue_with(NODE_1, |params| drop(params.subject_alt_names.remove(0)));
     assert!(read(unnamed).unwrap_err().contains("node 1 lacks the DNS name node.kvstore"));
     let never_dials = authority.issue_with(NODE_1, |params| drop(params.extended_key_usages.remove(0)));
@@ -402,7 +403,7 @@ fn node_whose_certificate_others_would_refuse_is_told_so_by_its_own_file() {
     let permitted_subtrees = vec![GeneralSubtree::DnsName("example.com".to_owned())];
     let constraints = NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() };
     let narrow = Authority::with(|params| params.name_constraints = Some(constraints));
-    assert!(read(narrow.issue(NODE_1)).unwrap_err().contains("names that its authority may not sign for"));
+    assert!(read(narrow.issue(NODE_1)).unwrap_err().contains("the name constraints of its CA forbid"));
     assert!(read(authority.issue_until(NODE_1, 2025)).is_ok(), "clocks are put right");
     assert!(read(other.issue(ALICE)).is_ok());
 }
@@ -431,7 +432,9 @@ fn whom_a_revoked_authority_has_signed_is_refused() {
     // Alice shows the authority; or the node knows it.
     let shown = [alice.clone() + &root.pem(), node.clone()];
     let known = [alice.replace(&below.pem(), &root.pem()), node + &below.pem()];
-    for ([alice, node], why) in [(shown, "the authority 4fa2 behind it was revoked"), (known, "not known")] {
+    for ([alice, node], why) in
+        [(shown, "(serial 4fa2) in its chain was revoked"), (known, "(serial 4fa2), which was revoked")]
+    {
         for (list, refusal) in [("beef\n", ""), ("4fa2\n", why)] {
             let node = Credential::from_pem(node.as_bytes(), Revoked::parse(list).unwrap()).unwrap();
             let [_, node_says] = last_words([credential(&alice).dial(), node.accept()]);
@@ -472,7 +475,7 @@ fn credential_that_is_not_whole_says_what_is_missing() {
     let key_of_another = format!("{}{}", &alice[..alice.find("-----BEGIN CERT").unwrap()], &node[at..]);
     assert!(read(&key_of_another).contains("do not belong together"));
     let encrypted = node.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY");
-    assert!(read(&encrypted).contains("its private key is encrypted"));
+    assert!(read(&encrypted).contains("the private key is encrypted"));
     let nameless = other.issue("https://example.com/");
     assert!(read(&nameless).contains("0 names"), "{}", read(&nameless));
     let whole = credential(&node);

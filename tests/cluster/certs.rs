@@ -73,7 +73,7 @@ fn file_by_the_authority_of_a_company_is_good_unless_others_could_not_read_its_s
     let credential = Credential::read(&company_file(directory.path(), "P-256", "P-256")?)?;
     ensure!(credential.certificate().identity.to_string() == "kvstore://prod/node/1");
     for (curve, own_curve, why) in
-        [("P-521", "P-256", "its authority must have a P-256"), ("P-256", "P-521", "make a key for P-256")]
+        [("P-521", "P-256", "its CA must have a P-256"), ("P-256", "P-521", "make a key for P-256")]
     {
         let read = Credential::read(&company_file(directory.path(), curve, own_curve)?);
         let refused = read.err().context("nobody would talk to it")?;

@@ -14,6 +14,7 @@ mod bench;
 mod browser;
 mod certs;
 mod commands;
+mod company_ca;
 mod config_examples;
 mod damaged_files;
 mod demo;

@@ -110,9 +110,10 @@ fn whoever_has_no_right_certificate_is_kept_out_and_told_why() -> Result<()> {
     let said = this.refused(Some(&other.join("admin.pem")))?;
     ensure!(said.contains("node 1 was signed by an authority that is not known here"), "{said}");
     // Whoever believes the node's authority is still not believed.
-    let (stranger, authority) = (fs::read(other.join("admin.pem"))?, fs::read(this.file("node-1.pem"))?);
+    let (stranger, authority) =
+        (fs::read_to_string(other.join("admin.pem"))?, fs::read_to_string(this.file("node-1.pem"))?);
     let mixed = this.file("mixed.pem");
-    fs::write(&mixed, [stranger, authority].concat())?;
+    fs::write(&mixed, stranger + &authority[authority.rfind("-----BEGIN").context("no CA")?..])?;
     let said = this.refused(Some(&mixed))?;
     ensure!(said.contains("does not know the authority"), "{said}");
     let get = this.kv(0, "get key")?;

@@ -291,6 +291,7 @@ fn node_status() -> impl Strategy<Value = NodeStatus> {
             security: SecurityStatus {
                 insecure: fsync,
                 certificate_expires: leader,
+                expiring_ca: version.clone(),
                 trouble: version.clone(),
             },
             version,

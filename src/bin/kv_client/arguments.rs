@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use kvstore::client::{Error, Identity, Options};
-use kvstore::tls::{Certificate, Credential, NOTICE_SECONDS, day};
+use kvstore::tls::{Credential, Expiry, NOTICE_SECONDS, day};
 use kvstore::types::{ClientId, ClientName, ClusterTime, Sequence};
 use kvstore::wire::address;
 
@@ -306,7 +306,7 @@ impl Arguments {
             Self::command().error(ErrorKind::InvalidValue, message)
         };
         let credential = Credential::read(&path).map_err(wrong)?;
-        note_expiry(&path, credential.certificate());
+        note_expiry(&path, &credential.expiry());
         Ok(Self { credential: Some(credential), ..self })
     }
 
@@ -447,14 +447,13 @@ pub(crate) fn seconds_left(until: i64) -> i64 {
 }
 
 /// Whoever uses a certificate that ends soon is told so, on stderr: nobody else may look at it before.
-fn note_expiry(path: &Path, certificate: &Certificate) {
-    let left = seconds_left(certificate.expires);
+fn note_expiry(path: &Path, expiry: &Expiry) {
+    let left = seconds_left(expiry.at);
     if left < NOTICE_SECONDS {
-        let (path, day) = (path.display(), day(certificate.expires));
+        let (path, day) = (path.display(), day(expiry.at));
         let ends = if left > 0 { "expires" } else { "expired" };
-        complain(format_args!(
-            "kv_client: note: your certificate in {path} {ends} on {day}: ask for a new one"
-        ));
+        let name = expiry.ca.as_deref().unwrap_or("your certificate");
+        complain(format_args!("kv_client: note: {name} in {path} {ends} on {day}: ask for a new one"));
     }
 }
 

@@ -72,7 +72,14 @@ impl<'a> ClusterView<'a> {
             if let Some(expires) = expires.filter(|expires| seconds_left(*expires) < NOTICE_SECONDS) {
                 let ends = if seconds_left(expires) > 0 { "is good until" } else { "expired on" };
                 let (day, cure) = (day(expires), format!("`kvstore certs renew node-{id}`"));
-                writeln!(out, "WARNING: the certificate of node {id} {ends} {day}: {cure}")?;
+                match security.expiring_ca.replace(char::is_control, " ").as_str() {
+                    "" => writeln!(out, "WARNING: the certificate of node {id} {ends} {day}: {cure}")?,
+                    ca => writeln!(
+                        out,
+                        "WARNING: {ca} in the chain of node {id} {ends} {day}: replace it with a renewed one (if \
+                         kvstore made it: `kvstore certs renew authority`, then {cure})"
+                    )?,
+                }
             }
         }
         Ok(())

@@ -72,6 +72,8 @@ pub struct SecurityStatus {
     pub insecure: bool,
     /// When the node's certificate ends, or one of its authorities, in seconds since 1970, if it has one.
     pub certificate_expires: Option<u64>,
+    /// Names the CA that expires at that time; empty if the node's certificate expires first.
+    pub expiring_ca: String,
     /// Why its files are not read anew, and what that means; empty if they are.
     pub trouble: String,
 }
@@ -150,6 +152,7 @@ impl NodeStatus {
             "reserve_bytes": self.disk.reserve_bytes,
             "insecure": self.security.insecure,
             "certificate_expires": self.security.certificate_expires,
+            "expiring_ca": self.security.expiring_ca,
             "certificate_trouble": self.security.trouble,
             "version": self.version,
             "bounds": bounds.collect::<Map<_, _>>(),
@@ -164,6 +167,6 @@ layout! {
     }
 }
 layout! { struct DiskStatus { fsync, free_bytes, reserve_bytes } }
-layout! { struct SecurityStatus { insecure, certificate_expires, trouble: Line } }
+layout! { struct SecurityStatus { insecure, certificate_expires, expiring_ca: Line, trouble: Line } }
 layout! { struct Bound { name, used, cap } }
 layout! { struct SessionInfo { name, last_sequence, kept_results, last_write } }

@@ -139,7 +139,7 @@ impl Folder {
         let (known, revoked) = (self.issued()?, self.revoked()?);
         let mut lines: Vec<String> = self.read(Revoked::FILE)?.lines().map(str::to_owned).collect();
         let new = meant.iter().filter(|issued| !revoked.has(&issued.certificate.serial));
-        lines.extend(new.map(|issued| format!("{} {}", issued.certificate.serial, issued.name())));
+        lines.extend(new.map(|issued| Revoked::line(&issued.certificate.serial, &issued.name())));
         // Who has expired is let in no more, but may still be connected: so that one stays as long as there is room.
         let expired = known.iter().map(|issued| &issued.certificate).filter(|known| known.expires < now());
         let is_over = |line: &String| expired.clone().any(|known| line.starts_with(&known.serial));
@@ -177,7 +177,8 @@ impl Folder {
     /// Notes the certificate before anybody can have it, and then writes its file.
     fn write(&self, file: &str, made: &Made, may_replace: bool) -> anyhow::Result<()> {
         let draft = self.draft(file, &made.file)?;
-        let issued = self.read(ISSUED)? + &made.certificate;
+        // An editor may have removed the final newline, and the parser would then skip the new certificate.
+        let issued = format!("{}\n{}", self.read(ISSUED)?.trim_end(), made.certificate);
         self.finish(ISSUED, self.draft(ISSUED, &issued)?, true)?;
         self.finish(file, draft, may_replace)
     }

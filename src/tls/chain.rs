@@ -1,0 +1,169 @@
+//! Certificate chains: which CA issued which certificate, which of them expires first, and how messages name them.
+//!
+//! Nothing here decides whether a peer is accepted. That is the job of `rustls`, in the `verifier` module.
+
+use std::fmt;
+
+use rustls::pki_types::CertificateDer;
+use x509_parser::error::X509Error;
+
+use super::certificate::{Certificate, CertificateError, Kind, day, parse};
+use crate::types::identity::Who;
+
+/// The longest subject or issuer name that a message quotes, in characters. An unauthenticated peer chooses these names.
+const MAX_NAME_CHARS: usize = 120;
+
+/// The certificate of a node, a user or a CA. `Display` names it for a message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ChainCertificate {
+    pub(super) der: CertificateDer<'static>,
+    pub(super) kind: Kind,
+    /// The node or user that it names, if any.
+    pub(super) owner: Option<Who>,
+    pub(super) subject: String,
+    pub(super) issuer: String,
+    pub(super) serial: String,
+    /// The validity period, in seconds since 1970.
+    pub(super) begins: i64,
+    pub(super) expires: i64,
+}
+
+impl ChainCertificate {
+    pub(super) fn read(der: &CertificateDer<'_>) -> Result<Self, CertificateError> {
+        let (parsed, (kind, serial)) = (parse(der)?, Kind::of(der)?);
+        let shorten = |name: String| name.chars().take(MAX_NAME_CHARS).collect();
+        Ok(Self {
+            der: der.clone().into_owned(),
+            kind,
+            owner: Certificate::read(der).ok().map(|certificate| certificate.identity.who().clone()),
+            subject: shorten(parsed.subject().to_string()),
+            issuer: shorten(parsed.issuer().to_string()),
+            serial: shorten(serial),
+            begins: parsed.validity().not_before.timestamp(),
+            expires: parsed.validity().not_after.timestamp(),
+        })
+    }
+
+    /// Returns whether `ca` issued this certificate. The name alone cannot tell, because a new CA often reuses it.
+    fn is_issued_by(&self, ca: &Self) -> bool {
+        let verify =
+            || Some(parse(&self.der).ok()?.verify_signature(Some(parse(&ca.der).ok()?.public_key())));
+        self.issuer == ca.subject
+            && matches!(verify(), Some(Ok(()) | Err(X509Error::SignatureUnsupportedAlgorithm)))
+    }
+
+    /// Returns why this certificate is not valid at `now` (seconds since 1970) and what to do, or `None` if it is valid.
+    pub(super) fn validity_error(&self, now: i64) -> Option<String> {
+        if now > self.expires {
+            return Some(format!("expired on {}; {}", day(self.expires), self.renewal_hint()));
+        }
+        (now < self.begins).then(|| format!("is not valid before {}: check the clocks", day(self.begins)))
+    }
+
+    pub(super) fn renewal_hint(&self) -> String {
+        match (self.kind, &self.owner) {
+            (Kind::Owner, Some(Who::Node(id))) => format!("\"kvstore certs renew node-{id}\""),
+            (Kind::Owner, Some(Who::User { name, .. })) => format!("\"kvstore certs renew {name}\""),
+            _ => "replace it with a renewed one".to_owned(),
+        }
+    }
+}
+
+impl fmt::Display for ChainCertificate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { subject, serial, .. } = self;
+        match (self.kind, &self.owner) {
+            (Kind::Owner, Some(Who::Node(id))) => write!(f, "the certificate of node {id}"),
+            (Kind::Owner, Some(Who::User { name, .. })) => write!(f, "the certificate of {name:?}"),
+            (Kind::Owner, None) => write!(f, "the certificate {subject:?} (serial {serial})"),
+            (Kind::Between, _) => write!(f, "the intermediate CA {subject:?} (serial {serial})"),
+            (Kind::Root, _) => write!(f, "the CA {subject:?} (serial {serial})"),
+        }
+    }
+}
+
+/// Names `certificate`, which is `leaf` or one of the certificates presented with it.
+pub(super) fn name_in_chain(certificate: &ChainCertificate, leaf: &ChainCertificate) -> String {
+    if certificate == leaf { leaf.to_string() } else { format!("{certificate} in the chain of {leaf}") }
+}
+
+/// The local certificate and the CAs above it, as far as the local files contain them.
+///
+/// Invariant: `path` starts with the local certificate, each later element issued the one before it, and
+/// `1 <= verified <= path.len()`.
+#[derive(Debug)]
+pub(super) struct Chain {
+    path: Vec<ChainCertificate>,
+    /// The number of certificates below the first trusted CA. A trusted CA counts for its key, whatever its dates.
+    verified: usize,
+    /// The intermediate CAs to present in a handshake, since the peer may trust only the root.
+    pub(super) intermediates: Vec<CertificateDer<'static>>,
+}
+
+impl Chain {
+    /// Finds the issuers of `leaf` among the `trusted` and `untrusted` CAs.
+    pub(super) fn build(
+        leaf: ChainCertificate,
+        trusted: &[ChainCertificate],
+        untrusted: &[ChainCertificate],
+    ) -> Self {
+        // A renewed or cross-signed CA has several certificates. All are presented, and the peer chooses.
+        let (mut found, mut next) = (vec![&leaf], 0);
+        while let Some(&child) = found.get(next) {
+            for ca in untrusted.iter().chain(trusted) {
+                if child.kind != Kind::Root && !found.contains(&ca) && child.is_issued_by(ca) {
+                    found.push(ca);
+                }
+            }
+            next += 1;
+        }
+        let mut path = vec![leaf.clone()];
+        while let Some(child) = path.last().filter(|child| child.kind != Kind::Root) {
+            let issuers = found[1..].iter().filter(|ca| !path.contains(ca) && child.is_issued_by(ca));
+            let Some(&issuer) = issuers.max_by_key(|ca| (trusted.contains(ca), ca.expires)) else { break };
+            path.push(issuer.clone());
+        }
+        let verified = path.iter().position(|ca| trusted.contains(ca)).unwrap_or(path.len());
+        let intermediates = found.iter().filter(|ca| ca.kind == Kind::Between).map(|ca| ca.der.clone());
+        Self { path, verified, intermediates: intermediates.collect() }
+    }
+
+    pub(super) fn leaf(&self) -> &ChainCertificate {
+        &self.path[0]
+    }
+
+    /// Returns the certificate that expires first, CAs included.
+    pub(super) fn first_to_expire(&self) -> &ChainCertificate {
+        self.path.iter().min_by_key(|certificate| certificate.expires).unwrap_or(self.leaf())
+    }
+
+    /// Returns the last second at which a peer that trusts the same CAs accepts this chain.
+    pub(super) fn accepted_until(&self) -> i64 {
+        self.path[..self.verified].iter().map(|certificate| certificate.expires).fold(i64::MAX, i64::min)
+    }
+
+    /// Returns why a peer that trusts the same CAs rejects the dates in this chain at `now`, if it does.
+    pub(super) fn validity_error(&self, now: i64) -> Option<String> {
+        self.path[..self.verified].iter().find_map(|certificate| self.explain_validity(certificate, now))
+    }
+
+    /// Explains a peer's "certificate expired" alert, which names no certificate and also means "not valid yet".
+    pub(super) fn explain_expiry_alert(&self, now: i64) -> String {
+        // The peer may trust only the root, so it may have checked an intermediate CA that is trusted here.
+        let checked = || self.path.iter().filter(|certificate| certificate.kind != Kind::Root);
+        checked().find_map(|certificate| self.explain_validity(certificate, now)).unwrap_or_else(|| {
+            let first = checked().min_by_key(|certificate| certificate.expires).unwrap_or(self.leaf());
+            let (name, until) = (name_in_chain(first, self.leaf()), day(first.expires));
+            format!(
+                "by the local clock, {name} is valid until {until}: check the clocks, or {}",
+                first.renewal_hint()
+            )
+        })
+    }
+
+    fn explain_validity(&self, certificate: &ChainCertificate, now: i64) -> Option<String> {
+        certificate
+            .validity_error(now)
+            .map(|why| format!("{} {why}", name_in_chain(certificate, self.leaf())))
+    }
+}

@@ -1,0 +1,167 @@
+//! Turns a verification error into a message that names the certificate at fault, the reason, and what to do.
+
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, ExtendedKeyPurpose, OtherError};
+
+use super::NODE_NAME;
+use super::certificate::{Certificate, Kind, parse};
+use super::chain::{ChainCertificate, name_in_chain};
+use crate::types::identity::Who;
+
+/// The number of presented CAs that are examined. The verifier rejects a longer chain for its length alone.
+const MAX_EXAMINED: usize = 3;
+
+/// Explains why `leaf`, presented with `intermediates`, was rejected with `error`.
+pub(super) fn explain(
+    error: &CertificateError,
+    leaf: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+    revoked_cas: &[ChainCertificate],
+) -> String {
+    let Ok(leaf) = ChainCertificate::read(leaf) else {
+        return "the certificate of the other end is not valid X.509: replace it".to_owned();
+    };
+    let mut chain = vec![leaf.clone()];
+    chain.extend(intermediates.iter().take(MAX_EXAMINED).filter_map(|der| ChainCertificate::read(der).ok()));
+    let culprit = culprit(error, &chain).unwrap_or(&leaf);
+    format!("{} {}", name_in_chain(culprit, &leaf), reason(error, culprit, revoked_cas))
+}
+
+/// Explains why the handshake signature of a peer that presented `leaf` was rejected.
+pub(super) fn explain_signature(error: &CertificateError, leaf: &CertificateDer<'_>) -> String {
+    let name =
+        ChainCertificate::read(leaf).map_or_else(|_| "a certificate".to_owned(), |leaf| leaf.to_string());
+    match error {
+        CertificateError::BadSignature => {
+            format!("{name} was presented without its private key: the handshake signature does not match")
+        }
+        error => format!("{name} has a key whose handshake signature cannot be verified: {}", cause(error)),
+    }
+}
+
+/// Converts a time of `rustls` to seconds since 1970.
+pub(super) fn seconds(time: UnixTime) -> i64 {
+    0_i64.saturating_add_unsigned(time.as_secs())
+}
+
+/// Finds the certificate that `error` is about. `chain` starts with the leaf.
+fn culprit<'a>(error: &CertificateError, chain: &'a [ChainCertificate]) -> Option<&'a ChainCertificate> {
+    let mut all = chain.iter();
+    match error {
+        CertificateError::ExpiredContext { not_after, .. } => {
+            all.find(|one| one.expires == seconds(*not_after))
+        }
+        CertificateError::NotValidYetContext { not_before, .. } => {
+            all.find(|one| one.begins == seconds(*not_before))
+        }
+        CertificateError::InvalidPurposeContext { required, .. } => {
+            all.find(|one| lacks_usage(one, required))
+        }
+        CertificateError::UnsupportedSignatureAlgorithmContext { signature_algorithm_id: id, .. } => {
+            all.find(|one| is_signed_with(one, id))
+        }
+        // The trouble is at the top: follow the issuers as far as they were presented.
+        CertificateError::UnknownIssuer => {
+            let issuer = |child: &&ChainCertificate| {
+                chain.iter().find(|ca| ca.kind == Kind::Between && ca.subject == child.issuer)
+            };
+            std::iter::successors(chain.first(), issuer).take(chain.len()).last()
+        }
+        error => match cause(error).as_str() {
+            "EndEntityUsedAsCa" => all.skip(1).find(|one| one.kind == Kind::Owner),
+            "PathLenConstraintViolated" => all.skip(2).find(|one| limits_path_length(one)),
+            _ => all.find(|one| one.kind != Kind::Root && ParsedCertificate::try_from(&one.der).is_err()),
+        },
+    }
+}
+
+fn lacks_usage(certificate: &ChainCertificate, required: &ExtendedKeyPurpose) -> bool {
+    parse(&certificate.der).is_ok_and(|parsed| {
+        parsed.extended_key_usage().ok().flatten().is_some_and(|usage| match required {
+            ExtendedKeyPurpose::ClientAuth => !usage.value.client_auth,
+            _ => !usage.value.server_auth,
+        })
+    })
+}
+
+/// `algorithm_id` is DER: the tag and length of an object identifier, its bytes, and optional parameters.
+fn is_signed_with(certificate: &ChainCertificate, algorithm_id: &[u8]) -> bool {
+    let oid = algorithm_id.get(2..).unwrap_or_default();
+    parse(&certificate.der)
+        .is_ok_and(|parsed| oid.starts_with(parsed.signature_algorithm.algorithm.as_bytes()))
+}
+
+fn limits_path_length(certificate: &ChainCertificate) -> bool {
+    parse(&certificate.der).is_ok_and(|parsed| {
+        parsed
+            .basic_constraints()
+            .ok()
+            .flatten()
+            .is_some_and(|basic| basic.value.path_len_constraint.is_some())
+    })
+}
+
+/// Returns the rest of a sentence whose subject is `culprit`.
+fn reason(error: &CertificateError, culprit: &ChainCertificate, revoked_cas: &[ChainCertificate]) -> String {
+    let issuer = &culprit.issuer;
+    let revoked_issuer = revoked_cas.iter().find(|ca| ca.subject == *issuer);
+    match error {
+        CertificateError::ExpiredContext { time, .. } | CertificateError::NotValidYetContext { time, .. } => {
+            culprit.validity_error(seconds(*time)).unwrap_or_else(|| format!("is rejected: {error}"))
+        }
+        CertificateError::Expired => "has a validity period that ends before it starts: replace it".to_owned(),
+        CertificateError::UnknownIssuer if let Some(ca) = revoked_issuer => {
+            format!("was issued by {ca}, which was revoked: get a certificate from another CA")
+        }
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => format!(
+            "was signed by an authority that is not known here ({issuer:?}): use a certificate for this cluster, \
+             together with its intermediate CAs"
+        ),
+        CertificateError::InvalidPurposeContext { required: ExtendedKeyPurpose::ClientAuth, .. } => {
+            "cannot be used to connect: its extended key usage lacks clientAuth".to_owned()
+        }
+        CertificateError::NotValidForName
+        | CertificateError::NotValidForNameContext { .. }
+        | CertificateError::InvalidPurpose
+        | CertificateError::InvalidPurposeContext { .. } => match (&culprit.owner, error) {
+            (Some(Who::User { .. }), _) => "is a user's, and was shown where a node is expected".to_owned(),
+            (_, CertificateError::InvalidPurposeContext { .. }) => {
+                "cannot be used by a node: its extended key usage lacks serverAuth".to_owned()
+            }
+            _ => format!("lacks the DNS name {NODE_NAME}"),
+        },
+        CertificateError::Revoked => "was revoked: it needs another one".to_owned(),
+        // Only the check of the cluster name returns this error.
+        CertificateError::ApplicationVerificationFailure if let Ok(read) = Certificate::read(&culprit.der) => {
+            let cluster = read.identity.cluster();
+            format!("is one of another cluster, {cluster:?}: give its address and --tls FILE for the same one")
+        }
+        #[expect(deprecated)] // `rustls` can still return it
+        CertificateError::UnsupportedSignatureAlgorithm
+        | CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+        | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
+            "has an unsupported signature: its CA must have a P-256, P-384, Ed25519 or RSA key (2048 bits or more), \
+             and sign with SHA-256 or better"
+                .to_owned()
+        }
+        error => match cause(error).as_str() {
+            "CaUsedAsEndEntity" => "was presented as a node's or user's certificate: use one with CA:FALSE",
+            "EndEntityUsedAsCa" => "was used as a CA but lacks CA:TRUE: get a certificate from a CA",
+            "PathLenConstraintViolated" => "has more CAs below it than its path length constraint allows",
+            "NameConstraintViolation" => "has names that the name constraints of its CA forbid",
+            "UnsupportedCertVersion" => "is not X.509 version 3: issue it again, with extensions",
+            "UnsupportedCriticalExtension" => "has an unsupported critical extension: issue it again without",
+            cause => return format!("is rejected: {cause}"),
+        }
+        .to_owned(),
+    }
+}
+
+/// Returns the text of `error`. `rustls` exposes some errors of its path builder only by name.
+fn cause(error: &CertificateError) -> String {
+    match error {
+        CertificateError::Other(OtherError(cause)) => cause.to_string(),
+        error => error.to_string(),
+    }
+}

@@ -1,0 +1,127 @@
+//! A node and its clients with certificates that `openssl` issued from a root CA and several intermediates.
+
+use std::fs;
+use std::process::Command;
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use kvstore::client::{Client, Options};
+use kvstore::tls::Credential;
+use rustix::process::Signal;
+use tempfile::TempDir;
+
+use crate::certs::has_openssl;
+use crate::cluster::{Cluster, PATIENCE, list_of_others};
+use crate::setup::{CALM, Ended, eventually, program, run};
+
+/// Creates the CAs and one directory per identity. The keys are SEC 1 after `EC PARAMETERS`, PKCS #1 and PKCS #8, and each
+/// certificate follows openssl's description of it. Only `ours` is in the node's `ca.crt`, without a final newline.
+const SCRIPT: &str = r#"
+sec1() { openssl ecparam -name prime256v1 -genkey -out $1; }
+pkcs1() { openssl genrsa -traditional -out $1 2048; }
+pkcs8() { openssl genpkey -algorithm ed25519 -out $1; }
+issue() { # name, key format, issuer, days, extensions
+    $2 $1.key
+    printf "$5" >extensions
+    openssl req -new -key $1.key -subj /CN=$1 |
+        openssl x509 -req -CA $3.crt -CAkey $3.key -CAcreateserial -days $4 -extfile extensions -text -out $1.crt
+}
+identity() { # name, key format, issuer, names, trusted CA
+    issue $1 $2 $3 365 "subjectAltName=$4\nextendedKeyUsage=serverAuth,clientAuth"
+    mkdir $1
+    cp $1.key $1/tls.key
+    cat $1.crt $3.crt root.crt >$1/tls.crt
+    printf %s "$(cat $5.crt)" >$1/ca.crt
+}
+sec1 root.key
+openssl req -x509 -key root.key -subj /CN=root -days 3650 -out root.crt
+issue ours sec1 root 10 basicConstraints=critical,CA:TRUE
+issue sibling pkcs8 root 900 basicConstraints=critical,CA:TRUE
+identity node sec1 ours DNS:node.kvstore,URI:kvstore://prod/node/1 ours
+identity alice pkcs1 ours 'URI:kvstore://prod/user/alice?can=admin' root
+identity bob pkcs8 sibling 'URI:kvstore://prod/user/bob?can=admin' root
+"#;
+
+/// Runs [`SCRIPT`] and starts the node.
+fn start() -> Result<(Cluster, TempDir)> {
+    let files = TempDir::new()?;
+    let made = Command::new("sh").args(["-ec", SCRIPT]).current_dir(files.path()).output()?;
+    ensure!(made.status.success(), "{made:?}");
+    let mut cluster = Cluster::new(program(), 1, |node, ports| {
+        let mut arguments = list_of_others(node, ports);
+        arguments.extend(["--tls".to_owned(), files.path().join("node").display().to_string()]);
+        arguments.extend(CALM.map(str::to_owned));
+        arguments
+    })?;
+    cluster.start(0)?;
+    Ok((cluster, files))
+}
+
+fn kv_as(cluster: &Cluster, files: &TempDir, user: &str, words: &str) -> Result<Ended> {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
+    command.args(["--port", &cluster.port(0).to_string(), "--timeout-ms", "20000"]);
+    command.args(words.split(' ')).env("KVSTORE_TLS", files.path().join(user));
+    run(command, b"")
+}
+
+#[test]
+fn sibling_intermediate_is_trusted_only_once_it_is_appended_to_ca_crt() -> Result<()> {
+    if !has_openssl("sibling_intermediate_is_trusted_only_once_it_is_appended_to_ca_crt")? {
+        return Ok(());
+    }
+    let since = Instant::now();
+    let (mut cluster, files) = start()?;
+    cluster.wait_for_line(0, since, |line| line.contains("trusted CAs: \"CN=ours\""))?;
+    let put = kv_as(&cluster, &files, "alice", "put key alice")?;
+    ensure!(put.status == 0, "{put:?}");
+    let put = kv_as(&cluster, &files, "bob", "put key bob")?;
+    ensure!(put.status == 4 && put.stderr.contains("issued by \"CN=sibling\""), "{put:?}");
+    cluster.wait_for_line(0, since, |line| line.contains("the intermediate CA \"CN=sibling\""))?;
+
+    let append = "openssl x509 -in sibling.crt >>node/ca.crt";
+    ensure!(Command::new("sh").args(["-ec", append]).current_dir(files.path()).status()?.success());
+    cluster.wait_for_line(0, since, |line| line.contains("trusted CAs") && line.contains("CN=sibling"))?;
+    eventually("a write by bob", || {
+        kv_as(&cluster, &files, "bob", "put key bob").ok().filter(|put| put.status == 0)
+    })?;
+    Ok(())
+}
+
+#[test]
+fn intermediate_that_expires_soon_is_named_in_the_log_the_status_and_the_client() -> Result<()> {
+    if !has_openssl("intermediate_that_expires_soon_is_named_in_the_log_the_status_and_the_client")? {
+        return Ok(());
+    }
+    let since = Instant::now();
+    let (mut cluster, files) = start()?;
+    let name = "the intermediate CA \"CN=ours\"";
+    cluster.wait_for_line(0, since, |line| line.contains(name) && line.contains("is good until"))?;
+    let status = kv_as(&cluster, &files, "alice", "status")?;
+    ensure!(status.text().contains(&format!("WARNING: {name}")), "{status:?}");
+    ensure!(status.stderr.contains(&format!("note: {name}")), "{status:?}");
+    Ok(())
+}
+
+#[test]
+fn running_client_presents_its_new_certificate_when_it_reconnects() -> Result<()> {
+    if !has_openssl("running_client_presents_its_new_certificate_when_it_reconnects")? {
+        return Ok(());
+    }
+    let (mut cluster, files) = start()?;
+    let file = |name: &str| files.path().join(name);
+    let options = Options::new([cluster.endpoint(0)]).with_timeout(PATIENCE);
+    let mut client = Client::connect(options.with_tls(Credential::read(&file("alice"))?))?;
+    client.put("key", "before")?;
+    cluster.signal(0, Signal::KILL)?;
+    cluster.wait_for_exit(0)?;
+    // The node rejects the old certificate after its restart, and accepts one from the sibling CA.
+    let serial = Credential::read(&file("alice"))?.certificate().serial.clone();
+    fs::write(file("node/revoked"), serial + "\n")?;
+    fs::copy(file("root.crt"), file("node/ca.crt"))?;
+    for part in ["tls.key", "tls.crt"] {
+        fs::copy(file("bob").join(part), file("alice").join(part))?;
+    }
+    cluster.start(0)?;
+    client.get("key")?;
+    Ok(())
+}
