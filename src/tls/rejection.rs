@@ -61,7 +61,7 @@ fn culprit<'a>(error: &CertificateError, chain: &'a [ChainCertificate]) -> Optio
         CertificateError::UnsupportedSignatureAlgorithmContext { signature_algorithm_id: id, .. } => {
             all.find(|one| is_signed_with(one, id))
         }
-        // The trouble is at the top: follow the issuers as far as they were presented.
+        // The untrusted issuer is that of the topmost presented certificate.
         CertificateError::UnknownIssuer => {
             let issuer = |child: &&ChainCertificate| {
                 chain.iter().find(|ca| ca.kind == Kind::Between && ca.subject == child.issuer)

@@ -18,7 +18,7 @@ impl Revoked {
     /// and `#` starts a comment.
     ///
     /// # Errors
-    /// A line that has none or seems to have two, too many of them, or no end: whoever is in a list that cannot be read must not be let in.
+    /// A line has no serial number or seems to have two, the list is too long, or its last line has no newline.
     pub fn parse(text: &str) -> Result<Self, CredentialError> {
         if !text.ends_with('\n') {
             // A full disk, or a copy that was interrupted.

@@ -28,6 +28,7 @@ impl Forger {
     fn new(files: &Path) -> Result<Self> {
         let this = Self(TempDir::new()?);
         fs::copy(files.join("certs/authority.pem"), this.0.path().join("own"))?;
+        this.openssl("x509 -in own -out own.crt")?;
         this.openssl(&format!("req -x509 {NEW_KEY} -days 9 -subj /O=prod -keyout key -out certificate"))?;
         this.join(&["key", "certificate"], "other")?;
         Ok(this)
@@ -54,7 +55,7 @@ impl Forger {
         self.openssl(&format!(
             "x509 -req -in request -CA {authority} -CAkey {authority} -CAcreateserial -days 9 -extfile extensions -out certificate"
         ))?;
-        self.join(&["key", "certificate", "own"], "issued")
+        self.join(&["key", "certificate", "own.crt"], "issued")
     }
 }
 
