@@ -3,7 +3,6 @@
 //! The demo plays with it, and so do the tests of real processes, which include this file.
 
 use std::io::{self, BufRead, BufReader};
-use std::net::TcpListener;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::{Path, PathBuf};
@@ -19,6 +18,7 @@ use kvstore::wire::client::{NodeStatus, RoleName};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
+use socket2::{Domain, Socket, Type};
 use tempfile::TempDir;
 
 /// How long anything may take before it is given up, on however slow a machine.
@@ -302,7 +302,11 @@ impl Port {
     fn claim(number: u16) -> io::Result<Self> {
         let name = SocketAddr::from_abstract_name(format!("kvstore port {number}"))?;
         let claim = UnixListener::bind_addr(&name)?;
-        TcpListener::bind(("127.0.0.1", number))?;
+        // The probe must not listen: a child that another thread is spawning holds a duplicate of it until its exec,
+        // and a listening duplicate would keep the node from binding.
+        let probe = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+        probe.set_reuse_address(true)?;
+        probe.bind(&std::net::SocketAddr::from(([127, 0, 0, 1], number)).into())?;
         Ok(Self { number, _claim: claim })
     }
 }
