@@ -1,18 +1,19 @@
-//! What happens when disks get full, before they are.
+//! Keeps a disk from filling up, because a node that cannot write its log exits.
 //!
-//! A log that cannot be written ends its process. So each node keeps some of its disk in **reserve**:
-//! what the next snapshot takes, which then releases the log before it, and two segments of the log,
-//! for what is under way and for elections. Whoever falls below tells the others, and a leader takes
-//! no new write that needs the disk of such a node, or would take one below: `no space`, certainly not applied. Deletes are
-//! taken until one of the two segments is used up, since they make the next snapshot smaller. Reads,
-//! elections, no-ops and expiry go on. A leader that alone is low hands over. All of it ends by itself
-//! once there is room: other files went, or keys were deleted, or a snapshot was taken and the segments
-//! before it were given back, which else are kept for use.
+//! Each node keeps a **reserve** of free space: enough for its next snapshot, for two log segments, and for the largest
+//! possible write. A node is **low on space** exactly while it has less free space than its reserve. That one condition
+//! drives everything: the node logs a warning, reports it to its peers and in `status`, and transfers leadership if a
+//! majority is not low. A leader rejects writes that need the disk of a low node. The size of a write plays no part,
+//! since the reserve covers any single write.
+//!
+//! Deletes make the next snapshot smaller, so they are accepted until the log itself is about to run out of space.
+//! Reads, elections, no-ops and expiry always continue. A node recovers by itself once it has enough free space again.
 
 use super::Replica;
 use crate::storage::Disk;
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
+use crate::wire::MAX_CLIENT_FRAME_BYTES;
 use crate::wire::client::{DiskStatus, Operation, Refused};
 use crate::wire::entry::Member;
 use crate::wire::peer::{Room, RoomLevel};
@@ -24,8 +25,10 @@ const PERIOD: Duration = Duration::from_millis(100);
 const HAND_OVER_TIMEOUTS: u32 = 2;
 /// Segments of the log that are kept in reserve, besides a snapshot.
 const RESERVED_SEGMENTS: u64 = 2;
-/// With room for fewer than this, deletes are not taken any more either.
-const LAST_SEGMENTS: u64 = 1;
+/// Log capacity that deletes must leave for elections and expiry, unless segments are smaller than this.
+const LOG_MARGIN_BYTES: u64 = 4 << 20;
+/// An estimate of the log space that a write takes besides its key and values.
+const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 /// What room there is on this node's disk.
 #[derive(Debug, Default)]
@@ -39,6 +42,8 @@ pub(super) struct Space {
     handed_over: Option<(Instant, Member)>,
     /// There was no room for the log's next segment: it is not made before this.
     no_segment_until: Option<Instant>,
+    /// A spare segment would take space that the next snapshot needs, or would not fit at all.
+    is_too_full_for_spare: bool,
 }
 
 impl Space {
@@ -52,7 +57,7 @@ impl Space {
 
     /// A write of so many bytes is in the log.
     pub(super) fn on_taken(&mut self, bytes: usize) {
-        self.taken_bytes[0] += bytes;
+        self.taken_bytes[0] += bytes + ENTRY_OVERHEAD_BYTES;
     }
 }
 
@@ -81,7 +86,7 @@ impl<D: Disk> Replica<D> {
         let room = self.room_now(now, before);
         self.own.space.room = room;
         if (before == RoomLevel::Enough) != (room.level == RoomLevel::Enough) {
-            announce(room);
+            self.announce_space(room);
             self.snapshots.sizes.no_room_until = None;
         }
         self.give_way_if_low(now);
@@ -95,17 +100,60 @@ impl<D: Disk> Replica<D> {
         let offered = self.snapshots.sizes.offered.filter(|(_, until)| now < *until);
         let snapshot_bytes = offered.map_or(0, |(bytes, _)| bytes).max(self.state.snapshot_bytes());
         let snapshot_bytes = snapshot_bytes.saturating_sub(freeing_bytes);
-        let reserve_bytes = self.storage.reserve_bytes(snapshot_bytes, RESERVED_SEGMENTS);
-        let last_bytes = self.storage.reserve_bytes(snapshot_bytes, LAST_SEGMENTS);
-        // Well above it, so that a disk at the mark does not change its mind all the time.
-        let healed_bytes = reserve_bytes.saturating_add(reserve_bytes / 8);
-        let level = match before {
-            _ if free_bytes < last_bytes => RoomLevel::None,
-            _ if free_bytes < reserve_bytes => RoomLevel::Low,
-            RoomLevel::None | RoomLevel::Low if free_bytes < healed_bytes => RoomLevel::Low,
-            _ => RoomLevel::Enough,
+        self.own.space.is_too_full_for_spare = free_bytes < self.storage.reserve_bytes(snapshot_bytes, 1);
+        let needed_bytes = self.storage.reserve_bytes(snapshot_bytes, RESERVED_SEGMENTS);
+        // One of the reserved segments is for writes in flight. It may be smaller than a single write.
+        let headroom_bytes = self.burst_bytes(RoomLevel::Enough) - self.storage.segment_bytes();
+        let reserve_bytes = needed_bytes.saturating_add(headroom_bytes);
+        if before == RoomLevel::Enough && free_bytes >= reserve_bytes {
+            return Room { free_bytes, reserve_bytes, level: RoomLevel::Enough };
+        }
+        // The reserve is larger while the node is low, so that a disk at the threshold does not flap.
+        let raised_bytes = reserve_bytes.saturating_add(needed_bytes / 8);
+        let (reserve_bytes, level) = if free_bytes >= raised_bytes {
+            (reserve_bytes, RoomLevel::Enough)
+        } else if self.storage.log_capacity_bytes(free_bytes) >= self.log_margin_bytes() {
+            (raised_bytes, RoomLevel::Low)
+        } else {
+            (raised_bytes, RoomLevel::None)
         };
         Room { free_bytes, reserve_bytes, level }
+    }
+
+    fn log_margin_bytes(&self) -> u64 {
+        self.storage.segment_bytes().min(LOG_MARGIN_BYTES)
+    }
+
+    /// Returns how many bytes of a disk's reserve writes may use before the disk is measured again.
+    fn burst_bytes(&self, level: RoomLevel) -> u64 {
+        match level {
+            RoomLevel::Enough => self.storage.segment_bytes().max(MAX_CLIENT_FRAME_BYTES.into()),
+            RoomLevel::Low => self.log_margin_bytes() / 2,
+            RoomLevel::None => 0,
+        }
+    }
+
+    fn announce_space(&self, room: Room) {
+        let (free, reserve) = (mebibytes(room.free_bytes), mebibytes(room.reserve_bytes));
+        match room.level {
+            RoomLevel::Enough => log::info!("the disk has room again: {free} are free, {reserve} in reserve"),
+            RoomLevel::Low | RoomLevel::None => log::warn!(
+                "the disk is nearly full: {free} are free, less than the reserve of {reserve}. Writes that need this node \
+                 are rejected: {}",
+                self.advice(room)
+            ),
+        }
+    }
+
+    /// Returns what ends a shortage. Suggests deleting keys only if deletes are accepted and can lower the reserve enough.
+    fn advice(&self, room: Room) -> String {
+        let missing_bytes = room.reserve_bytes.saturating_sub(room.free_bytes);
+        let deleting_helps = room.level == RoomLevel::Low && self.state.data_bytes() >= missing_bytes;
+        let alternative = if deleting_helps { ", or delete keys" } else { "" };
+        format!(
+            "free some space on that disk (at least {} MiB){alternative}",
+            missing_bytes.div_ceil(1 << 20)
+        )
     }
 
     /// There is no room for a snapshot, or for the rest of one: none is begun for a while.
@@ -131,7 +179,7 @@ impl<D: Disk> Replica<D> {
             self.storage.give_back();
         }
         // Without a leader the disk is kept free for votes; without room, for the log itself.
-        if self.leader().is_some() && level != RoomLevel::None && !is_early {
+        if self.leader().is_some() && !self.own.space.is_too_full_for_spare && !is_early {
             self.storage.prepare_segment();
         }
     }
@@ -143,13 +191,30 @@ impl<D: Disk> Replica<D> {
             && self.own.space.room.free_bytes >= self.storage.reserve_bytes(self.state.snapshot_bytes(), 1)
     }
 
-    /// Why this leader does not take an operation, if the disks have no room for it.
+    /// Returns the reason why this leader rejects `operation`, if the disks cannot take it now.
     pub(super) fn lacks_space(&self, operation: &Operation) -> Option<Refused> {
-        let bytes = operation.payload_bytes() + self.own.space.taken_bytes.iter().sum::<usize>();
-        let has_room = |room: Room| match operation {
-            Operation::Delete { .. } | Operation::CloseSession { .. } => room.level >= RoomLevel::Low,
-            _ => has_room_for(room, bytes as u64),
+        let needed = match operation {
+            Operation::Delete { .. } | Operation::CloseSession { .. } => RoomLevel::Low,
+            _ => RoomLevel::Enough,
         };
+        if let Some((id, room)) = self.blocking_disk(|room| room.level >= needed) {
+            let (free, reserve) = (mebibytes(room.free_bytes), mebibytes(room.reserve_bytes));
+            let advice = self.advice(room);
+            return Some(Refused::NoSpace(format!(
+                "node {id} has {free} of disk left, less than its reserve of {reserve}: {advice}"
+            )));
+        }
+        // A burst must not overrun a disk between two measurements. This passes within two periods, so clients retry.
+        let bytes = (operation.payload_bytes() + self.own.space.taken_bytes.iter().sum::<usize>()) as u64;
+        let (id, _) = self.blocking_disk(|room| {
+            let surplus_bytes = room.free_bytes.saturating_sub(room.reserve_bytes);
+            room.level >= needed && bytes <= surplus_bytes.saturating_add(self.burst_bytes(room.level))
+        })?;
+        Some(Refused::Busy(format!("writes are slowed down because node {id} has little disk space left")))
+    }
+
+    /// Returns the fullest disk that fails `has_room`, if this leader's disk fails it or no majority passes it.
+    fn blocking_disk(&self, has_room: impl Fn(Room) -> bool + Copy) -> Option<(Member, Room)> {
         let quorum = self.quorum()?;
         let (with_room, without) = self.count_rooms(has_room);
         let is_own = !has_room(self.own.space.room) && self.raft.transferring_to().is_none();
@@ -157,16 +222,11 @@ impl<D: Disk> Replica<D> {
         if !is_own && !is_majority {
             return None;
         }
-        let rooms = [(self.own.member, self.own.space.room)].into_iter().chain(self.members.rooms());
-        let (id, room) =
-            rooms.filter(|(_, room)| !has_room(*room)).min_by_key(|(_, room)| room.free_bytes)?;
-        Some(Refused::NoSpace(format!(
-            "node {id} has {} of disk left, keeps {} in reserve, and would have {} more to store: free some space \
-             there, or delete keys",
-            mebibytes(room.free_bytes),
-            mebibytes(room.reserve_bytes),
-            mebibytes(bytes as u64)
-        )))
+        // A learner's disk blocks nothing, and a full follower is not the cause if only the leader's disk blocks.
+        let voters = self.raft.log().voters();
+        let others = self.members.rooms().filter(|(member, _)| is_majority && voters.contains(*member));
+        let rooms = [(self.own.member, self.own.space.room)].into_iter().chain(others);
+        rooms.filter(|(_, room)| !has_room(*room)).min_by_key(|(_, room)| room.free_bytes)
     }
 
     /// A leader that is low gives way if a majority of the others are not.
@@ -215,22 +275,6 @@ impl<D: Disk> Replica<D> {
     fn quorum(&self) -> Option<usize> {
         let voters = self.raft.log().voters();
         (!voters.is_empty()).then(|| voters.majority())
-    }
-}
-
-/// Whether a disk stays above its mark once so many more bytes are stored.
-fn has_room_for(room: Room, bytes: u64) -> bool {
-    room.level == RoomLevel::Enough && room.free_bytes >= room.reserve_bytes.saturating_add(bytes)
-}
-
-fn announce(room: Room) {
-    let (free, reserve) = (mebibytes(room.free_bytes), mebibytes(room.reserve_bytes));
-    match room.level {
-        RoomLevel::Enough => log::info!("the disk has room again: {free} are free, {reserve} in reserve"),
-        _ => log::warn!(
-            "the disk is nearly full: {free} are free, and {reserve} are kept in reserve for a snapshot and \
-             the log; writes are refused unless a majority has more: free some space, or delete keys"
-        ),
     }
 }
 

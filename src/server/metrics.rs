@@ -147,7 +147,7 @@ fn storage<D: Disk, S: Socket>(out: &mut Text, node: &View<'_, D, S>, status: &N
     if status.disk.free_bytes < u64::MAX {
         out.sample("", status.disk.free_bytes);
     }
-    let help = "What is kept free for a snapshot and the log: writes are refused before.";
+    let help = "Free space needed for a snapshot and the log. With less, the node is low on space.";
     out.single("gauge", "disk_reserve_bytes", help, status.disk.reserve_bytes);
 }
 

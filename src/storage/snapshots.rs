@@ -258,6 +258,12 @@ impl<D: Disk> Storage<D> {
         self.disk.free_space().ok()
     }
 
+    /// Returns how many more bytes the log can hold, in its existing files and in `free_bytes` of free space.
+    #[must_use]
+    pub fn log_capacity_bytes(&self, free_bytes: u64) -> u64 {
+        self.wal.capacity_bytes(free_bytes)
+    }
+
     /// Bytes that will be free in a moment: what is left of snapshots that were replaced or given up, and that nobody reads.
     pub fn freeing_bytes(&mut self) -> u64 {
         let files = self.freeing.iter().filter_map(Weak::upgrade);

@@ -204,6 +204,15 @@ impl<F> Wal<F> {
         self.spares.len() as u64 * self.options.segment_bytes
     }
 
+    /// Returns how many more bytes the log can hold if the disk has `free_bytes` left.
+    pub(super) fn capacity_bytes(&self, free_bytes: u64) -> u64 {
+        let active_bytes =
+            self.active.header.size_bytes.saturating_sub((self.active.offset + PAGE_BYTES) as u64);
+        // Without a spare the log grows by small segments, and cannot use a remainder.
+        let usable_bytes = free_bytes - free_bytes % self.options.segment_bytes.min(SMALL_BYTES);
+        usable_bytes.saturating_add(active_bytes + self.spare_bytes())
+    }
+
     /// Releases the segments in which no entry above `upto` can lie: all of those were written when the
     /// next one had begun. Some are worth keeping as spares.
     pub(super) fn release(&mut self, upto: LogIndex) -> Vec<Obsolete> {

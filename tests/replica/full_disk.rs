@@ -9,6 +9,9 @@ use super::*;
 const LATE: SnapshotOptions =
     SnapshotOptions { floor_bytes: 64 << 20, slice_bytes: 4_000, log_bounds: TINY.log_bounds };
 
+/// The part of the reserve that is for one write larger than these tests' segments of 64 KiB.
+const HEADROOM_BYTES: u64 = kvstore::wire::MAX_CLIENT_FRAME_BYTES as u64 - (64 << 10);
+
 impl World {
     /// Puts 60 keys of 4 kB, again and again, until the log has some ten segments.
     fn put_much(&mut self) {
@@ -50,23 +53,14 @@ fn nodes_on_one_disk_that_gets_full_take_their_snapshots_one_after_the_other() {
     let mut world = World::founded_on(vec![Free::clone(&disk); 3], LATE);
     world.put_much();
     // Room for one snapshot, in the eyes of each.
-    disk.set(world.status(0).disk.reserve_bytes - 1);
+    disk.set(world.status(0).disk.reserve_bytes - HEADROOM_BYTES - 1);
     world.now += Duration::from_millis(150);
     world.until_drafts(3);
     world.pass(5_000);
     let saved = |world: &mut World| (0..3).filter(|node| world.snapshot_index(*node) > LogIndex(0)).count();
     assert!(saved(&mut world) > 0, "nobody died, and somebody found the room that the others gave back");
-    assert_eq!(world.write_at_leader(1, put(1_001, "key", "value")), written(false), "which made more room");
-
-    // Until the others are low again, and again.
-    for round in 1..=10 {
-        disk.set(world.status(2).disk.reserve_bytes - 1);
-        world.pass(5_000);
-        if saved(&mut world) == 3 {
-            return;
-        }
-        assert!(round < 10, "somebody gave up for good");
-    }
+    world.pass(10_000);
+    assert_eq!(saved(&mut world), 3, "each snapshot releases log segments, which makes space for the next");
 }
 
 #[test]
@@ -176,7 +170,7 @@ fn own_snapshot_is_not_given_up_for_the_leaders_that_does_not_fit() {
     let mut world = World::founded_with(3, IMPATIENT);
     world.put_numbers(1..10);
     world.pass(150); // until the next segment is prepared, and takes nothing any more
-    let room = world.status(2).disk.reserve_bytes - (64 << 10); // as with one segment in reserve
+    let room = world.status(2).disk.reserve_bytes - HEADROOM_BYTES - (64 << 10); // as with one segment in reserve
     world.cut_off.insert(2);
     world.put_numbers(10..200);
     world.ask(2, 1, RequestBody::Snapshot);

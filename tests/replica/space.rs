@@ -1,7 +1,8 @@
 //! Disks that get full.
 
-use kvstore::wire::client::NodeStatus;
+use kvstore::wire::client::{MemberChange, NodeStatus};
 use kvstore::wire::level::Levels;
+use kvstore::wire::peer::Knock;
 
 use super::*;
 
@@ -47,6 +48,10 @@ fn is_no_space(body: &ResponseBody, node: u64) -> bool {
         if refused.is_definite() && message.contains(&named) && message.contains("free some space"))
 }
 
+fn advises_deleting(body: &ResponseBody) -> bool {
+    matches!(body, ResponseBody::Refused(Refused::NoSpace(message)) if message.contains("delete keys"))
+}
+
 fn delete(sequence: u64, key: &str) -> RequestBody {
     let RequestBody::Write(write) = put(sequence, key, "") else { unreachable!() };
     let operation = Operation::Delete { key: Bytes::copy_from_slice(key.as_bytes()) };
@@ -81,19 +86,76 @@ fn majority_without_room_refuses_writes_and_heals_by_itself() {
 }
 
 #[test]
-fn value_that_would_take_the_reserve_is_refused_before_it_does() {
+fn leader_just_above_its_reserve_accepts_a_large_value_and_then_transfers_leadership() {
     let mut world = World::founded(3);
-    world.low(0);
-    let all = [0, 1, 2].map(|node| (node, world.status(node).disk.reserve_bytes + 4_000));
-    world.set_free(&all);
-    assert_eq!(world.write_at_leader(1, put(1, "key", "small")), written(false));
-    let refused = world.write_at_leader(2, put(2, "key", &"x".repeat(5_000)));
-    assert!(is_no_space(&refused, 1), "{refused:?}");
-    assert_eq!(world.write_at_leader(3, put(3, "key", "small")), written(false));
-    // Two that fit one by one, before the disks are looked at again.
-    assert_eq!(world.write_at_leader(4, put(4, "key", &"x".repeat(2_500))), written(false));
-    let refused = world.write_at_leader(5, put(5, "key", &"x".repeat(2_500)));
-    assert!(is_no_space(&refused, 1), "{refused:?}");
+    let free = world.low(0) + 4_000;
+    world.set_free(&[(0, free)]);
+    assert_eq!(world.write_at_leader(1, put(1, "key", &"x".repeat(256 << 10))), written(false));
+    world.pass(250);
+    let disk = world.status(0).disk;
+    assert!(disk.free_bytes < disk.reserve_bytes, "the next snapshot has grown: {disk:?}");
+    assert_ne!(world.leader(), Some(0));
+    assert_eq!(world.write_at_leader(2, put(2, "other", &"x".repeat(256 << 10))), written(false));
+}
+
+#[test]
+fn writes_are_rejected_exactly_while_status_shows_less_free_space_than_the_reserve() {
+    let mut world = World::founded(1);
+    let value = "x".repeat(256 << 10);
+    assert_eq!(world.write_at_leader(1, put(1, "key", &value)), written(false));
+    // The last two steps are relative to the larger reserve of a node that is low.
+    for (sequence, surplus) in (2..).zip([1_000, -1_000, -1_000, 1_000]) {
+        let free = world.low(0).saturating_add_signed(surplus);
+        world.set_free(&[(0, free)]);
+        let disk = world.status(0).disk;
+        assert_eq!(disk.free_bytes < disk.reserve_bytes, surplus < 0, "{disk:?}");
+        let response = world.write_at_leader(sequence, put(sequence, "key", &value));
+        assert_eq!(is_no_space(&response, 1), surplus < 0, "{response:?}");
+    }
+}
+
+#[test]
+fn burst_that_could_overrun_the_reserve_is_slowed_down() {
+    let mut world = World::founded(1);
+    let value = "x".repeat(1 << 20);
+    assert_eq!(world.write_at_leader(1, put(1, "key", &value)), written(false));
+    let free = world.low(0) + 4_000;
+    world.set_free(&[(0, free)]);
+    (2..=4).for_each(|sequence| world.ask(0, sequence, put(sequence, "key", &value)));
+    world.pass(250);
+    assert_eq!(world.answer(2).unwrap().1.body, written(false));
+    let response = world.answer(4).unwrap().1.body;
+    assert!(matches!(response, ResponseBody::Refused(Refused::Busy(_))), "{response:?}");
+    assert_eq!(world.write_at_leader(4, put(4, "key", &value)), written(false));
+}
+
+#[test]
+fn learner_that_is_low_on_space_gets_no_vote_until_it_has_space() {
+    let disks = vec![Free::default(), Free::default()];
+    let mut world = World::linked(TempDir::new().unwrap(), disks, SnapshotOptions::default());
+    world.free[1].set(NONE);
+    let now = world.now;
+    world.node(0).found(now, cluster_of(1));
+    world.pass(200);
+    let seen = world.node(0).seen_members();
+    let change = MemberChange::Add { id: NodeId(2), read_only: false };
+    world.ask(0, 1, RequestBody::ChangeMembers { seen, change });
+    world.pass(50);
+    let now = world.now;
+    world.node(0).on_knock(now, Knock { member: member(2), address: "127.0.0.1:9002".to_owned() });
+    world.pass(50);
+    // The server sends this message, and these tests run without it.
+    let (now, index) = (world.now, world.node(0).seen_members().index);
+    let configuration = world.node(0).configuration().unwrap().clone();
+    world.node(1).on_message(now, member(1), Message::Admit(Admit { index, configuration }));
+    world.link_all();
+    world.pass(3_000);
+    let voters = |world: &mut World| world.node(0).configuration().unwrap().voters().count();
+    assert_eq!(world.node(1).durable_index(), world.node(0).durable_index(), "the learner has caught up");
+    assert_eq!(voters(&mut world), 1);
+    world.set_free(&[(1, PLENTY)]);
+    world.pass(1_000);
+    assert_eq!(voters(&mut world), 2);
 }
 
 #[test]
@@ -198,10 +260,33 @@ fn alone_node_without_room_takes_deletes_as_long_as_it_can() {
     assert_eq!(world.write_at_leader(3, delete(3, "key")), written(false));
     assert!(!is_no_space(&world.write_at_leader(6, close_session("nobody")), 1), "it gives room, too");
     world.set_free(&[(0, NONE)]);
-    assert!(is_no_space(&world.write_at_leader(4, delete(4, "key")), 1));
+    let is_written = |body: &ResponseBody| matches!(body, ResponseBody::Written { .. });
+    assert!(is_written(&world.write_at_leader(4, delete(4, "key"))), "the log's files have space left");
+    let key = "k".repeat(2_000);
+    let rejected = (10..200).find_map(|sequence| {
+        world.pass(100);
+        Some(world.write_at_leader(sequence, delete(sequence, &key))).filter(|body| !is_written(body))
+    });
+    let rejected = rejected.expect("the log fills up");
+    assert!(is_no_space(&rejected, 1) && !advises_deleting(&rejected), "{rejected:?}");
     assert_eq!(world.status(0).disk.free_bytes, NONE);
     world.set_free(&[(0, PLENTY)]);
-    assert_eq!(world.write_at_leader(5, put(5, "key", "new")), written(false));
+    assert_eq!(world.write_at_leader(200, put(200, "key", "new")), written(false));
+}
+
+#[test]
+fn deletes_are_accepted_when_no_snapshot_fits_and_advised_only_if_they_help() {
+    let mut world = World::founded(1);
+    for number in 1..=5 {
+        world.write_at_leader(number, put(number, &format!("key{number}"), &"x".repeat(100_000)));
+    }
+    let low = world.low(0);
+    world.set_free(&[(0, low)]);
+    assert!(advises_deleting(&world.write_at_leader(6, put(6, "key", "value"))));
+    world.set_free(&[(0, 300_000)]);
+    let rejected = world.write_at_leader(7, put(7, "key", "value"));
+    assert!(is_no_space(&rejected, 1) && !advises_deleting(&rejected), "{rejected:?}");
+    assert_eq!(world.write_at_leader(8, delete(8, "key1")), written(false));
 }
 
 #[test]

@@ -61,7 +61,7 @@ pub struct DiskStatus {
     pub fsync: bool,
     /// Bytes that can still be stored; `u64::MAX` where the disk does not say.
     pub free_bytes: u64,
-    /// Bytes of these that are kept in reserve.
+    /// The free space that the node needs. It is low on space exactly while `free_bytes` is less.
     pub reserve_bytes: u64,
 }
 

@@ -9,7 +9,7 @@ use crate::wire::layout::{UpTo, layout};
 pub struct Room {
     /// Bytes that can still be stored.
     pub free_bytes: u64,
-    /// Bytes of these that are kept in reserve, for the next snapshot and two segments of the log.
+    /// The free space that the node needs for its next snapshot and its log. With less, `level` is not `Enough`.
     pub reserve_bytes: u64,
     /// What may be done with it.
     pub level: RoomLevel,
@@ -18,7 +18,7 @@ pub struct Room {
 /// What clients may write, by the room that is left. Elections, no-ops and expiry are never held back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RoomLevel {
-    /// Nothing: the next snapshot and one more segment of the log do not fit.
+    /// Nothing: the log is about to run out of space.
     None,
     /// Only what makes the next snapshot smaller: the reserve is touched.
     Low,
