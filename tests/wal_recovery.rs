@@ -20,6 +20,8 @@ mod inspecting;
 mod memory;
 #[path = "wal_recovery/restores.rs"]
 mod restores;
+#[path = "wal_recovery/salvage.rs"]
+mod salvage;
 #[path = "wal_recovery/script.rs"]
 mod script;
 #[path = "wal_recovery/snapshots.rs"]

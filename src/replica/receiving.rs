@@ -89,7 +89,9 @@ impl<D: Disk> Replica<D> {
         let payloads = match self.storage.write_copy(chunk) {
             Ok(payloads) => payloads,
             // Who has it so on his disk finds that out by sending it from its beginning.
-            Err(error @ SnapshotFileError::Damaged { .. }) => return self.give_up_copy(from, &error),
+            Err(error @ (SnapshotFileError::Damaged { .. } | SnapshotFileError::NotASnapshot)) => {
+                return self.give_up_copy(from, &error);
+            }
             Err(error) => return self.refuse_snapshot(now, from, id, &error),
         };
         if let Err(error) = payloads.iter().try_for_each(|payload| reader.feed(payload)) {

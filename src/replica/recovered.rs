@@ -4,7 +4,7 @@ use bytes::Bytes;
 use thiserror::Error;
 
 use crate::kv::{Limits, SnapshotError, SnapshotReader, StateMachine};
-use crate::storage::{Recovered, RecoveredSnapshot};
+use crate::storage::RecoveredSnapshot;
 use crate::types::LogIndex;
 use crate::wire::DecodeError;
 use crate::wire::client::Command;
@@ -84,12 +84,13 @@ pub fn state_of(snapshot: &Snapshot, state: Vec<Bytes>, limits: Limits) -> Resul
 /// # Errors
 /// If its state or a command is of another format.
 pub fn whole_state(
-    recovered: Recovered,
+    snapshot: Option<RecoveredSnapshot>,
+    entries: Vec<Entry>,
     limits: Limits,
 ) -> Result<Option<(Snapshot, StateMachine)>, StateError> {
-    check_commands(&recovered.entries)?;
-    let (mut state, mut whole) = state_and_snapshot(recovered.snapshot, limits)?;
-    for Entry { index, term, stamp, payload, .. } in recovered.entries {
+    check_commands(&entries)?;
+    let (mut state, mut whole) = state_and_snapshot(snapshot, limits)?;
+    for Entry { index, term, stamp, payload, .. } in entries {
         let configuration = whole.take().map(|whole| whole.configuration);
         let configuration = match payload {
             Payload::Configuration(next) => {

@@ -60,13 +60,23 @@ pub enum BackupError {
         holds: String,
     },
     /// The bytes are no whole backup.
-    #[error("{path} is no whole backup: {cause}; use another one")]
+    #[error("{path} {}", describe(cause))]
     Content {
         /// The file.
         path: String,
         /// What is wrong.
         cause: SnapshotFileError,
     },
+}
+
+fn describe(cause: &SnapshotFileError) -> String {
+    match cause {
+        SnapshotFileError::NotASnapshot => {
+            "is not a kvstore backup. Use the output of `kv_client backup`, decompressed and decrypted"
+                .to_owned()
+        }
+        _ => format!("is no whole backup: {cause}; use another one"),
+    }
 }
 
 fn hint(cause: &io::Error) -> String {

@@ -110,7 +110,8 @@ pub enum OpenError {
     #[error(
         "{path} is damaged at offset {offset}: {what}. Acknowledged writes may be lost in it, so this node \
         must not start; nothing was changed. The others go on while they are a majority. Keep the directory, \
-        check the disk, and see \"Damage\" in docs/formats.md"
+        check the disk, and replace this node. If no majority is left, `kvstore restore` recovers the data from this \
+        directory, with --up-to-damage if some is lost (see \"Damage\" in docs/formats.md)"
     )]
     Damaged {
         /// The file.

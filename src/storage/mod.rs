@@ -39,6 +39,7 @@ mod jobs;
 mod reading;
 mod recovery;
 mod restore;
+mod salvage;
 mod segment;
 mod snapshot_file;
 mod snapshots;
@@ -57,6 +58,7 @@ pub use inspect::{FileReport, FileUse, Inspection, SegmentReport, Start, TornTai
 pub use jobs::{Done, Job, Kind};
 pub use reading::OpenSnapshot;
 pub use restore::{RestoreError, restore};
+pub use salvage::{Damage, Loss, Salvaged, salvage};
 pub use snapshot_file::{SnapshotCheck, SnapshotFileError};
 
 use bytes::Bytes;

@@ -140,8 +140,7 @@ pub(super) fn survey<D: Disk>(
 fn check_new<D: Disk>(disk: &mut D) -> Result<(), OpenError> {
     let names = list(disk)?;
     if let Some(name) = names.iter().filter(|name| is_snapshot_name(name)).max() {
-        let what = "the log that goes on after this snapshot is missing (where no majority is left, \
-            `kvstore restore` makes a new cluster of the snapshot)";
+        let what = "the log that continues after this snapshot is missing";
         return Err(damaged(disk, name, 0, what.to_owned()));
     }
     match names.iter().filter(|name| is_recycled_name(name)).max() {
@@ -442,7 +441,10 @@ fn read_named_snapshot<D: Disk>(disk: &mut D, id: &SnapshotId) -> Result<Recover
 }
 
 /// Reads a snapshot's file, all of it.
-fn read_snapshot<D: Disk>(disk: &mut D, name: &str) -> Result<(RecoveredSnapshot, SnapshotId), OpenError> {
+pub(super) fn read_snapshot<D: Disk>(
+    disk: &mut D,
+    name: &str,
+) -> Result<(RecoveredSnapshot, SnapshotId), OpenError> {
     const SLICE_BYTES: u64 = 256 << 10;
     let file = read(disk, name, |disk| disk.open(name))?;
     let size_bytes = read(disk, name, |disk| disk.size(&file))?;
@@ -465,6 +467,7 @@ fn snapshot_error<D: Disk>(disk: &D, name: &str, error: SnapshotFileError) -> Op
         SnapshotFileError::Damaged { offset, what } => {
             OpenError::Damaged { path, offset, what: what.to_owned() }
         }
+        SnapshotFileError::NotASnapshot => OpenError::Damaged { path, offset: 0, what: error.to_string() },
         SnapshotFileError::UnknownVersion(version) => {
             OpenError::UnknownVersion { path, version, read: snapshot_file::VERSION }
         }
@@ -472,11 +475,11 @@ fn snapshot_error<D: Disk>(disk: &D, name: &str, error: SnapshotFileError) -> Op
     }
 }
 
-fn list<D: Disk>(disk: &mut D) -> Result<Vec<String>, OpenError> {
+pub(super) fn list<D: Disk>(disk: &mut D) -> Result<Vec<String>, OpenError> {
     read(disk, "", Disk::list)
 }
 
-fn read<D: Disk, T>(
+pub(super) fn read<D: Disk, T>(
     disk: &mut D,
     name: &str,
     act: impl FnOnce(&mut D) -> std::io::Result<T>,

@@ -345,6 +345,73 @@ fn next_record(bytes: &[u8], salt: Salt, scan: &Scan) -> Option<Record> {
     Some(Record { offset, header, payload })
 }
 
+/// A record whose header is intact.
+#[derive(Debug)]
+pub(super) struct Remnant {
+    /// The offset of its header.
+    pub(super) offset: usize,
+    /// The offset after its padding.
+    pub(super) end: usize,
+    /// Its fixed fields.
+    pub(super) header: RecordHeader,
+    /// The position of its payload, or `None` if the payload is damaged.
+    pub(super) payload: Option<Range<usize>>,
+}
+
+/// The result of [`scan_past_damage`].
+#[derive(Debug)]
+pub(super) struct DamagedScan {
+    /// The records in the order written. Their numbers skip where headers are damaged.
+    pub(super) records: Vec<Remnant>,
+    /// The highest record number that any intact header reports as synced.
+    pub(super) claimed: u64,
+}
+
+/// Returns every intact record header in a segment, with its offset.
+fn headers(bytes: &[u8], salt: Salt) -> impl Iterator<Item = (usize, RecordHeader)> {
+    let offsets = (PAGE_BYTES..bytes.len()).step_by(8);
+    offsets.filter_map(move |offset| Some((offset, header_at(bytes, offset, salt)?)))
+}
+
+/// Reads a segment like [`scan`], but continues after damage. `synced_upto` is the value in the header page, or 0.
+pub(super) fn scan_past_damage(bytes: &[u8], salt: Salt, synced_upto: u64) -> DamagedScan {
+    let headers: Vec<_> = headers(bytes, salt).collect();
+    let claimed = headers.iter().map(|(_, header)| header.link.synced_upto).fold(synced_upto, u64::max);
+    let mut records: Vec<Remnant> = Vec::new();
+    for (offset, header) in headers.into_iter().filter(|(_, header)| header.kind != RecordKind::Marker) {
+        let last = records.last().map(|record| record.header);
+        let follows = last.map_or(offset == PAGE_BYTES, |last| header.link.previous == last.checksum);
+        // The skipped records must have been synced. Otherwise this one belongs to a torn tail that a start dropped.
+        let (number, last_number) = (header.link.number, last.map_or(0, |last| last.link.number));
+        let follows_damage = last_number < claimed && last_number < number && number - 1 <= claimed;
+        if !follows && !follows_damage {
+            continue;
+        }
+        let payload = payload_at(bytes, offset, &header);
+        if payload.is_none() && number > claimed {
+            break; // a torn tail
+        }
+        let end = offset + record_bytes(header.payload_bytes as usize);
+        records.push(Remnant { offset, end, header, payload });
+    }
+    DamagedScan { records, claimed }
+}
+
+/// Finds the salt of a segment whose header page is damaged, by trying each place that holds a part of it: the page
+/// itself, the first state record, and `expected`, which comes from the segment before. The records' checksums decide.
+pub(super) fn guess_salt(bytes: &[u8], segment: u64, expected: Option<Salt>) -> Option<Salt> {
+    const INCARNATION_AT: [usize; 2] = [40, PAGE_BYTES + RECORD_HEADER_BYTES + 8];
+    const PREVIOUS_AT: usize = 72;
+    let stored = INCARNATION_AT.into_iter().filter_map(|at| bytes.get(at..at + 8));
+    let stored = stored.map(|field| Incarnation(LittleEndian::read_u64(field)));
+    let incarnations = stored.chain(expected.map(|salt| salt.incarnation));
+    let previous = LittleEndian::read_u32(bytes.get(PREVIOUS_AT..PREVIOUS_AT + 4)?);
+    let previous = [previous, expected.map_or(0, |salt| salt.previous)];
+    let mut salts =
+        incarnations.flat_map(|incarnation| previous.map(|previous| Salt { incarnation, segment, previous }));
+    salts.find(|salt| headers(bytes, *salt).next().is_some())
+}
+
 /// What stands where the next record would begin, and is none: the traces of a write that did not
 /// become durable. Whole pages behind the records may as well be of an earlier use of the file; they
 /// are not counted.

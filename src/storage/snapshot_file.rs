@@ -50,8 +50,20 @@ pub(super) fn snapshot_name(index: LogIndex) -> String {
 
 /// Whether a file of this name is a snapshot.
 pub(super) fn is_snapshot_name(name: &str) -> bool {
-    let index = name.strip_suffix(".snap").and_then(|index| index.parse().ok());
-    index.is_some_and(|index| snapshot_name(LogIndex(index)) == name)
+    snapshot_index(name).is_some()
+}
+
+/// Returns the index in the name of a snapshot file, or `None` for any other name.
+pub(super) fn snapshot_index(name: &str) -> Option<LogIndex> {
+    let index = LogIndex(name.strip_suffix(".snap")?.parse().ok()?);
+    (snapshot_name(index) == name).then_some(index)
+}
+
+/// Returns whether a file that starts with `bytes` is a snapshot, possibly a damaged or truncated one. One wrong byte
+/// in the magic number counts as damage.
+fn resembles_snapshot(bytes: &[u8]) -> bool {
+    let wrong = bytes.iter().zip(MAGIC).filter(|(found, expected)| **found != *expected).count();
+    !bytes.is_empty() && wrong <= usize::from(bytes.len() >= MAGIC.len())
 }
 
 /// The bytes of a snapshot's file, of the state in slices: the header page, a chunk of each, and the end.
@@ -94,6 +106,9 @@ fn chunk_checksum(previous: u32, bytes: u32, payload: &[u8]) -> u32 {
 /// Why bytes are no snapshot's file.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SnapshotFileError {
+    /// The input is empty, or is another kind of file.
+    #[error("it does not start with the magic number of a snapshot")]
+    NotASnapshot,
     /// They are not what was written.
     #[error("it is damaged at offset {offset}: {what}")]
     Damaged {
@@ -170,6 +185,9 @@ impl SnapshotCheck {
     /// It is not whole, or not the snapshot that was announced.
     pub fn finish(self) -> Result<(Snapshot, SnapshotId), SnapshotFileError> {
         let offset = self.offset;
+        if self.header.is_none() && !resembles_snapshot(&self.partial) {
+            return Err(SnapshotFileError::NotASnapshot);
+        }
         let Some(snapshot) = self.snapshot.filter(|_| self.is_ended) else {
             return Err(SnapshotFileError::Damaged { offset, what: "the file ends too early" });
         };
@@ -198,6 +216,9 @@ impl SnapshotCheck {
             let page = &bytes[..PAGE_BYTES];
             self.checksum = header_checksum(page);
             self.header = match read_header(MAGIC, VERSION, page) {
+                Err(HeaderError::Damaged) if !resembles_snapshot(page) => {
+                    return Err(SnapshotFileError::NotASnapshot);
+                }
                 Err(HeaderError::Damaged) => return damaged("it does not begin with a header page"),
                 Err(HeaderError::Version(version)) => return Err(SnapshotFileError::UnknownVersion(version)),
                 Ok(header) => Some(header),

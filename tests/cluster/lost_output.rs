@@ -43,7 +43,9 @@ fn reader_that_has_gone_changes_no_status_and_lost_output_is_an_error() -> Resul
         let ended = Command::new(program()).args(words).stdout(full).output()?;
         let stderr = String::from_utf8(ended.stderr)?;
         let expected = "kvstore: cannot write to standard output: No space left";
-        ensure!(ended.status.code() == Some(1) && stderr.contains(expected), "{words:?}: {stderr}");
+        // The result of a restore is its directory, not its output.
+        let status = i32::from(words[0] != "restore");
+        ensure!(ended.status.code() == Some(status) && stderr.contains(expected), "{words:?}: {stderr}");
         _ = fs::remove_dir_all(&new);
     }
     Ok(())

@@ -120,6 +120,75 @@ fn directory_of_a_survivor_is_restored_with_its_whole_log() -> Result<()> {
     Ok(())
 }
 
+/// Changes one byte of the first occurrence of `text` in a file. Returns the new content.
+fn damage(file: &Path, text: &str) -> Result<Vec<u8>> {
+    let mut content = fs::read(file)?;
+    let offset =
+        content.windows(text.len()).position(|bytes| bytes == text.as_bytes()).context("the text")?;
+    content[offset] ^= 1;
+    fs::write(file, &content)?;
+    Ok(content)
+}
+
+#[test]
+fn damaged_log_is_restored_fully_if_possible_and_otherwise_only_with_up_to_damage() -> Result<()> {
+    let mut old = founded(1)?;
+    for command in ["put a covered", "put b two", "snapshot", "put c three", "put d uncovered", "put e five"]
+    {
+        ensure!(kv(&old, 0, command)?.status == 0);
+    }
+    kill(&mut old, 0)?;
+    let log = old.data(0).join("0000000001.wal");
+    damage(&log, "covered")?;
+    let rejected = run(old.command(0), b"")?;
+    ensure!(rejected.status == 1 && rejected.stderr.contains("--up-to-damage"), "{rejected:?}");
+    let mut complete = prepared(1)?;
+    let restored = restore(&complete, 0, &old.data(0))?;
+    ensure!(restored.status == 0 && restored.text().contains("no data is lost"), "{restored:?}");
+    complete.start(0)?;
+    ensure!(
+        kv(&complete, 0, "get a")?.text() == "covered\n" && kv(&complete, 0, "get e")?.text() == "five\n"
+    );
+
+    let damaged = damage(&log, "uncovered")?;
+    let mut partial = prepared(1)?;
+    let rejected = restore(&partial, 0, &old.data(0))?;
+    ensure!(rejected.status == 1 && rejected.stderr.contains("add --up-to-damage"), "{rejected:?}");
+    ensure!(!partial.data(0).exists());
+    let mut command = Command::new(program());
+    command.args(["restore", "--up-to-damage"]).arg(old.data(0)).args(partial.command(0).get_args());
+    let restored = run(command, b"")?;
+    ensure!(restored.status == 0 && restored.text().contains("all writes after revision"), "{restored:?}");
+    ensure!(fs::read(&log)? == damaged, "the source is not modified");
+    partial.start(0)?;
+    ensure!(kv(&partial, 0, "get c")?.text() == "three\n");
+    ensure!(kv(&partial, 0, "get d")?.status == 1 && kv(&partial, 0, "get e")?.status == 1);
+    Ok(())
+}
+
+#[test]
+fn standard_input_is_inspected_and_other_content_is_not_called_damaged() -> Result<()> {
+    let inspect_input = |input: &[u8]| {
+        let mut command = Command::new(program());
+        command.args(["inspect", "-"]);
+        run(command, input)
+    };
+    let (old, new) = (founded(1)?, prepared(1)?);
+    let backup = kv(&old, 0, "backup -")?.stdout;
+    let whole = inspect_input(&backup)?;
+    ensure!(whole.status == 0 && whole.text().contains("a whole backup"), "{whole:?}");
+    let truncated = inspect_input(&backup[..100])?;
+    ensure!(truncated.status == 1 && truncated.text().contains("damaged"), "{truncated:?}");
+    for input in [&b""[..], b"hello\n", &[7; 5000]] {
+        let expected = "standard input is not a kvstore backup";
+        let inspected = inspect_input(input)?;
+        ensure!(inspected.status == 1 && inspected.text().contains(expected), "{inspected:?}");
+        let restored = restore_with_input(&new, 0, Path::new("-"), input)?;
+        ensure!(restored.status == 1 && restored.stderr.contains(expected), "{restored:?}");
+    }
+    Ok(())
+}
+
 #[test]
 fn restored_cluster_of_one_has_all_data() -> Result<()> {
     let (file, before, _directory) = backup_of_a_lost_cluster(100)?;
@@ -201,7 +270,7 @@ fn restore_into_a_directory_that_holds_something_is_refused() -> Result<()> {
     fs::write(&no_backup, [7; 5000])?;
     let other = prepared(1)?;
     let refused = restore(&other, 0, &no_backup)?;
-    ensure!(refused.status == 1 && refused.stderr.contains("no whole backup"), "{refused:?}");
+    ensure!(refused.status == 1 && refused.stderr.contains("not a kvstore backup"), "{refused:?}");
     let missing = restore(&other, 0, &cluster.directory().join("no/where"))?;
     ensure!(missing.status == 1 && missing.stderr.contains("; correct the path"), "{missing:?}");
     ensure!(!missing.stderr.contains("no whole backup"), "{missing:?}");

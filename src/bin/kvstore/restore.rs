@@ -1,7 +1,7 @@
 //! `kvstore restore`: makes the directory of a cluster of one, of a backup or of what a stopped node has.
 
 use std::fs;
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -9,23 +9,21 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, CommandFactory};
-use kvstore::kv::{Limits, SnapshotReader, SnapshotWriter, StateMachine};
+use kvstore::kv::{Limits, SnapshotWriter, StateMachine};
 use kvstore::replica::whole_state;
 use kvstore::server::config::{Config, Flags};
 use kvstore::storage::{
-    BackupError, FileDisk, OpenError, Options, RestoreError, SnapshotCheck, inspect, restore,
+    BackupError, Damage, FileDisk, Loss, OpenError, Options, RestoreError, Salvaged, inspect, restore,
+    salvage,
 };
 use kvstore::types::{ClusterId, Incarnation};
 use kvstore::wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use kvstore::wire::entry::{Configuration, Member, Snapshot};
 use kvstore::wire::level::Levels;
 
-use crate::inspect::{Backup, refusal, watch_reading};
-use crate::terminal::{complain, shell_word, stdin, stdout};
-use crate::{Cli, after_printing, wrong_usage};
-
-/// What is read of a pipe at once.
-const READ_BYTES: usize = 256 << 10;
+use crate::inspect::{Backup, STDIN_PATH, refusal, watch_reading};
+use crate::terminal::{complain, reader_may_leave, shell_word, stdout};
+use crate::{Cli, wrong_usage};
 
 /// What is restored, and which node is made of it.
 #[derive(Debug, Args)]
@@ -34,6 +32,10 @@ pub(crate) struct RestoreFlags {
     /// standard input.
     #[arg(value_name = "FILE|DIR")]
     file: PathBuf,
+    /// If DIR is damaged, restores the data up to the damage and reports what is lost. Not needed if the damage costs no
+    /// data.
+    #[arg(long)]
+    up_to_damage: bool,
     #[command(flatten)]
     node: Flags,
 }
@@ -41,66 +43,108 @@ pub(crate) struct RestoreFlags {
 /// What a state stands for, and the state.
 type Found = (Snapshot, StateMachine);
 
+/// Damage that prevents a restore.
+#[derive(Debug, thiserror::Error)]
+enum DamageError {
+    #[error(
+        "{}. Nothing was restored. Use the directory of another node or a newer backup if there is one, or add \
+         --up-to-damage to restore revision {}",
+        describe_loss(.0),
+        .0.last_kept
+    )]
+    NeedsConsent(Loss),
+    #[error(
+        "{} is damaged at offset {}, and no data before the damage is left. Nothing was restored. Use the directory of \
+         another node, or a backup",
+        .0.path,
+        .0.offset
+    )]
+    NothingLeft(Damage),
+}
+
 /// Checks what there is, makes the directory, and says what to type next.
 pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
-    let RestoreFlags { file, node } = flags;
+    let RestoreFlags { file, up_to_damage, node } = flags;
     let config = match Config::check(node) {
         Ok(config) => config,
         Err(error) => return wrong_usage(&error.to_string()),
     };
-    let is_pipe = file == Path::new("-");
-    // Then it is all that a stopped node has, and not what a majority had acknowledged at some moment.
-    let is_of_node = !is_pipe && file.is_dir();
-    let (file, found) = match is_pipe {
-        true => (PathBuf::from("standard input"), read_pipe()),
-        false if is_of_node => (file.clone(), read_directory(&file)),
-        false => (file.clone(), Backup::read(&file).map(Backup::into_parts)),
+    let found = match file != Path::new(STDIN_PATH) && file.is_dir() {
+        true => read_directory(&file, up_to_damage),
+        false => Backup::read(&file).map(|backup| (backup.into_parts(), String::new())),
     };
     let typed = Cli::command().get_matches();
     let typed = typed.subcommand_matches("restore").expect("this is `kvstore restore`");
-    let made = found.and_then(|found| {
-        let told = tell(&found, is_of_node, &config, &start_command(typed, &config.data_dir));
-        make(found, &config).map(|()| told)
+    let made = found.and_then(|(found, notes)| {
+        let report = tell(&found, &notes, &config, &start_command(typed, &config.data_dir));
+        make(found, &config).map(|()| report)
     });
     match made {
-        Ok(told) => after_printing(writeln!(stdout(), "{told}"), ExitCode::SUCCESS),
+        Ok(report) => {
+            // The directory exists now. A failure status would make a script repeat the restore, which is then rejected.
+            if let Err(error) =
+                reader_may_leave(writeln!(stdout(), "{report}").and_then(|()| stdout().flush()))
+            {
+                complain(format_args!("kvstore: cannot write to standard output: {error}\n{report}"));
+            }
+            ExitCode::SUCCESS
+        }
         Err(error) => {
-            let why = match error.downcast_ref() {
-                // The cure that a start names is of no use here: there is no majority that goes on.
-                Some(OpenError::Damaged { path, offset, what }) => format!(
-                    "{path} is damaged at offset {offset}: {what}. Nothing was restored. Take the directory of another node \
-                     or a backup. If only the log is damaged, a .snap file of this directory will do, but lacks later writes"
-                ),
-                _ => refusal(&file, &error),
-            };
+            let why = if error.is::<DamageError>() { error.to_string() } else { refusal(&file, &error) };
             complain(format_args!("kvstore: {why}"));
             ExitCode::FAILURE
         }
     }
 }
 
-/// All that a node has: its snapshot, and its whole log, whether a majority had it or not.
-fn read_directory(directory: &Path) -> anyhow::Result<Found> {
+/// Reads a stopped node's snapshot and log, including uncommitted entries. Also returns the lines of the report that say
+/// how complete the data is.
+fn read_directory(directory: &Path, up_to_damage: bool) -> anyhow::Result<(Found, String)> {
     let _progress = watch_reading();
-    let inspection = inspect(&mut FileDisk::read_only(directory)?);
-    inspection.verdict?;
-    let whole = inspection.recovered.map(|found| whole_state(found, Limits::STANDARD)).transpose()?.flatten();
-    whole.context("no cluster's data are in this directory")
+    let mut disk = FileDisk::read_only(directory)?;
+    let inspection = inspect(&mut disk);
+    let (salvaged, first_damage) = match inspection.verdict {
+        Ok(_) => {
+            let (snapshot, entries) =
+                inspection.recovered.map(|found| (found.snapshot, found.entries)).unwrap_or_default();
+            (Salvaged { snapshot, entries, loss: None }, None)
+        }
+        Err(OpenError::Damaged { path, offset, .. }) => {
+            drop(inspection.recovered);
+            (salvage(&mut disk)?, Some(Damage { path, offset }))
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let Salvaged { snapshot, entries, loss } = salvaged;
+    let Some(found) = whole_state(snapshot, entries, Limits::STANDARD)? else {
+        let damage = first_damage.context("no cluster's data are in this directory")?;
+        return Err(DamageError::NothingLeft(damage).into());
+    };
+    let Snapshot { index, term, .. } = found.0;
+    let whole_log = format!(
+        "\nIts whole log was taken, up to index {index} of term {term}. What it had not received is missing, and some of \
+         the end\nmay never have been acknowledged. Of several survivors take the one with the later term, then the \
+         higher index."
+    );
+    let notes = match (loss, first_damage) {
+        (Some(loss), _) if up_to_damage => format!("\nWARNING: {}.", describe_loss(&loss)),
+        (Some(loss), _) => return Err(DamageError::NeedsConsent(loss).into()),
+        (None, Some(Damage { path, offset })) => {
+            format!("\n{path} is damaged at offset {offset}, but no data is lost.{whole_log}")
+        }
+        (None, None) => whole_log,
+    };
+    Ok((found, notes))
 }
 
-fn read_pipe() -> anyhow::Result<Found> {
-    anyhow::ensure!(!io::stdin().is_terminal(), "it is a terminal");
-    anyhow::ensure!(!stdin().was_closed(), "it is closed, or /dev/null");
-    let (mut check, mut reader) = (SnapshotCheck::begin(None), SnapshotReader::new(Limits::STANDARD));
-    let _progress = watch_reading();
-    let mut buffer = vec![0; READ_BYTES];
-    loop {
-        match stdin().read(&mut buffer)? {
-            0 => break,
-            count => check.feed(&buffer[..count])?.iter().try_for_each(|part| reader.feed(part))?,
-        }
-    }
-    Ok(Backup::of(check.finish()?, reader)?.into_parts())
+fn describe_loss(Loss { damage: Damage { path, offset }, last_kept, last_known }: &Loss) -> String {
+    let lost = match last_known > last_kept {
+        true => format!(
+            "all writes after revision {last_kept} are lost (the log reached at least revision {last_known})"
+        ),
+        false => format!("any writes after revision {last_kept} are lost (their number is unknown)"),
+    };
+    format!("{path} is damaged at offset {offset}, so {lost}")
 }
 
 /// Only when all was read and found intact is anything written. A directory that was made for a restore which fails is
@@ -140,22 +184,14 @@ fn refuse_directories_in(place: &Path) -> Result<(), BackupError> {
     }
 }
 
-fn tell((snapshot, state): &Found, is_of_node: bool, config: &Config, start: &str) -> String {
+fn tell((snapshot, state): &Found, notes: &str, config: &Config, start: &str) -> String {
     let (node, directory) = (config.node, config.data_dir.display());
-    let Snapshot { index, term, .. } = *snapshot;
+    let index = snapshot.index;
     let (keys, sessions) = (state.key_count(), state.session_count());
-    let survivors = match is_of_node {
-        true => format!(
-            "\nIts whole log was taken, up to index {index} of term {term}. What it had not received is missing, and some of \
-             the end\nmay never have been acknowledged. Of several survivors take the one with the later term, then the \
-             higher index."
-        ),
-        false => String::new(),
-    };
     let port = config.advertise.strip_prefix("127.0.0.1:").unwrap_or(&config.advertise);
     format!(
         "OK: {directory} is node {node}, the only member of a new cluster, with revision {index} (keys: {keys}, \
-         sessions: {sessions}){survivors}\nStop what still runs of the old cluster. Then start this node, and let the others \
+         sessions: {sessions}){notes}\nStop what still runs of the old cluster. Then start this node, and let the others \
          in, each with an empty directory:\n    {start}\n    kv_client --port {port} member add ID"
     )
 }

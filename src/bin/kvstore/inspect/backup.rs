@@ -1,16 +1,23 @@
 //! A backup, checked from its first byte to its last.
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Read, Write};
 use std::path::Path;
 
 use kvstore::kv::{Limits, SnapshotReader, StateMachine};
-use kvstore::storage::{BackupError, FileDisk, OpenError, RestoreError, read_backup};
+use kvstore::storage::{BackupError, FileDisk, OpenError, RestoreError, SnapshotCheck, read_backup};
 use kvstore::wire::client::SessionInfo;
 use kvstore::wire::entry::{Snapshot, SnapshotId};
 use serde_json::{Value, json};
 
 use super::progress::watch_reading;
-use crate::terminal::write_table;
+use crate::terminal::{stdin, write_table};
+
+/// The path that stands for standard input.
+pub(crate) const STDIN_PATH: &str = "-";
+/// The name of standard input in messages.
+const STDIN_NAME: &str = "standard input";
+/// The size of one read from standard input.
+const READ_BYTES: usize = 256 << 10;
 
 /// What a whole backup holds.
 pub(crate) struct Backup {
@@ -20,8 +27,11 @@ pub(crate) struct Backup {
 }
 
 impl Backup {
-    /// Reads and checks all of a file.
+    /// Reads and verifies a whole file, or standard input if `path` is [`STDIN_PATH`].
     pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
+        if path == Path::new(STDIN_PATH) {
+            return Self::read_stdin();
+        }
         let (disk, name) = FileDisk::of_file(path)?;
         let _progress = watch_reading();
         let mut reader = SnapshotReader::new(Limits::STANDARD);
@@ -31,8 +41,24 @@ impl Backup {
         Self::of(found, reader)
     }
 
+    fn read_stdin() -> anyhow::Result<Self> {
+        anyhow::ensure!(!io::stdin().is_terminal(), "it is a terminal");
+        anyhow::ensure!(!stdin().was_closed(), "it is closed, or /dev/null");
+        let invalid = |cause| BackupError::Content { path: STDIN_NAME.to_owned(), cause };
+        let (mut check, mut reader) = (SnapshotCheck::begin(None), SnapshotReader::new(Limits::STANDARD));
+        let _progress = watch_reading();
+        let mut buffer = vec![0; READ_BYTES];
+        loop {
+            let count = stdin().read(&mut buffer)?;
+            if count == 0 {
+                return Self::of(check.finish().map_err(invalid)?, reader);
+            }
+            check.feed(&buffer[..count]).map_err(invalid)?.iter().try_for_each(|part| reader.feed(part))?;
+        }
+    }
+
     /// What was read, with all of its state.
-    pub(crate) fn of((snapshot, id): (Snapshot, SnapshotId), reader: SnapshotReader) -> anyhow::Result<Self> {
+    fn of((snapshot, id): (Snapshot, SnapshotId), reader: SnapshotReader) -> anyhow::Result<Self> {
         let state = reader.finish()?;
         anyhow::ensure!(
             state.revision() == snapshot.index.into(),
@@ -96,6 +122,7 @@ impl Backup {
 pub(crate) fn refusal(path: &Path, error: &anyhow::Error) -> String {
     match error.is::<BackupError>() || error.is::<OpenError>() || error.is::<RestoreError>() {
         true => error.to_string(),
+        false if path == Path::new(STDIN_PATH) => format!("{STDIN_NAME} is no whole backup: {error:#}"),
         false => format!("{} is no whole backup: {error:#}", path.display()),
     }
 }

@@ -6,7 +6,7 @@ mod entries;
 mod progress;
 mod report;
 
-pub(crate) use backup::{Backup, refusal};
+pub(crate) use backup::{Backup, STDIN_PATH, refusal};
 pub(crate) use progress::watch_reading;
 
 use std::io::Write;
@@ -28,7 +28,7 @@ use serde_json::json;
 /// What to read, and how to tell of it.
 #[derive(Debug, Args)]
 pub(crate) struct InspectFlags {
-    /// A node's directory, or a backup.
+    /// A node's directory, or a backup. `-` reads a backup from standard input.
     #[arg(value_name = "DIR|FILE")]
     path: PathBuf,
     /// Prints the entries of these indexes too, both ends included; either may be left out.
@@ -41,7 +41,7 @@ pub(crate) struct InspectFlags {
 
 /// Reads, and prints what was found. Success is a directory in which a start would succeed.
 pub(crate) fn run(flags: &InspectFlags) -> ExitCode {
-    if flags.path.is_file() {
+    if flags.path == Path::new(STDIN_PATH) || flags.path.is_file() {
         return run_on_backup(flags);
     }
     if flags.path.exists() && !flags.path.is_dir() {
