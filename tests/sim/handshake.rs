@@ -64,7 +64,7 @@ impl Hello {
                     false => Verdict::Stranger,
                 }
             }
-            Some(_) => Verdict::Removed(own.since),
+            Some(_) => own.removed.get(&self.member).copied().map_or(Verdict::Stranger, Verdict::Removed),
         }
     }
 }
