@@ -29,10 +29,13 @@ mod timers;
 mod upgrade;
 mod writes;
 
+use std::collections::BTreeMap;
+
 use crate::kv::{Limits, StateMachine};
 use crate::raft::{self, Envelope, Raft};
 use crate::storage::{self, Batch, Disk, Recovered, Storage};
 use crate::time::{Duration, Instant};
+use crate::types::account::Account;
 use crate::types::{BootNumber, LogIndex, Revision, Term};
 use crate::wire::client::{Bound, Command, Request, Response, SecurityStatus};
 use crate::wire::entry::{Configuration, Entry, Member, Payload};
@@ -104,7 +107,7 @@ pub struct Options {
 /// One node of the cluster without its sockets.
 ///
 /// Invariants: the state machine's revision is the log's applied index; every answer goes through
-/// `answers` and leaves in `process_ready`, never before what it tells is durable on a majority.
+/// `clients.responses` and leaves in `process_ready`, never before what it tells is durable on a majority.
 pub struct Replica<D: Disk> {
     own: ThisNode,
     raft: Raft,
@@ -117,9 +120,18 @@ pub struct Replica<D: Disk> {
     parking: Parking,
     timers: Timers,
     snapshots: Snapshots<D::File>,
-    answers: Vec<(ClientConnection, Response)>,
+    clients: Clients,
     hand_over: HandOver,
     counters: Counters,
+}
+
+/// What a replica keeps about its clients, apart from their waiting requests.
+#[derive(Default)]
+struct Clients {
+    /// The accounts of the connections that have a certificate.
+    accounts: BTreeMap<ClientConnection, Account>,
+    /// The responses that leave in this turn.
+    responses: Vec<(ClientConnection, Response)>,
 }
 
 /// Who this node is, as storage and the command line have it, and what it saw last of its leader.
@@ -184,7 +196,7 @@ impl<D: Disk> Replica<D> {
             parking: Parking::default(),
             timers: Timers::new(now),
             snapshots,
-            answers: Vec::new(),
+            clients: Clients::default(),
             hand_over: HandOver::default(),
             counters: Counters::default(),
         })
@@ -208,13 +220,22 @@ impl<D: Disk> Replica<D> {
         self.raft.on_unread(now, from);
     }
 
+    /// Charges the requests of a new connection to `account`.
+    pub fn on_client_hello(&mut self, client: ClientConnection, account: Account) {
+        if account != Account::ANONYMOUS {
+            self.clients.accounts.insert(client, account);
+        }
+    }
+
     /// A client's request arrived.
     pub fn on_request(&mut self, now: Instant, client: ClientConnection, request: Request) {
-        self.serve(now, Arrival::new(now, client, request));
+        let account = self.clients.accounts.get(&client).copied().unwrap_or(Account::ANONYMOUS);
+        self.serve(now, Arrival::new(now, client, account, request));
     }
 
     /// A client's connection is closed: what waits for a leader, or for its word, dies with it.
     pub fn on_client_gone(&mut self, client: ClientConnection) {
+        self.clients.accounts.remove(&client);
         self.reads.on_client_gone(client);
         self.hand_over.on_client_gone(client);
         self.snapshots.backups.on_client_gone(client);
@@ -314,7 +335,7 @@ impl<D: Disk> Replica<D> {
         log.applied() < log.committed()
             || self.reads.has_turn()
             || self.reads.has_answerable(log.applied())
-            || !self.answers.is_empty()
+            || !self.clients.responses.is_empty()
             || self.has_snapshot_work(now)
             || self.raft.has_ready(now)
     }

@@ -3,6 +3,7 @@
 //! Each is a newtype with only the arithmetic that makes sense for it, so that a term can never
 //! pass for an index. None of them knows how it is encoded in frames and files (see [`crate::wire`]).
 
+pub mod account;
 pub mod identity;
 
 use std::fmt;

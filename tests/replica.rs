@@ -22,6 +22,8 @@ use kvstore::wire::peer::{Admit, Heartbeat, Message};
 use limited_disk::{Free, LimitedDisk};
 use tempfile::TempDir;
 
+#[path = "replica/accounts.rs"]
+mod accounts;
 #[path = "replica/backups.rs"]
 mod backups;
 #[path = "replica/full_disk.rs"]

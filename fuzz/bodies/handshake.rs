@@ -259,7 +259,7 @@ impl Heard {
             Inbound::LinkDown(node) => {
                 assert_eq!(self.linked.insert(node, false), Some(true), "{node} had no link");
             }
-            Inbound::ClientHello(client) => {
+            Inbound::ClientHello(client, _) => {
                 assert_eq!(self.clients.insert(client.0, true), None, "a client comes once");
             }
             Inbound::Request(client, _) => {

@@ -1,10 +1,11 @@
 //! What is remembered of library ids whose session has ended.
 //!
 //! A young id may open a session, so one that was closed is remembered at least until it is too old for
-//! that. It takes 16 bytes, and is kept for longer while there is room. For as long as nothing younger than
+//! that. It takes 32 bytes, and is kept for longer while there is room. For as long as nothing younger than
 //! an id was forgotten, it is certain whether that id ever had a session.
 
 use super::digest::Hash64;
+use super::ledger::Holder;
 use super::tree::{Keyed, Leaves, Tree};
 use crate::types::{ClientId, ClusterTime};
 use crate::wire::layout::layout;
@@ -20,13 +21,20 @@ pub(super) struct LibraryId {
     pub(super) nonce: u64,
 }
 
+/// The id of a closed session, and who is charged for remembering it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ClosedId {
+    pub(super) id: LibraryId,
+    pub(super) holder: Holder,
+}
+
 /// The library ids whose session was closed, and which ones may have been forgotten.
 ///
 /// Invariants: `digest` is the sum over `closed`; `forgotten` is the latest birth of all ids that had a session
 /// and are remembered no more.
 #[derive(Clone)]
 pub(super) struct Ended {
-    closed: Tree<Vec<LibraryId>>,
+    closed: Tree<Vec<ClosedId>>,
     digest: u64,
     forgotten: ClusterTime,
 }
@@ -43,25 +51,25 @@ impl Ended {
     }
 
     /// The session of this id was closed. False if that was known.
-    pub(super) fn on_closed(&mut self, id: LibraryId) -> bool {
-        let is_new = self.closed.insert(id).is_none();
+    pub(super) fn on_closed(&mut self, closed: ClosedId) -> bool {
+        let is_new = self.closed.insert(closed).is_none();
         if is_new {
-            self.digest = self.digest.wrapping_add(id.hash());
+            self.digest = self.digest.wrapping_add(closed.hash());
         }
         is_new
     }
 
     /// The closed id that was born first.
     pub(super) fn oldest(&self) -> Option<LibraryId> {
-        self.closed.iter().next().copied()
+        self.closed.iter().next().map(|closed| closed.id)
     }
 
-    /// This id had a session, and is remembered no more.
-    pub(super) fn forget(&mut self, id: LibraryId) {
+    /// This id had a session, and is remembered no more. Returns its holder if it was closed.
+    pub(super) fn forget(&mut self, id: LibraryId) -> Option<Holder> {
         self.forgotten = self.forgotten.max(id.born);
-        if self.closed.remove(&id).is_some() {
-            self.digest = self.digest.wrapping_sub(id.hash());
-        }
+        let closed = self.closed.remove(&id)?;
+        self.digest = self.digest.wrapping_sub(closed.hash());
+        Some(closed.holder)
     }
 
     /// Whether the session of this id was closed, as far as that is remembered.
@@ -85,8 +93,14 @@ impl Ended {
     }
 
     /// Takes the closed ids apart.
-    pub(super) fn into_leaves(self) -> Leaves<Vec<LibraryId>> {
+    pub(super) fn into_leaves(self) -> Leaves<Vec<ClosedId>> {
         self.closed.into_leaves()
+    }
+
+    /// Returns the holder of each closed id.
+    #[cfg(test)]
+    pub(super) fn holders(&self) -> impl Iterator<Item = Holder> {
+        self.closed.iter().map(|closed| closed.holder)
     }
 
     /// The digest computed anew, after asserting the invariants.
@@ -106,18 +120,21 @@ impl LibraryId {
             ClientId::Named(_) => None,
         }
     }
+}
 
+impl ClosedId {
     fn hash(self) -> u64 {
-        Hash64::new(CLOSED_DOMAIN).number(self.born.0).number(self.nonce).finish()
+        self.holder.hash(Hash64::new(CLOSED_DOMAIN)).number(self.id.born.0).number(self.id.nonce).finish()
     }
 }
 
 layout! { struct LibraryId { born, nonce } }
+layout! { struct ClosedId { id, holder } }
 
-impl Keyed for LibraryId {
-    type Key = Self;
+impl Keyed for ClosedId {
+    type Key = LibraryId;
 
-    fn key(&self) -> &Self {
-        self
+    fn key(&self) -> &LibraryId {
+        &self.id
     }
 }

@@ -34,7 +34,7 @@ impl Limits {
     /// The limits of this format version.
     ///
     /// Library sessions: those of 17,000 new clients a second within the grace, which take 140 MiB of
-    /// memory if each wrote once, and 16 MiB if each was closed. Named sessions: few enough that a list of all of
+    /// memory if each wrote once, and 32 MiB if each was closed. Named sessions: few enough that a list of all of
     /// them fits in one answer.
     pub const STANDARD: Limits = Limits {
         lifetime: Duration::from_secs(600),

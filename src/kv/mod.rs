@@ -31,6 +31,7 @@
 
 mod digest;
 mod ended;
+mod ledger;
 mod limits;
 mod rows;
 mod session;
@@ -48,6 +49,7 @@ pub use session::Recorded;
 pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
 pub use store::Page;
 
+use crate::types::account::Account;
 use crate::types::{ClientId, ClusterTime, Revision, Sequence};
 use crate::wire::client::{
     Bound, Command, MAX_MISMATCH_BYTES, Operation, Outcome, Refused, SessionInfo, Write,
@@ -122,7 +124,8 @@ impl StateMachine {
     pub fn apply(&mut self, revision: Revision, stamp: ClusterTime, command: Command) -> Applied {
         self.advance(revision, stamp);
         match command {
-            Command::Write(write) => self.apply_write(&write),
+            Command::Write(write) => self.apply_write(Account::ANONYMOUS, &write),
+            Command::AuthenticatedWrite(account, write) => self.apply_write(account, &write),
             Command::ExpireSessions => {
                 let count = self.sessions.expire(stamp);
                 self.expired += count as u64;
@@ -193,8 +196,8 @@ impl StateMachine {
     #[must_use]
     pub fn snapshot_bytes(&self) -> u64 {
         const ROW_OVERHEAD_BYTES: u64 = 7;
-        const SESSION_OVERHEAD_BYTES: u64 = 160;
-        const CLOSED_ID_BYTES: u64 = 21;
+        const SESSION_OVERHEAD_BYTES: u64 = 169;
+        const CLOSED_ID_BYTES: u64 = 30;
         const FILE_OVERHEAD_BYTES: u64 = 8 << 10;
         let rows = self.store.bytes() + ROW_OVERHEAD_BYTES * self.store.len() as u64;
         let sessions = self.sessions.kept_bytes() + SESSION_OVERHEAD_BYTES * self.sessions.count() as u64;
@@ -263,12 +266,12 @@ impl StateMachine {
 
     // Applying a write.
 
-    fn apply_write(&mut self, write: &Write) -> Applied {
+    fn apply_write(&mut self, account: Account, write: &Write) -> Applied {
         if let Err(refused) = check_write(write) {
             return Applied::Refused(refused);
         }
         let recorded = Recorded { revision: self.revision, outcome: self.outcome(write) };
-        match self.sessions.record(write, &recorded, self.cluster_time) {
+        match self.sessions.record(account, write, &recorded, self.cluster_time) {
             SessionCheck::Recorded(Recorded { revision, outcome }) => {
                 Applied::Written { revision, outcome, cached: true }
             }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::digest::Hash64;
+use super::ledger::Holder;
 use super::tree::Keyed;
 use crate::types::{ClientId, ClusterTime, Revision, Sequence};
 use crate::wire::client::{Operation, Outcome, SessionInfo, Write};
@@ -60,6 +61,7 @@ pub(super) struct Totals {
 #[derive(Clone)]
 pub(super) struct Session {
     client: ClientId,
+    holder: Holder,
     floor: Sequence,
     last_sequence: Sequence,
     last_revision: Revision,
@@ -81,9 +83,10 @@ layout! { struct Recorded { revision, outcome } }
 
 impl Session {
     /// The session that `write` opens in an entry with this stamp, before its result is recorded.
-    pub(super) fn open(write: &Write, stamp: ClusterTime) -> Self {
+    pub(super) fn open(holder: Holder, write: &Write, stamp: ClusterTime) -> Self {
         Self {
             client: write.client.clone(),
+            holder,
             floor: write.acknowledged.max(Sequence(1)),
             last_sequence: Sequence(0),
             last_revision: Revision(0),
@@ -99,9 +102,20 @@ impl Session {
         &self.client
     }
 
+    /// Returns who is charged for the session.
+    pub(super) fn holder(&self) -> Holder {
+        self.holder
+    }
+
+    /// Charges the session to `holder` from now on.
+    pub(super) fn set_holder(&mut self, holder: Holder) {
+        self.holder = holder;
+    }
+
     /// Appends the session as a snapshot holds it.
     pub(super) fn encode(&self, out: &mut Writer) {
         put(&self.client, out);
+        put(&self.holder, out);
         put(&self.floor, out);
         put(&self.last_sequence, out);
         put(&self.last_revision, out);
@@ -114,6 +128,7 @@ impl Session {
     pub(super) fn decode(bytes: &mut Reader) -> Result<Self, DecodeError> {
         let mut session = Self {
             client: take(bytes, "client id")?,
+            holder: take(bytes, "holder")?,
             floor: take(bytes, "floor")?,
             last_sequence: take(bytes, "sequence")?,
             last_revision: take(bytes, "revision")?,
@@ -154,6 +169,11 @@ impl Session {
         self.floor = self.floor.max(acknowledged);
         while self.records.front().is_some_and(|record| record.sequence < self.floor) {
             self.forget_lowest();
+        }
+        // No limit counts spare capacity, so a session must not keep that of a full window.
+        let needed = self.records.len() + 1;
+        if self.records.capacity() > 4 * needed {
+            self.records.shrink_to(2 * needed);
         }
     }
 
@@ -198,7 +218,7 @@ impl Session {
 
     /// What the session adds to the sums over all sessions.
     pub(super) fn totals(&self) -> Totals {
-        let hash = hash_client(Hash64::new(SESSION_DOMAIN), &self.client)
+        let hash = hash_client(self.holder.hash(Hash64::new(SESSION_DOMAIN)), &self.client)
             .number(self.floor.0)
             .number(self.last_sequence.0)
             .number(self.last_revision.0)
@@ -311,6 +331,25 @@ fn hash_client(hash: Hash64, client: &ClientId) -> Hash64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::account::Account;
+
+    #[test]
+    fn acknowledged_results_release_their_memory() {
+        let write = |sequence| Write {
+            client: ClientId::Library { born: ClusterTime::ZERO, nonce: 1 },
+            sequence: Sequence(sequence),
+            acknowledged: Sequence(0),
+            operation: Operation::Delete { key: "key".into() },
+        };
+        let holder = Holder { account: Account::ANONYMOUS, is_postdated: false };
+        let mut session = Session::open(holder, &write(1), ClusterTime::ZERO);
+        for sequence in 1..=256 {
+            let recorded = Recorded { revision: Revision(sequence), outcome: Outcome::NotFound };
+            session.record(&write(sequence), recorded, ClusterTime::ZERO, 256);
+        }
+        session.acknowledge(Sequence(256));
+        assert!(session.records.capacity() <= 8, "{}", session.records.capacity());
+    }
 
     #[test]
     fn record_counts_for_what_it_takes() {

@@ -28,6 +28,11 @@
 //! make room first, and then the sessions that were idle for longest, but nothing within the grace. So new
 //! clients find room for as long as the caps hold those that come within the grace.
 //!
+//! **No identity fills a table.** A session is charged to the sender of its last write, which may take no more than its
+//! [allowance](Account::allowance). An id that is born in the future cannot be forgotten one grace period after its write,
+//! so an identity's postdated ids may hold only half of each limit. The other half frees up within the grace period, even
+//! where all clients share one identity.
+//!
 //! **An id that is too old may be known for unused**: if nothing was forgotten that was born after it, then it
 //! never had a session. None of its writes was applied, and none will be. `SessionExpired` says so, and the client
 //! may send the write under another id, whatever became of earlier copies.
@@ -37,11 +42,13 @@
 
 use std::sync::Arc;
 
-use super::ended::{Ended, LibraryId};
+use super::ended::{ClosedId, Ended, LibraryId};
+use super::ledger::{Holder, Holding, Ledger, Resource};
 use super::limits::Limits;
 use super::session::{Known, Recorded, Session, Totals, kept_bytes};
 use super::tree::{Keyed, Leaves, Tree};
 use crate::time::Duration;
+use crate::types::account::Account;
 use crate::types::{ClientId, ClusterTime};
 use crate::wire::client::{Bound, Refused, SessionInfo, Write};
 
@@ -53,27 +60,62 @@ pub(super) const MAX_EXPIRED_PER_ENTRY: usize = 1000;
 /// takes the room of 17 small ones.
 const MAX_ENDED_PER_WRITE: usize = 32;
 
+/// An id counts as postdated if it is born more than this fraction of the grace period (1 s) after its write. The clock
+/// of an honest client may run slightly ahead of the leader's.
+const CLOCK_SLACK_DIVISOR: u32 = 30;
+
+/// A write that is being recorded.
+#[derive(Clone, Copy)]
+struct Claim<'a> {
+    write: &'a Write,
+    stamp: ClusterTime,
+    holder: Holder,
+    /// What the holder held before anything was evicted for this write.
+    held_before: Holding,
+}
+
+/// How much of a resource a write may take, and which limit decides that.
+#[derive(Clone, Copy)]
+struct Headroom {
+    amount: u64,
+    limited_by: LimitedBy,
+}
+
+#[derive(Clone, Copy)]
+enum LimitedBy {
+    Quota,
+    Allowance,
+    PostdatedIds,
+}
+
 impl Limits {
+    /// Returns the limit on a resource for this client's kind of sessions.
+    fn limit(&self, client: &ClientId, resource: Resource) -> u64 {
+        match resource {
+            Resource::Sessions => self.quota(client).sessions as u64,
+            Resource::KeptBytes => self.quota(client).kept_bytes,
+        }
+    }
+
     /// Takes a write's acknowledgement, judges it by its session, and keeps `recorded` there if it is new.
-    /// There is room for so many more bytes of results in all sessions of its kind.
+    /// The session's results may grow by `headroom` bytes.
     fn check_and_record(
         &self,
         session: &mut Session,
-        write: &Write,
+        &Claim { write, stamp, holder, .. }: &Claim<'_>,
         recorded: &Recorded,
-        stamp: ClusterTime,
-        room: u64,
+        headroom: Headroom,
     ) -> SessionCheck {
         let kept = session.kept_bytes();
         session.acknowledge(write.acknowledged);
-        let room = room + kept - session.kept_bytes() + session.freed_by_next(self.window);
+        let room = headroom.amount + kept - session.kept_bytes() + session.freed_by_next(self.window);
         match session.known(write) {
             Known::New if kept_bytes(&recorded.outcome) > room => {
-                let most = self.quota(&write.client).kept_bytes;
-                self.busy(&write.client, &format!("kept results fill {most} bytes"))
+                self.busy(&write.client, Resource::KeptBytes, headroom.limited_by)
             }
             Known::New => {
                 session.record(write, recorded.clone(), stamp, self.window);
+                session.set_holder(holder);
                 SessionCheck::New
             }
             Known::Recorded(recorded) => SessionCheck::Recorded(recorded.clone()),
@@ -83,14 +125,27 @@ impl Limits {
     }
 
     /// Names the cap that is reached, and what the reader can do.
-    fn busy(&self, client: &ClientId, cap: &str) -> SessionCheck {
+    fn busy(&self, client: &ClientId, resource: Resource, limited_by: LimitedBy) -> SessionCheck {
+        let limit = self.limit(client, resource);
+        let unit = if resource == Resource::Sessions { "sessions" } else { "bytes of kept results" };
+        let cause = match (limited_by, resource) {
+            (LimitedBy::Quota, Resource::Sessions) => format!("all {limit} sessions are in use"),
+            (LimitedBy::Quota, Resource::KeptBytes) => format!("kept results fill {limit} bytes"),
+            (LimitedBy::Allowance, _) => format!("this identity has used its share of the {limit} {unit}"),
+            (LimitedBy::PostdatedIds, _) => {
+                return SessionCheck::Refused(Refused::Busy(format!(
+                    "client ids born in the future hold half of the {limit} {unit}: reconnect, and make a new id from \
+                     the leader's cluster time"
+                )));
+            }
+        };
         SessionCheck::Refused(Refused::Busy(match client {
             ClientId::Library { .. } => {
                 let seconds = self.grace.as_secs();
-                format!("{cap}; sessions make room {seconds} s after their last write: try again later")
+                format!("{cause}; sessions make room {seconds} s after their last write: try again later")
             }
             ClientId::Named(_) => {
-                format!("{cap} (named sessions); end some with `kv_client session close ID`")
+                format!("{cause} (named sessions); end some with `kv_client session close ID`")
             }
         }))
     }
@@ -124,11 +179,12 @@ pub(super) struct Sessions {
 
 /// The sessions of one kind.
 ///
-/// Invariant: `totals` is the sum over `sessions`.
+/// Invariants: `totals` is the sum over `sessions`; `ledger` counts `sessions` and the closed ids of their kind.
 #[derive(Clone, Default)]
 struct Table {
     sessions: Tree<Vec<Arc<Session>>>,
     totals: Totals,
+    ledger: Ledger,
 }
 
 /// When a library session was alive for the last time, rounded up by [`Limits::counted_from`].
@@ -141,7 +197,7 @@ pub(super) struct Deadline {
 /// A part of the sessions that is being taken apart.
 pub(super) enum SessionLeaves {
     Sessions(Leaves<Vec<Arc<Session>>>),
-    Closed(Leaves<Vec<LibraryId>>),
+    Closed(Leaves<Vec<ClosedId>>),
 }
 
 impl Sessions {
@@ -159,29 +215,41 @@ impl Sessions {
     ///
     /// Its acknowledgement counts first and whatever becomes of the write, so that it frees room even where
     /// there is none for the write itself.
-    pub(super) fn record(&mut self, write: &Write, recorded: &Recorded, stamp: ClusterTime) -> SessionCheck {
-        self.make_room_for_result(&write.client, kept_bytes(&recorded.outcome), stamp);
-        let (limits, room) = (self.limits, self.room(&write.client));
+    pub(super) fn record(
+        &mut self,
+        account: Account,
+        write: &Write,
+        recorded: &Recorded,
+        stamp: ClusterTime,
+    ) -> SessionCheck {
+        let limits = self.limits;
+        let is_postdated = LibraryId::of(&write.client)
+            .is_some_and(|id| id.born > stamp && id.born.since(stamp) > limits.grace / CLOCK_SLACK_DIVISOR);
+        let held_before = self.table(&write.client).ledger.holding(account);
+        let claim = Claim { write, stamp, holder: Holder { account, is_postdated }, held_before };
+        let headroom = self.evict_for(&claim, Resource::KeptBytes, kept_bytes(&recorded.outcome));
         let judged = self.table_mut(&write.client).change(&write.client, |session| {
             let before = session.alive();
-            (limits.check_and_record(session, write, recorded, stamp, room), before, session.alive())
+            (limits.check_and_record(session, &claim, recorded, headroom), before, session.alive())
         });
-        let Some((check, before, after)) = judged else { return self.record_first(write, recorded, stamp) };
+        let Some((check, before, after)) = judged else { return self.record_first(&claim, recorded) };
         self.move_deadline(&write.client, before, after);
         check
     }
 
     /// Judges the first write of a session, and opens that.
-    fn record_first(&mut self, write: &Write, recorded: &Recorded, stamp: ClusterTime) -> SessionCheck {
-        let (limits, most) = (self.limits, self.limits.quota(&write.client).sessions);
+    fn record_first(&mut self, claim: &Claim<'_>, recorded: &Recorded) -> SessionCheck {
+        let Claim { write, stamp, holder, .. } = *claim;
         if let Some(refused) = self.refusal_to_open(&write.client, stamp) {
             return SessionCheck::Refused(refused);
         }
-        if !self.make_room_for_session(&write.client, stamp) {
-            return limits.busy(&write.client, &format!("all {most} sessions are in use"));
+        let slots = self.evict_for(claim, Resource::Sessions, 1);
+        if slots.amount == 0 {
+            return self.limits.busy(&write.client, Resource::Sessions, slots.limited_by);
         }
-        let mut session = Session::open(write, stamp);
-        let check = limits.check_and_record(&mut session, write, recorded, stamp, self.room(&write.client));
+        let mut session = Session::open(holder, write, stamp);
+        let headroom = self.headroom(claim, Resource::KeptBytes);
+        let check = self.limits.check_and_record(&mut session, claim, recorded, headroom);
         if matches!(check, SessionCheck::New) {
             self.open(session);
         }
@@ -204,30 +272,56 @@ impl Sessions {
             .then_some(Refused::SessionExpired { cluster_time: stamp, unused })
     }
 
-    /// Whether there is room for one more session of this client's kind, now that something was forgotten if it must
-    /// be.
-    fn make_room_for_session(&mut self, client: &ClientId, stamp: ClusterTime) -> bool {
-        let (most, is_named) = (self.limits.quota(client).sessions, LibraryId::of(client).is_none());
-        if is_named || self.library.sessions.len() + self.ended.len() < most {
-            return self.table(client).sessions.len() < most;
-        }
-        let oldest = self.ended.oldest().filter(|id| stamp.since(id.born) > self.limits.grace);
-        match oldest {
-            Some(id) => {
-                self.ended.forget(id);
-                true
+    /// Returns how much of a resource a write may take now.
+    fn headroom(&self, claim: &Claim<'_>, resource: Resource) -> Headroom {
+        let (client, Holder { account, is_postdated }) = (&claim.write.client, claim.holder);
+        let (table, limit) = (self.table(client), self.limits.limit(client, resource));
+        let free = limit.saturating_sub(match (resource, client) {
+            (Resource::KeptBytes, _) => table.totals.kept_bytes,
+            (Resource::Sessions, ClientId::Named(_)) => table.sessions.len() as u64,
+            (Resource::Sessions, ClientId::Library { .. }) => {
+                (table.sessions.len() + self.ended.len()) as u64
             }
-            None => self.end_idlest(client, stamp),
+        });
+        let (holding, at) = (table.ledger.holding(account), resource as usize);
+        // An identity may always replace its evicted sessions. Otherwise the growth of other identities would lock it
+        // out although it holds nothing but idle sessions.
+        let evicted = claim.held_before.all[at] - holding.all[at];
+        let allowance = account.allowance(holding.all[at], free).max(evicted);
+        let postdated = limit.div_ceil(2).saturating_sub(holding.postdated[at]);
+        if is_postdated && postdated < allowance {
+            Headroom { amount: postdated, limited_by: LimitedBy::PostdatedIds }
+        } else if allowance < free {
+            Headroom { amount: allowance, limited_by: LimitedBy::Allowance }
+        } else {
+            Headroom { amount: free, limited_by: LimitedBy::Quota }
         }
     }
 
-    /// Ends idle library sessions where their results leave no room for another one of so many bytes.
-    fn make_room_for_result(&mut self, client: &ClientId, bytes: u64, stamp: ClusterTime) {
+    /// Evicts what is past the grace period until a write may take `needed` of a resource. Returns how much it may take.
+    fn evict_for(&mut self, claim: &Claim<'_>, resource: Resource, needed: u64) -> Headroom {
+        let mut headroom = self.headroom(claim, resource);
         for _ in 0..MAX_ENDED_PER_WRITE {
-            let is_full = matches!(client, ClientId::Library { .. }) && self.room(client) < bytes;
-            if !is_full || !self.end_idlest(client, stamp) {
+            if headroom.amount >= needed || !self.evict_one(claim, resource) {
                 break;
             }
+            headroom = self.headroom(claim, resource);
+        }
+        headroom
+    }
+
+    /// Evicts a closed id if that frees the resource, or else an idle session. Returns whether there was one.
+    fn evict_one(&mut self, &Claim { write, stamp, .. }: &Claim<'_>, resource: Resource) -> bool {
+        if matches!(write.client, ClientId::Named(_)) {
+            return false;
+        }
+        let closed = self.ended.oldest().filter(|id| stamp.since(id.born) > self.limits.grace);
+        match closed.filter(|_| resource == Resource::Sessions) {
+            Some(id) => {
+                self.forget(id);
+                true
+            }
+            None => self.end_idlest(&write.client, stamp),
         }
     }
 
@@ -246,7 +340,14 @@ impl Sessions {
     fn end(&mut self, deadline: &Deadline) {
         self.deadlines.remove(deadline);
         self.library.remove(&deadline.client).expect("a deadline belongs to a session");
-        LibraryId::of(&deadline.client).into_iter().for_each(|id| self.ended.forget(id));
+        LibraryId::of(&deadline.client).into_iter().for_each(|id| self.forget(id));
+    }
+
+    /// Forgets an id whose session has ended.
+    fn forget(&mut self, id: LibraryId) {
+        if let Some(holder) = self.ended.forget(id) {
+            self.library.ledger.remove(holder, 0);
+        }
     }
 
     /// A library session that was last alive at `before` was so at `after`.
@@ -288,9 +389,9 @@ impl Sessions {
         let alive = self.limits.counted_from(session.alive());
         self.deadlines.remove(&Deadline { alive, client: client.clone() });
         if stamp.since(id.born) > self.limits.lifetime {
-            self.ended.forget(id);
+            self.forget(id);
         } else {
-            self.ended.on_closed(id);
+            self.add_closed(ClosedId { id, holder: session.holder() });
         }
     }
 
@@ -304,7 +405,7 @@ impl Sessions {
             let closed = self.ended.oldest().filter(|id| is_overdue(limits.counted_from(id.born)));
             match (session.cloned(), closed) {
                 (Some(deadline), _) => self.end(&deadline),
-                (None, Some(id)) => self.ended.forget(id),
+                (None, Some(id)) => self.forget(id),
                 (None, None) => return count,
             }
         }
@@ -386,9 +487,13 @@ impl Sessions {
         is_new
     }
 
-    /// Puts the id of a closed session of a snapshot in; false if it is there already.
-    pub(super) fn restore_closed(&mut self, id: LibraryId) -> bool {
-        self.ended.on_closed(id)
+    /// Remembers the id of a closed session. Returns false if it is remembered already.
+    pub(super) fn add_closed(&mut self, closed: ClosedId) -> bool {
+        let is_new = self.ended.on_closed(closed);
+        if is_new {
+            self.library.ledger.add(closed.holder, 0);
+        }
+        is_new
     }
 
     /// The digest computed anew, after asserting the invariants.
@@ -398,6 +503,12 @@ impl Sessions {
             let mut sum = Totals::default();
             table.sessions.iter().for_each(|session| sum.add(session.recomputed_totals(self.limits.window)));
             assert_eq!(sum, table.totals);
+            let mut ledger = Ledger::default();
+            table.sessions.iter().for_each(|session| ledger.add(session.holder(), session.kept_bytes()));
+            if std::ptr::eq(table, &self.library) {
+                self.ended.holders().for_each(|holder| ledger.add(holder, 0));
+            }
+            assert_eq!(ledger.holdings(), table.ledger.holdings());
             assert!(table.sessions.len() <= quota.sessions && sum.kept_bytes <= quota.kept_bytes);
         }
         assert!(self.library.sessions.len() + self.ended.len() <= self.limits.library.sessions);
@@ -424,16 +535,12 @@ impl Sessions {
             ClientId::Named(_) => &mut self.named,
         }
     }
-
-    /// Bytes of results that are left to the sessions of this client's kind.
-    fn room(&self, client: &ClientId) -> u64 {
-        self.limits.quota(client).kept_bytes.saturating_sub(self.table(client).totals.kept_bytes)
-    }
 }
 
 impl Table {
     fn insert(&mut self, session: Session) {
         self.totals.add(session.totals());
+        self.ledger.add(session.holder(), session.kept_bytes());
         let replaced = self.sessions.insert(Arc::new(session));
         assert!(replaced.is_none(), "a session is opened once");
     }
@@ -441,6 +548,7 @@ impl Table {
     fn remove(&mut self, client: &ClientId) -> Option<Arc<Session>> {
         let session = self.sessions.remove(client)?;
         self.totals.subtract(session.totals());
+        self.ledger.remove(session.holder(), session.kept_bytes());
         Some(session)
     }
 
@@ -449,7 +557,9 @@ impl Table {
         self.sessions.update(client, |session| {
             let session = Arc::make_mut(session);
             self.totals.subtract(session.totals());
+            let before = (session.holder(), session.kept_bytes());
             let result = change(session);
+            self.ledger.replace(before, (session.holder(), session.kept_bytes()));
             self.totals.add(session.totals());
             result
         })

@@ -5,10 +5,11 @@
 //! item:      u32 bytes of type and content | type u8 | content
 //!   type 1   header   format version u32 | revision u64 | cluster time u64 | forgotten u64      first, once
 //!   type 2   row      bytes of the key u16 | key | value                        keys ascending
-//!   type 3   session  client id | floor u64 | last sequence u64 | last revision u64 | last stamp u64
+//!   type 3   session  client id | holder | floor u64 | last sequence u64 | last revision u64 | last stamp u64
 //!                     | list of (sequence u64, fingerprint u64, revision u64, outcome)
 //!   type 4   end      rows u64 | sessions u64, closed ones too | digest u64     last, once
-//!   type 5   closed   born u64 | nonce u64                 of a library id whose session was closed
+//!   type 5   closed   born u64 | nonce u64 | holder        of a library id whose session was closed
+//! holder:    account u64 | postdated u8
 //! ```
 //!
 //! `forgotten`: of the library ids that were born after this moment and had a session, none is missing. Library
@@ -31,7 +32,7 @@ use crate::wire::layout::{put, take};
 use crate::wire::{DecodeError, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer};
 
 /// The version of the bytes of a state.
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 /// The largest item: a row, or a session with a full window of the largest results.
 const MAX_ITEM_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES + (64 << 10);
 
@@ -213,7 +214,7 @@ impl SnapshotReader {
                 self.read.sessions += 1;
             }
             CLOSED => {
-                if !self.state.sessions.restore_closed(take(item, "id")?) {
+                if !self.state.sessions.add_closed(take(item, "id")?) {
                     return Err(SnapshotError::Contradiction("a closed session comes twice"));
                 }
                 self.read.sessions += 1;

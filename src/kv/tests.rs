@@ -7,6 +7,7 @@ use super::*;
 use crate::time::Duration;
 use crate::types::{ClientId, ClientName};
 
+mod accounts;
 mod life;
 
 const LIFETIME_MS: u64 = 1000;
@@ -430,9 +431,12 @@ fn step() -> impl Strategy<Value = (u64, Command)> {
         Just(Operation::Put { key: Bytes::from_static(b"key"), value: Bytes::from(vec![7; 1500]) }),
     ];
     let numbers = (0..9_u64, 0..5_u64);
-    let write = (client.clone(), numbers, operation).prop_map(|(client, (sequence, ahead), operation)| {
-        Command::Write(acknowledging(write(&client, sequence, operation), sequence.saturating_sub(ahead)))
-    });
+    let write = (0..3_u64, client.clone(), numbers, operation).prop_map(
+        |(account, client, (sequence, ahead), operation)| {
+            let write = acknowledging(write(&client, sequence, operation), sequence.saturating_sub(ahead));
+            Command::write(Account(account), write)
+        },
+    );
     let command = prop_oneof![
         12 => write,
         1 => Just(Command::ExpireSessions),
@@ -452,7 +456,8 @@ fn dated(steps: Vec<(u64, Command)>) -> Vec<(u64, Command)> {
     };
     let date = |(elapsed_ms, mut command)| {
         now_ms += elapsed_ms;
-        if let Command::Write(Write { client, operation, .. }) = &mut command {
+        if let Command::Write(write) | Command::AuthenticatedWrite(_, write) = &mut command {
+            let Write { client, operation, .. } = write;
             born(client, now_ms);
             if let Operation::CloseSession { client } = operation {
                 born(client, now_ms);
@@ -472,8 +477,8 @@ proptest! {
             let before = applier.machine.clone();
             let applied = applier.at(now_ms).apply(command.clone());
             let data_changed = applier.machine.store.digest() != before.store.digest();
-            match (&command, applied) {
-                (Command::Write(write), Applied::Written { revision, outcome, cached }) => {
+            match (command.as_write(), applied) {
+                (Some(write), Applied::Written { revision, outcome, cached }) => {
                     let answer = (write.operation.clone(), revision, outcome);
                     let key = (write.client.clone(), write.sequence);
                     prop_assert_eq!(cached, before.recorded(write).is_some() && revision < applier.machine.revision());
@@ -490,7 +495,7 @@ proptest! {
                         }
                     }
                 }
-                (Command::Write(write), Applied::Refused(Refused::SessionExpired { unused: true, .. })) => {
+                (Some(write), Applied::Refused(Refused::SessionExpired { unused: true, .. })) => {
                     prop_assert!(!wrote.contains(&write.client), "it was used");
                     unused.insert(write.client.clone());
                     prop_assert!(!data_changed);

@@ -16,11 +16,17 @@ impl<D: Disk> Replica<D> {
         self.own.full_since.is_none_or(|(since, _)| now.since(since) >= FULL_PATIENCE)
     }
 
+    /// Returns how many bytes the uncommitted log may still grow.
+    pub(super) fn free_uncommitted_bytes(&self) -> usize {
+        self.raft.config().max_uncommitted_bytes.saturating_sub(self.raft.log().uncommitted_bytes())
+    }
+
     /// The turn ends.
     pub(super) fn note_whether_full(&mut self, now: Instant) {
-        let log = self.raft.log();
-        let is_full = log.uncommitted_bytes() >= self.raft.config().max_uncommitted_bytes;
-        let committed = log.committed();
+        let free_bytes = self.free_uncommitted_bytes();
+        // An identity reaches its share before the log is full, and needs the same back pressure.
+        let is_full = free_bytes == 0 || self.writes.is_still_throttled(free_bytes);
+        let committed = self.raft.log().committed();
         let stands_still = self.own.full_since.filter(|(_, then)| *then == committed);
         self.own.full_since = (is_full && self.leads()).then(|| stands_still.unwrap_or((now, committed)));
     }

@@ -17,6 +17,7 @@ use super::{ClientConnection, Replica};
 use crate::storage::{Disk, OpenSnapshot, WriteError};
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
+use crate::types::account::Account;
 use crate::wire::client::{Refused, RequestBody, ResponseBody};
 use crate::wire::entry::SnapshotId;
 
@@ -42,6 +43,7 @@ struct ChunkRequest {
 #[derive(Debug)]
 struct Reading<F> {
     snapshot: OpenSnapshot<F>,
+    account: Account,
     /// When bytes of it were asked for last, or given.
     used_at: Instant,
 }
@@ -74,13 +76,19 @@ impl<F> Backups<F> {
 
     /// Backups under way, and about to be.
     pub(super) fn len(&self) -> usize {
-        let opening = self.asked.iter().filter(|asked| !self.open.contains_key(&asked.waiter.client)).count();
-        let waiting = self.demands.iter().filter(|demand| demand.for_backup).count();
-        self.open.len() + opening + waiting
+        self.accounts().count()
+    }
+
+    /// Returns the account of each backup that is running or about to start.
+    fn accounts(&self) -> impl Iterator<Item = Account> {
+        let opening = self.asked.iter().filter(|asked| !self.open.contains_key(&asked.waiter.client));
+        let waiting = self.demands.iter().filter(|demand| demand.for_backup);
+        let waiters = opening.map(|asked| asked.waiter).chain(waiting.map(|demand| demand.waiter));
+        self.open.values().map(|reading| reading.account).chain(waiters.map(|waiter| waiter.account))
     }
 
     /// Why a client gets no bytes now.
-    fn refusal(&self, client: ClientConnection) -> Option<Refused> {
+    fn refusal(&self, Waiter { client, account, .. }: Waiter) -> Option<Refused> {
         let waits = self.asked.iter().any(|asked| asked.waiter.client == client)
             || self.demands.iter().any(|demand| demand.for_backup && demand.waiter.client == client);
         if waits {
@@ -88,10 +96,12 @@ impl<F> Backups<F> {
                 "the next bytes of a backup can be asked for once those before came".to_owned(),
             ));
         }
-        let most = Self::MAX_BACKUPS;
-        let is_full = !self.open.contains_key(&client) && self.len() >= most;
-        is_full
-            .then(|| Refused::Busy(format!("{most} backups are being made here: ask another node, or later")))
+        let count = self.len();
+        let is_full =
+            !self.open.contains_key(&client) && !account.may_join(self.accounts(), Self::MAX_BACKUPS);
+        is_full.then(|| {
+            Refused::Busy(format!("{count} backups are being made here: ask another node, or later"))
+        })
     }
 
     /// Whether somebody waits for a snapshot that reaches further than this one.
@@ -147,7 +157,7 @@ impl<D: Disk> Replica<D> {
         match snapshot.filter(|snapshot| self.snapshots.backups.has(arrival.client, *snapshot, current)) {
             Some(snapshot) if offset <= snapshot.bytes => {
                 let waiter = arrival.waiter();
-                if let Some(refused) = self.snapshots.backups.refusal(waiter.client) {
+                if let Some(refused) = self.snapshots.backups.refusal(waiter) {
                     return self.refuse(waiter, refused);
                 }
                 if let Some(reading) = self.snapshots.backups.open.get_mut(&waiter.client) {
@@ -166,7 +176,7 @@ impl<D: Disk> Replica<D> {
 
     /// The read with which a backup begins is due: everything up to what is applied belongs in it.
     pub(super) fn begin_backup(&mut self, arrival: &Arrival) {
-        if let Some(refused) = self.snapshots.backups.refusal(arrival.client) {
+        if let Some(refused) = self.snapshots.backups.refusal(arrival.waiter()) {
             return self.refuse(arrival.waiter(), refused);
         }
         self.snapshots.backups.open.remove(&arrival.client);
@@ -174,7 +184,8 @@ impl<D: Disk> Replica<D> {
     }
 
     fn wait_for_snapshot(&mut self, arrival: &Arrival, at_least: LogIndex, for_backup: bool) {
-        if self.snapshots.backups.demands.len() >= Backups::<D::File>::MAX_WAITERS {
+        let waiting = self.snapshots.backups.demands.iter().map(|demand| demand.waiter.account);
+        if !arrival.account.may_join(waiting, Backups::<D::File>::MAX_WAITERS) {
             return self.refuse_as_busy(arrival, "too many wait for a snapshot");
         }
         self.snapshots.backups.demands.push(Demand { waiter: arrival.waiter(), at_least, for_backup });
@@ -222,7 +233,10 @@ impl<D: Disk> Replica<D> {
                 // A newer one has taken its place in the meantime: the backup begins anew with that.
                 (asked.snapshot, asked.offset) = (snapshot.id(), 0);
             }
-            self.snapshots.backups.open.insert(client, Reading { snapshot, used_at: now });
+            self.snapshots
+                .backups
+                .open
+                .insert(client, Reading { snapshot, account: asked.waiter.account, used_at: now });
         }
         let ChunkRequest { waiter, snapshot, offset } = *asked;
         let slice_bytes = self.snapshots.slice_bytes();

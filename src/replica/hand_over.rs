@@ -80,7 +80,7 @@ impl<D: Disk> Replica<D> {
             self.raft.log().voters().len() == 1
         } else {
             let waiting = self.writes.waiters() + self.reads.len() + self.parking.len();
-            waiting + self.answers.len() == 0
+            waiting + self.clients.responses.len() == 0
         };
         may_leave || now >= exit_at
     }
@@ -105,7 +105,8 @@ impl<D: Disk> Replica<D> {
             _ => "see `kv_client status`".to_owned(),
         };
         let to = row.and_then(MemberRow::member).unwrap_or_default();
-        if self.hand_over.asked.len() >= MAX_ASKED {
+        if !arrival.account.may_join(self.hand_over.asked.iter().map(|asked| asked.waiter.account), MAX_ASKED)
+        {
             return self.refuse_as_busy(&arrival, "too many requests wait for a hand-over");
         }
         match self.raft.transfer_leadership(now, to) {

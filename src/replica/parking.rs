@@ -8,6 +8,7 @@ use super::ClientConnection;
 use super::writes::Waiter;
 use crate::time::{Duration, Instant};
 use crate::timer_wheel::TimerKey;
+use crate::types::account::{Account, Usage};
 use crate::wire::client::Request;
 
 /// How long a request waits for a leader at most; then its client may know better where to ask.
@@ -17,35 +18,62 @@ pub(super) const PARKING_TIME: Duration = Duration::from_millis(150);
 #[derive(Debug)]
 pub(super) struct Arrival {
     pub(super) client: ClientConnection,
+    pub(super) account: Account,
     pub(super) request: Request,
     /// Set when the request first arrives, so that parking it again gains it no time.
     pub(super) leave_at: Instant,
 }
 
 impl Arrival {
-    pub(super) fn new(now: Instant, client: ClientConnection, request: Request) -> Self {
+    pub(super) fn new(now: Instant, client: ClientConnection, account: Account, request: Request) -> Self {
         let time_left = Duration::from_millis(u64::from(request.time_left_ms));
         // The answer must get there before its client gives up, and a definite no becomes unknown.
         let may_wait = time_left - time_left / 4;
-        Self { client, leave_at: now + may_wait.min(PARKING_TIME), request }
+        Self { client, account, leave_at: now + may_wait.min(PARKING_TIME), request }
     }
 
     /// Who is to be answered.
     pub(super) fn waiter(&self) -> Waiter {
-        Waiter { client: self.client, request: self.request.id }
+        let bytes = self.request.body.payload_bytes();
+        Waiter { client: self.client, account: self.account, request: self.request.id, bytes }
+    }
+}
+
+/// The number of waiting requests and the bytes of their keys and values, in total and by account.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    pub(super) requests: Usage,
+    pub(super) bytes: Usage,
+}
+
+impl Backlog {
+    /// Returns whether the request's identity may add it, under these limits.
+    pub(super) fn allows(&self, waiter: Waiter, max_requests: usize, max_bytes: usize) -> bool {
+        self.requests.allows(waiter.account, 1, max_requests)
+            && self.bytes.allows(waiter.account, waiter.bytes, max_bytes)
+    }
+
+    pub(super) fn add(&mut self, waiter: Waiter) {
+        self.requests.add(waiter.account, 1);
+        self.bytes.add(waiter.account, waiter.bytes);
+    }
+
+    pub(super) fn remove(&mut self, waiter: Waiter) {
+        self.requests.remove(waiter.account, 1);
+        self.bytes.remove(waiter.account, waiter.bytes);
     }
 }
 
 /// The parked requests.
 ///
-/// Invariants: each has its timer in the replica's wheel; there are at most `MAX_PARKED`; `bytes` is
-/// the sum over them, and stays below `MAX_BYTES` but for the last one that came. `of_clients` has the slot of each
+/// Invariants: each has its timer in the replica's wheel; there are at most `MAX_PARKED`; `backlog`
+/// counts them, and stays below `MAX_BYTES` except for the last one that came. `of_clients` has the slot of each
 /// beside its client, so that thousands who leave at once cost no look at all of them.
 #[derive(Debug, Default)]
 pub(super) struct Parking {
     parked: Slab<(Arrival, TimerKey)>,
     of_clients: BTreeSet<(ClientConnection, usize)>,
-    bytes: usize,
+    backlog: Backlog,
 }
 
 impl Parking {
@@ -60,11 +88,12 @@ impl Parking {
 
     /// Bytes of keys and values in all of them.
     pub(super) fn bytes(&self) -> usize {
-        self.bytes
+        self.backlog.bytes.total()
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.parked.len() >= Self::MAX_PARKED || self.bytes >= Self::MAX_BYTES
+    /// Returns whether the limits, and its identity's share of them, allow this request to wait.
+    pub(super) fn allows(&self, arrival: &Arrival) -> bool {
+        self.backlog.allows(arrival.waiter(), Self::MAX_PARKED, Self::MAX_BYTES)
     }
 
     /// The slot that `park` takes next, for the timer to name.
@@ -72,9 +101,10 @@ impl Parking {
         self.parked.vacant_key()
     }
 
-    pub(super) fn park(&mut self, arrival: Arrival, timer: TimerKey) {
-        assert!(!self.is_full(), "the caller refuses what is too much");
-        self.bytes += arrival.request.body.payload_bytes();
+    pub(super) fn park(&mut self, mut arrival: Arrival, timer: TimerKey) {
+        assert!(self.allows(&arrival), "the caller refuses what is too much");
+        arrival.request.body.detach();
+        self.backlog.add(arrival.waiter());
         self.of_clients.insert((arrival.client, self.parked.vacant_key()));
         self.parked.insert((arrival, timer));
     }
@@ -88,7 +118,7 @@ impl Parking {
 
     /// Takes all, in the order of their slots, each with the timer to cancel.
     pub(super) fn take_all(&mut self) -> Vec<(Arrival, TimerKey)> {
-        self.bytes = 0;
+        self.backlog = Backlog::default();
         self.of_clients.clear();
         self.parked.drain().collect()
     }
@@ -103,7 +133,7 @@ impl Parking {
     fn remove(&mut self, slot: usize) -> (Arrival, TimerKey) {
         let (arrival, timer) = self.parked.remove(slot);
         self.of_clients.remove(&(arrival.client, slot));
-        self.bytes -= arrival.request.body.payload_bytes();
+        self.backlog.remove(arrival.waiter());
         (arrival, timer)
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::ClientConnection;
-use super::parking::Arrival;
+use super::parking::{Arrival, Backlog};
 use crate::raft::ReadState;
 use crate::types::LogIndex;
 use crate::wire::client::RequestBody;
@@ -15,7 +15,7 @@ use crate::wire::client::RequestBody;
 /// `confirmed`, until that index is applied here. A stale one begins at the last of them. There, scans stand apart:
 /// each may take as long as thousands of others, which go first.
 ///
-/// Invariants: `count` and `bytes` are over all three; `bytes` stays below `MAX_BYTES` but for the
+/// Invariants: `backlog` counts all three, and stays below `MAX_BYTES` except for the
 /// last one that came.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
@@ -26,8 +26,7 @@ pub(super) struct Reads {
     /// Whose connections were closed in this turn.
     gone: BTreeSet<ClientConnection>,
     last_batch: u64,
-    count: usize,
-    bytes: usize,
+    backlog: Backlog,
 }
 
 impl Reads {
@@ -37,26 +36,27 @@ impl Reads {
     pub(super) const MAX_BYTES: usize = 32 << 20;
 
     pub(super) fn len(&self) -> usize {
-        self.count
+        self.backlog.requests.total()
     }
 
     /// Bytes of keys, prefixes and values in all of them.
     pub(super) fn bytes(&self) -> usize {
-        self.bytes
+        self.backlog.bytes.total()
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.count >= Self::MAX_READS || self.bytes >= Self::MAX_BYTES
+    /// Returns whether the limits, and its identity's share of them, allow this read to wait.
+    pub(super) fn allows(&self, read: &Arrival) -> bool {
+        self.backlog.allows(read.waiter(), Self::MAX_READS, Self::MAX_BYTES)
     }
 
-    pub(super) fn push(&mut self, read: Arrival) {
-        self.count_in(&read);
+    pub(super) fn push(&mut self, mut read: Arrival) {
+        self.count_in(&mut read);
         self.turn.push(read);
     }
 
     /// A read for which the state at `applied`, or any later one, will do.
-    pub(super) fn push_stale(&mut self, applied: LogIndex, read: Arrival) {
-        self.count_in(&read);
+    pub(super) fn push_stale(&mut self, applied: LogIndex, mut read: Arrival) {
+        self.count_in(&mut read);
         self.confirm(applied, read);
     }
 
@@ -107,12 +107,10 @@ impl Reads {
         if clients.is_empty() {
             return;
         }
-        let (mut count, mut bytes) = (0, 0);
         let mut stays = |read: &Arrival| {
             let is_gone = clients.contains(&read.client);
             if is_gone {
-                count += 1;
-                bytes += read.request.body.payload_bytes();
+                self.backlog.remove(read.waiter());
             }
             !is_gone
         };
@@ -125,8 +123,6 @@ impl Reads {
                 !reads.is_empty()
             });
         }
-        self.count -= count;
-        self.bytes -= bytes;
     }
 
     /// Whether the state at `applied` answers some read.
@@ -165,13 +161,12 @@ impl Reads {
             .collect()
     }
 
-    fn count_in(&mut self, read: &Arrival) {
-        self.count += 1;
-        self.bytes += read.request.body.payload_bytes();
+    fn count_in(&mut self, read: &mut Arrival) {
+        read.request.body.detach();
+        self.backlog.add(read.waiter());
     }
 
     fn count_out(&mut self, read: &Arrival) {
-        self.count -= 1;
-        self.bytes -= read.request.body.payload_bytes();
+        self.backlog.remove(read.waiter());
     }
 }

@@ -87,7 +87,7 @@ impl<D: Disk> Replica<D> {
 
     /// The request waits for a leader, for as long as it may.
     pub(super) fn park(&mut self, now: Instant, arrival: Arrival) {
-        if self.parking.is_full() {
+        if !self.parking.allows(&arrival) {
             return self.refuse_as_busy(&arrival, "too many requests wait for a leader");
         }
         if now >= arrival.leave_at {
@@ -119,7 +119,7 @@ impl<D: Disk> Replica<D> {
         if !stale && self.is_joining() {
             return self.refer_to_leader(arrival);
         }
-        if self.reads.is_full() {
+        if !self.reads.allows(&arrival) {
             return self.refuse_as_busy(&arrival, "too many reads are under way");
         }
         match stale {
@@ -145,7 +145,7 @@ impl<D: Disk> Replica<D> {
             Some(recorded) => return self.answer_recorded(&arrival, recorded),
             None => {}
         }
-        if self.writes.is_full() {
+        if !self.writes.allows(arrival.account) {
             return self.refuse_as_busy(&arrival, "too many writes are under way");
         }
         if let Some(index) = self.writes.find_in_flight(self.raft.log(), &write) {
@@ -154,7 +154,12 @@ impl<D: Disk> Replica<D> {
         if let Some(refused) = self.lacks_space(&write.operation) {
             return self.refuse(arrival.waiter(), refused);
         }
-        self.propose(now, arrival, &Command::Write(write));
+        if self.writes.throttle(arrival.waiter(), self.free_uncommitted_bytes()) {
+            return self
+                .refuse_as_busy(&arrival, "this identity's earlier writes wait for a majority of disks");
+        }
+        let command = Command::write(arrival.account, write);
+        self.propose(now, arrival, &command);
     }
 
     fn answer_recorded(&mut self, arrival: &Arrival, recorded: Recorded) {
@@ -201,7 +206,7 @@ impl<D: Disk> Replica<D> {
         stamp: ClusterTime,
         command: Command,
     ) {
-        if let Command::Write(write) = &command {
+        if let Some(write) = command.as_write() {
             self.writes.on_recorded(write);
         }
         let applied = self.state.apply(Revision::from(index), stamp, command);
@@ -337,7 +342,7 @@ impl<D: Disk> Replica<D> {
     pub(super) fn reply(&mut self, transport: &mut impl Transport) {
         // Looked up once for all who ask in a turn: it takes longer the more connections there are.
         let mut bounds = None;
-        for (client, mut response) in self.answers.drain(..) {
+        for (client, mut response) in self.clients.responses.drain(..) {
             match &mut response.body {
                 ResponseBody::Status(status) => {
                     status.bounds.extend_from_slice(bounds.get_or_insert_with(|| transport.bounds()));
@@ -370,7 +375,7 @@ impl<D: Disk> Replica<D> {
     }
 
     fn answer_at(&mut self, waiter: Waiter, revision: Revision, body: ResponseBody) {
-        self.answers.push((waiter.client, Response { id: waiter.request, revision, body }));
+        self.clients.responses.push((waiter.client, Response { id: waiter.request, revision, body }));
     }
 }
 

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use smallvec::{SmallVec, smallvec};
 
 use super::ClientConnection;
+use super::parking::Backlog;
 use crate::raft::Log;
+use crate::types::account::Account;
 use crate::types::{ClientId, LogIndex, Term};
 use crate::wire::client::{Command, Write};
 use crate::wire::entry::{Entry, Payload};
@@ -14,7 +16,10 @@ use crate::wire::entry::{Entry, Payload};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Waiter {
     pub(super) client: ClientConnection,
+    pub(super) account: Account,
     pub(super) request: u64,
+    /// Bytes of keys and values in the request.
+    pub(super) bytes: usize,
 }
 
 /// Those of one entry: as a rule, the one client that sent it.
@@ -44,12 +49,14 @@ impl Awaited {
 /// Who waits names the entry by its term too: a leader that was deposed and elected again may give
 /// an index a second time while clients still wait for what it held the first time.
 ///
-/// Invariants: `awaited` ascends strictly by index and term, and `waiters` counts all in it. Entries come at its end
+/// Invariants: `awaited` ascends strictly by index and term, and `backlog` counts all in it. Entries come at its end
 /// and leave at its beginning, but for a few after a change of leader.
 #[derive(Debug, Default)]
 pub(super) struct Writes {
     awaited: VecDeque<Awaited>,
-    waiters: usize,
+    backlog: Backlog,
+    /// The last write that was rejected because its identity held its share of the uncommitted log.
+    throttled: Option<Waiter>,
     /// By `hint`.
     in_flight: BTreeMap<u64, LogIndex>,
 }
@@ -62,11 +69,28 @@ impl Writes {
     const MAX_LOOKED_THROUGH: u64 = 1 << 12;
 
     pub(super) fn waiters(&self) -> usize {
-        self.waiters
+        self.backlog.requests.total()
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.waiters >= Self::MAX_WAITERS
+    /// Returns whether the limit, and its identity's share of it, allow one more write to wait.
+    pub(super) fn allows(&self, account: Account) -> bool {
+        self.backlog.requests.allows(account, 1, Self::MAX_WAITERS)
+    }
+
+    /// Returns whether a write exceeds its identity's share of the uncommitted log, which has `free_bytes` left.
+    /// Raft enforces the limit itself.
+    pub(super) fn throttle(&mut self, waiter: Waiter, free_bytes: usize) -> bool {
+        let held = self.backlog.bytes.held_by(waiter.account);
+        let is_throttled = held > 0 && !waiter.account.may_take(waiter.bytes, held, free_bytes);
+        if is_throttled {
+            self.throttled = Some(waiter);
+        }
+        is_throttled
+    }
+
+    /// Returns whether the last write that was throttled would still be.
+    pub(super) fn is_still_throttled(&mut self, free_bytes: usize) -> bool {
+        self.throttled.take().is_some_and(|waiter| self.throttle(waiter, free_bytes))
     }
 
     /// By what a write is looked for: its client's random bits and its number. Others may share it, which costs
@@ -81,7 +105,7 @@ impl Writes {
 
     /// `waiter` wants the answer of the entry at `index`, proposed in `term`.
     pub(super) fn wait_for(&mut self, index: LogIndex, term: Term, waiter: Waiter) {
-        self.waiters += 1;
+        self.backlog.add(waiter);
         let at = match self.awaited.back() {
             Some(last) if last.entry() >= (index, term) => self.find(index, term),
             _ => Err(self.awaited.len()),
@@ -94,7 +118,7 @@ impl Writes {
 
     /// A command of a client is in the log. Only writes are sent again under their old name.
     pub(super) fn on_proposed(&mut self, index: LogIndex, command: &Command) {
-        if let Command::Write(write) = command
+        if let Some(write) = command.as_write()
             && let Some(hint) = Self::hint(write)
         {
             self.in_flight.insert(hint, index);
@@ -104,7 +128,8 @@ impl Writes {
     /// The entry that holds this very write already, if it is in the log and not applied.
     pub(super) fn find_in_flight(&self, log: &Log, write: &Write) -> Option<LogIndex> {
         let index = *self.in_flight.get(&Self::hint(write)?)?;
-        let Command::Write(held) = command_of(log.entry(index)?)? else { return None };
+        let command = command_of(log.entry(index)?)?;
+        let held = command.as_write()?;
         let is_same = held.client == write.client
             && held.sequence == write.sequence
             && held.operation == write.operation;
@@ -115,7 +140,7 @@ impl Writes {
     pub(super) fn on_applied(&mut self, index: LogIndex, term: Term) -> Waiters {
         let awaited = self.find(index, term).ok().and_then(|at| self.awaited.remove(at));
         let waiters = awaited.map(|awaited| awaited.waiters).unwrap_or_default();
-        self.waiters -= waiters.len();
+        waiters.iter().for_each(|waiter| self.backlog.remove(*waiter));
         waiters
     }
 
@@ -131,7 +156,7 @@ impl Writes {
         while let Some(first) = self.awaited.pop_front_if(|first| first.index <= index) {
             waiters.extend(first.waiters);
         }
-        self.waiters -= waiters.len();
+        waiters.iter().for_each(|waiter| self.backlog.remove(*waiter));
         waiters
     }
 
@@ -142,7 +167,7 @@ impl Writes {
         while let Some(last) = self.awaited.pop_back_if(|last| log.term_at(last.index) != Some(last.term)) {
             waiters.extend(last.waiters);
         }
-        self.waiters -= waiters.len();
+        waiters.iter().for_each(|waiter| self.backlog.remove(*waiter));
         waiters
     }
 

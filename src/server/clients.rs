@@ -15,17 +15,18 @@ use super::connection_limits::Limits;
 use super::connections::{Connections, Hub, Inbound, Party, decode_all, malformed};
 use super::hub::{CloseCause, Connection, Rank};
 use super::rights;
-use super::shares::Shares;
+use super::shares::Pool;
 use crate::net::{ConnectionId, Socket};
 use crate::replica::ClientConnection;
 use crate::time::{Duration, Instant};
 use crate::tls::MAX_RECORD_BYTES;
 use crate::types::Revision;
+use crate::types::account::Account;
 use crate::types::identity::Identity;
-use crate::wire::client::{Refused, Request, RequestError, Response, ResponseBody};
+use crate::wire::client::{Outcome, Refused, Request, RequestError, Response, ResponseBody};
 use crate::wire::frame::{self, FrameKind, HEADER_BYTES};
 use crate::wire::hello::{ClientHello, Refusal, RefusalReason};
-use crate::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES};
+use crate::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, Writer};
 
 /// How long a client may ask nothing. Its library connects again when it has something to ask.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -33,12 +34,13 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 pub(super) const SOFT_OUTPUT_BYTES: usize = 1 << 20;
 /// A client that waits for so many answers is not read until it has half of them.
 const MAX_UNANSWERED: usize = 1024;
-/// All output that clients have not taken, together. Beyond it, the client that has left most is closed.
+/// All output that clients have not taken, together. Beyond it, the identity that has left most loses the
+/// connection that has left most.
 const ALL_OUTPUT_BYTES: usize = 256 << 20;
 /// What one client may have sent of a frame that is not complete, the last of it in a record that is not, either.
 const CLIENT_INPUT_BYTES: usize = MAX_CLIENT_FRAME_BYTES as usize + HEADER_BYTES + MAX_RECORD_BYTES;
-/// All that clients have sent of frames that are not complete, together. Beyond it, the client whose
-/// frame has taken longest is closed: others complete theirs within milliseconds.
+/// All that clients have sent of frames that are not complete, together. Beyond it, the identity that has sent most
+/// loses the connection whose frame has taken longest: others complete theirs within milliseconds.
 pub(super) const ALL_INPUT_BYTES: usize = 256 << 20;
 /// What the withheld answers of one client hold on to. A read beyond it is refused as busy.
 pub(super) const WITHHELD_BYTES: usize = 64 << 20;
@@ -50,11 +52,15 @@ const FLUSH_BYTES: u64 = 4 << 20;
 /// A write counts as so much at least: a thousand small answers take their time, too.
 const LEAST_WRITE_BYTES: u64 = 4 << 10;
 
+/// Sorts before every other connection id.
+const FIRST_ID: ConnectionId = ConnectionId { generation: 0, slot: 0 };
+
 /// A client that was welcomed.
 #[derive(Debug)]
 pub(super) struct Client {
     /// Whose certificate it has shown; nobody's in plain text.
     identity: Option<Identity>,
+    account: Account,
     /// When it asked last.
     asked_at: Instant,
     /// Requests that were passed on and have no answer yet.
@@ -75,6 +81,7 @@ impl Client {
     /// It was let in at this time.
     fn new(identity: Option<Identity>, now: Instant) -> Self {
         Self {
+            account: Account::of(identity.as_ref()),
             identity,
             asked_at: now,
             unanswered: 0,
@@ -101,13 +108,13 @@ impl Client {
 #[derive(Debug)]
 pub(super) struct Clients {
     /// Of frames that are not complete.
-    pub(super) input: Shares,
-    /// Whose these are, by when the frame began.
-    slowest: BTreeSet<(Instant, ConnectionId)>,
+    pub(super) input: Pool,
+    /// Whose these are, by account and by when the frame began.
+    slowest: BTreeSet<(Account, Instant, ConnectionId)>,
     /// What withheld answers hold on to.
-    pub(super) withheld: Shares,
+    pub(super) withheld: Pool,
     /// Of those that did not take all of it when they were last written to, or could not be written to in their turn.
-    pub(super) output: Shares,
+    pub(super) output: Pool,
     /// How many clients have as many requests under way as the index says.
     unanswered: Box<[u32]>,
     /// Who has output for the next flush, so that none takes more than its share of a turn: withheld answers that were
@@ -119,10 +126,10 @@ impl Clients {
     /// None.
     pub(super) fn new() -> Self {
         Self {
-            input: Shares::default(),
+            input: Pool::default(),
             slowest: BTreeSet::new(),
-            withheld: Shares::default(),
-            output: Shares::default(),
+            withheld: Pool::default(),
+            output: Pool::default(),
             unanswered: vec![0; MAX_UNANSWERED + 1].into_boxed_slice(),
             postponed: VecDeque::new(),
         }
@@ -141,14 +148,19 @@ impl Clients {
     ) -> Result<(), Refusal> {
         let identity = connections.identify(id)?;
         decode_all("introduction", payload, ClientHello::decode)?;
-        if !connections.limits.admit_client() {
+        let client = Client::new(identity, connections.hub.now);
+        let account = client.account;
+        if !connections.limits.admit_client(account) {
             let most = connections.limits.limits.clients;
-            let message = format!("{most} clients are connected, and no more are allowed: try again later");
+            let message = if connections.limits.clients() < most {
+                format!("this identity has used its share of the {most} client connections: close some")
+            } else {
+                format!("{most} clients are connected, and no more are allowed: try again later")
+            };
             return Err(Refusal::new(RefusalReason::Busy, message));
         }
-        let client = Client::new(identity, connections.hub.now);
         connections.recognise(id, Party::Client(client), Rank::Later);
-        connections.inbox.push_back(Inbound::ClientHello(ClientConnection(id.to_u64())));
+        connections.inbox.push_back(Inbound::ClientHello(ClientConnection(id.to_u64()), account));
         Ok(())
     }
 
@@ -201,7 +213,7 @@ impl Clients {
         mut client: Client,
     ) {
         self.forget(id, &mut client);
-        connections.limits.on_client_gone();
+        connections.limits.on_client_gone(client.account);
         connections.inbox.push_back(Inbound::ClientGone(ClientConnection(id.to_u64())));
     }
 
@@ -215,14 +227,15 @@ impl Clients {
         if bytes == 0 && client.input_bytes == 0 {
             return;
         }
-        self.slowest.remove(&(client.input_since, id));
+        self.slowest.remove(&(client.account, client.input_since, id));
         if let Some(since) = *input_since {
             client.input_since = since;
-            self.slowest.insert((since, id));
+            self.slowest.insert((client.account, since, id));
         }
-        self.input.update(id, &mut client.input_bytes, bytes);
+        self.input.update(client.account, id, &mut client.input_bytes, bytes);
         while self.input.sum() > ALL_INPUT_BYTES
-            && let Some((_, slowest)) = self.slowest.first().copied()
+            && let Some((account, _)) = self.input.largest_holder()
+            && let Some(&(_, _, slowest)) = self.slowest.range((account, Instant::ZERO, FIRST_ID)..).next()
         {
             self.give_up(hub, slowest, "its frame took longest while memory was short");
         }
@@ -242,7 +255,7 @@ impl Clients {
             frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
             let unsent = stream.unsent();
             if client.output_bytes > 0 {
-                self.output.update(id, &mut client.output_bytes, unsent);
+                self.output.update(client.account, id, &mut client.output_bytes, unsent);
             }
             self.set_unanswered(client, client.unanswered.saturating_sub(1));
             if unsent > limits.limits.client_output_bytes {
@@ -251,11 +264,12 @@ impl Clients {
             return hub.note_output(id);
         }
         let bytes = held_bytes(response);
+        let (held, free) = (self.withheld.held_by(client.account), ALL_WITHHELD_BYTES - self.withheld.sum());
         let is_too_much = client.withheld_bytes + bytes > WITHHELD_BYTES
-            || self.withheld.sum() + bytes > ALL_WITHHELD_BYTES;
+            || bytes as u64 > client.account.allowance(held as u64, free as u64);
         if bytes == 0 || !is_too_much {
             let now = client.withheld_bytes + bytes;
-            self.withheld.update(id, &mut client.withheld_bytes, now);
+            self.withheld.update(client.account, id, &mut client.withheld_bytes, now);
             client.withheld.push_back(response.clone());
         } else if is_of_a_read(response) {
             client.withheld.push_back(busy(response));
@@ -283,7 +297,7 @@ impl Clients {
             }
         }
         while self.output.sum() > ALL_OUTPUT_BYTES
-            && let Some((_, slowest)) = self.output.largest()
+            && let Some((_, slowest)) = self.output.largest_holder()
         {
             self.give_up(hub, slowest, "it left more unread than any other");
         }
@@ -297,7 +311,7 @@ impl Clients {
             hub.enlist(id);
             return written;
         };
-        self.output.update(id, &mut client.output_bytes, stream.unsent());
+        self.output.update(client.account, id, &mut client.output_bytes, stream.unsent());
         if stream.unsent() > SOFT_OUTPUT_BYTES / 2 {
             return written;
         }
@@ -306,9 +320,12 @@ impl Clients {
             && let Some(response) = client.withheld.pop_front()
         {
             let now = client.withheld_bytes - held_bytes(&response);
-            self.withheld.update(id, &mut client.withheld_bytes, now);
+            self.withheld.update(client.account, id, &mut client.withheld_bytes, now);
             frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
             self.set_unanswered(client, client.unanswered.saturating_sub(1));
+        }
+        if client.withheld.is_empty() {
+            client.withheld.shrink_to_fit(); // no limit counts spare capacity
         }
         if client.withheld.len() < before {
             self.postpone(hub, id);
@@ -323,7 +340,7 @@ impl Clients {
         let Some(connection) = hub.get_mut(id) else { return };
         connection.is_dirty = true;
         if let Party::Client(client) = &mut connection.party {
-            self.output.update(id, &mut client.output_bytes, connection.stream.unsent());
+            self.output.update(client.account, id, &mut client.output_bytes, connection.stream.unsent());
         }
         self.postponed.push_back(id);
     }
@@ -338,10 +355,11 @@ impl Clients {
 
     /// What a client has sent or has not taken is dropped with it.
     fn forget(&mut self, id: ConnectionId, client: &mut Client) {
-        self.slowest.remove(&(client.input_since, id));
-        self.input.update(id, &mut client.input_bytes, 0);
-        self.withheld.update(id, &mut client.withheld_bytes, 0);
-        self.output.update(id, &mut client.output_bytes, 0);
+        self.slowest.remove(&(client.account, client.input_since, id));
+        self.input.update(client.account, id, &mut client.input_bytes, 0);
+        client.withheld.clear();
+        self.withheld.update(client.account, id, &mut client.withheld_bytes, 0);
+        self.output.update(client.account, id, &mut client.output_bytes, 0);
         self.set_unanswered(client, 0);
     }
 
@@ -358,15 +376,14 @@ impl Clients {
     /// Each bound, with the largest use of any one client where it holds for each. It takes no longer the more
     /// clients there are.
     pub(super) fn bounds(&self, limits: Limits) -> [(&'static str, usize, usize); 7] {
-        let largest = |shares: &Shares| shares.largest().map_or(0, |(bytes, _)| bytes);
         let requests = self.unanswered.iter().rposition(|clients| *clients > 0);
         [
             ("client_requests", requests.unwrap_or(0), MAX_UNANSWERED),
-            ("client_input_bytes", largest(&self.input), CLIENT_INPUT_BYTES),
+            ("client_input_bytes", self.input.largest_share(), CLIENT_INPUT_BYTES),
             ("all_clients_input_bytes", self.input.sum(), ALL_INPUT_BYTES),
-            ("client_withheld_bytes", largest(&self.withheld), WITHHELD_BYTES),
+            ("client_withheld_bytes", self.withheld.largest_share(), WITHHELD_BYTES),
             ("all_clients_withheld_bytes", self.withheld.sum(), ALL_WITHHELD_BYTES),
-            ("client_output_bytes", largest(&self.output), limits.client_output_bytes),
+            ("client_output_bytes", self.output.largest_share(), limits.client_output_bytes),
             ("all_clients_output_bytes", self.output.sum(), ALL_OUTPUT_BYTES),
         ]
     }
@@ -374,13 +391,31 @@ impl Clients {
 
 /// Whether the answer tells what was found, not what was done: then it can be asked for again.
 fn is_of_a_read(response: &Response) -> bool {
-    use ResponseBody::{BackupChunk, Rows, Sessions, Status, Value};
-    matches!(response.body, Value(_) | Rows { .. } | Status(_) | Sessions(_) | BackupChunk { .. })
+    use ResponseBody::{BackupChunk, Members, Rows, Sessions, Status, Value};
+    matches!(
+        response.body,
+        Value(_) | Rows { .. } | Status(_) | Members(_) | Sessions(_) | BackupChunk { .. }
+    )
 }
 
 /// What an answer holds on to while it is withheld.
 fn held_bytes(response: &Response) -> usize {
-    if matches!(response.body, ResponseBody::Refused(_)) { 0 } else { response.body.payload_bytes() }
+    match &response.body {
+        // These may quote a key. Other errors are short, and `MAX_UNANSWERED` limits their number.
+        ResponseBody::Refused(
+            Refused::Forbidden(message) | Refused::Malformed(message) | Refused::TooLarge(message),
+        ) => message.len(),
+        ResponseBody::Refused(_) => 0,
+        ResponseBody::Written { outcome: Outcome::Mismatch { current: Some(value), .. }, .. } => {
+            response.body.payload_bytes() + value.len()
+        }
+        ResponseBody::Status(_) | ResponseBody::Members(_) => {
+            let mut encoded = Writer::new();
+            response.encode(&mut encoded);
+            encoded.len()
+        }
+        body => body.payload_bytes(),
+    }
 }
 
 /// Instead of the answer to a read that would hold on to too much.

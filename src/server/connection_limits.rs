@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 
 use crate::net::ConnectionId;
+use crate::types::account::{Account, Usage};
 use crate::wire::MAX_MEMBERS;
 use crate::wire::hello::Inquiry;
 
@@ -101,7 +102,7 @@ impl Limits {
 #[derive(Debug)]
 pub(super) struct ConnectionLimits {
     pub(super) limits: Limits,
-    clients: usize,
+    clients: Usage,
     /// By what they have said in TLS: nothing, hello, hello as a node.
     unknown: [BTreeSet<ConnectionId>; 3],
     claims: BTreeSet<ConnectionId>,
@@ -115,7 +116,7 @@ impl ConnectionLimits {
     pub(super) fn new(limits: Limits) -> Self {
         Self {
             limits,
-            clients: 0,
+            clients: Usage::default(),
             unknown: Default::default(),
             claims: BTreeSet::new(),
             http: Vec::new(),
@@ -175,11 +176,6 @@ impl ConnectionLimits {
         &self.viewers
     }
 
-    /// Whether one more may watch.
-    pub(super) fn has_room_for_viewer(&self) -> bool {
-        self.viewers.len() < self.limits.viewers
-    }
-
     /// A connection was recognised as a node's or a client's, or closed.
     pub(super) fn forget(&mut self, connection: ConnectionId) {
         self.unknown.iter_mut().for_each(|alike| _ = alike.remove(&connection));
@@ -189,15 +185,20 @@ impl ConnectionLimits {
     }
 
     /// A client introduces itself: whether there is room for it. If so, it counts from now on.
-    pub(super) fn admit_client(&mut self) -> bool {
-        let room = self.clients < self.limits.clients;
-        self.clients += usize::from(room);
-        room
+    pub(super) fn admit_client(&mut self, account: Account) -> bool {
+        let is_allowed = self.clients.allows(account, 1, self.limits.clients);
+        self.clients.add(account, usize::from(is_allowed));
+        is_allowed
+    }
+
+    /// Returns how many clients are connected.
+    pub(super) fn clients(&self) -> usize {
+        self.clients.total()
     }
 
     /// A client that was admitted is gone.
-    pub(super) fn on_client_gone(&mut self) {
-        self.clients = self.clients.checked_sub(1).expect("every client that goes was admitted");
+    pub(super) fn on_client_gone(&mut self, account: Account) {
+        self.clients.remove(account, 1);
     }
 
     /// How many clients there are, connections that have not said, nodes that are not confirmed, connections that speak
@@ -205,7 +206,7 @@ impl ConnectionLimits {
     pub(super) fn counts(&self) -> [(&'static str, usize, usize); 5] {
         let Limits { clients, unknown, claims, http, viewers, .. } = self.limits;
         [
-            ("client_connections", self.clients, clients),
+            ("client_connections", self.clients(), clients),
             ("unknown_connections", self.count_unknown(), unknown),
             ("unconfirmed_nodes", self.claims.len(), claims),
             ("http_connections", self.http.len(), http),
@@ -294,9 +295,9 @@ mod tests {
     #[test]
     fn client_beyond_the_cap_is_refused_until_one_goes() {
         let mut counted = ConnectionLimits::new(limits(1, 2, 1, 1));
-        assert!(counted.admit_client());
-        assert!(!counted.admit_client());
-        counted.on_client_gone();
-        assert!(counted.admit_client());
+        assert!(counted.admit_client(Account::ANONYMOUS));
+        assert!(!counted.admit_client(Account::ANONYMOUS));
+        counted.on_client_gone(Account::ANONYMOUS);
+        assert!(counted.admit_client(Account::ANONYMOUS));
     }
 }

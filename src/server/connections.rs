@@ -22,6 +22,7 @@ use crate::net::{self, ConnectionId, Door, Socket};
 use crate::replica::ClientConnection;
 use crate::time::{Duration, Instant};
 use crate::tls::{self, Tls, TlsError};
+use crate::types::account::Account;
 use crate::types::identity::Identity;
 use crate::types::{BootNumber, LogIndex};
 use crate::wire::client::Request;
@@ -45,7 +46,7 @@ pub enum Inbound {
     /// A client asks something.
     Request(ClientConnection, Request),
     /// A client has introduced itself and waits for its welcome.
-    ClientHello(ClientConnection),
+    ClientHello(ClientConnection, Account),
     /// A client's connection is closed.
     ClientGone(ClientConnection),
     /// Somebody wants to see a page over HTTP, and waits for it.
@@ -133,6 +134,12 @@ impl<S: Socket> Connections<S> {
         let identity = self.encryption.identify(self.tls(id))?;
         self.encryption.check_client(identity.as_ref())?;
         Ok(identity)
+    }
+
+    /// Returns whether the limit on viewers, and its identity's share of it, allow this connection to become one.
+    pub(super) fn may_watch(&self, id: ConnectionId) -> bool {
+        let account = |id| Account::of(self.identify(id).ok().flatten().as_ref());
+        account(id).may_join(self.limits.viewers().iter().copied().map(account), self.limits.limits.viewers)
     }
 
     /// Accepts a connection, if one waits and can be accepted. Where it came in.

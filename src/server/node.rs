@@ -231,11 +231,14 @@ impl<D: Disk, S: Socket> Node<D, S> {
                     self.replica.on_message(now, from, message);
                 }
                 Inbound::Request(client, request) => self.replica.on_request(now, client, request),
-                Inbound::ClientHello(client) => self.bus.welcome(client, &self.replica.welcome(now)),
+                Inbound::ClientHello(client, account) => {
+                    self.replica.on_client_hello(client, account);
+                    self.bus.welcome(client, &self.replica.welcome(now));
+                }
                 Inbound::ClientGone(client) => self.replica.on_client_gone(client),
                 Inbound::Http(id, page) => {
                     let node = View { replica: &self.replica, bus: &self.bus, turns: &self.turns };
-                    let answer = self.pages.show(now, page, &node);
+                    let answer = self.pages.show(now, id, page, &node);
                     http_connections::answer(&mut self.bus.connections, id, &answer);
                 }
                 Inbound::LinkUp(node, boot, address, levels) => {

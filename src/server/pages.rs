@@ -7,7 +7,7 @@ use super::message_bus::MessageBus;
 use super::metrics;
 use super::overview;
 use super::turns::Turns;
-use crate::net::Socket;
+use crate::net::{ConnectionId, Socket};
 use crate::replica::{Replica, Transport};
 use crate::storage::Disk;
 use crate::time::{Duration, Instant};
@@ -81,6 +81,7 @@ impl Pages {
     pub(super) fn show<D: Disk, S: Socket>(
         &mut self,
         now: Instant,
+        connection: ConnectionId,
         page: Page,
         node: &View<'_, D, S>,
     ) -> Answer {
@@ -103,7 +104,7 @@ impl Pages {
                             "only pages of a member may watch: open one by its address",
                         )
                     }
-                    () if !node.bus.connections.limits.has_room_for_viewer() => {
+                    () if !node.bus.connections.may_watch(connection) => {
                         Answer::line("503 Service Unavailable", "as many watch this node as may")
                     }
                     () => {

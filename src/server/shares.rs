@@ -1,8 +1,9 @@
 //! Who takes how much of something that all share.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::net::ConnectionId;
+use crate::types::account::Account;
 
 /// How much each connection takes of one thing. Who takes most is known at any time, and costs nobody a look at all of
 /// them: a crowd must not stop the loop, least of all when it is to be made smaller.
@@ -47,6 +48,54 @@ impl<Id: Copy + Ord> Shares<Id> {
     }
 }
 
+/// [`Shares`] of connections that are also summed by account, so that the identity that holds most can be made to pay.
+///
+/// Invariant: `by_account` and `accounts` have exactly the accounts whose connections hold something.
+#[derive(Debug, Default)]
+pub(super) struct Pool {
+    connections: Shares,
+    by_account: BTreeMap<Account, Shares>,
+    accounts: Shares<Account>,
+}
+
+impl Pool {
+    /// Changes the `share` of a connection of `account` to `now`.
+    pub(super) fn update(&mut self, account: Account, id: ConnectionId, share: &mut usize, now: usize) {
+        if *share == now {
+            return;
+        }
+        let shares = self.by_account.entry(account).or_default();
+        let (mut held, mut before) = (shares.sum(), *share);
+        shares.update(id, &mut before, now);
+        self.accounts.update(account, &mut held, shares.sum());
+        if held == 0 {
+            self.by_account.remove(&account);
+        }
+        self.connections.update(id, share, now);
+    }
+
+    /// Returns what all connections hold together.
+    pub(super) fn sum(&self) -> usize {
+        self.connections.sum()
+    }
+
+    /// Returns what the connections of `account` hold together.
+    pub(super) fn held_by(&self, account: Account) -> usize {
+        self.by_account.get(&account).map_or(0, Shares::sum)
+    }
+
+    /// Returns the largest share of any connection.
+    pub(super) fn largest_share(&self) -> usize {
+        self.connections.largest().map_or(0, |(share, _)| share)
+    }
+
+    /// Returns the account that holds most, and its connection that holds most.
+    pub(super) fn largest_holder(&self) -> Option<(Account, ConnectionId)> {
+        let (_, account) = self.accounts.largest()?;
+        Some((account, self.by_account.get(&account)?.largest()?.1))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
@@ -86,6 +135,18 @@ mod tests {
             assert_eq!(shares.sum(), left * 7);
         }
         LOOKS.get()
+    }
+
+    #[test]
+    fn many_small_shares_of_one_identity_outweigh_a_larger_share_of_another() {
+        let id = |slot| ConnectionId { generation: 0, slot };
+        let mut pool = Pool::default();
+        for (account, slot, share) in [(1, 1, 10), (2, 2, 6), (2, 3, 7)] {
+            pool.update(Account(account), id(slot), &mut 0, share);
+        }
+        assert_eq!((pool.largest_holder(), pool.largest_share()), (Some((Account(2), id(3))), 10));
+        pool.update(Account(2), id(3), &mut 7, 0);
+        assert_eq!((pool.largest_holder(), pool.sum()), (Some((Account(1), id(1))), 16));
     }
 
     #[test]

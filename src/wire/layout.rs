@@ -17,6 +17,7 @@ use bytes::Bytes;
 use super::codec::{DecodeError, Reader, Writer};
 use super::hello::{DialNumber, Refusal};
 use super::{MAX_ADDRESS_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::types::account::Account;
 use crate::types::{
     BootNumber, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Sequence, Term,
 };
@@ -177,6 +178,7 @@ fields! {
     BootNumber: |boot, out| out.u64(boot.0), |bytes, _name| bytes.u64().map(Self);
     Sequence: |sequence, out| out.u64(sequence.0), |bytes, _name| bytes.u64().map(Self);
     ClusterTime: |time, out| out.u64(time.0), |bytes, _name| bytes.u64().map(Self);
+    Account: |account, out| out.u64(account.0), |bytes, _name| bytes.u64().map(Self);
     DialNumber: |dial, out| out.u64(dial.0), |bytes, _name| bytes.u64().map(Self);
     ClusterId: |cluster, out| out.u128(cluster.0), |bytes, _name| bytes.u128().map(Self);
     // People read these on their terminals.

@@ -19,6 +19,7 @@ mod config_examples;
 mod damaged_files;
 mod demo;
 mod durability;
+mod fairness;
 mod full_disk;
 mod hostile;
 mod http;

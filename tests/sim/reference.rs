@@ -121,8 +121,8 @@ pub(crate) fn apply(state: &mut StateMachine, entry: &Entry) -> Option<(Write, O
         return None;
     };
     let command = Command::decode(command.clone()).expect("committed commands can be read");
-    match (command.clone(), state.apply(revision, entry.stamp, command)) {
-        (Command::Write(write), Applied::Written { outcome, cached: false, .. }) => Some((write, outcome)),
+    match (command.as_write().cloned(), state.apply(revision, entry.stamp, command)) {
+        (Some(write), Applied::Written { outcome, cached: false, .. }) => Some((write, outcome)),
         _ => None,
     }
 }

@@ -1,6 +1,7 @@
 //! Values of each type, small enough that every bit of them can be flipped.
 
 use bytes::Bytes;
+use kvstore::types::account::Account;
 use kvstore::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision,
     Sequence, Term,
@@ -85,6 +86,7 @@ fn write() -> impl Strategy<Value = Write> {
 pub(super) fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
         3 => write().prop_map(Command::Write),
+        3 => (any::<u64>(), write()).prop_map(|(account, write)| Command::write(Account(account), write)),
         1 => Just(Command::ExpireSessions),
     ]
 }

@@ -200,7 +200,7 @@ impl World {
         client.send(FrameKind::ClientHello, |_| {});
         self.settle();
         let hello = self.inbound(node).pop();
-        let Some(Inbound::ClientHello(name)) = hello else { panic!("{hello:?}") };
+        let Some(Inbound::ClientHello(name, _)) = hello else { panic!("{hello:?}") };
         (client, name)
     }
 }
@@ -327,7 +327,7 @@ fn accepting_out_of_descriptors_pauses_and_recovers_by_itself() {
     world.settle();
     assert_eq!(world.inbound(1), [], "and the loop does not spin: it has settled");
     world.pass(101);
-    assert!(matches!(world.inbound(1)[..], [Inbound::ClientHello(_)]));
+    assert!(matches!(world.inbound(1)[..], [Inbound::ClientHello(..)]));
 }
 
 #[test]

@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 
+use crate::types::account::Account;
 use crate::types::{ClientId, Sequence};
 use crate::wire::codec::Writer;
 use crate::wire::layout::{Key, UpTo, Value, formats, layout};
@@ -78,8 +79,10 @@ const USUAL_OVERHEAD_BYTES: usize = 64;
 /// An entry's command for the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// A client's write.
+    /// A write of a plain-text client.
     Write(Write),
+    /// A write of a client with a certificate. The leader adds the account, so that every node charges the same identity.
+    AuthenticatedWrite(Account, Write),
     /// Forget the library sessions that are too old by this entry's stamp.
     ExpireSessions,
 }
@@ -123,11 +126,28 @@ layout! {
 formats! { part Operation }
 
 impl Command {
+    /// Returns the command for a write that `account` sent.
+    #[must_use]
+    pub fn write(account: Account, write: Write) -> Self {
+        match account {
+            Account::ANONYMOUS => Self::Write(write),
+            _ => Self::AuthenticatedWrite(account, write),
+        }
+    }
+
+    /// Returns the write in this command, if it is one.
+    #[must_use]
+    pub fn as_write(&self) -> Option<&Write> {
+        match self {
+            Self::Write(write) | Self::AuthenticatedWrite(_, write) => Some(write),
+            Self::ExpireSessions => None,
+        }
+    }
+
     /// The encoding by itself, as an entry holds it.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
-        let payload_bytes =
-            if let Command::Write(write) = self { write.operation.payload_bytes() } else { 0 };
+        let payload_bytes = self.as_write().map_or(0, |write| write.operation.payload_bytes());
         let mut out = Writer::with_capacity(USUAL_OVERHEAD_BYTES + payload_bytes);
         self.encode(&mut out);
         out.into_bytes()
@@ -138,6 +158,7 @@ layout! {
     enum Command "command" {
         1 => Write(write),
         3 => ExpireSessions,
+        5 => AuthenticatedWrite(account, write),
     }
 }
 formats! { whole Command }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::command::Write;
+use super::command::{Operation, Write};
 use super::{MemberChange, SeenMembers};
 use crate::types::{NodeId, Term};
 use crate::wire::MAX_KEY_BYTES;
@@ -113,6 +113,31 @@ layout! { struct Request { id, time_left_ms, silent_leader, body } }
 layout! { struct SilentLeader { id, term } }
 
 impl RequestBody {
+    /// Copies its keys and values. A decoded request holds slices of its connection's input buffer, and would keep
+    /// that whole buffer allocated while it waits.
+    pub fn detach(&mut self) {
+        let fields = match self {
+            RequestBody::Write(write) => match &mut write.operation {
+                Operation::Put { key, value } => [Some(key), Some(value), None],
+                Operation::Delete { key } => [Some(key), None, None],
+                Operation::CompareAndSet { key, expected, new } => [Some(key), expected.as_mut(), Some(new)],
+                Operation::CloseSession { .. } => return,
+            },
+            RequestBody::Get { key, .. } => [Some(key), None, None],
+            RequestBody::Scan { prefix, after, .. } => [Some(prefix), after.as_mut(), None],
+            RequestBody::Status
+            | RequestBody::Transfer { .. }
+            | RequestBody::ListSessions
+            | RequestBody::Snapshot
+            | RequestBody::Backup { .. }
+            | RequestBody::Members
+            | RequestBody::ChangeMembers { .. } => return,
+        };
+        for bytes in fields.into_iter().flatten() {
+            *bytes = Bytes::copy_from_slice(bytes);
+        }
+    }
+
     /// Bytes of keys and values in it: what it takes in memory while it waits, give or take a
     /// hundred.
     #[must_use]

@@ -55,7 +55,7 @@ pub(super) fn describe(entry: &Entry) -> Value {
             ("members", format!("{ids} of cluster {}", configuration.cluster))
         }
         Payload::Command(command) => match Command::decode(command.clone()) {
-            Ok(Command::Write(write)) => {
+            Ok(Command::Write(write) | Command::AuthenticatedWrite(_, write)) => {
                 (client, sequence) = (Some(write.client.to_string()), Some(write.sequence.0));
                 operation(&write)
             }

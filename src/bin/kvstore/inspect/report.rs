@@ -110,7 +110,8 @@ impl<'a> Report<'a> {
         let entries = self.recovered().map(|recovered| recovered.entries.as_slice()).unwrap_or_default();
         for entry in entries {
             let Payload::Command(command) = &entry.payload else { continue };
-            if let Ok(Command::Write(write)) = Command::decode(command.clone())
+            if let Ok(command) = Command::decode(command.clone())
+                && let Some(write) = command.as_write()
                 && let ClientId::Named(name) = &write.client
             {
                 let session = named.entry(name.to_string()).or_default();

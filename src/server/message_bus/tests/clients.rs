@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::server::clients::{ALL_INPUT_BYTES, ALL_WITHHELD_BYTES, SOFT_OUTPUT_BYTES, WITHHELD_BYTES};
+use crate::types::account::Account;
 use crate::types::{ClusterTime, LogIndex, Term};
 use crate::wire::entry::{Entry, Payload};
 use crate::wire::peer::AppendEntries;
@@ -38,7 +39,7 @@ fn large_request_right_behind_the_introduction_is_taken() {
     frame::encode(FrameKind::Request, &mut out, |out| request.encode(out));
     client.send_bytes(&out.into_bytes());
     world.settle();
-    assert!(matches!(world.inbound(1)[..], [Inbound::ClientHello(_), Inbound::Request(..)]));
+    assert!(matches!(world.inbound(1)[..], [Inbound::ClientHello(..), Inbound::Request(..)]));
 }
 
 #[test]
@@ -537,7 +538,7 @@ fn client_whose_frame_takes_longest_makes_room_where_memory_is_short() {
     quick.send_bytes(b"K");
     world.settle();
     // Clients that are not played here have sent the rest.
-    world.node(1).bus.clients.input.update(ELSEWHERE, &mut 0, ALL_INPUT_BYTES - 3);
+    world.node(1).bus.clients.input.update(Account::ANONYMOUS, ELSEWHERE, &mut 0, ALL_INPUT_BYTES - 3);
     world.settle();
     assert_eq!(world.inbound(1), [], "as much as may be");
     quick.send_bytes(b"V");
@@ -565,7 +566,7 @@ fn answers_withheld_for_all_clients_together_are_bounded_too() {
     let (mut client, name) = world.welcomed(1);
     // Answers to clients that are not played here hold on to the rest.
     let others = ALL_WITHHELD_BYTES - response(0, 1 << 20).body.payload_bytes();
-    world.node(1).bus.clients.withheld.update(ELSEWHERE, &mut 0, others);
+    world.node(1).bus.clients.withheld.update(Account::ANONYMOUS, ELSEWHERE, &mut 0, others);
     for id in 0..3 {
         world.node(1).bus.reply(name, &response(id, 1 << 20));
     }
@@ -656,5 +657,78 @@ fn crowd_that_ends_at_once_is_written_to_and_closed_in_several_turns() {
     for is_done in [false, false, true] {
         world.node(1).bus.reap();
         assert_eq!(!world.node(1).bus.has_work(), is_done);
+    }
+}
+
+#[test]
+fn client_that_is_given_up_with_responses_withheld_releases_them_once() {
+    let mut world = World::founded(1);
+    let (mut client, name) = world.welcomed(1);
+    // The first fills the output. A write's response beyond the limit cannot be `Busy`, so the client is given up.
+    for id in 0..3 {
+        world.node(1).bus.reply(name, &response(id, 1 << 20));
+    }
+    let bus = &mut world.node(1).bus;
+    let (mut others, free) = (0, ALL_WITHHELD_BYTES - bus.clients.withheld.sum());
+    bus.clients.withheld.update(Account::ANONYMOUS, ELSEWHERE, &mut others, free);
+    let body = ResponseBody::Written { outcome: Outcome::Done, cached: false };
+    bus.reply(name, &Response { id: 3, revision: Revision(2), body });
+    // The socket drains before the connection is closed.
+    let id = ConnectionId::from_u64(name.0);
+    while bus.connections.hub.flush(id) > 0 {
+        client.receive();
+        bus.on_event(id, Readiness { writable: true, ..Readiness::default() });
+    }
+    bus.flush();
+    assert_eq!(bus.clients.withheld.sum(), others);
+    world.settle();
+    assert_eq!(world.inbound(1), [Inbound::ClientGone(name)]);
+}
+
+#[test]
+fn identity_that_holds_most_input_loses_a_connection_although_another_is_slower() {
+    let mut world = World { authority: Some(Authority::new()), ..World::new() }.founding(1);
+    let mut connect = |name: &str, partial_frame: &[u8]| {
+        let mut client = world.tls_client(1, &format!("kvstore://prod/user/{name}"));
+        client.send(FrameKind::ClientHello, |_| {});
+        client.stream.output().put(partial_frame);
+        world.talk(&mut client);
+        world.pass(1);
+        let Some(Inbound::ClientHello(name, account)) = world.inbound(1).pop() else { panic!("no hello") };
+        (client, name, account)
+    };
+    let (mut alice, ..) = connect("alice", b"K");
+    let (_mallory, name, account) = connect("mallory", b"K");
+    world.node(1).bus.clients.input.update(account, ELSEWHERE, &mut 0, ALL_INPUT_BYTES - 2);
+    alice.stream.output().put(b"V");
+    world.talk(&mut alice);
+    assert_eq!(world.inbound(1), [Inbound::ClientGone(name)]);
+}
+
+#[test]
+fn one_identity_cannot_take_the_last_client_connection() {
+    let mut world = World { authority: Some(Authority::new()), ..World::new() }.founding(1);
+    let mut clients = Vec::new();
+    for (name, is_accepted) in [("mallory", true), ("mallory", false), ("alice", true)] {
+        let mut client = world.tls_client(1, &format!("kvstore://prod/user/{name}"));
+        client.send(FrameKind::ClientHello, |_| {});
+        world.talk(&mut client);
+        assert_eq!(matches!(world.inbound(1)[..], [Inbound::ClientHello(..)]), is_accepted, "{name}");
+        clients.push(client);
+    }
+}
+
+#[test]
+fn withheld_errors_and_mismatches_count_with_their_contents() {
+    let mut world = World::founded(1);
+    let (_client, name) = world.welcomed(1);
+    let bus = &mut world.node(1).bus;
+    bus.reply(name, &response(0, 1 << 20));
+    let outcome = Outcome::Mismatch { current: Some(vec![7; 1000].into()), truncated: false };
+    let forbidden = ResponseBody::Refused(Refused::Forbidden("x".repeat(1000)));
+    for body in [forbidden, ResponseBody::Written { outcome, cached: false }] {
+        let before = bus.clients.withheld.sum();
+        bus.reply(name, &Response { id: 1, revision: Revision(1), body });
+        assert!(bus.clients.withheld.sum() >= before + 1000);
     }
 }

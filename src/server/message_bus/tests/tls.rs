@@ -18,8 +18,8 @@ fn with_room_for_a_crowd() -> World {
 }
 
 /// A client that speaks TLS.
-struct TlsClient {
-    stream: Stream<MemorySocket>,
+pub(super) struct TlsClient {
+    pub(super) stream: Stream<MemorySocket>,
     end: Option<std::io::Error>,
 }
 
@@ -29,7 +29,7 @@ impl World {
         Credential::from_pem(pem.as_bytes(), Revoked::default()).unwrap()
     }
 
-    fn tls_client(&self, node: u64, name: &str) -> TlsClient {
+    pub(super) fn tls_client(&self, node: u64, name: &str) -> TlsClient {
         self.begin_tls(node, self.credential(name).dial())
     }
 
@@ -49,7 +49,7 @@ impl World {
     }
 
     /// Client and nodes take turns until the client has nothing more to do.
-    fn talk(&mut self, client: &mut TlsClient) {
+    pub(super) fn talk(&mut self, client: &mut TlsClient) {
         for _ in 0..20 {
             client.turn();
             self.settle();
@@ -75,7 +75,7 @@ impl TlsClient {
         self.stream.tls().unwrap().may_seal()
     }
 
-    fn send(&mut self, kind: FrameKind, write: impl FnOnce(&mut Writer)) {
+    pub(super) fn send(&mut self, kind: FrameKind, write: impl FnOnce(&mut Writer)) {
         frame::encode(kind, self.stream.output(), write);
     }
 
@@ -140,7 +140,7 @@ fn client_over_tls_is_welcomed_and_its_requests_in_one_record_all_arrive() {
     (1..=40).for_each(|id| client.send(FrameKind::Request, |out| request(id).encode(out)));
     world.talk(&mut client);
     let inbound = world.inbound(1);
-    assert!(matches!(inbound[0], Inbound::ClientHello(_)));
+    assert!(matches!(inbound[0], Inbound::ClientHello(..)));
     assert_eq!(inbound.len(), 41, "no event tells of what lies in a record");
 }
 
@@ -150,7 +150,7 @@ fn record_that_does_not_end_counts_and_is_waited_for_like_a_frame() {
     let mut client = world.tls_client(1, ALICE);
     client.send(FrameKind::ClientHello, |_| {});
     world.talk(&mut client);
-    let Some(Inbound::ClientHello(name)) = world.inbound(1).pop() else { panic!("it is let in") };
+    let Some(Inbound::ClientHello(name, _)) = world.inbound(1).pop() else { panic!("it is let in") };
     let mut record = vec![23, 3, 3, 0x40, 0];
     record.resize(10_000, 0);
     world.network.arrive(address(1), ConnectionId::from_u64(name.0), &record);
@@ -182,7 +182,7 @@ fn plain_text_is_refused_in_plain_words_unless_it_is_allowed() {
         let mut client = world.client(1);
         client.send(FrameKind::ClientHello, |_| {});
         world.settle();
-        let is_in = world.inbound(1).iter().any(|inbound| matches!(inbound, Inbound::ClientHello(_)));
+        let is_in = world.inbound(1).iter().any(|inbound| matches!(inbound, Inbound::ClientHello(..)));
         assert_eq!(is_in, takes_plain);
         if !takes_plain {
             assert_eq!(client.refusal(), RefusalReason::Certificate);
@@ -448,7 +448,7 @@ fn strangers_who_connect_and_say_nothing_push_out_nobody_whose_handshake_is_unde
     world.settle();
     client.send(FrameKind::ClientHello, |_| {});
     world.talk(&mut client);
-    assert!(matches!(world.inbound(1)[..], [Inbound::ClientHello(_)]), "{:?}", client.end);
+    assert!(matches!(world.inbound(1)[..], [Inbound::ClientHello(..)]), "{:?}", client.end);
     drop(crowd);
 }
 

@@ -1,0 +1,167 @@
+//! Accounts: who is charged for the use of a shared limit, and how much of it each identity may take.
+//!
+//! One rule covers every limit: an identity may hold at most [`HELD_PER_FREE`] times what it leaves free. An identity
+//! that is alone therefore gets 15/16 of a limit, and the largest holder is always the first to be rejected. The rule
+//! needs no configuration and no list of identities. Switches share packet buffers in the same way (Choudhury and
+//! Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches", 1998).
+
+use std::collections::BTreeMap;
+
+use super::identity::{Identity, Who};
+
+/// How many units of a limit an identity may hold for each unit that it leaves free. Sessions are replicated, so this
+/// is part of the log format.
+const HELD_PER_FREE: u64 = 15;
+
+/// The identity that is charged for a request: a hash of the user name or node id in its certificate.
+///
+/// Permissions are not hashed, so all certificates of one user share an account. Two names with the same hash would
+/// share their limits, and nothing else.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Account(pub u64);
+
+impl Account {
+    /// All plain-text clients. They have every permission and cannot be told apart, so they may use a whole limit.
+    pub const ANONYMOUS: Self = Self(0);
+
+    /// Returns the account of a client with this certificate, or [`Account::ANONYMOUS`] without one.
+    #[must_use]
+    pub fn of(identity: Option<&Identity>) -> Self {
+        // FNV-1a: accounts are stored, and the standard library's hashers may change between releases.
+        const OFFSET_BASIS: u64 = 0xCBF2_9CE4_8422_2325;
+        const PRIME: u64 = 0x0100_0000_01B3;
+        let name = match identity.map(Identity::who) {
+            None => return Self::ANONYMOUS,
+            Some(Who::Node(id)) => format!("node/{id}"),
+            Some(Who::User { name, .. }) => format!("user/{name}"),
+        };
+        let hash = name.bytes().fold(OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME));
+        Self(hash.max(1))
+    }
+
+    /// Returns how much more this account may take of a limit, if it holds `held` and `free` is left.
+    ///
+    /// An account that holds nothing may take all that is left, so the last unit of a limit is usable too.
+    #[must_use]
+    pub fn allowance(self, held: u64, free: u64) -> u64 {
+        if self == Self::ANONYMOUS || held == 0 {
+            return free;
+        }
+        free.saturating_mul(HELD_PER_FREE).saturating_sub(held) / (HELD_PER_FREE + 1)
+    }
+
+    /// Returns whether this account may take `amount` more, if it holds `held` and `free` is left.
+    ///
+    /// This is for limits that the last request may exceed: an account that may take all that is left may also take more.
+    #[must_use]
+    pub fn may_take(self, amount: usize, held: usize, free: usize) -> bool {
+        let allowance = self.allowance(held as u64, free as u64);
+        free > 0 && (allowance == free as u64 || amount as u64 <= allowance)
+    }
+
+    /// Returns whether this account may take one more of `limit` slots, given the holder of each occupied slot.
+    #[must_use]
+    pub fn may_join(self, holders: impl Iterator<Item = Account>, limit: usize) -> bool {
+        let (total, held) =
+            holders.fold((0, 0), |(total, held), holder| (total + 1, held + usize::from(holder == self)));
+        self.may_take(1, held, limit.saturating_sub(total))
+    }
+}
+
+/// The use of one limit on one node, in total and by account.
+///
+/// Invariant: `by_account` has no zero, and no entry for [`Account::ANONYMOUS`], whose allowance does not depend on it.
+#[derive(Debug, Default)]
+pub struct Usage {
+    total: usize,
+    by_account: BTreeMap<Account, usize>,
+}
+
+impl Usage {
+    /// Returns what all accounts hold together.
+    #[must_use]
+    pub fn total(&self) -> usize {
+        self.total
+    }
+
+    /// Returns what an authenticated account holds.
+    #[must_use]
+    pub fn held_by(&self, account: Account) -> usize {
+        self.by_account.get(&account).copied().unwrap_or(0)
+    }
+
+    /// Returns whether `account` may take `amount` more of `limit`. See [`Account::may_take`].
+    #[must_use]
+    pub fn allows(&self, account: Account, amount: usize, limit: usize) -> bool {
+        account.may_take(amount, self.held_by(account), limit.saturating_sub(self.total))
+    }
+
+    /// Charges `amount` to `account`.
+    pub fn add(&mut self, account: Account, amount: usize) {
+        self.total += amount;
+        if account != Account::ANONYMOUS && amount > 0 {
+            *self.by_account.entry(account).or_default() += amount;
+        }
+    }
+
+    /// Releases an amount that was charged to `account`.
+    pub fn remove(&mut self, account: Account, amount: usize) {
+        self.total -= amount;
+        if let Some(held) = self.by_account.get_mut(&account) {
+            *held -= amount;
+            if *held == 0 {
+                self.by_account.remove(&account);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Takes single units until the account is rejected, and returns how many it got.
+    fn fill(usage: &mut Usage, account: Account, limit: usize) -> usize {
+        let before = usage.total();
+        while usage.allows(account, 1, limit) {
+            usage.add(account, 1);
+        }
+        usage.total() - before
+    }
+
+    #[test]
+    fn each_identity_leaves_a_sixteenth_of_what_it_finds_free() {
+        let mut usage = Usage::default();
+        let taken = [1, 2, 3, 4, 5].map(|account| fill(&mut usage, Account(account), 4096));
+        assert_eq!(taken, [3840, 240, 15, 1, 0]);
+        usage.remove(Account(1), 3840);
+        assert_eq!((usage.total(), usage.by_account.len()), (256, 3));
+    }
+
+    #[test]
+    fn plain_text_clients_may_use_a_whole_limit() {
+        assert_eq!(fill(&mut Usage::default(), Account::ANONYMOUS, 4096), 4096);
+    }
+
+    #[test]
+    fn one_identity_cannot_take_the_last_slot() {
+        let holders = || [Account(1); 3].into_iter();
+        assert!(!Account(1).may_join(holders(), 4));
+        assert!(Account(2).may_join(holders(), 4));
+        assert!(!Account(2).may_join(holders(), 3));
+    }
+
+    #[test]
+    fn large_request_cannot_take_what_is_left_for_others() {
+        assert!(Account(1).may_take(5, 10, 6));
+        assert!(!Account(1).may_take(6, 10, 6));
+    }
+
+    #[test]
+    fn account_depends_on_the_name_and_not_on_the_permissions() {
+        let of = |name: &str| Account::of(Some(&format!("kvstore://prod/{name}").parse().unwrap()));
+        assert_eq!(of("user/alice?can=read"), of("user/alice?can=admin"));
+        assert_ne!(of("user/alice"), of("user/bob"));
+        assert_ne!(of("user/1"), of("node/1"));
+    }
+}

@@ -1,0 +1,119 @@
+//! A user who floods a cluster with sessions does not stop the writes of other users.
+
+use std::io::{Read, Write as _};
+use std::net::TcpStream;
+use std::path::Path;
+
+use anyhow::{Result, bail, ensure};
+use bytes::BytesMut;
+use kvstore::tls::{Credential, Tls};
+use kvstore::types::{ClientId, ClientName, ClusterTime, Sequence};
+use kvstore::wire::client::{Operation, Refused, RequestBody, Response, ResponseBody, Write};
+use kvstore::wire::frame::{self, Frame};
+use kvstore::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
+use rustix::process::Signal;
+
+use crate::cluster::{Cluster, PATIENCE};
+use crate::raw;
+use crate::rights::{kv_as, secured};
+
+/// A TLS connection that pipelines requests, which the client library does not.
+struct Attacker {
+    socket: TcpStream,
+    tls: Tls,
+    received: BytesMut,
+}
+
+impl Attacker {
+    fn connect(cluster: &Cluster, files: &Path) -> Result<Self> {
+        let socket = TcpStream::connect(("127.0.0.1", cluster.port(0)))?;
+        socket.set_read_timeout(Some(PATIENCE))?;
+        let tls = Credential::read(&files.join("certs/writer.pem"))?.dial();
+        let mut this = Self { socket, tls, received: BytesMut::new() };
+        while !this.tls.may_seal() {
+            this.send(&[])?;
+            this.read()?;
+        }
+        this.send(&raw::client_hello())?;
+        this.next_frame()?;
+        Ok(this)
+    }
+
+    fn send(&mut self, plain: &[u8]) -> Result<()> {
+        let mut records = Writer::new();
+        self.tls.seal(plain, &mut records);
+        Ok(self.socket.write_all(records.as_slice())?)
+    }
+
+    fn read(&mut self) -> Result<()> {
+        let mut buffer = [0; 16 << 10];
+        let count = self.socket.read(&mut buffer)?;
+        ensure!(count > 0, "the node closed the connection");
+        Ok(self.tls.open(&buffer[..count], &mut self.received)?)
+    }
+
+    fn next_frame(&mut self) -> Result<Frame> {
+        loop {
+            match frame::cut(&mut self.received, MAX_CLIENT_FRAME_BYTES)? {
+                Some(frame) => return Ok(frame),
+                None => self.read()?,
+            }
+        }
+    }
+
+    /// Sends a failing compare-and-set under one new id after another until it is rejected as busy. Returns how many
+    /// were applied.
+    fn flood(&mut self, client: impl Fn(u64) -> ClientId) -> Result<u64> {
+        const BATCH: u64 = 256;
+        let request = |id| {
+            let operation =
+                Operation::CompareAndSet { key: "app/large".into(), expected: None, new: "".into() };
+            let write =
+                Write { client: client(id), sequence: Sequence(1), acknowledged: Sequence(0), operation };
+            raw::request(id, RequestBody::Write(write))
+        };
+        let (mut sent, mut applied) = (0, 0);
+        while applied == sent {
+            self.send(&(sent..sent + BATCH).flat_map(request).collect::<Vec<u8>>())?;
+            sent += BATCH;
+            for _ in 0..BATCH {
+                match Response::decode(self.next_frame()?.payload)?.body {
+                    ResponseBody::Written { .. } => applied += 1,
+                    ResponseBody::Refused(Refused::Busy(_)) => {}
+                    body => bail!("unexpected response: {body:?}"),
+                }
+            }
+        }
+        Ok(applied)
+    }
+}
+
+#[test]
+fn user_who_floods_the_session_tables_does_not_block_an_admin_before_or_after_a_restart() -> Result<()> {
+    let (mut cluster, files) = secured(1)?;
+    let files = files.path();
+    ensure!(kv_as(&cluster, files, "writer", &format!("put app/large {}", "x".repeat(1024)))?.status == 0);
+    let name = |number| ClientId::Named(ClientName::new(format!("app/{number}").as_bytes()).expect("short"));
+    let mut attacker = Attacker::connect(&cluster, files)?;
+    let postdated = attacker.flood(|nonce| ClientId::Library { born: ClusterTime(590_000), nonce })?;
+    ensure!(postdated == (32 << 20) / (1024 + 64), "{postdated} postdated ids");
+    let named = attacker.flood(name)?;
+    ensure!(named == 16_384 * 15 / 16, "{named} named sessions");
+
+    let admin_writes = |cluster: &Cluster, name: &str| {
+        for words in ["put key 1", &format!("--client-id {name} --seq 1 put key 2")] {
+            let put = kv_as(cluster, files, "boss", words)?;
+            ensure!(put.status == 0, "{words}: {put:?}");
+        }
+        Ok(())
+    };
+    admin_writes(&cluster, "before")?;
+    ensure!(kv_as(&cluster, files, "boss", "snapshot")?.status == 0);
+    cluster.signal(0, Signal::KILL)?;
+    cluster.wait_for_exit(0)?;
+    cluster.start(0)?;
+    admin_writes(&cluster, "after")?;
+    let named = Attacker::connect(&cluster, files)?.flood(|number| name(1_000_000 + number))?;
+    ensure!(named == 0, "the restart gave the user {named} more named sessions");
+    Ok(())
+}
