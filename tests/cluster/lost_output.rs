@@ -66,6 +66,7 @@ fn node_starts_fails_and_exits_although_its_output_is_a_full_pipe() -> Result<()
     let (_reader, pipe) = full_pipe()?;
     let start = |options: &[&str]| -> Result<Ending> {
         let mut command = cluster.command(0);
+        command.env("RUST_LOG", "kvstore=malformed");
         Ok(Ending(command.args(options).stdout(pipe.try_clone()?).stderr(pipe.try_clone()?).spawn()?))
     };
     let exit_code = |mut node: Ending| -> Result<Option<i32>> {

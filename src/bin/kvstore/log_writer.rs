@@ -51,8 +51,11 @@ pub(crate) fn init() -> LogWriter {
         .format_target(false)
         .target(Target::Pipe(Box::new(writer.clone())))
         .init();
-    if let Err(unknown) = filters {
-        warn!("RUST_LOG: {unknown:?} is no level (off, error, warn, info, debug, trace): info is taken");
+    if let Err(malformed) = filters {
+        warn!(
+            "invalid RUST_LOG filter {malformed:?}, using info instead: expected LEVEL or MODULE=LEVEL, where LEVEL is \
+             off, error, warn, info, debug or trace"
+        );
     }
     writer
 }
@@ -88,14 +91,23 @@ fn report_panics(log: LogWriter) {
     }));
 }
 
-/// What is logged, or the first word that is no level. env_logger would take that for the name of a module, and log
-/// nothing of all others.
+/// Returns the filters to apply, or the first malformed part of `wanted`.
+///
+/// env_logger takes a mistyped level for a module name and then logs nothing else. It reports other mistakes directly
+/// on stderr, which blocks if that is a full pipe.
 fn check(wanted: &str) -> Result<&str, &str> {
+    let (directives, pattern) = wanted.split_once('/').unwrap_or((wanted, ""));
+    if pattern.contains('/') {
+        return Err(wanted);
+    }
     let is_level = |word: &str| word.parse::<LevelFilter>().is_ok();
-    let is_module = |word: &str| word.contains(['=', ':', '/']) || word == "kvstore";
-    match wanted.split(',').map(str::trim).find(|word| !is_level(word) && !is_module(word)) {
-        Some("") | None => Ok(if wanted.trim().is_empty() { "info" } else { wanted }),
-        Some(unknown) => Err(unknown),
+    let is_valid = |directive: &str| match directive.split_once('=') {
+        Some((_, level)) => level.is_empty() || is_level(level.trim()),
+        None => is_level(directive) || directive.contains(':') || ["", "kvstore"].contains(&directive),
+    };
+    match directives.split(',').map(str::trim).find(|directive| !is_valid(directive)) {
+        None => Ok(if wanted.trim().is_empty() { "info" } else { wanted }),
+        Some(malformed) => Err(malformed),
     }
 }
 
@@ -149,5 +161,16 @@ mod tests {
         }
         assert_eq!((check(""), check(" ")), (Ok("info"), Ok("info")));
         assert_eq!((check("warning"), check("info,verbose")), (Err("warning"), Err("verbose")));
+    }
+
+    #[test]
+    fn filter_that_env_logger_would_report_on_stderr_is_rejected() {
+        for filters in ["kvstore=loud", "kvstore=info=debug", "info/a/b"] {
+            assert_eq!(check(filters), Err(filters));
+        }
+        assert_eq!(check("info,,mio=loud"), Err("mio=loud"));
+        for filters in ["info,", "kvstore=", "kvstore= debug", "info/leader, term"] {
+            assert_eq!(check(filters), Ok(filters));
+        }
     }
 }
