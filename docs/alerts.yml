@@ -96,7 +96,7 @@ groups:
         expr: kvstore_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: { severity: warning }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends within 30 days: kvstore certs renew"
+          summary: "The certificate of {{ $labels.instance }} or a CA in its chain expires within 30 days: kv_client status says which"
       - alert: KvstoreVersionsDiffer
         expr: count by (job) (count by (job, version) (kvstore_build_info)) > 1
         for: 1d

@@ -49,6 +49,11 @@ impl Encryption {
         Self { credential: Some(credential), takes_plain, ..Self::default() }
     }
 
+    /// Returns the credential in use, or `None` without TLS.
+    pub(super) fn credential(&self) -> Option<&Credential> {
+        self.credential.as_ref()
+    }
+
     /// What `status` tells of it.
     pub(super) fn status(&self) -> SecurityStatus {
         let expiry = self.credential.as_ref().map(Credential::expiry);

@@ -71,10 +71,9 @@ use self::renewal::Renewal;
 use self::steps::Steps;
 use crate::net::{self, ConnectionId, Door, Names, TcpDriver, TcpSocket};
 use crate::raft;
-use crate::replica::{self, Replica, Transport};
+use crate::replica::{self, Replica};
 use crate::storage::{Disk, Recovered, Storage};
 use crate::time::{Clock, Duration, Instant};
-use crate::tls::Expiry;
 use crate::wire::level::Levels;
 use crate::worker::Wake;
 
@@ -185,13 +184,9 @@ impl<D: Disk> Server<D> {
                     );
                 }
             }
-            let times = || {
-                let security = node.bus().security();
-                let at = security.certificate_expires.unwrap_or(0).try_into().unwrap_or(i64::MAX);
-                let ca = Some(security.expiring_ca).filter(|ca| !ca.is_empty());
-                (unix_seconds(&clock, now), Expiry { at, ca })
-            };
-            let renewal = world.renewal.as_mut().map(|renewal| renewal.on_time(now, times));
+            let renewal = world.renewal.as_mut().zip(node.bus().connections.encryption.credential());
+            let renewal = renewal
+                .map(|(renewal, credential)| renewal.on_time(now, unix_seconds(&clock, now), credential));
             let wake = node.end_turn(now).into_iter().chain(renewal).min();
             let now = world.poll(&mut node, &clock, wake.map(|wake| wake.since(now)))?;
             let poll_again = |node: &mut _| world.poll(node, &clock, Some(Duration::ZERO)).map(drop);
@@ -304,6 +299,7 @@ mod tests {
 
     use super::config::Flags;
     use super::*;
+    use crate::replica::Transport;
     use crate::storage::{FileDisk, Options};
     use crate::types::{Incarnation, NodeId};
     use crate::wire::Writer;

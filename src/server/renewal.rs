@@ -45,28 +45,21 @@ impl Renewal {
         Ok(Self { reader, next_read: now + PERIOD, failures: 0, next_reminder: now, trouble, next_complaint })
     }
 
-    /// Has the files read if it is time. When that will be again. `times` tells the time now, and when the certificate in use
-    /// ends, in seconds since 1970.
-    pub(super) fn on_time(&mut self, now: Instant, times: impl FnOnce() -> (i64, Expiry)) -> Instant {
+    /// Starts reading the files and warns about the expiry of `credential`, if either is due. Returns when to call this
+    /// again. `unix_now` is in seconds since 1970.
+    pub(super) fn on_time(&mut self, now: Instant, unix_now: i64, credential: &Credential) -> Instant {
         if now >= self.next_read {
-            let (unix_now, expiry) = times();
-            self.remind(now, &expiry, expiry.at.saturating_sub(unix_now));
+            if now >= self.next_reminder {
+                for warning in expiry_warnings(credential, unix_now) {
+                    warn!("{warning}");
+                    self.next_reminder = now + REMINDER_PERIOD;
+                }
+            }
             // If a disk is so slow that the last time is not over, that will do.
             _ = self.reader.submit(unix_now);
             self.next_read = now + PERIOD;
         }
         self.next_read
-    }
-
-    fn remind(&mut self, now: Instant, expiry: &Expiry, left: i64) {
-        if left < NOTICE_SECONDS && now >= self.next_reminder {
-            self.next_reminder = now + REMINDER_PERIOD;
-            let (ends, day) = (if left > 0 { "is good until" } else { "expired on" }, day(expiry.at));
-            match &expiry.ca {
-                None => warn!("this node's certificate {ends} {day}: renew it with `kvstore certs renew`"),
-                Some(ca) => warn!("{ca} in this node's chain {ends} {day}: replace it with a renewed one"),
-            }
-        }
     }
 
     /// What has changed in the files. As long as they make no sense, the node goes on with what it has.
@@ -116,11 +109,56 @@ impl Renewal {
     }
 }
 
+/// Returns warnings about the node's chain and the other trusted CAs, for those that expire soon or have expired.
+fn expiry_warnings(credential: &Credential, unix_now: i64) -> Vec<String> {
+    let describe = |at: i64| {
+        let verb = if at > unix_now { "is good until" } else { "expired on" };
+        (at.saturating_sub(unix_now) < NOTICE_SECONDS).then(|| format!("{verb} {}", day(at)))
+    };
+    let Expiry { at, ca } = credential.expiry();
+    let own = describe(at).map(|ends| match ca {
+        None => format!("this node's certificate {ends}: renew it with `kvstore certs renew`"),
+        Some(ca) => format!("{ca} in this node's chain {ends}: replace it with a renewed one"),
+    });
+    let others = credential.other_ca_expiries().filter_map(|(ca, at)| {
+        Some(format!(
+            "{ca}, which this node trusts, {}: replace it with a renewed one, or remove it",
+            describe(at)?
+        ))
+    });
+    own.into_iter().chain(others).collect()
+}
+
 #[cfg(test)]
 mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, date_time_ymd};
+
     use super::*;
+    use crate::tls::Revoked;
     use crate::tls::authority::Authority;
     use crate::types::NodeId;
+
+    #[test]
+    fn trusted_ca_outside_the_chain_gets_a_warning_until_it_is_renewed() {
+        let key = KeyPair::generate().unwrap();
+        let users_ca = |year| {
+            let mut params = CertificateParams::default();
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params.distinguished_name.push(DnType::CommonName, "users");
+            params.not_after = date_time_ymd(year, 1, 1);
+            params.self_signed(&key).unwrap().pem()
+        };
+        let node = Authority::new().issue("kvstore://prod/node/1");
+        let warnings = |cas: &str, month| {
+            let credential =
+                Credential::from_pem(format!("{node}{cas}").as_bytes(), Revoked::default()).unwrap();
+            expiry_warnings(&credential, date_time_ymd(2029, month, 15).unix_timestamp())
+        };
+        assert_eq!(warnings(&users_ca(2030), 11), [""; 0]);
+        let [warning] = warnings(&users_ca(2030), 12).try_into().unwrap();
+        assert!(warning.contains("CN=users") && warning.contains("until 2030-01-01"), "{warning}");
+        assert_eq!(warnings(&(users_ca(2030) + &users_ca(2040)), 12), [""; 0]);
+    }
 
     #[test]
     fn list_that_cannot_be_used_is_told_after_some_tries_and_then_once_a_day() {

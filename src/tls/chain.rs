@@ -132,6 +132,10 @@ impl Chain {
         &self.path[0]
     }
 
+    pub(super) fn contains(&self, certificate: &ChainCertificate) -> bool {
+        self.path.contains(certificate)
+    }
+
     /// Returns the certificate that expires first, CAs included.
     pub(super) fn first_to_expire(&self) -> &ChainCertificate {
         self.path.iter().min_by_key(|certificate| certificate.expires).unwrap_or(self.leaf())

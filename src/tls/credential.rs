@@ -40,6 +40,8 @@ pub struct Credential {
     certificate: Arc<Certificate>,
     chain: Arc<Chain>,
     trusted: Arc<RootCertStore>,
+    /// The certificates of the CAs in `trusted`, in the same order.
+    trusted_cas: Arc<[ChainCertificate]>,
     /// See [`Credential::trust_summary`].
     trust_summary: Arc<str>,
     revoked: Arc<Revoked>,
@@ -163,18 +165,18 @@ impl Credential {
         let summary = summarize_trust(&trusted, &revoked_cas, &untrusted);
         let cluster = certificate.identity.cluster().to_owned();
         let rules = Arc::new(Rules { cluster, revoked: Arc::new(revoked), revoked_cas });
-        Self::new(certificate, chain, &key, root_store(&trusted)?, &summary, &rules)
+        Self::new(certificate, chain, &key, trusted, &summary, &rules)
     }
 
     fn new(
         certificate: Certificate,
         chain: Chain,
         key: &PrivateKeyDer<'static>,
-        trusted: Arc<RootCertStore>,
+        trusted_cas: Vec<ChainCertificate>,
         trust_summary: &str,
         rules: &Arc<Rules>,
     ) -> Result<Self, CredentialError> {
-        let provider = provider();
+        let (provider, trusted) = (provider(), root_store(&trusted_cas)?);
         let unfit =
             |error: rustls::server::VerifierBuilderError| CredentialError::Authority(error.to_string());
         let nodes = verifier::of_nodes(trusted.clone(), rules.clone(), &provider).map_err(unfit)?;
@@ -196,6 +198,7 @@ impl Credential {
             certificate: Arc::new(certificate),
             chain: Arc::new(chain),
             trusted,
+            trusted_cas: trusted_cas.into(),
             trust_summary: trust_summary.into(),
             revoked: rules.revoked.clone(),
             dialling: Arc::new(dialling),
@@ -215,6 +218,16 @@ impl Credential {
     pub fn expiry(&self) -> Expiry {
         let first = self.chain.first_to_expire();
         Expiry { at: first.expires, ca: (first.kind != Kind::Owner).then(|| first.to_string()) }
+    }
+
+    /// Returns the name and expiry time of each trusted CA, unless it is in the owner's chain or a renewed certificate
+    /// for the same name and key is trusted too.
+    pub fn other_ca_expiries(&self) -> impl Iterator<Item = (String, i64)> {
+        let cas = || self.trusted_cas.iter().zip(&self.trusted.roots);
+        cas()
+            .filter(move |(ca, root)| !cas().any(|(other, same)| same == *root && other.expires > ca.expires))
+            .filter(|(ca, _)| !self.chain.contains(ca))
+            .map(|(ca, _)| (ca.to_string(), ca.expires))
     }
 
     /// Returns a line for the log that lists the trusted CAs, and any other CAs in the files with the reason why not.
