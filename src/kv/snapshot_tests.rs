@@ -147,3 +147,27 @@ fn rows_that_do_not_ascend_are_no_snapshot() {
     items.swap(1, 2);
     assert_eq!(read(&items), ascend);
 }
+
+#[test]
+fn id_whose_session_expired_is_not_reported_as_unused_after_a_snapshot() {
+    let (mut state, later) = (example(3), ClusterTime(3_600_000));
+    state.advance(Revision(4), later);
+    state.sessions.expire(later);
+    let read = decoded(&encoded(&state, usize::MAX)).unwrap();
+    let is_unused = |born| {
+        read.sessions.ended().is_unused(crate::kv::ended::LibraryId { born: ClusterTime(born), nonce: 3 })
+    };
+    assert_eq!([is_unused(3), is_unused(4)], [false, true]);
+}
+
+/// A node reserves disk space by this estimate.
+#[test]
+fn estimate_of_the_snapshot_size_is_an_upper_bound_and_close() {
+    let state = example(700);
+    let actual = encoded(&state, usize::MAX).concat().len() as u64;
+    assert!(
+        (actual..actual * 2).contains(&state.snapshot_bytes()),
+        "{} for {actual}",
+        state.snapshot_bytes()
+    );
+}

@@ -186,6 +186,9 @@ scripts! {
     transfer_ends_when_the_link_to_its_target_is_lost
     transfer_that_cannot_be_is_refused
     transfer_does_not_stop_reads
+    transfer_grant_of_an_earlier_round_starts_no_election
+    transfer_of_a_leaving_leader_skips_a_voter_without_a_link
+    transfer_under_way_grants_no_pre_vote_to_another_node
     transfer_mark_is_for_one_term_only
     transfer_mark_moves_loyal_voters
     transfer_order_of_anybody_but_the_leader_is_ignored

@@ -435,3 +435,53 @@ fn member_that_the_others_still_need_holds_up_nobody_who_leaves() {
     let Some(Step::Change(next)) = next_step(&now, &known) else { panic!("nobody leaves") };
     assert_eq!(next.voters().map(|voter| voter.id.0).collect::<Vec<_>>(), [1, 2, 4]);
 }
+
+fn with_goal(now: &Configuration, id: u64, goal: Goal) -> Configuration {
+    with_row(now, NodeId(id), |row| row.goal = Some(goal)).unwrap()
+}
+
+fn with_joining(ids: &[u64], id: u64) -> Configuration {
+    with_row(&cluster(ids), NodeId(id), |row| row.role = MemberRole::Joining).unwrap()
+}
+
+#[test]
+fn voter_is_removed_only_if_a_majority_of_the_rest_responds() {
+    let now = with_goal(&cluster(&[1, 2, 3, 4, 5]), 5, Goal::Leave);
+    assert_eq!(run(now.clone(), &[2]).0, [vec![1, 2, 3, 4, 5]]);
+    assert_eq!(run(now, &[2, 3]).0, [vec![1, 2, 3, 4, 5], vec![1, 2, 3, 4]]);
+}
+
+#[test]
+fn unresponsive_voter_is_removed_before_a_responsive_one() {
+    let now = with_goal(&with_goal(&cluster(&[1, 2, 3, 4, 5]), 2, Goal::Leave), 5, Goal::Leave);
+    assert_eq!(run(now, &[2, 3, 4]).0[1..], [vec![1, 2, 3, 4], vec![1, 3, 4]]);
+}
+
+#[test]
+fn learner_is_promoted_while_a_voter_is_down_only_if_more_may_fail_afterwards() {
+    assert_eq!(run(with_joining(&[1, 2, 3, 4], 4), &[2, 4]).0, [vec![1, 2, 3]]);
+    assert_eq!(run(with_joining(&[1, 2, 3, 4, 5], 5), &[2, 3, 5]).0[1..], [vec![1, 2, 3, 4, 5]]);
+}
+
+#[test]
+fn responsive_voter_stays_until_the_learner_has_its_vote() {
+    for goal in [Goal::Leave, Goal::ReplacedBy(NodeId(4))] {
+        let now = with_goal(&with_joining(&[1, 2, 3, 4], 4), 3, goal);
+        let mut known = facts(&now, &[2, 3, 4]);
+        known.members.get_mut(&member(2)).unwrap().links.clear();
+        assert_eq!(next_step(&now, &known), None, "node 2 cannot reach the learner");
+    }
+}
+
+#[test]
+fn new_directory_takes_the_id_of_a_member_only_after_a_replace_command() {
+    let now = cluster(&[1, 2, 3]);
+    let mut known = facts(&now, &[2]);
+    let newcomer = Member { id: NodeId(3), incarnation: Incarnation(103) };
+    known.knocks.insert(NodeId(3), Knock { member: newcomer, address: "new3:9001".to_owned() });
+    assert_eq!(next_step(&now, &known), None);
+    let step = next_step(&with_goal(&now, 3, Goal::ReplacedBy(NodeId(3))), &known);
+    let Some(Step::Change(next)) = step else { panic!("{step:?}") };
+    let row = next.row(NodeId(3)).unwrap();
+    assert_eq!((row.member(), row.address.as_str()), (Some(newcomer), "new3:9001"));
+}

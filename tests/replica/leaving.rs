@@ -170,3 +170,14 @@ fn change_by_who_saw_members_that_only_a_deposed_leader_had_is_refused() {
     world.settle();
     assert_eq!(world.answer(4).unwrap().1.body, ResponseBody::Refused(Refused::MembersMoved));
 }
+
+/// A removed node exits only on the word of a member that has this record.
+#[test]
+fn each_remaining_member_records_a_removal() {
+    let mut world = World::founded(3);
+    change(&mut world, 0, 1, MemberChange::Remove { ids: vec![NodeId(3)], force: true });
+    world.pass(600);
+    for node in [0, 1] {
+        assert_eq!(world.node(node).removed_members().keys().collect::<Vec<_>>(), [&member(3)]);
+    }
+}

@@ -5,6 +5,7 @@ use crate::wire::hello::{Confirmation, Inquiry};
 
 mod bootstrap;
 mod invited;
+mod trust;
 mod verification;
 
 const HEARTBEAT: Duration = Duration::from_millis(30);

@@ -522,3 +522,41 @@ fn client_who_sends_a_record_for_each_byte_uses_up_the_budget_of_a_turn_by_more_
     events.into_iter().for_each(|(id, readiness)| bus.on_event(id, readiness));
     assert_eq!(bus.read_next_client(now).bytes, 512);
 }
+
+#[test]
+fn certificate_of_a_node_has_client_permissions_only_while_it_is_a_member() {
+    const NODE_2: &str = "kvstore://prod/node/2";
+    let mut world = secured(false).founding(2);
+    let mut client = world.tls_client(1, NODE_2);
+    client.send(FrameKind::ClientHello, |_| {});
+    world.talk(&mut client);
+    assert!(world.inbound(1).iter().any(|inbound| matches!(inbound, Inbound::ClientHello(_))));
+
+    world.node(1).bus.set_membership(membership_of(&cluster_of(&[1])));
+    world.talk(&mut client);
+    assert!(client.end.is_some(), "its open connection is closed");
+    let mut client = world.tls_client(1, NODE_2);
+    client.send(FrameKind::ClientHello, |_| {});
+    world.talk(&mut client);
+    assert!(client.refusal().message.contains("node 2 is not a member"));
+}
+
+#[test]
+fn certificate_of_another_cluster_is_rejected_though_it_has_the_same_ca() {
+    let world = secured(false);
+    let node = world.credential("kvstore://prod/node/1");
+    // Unlike curl, this client checks the server's cluster, so the handshake is made with a node of its own cluster.
+    let mut client = world.credential("kvstore://test/user/alice?can=admin").dial();
+    let mut server = world.credential("kvstore://test/node/1").accept();
+    let mut plain = bytes::BytesMut::new();
+    while client.has_output() || server.has_output() {
+        let (mut to_server, mut to_client) = (Vec::new(), Vec::new());
+        client.seal(b"", &mut to_server);
+        server.open(&to_server, &mut plain).unwrap();
+        server.answer(&mut plain).unwrap();
+        server.seal(b"", &mut to_client);
+        client.open(&to_client, &mut plain).unwrap();
+    }
+    let rejection = Encryption::new(node, false).identify(Some(&server)).unwrap_err();
+    assert!(rejection.message.contains("cluster \"test\""), "{}", rejection.message);
+}

@@ -75,3 +75,26 @@ fn node_with_join_neither_bootstraps_nor_agrees_to_a_bootstrap() {
         assert_eq!(peers.waiting(), Some(Waiting::Veto(Veto::Join)));
     }
 }
+
+#[test]
+fn node_bootstraps_once_and_records_the_advertised_addresses() {
+    let mut peers = peers_at(1, vec!["192.0.2.2:9".to_owned()], None);
+    peers.on_hello(at(0), connection(1000), Some(0), hello_before_founding(2, &[1, 2])).unwrap();
+    let configuration = peers.take_effects().into_iter().find_map(|effect| match effect {
+        Effect::Found(configuration) => Some(configuration),
+        _ => None,
+    });
+    assert_eq!(
+        configuration.unwrap().rows().iter().map(|row| &row.address).collect::<Vec<_>>(),
+        ["10.0.0.1:9", "10.0.0.2:9"]
+    );
+    peers.found_if_ready();
+    assert!(!bootstraps(&mut peers));
+}
+
+#[test]
+fn node_whose_only_peer_address_leads_to_itself_does_not_bootstrap() {
+    let mut peers = peers(1, &[2], None);
+    peers.on_own_hello(at(0), connection(1000), Some(0), DialNumber::NONE).unwrap();
+    assert!(!bootstraps(&mut peers));
+}
