@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use sim::case::Case;
 use sim::pipe_plan::Mode;
+use sim::plan::{Fault, Plan};
 use sim::settings::{modes, number};
 use sim::world::behind;
 use sim::world::narrow::{self, Outcome};
@@ -49,13 +50,16 @@ fn shrink_one_seed(seed: u64) {
 
 /// `SIM_SEEDS=n` runs so many seeds, `SIM_SECONDS=n` for so long; both begin at `SIM_FROM`. With
 /// `SIM_JUDGE_SPEED=1` a run that is slower than it should be in a release build fails, too.
+/// `SIM_IMPOSTORS=1` skips all seeds without clones, rollbacks and empty directories.
 #[test]
 fn many_seeds_violate_no_rule() {
     let from = number("SIM_FROM").unwrap_or(1);
     let count = number("SIM_SEEDS");
     let seconds = number("SIM_SECONDS").unwrap_or(if count.is_some() { 1 << 20 } else { 15 });
-    for mode in modes() {
+    let only_impostors = number("SIM_IMPOSTORS") == Some(1);
+    for mode in modes().into_iter().filter(|mode| !only_impostors || *mode == Mode::Bytes) {
         let seeds = (0..count.unwrap_or(u64::MAX)).map(|offset| from.wrapping_add(offset));
+        let seeds = seeds.filter(|seed| !only_impostors || Plan::draw(*seed, mode).has(Fault::Clone));
         let began = std::time::Instant::now();
         let (stats, failures) = runner::run_many(mode, seeds, Duration::from_secs(seconds));
         let took = began.elapsed();

@@ -97,6 +97,11 @@ impl Checker {
         self.nodes.values().filter(|books| books.mirror.durable_hash(1).is_some()).count()
     }
 
+    /// Returns the boot number with which a directory last started.
+    pub(crate) fn last_boot(&self, node: Member) -> BootNumber {
+        self.nodes[&node].boot
+    }
+
     fn books(&mut self, node: Member) -> &mut NodeBooks {
         self.nodes.get_mut(&node).expect("it was started")
     }

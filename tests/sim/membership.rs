@@ -43,8 +43,18 @@ pub(crate) struct MemberCounts {
     pub(crate) removals_learnt: u64,
     /// Nodes that got another name or address.
     pub(crate) moves: u64,
-    /// Copies that ran beside their originals.
-    pub(crate) copies: u64,
+    /// Clones that ran beside their originals.
+    pub(crate) clones: u64,
+    /// Restarts from an older image of a directory.
+    pub(crate) rollbacks: u64,
+    /// Restarts of the nodes that bootstrapped the cluster with empty directories.
+    pub(crate) empty_starts: u64,
+    /// Empty starts in a healed cluster, where a member's dial had to prevent a second bootstrap.
+    pub(crate) bootstraps_prevented: u64,
+    /// Member changes that impostors made as leaders of their own history.
+    pub(crate) changes_by_impostors: u64,
+    /// Impostors that were stopped before they sent a message to a node that could not detect them.
+    pub(crate) undetectable_impostors: u64,
     /// Clusters that went on to the next level.
     pub(crate) levels_raised: u64,
     /// Programs that ended, or did not start, since they were too old.
@@ -153,6 +163,14 @@ impl Membership {
         all.all(|all| all.voters().filter(is_there).count() > all.voters().count() / 2)
     }
 
+    /// Checks a node that has stored its removal: the committed configuration must not contain it.
+    pub(crate) fn on_removal_stored(&mut self, node: Member) {
+        if self.configuration().is_some_and(|now| now.member(node.id) == Some(node)) {
+            violated!("a member stores no removal", "node {node} exits as removed, but is still a member");
+        }
+        self.counts.removals_learnt += 1;
+    }
+
     /// This disk was emptied.
     pub(crate) fn on_disk_lost(&mut self, member: Member) {
         self.lost.insert(member);
@@ -175,7 +193,12 @@ impl MemberCounts {
         self.disks_back += other.disks_back;
         self.removals_learnt += other.removals_learnt;
         self.moves += other.moves;
-        self.copies += other.copies;
+        self.clones += other.clones;
+        self.rollbacks += other.rollbacks;
+        self.empty_starts += other.empty_starts;
+        self.bootstraps_prevented += other.bootstraps_prevented;
+        self.changes_by_impostors += other.changes_by_impostors;
+        self.undetectable_impostors += other.undetectable_impostors;
         self.levels_raised += other.levels_raised;
         self.programs_refused += other.programs_refused;
         self.settled_within = self.settled_within.max(other.settled_within);
@@ -194,7 +217,14 @@ impl MemberCounts {
         ];
         // Few seeds have each of these, so a short batch may lack one by chance.
         let are_due = mode == Mode::Bytes && self.counted >= Duration::from_secs(5_000);
-        let of_bytes = [(self.moves, "move"), (self.copies, "copy"), (self.levels_raised, "level raised")];
+        let of_bytes = [
+            (self.moves, "move"),
+            (self.clones, "clone"),
+            (self.rollbacks, "rollback"),
+            (self.empty_starts, "empty start"),
+            (self.changes_by_impostors, "member change by an impostor"),
+            (self.levels_raised, "level raised"),
+        ];
         named
             .into_iter()
             .chain(of_bytes.into_iter().filter(|_| are_due))

@@ -19,7 +19,7 @@ mod open_tls;
 mod operations;
 pub(crate) mod pipe_plan;
 mod pipes;
-mod plan;
+pub(crate) mod plan;
 mod reference;
 mod rng;
 pub(crate) mod runner;

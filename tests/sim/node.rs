@@ -16,7 +16,7 @@ use kvstore::time::{Duration, Instant};
 use kvstore::types::{BootNumber, Incarnation, LogIndex, NodeId};
 use kvstore::wire::Writer;
 use kvstore::wire::client::Response;
-use kvstore::wire::entry::Member;
+use kvstore::wire::entry::{Member, Reached};
 use kvstore::wire::hello::Welcome;
 use kvstore::wire::level::Levels;
 use kvstore::wire::peer::Message;
@@ -194,8 +194,10 @@ impl SimNode {
         Member { id: id_of(self.index), incarnation }
     }
 
-    /// A clone of this machine, with this copy of its disk.
-    pub(crate) fn with_disk(&self, disk: SimDisk) -> Self {
+    /// Returns a stopped clone of this machine, with its disk as a kill would leave it.
+    pub(crate) fn fork(&self, seed: u64) -> Self {
+        let disk = self.disk.fork(seed);
+        disk.end_process(End::Kill);
         let installed = self.process.as_ref().map_or(self.installed, |process| process.levels);
         Self {
             directory: self.directory,
@@ -203,6 +205,36 @@ impl SimNode {
             installed,
             ..Self::new(self.index, disk)
         }
+    }
+
+    /// Returns another machine with this node's id and program, and a new directory on `disk`.
+    pub(crate) fn with_new_directory(&mut self, disk: SimDisk) -> Self {
+        self.directories += 1;
+        Self { directory: self.directories, installed: self.installed, ..Self::new(self.index, disk) }
+    }
+
+    /// Opens and closes the directory until its boot number is at least `boot`. Clears the faults of the disk.
+    pub(crate) fn raise_boot(&self, boot: BootNumber, segment_bytes: u64) {
+        self.disk.set_capacity(u64::MAX);
+        while self.reopen(segment_bytes).boot < boot {}
+    }
+
+    /// Returns how far `other` had come, according to this node's disk.
+    pub(crate) fn stored_progress_of(&self, other: Member, segment_bytes: u64) -> Option<Reached> {
+        let peers = self.fork(0).reopen(segment_bytes).peers;
+        peers.into_iter().find(|(member, _)| *member == other).map(|(_, reached)| reached)
+    }
+
+    fn reopen(&self, segment_bytes: u64) -> Recovered {
+        assert!(self.process.is_none(), "the disk is in use");
+        let Member { id, incarnation } = self.member();
+        let levels = Levels { lowest: 0, ..Levels::OWN };
+        let options = storage::Options { segment_bytes: segment_bytes, sync: true, levels };
+        self.disk.end_process(End::Kill);
+        let (_, recovered) =
+            Storage::open(self.disk.clone(), id, options, incarnation).expect("a sound disk");
+        self.disk.end_process(End::Kill);
+        recovered
     }
 
     /// The machine gets an empty disk.

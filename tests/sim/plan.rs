@@ -80,10 +80,14 @@ pub(crate) enum Fault {
     Move,
     /// Byte mode: a name leads nowhere, or to the wrong address.
     WrongName,
-    /// Byte mode: a copy of a running node's directory is started elsewhere.
-    Copy,
+    /// Byte mode: a clone of a running node's directory, or of an older image of it, is started elsewhere.
+    Clone,
     /// Byte mode: a node is upgraded, or goes back.
     Install,
+    /// Byte mode: a node restarts from an older image of its directory.
+    Rollback,
+    /// Byte mode: the nodes that bootstrapped the cluster restart with empty directories.
+    EmptyDirectories,
 }
 
 /// Faults of byte streams.
@@ -305,7 +309,7 @@ impl Plan {
             }
             if self.pipes.mode == Mode::Bytes {
                 // Never both: a copy is told from its original by an address that leads to the original.
-                let of_places: &[Fault] = rng.pick(&[&[Fault::Move, Fault::WrongName][..], &[Fault::Copy]]);
+                let of_places: &[Fault] = rng.pick(&[&[Fault::Move, Fault::WrongName][..], &[Fault::Clone]]);
                 // A client may be connected to one node under several of its names.
                 self.pipes.clients *= 4;
                 for fault in of_places {
@@ -314,7 +318,24 @@ impl Plan {
                 if rng.chance(500_000) {
                     self.faults.means.insert(Fault::Install, rng.pick(&[ms(300), ms(1_000)]));
                 }
+                if self.has(Fault::Clone) {
+                    self.draw_impostors(rng);
+                }
             }
+        }
+    }
+
+    /// Adds rollbacks and empty directories to a run with clones.
+    fn draw_impostors(&mut self, rng: &mut Rng) {
+        if rng.chance(800_000) {
+            self.faults.means.insert(Fault::Rollback, rng.pick(&[ms(2_000), ms(5_000)]));
+        }
+        if rng.chance(500_000) {
+            self.faults.means.insert(Fault::EmptyDirectories, ms(8_000));
+        }
+        // Both are most dangerous in a cluster that grew from one node: that node needs no other to lead.
+        if rng.chance(500_000) {
+            (self.nodes, self.spares) = (4, 3);
         }
     }
 

@@ -69,6 +69,7 @@ pub(crate) fn run_case(case: &Case, faults: &[DueFault], is_printed: bool) -> Re
 fn play(world: &mut World) {
     world.run_until(Instant::ZERO + world.plan.turmoil);
     world.reach_goals();
+    world.check_no_second_bootstrap();
     world.check_liveness();
     world.check_rest();
     let simulated = world.now.since(Instant::ZERO);

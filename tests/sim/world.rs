@@ -7,9 +7,9 @@
 mod asking;
 mod backups;
 pub(crate) mod behind;
-mod copies;
 mod faults;
 mod images;
+mod impostors;
 mod leaders;
 mod lines;
 mod links;
@@ -54,8 +54,7 @@ pub(crate) struct World {
     queue: Queue,
     streams: Streams,
     pub(crate) nodes: Vec<SimNode>,
-    /// A machine that runs with a copy of another one's disk.
-    copy: Option<SimNode>,
+    impostors: impostors::Impostors,
     network: Network,
     clients: Clients,
     pub(crate) checker: Checker,
@@ -116,8 +115,12 @@ enum Phase {
 enum Event {
     /// A process takes its turn, unless that was put off.
     Turn { node: usize },
-    /// The copy takes its turn.
-    TurnOfCopy,
+    /// The impostor at a site takes its turn.
+    TurnOfImpostor { site: usize },
+    /// An operator sends requests to an impostor, if it still runs.
+    UseImpostor { site: usize, process: u64 },
+    /// An operator notices an impostor, if it still runs.
+    ImpostorNoticed { site: usize, process: u64 },
     /// Something arrives at a process, if it still runs.
     Arrive { node: usize, process: u64, input: Input, other: u64 },
     /// Two nodes try to connect.
@@ -242,7 +245,7 @@ impl World {
             queue: Queue::default(),
             streams,
             nodes,
-            copy: None,
+            impostors: impostors::Impostors::default(),
             network,
             clients: Clients {
                 all,
@@ -309,7 +312,9 @@ impl World {
             Event::DiskLost { node } => self.on_disk_lost(node),
             Event::DiskBack { node } => self.on_disk_back(node),
             Event::LookAfterMembers { led_at } => self.look_after_members(led_at),
-            Event::TurnOfCopy => self.take_turn_of_copy(),
+            Event::TurnOfImpostor { site } => self.take_turn_of_impostor(site),
+            Event::UseImpostor { site, process } => self.use_impostor(site, process),
+            Event::ImpostorNoticed { site, process } => self.on_impostor_noticed(site, process),
             Event::Unblock(ways) if self.phase == Phase::Turmoil => self.unblock(&ways),
             Event::Block(ways) if self.phase == Phase::Turmoil => self.block(&ways),
             Event::Unblock(_) | Event::Block(_) => {} // all ways were opened meanwhile

@@ -125,7 +125,15 @@ impl World {
             Fault::LostDisk => self.lose_disk(node),
             Fault::Move => self.move_nodes(node),
             Fault::WrongName => self.mislead(node),
-            Fault::Copy => self.start_copy(node),
+            Fault::Clone => self.start_clone(node),
+            Fault::Rollback => {
+                self.roll_back();
+                self.take_image(node);
+            }
+            Fault::EmptyDirectories => {
+                let lasts = self.how_long() * 2;
+                self.start_empty(lasts);
+            }
             Fault::Install => self.install_any(node),
             of_sockets => self.on_socket_fault(of_sockets, node),
         }

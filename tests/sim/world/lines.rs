@@ -33,6 +33,8 @@ enum Owner {
     Client(usize, LinkId),
     /// Asks one thing, and goes once it is answered.
     Operator(Request),
+    /// Sends these requests to the impostor at this site, and disconnects after the last response.
+    OperatorOfImpostor(usize, Vec<Request>),
 }
 
 impl Line {
@@ -169,6 +171,7 @@ impl World {
             match owner {
                 Owner::Client(client, link) => self.on_said(*client, *link, said),
                 Owner::Operator(request) => self.on_operator_told(pipe, request, said),
+                Owner::OperatorOfImpostor(_, requests) => self.on_impostor_said(pipe, requests, &said),
             }
         }
     }
@@ -189,13 +192,42 @@ impl World {
 
     /// An operator connects to a node and asks for something, whatever becomes of it.
     pub(super) fn operate(&mut self, node: usize, request: &Request) {
-        let address = self.network.pipes.book().address(node);
+        self.dial_as_operator(node, Owner::Operator(request.clone()));
+    }
+
+    /// Sends requests to the impostor at `site`, and ignores the responses.
+    pub(super) fn operate_impostor(&mut self, site: usize, requests: Vec<Request>) {
+        self.dial_as_operator(site, Owner::OperatorOfImpostor(site, requests));
+    }
+
+    fn dial_as_operator(&mut self, site: usize, owner: Owner) {
+        let address = self.network.pipes.book().address(site);
         let socket = SimSocket::dial_from(&self.network.pipes, self.site_of(0), address);
-        self.clients.lines.insert(
-            socket.pipe(),
-            Line::new(Owner::Operator(request.clone()), socket, self.plan.pipes.is_secured),
-        );
+        self.clients.lines.insert(socket.pipe(), Line::new(owner, socket, self.plan.pipes.is_secured));
         self.launch(&[self.now]);
+    }
+
+    /// Returns whether a connection belongs to a client or an operator of the real cluster.
+    pub(super) fn is_for_cluster(&self, pipe: Connection) -> bool {
+        self.clients.lines.get(&pipe).is_some_and(|line| !matches!(line.owner, Owner::OperatorOfImpostor(..)))
+    }
+
+    /// Closes the operators' connections to an impostor, so that no late dial reaches the next process at `site`.
+    pub(super) fn disconnect_operators_of_impostor(&mut self, site: usize) {
+        self.clients
+            .lines
+            .retain(|_, line| !matches!(line.owner, Owner::OperatorOfImpostor(at, _) if at == site));
+        self.launch(&[self.now]);
+    }
+
+    fn on_impostor_said(&mut self, pipe: Connection, requests: &[Request], said: &Said) {
+        let Some(line) = self.clients.lines.get_mut(&pipe) else { return };
+        if matches!(said, Said::Welcome(_)) {
+            requests.iter().for_each(|request| line.queue(request));
+            self.flush_line(pipe);
+        } else if line.asked.is_empty() {
+            self.hang_up(pipe);
+        }
     }
 
     /// What an operator wanted and no node has read yet comes to nothing.

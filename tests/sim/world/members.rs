@@ -72,6 +72,7 @@ impl World {
         let Some(leader) = self.leader() else { return };
         let replica = self.nodes[leader].process.as_ref().expect("it leads").replica();
         let (Some(now), seen) = (replica.configuration().cloned(), replica.seen_members()) else { return };
+        self.take_image(leader);
         for _ in 0..=u64::from(self.streams.faults.chance(200_000)) {
             let change = self.draw_change(&now);
             self.trace.line(self.now, || format!("an operator, who saw {}, wants {change:?}", seen.index));

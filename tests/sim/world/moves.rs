@@ -26,7 +26,8 @@ impl World {
 
     /// A process is about to listen.
     pub(super) fn draw_relocation(&mut self, node: usize) {
-        if self.streams.faults.chance(RELOCATIONS_PER_MILLION) {
+        // A member that still has an old address of an empty node cannot stop it from bootstrapping.
+        if self.streams.faults.chance(RELOCATIONS_PER_MILLION) && !self.plan.has(Fault::EmptyDirectories) {
             let address = self.free_address();
             self.network.pipes.book().relocate(node, address);
         }

@@ -79,6 +79,9 @@ impl World {
         let Some(sites) = self.network.pipes.sites_of(pipe) else { return };
         let is_open = |from: usize, to: usize| self.network.is_open(sites[from], sites[to]);
         match flight {
+            Flight::Syn if is_open(0, 1) && self.impostors.occupy(sites[1]) && self.is_for_cluster(pipe) => {
+                self.fly(pipe, 1, self.now, Flight::Refusal);
+            }
             Flight::Syn if is_open(0, 1) => self.on_syn(pipe),
             Flight::SynAck if is_open(1, 0) => {
                 if !self.network.pipes.on_connected(pipe) {
@@ -125,10 +128,12 @@ impl World {
     fn wake_ends(&mut self) {
         for (pipe, side) in self.network.pipes.take_woken() {
             let Some(sites) = self.network.pipes.sites_of(pipe) else { continue };
-            match sites[side].checked_sub(self.plan.nodes) {
-                None => self.schedule_turn_when_free(sites[side]),
-                Some(_) if sites[side] == self.site_of_copy() => self.queue.add(self.now, Event::TurnOfCopy),
-                Some(_) => self.on_line_ready(pipe),
+            match sites[side] {
+                site if self.impostors.occupy(site) => {
+                    self.queue.add(self.now, Event::TurnOfImpostor { site })
+                }
+                node if node < self.plan.nodes => self.schedule_turn_when_free(node),
+                _ => self.on_line_ready(pipe),
             }
         }
     }
@@ -211,7 +216,7 @@ impl World {
     }
 
     fn settle_door(&mut self, node: usize) {
-        let lives = self.nodes[node].process.is_some();
+        let lives = self.nodes[node].process.is_some() || self.impostors.occupy(node);
         self.network.pipes.set_door(node, if lives { Door::Open } else { Door::Closed });
         self.launch(&[self.now]);
     }
@@ -243,7 +248,7 @@ impl World {
             self.network.pipes.set_exhausted(node, false);
             self.settle_door(node);
         }
-        self.end_copy();
+        self.end_impostors();
         self.network.pipes.book().correct();
         self.network.pipes.end_stalls();
         self.forget_operators();

@@ -17,7 +17,7 @@ use crate::sim::plan::Fault;
 impl World {
     /// A node gets its process.
     pub(super) fn start(&mut self, node: usize) {
-        if self.nodes[node].purpose != Purpose::Node {
+        if self.nodes[node].purpose != Purpose::Node || !self.impostors.let_start(node) {
             return;
         }
         self.nodes[node].is_on = true;
@@ -25,6 +25,7 @@ impl World {
             return;
         }
         self.nodes[node].peers = self.peers_of(node);
+        self.overtake_rolled_back_boot(node);
         let start = self.draw_start(node);
         self.network.pipes.set_power(node, true);
         self.trace.speaker(Some((self.now, node)));
@@ -175,7 +176,7 @@ impl World {
             let how = if self.streams.faults.chance(500_000) { End::PowerCut } else { End::Kill };
             self.end_process(node, how);
         } else if removal.is_ok_and(|is_removed| is_removed) {
-            self.checker.membership.counts.removals_learnt += 1;
+            self.checker.membership.on_removal_stored(member);
             self.trace.line(self.now, || format!("node {} learns that it was removed", node + 1));
             self.end_process(node, End::Kill);
         } else if let Some(why) = process.take_unfit() {
@@ -331,9 +332,7 @@ impl World {
     /// A process ends, with or without its machine.
     pub(super) fn end_process(&mut self, node: usize, how: End) {
         let Some(process) = self.nodes[node].process.take() else { return };
-        if self.copy.as_ref().is_some_and(|copy| copy.index == node) {
-            self.end_copy();
-        }
+        self.end_clone_of(node);
         let has_power = how == End::Kill;
         self.nodes[node].disk.end_process(how);
         self.nodes[node].is_on = has_power;
