@@ -53,7 +53,7 @@ pub(crate) struct MemberCounts {
     pub(crate) bootstraps_prevented: u64,
     /// Member changes that impostors made as leaders of their own history.
     pub(crate) changes_by_impostors: u64,
-    /// Impostors that were stopped before they sent a message to a node that could not detect them.
+    /// Impostors that were stopped before they did harm that the cluster does not promise to detect.
     pub(crate) undetectable_impostors: u64,
     /// Clusters that went on to the next level.
     pub(crate) levels_raised: u64,

@@ -5,11 +5,13 @@
 //! but the checker keeps no record of it. The members stay under all rules, so any effect that an impostor has on their
 //! logs, votes or lives is a violation.
 //!
-//! Two things are not promised, and the simulator keeps them out of the run:
+//! Three things are not promised, and the simulator keeps them out of the run:
 //!
 //! * An impostor may serve old data to a client. So the workload's clients cannot connect to it.
 //! * A node that has no record of what an image has forgotten accepts it ("Put back" in `docs/formats.md`). So an impostor
-//!   loses power just before it sends a Raft message to such a node. Its handshakes and rejections are always delivered.
+//!   loses power just before it sends a Raft message to such a node. Its handshakes and rejections are delivered.
+//! * A member obeys a removal that a verified member has applied. So an impostor also loses power when it removes a current
+//!   member, which it can do if it is the only voter in its image and that member is a learner there.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -314,7 +316,7 @@ impl World {
         if before.zip(changes(machine)).is_some_and(|(before, after)| before < after) {
             self.checker.membership.counts.changes_by_impostors += 1;
         }
-        if !self.may_deliver(site, &effects) {
+        if self.has_removed_member(site) || !self.may_deliver(site, &effects) {
             self.checker.membership.counts.undetectable_impostors += 1;
             self.network.pipes.take_actions();
             return self.end_impostor(site, End::PowerCut);
@@ -350,6 +352,15 @@ impl World {
         let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
         self.impostors.running.get(&site).is_some_and(|impostor| impostor.kind == Kind::Empty)
             && processes.any(|process| process.replica().configuration().is_some_and(awaits))
+    }
+
+    /// Returns whether a rolled-back impostor has applied the removal of a current member.
+    fn has_removed_member(&self, site: usize) -> bool {
+        let removed = self.impostors.process(site).expect("it runs").replica().removed_members();
+        let mut members =
+            self.checker.membership.configuration().into_iter().flat_map(Configuration::members);
+        self.impostors.running[&site].kind == Kind::RolledBack
+            && members.any(|member| removed.contains_key(&member))
     }
 
     /// Returns whether the cluster must withstand all Raft messages that an impostor sent in a turn.
