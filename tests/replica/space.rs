@@ -375,3 +375,16 @@ fn snapshot_that_is_being_written_takes_what_was_reserved_for_it() {
         assert_eq!(world.answer(100 + number).unwrap().1.body, written(false), "write {number}");
     }
 }
+
+#[test]
+fn leader_that_is_low_transfers_leadership_to_a_node_with_space() {
+    for low_nodes in 1..=2 {
+        let mut world = World::founded(5);
+        let low = world.low(0);
+        world.set_free(&(1..low_nodes).map(|node| (node, low)).collect::<Vec<_>>());
+        let term = world.status(0).term;
+        world.set_free(&[(0, low)]);
+        assert_eq!(world.leader(), Some(low_nodes));
+        assert_eq!(world.status(low_nodes).term, term.next(), "one transfer is enough");
+    }
+}
