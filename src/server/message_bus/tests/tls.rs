@@ -530,7 +530,7 @@ fn certificate_of_a_node_has_client_permissions_only_while_it_is_a_member() {
     let mut client = world.tls_client(1, NODE_2);
     client.send(FrameKind::ClientHello, |_| {});
     world.talk(&mut client);
-    assert!(world.inbound(1).iter().any(|inbound| matches!(inbound, Inbound::ClientHello(_))));
+    assert!(world.inbound(1).iter().any(|inbound| matches!(inbound, Inbound::ClientHello(..))));
 
     world.node(1).bus.set_membership(membership_of(&cluster_of(&[1])));
     world.talk(&mut client);
