@@ -55,7 +55,7 @@ class Connection:
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.socket.sendall(frame(HELLO))
         welcome = self.read(WELCOME, timeout)
-        welcome.option(lambda: welcome.take(16))
+        self.cluster = welcome.option(lambda: welcome.take(16))
         self.node, self.cluster_time, _, self.term = (welcome.u64() for _ in range(4))
         self.leader, self.members = welcome.option(welcome.u64), dict(welcome.list(welcome.member))
 
@@ -82,6 +82,7 @@ class Client:
         self.addresses, self.timeout, self.connections = list(addresses), timeout, {}
         self.leader, self.leader_term, self.silent = None, 0, NOTHING  # leader: its address
         self.identity, self.sequence, self.request_id = None, 0, 0
+        self.cluster = None  # the first cluster id seen, and the address that gave it
 
     def put(self, key, value): return self.write(b"\x01" + blob(key) + blob(value))
     def delete(self, key): return self.write(b"\x02" + blob(key))
@@ -163,10 +164,24 @@ class Client:
 
     def connect(self, address, timeout):
         if address not in self.connections:
-            connection = self.connections[address] = Connection(address, timeout)
+            connection = Connection(address, timeout)
+            self.check_cluster(address, connection)
+            self.connections[address] = connection
             self.addresses += [known for known in connection.members.values() if known not in self.addresses + [""]]
             self.hear(connection.term, connection.members.get(connection.leader))
         return self.connections[address]
+
+    def check_cluster(self, address, connection):
+        """Before the first request, also asks the addresses that the first cluster does not list as members."""
+        if connection.cluster and self.cluster is None:
+            self.cluster = connection.cluster, address
+            for other in set(self.addresses) - {address, *connection.members.values()}:
+                try:
+                    self.check_cluster(other, Connection(other, 0.25))
+                except (OSError, AssertionError):
+                    pass
+        elif connection.cluster and connection.cluster != self.cluster[0]:
+            sys.exit(f"{self.cluster[1]} and {address} belong to different clusters")
 
     def hear(self, term, address):
         """Only news is followed, so that two nodes which name each other cannot keep us running."""

@@ -230,6 +230,7 @@ fn hello(source: &mut Source<'_>) -> PeerHello {
         met,
         admitted,
         has_moved,
+        committed_voters: None,
         levels,
     }
 }

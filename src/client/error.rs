@@ -61,7 +61,7 @@ pub enum Error {
     /// way, since it cannot know which cluster is meant.
     #[error(
         "the endpoints belong to different clusters: {0}. Correct the endpoints, or stop the node that started \
-         without its data (see `kv_client status`)"
+         without its data or from an old copy (see `kv_client status`)"
     )]
     DifferentClusters(String),
     /// No answer came in time. The caller may ask again: that does no harm.

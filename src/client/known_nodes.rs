@@ -87,6 +87,8 @@ pub(super) struct KnownNodes {
     term_is_least: bool,
     /// The first cluster that a node named, and that node's address.
     cluster: Option<(ClusterId, String)>,
+    /// The first responder and its term, if it led the cluster as its only member.
+    lone_leader: Option<(NodeId, Term)>,
     /// The error for all requests, once a checked endpoint has named another cluster.
     conflict: Option<Error>,
     next_link: u64,
@@ -100,6 +102,7 @@ impl KnownNodes {
             leader_term: Term::ZERO,
             term_is_least: false,
             cluster: None,
+            lone_leader: None,
             conflict: None,
             next_link: 1,
         };
@@ -229,9 +232,20 @@ impl KnownNodes {
                 }
                 return None;
             }
+            (Some((_, first)), Some(_)) if *needs_check && self.follows_rival(welcome) => {
+                let both = format!(
+                    "{first} leads alone, and {address} has another leader under the same cluster id"
+                );
+                self.conflict.get_or_insert(Error::DifferentClusters(both));
+                return None;
+            }
             (Some(_), None) => return None,
             (None, Some(cluster)) => {
                 self.cluster = Some((cluster, address.clone()));
+                let mut arrived = welcome.members.iter().filter(|member| !member.address.is_empty());
+                let is_alone = arrived.all(|member| member.id == welcome.node);
+                let leads_alone = is_alone && welcome.leader == Some(welcome.node);
+                self.lone_leader = leads_alone.then_some((welcome.node, welcome.term));
                 let is_member =
                     |node: &Node| welcome.members.iter().any(|member| member.address == node.address);
                 self.nodes.iter_mut().for_each(|node| node.needs_check = node.given && !is_member(node));
@@ -247,6 +261,13 @@ impl KnownNodes {
         self.on_heard(index);
         self.learn(&welcome.members);
         Some(welcome.leader.is_some_and(|leader| self.on_leader(welcome.term, leader)))
+    }
+
+    /// Returns whether a node has another leader than a first responder that leads alone, which is then an old copy. An
+    /// earlier term proves nothing: a removed node may still name its last leader.
+    fn follows_rival(&self, hello: &Welcome) -> bool {
+        let leaders = self.lone_leader.zip(hello.leader);
+        leaders.is_some_and(|((lone, term), leader)| leader != lone && hello.term >= term)
     }
 
     /// Returns an endpoint that must be dialled to find out which cluster it is in.

@@ -36,7 +36,8 @@
 //! A node that restarts without its data may bootstrap a cluster that lists none of the other members. So before the
 //! session sends anything to the first cluster that responds, it dials every endpoint that this cluster does not list, and
 //! waits up to [`ENDPOINT_CHECK_TIMEOUT`] for them. If one names another cluster, every request fails with
-//! [`Error::DifferentClusters`]. Each endpoint is checked once in the life of a session.
+//! [`Error::DifferentClusters`]. So it does if the first responder leads alone and an endpoint has another leader, in the
+//! same or a later term. Each endpoint is checked once in the life of a session.
 //!
 //! # What it reports
 //!

@@ -199,8 +199,13 @@ impl Log {
     /// Returns every configuration that is still in memory, oldest first. The history is complete if the
     /// [base](Log::base) is at index 0.
     pub fn configuration_history(&self) -> impl Iterator<Item = &Configuration> {
+        self.indexed_configurations().map(|(_, configuration)| configuration)
+    }
+
+    /// Returns the [history](Log::configuration_history), each configuration with the index of its entry or of the base.
+    pub fn indexed_configurations(&self) -> impl Iterator<Item = (LogIndex, &Configuration)> {
         let indexes = [self.base().index].into_iter().chain(self.configured_at.iter().copied());
-        indexes.filter_map(|index| self.configuration_at(index))
+        indexes.filter_map(|index| Some((index, self.configuration_at(index)?)))
     }
 
     /// All members that have come by one of [these](Log::configurations).

@@ -14,6 +14,7 @@ use crate::replica::{Replica, Transport};
 use crate::storage::{Disk, WriteError};
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
+use crate::wire::hello::VotersAt;
 
 /// What is read of all clients in one turn, but for the last one's; the rest waits for the next turn. With
 /// many thousands of requests in flight, turns are as long as this allows, and heartbeats wait for their end.
@@ -270,6 +271,10 @@ pub fn membership<D: Disk>(replica: &Replica<D>) -> Membership {
         configurations: replica.configurations(),
         committed: log.committed(),
         since: log.configured_by(log.committed()),
+        voter_history: log
+            .indexed_configurations()
+            .map(|(index, configuration)| VotersAt { index, voters: configuration.voters().collect() })
+            .collect(),
         vouched: replica.vouched(),
         removed: replica.removed_members().clone(),
     }

@@ -268,6 +268,7 @@ impl Peers {
             met: met.into_iter().collect(),
             admitted: admission.map_or(LogIndex::ZERO, |admission| admission.index),
             has_moved: admission.is_some() && noted != Some(&self.identity.advertise),
+            committed_voters: self.membership.committed_voters().cloned(),
             levels: self.identity.levels,
         }
     }
@@ -410,6 +411,7 @@ impl Peers {
         self.note_knock(now, &hello);
         if let Some(entry) = entry {
             self.on_answer_of(now, entry, hello.member());
+            self.exit_if_proven_old_copy(entry, &hello);
         }
         self.may_link(entry, &hello)?;
         let Some(dialled) = entry else { return self.claim(now, connection, hello) };

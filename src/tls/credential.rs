@@ -1,6 +1,7 @@
 //! What a node or a user has to show: a private key, the certificate that names its owner, and the authorities by whose
 //! signature others are believed.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
@@ -464,7 +465,8 @@ impl CredentialFiles {
     }
 
     /// What is new in them; nothing if they are as they were, or in the middle of being copied: what has changed counts once
-    /// it is found a second time. A certificate whose time is not `now`, in seconds since 1970, takes no other one's place.
+    /// it is found a second time, or, for the revocation list, has only grown in two reads.
+    /// A certificate whose time is not `now`, in seconds since 1970, takes no other one's place.
     ///
     /// # Errors
     /// See [`CredentialError`].
@@ -480,9 +482,15 @@ impl CredentialFiles {
             let why = "it is gone: copy it anew, or restart the node to let in again whom it named";
             return if is_list_gone { Err(CredentialError::Revoked(why.to_owned())) } else { Ok(None) };
         }
-        let Some(before) = before.filter(|before| before.revoked == found.revoked) else { return Ok(None) };
+        // A list that keeps growing is never found twice, and must not delay the revocations that it already has.
+        let is_growing =
+            |before: &Texts| before.extends_list_of(&self.last) && found.extends_list_of(&self.last);
+        let Some(before) = before.filter(|before| before.revoked == found.revoked || is_growing(before))
+        else {
+            return Ok(None);
+        };
         // Both at once, if they can be used: the new list may name the old certificate.
-        let both = if before == found { self.take(found.clone(), now).map(Some) } else { Ok(None) };
+        let both = if before.pem == found.pem { self.take(found.clone(), now).map(Some) } else { Ok(None) };
         if found.revoked == self.last.revoked || matches!(both, Ok(Some(_))) {
             return both;
         }
@@ -542,6 +550,16 @@ impl fmt::Debug for Texts {
 }
 
 impl Texts {
+    /// Returns whether the revocation list ends with a complete line, and adds to that of `other` without dropping a line.
+    fn extends_list_of(&self, other: &Texts) -> bool {
+        let [ours, theirs]: [&[u8]; 2] =
+            [self, other].map(|texts| texts.revoked.as_ref().map_or(&[][..], AsRef::as_ref));
+        let lines: BTreeSet<&[u8]> = ours.split(|byte| *byte == b'\n').collect();
+        ours != theirs
+            && ours.ends_with(b"\n")
+            && theirs.split(|byte| *byte == b'\n').all(|line| lines.contains(line))
+    }
+
     fn read(path: &Path) -> Result<Self, CredentialError> {
         Ok(Self { pem: Self::read_pem(path)?, revoked: Self::read_list(path)? })
     }

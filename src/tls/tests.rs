@@ -586,3 +586,17 @@ fn files_that_are_being_copied_are_used_once_they_are_whole() {
     std::fs::write(&list, whole).unwrap();
     assert!(read_twice(&mut files).unwrap().is_some_and(|read| read.revoked().has("f00d")));
 }
+
+#[test]
+fn list_that_grows_between_all_reads_is_used_at_the_second_read() {
+    let (directory, authority) = (tempfile::TempDir::new().unwrap(), Authority::new());
+    let (path, list) = (directory.path().join("node-1.pem"), directory.path().join(Revoked::FILE));
+    std::fs::write(&path, authority.issue(NODE_1)).unwrap();
+    let (mut files, _) = CredentialFiles::open(path, NodeId(1)).unwrap();
+    std::fs::write(&list, "beef alice\n").unwrap();
+    assert!(files.read(NOW).unwrap().is_none());
+    std::fs::write(&list, "beef alice\ncafe bob\n").unwrap();
+    assert!(files.read(NOW).unwrap().is_some_and(|read| read.revoked().has("beef")));
+    std::fs::write(&list, "cafe bob\nf00d carol\n").unwrap();
+    assert!(files.read(NOW).unwrap().is_none(), "a list that drops a line must be found twice");
+}

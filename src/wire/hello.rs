@@ -3,7 +3,9 @@
 //! ```text
 //! PeerHello    cluster option u128 | node u64 | incarnation u64 | boot u64 | last index u64
 //!              | dial u64 | advertise string | met: list of (id u64, incarnation u64)
-//!              | admitted u64 | has moved bool | lowest level u32 | highest level u32
+//!              | admitted u64 | has moved bool
+//!              | committed voters: option of (index u64, list of (id u64, incarnation u64))
+//!              | lowest level u32 | highest level u32
 //! Inquiry      node u64 | advertise string | list of dial u64
 //! Confirmation node u64 | incarnation u64 | boot u64 | list of dial u64
 //! ClientHello  empty
@@ -31,6 +33,17 @@ impl DialNumber {
     pub const NONE: Self = Self(0);
 }
 
+/// The voters of the configuration that is in force at one index of a log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VotersAt {
+    /// The log index.
+    pub index: LogIndex,
+    /// The voters, ids ascending.
+    pub voters: Vec<Member>,
+}
+
+layout! { struct VotersAt { index, voters: UpTo<MAX_MEMBERS> } }
+
 /// A node introduces itself to another; the one that was dialled answers with its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerHello {
@@ -54,6 +67,8 @@ pub struct PeerHello {
     pub admitted: LogIndex,
     /// The sender is a member, and its own log does not have it at `advertise`: it has moved, or it is a copy.
     pub has_moved: bool,
+    /// The latest voters that the sender can prove committed. The receiver compares them with its own log.
+    pub committed_voters: Option<VotersAt>,
     /// What the sender's program supports.
     pub levels: Levels,
 }
@@ -73,7 +88,7 @@ impl PeerHello {
 layout! {
     struct PeerHello {
         cluster, node, incarnation, boot, last_index, dial, advertise, met: UpTo<MAX_MEMBERS>, admitted, has_moved,
-        levels
+        committed_voters, levels
     }
     if PeerHello::has_id, "node id"
 }

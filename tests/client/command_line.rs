@@ -333,6 +333,8 @@ fn value_from_stdin_beyond_the_limit_is_refused_and_not_cut() {
 #[test]
 fn mismatch_whose_value_is_cut_says_so() {
     let store = Store::node();
+    line(&store.address, "put k a\x07b");
+    assert_eq!(line(&store.address, "cas k other new").1, "mismatch: current value is $'a\\x07b'\n");
     let value = "v".repeat(1_025);
     line(&store.address, &format!("put k {value}"));
     let (status, stdout, stderr) = line(&store.address, "cas k other new");

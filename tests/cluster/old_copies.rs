@@ -237,3 +237,48 @@ fn copy_from_the_time_of_one_voter_does_not_lead_if_it_asks_the_others_and_else_
     ensure!(status.status == 1, "{status:?}");
     Ok(())
 }
+
+#[test]
+fn diverged_copy_of_the_only_voter_neither_overwrites_nor_removes_its_former_learner() -> Result<()> {
+    for removes in [false, true] {
+        let mut cluster = Cluster::new(program(), 3, |node, ports| list_of_others(node, &ports[..1]))?;
+        let succeed = |cluster: &Cluster, words: &str| {
+            let ended = kv(cluster, 0, words)?;
+            ensure!(ended.status == 0, "{words}: {ended:?}");
+            Ok(())
+        };
+        cluster.start(0)?;
+        succeed(&cluster, "put key old")?;
+        cluster.start(1)?;
+        succeed(&cluster, "member add 2 --read-only --wait")?;
+        kill(&mut cluster, 0)?;
+        let old = cluster.directory().join("old");
+        copy(&cluster.data(0), &old)?;
+        cluster.start(0)?;
+        cluster.start(2)?;
+        for words in ["member promote 2 --wait", "member add 3 --wait", "put key real"] {
+            succeed(&cluster, words)?;
+        }
+        (0..3).try_for_each(|node| kill(&mut cluster, node))?;
+        exchange(&cluster, 0, &old)?;
+        // The copy overtakes the original in term, boot number and log length.
+        for _ in 0..3 {
+            cluster.start(0)?;
+            (0..8).try_for_each(|_| succeed(&cluster, "put key lost"))?;
+            kill(&mut cluster, 0)?;
+        }
+        cluster.start(0)?;
+        succeed(&cluster, if removes { "member remove 2 --wait" } else { "put key lost" })?;
+
+        let since = Instant::now();
+        cluster.start(1)?;
+        cluster.wait_for_line(0, since, |line| line.contains("is an old copy"))?;
+        if !removes {
+            cluster.wait_for_exit(0)?;
+        }
+        cluster.start(2)?;
+        let value = client_of(&cluster, &[1, 2], PATIENCE)?.get(b"key")?.value;
+        ensure!(value.as_deref() == Some(b"real"), "{value:?}");
+    }
+    Ok(())
+}

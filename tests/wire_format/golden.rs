@@ -204,6 +204,7 @@ fn hello_of_a_peer_before_the_founding() {
         met: vec![Member { id: NodeId(2), incarnation: Incarnation(0xA1B2) }],
         admitted: LogIndex(300),
         has_moved: false,
+        committed_voters: None,
         levels: Levels { lowest: 2, highest: 0x1_0000 },
     };
     assert_bytes(
@@ -220,6 +221,7 @@ fn hello_of_a_peer_before_the_founding() {
          B2 A1 00 00 00 00 00 00  incarnation
          2C 01 00 00 00 00 00 00  admitted by entry 300
          00  it has not moved
+         00  no committed voters
          02 00 00 00  lowest level: 0.2
          00 00 01 00  highest level: 1.0",
     );

@@ -114,6 +114,7 @@ fn hello(met: usize) -> PeerHello {
         met: (0..met as u64).map(member).collect(),
         admitted: LogIndex(1),
         has_moved: false,
+        committed_voters: None,
         levels: Levels::OWN,
     }
 }
@@ -146,7 +147,7 @@ fn list_with_a_count_far_beyond_its_bytes_is_cut_short_and_allocates_nothing_for
     assert_count_is_not_believed(&status, 4); // members
     assert_count_is_not_believed(&status, 0); // bounds
     assert_count_is_not_believed(&welcome(0), 0);
-    assert_count_is_not_believed(&hello(0), 17); // admitted, has_moved, levels
+    assert_count_is_not_believed(&hello(0), 18); // admitted, has_moved, committed_voters, levels
     assert_count_is_not_believed(&inquiry_about(0), 0);
     let before_members = [0; 20];
     let claiming = [&before_members[..], &u32::MAX.to_le_bytes()].concat();

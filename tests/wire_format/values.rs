@@ -337,26 +337,31 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
 
 pub(super) fn peer_hello() -> impl Strategy<Value = PeerHello> {
     let numbers = (any::<Option<u128>>(), 1..=u64::MAX, any::<(u64, u64, u64, u64)>());
-    (numbers, text(), vec(member(), 0..5), any::<(u64, bool, u32, u32)>()).prop_map(
-        |(
-            (cluster, node, (incarnation, boot, last_index, dial)),
-            advertise,
-            met,
-            (admitted, has_moved, lowest, highest),
-        )| PeerHello {
-            cluster: cluster.map(ClusterId),
-            node: NodeId(node),
-            incarnation: Incarnation(incarnation),
-            boot: BootNumber(boot),
-            last_index: LogIndex(last_index),
-            dial: DialNumber(dial),
-            advertise,
-            met,
-            admitted: LogIndex(admitted),
-            has_moved,
-            levels: Levels { lowest, highest },
-        },
-    )
+    let voters = (any::<u64>(), vec(member(), 0..5))
+        .prop_map(|(index, voters)| kvstore::wire::hello::VotersAt { index: LogIndex(index), voters });
+    (numbers, text(), vec(member(), 0..5), proptest::option::of(voters), any::<(u64, bool, u32, u32)>())
+        .prop_map(
+            |(
+                (cluster, node, (incarnation, boot, last_index, dial)),
+                advertise,
+                met,
+                committed_voters,
+                (admitted, has_moved, lowest, highest),
+            )| PeerHello {
+                cluster: cluster.map(ClusterId),
+                node: NodeId(node),
+                incarnation: Incarnation(incarnation),
+                boot: BootNumber(boot),
+                last_index: LogIndex(last_index),
+                dial: DialNumber(dial),
+                advertise,
+                met,
+                admitted: LogIndex(admitted),
+                has_moved,
+                committed_voters,
+                levels: Levels { lowest, highest },
+            },
+        )
 }
 
 pub(super) fn inquiry() -> impl Strategy<Value = Inquiry> {

@@ -92,7 +92,7 @@ impl Output {
         }
     }
 
-    /// A comparison that failed: the value as it is.
+    /// Prints a failed comparison with the current value, escaped as in a scan.
     pub(crate) fn mismatch<T>(
         &mut self,
         current: Option<&[u8]>,
@@ -111,11 +111,7 @@ impl Output {
             return self.object(object);
         }
         match current {
-            Some(value) => {
-                self.out.write_all(b"mismatch: current value is ")?;
-                self.out.write_all(value)?;
-                self.out.write_all(b"\n")?;
-            }
+            Some(value) => writeln!(self.out, "mismatch: current value is {}", scan_field(value))?,
             None => writeln!(self.out, "mismatch: {shown}")?,
         }
         if truncated {

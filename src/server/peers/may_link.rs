@@ -135,6 +135,8 @@ impl Peers {
             );
             return Err(Refusal::new(RefusalReason::WrongCluster, message));
         }
+        // Before all else: a diverged log must neither replicate to this member nor report its removal.
+        self.check_history(hello)?;
         match hello.cluster {
             // Whoever has no entry yet is let in once nothing can undo it.
             None if self.membership.has_for_good(member) => Ok(()),
@@ -157,6 +159,29 @@ impl Peers {
             Some(_) => Err(self.removal_of(member)),
             None => Err(self.refusal_of_newcomer(member, &hello.advertise)),
         }
+    }
+
+    /// Rejects a node of this cluster whose committed voters contradict the local log.
+    pub(super) fn check_history(&self, hello: &PeerHello) -> Result<(), Refusal> {
+        let own = self.identity.member();
+        let cluster = self.membership.admission.map(|admission| admission.cluster);
+        let theirs =
+            hello.committed_voters.as_ref().filter(|_| cluster.is_some() && hello.cluster == cluster);
+        let Some(theirs) = theirs.filter(|theirs| self.membership.contradicts(own, theirs)) else {
+            return Ok(());
+        };
+        let advice = match self.membership.is_only_voter(own) {
+            true => format!(
+                "If the directory of node {own} is an old copy, stop node {own} at once, move the directory aside and \
+                 replace the member"
+            ),
+            false => "Stop the node whose directory is an old copy".to_owned(),
+        };
+        let message = format!(
+            "the logs of nodes {own} and {} have diverged: they have different voters at index {}. {advice}",
+            hello.node, theirs.index
+        );
+        Err(Refusal::new(RefusalReason::Contradiction, message))
     }
 
     fn is_sure_only_voter(&self) -> bool {

@@ -11,7 +11,7 @@ use crate::time::Instant;
 use crate::types::{LogIndex, NodeId};
 use crate::wire::MAX_MEMBERS;
 use crate::wire::entry::{Admission, Configuration, Member, MemberRow};
-use crate::wire::hello::PeerHello;
+use crate::wire::hello::{PeerHello, VotersAt};
 use crate::wire::peer::{Admit, Knock};
 
 /// More entries than this are not kept: those of `--peers`, of members, and of some who say that they have moved.
@@ -29,6 +29,8 @@ pub struct Membership {
     pub committed: LogIndex,
     /// Index of the first of the configurations; if it is in no entry any more, one above that.
     pub since: LogIndex,
+    /// The voters of every configuration from the log's base on, oldest first.
+    pub voter_history: Vec<VotersAt>,
     /// To whom the members have links, as they say: some of these may be members by entries that are not here yet.
     pub vouched: BTreeSet<Member>,
     /// The members whose removal this process has applied, each with the index of the configuration that removed it.
@@ -59,6 +61,26 @@ impl Membership {
     /// Whether this member is a majority by itself, in the last configuration.
     pub(super) fn is_only_voter(&self, member: Member) -> bool {
         self.configurations.last().is_some_and(|last| last.voters().eq([member]))
+    }
+
+    /// Returns the latest voters that are provably committed. The commit index is not stored, but a leader appends a
+    /// configuration only once the previous one is committed, so only the last one can be in doubt.
+    pub(super) fn committed_voters(&self) -> Option<&VotersAt> {
+        let mut newest_first = self.voter_history.iter().rev();
+        newest_first
+            .next()
+            .filter(|last| {
+                last.index <= self.committed && (last.index <= self.since || self.voter_history.len() == 1)
+            })
+            .or_else(|| newest_first.next())
+    }
+
+    /// Returns whether the log of `own` has diverged from a log in which `theirs` is committed. A log that merely lags, or
+    /// has an uncommitted tail, has not. The only voter cannot lag, because nothing is committed without it.
+    pub(super) fn contradicts(&self, own: Member, theirs: &VotersAt) -> bool {
+        let ours = self.voter_history.iter().rfind(|ours| ours.index <= theirs.index);
+        let is_final = theirs.index <= self.committed || self.is_only_voter(own);
+        is_final && ours.is_some_and(|ours| ours.voters != theirs.voters)
     }
 
     /// Whether the first directory of this node that comes is let in.

@@ -53,6 +53,16 @@ impl Peers {
         rejection.removed.filter(|index| is_verified && !is_contradicted(*index))
     }
 
+    /// Makes the only voter exit if a verified current member, dialled at `entry`, has committed voters that its log lacks.
+    pub(super) fn exit_if_proven_old_copy(&mut self, entry: usize, hello: &PeerHello) {
+        if let Err(rejection) = self.check_history(hello)
+            && self.membership.is_only_voter(self.identity.member())
+            && self.is_current_member_at(entry, hello)
+        {
+            self.on_refused_as_old_copy(rejection.line());
+        }
+    }
+
     /// Returns whether `connection` is the link to a member of the latest configuration.
     #[must_use]
     pub fn is_link_to_current_member(&self, connection: ConnectionId) -> bool {

@@ -101,6 +101,7 @@ fn hello(id: u64, boot: u64) -> PeerHello {
         met: Vec::new(),
         admitted: LogIndex(1),
         has_moved: false,
+        committed_voters: None,
         levels: Levels::OWN,
     }
 }
@@ -683,4 +684,24 @@ fn empty_node_does_not_invent_a_version_for_an_existing_cluster() {
     let peers = peers(1, &[2], None);
     assert_eq!(peers.understands(&newer), Ok(()));
     assert_eq!(reason(peers.understands(&PeerHello { cluster: None, ..newer })), RefusalReason::Level);
+}
+
+#[test]
+fn voters_contradict_only_a_committed_log_or_that_of_the_only_voter() {
+    let at = |index, ids: &[u64]| crate::wire::hello::VotersAt {
+        index: LogIndex(index),
+        voters: ids.iter().copied().map(member).collect(),
+    };
+    let voter_history = vec![at(5, &[1]), at(8, &[1, 2]), at(12, &[1, 2, 3])];
+    let mut grown = Membership { voter_history, ..membership_of(&cluster_of(&[1, 2, 3])) };
+    assert_eq!(grown.committed_voters(), Some(&at(8, &[1, 2])));
+    assert!(!grown.contradicts(member(1), &at(12, &[1])), "the entry may be overwritten");
+    grown.committed = LogIndex(12);
+    assert!(grown.contradicts(member(1), &at(12, &[1])));
+    assert!(!grown.contradicts(member(1), &at(9, &[1, 2])));
+    assert!(!grown.contradicts(member(1), &at(4, &[2])), "compacted");
+    assert!(!grown.contradicts(member(1), &at(20, &[3])), "this node lags");
+    let alone = Membership { voter_history: vec![at(1, &[1])], ..membership_of(&cluster_of(&[1])) };
+    assert!(alone.contradicts(member(1), &at(8, &[1, 2])));
+    assert!(!alone.contradicts(member(2), &at(8, &[1, 2])), "a learner lags");
 }

@@ -38,6 +38,7 @@ fn hello(cluster: Option<ClusterId>, node: u64, incarnation: u64, boot: u64) -> 
         met: Vec::new(),
         admitted: LogIndex(1),
         has_moved: false,
+        committed_voters: None,
         levels: Levels::OWN,
     }
 }

@@ -66,3 +66,18 @@ fn conflict_that_shows_after_the_write_was_sent_leaves_its_outcome_unknown() {
     assert_eq!(script.pull(), "close b, failed");
     assert!(!script.error().is_definite());
 }
+
+#[test]
+fn lone_leader_conflicts_with_another_leader_unless_that_is_of_an_earlier_term() {
+    for (term, leader, is_conflict) in [(5, B, true), (6, C, true), (4, B, false), (5, A, false)] {
+        let mut script = Script::new(&[A, B]);
+        script.put();
+        script.pull();
+        (script.term, script.leader) = (5, Some(id(A).0));
+        script.welcome_of(A, &[A]);
+        script.pull();
+        (script.term, script.leader) = (term, Some(id(leader).0));
+        script.welcome(B);
+        assert_eq!(script.pull() == "close b, failed", is_conflict, "term {term}, leader {leader}");
+    }
+}

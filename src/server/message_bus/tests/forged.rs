@@ -14,6 +14,7 @@ fn hello_of(node: u64, boot: u64, dial: u64) -> PeerHello {
         met: Vec::new(),
         admitted: crate::types::LogIndex(1),
         has_moved: false,
+        committed_voters: None,
         levels: Levels::OWN,
     }
 }

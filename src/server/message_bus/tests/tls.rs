@@ -222,6 +222,7 @@ fn certificate_of_another_node_or_a_user_is_refused_to_who_says_it_is_a_node() {
                 met: Vec::new(),
                 admitted: LogIndex::ZERO,
                 has_moved: false,
+                committed_voters: None,
                 levels: Levels::OWN,
             };
             hello.encode(out);
