@@ -27,7 +27,7 @@ fn parse(slices: &[&[u8]]) -> Result<(Vec<Bytes>, Snapshot, SnapshotId), Snapsho
 #[test]
 fn file_is_the_bytes_that_the_documentation_shows() {
     let lines = hex_lines(&file(&[b"state"]));
-    let documentation = include_str!("../../docs/formats.md");
+    let documentation = include_str!("../../../docs/formats.md");
     let missing = lines.iter().filter(|line| !documentation.contains(*line)).count();
     assert_eq!(missing, 0, "docs/formats.md must show\n{}", lines.join("\n"));
 }

@@ -231,5 +231,4 @@ impl LogSummary {
 }
 
 #[cfg(test)]
-#[path = "state_tests.rs"]
 mod tests;

@@ -428,5 +428,4 @@ pub(super) fn torn_tail(bytes: &[u8], header: &SegmentHeader, scan: &Scan) -> Op
 }
 
 #[cfg(test)]
-#[path = "segment_tests.rs"]
 pub(super) mod tests;

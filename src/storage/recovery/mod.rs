@@ -492,5 +492,4 @@ fn damaged<D: Disk>(disk: &D, name: &str, offset: usize, what: String) -> OpenEr
 }
 
 #[cfg(test)]
-#[path = "recovery_tests.rs"]
 mod tests;

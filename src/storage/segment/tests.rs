@@ -41,7 +41,7 @@ pub(in crate::storage) fn hex_lines(bytes: &[u8]) -> Vec<String> {
 
 #[test]
 fn header_and_record_are_the_bytes_that_the_documentation_shows() {
-    let documentation = include_str!("../../docs/formats.md");
+    let documentation = include_str!("../../../docs/formats.md");
     for example in [example_header().encode(), example_record()] {
         let lines = hex_lines(&example);
         let missing = lines.iter().filter(|line| !documentation.contains(*line)).count();

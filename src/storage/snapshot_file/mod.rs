@@ -278,5 +278,4 @@ impl Header {
 }
 
 #[cfg(test)]
-#[path = "snapshot_file_tests.rs"]
 mod tests;
