@@ -15,9 +15,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
 use super::connection::{Connection, Said};
-use super::known_nodes::{DIAL_LIMIT, LinkId};
 use super::lookups::Lookups;
-use super::trouble::Trouble;
+use crate::client::core::{DIAL_LIMIT, LinkId, Trouble};
 use crate::net::{Readiness, Stream, TcpSocket, finish_connect, resolve};
 use crate::time::{Clock, Duration, Instant};
 use crate::tls::Credential;
@@ -34,7 +33,7 @@ static LOOKUPS: Lookups = Lookups::new();
 
 /// What is new on a connection.
 #[derive(Debug)]
-pub(super) enum News {
+pub(in crate::client) enum News {
     /// What was unsent was tried again: see [`Connection::flush`].
     Flushed(Result<bool, Vec<u64>>),
     /// The node said something.
@@ -52,7 +51,7 @@ type Dialled = (LinkId, io::Result<Connection<TcpSocket>>);
 /// Invariant: whoever was dialled stands in `connections` until it is closed, with `None` while the dial
 /// lasts.
 #[derive(Debug)]
-pub(super) struct NodeConnections {
+pub(in crate::client) struct NodeConnections {
     connections: BTreeMap<LinkId, Option<Connection<TcpSocket>>>,
     dials: Receiver<Dialled>,
     reports: Sender<Dialled>,
@@ -62,13 +61,13 @@ pub(super) struct NodeConnections {
     rope: UnixStream,
     buffer: Vec<u8>,
     /// Who this client is, where nodes speak TLS.
-    pub(super) tls: Option<Credential>,
+    pub(in crate::client) tls: Option<Credential>,
 }
 
 impl NodeConnections {
     /// # Errors
     /// This process may not open anything more.
-    pub(super) fn new(tls: Option<Credential>) -> io::Result<Self> {
+    pub(in crate::client) fn new(tls: Option<Credential>) -> io::Result<Self> {
         let (reports, dials) = mpsc::channel();
         let (bell, rope) = UnixStream::pair()?;
         bell.set_nonblocking(true)?;
@@ -81,7 +80,7 @@ impl NodeConnections {
     ///
     /// # Errors
     /// There is nothing to dial with: no thread, or no descriptor.
-    pub(super) fn dial(&mut self, link: LinkId, address: String) -> io::Result<()> {
+    pub(in crate::client) fn dial(&mut self, link: LinkId, address: String) -> io::Result<()> {
         let (mut rope, reports) = (self.rope.try_clone()?, self.reports.clone());
         dial(address, self.tls.clone(), move |result| {
             // If the client is gone, nobody wants to know; if the rope takes no more, the bell rings already.
@@ -93,13 +92,13 @@ impl NodeConnections {
     }
 
     /// Closes a connection, or forgets its dial. Gives the requests that were not written whole.
-    pub(super) fn close(&mut self, link: LinkId) -> Vec<u64> {
+    pub(in crate::client) fn close(&mut self, link: LinkId) -> Vec<u64> {
         let connection = self.connections.remove(&link).flatten();
         connection.map_or_else(Vec::new, Connection::into_unsent)
     }
 
     /// A connection that is not being dialled any more.
-    pub(super) fn get_mut(&mut self, link: LinkId) -> Option<&mut Connection<TcpSocket>> {
+    pub(in crate::client) fn get_mut(&mut self, link: LinkId) -> Option<&mut Connection<TcpSocket>> {
         self.connections.get_mut(&link)?.as_mut()
     }
 
@@ -107,7 +106,7 @@ impl NodeConnections {
     ///
     /// Not all is read, however much there is: a node that never stops talking must not keep the session
     /// from noticing its deadline.
-    pub(super) fn wait(&mut self, patience: Duration) -> Vec<(LinkId, News)> {
+    pub(in crate::client) fn wait(&mut self, patience: Duration) -> Vec<(LinkId, News)> {
         let mut news = Vec::new();
         for link in self.ready(patience) {
             let Some(Some(connection)) = self.connections.get_mut(&link) else { continue };

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 
-use super::{Client, Error, Reply};
+use super::Client;
+use crate::client::core::{Error, Reply};
 use crate::wire::client::{RequestBody, ResponseBody};
 use crate::wire::entry::SnapshotId;
 

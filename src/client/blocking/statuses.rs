@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
 
-use super::trouble::{Trouble, none_reachable};
-use super::{Client, Error, Options, Reply};
+use super::{Client, Options};
+use crate::client::core::{Error, Reply, Trouble, none_reachable};
 use crate::time::{Duration, Instant};
 use crate::tls::Credential;
 use crate::types::{ClusterId, NodeId};

@@ -10,7 +10,7 @@ use crate::wire::hello::{Refusal, RefusalReason};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trouble {
     /// In a few words for people.
-    pub(super) why: String,
+    pub(in crate::client) why: String,
     /// One end does not accept what the other has shown of itself: that needs somebody who acts, and no more dials.
     pub(super) is_barred: bool,
     /// The connection was refused, the node is still loading, or the name does not resolve. A status request does not retry.
@@ -18,7 +18,9 @@ pub struct Trouble {
 }
 
 /// What to say if none of these addresses answers: who is barred has something to do, whoever else is silent.
-pub(super) fn none_reachable<'a>(troubles: impl Iterator<Item = (&'a String, &'a Trouble)> + Clone) -> Error {
+pub(in crate::client) fn none_reachable<'a>(
+    troubles: impl Iterator<Item = (&'a String, &'a Trouble)> + Clone,
+) -> Error {
     let line = |(address, trouble): (&String, &Trouble)| format!("{address}: {}", trouble.why);
     match troubles.clone().find(|(_, trouble)| trouble.is_barred) {
         Some(barred) => Error::Barred(line(barred)),

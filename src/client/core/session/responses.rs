@@ -1,9 +1,9 @@
 //! Answers: what they mean, and how a request ends.
 
 use super::{Answer, Asked, BUSY_FACTOR, LinkId, OwnSession, Pending, Session};
-use crate::client::attempts::{Attempt, Meaning, NamedBy, meaning_of};
-use crate::client::error::{Error, Identity, UnknownReason};
-use crate::client::known_nodes::{ASTRAY, NO_CLUSTER, Route};
+use crate::client::core::attempts::{Attempt, Meaning, NamedBy, meaning_of};
+use crate::client::core::error::{Error, Identity, UnknownReason};
+use crate::client::core::known_nodes::{ASTRAY, NO_CLUSTER, Route};
 use crate::time::Instant;
 use crate::types::{ClusterTime, Revision, Sequence};
 use crate::wire::client::{Refused, RequestBody, Response, ResponseBody};

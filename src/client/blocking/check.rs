@@ -1,6 +1,6 @@
 //! Arguments that make no request are refused before a byte is sent: then the refusal is definite.
 
-use super::error::Error;
+use crate::client::core::Error;
 use crate::wire::address::parse_reachable;
 use crate::wire::client::{MemberChange, Operation};
 use crate::wire::{MAX_KEY_BYTES, MAX_MEMBERS, MAX_VALUE_BYTES};

@@ -7,9 +7,9 @@ use super::{
     LEADER_PATIENCE_MAX, LinkId, PARKED_PATIENCE, PAUSE_MAX, PAUSE_MIN, Pending, READ_PATIENCE,
     SPARE_PAUSE_MAX, Session, TAKEN_WITHIN, TRANSFER_PATIENCE,
 };
-use crate::client::attempts::{Attempt, NamedBy};
-use crate::client::error::{Error, Identity};
-use crate::client::known_nodes::{Link, Route};
+use crate::client::core::attempts::{Attempt, NamedBy};
+use crate::client::core::error::{Error, Identity};
+use crate::client::core::known_nodes::{Link, Route};
 use crate::time::{Duration, Instant};
 use crate::types::Sequence;
 use crate::wire::client::{Request, RequestBody, Write};

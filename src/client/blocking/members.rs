@@ -3,8 +3,9 @@
 use std::time::Duration;
 use std::{slice, thread};
 
+use super::Client;
 use super::check::check_change;
-use super::{Client, Error, Reply, UnknownReason};
+use crate::client::core::{Error, Reply, UnknownReason};
 use crate::time::Instant;
 use crate::types::{Incarnation, NodeId};
 use crate::wire::client::{MemberChange, MemberList, RequestBody, ResponseBody};

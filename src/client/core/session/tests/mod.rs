@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::client::error::UnknownReason;
+use crate::client::core::error::UnknownReason;
 use crate::types::{ClientId, ClientName, ClusterId, NodeId, Sequence, Term};
 use crate::wire::client::{Outcome, Refused};
 use crate::wire::hello::{Refusal, RefusalReason};

@@ -3,7 +3,7 @@
 //! A [`Session`] knows what to ask, of whom, under which number, when to ask somebody else, and
 //! what may be said at the end. It owns no socket, no thread and no clock: events and the time come
 //! in as arguments, [`Action`]s are pulled out, and the same inputs give the same outputs. The
-//! blocking [`super::Client`] drives it over TCP, the simulator over a simulated network.
+//! blocking [`Client`](crate::client::Client) drives it over TCP, the simulator over a simulated network.
 //!
 //! # How it asks
 //!
@@ -42,29 +42,29 @@
 //! # What it reports
 //!
 //! A result, a definite error, or [`Error::Unknown`]; the table of it stands above
-//! `src/client/attempts.rs`. Unknown is sticky: once a copy of a write may be in a log, no later
+//! `src/client/core/attempts.rs`. Unknown is sticky: once a copy of a write may be in a log, no later
 //! refusal makes it undone.
 
-mod answers;
-mod asking;
+mod requests;
+mod responses;
 
 use std::collections::BTreeSet;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use super::Reply;
 use super::attempts::{Attempts, NamedBy};
+use super::ephemeral_session::OwnSession;
 use super::error::{Error, Identity};
 use super::known_nodes::{KnownNodes, Link, NO_CLUSTER, Node, Route};
-use super::own_session::OwnSession;
+use super::reply::Reply;
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterTime, Revision};
 use crate::wire::client::{Operation, Request, RequestBody, Response, ResponseBody, Write};
 use crate::wire::hello::{MemberAddress, Welcome};
 
 pub use super::known_nodes::LinkId;
-pub use super::trouble::Trouble;
+pub use super::last_error::Trouble;
 
 /// How long the leader may be silent before others are asked beside it; longer if twice as long as
 /// it took lately is longer. Asking others is cheap only for a leader that is gone: one that is busy
@@ -397,12 +397,12 @@ impl Session {
     }
 
     /// The addresses that the caller gave.
-    pub(super) fn endpoints(&self) -> BTreeSet<String> {
+    pub(in crate::client) fn endpoints(&self) -> BTreeSet<String> {
         self.known.nodes().iter().filter(|node| node.given).map(|node| node.address.clone()).collect()
     }
 
     /// Why the first of them could not be asked last time.
-    pub(super) fn first_trouble(&self) -> Trouble {
+    pub(in crate::client) fn first_trouble(&self) -> Trouble {
         self.known.node(0).trouble.clone().unwrap_or_else(|| "no answer".into())
     }
 

@@ -5,7 +5,7 @@
 //! after the others, never left out, so that nothing is ever waited for while it is the last hope.
 
 use super::error::Error;
-use super::trouble::{Trouble, none_reachable};
+use super::last_error::{Trouble, none_reachable};
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterId, NodeId, Term};
 use crate::wire::client::SilentLeader;
@@ -16,7 +16,7 @@ const DEMOTION: Duration = Duration::from_secs(5);
 /// How long a dial may take before others are dialled beside it.
 pub(super) const DIAL_PATIENCE: Duration = Duration::from_millis(100);
 /// How long a dial, its handshake included, may take at all.
-pub(super) const DIAL_LIMIT: Duration = Duration::from_secs(1);
+pub(in crate::client) const DIAL_LIMIT: Duration = Duration::from_secs(1);
 
 /// The trouble with an address of the leader that leads to somebody else.
 pub(super) const ASTRAY: &str = "another node answers there";

@@ -1,0 +1,20 @@
+//! The sans-IO client. It has no sockets, threads or clock, so the simulator can run it unchanged.
+//!
+//! [`session`] is the state machine that decides where to send each request and when to retry. It keeps its view of
+//! the cluster in `known_nodes`, takes sequence numbers from `ephemeral_session`, and uses `attempts` to decide
+//! whether a failed write may have been applied.
+
+mod attempts;
+mod ephemeral_session;
+mod error;
+mod known_nodes;
+mod last_error;
+mod reply;
+pub mod session;
+
+pub use self::error::{Error, Identity, UnknownReason};
+pub(super) use self::known_nodes::DIAL_LIMIT;
+pub use self::known_nodes::LinkId;
+pub use self::last_error::Trouble;
+pub(super) use self::last_error::none_reachable;
+pub use self::reply::Reply;
