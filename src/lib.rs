@@ -28,3 +28,7 @@ pub mod replica;
 // Layer 4: the two ends of a client's connection.
 pub mod client;
 pub mod server;
+
+// Shared by the two binaries.
+#[doc(hidden)]
+pub mod terminal;

@@ -11,12 +11,12 @@ use std::time::{Duration, SystemTime};
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use kvstore::client::{Error, Identity, Options};
+use kvstore::terminal::{Part, complain, part_of_list};
 use kvstore::tls::{Credential, Expiry, NOTICE_SECONDS, day};
 use kvstore::types::{ClientId, ClientName, ClusterTime, Sequence};
 use kvstore::wire::address;
 
 use crate::bench::arguments::{BenchArguments, Op};
-use crate::terminal::{Part, complain, part_of_list};
 
 /// Names the nodes where no option does.
 const ENDPOINTS_VARIABLE: &str = "KVSTORE_ENDPOINTS";
@@ -490,7 +490,7 @@ fn parse_library_id(text: &str) -> Option<ClientId> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::terminal::one_line;
+    use kvstore::terminal::one_line;
 
     #[test]
     fn command_line_is_consistent() {

@@ -8,12 +8,12 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use kvstore::client::{BackupChunk, Client, Reply};
 use kvstore::storage::{BackupError, BackupWriter, FileDisk, SnapshotCheck};
+use kvstore::terminal::{Progress, complain, stdout};
 use kvstore::types::NodeId;
 use kvstore::wire::entry::{Snapshot, SnapshotId};
 
 use crate::Failure;
 use crate::leftover::Leftover;
-use crate::terminal::{Progress, complain, stdout};
 
 /// A backup that has begun so often, and never came to its end, is given up: the nodes take newer
 /// snapshots faster than one can be fetched.

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use kvstore::client::session::ENDPOINT_CHECK_TIMEOUT;
 use kvstore::client::{Client, Comparison, Error, MemberChange, Options, Reply};
 use kvstore::storage::BackupError;
+use kvstore::terminal::{Progress, complain, reader_may_leave, stdin};
 use kvstore::types::NodeId;
 use kvstore::wire::MAX_VALUE_BYTES;
 use kvstore::wire::client::{MAX_SCAN_ROWS, Operation, Outcome};
@@ -22,7 +23,6 @@ use crate::goal;
 use crate::members;
 use crate::output::Output;
 use crate::status::ClusterView;
-use crate::terminal::{Progress, complain, reader_may_leave, stdin};
 use crate::view;
 
 /// A definite no.

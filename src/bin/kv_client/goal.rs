@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 use std::{slice, thread};
 
 use kvstore::client::{Client, MemberChange, MemberList, Reply};
+use kvstore::terminal::{Progress, complain};
 use kvstore::types::{Incarnation, NodeId, Revision};
 use kvstore::wire::entry::{Goal, MemberRole};
 
 use crate::Failure;
-use crate::terminal::{Progress, complain};
 
 /// How often it is looked whether a goal is reached. No node tells: a goal outlives its leader, and the connection.
 const LOOK: Duration = Duration::from_millis(100);

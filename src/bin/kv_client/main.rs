@@ -14,8 +14,6 @@ mod leftover;
 mod members;
 mod output;
 mod status;
-#[path = "../terminal/mod.rs"]
-mod terminal;
 mod view;
 
 use std::io;
@@ -25,9 +23,9 @@ use arguments::{Arguments, asks_for_json};
 use clap::error::ErrorKind;
 use kvstore::client;
 use kvstore::storage::{BackupError, SnapshotFileError};
+use kvstore::terminal::{one_line, print_help, reader_may_leave, take_limit_as_error};
 use kvstore::types::NodeId;
 use output::Output;
-use terminal::{one_line, print_help, reader_may_leave, take_limit_as_error};
 
 /// Why a command did not come to its end.
 #[derive(Debug, thiserror::Error)]

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use kvstore::client::{Client, Error, MemberChange, MemberInfo, MemberList, NodeView, Reply};
+use kvstore::terminal::write_table;
 use kvstore::types::NodeId;
 use kvstore::wire::address;
 use kvstore::wire::entry::{Goal, MemberRole};
@@ -13,7 +14,6 @@ use serde_json::{Value, json};
 
 use crate::Failure;
 use crate::arguments::MemberCommand;
-use crate::terminal::write_table;
 
 impl MemberCommand {
     /// What is to change, and whether to wait for it; `None` for a list.

@@ -10,6 +10,7 @@ use std::fmt::Display;
 use std::io::{self, BufWriter, Write};
 
 use kvstore::client::{Error, Identity, MemberList, Page, Reply};
+use kvstore::terminal::{complain, shell_word, stderr, stdout, write_table};
 use kvstore::types::ClientId;
 use kvstore::wire::client::{Outcome, SessionInfo};
 use kvstore::wire::entry::{Snapshot, SnapshotId};
@@ -18,7 +19,6 @@ use serde_json::{Map, Value, json};
 use crate::Failure;
 use crate::members;
 use crate::status::ClusterView;
-use crate::terminal::{complain, shell_word, stderr, stdout, write_table};
 
 pub(crate) type Object = Map<String, Value>;
 

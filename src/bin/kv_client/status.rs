@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io::{self, Write};
 
 use kvstore::client::NodeView;
+use kvstore::terminal::{complain, write_table};
 use kvstore::tls::{NOTICE_SECONDS, day};
 use kvstore::types::{ClusterId, LogIndex, NodeId, Term, in_words};
 use kvstore::wire::client::{NodeStatus, RoleName};
@@ -11,7 +12,6 @@ use serde_json::{Value, json};
 
 use crate::arguments::seconds_left;
 use crate::output::{Object, no_fields, object};
-use crate::terminal::{complain, write_table};
 
 const HEAD: [&str; 11] =
     ["ID", "ADDRESS", "ROLE", "TERM", "LEADER", "COMMIT", "APPLIED", "LAST", "LAG", "FREE", "VERSION"];

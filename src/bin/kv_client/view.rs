@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use httparse::EMPTY_HEADER;
+use kvstore::terminal::{reader_may_leave, stdout};
 use kvstore::tls::{Credential, Tls};
 
 use crate::Failure;
-use crate::terminal::{reader_may_leave, stdout};
 
 /// Nodes that are watched tell something every second.
 const PATIENCE: Duration = Duration::from_secs(5);

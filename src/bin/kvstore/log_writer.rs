@@ -14,9 +14,8 @@ use std::time::Duration;
 use std::{env, panic, thread};
 
 use env_logger::Target;
+use kvstore::terminal::stderr;
 use log::{LevelFilter, warn};
-
-use crate::terminal::stderr;
 
 /// Lines that wait to be written, at most.
 const QUEUE_LINES: usize = 4096;

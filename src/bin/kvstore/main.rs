@@ -5,8 +5,6 @@ mod demo;
 mod inspect;
 mod log_writer;
 mod restore;
-#[path = "../terminal/mod.rs"]
-mod terminal;
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -19,10 +17,12 @@ use clap::{Parser, Subcommand};
 use kvstore::server::config::{Config, Flags};
 use kvstore::server::{self, Ports, Server, StartError, prepare_process};
 use kvstore::storage::{FileDisk, Options, Storage, inspect};
+use kvstore::terminal::{
+    complain, one_line, print_help, reader_may_leave, stderr, stdout, take_limit_as_error,
+};
 use kvstore::types::Incarnation;
 use kvstore::wire::address;
 use log_writer::write_with_timeout;
-use terminal::{complain, one_line, print_help, reader_may_leave, stderr, stdout, take_limit_as_error};
 
 /// The exit status of wrong usage.
 const WRONG_USAGE: u8 = 2;

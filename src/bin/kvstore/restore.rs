@@ -16,13 +16,13 @@ use kvstore::storage::{
     BackupError, Damage, FileDisk, Loss, OpenError, Options, RestoreError, Salvaged, inspect, restore,
     salvage,
 };
+use kvstore::terminal::{complain, reader_may_leave, shell_word, stdout};
 use kvstore::types::{ClusterId, Incarnation};
 use kvstore::wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use kvstore::wire::entry::{Configuration, Member, Snapshot};
 use kvstore::wire::level::Levels;
 
 use crate::inspect::{Backup, STDIN_PATH, refusal, watch_reading};
-use crate::terminal::{complain, reader_may_leave, shell_word, stdout};
 use crate::{Cli, wrong_usage};
 
 /// What is restored, and which node is made of it.

@@ -23,11 +23,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvstore::client::{Error, Options};
 use kvstore::net;
+use kvstore::terminal::{complain, reader_may_leave, stdout};
 use kvstore::time::Duration;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use crate::Failure;
-use crate::terminal::{complain, reader_may_leave, stdout};
 use arguments::BenchArguments;
 use driver::{Driver, Load, Size};
 use figures::{Figures, Interval};

@@ -4,12 +4,12 @@
 
 use std::io::{self, Write};
 
+use kvstore::terminal::complain;
 use kvstore::types::NodeId;
 use serde_json::{Value, json};
 
 use super::arguments::{BenchArguments, name_of};
 use super::figures::{Figures, Interval};
-use crate::terminal::complain;
 
 /// What a load came to, apart from its figures.
 #[derive(Clone, Copy, Debug)]

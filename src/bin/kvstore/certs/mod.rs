@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
+use kvstore::terminal::{Part, complain, part_of_list, stdout, write_table};
 use kvstore::tls::{Certificate, NOTICE_SECONDS, Revoked, day};
 use kvstore::types::NodeId;
 use kvstore::types::identity::{Identity, IdentityError, Right, Who};
 use kvstore::wire::address;
 
-use crate::terminal::{Part, complain, part_of_list, stdout, write_table};
 use crate::{after_printing, wrong_usage};
 use authority::{Authority, LONG_LIFE};
 use folder::{AUTHORITY, Folder};

@@ -25,12 +25,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use kvstore::terminal::{complain, stdout};
 use thiserror::Error;
 
 pub(crate) use cleanup::end_with;
 use trials::{Plan, Strike};
-
-use crate::terminal::{complain, stdout};
 
 /// What the demo is asked to do.
 #[derive(Debug, Args)]

@@ -5,12 +5,12 @@ use std::path::Path;
 
 use kvstore::kv::{Limits, SnapshotReader, StateMachine};
 use kvstore::storage::{BackupError, FileDisk, OpenError, RestoreError, SnapshotCheck, read_backup};
+use kvstore::terminal::{stdin, write_table};
 use kvstore::wire::client::SessionInfo;
 use kvstore::wire::entry::{Snapshot, SnapshotId};
 use serde_json::{Value, json};
 
 use super::progress::watch_reading;
-use crate::terminal::{stdin, write_table};
 
 /// The path that stands for standard input.
 pub(crate) const STDIN_PATH: &str = "-";

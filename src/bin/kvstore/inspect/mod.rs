@@ -18,9 +18,9 @@ use kvstore::kv::{Limits, StateMachine};
 use kvstore::replica::{check_commands, state_of};
 use kvstore::server::StartError;
 use kvstore::storage::{FileDisk, FileUse, Inspection, OpenError, RecoveredSnapshot, inspect};
+use kvstore::terminal::{complain, stdout};
 
 use crate::after_printing;
-use crate::terminal::{complain, stdout};
 use entries::Span;
 use report::Report;
 use serde_json::json;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::terminal::Progress;
+use kvstore::terminal::Progress;
 
 /// Tells of it until it is dropped, if that takes long.
 pub(crate) fn watch_reading() -> Progress {

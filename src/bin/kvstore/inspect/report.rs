@@ -6,6 +6,7 @@ use std::path::Path;
 
 use kvstore::kv::StateMachine;
 use kvstore::storage::{FileReport, FileUse, Inspection, Recovered, SegmentReport};
+use kvstore::terminal::write_table;
 use kvstore::types::{ClientId, ClusterId, Incarnation};
 use kvstore::wire::client::Command;
 use kvstore::wire::entry::{Configuration, Entry, Member, Payload, Reached};
@@ -13,7 +14,6 @@ use serde_json::{Value, json};
 
 use super::Findings;
 use super::entries::{FIELDS, Span, describe};
-use crate::terminal::write_table;
 
 /// What is told of a directory.
 pub(super) struct Report<'a> {

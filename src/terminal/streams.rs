@@ -8,17 +8,20 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{OFlags, fcntl_getfl, fstat, stat};
 
 /// A stream that waits until it can go on.
-pub(crate) struct Patient<S>(S);
+pub struct Patient<S>(S);
 
-pub(crate) fn stdin() -> Patient<Stdin> {
+/// Returns standard input, which blocks even if its descriptor is non-blocking.
+pub fn stdin() -> Patient<Stdin> {
     Patient(io::stdin())
 }
 
-pub(crate) fn stdout() -> Patient<Stdout> {
+/// Returns standard output, which blocks even if its descriptor is non-blocking.
+pub fn stdout() -> Patient<Stdout> {
     Patient(io::stdout())
 }
 
-pub(crate) fn stderr() -> Patient<Stderr> {
+/// Returns standard error, which blocks even if its descriptor is non-blocking.
+pub fn stderr() -> Patient<Stderr> {
     Patient(io::stderr())
 }
 
@@ -26,7 +29,7 @@ impl<S: AsFd> Patient<S> {
     /// Whether the program was started with this stream closed. Rust's runtime then opens `/dev/null` in its place, for
     /// reading and writing; a shell's `</dev/null` or `>/dev/null` opens it for one of the two. Some programs, such as
     /// Python, hand down `/dev/null` as the runtime does: that cannot be told apart, so messages name both.
-    pub(crate) fn was_closed(&self) -> bool {
+    pub fn was_closed(&self) -> bool {
         let is_both = fcntl_getfl(&self.0).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
         let devices = fstat(&self.0).and_then(|own| Ok((own.st_rdev, stat("/dev/null")?.st_rdev)));
         is_both && devices.is_ok_and(|(own, null)| own == null)

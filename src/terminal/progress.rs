@@ -11,7 +11,7 @@ use super::stderr;
 const PACE: Duration = Duration::from_secs(1);
 
 /// Tells on stderr, once a second after the first two, how far it is, until it is dropped.
-pub(crate) struct Progress {
+pub struct Progress {
     /// Dropped first: the thread ends with it.
     end: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -19,10 +19,10 @@ pub(crate) struct Progress {
 
 impl Progress {
     /// What takes less than this is not worth a word.
-    pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
+    pub const PATIENCE: Duration = Duration::from_secs(2);
 
     /// `program` begins what takes long; `words` say how far it has come, or what it waits for.
-    pub(crate) fn begin(program: &'static str, words: impl Fn() -> String + Send + 'static) -> Self {
+    pub fn begin(program: &'static str, words: impl Fn() -> String + Send + 'static) -> Self {
         let (end, ended) = mpsc::channel();
         let thread = thread::spawn(move || {
             let (began, is_terminal) = (Instant::now(), io::stderr().is_terminal());

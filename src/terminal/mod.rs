@@ -13,36 +13,36 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use signal_hook::consts::SIGXFSZ;
 use signal_hook::flag;
 
-pub(crate) use progress::Progress;
-pub(crate) use streams::{stderr, stdin, stdout};
+pub use progress::Progress;
+pub use streams::{stderr, stdin, stdout};
 
 /// From now on a write that would make a file larger than is allowed fails, and the error names the file. Else a signal
 /// would end the process without a word.
-pub(crate) fn take_limit_as_error() {
+pub fn take_limit_as_error() {
     _ = flag::register(SIGXFSZ, Arc::default());
 }
 
 /// One line on stderr. If nobody reads that any more the line is lost, and nothing else: the exit status
 /// tells what came of it, and `eprintln` would panic.
-pub(crate) fn complain(line: impl Display) {
+pub fn complain(line: impl Display) {
     _ = stderr().write_all(format!("{line}\n").as_bytes());
 }
 
 /// What came of writing to standard output, flushed. A reader may leave when it has seen enough, as `head` does:
 /// that is no failure, and the command ends with the status that it would have had. Any other error is one,
 /// such as that of a full disk.
-pub(crate) fn reader_may_leave(written: io::Result<()>) -> io::Result<()> {
+pub fn reader_may_leave(written: io::Result<()>) -> io::Result<()> {
     written.or_else(|error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
 }
 
 /// Prints what clap has to say when it is asked for help or the version.
-pub(crate) fn print_help(asked: &clap::Error) -> io::Result<()> {
+pub fn print_help(asked: &clap::Error) -> io::Result<()> {
     reader_may_leave(asked.print().and_then(|()| stdout().flush()))
 }
 
 /// Columns that line up below their heads, if they have some, two spaces between them; nothing behind the last, which
 /// may be a sentence. A dash stands where there is nothing. Names are whatever somebody chose: what would move the cursor or begin a line of its own is replaced.
-pub(crate) fn write_table(
+pub fn write_table(
     out: &mut impl Write,
     heads: &[&str],
     rows: impl IntoIterator<Item = Vec<String>>,
@@ -66,7 +66,7 @@ pub(crate) fn write_table(
 
 /// What clap says on several lines, in one: without the usage and the hints behind it, which the
 /// program gives in its own words.
-pub(crate) fn one_line(error: &clap::Error) -> String {
+pub fn one_line(error: &clap::Error) -> String {
     if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
         return "a subcommand is missing".to_owned(); // all that clap has to say is its help
     }
@@ -90,15 +90,15 @@ fn is_torn_list(error: &clap::Error) -> bool {
 }
 
 /// What one argument holds of a list that people type with blanks, with commas or with both.
-pub(crate) type Part<T> = Vec<T>;
+pub type Part<T> = Vec<T>;
 
 /// Reads such an argument: `2,3`, or the `2,` of `2, 3`.
-pub(crate) fn part_of_list<T, E>(text: &str, read: impl Fn(&str) -> Result<T, E>) -> Result<Part<T>, E> {
+pub fn part_of_list<T, E>(text: &str, read: impl Fn(&str) -> Result<T, E>) -> Result<Part<T>, E> {
     text.trim_matches(',').split(',').map(|item| read(item.trim())).collect()
 }
 
 /// An argument of any bytes as a shell takes it.
-pub(crate) fn shell_word(bytes: &[u8]) -> String {
+pub fn shell_word(bytes: &[u8]) -> String {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_./:,=@%+".contains(byte);
     match str::from_utf8(bytes) {
         Ok(text) if !text.is_empty() && bytes.iter().all(is_plain) => text.to_owned(),
