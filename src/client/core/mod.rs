@@ -13,8 +13,6 @@ mod reply;
 pub mod session;
 
 pub use self::error::{Error, Identity, UnknownReason};
-pub(super) use self::known_nodes::DIAL_LIMIT;
-pub use self::known_nodes::LinkId;
-pub use self::last_error::Trouble;
-pub(super) use self::last_error::none_reachable;
+pub(super) use self::known_nodes::{DIAL_LIMIT, LinkId};
+pub(super) use self::last_error::{Trouble, none_reachable};
 pub use self::reply::Reply;
