@@ -8,9 +8,9 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 
 use kvstore::net::{ConnectionId, Door, Readiness, Socket};
-use kvstore::server::config::PeerEntry;
-use kvstore::server::connection_limits::Limits;
+use kvstore::server::conn::Limits;
 use kvstore::server::message_bus::{Encryption, Inbound, MessageBus};
+use kvstore::server::peers::PeerEntry;
 use kvstore::server::peers::{Identity, Membership, Peers};
 use kvstore::time::{Duration, Instant};
 use kvstore::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};

@@ -18,35 +18,15 @@
 //! those. None of them knows mio or a clock. `listen_address` takes the port before anything is written, and `loading`
 //! serves it until the loop starts. HTTP clients are shown `pages`, one of which has the `metrics`.
 
-mod addresses;
 mod clients;
-pub mod config;
-pub mod connection_limits;
-mod connections;
-mod dialler;
-mod encryption;
-mod error;
-mod founding;
-mod handshakes;
+pub mod conn;
 pub mod http;
-mod http_connections;
-mod hub;
-mod links;
-mod listen_address;
-mod loading;
 pub mod message_bus;
 mod metrics;
 pub mod node;
-mod overview;
-mod pages;
 pub mod peers;
-mod process;
-mod rate_limited_log;
-mod renewal;
-mod rights;
-mod shares;
-mod steps;
-mod traffic;
+mod startup;
+mod tls;
 mod turns;
 
 use std::io;
@@ -58,17 +38,18 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use signal_hook_mio::v1_0::Signals;
 
-use self::config::Config;
-use self::connection_limits::Limits;
-use self::connections::Connections;
-pub use self::error::{RunError, StartError};
-pub use self::listen_address::{Ports, take_ports};
+use self::conn::connection_limits::Limits;
+use self::conn::connections::Connections;
 use self::message_bus::MessageBus;
+use self::metrics::steps::Steps;
 use self::node::Node;
 use self::peers::{Identity, Peers};
-pub use self::process::prepare_process;
-use self::renewal::Renewal;
-use self::steps::Steps;
+pub use self::startup::config;
+use self::startup::config::Config;
+pub use self::startup::error::{RunError, StartError};
+pub use self::startup::listen_address::{Ports, take_ports};
+pub use self::startup::process::prepare_process;
+use self::tls::renewal::Renewal;
 use crate::net::{self, ConnectionId, Door, Names, TcpDriver, TcpSocket};
 use crate::raft;
 use crate::replica::{self, Replica};
@@ -208,7 +189,7 @@ impl<D: Disk> Server<D> {
 impl World {
     fn new() -> io::Result<Self> {
         let poll = Poll::new()?;
-        let mut signals = process::leave_signals()?;
+        let mut signals = startup::process::leave_signals()?;
         poll.registry().register(&mut signals, SIGNALS, Interest::READABLE)?;
         let events = Events::with_capacity(EVENTS_PER_POLL);
         let waker = Waker::new(poll.registry(), WAKER)?;

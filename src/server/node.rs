@@ -3,11 +3,11 @@
 //! Everything is here but the sleep, the clock and the signals, so that a simulator can run the
 //! very same node over its own sockets, disk and time.
 
-use super::http_connections;
+use super::http::connections as http_connections;
+use super::http::pages::{Pages, View};
 use super::message_bus::{Inbound, MessageBus, ReadBudget};
-use super::pages::{Pages, View};
+use super::metrics::steps::What;
 use super::peers::Membership;
-use super::steps::What;
 use super::turns::Turns;
 use crate::net::Socket;
 use crate::replica::{Replica, Transport};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvstore::raft;
 use kvstore::replica::{Options, Replica, SnapshotOptions};
-use kvstore::server::connection_limits::Limits;
+use kvstore::server::conn::Limits;
 use kvstore::storage::{self, OpenError, Recovered, Storage, WriteError};
 use kvstore::time::{Duration, Instant};
 use kvstore::types::{BootNumber, Incarnation, LogIndex, NodeId};

@@ -1,7 +1,7 @@
 //! What a seed means for byte streams, and what can go wrong with sockets.
 
 use kvstore::replica::SnapshotOptions;
-use kvstore::server::connection_limits::Limits;
+use kvstore::server::conn::Limits;
 
 use super::plan::{Caps, Weather};
 use super::rng::Rng;

@@ -90,7 +90,7 @@ const FILES: &[&str] = &[
     "src/storage/disk.rs",
     "src/storage/disk/",
     "src/tls/credential.rs",
-    "src/server/process.rs",
+    "src/server/startup/process.rs",
     "src/bin/",
 ];
 const POLL: &[&str] = &["src/net/tcp.rs", "src/server/mod.rs", "src/bin/"];

@@ -6,9 +6,9 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::net::memory::{Host, MemorySocket, Network};
-use crate::server::config::PeerEntry;
-use crate::server::connection_limits::ConnectionLimits;
+use crate::server::conn::connection_limits::ConnectionLimits;
 use crate::server::peers::Identity;
+use crate::server::peers::PeerEntry;
 use crate::server::peers::tests::{member, membership_of};
 use crate::time::Duration;
 use crate::tls::authority::Authority;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use rand::RngExt;
 
+use super::founding::{self, Decision, Report, ThisNode, Veto, Waiting};
 use super::{Effect, Peers};
 use crate::net::ConnectionId;
-use crate::server::founding::{self, Decision, Report, ThisNode, Veto, Waiting};
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterId, LogIndex};
 use crate::wire::entry::{Configuration, Member};

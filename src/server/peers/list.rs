@@ -2,8 +2,17 @@
 
 use log::warn;
 
-use crate::server::config::PeerEntry;
+use crate::types::NodeId;
 use crate::wire::entry::Configuration;
+
+/// One entry of `--peers`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerEntry {
+    /// The id that must answer there, if the entry names one.
+    pub node: Option<NodeId>,
+    /// Where.
+    pub address: String,
+}
 
 /// Logs where the list contradicts the log. The log is right: an old start line must not keep a member away.
 pub fn warn_of_list(entries: &[PeerEntry], configuration: Option<&Configuration>) {

@@ -1,8 +1,8 @@
 //! Who may be linked to at all, and why not.
 
+use super::PeerEntry;
 use super::Peers;
 use super::whereabouts::Doubt;
-use crate::server::config::PeerEntry;
 use crate::types::LogIndex;
 use crate::wire::entry::{Forgotten, Member};
 use crate::wire::hello::{PeerHello, Refusal, RefusalReason};

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::PeerEntry;
+use super::dialler::Dialler;
 use super::whereabouts::{Elsewhere, Seen};
 use super::{Effect, Peers};
 use crate::net::ConnectionId;
-use crate::server::config::PeerEntry;
-use crate::server::dialler::Dialler;
 use crate::time::Instant;
 use crate::types::{LogIndex, NodeId};
 use crate::wire::MAX_MEMBERS;

@@ -15,11 +15,11 @@
 
 use std::net::SocketAddr;
 
+use super::addresses::Addresses;
+use super::dialler::{Dialler, MAX_PAUSE, Trouble, min_pause};
 use super::whereabouts::{Elsewhere, Seen};
 use super::{Effect, Handshaken, Peers};
 use crate::net::ConnectionId;
-use crate::server::addresses::Addresses;
-use crate::server::dialler::{Dialler, MAX_PAUSE, Trouble, min_pause};
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
 use crate::wire::entry::Member;

@@ -18,9 +18,9 @@
 //! The only voter needs nobody who believes it. So it asks itself: it does not lead before it knows that nobody answers under
 //! its name at the addresses of `--peers`, and where the log has it, if it is started elsewhere.
 
+use super::PeerEntry;
+use super::dialler::{Dialler, min_pause};
 use super::{Effect, Identity, Peers};
-use crate::server::config::PeerEntry;
-use crate::server::dialler::{Dialler, min_pause};
 use crate::time::{Duration, Instant};
 use crate::types::{BootNumber, NodeId};
 use crate::wire::entry::Member;

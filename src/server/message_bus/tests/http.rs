@@ -1,8 +1,8 @@
 //! Those who speak HTTP: one request after the other, and bounded like everybody.
 
 use super::*;
-use crate::server::http::{Answer, Page};
-use crate::server::steps::What;
+use crate::server::http::protocol::{Answer, Page};
+use crate::server::metrics::steps::What;
 
 const LIVEZ: &[u8] = b"GET /livez HTTP/1.1\r\nHost: a\r\n\r\n";
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::net::Stream;
-use crate::server::encryption::PUT_OUT_PER_TURN;
+use crate::server::tls::encryption::PUT_OUT_PER_TURN;
 use crate::tls::Tls;
 use crate::wire::frame::FrameError;
 use crate::wire::level::Levels;
@@ -251,7 +251,7 @@ fn over_https_everybody_may_probe_and_only_with_a_certificate_see_more() {
     let mut client = world.tls_client(1, ALICE);
     client.stream.output().put(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n");
     world.talk(&mut client);
-    assert!(matches!(world.inbound(1)[..], [Inbound::Http(_, crate::server::http::Page::Metrics)]));
+    assert!(matches!(world.inbound(1)[..], [Inbound::Http(_, crate::server::http::protocol::Page::Metrics)]));
 
     let alice = world.credential(ALICE);
     let revoked = Revoked::parse(&format!("{}\n", alice.certificate().serial)).unwrap();
@@ -273,7 +273,7 @@ fn request_with_which_the_stream_ends_is_read_though_the_handshake_is_not_over()
     client.turn();
     client.stream.socket().close_half();
     world.settle();
-    assert!(matches!(world.inbound(1)[..], [Inbound::Http(_, crate::server::http::Page::Metrics)]));
+    assert!(matches!(world.inbound(1)[..], [Inbound::Http(_, crate::server::http::protocol::Page::Metrics)]));
 }
 
 #[test]

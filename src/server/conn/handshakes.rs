@@ -4,15 +4,15 @@
 
 use super::connections::{Connections, Party};
 use super::hub::CloseCause;
-use super::traffic::HandshakeEnd;
 use crate::net::{ConnectionId, Socket};
+use crate::server::metrics::traffic::HandshakeEnd;
 use crate::time::{Duration, Instant};
 use crate::tls::Tls;
 
 /// Steps in one turn, at most: 3 ms on a slow machine.
-pub(super) const STEPS_PER_TURN: usize = 8;
+pub(crate) const STEPS_PER_TURN: usize = 8;
 /// Steps of those that say they are nodes, besides. A crowd that lies about it delays no more than other nodes' dials.
-pub(super) const NODE_STEPS_PER_TURN: usize = 2;
+pub(crate) const NODE_STEPS_PER_TURN: usize = 2;
 /// Who has waited for longer is closed: it has given up, or will before its turn comes.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// While so many wait, nobody is accepted.
@@ -20,7 +20,7 @@ const MAX_WAITING: usize = 64;
 
 /// Which of the two queues.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Queue {
+pub(crate) enum Queue {
     /// Of those that say they are nodes.
     Nodes,
     /// Of all others.
@@ -29,22 +29,22 @@ pub(super) enum Queue {
 
 /// Who waits for a step, since when; the newest is last.
 #[derive(Debug, Default)]
-pub(super) struct Handshakes {
+pub(crate) struct Handshakes {
     nodes: Vec<(Instant, ConnectionId)>,
     others: Vec<(Instant, ConnectionId)>,
 }
 
 impl Handshakes {
-    pub(super) fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         self.others.len() < MAX_WAITING
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.nodes.is_empty() && self.others.is_empty()
     }
 
     /// Queues a connection whose next step is costly, once that step has something to begin with.
-    pub(super) fn postpone<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
+    pub(crate) fn postpone<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
         let Some(connection) = connections.hub.get(id) else { return };
         let Some(tls) = connection.stream.tls() else { return };
         if !is_costly(connections, id) || !(connection.stream.is_readable() || tls.is_greeted()) {
@@ -59,7 +59,7 @@ impl Handshakes {
     }
 
     /// Closes those that have waited for too long.
-    pub(super) fn close_late<S: Socket>(&mut self, connections: &mut Connections<S>) {
+    pub(crate) fn close_late<S: Socket>(&mut self, connections: &mut Connections<S>) {
         let now = connections.hub.now;
         for queue in [&mut self.nodes, &mut self.others] {
             let late = queue.iter().take_while(|(since, _)| now.since(*since) > PATIENCE).count();
@@ -71,7 +71,7 @@ impl Handshakes {
 
     /// Takes the newest of a queue that is worth a step. One that has said hello and closed is not. One that has closed
     /// after its second step is: a request may have come with that.
-    pub(super) fn next<S: Socket>(
+    pub(crate) fn next<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         queue: Queue,
@@ -93,7 +93,7 @@ impl Handshakes {
 }
 
 /// Whether a connection must wait for its step before it is read.
-pub(super) fn is_costly<S: Socket>(connections: &Connections<S>, id: ConnectionId) -> bool {
+pub(crate) fn is_costly<S: Socket>(connections: &Connections<S>, id: ConnectionId) -> bool {
     let connection = connections.hub.get(id).filter(|connection| !matches!(connection.party, Party::Closing));
     connection.and_then(|connection| connection.stream.tls()).is_some_and(Tls::is_costly)
 }

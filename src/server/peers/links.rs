@@ -7,13 +7,15 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use log::{debug, info};
 
-use super::connections::{Connections, HANDSHAKE_TIMEOUT, Inbound, Party, decode_all, malformed};
 use super::dialler::{DIAL_TIMEOUT, Failure, MAX_PAUSE};
-use super::hub::{CloseCause, Rank, Timer};
-use super::peers::{Effect, Peers};
-use super::steps::{Way, What};
+use super::{Effect, Peers};
 use crate::net::{ConnectionId, Socket};
 use crate::replica::check_commands;
+use crate::server::conn::connections::{
+    Connections, HANDSHAKE_TIMEOUT, Inbound, Party, decode_all, malformed,
+};
+use crate::server::conn::hub::{CloseCause, Rank, Timer};
+use crate::server::metrics::steps::{Way, What};
 use crate::time::{Duration, Instant};
 use crate::timer_wheel::TimerKey;
 use crate::types::Term;
@@ -37,10 +39,10 @@ const FOUNDING_LINE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The connections to other nodes.
 #[derive(Debug)]
-pub(super) struct Links {
-    pub(super) peers: Peers,
+pub(crate) struct Links {
+    pub(crate) peers: Peers,
     /// Names that are to be looked up, as `HOST:PORT`.
-    pub(super) look_ups: Vec<String>,
+    pub(crate) look_ups: Vec<String>,
     /// The timer of each entry's next dial.
     redials: Vec<Option<TimerKey>>,
     has_founding_timer: bool,
@@ -50,7 +52,7 @@ pub(super) struct Links {
 
 impl Links {
     /// Begins to dial the entries that `peers` was made with.
-    pub(super) fn start<S: Socket>(connections: &mut Connections<S>, peers: Peers) -> Self {
+    pub(crate) fn start<S: Socket>(connections: &mut Connections<S>, peers: Peers) -> Self {
         let now = connections.hub.now;
         let (look_ups, redials) = (Vec::new(), Vec::new());
         let mut links = Self { peers, look_ups, redials, has_founding_timer: false, founding_logged_at: now };
@@ -60,7 +62,7 @@ impl Links {
     }
 
     /// Does one thing that the rules ask for.
-    pub(super) fn run_effect<S: Socket>(&mut self, connections: &mut Connections<S>, effect: Effect) {
+    pub(crate) fn run_effect<S: Socket>(&mut self, connections: &mut Connections<S>, effect: Effect) {
         match effect {
             Effect::Dial(entry) => self.dial(connections, entry),
             Effect::DialAfter(entry, pause) => self.dial_after(connections, entry, pause),
@@ -138,7 +140,7 @@ impl Links {
     }
 
     /// The connection of a node has ended, or that of a dial to one.
-    pub(super) fn on_gone<S: Socket>(
+    pub(crate) fn on_gone<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
@@ -172,7 +174,7 @@ impl Links {
 
     /// The name service has told where an entry of the list is, or why it cannot. That is logged once in a
     /// while, as the name may be mistyped.
-    pub(super) fn on_looked_up<S: Socket>(
+    pub(crate) fn on_looked_up<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         address: &str,
@@ -206,13 +208,13 @@ impl Links {
     }
 
     /// The pause before the next dial of an entry is over.
-    pub(super) fn on_redial<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
+    pub(crate) fn on_redial<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
         self.redials[entry] = None;
         self.peers.on_dial_timer(connections.hub.now, entry);
     }
 
     /// A dial has ended, perhaps; if well, this node introduces itself, or asks.
-    pub(super) fn finish_connect<S: Socket>(
+    pub(crate) fn finish_connect<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
@@ -244,7 +246,7 @@ impl Links {
     }
 
     /// A node introduces itself; `entry` is what was dialled, if this node did.
-    pub(super) fn on_hello<S: Socket>(
+    pub(crate) fn on_hello<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
@@ -274,7 +276,7 @@ impl Links {
     }
 
     /// Somebody wants to know which dials are this node's.
-    pub(super) fn on_inquiry<S: Socket>(
+    pub(crate) fn on_inquiry<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
@@ -289,7 +291,7 @@ impl Links {
     }
 
     /// The answer to an inquiry at this entry.
-    pub(super) fn on_confirmation<S: Socket>(
+    pub(crate) fn on_confirmation<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
@@ -303,7 +305,7 @@ impl Links {
     }
 
     /// Logs a rejection by another node and closes the connection. [`Peers::on_rejection`] decides whether more follows.
-    pub(super) fn on_refusal<S: Socket>(
+    pub(crate) fn on_refusal<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
@@ -337,7 +339,7 @@ impl Links {
     }
 
     /// A frame of Raft has come over a link.
-    pub(super) fn on_message<S: Socket>(
+    pub(crate) fn on_message<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
@@ -364,7 +366,7 @@ impl Links {
     }
 
     /// Queues a message for a member, if there is a link to it.
-    pub(super) fn send<S: Socket>(
+    pub(crate) fn send<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         to: Member,
@@ -384,7 +386,7 @@ impl Links {
 
     /// Whether there is a link to a member, and it has not fallen silent: the connections of a process that was stopped
     /// stay, and so do those whose cable was cut.
-    pub(super) fn hears<S: Socket>(&self, connections: &Connections<S>, node: Member) -> bool {
+    pub(crate) fn hears<S: Socket>(&self, connections: &Connections<S>, node: Member) -> bool {
         let link = self.peers.link(node).and_then(|id| connections.hub.get(id));
         // Members tell each other how they stand, after ten heartbeats at the latest.
         link.is_some_and(|link| !link.is_silent(connections.hub.now, 3 * self.silence()))
@@ -397,7 +399,7 @@ impl Links {
 
     /// Whether the link to a member has input that was not read yet, or of which no message could be made
     /// yet: its frame is still arriving.
-    pub(super) fn has_unread<S: Socket>(&self, connections: &Connections<S>, node: Member) -> bool {
+    pub(crate) fn has_unread<S: Socket>(&self, connections: &Connections<S>, node: Member) -> bool {
         let link = self.peers.link(node).and_then(|id| connections.hub.get(id));
         link.is_some_and(|link| {
             link.has_input() || link.may_end_soon(connections.hub.now, self.peers.heartbeat())
@@ -406,7 +408,7 @@ impl Links {
 
     /// Runs every [`MAX_PAUSE`] while it is needed. Advances the bootstrap delay, logs why there is no cluster yet, and
     /// repeats `Admit` to members that have not received it.
-    pub(super) fn on_founding_timer<S: Socket>(&mut self, connections: &mut Connections<S>) {
+    pub(crate) fn on_founding_timer<S: Socket>(&mut self, connections: &mut Connections<S>) {
         self.has_founding_timer = false;
         self.peers.on_redial_pause_elapsed();
         let waiting = self.peers.waiting();
@@ -425,7 +427,7 @@ impl Links {
     }
 
     /// Sets the founding's timer, if it is not set.
-    pub(super) fn look_after_founding<S: Socket>(&mut self, connections: &mut Connections<S>) {
+    pub(crate) fn look_after_founding<S: Socket>(&mut self, connections: &mut Connections<S>) {
         if !self.has_founding_timer {
             self.has_founding_timer = true;
             connections.hub.timers.insert(connections.hub.now + MAX_PAUSE, Timer::Founding);

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use super::http::{Answer, Page, Watcher, is_this_machine};
-use super::message_bus::MessageBus;
-use super::metrics;
 use super::overview;
-use super::turns::Turns;
+use super::protocol::{Answer, Page, Watcher, is_this_machine};
 use crate::net::{ConnectionId, Socket};
 use crate::replica::{Replica, Transport};
+use crate::server::message_bus::MessageBus;
+use crate::server::metrics::prometheus as metrics;
+use crate::server::turns::Turns;
 use crate::storage::Disk;
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
@@ -18,7 +18,7 @@ use crate::wire::hello::MemberAddress;
 use crate::wire::peer::Message;
 
 /// One file: it asks nobody but the members, and takes what they tell for text.
-const VIEW: &str = include_str!("http/view.html");
+const VIEW: &str = include_str!("view.html");
 /// The text of the metrics is made at most once in this time. Who asks sooner gets the same: so many who ask cost no
 /// more than copies.
 const METRICS_PERIOD: Duration = Duration::from_millis(100);
@@ -29,20 +29,20 @@ const LOOK_PERIOD: Duration = Duration::from_millis(100);
 const TELLING_PERIOD: Duration = Duration::from_secs(1);
 
 /// A node, to look at.
-pub(super) struct View<'a, D: Disk, S: Socket> {
-    pub(super) replica: &'a Replica<D>,
-    pub(super) bus: &'a MessageBus<S>,
-    pub(super) turns: &'a Turns,
+pub(crate) struct View<'a, D: Disk, S: Socket> {
+    pub(crate) replica: &'a Replica<D>,
+    pub(crate) bus: &'a MessageBus<S>,
+    pub(crate) turns: &'a Turns,
 }
 
 impl<D: Disk, S: Socket> View<'_, D, S> {
     /// Whether there is a link to a member that has not fallen silent.
-    pub(super) fn hears(&self, member: Member) -> bool {
+    pub(crate) fn hears(&self, member: Member) -> bool {
         self.bus.links.hears(&self.bus.connections, member)
     }
 
     /// What the node tells in `kv_client status`.
-    pub(super) fn status(&self) -> NodeStatus {
+    pub(crate) fn status(&self) -> NodeStatus {
         let mut status = self.replica.status();
         status.bounds.extend(self.bus.bounds());
         status.security = self.bus.security();
@@ -55,7 +55,7 @@ impl<D: Disk, S: Socket> View<'_, D, S> {
 
 /// What must be remembered for the pages.
 #[derive(Debug, Default)]
-pub(super) struct Pages {
+pub(crate) struct Pages {
     /// What was committed when this node first heard a leader.
     committed_then: Option<LogIndex>,
     metrics: Option<(Instant, Bytes)>,
@@ -69,7 +69,7 @@ pub(super) struct Pages {
 
 impl Pages {
     /// A member sends a message.
-    pub(super) fn on_message(&mut self, message: &Message) {
+    pub(crate) fn on_message(&mut self, message: &Message) {
         if self.committed_then.is_none()
             && let Message::AppendEntries(append) = message
         {
@@ -78,7 +78,7 @@ impl Pages {
     }
 
     /// Shows a page.
-    pub(super) fn show<D: Disk, S: Socket>(
+    pub(crate) fn show<D: Disk, S: Socket>(
         &mut self,
         now: Instant,
         connection: ConnectionId,
@@ -125,7 +125,7 @@ impl Pages {
 
     /// What viewers are to be told of this node's state now: what has changed, ten times a second at most, and once a
     /// second in any case.
-    pub(super) fn news<D: Disk, S: Socket>(&mut self, now: Instant, node: &View<'_, D, S>) -> Option<String> {
+    pub(crate) fn news<D: Disk, S: Socket>(&mut self, now: Instant, node: &View<'_, D, S>) -> Option<String> {
         if now < self.next_look {
             return None;
         }
@@ -147,12 +147,12 @@ impl Pages {
     }
 
     /// When to look again whether there is something to tell viewers.
-    pub(super) fn next_look(&self) -> Instant {
+    pub(crate) fn next_look(&self) -> Instant {
         self.next_look
     }
 
     /// Whether the log begins with another snapshot than when this was asked last.
-    pub(super) fn has_new_snapshot(&mut self, index: LogIndex) -> bool {
+    pub(crate) fn has_new_snapshot(&mut self, index: LogIndex) -> bool {
         std::mem::replace(&mut self.snapshot, index) != index
     }
 
@@ -190,7 +190,7 @@ impl Pages {
 /// Returns whether `member` has yet to take its place in `configuration`. A read-only member never gets a vote, so it does
 /// not wait for one. A replacement is joining until the node that it replaces is removed, which counts towards the
 /// majority until then.
-pub(super) fn is_joining(configuration: &Configuration, member: Member) -> bool {
+pub(crate) fn is_joining(configuration: &Configuration, member: Member) -> bool {
     let local = configuration.row(member.id).filter(|local| local.member() == Some(member));
     let mut others = configuration.rows().iter().filter(|other| other.id != member.id);
     local.is_none_or(|local| local.role == MemberRole::Joining)
@@ -213,7 +213,7 @@ fn is_of_member(origin: &str, members: &[MemberAddress]) -> bool {
 }
 
 /// Returns the response to a probe: 200, or 503 with the reason.
-pub(super) fn yes_or_no(why_not: Option<&str>) -> Answer {
+pub(crate) fn yes_or_no(why_not: Option<&str>) -> Answer {
     why_not.map_or_else(
         || Answer::line("200 OK", "ok"),
         |why_not| Answer::line("503 Service Unavailable", why_not),

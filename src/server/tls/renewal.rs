@@ -22,7 +22,7 @@ const REMINDER_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 type Found = Result<Option<Credential>, CredentialError>;
 
 /// Looks after the files of a node.
-pub(super) struct Renewal {
+pub(crate) struct Renewal {
     /// It is told what time it is, in seconds since 1970.
     reader: Worker<i64, Found>,
     next_read: Instant,
@@ -38,7 +38,7 @@ impl Renewal {
     ///
     /// # Errors
     /// There is no room for another thread.
-    pub(super) fn start(mut files: CredentialFiles, wake: &Wake, now: Instant) -> io::Result<Self> {
+    pub(crate) fn start(mut files: CredentialFiles, wake: &Wake, now: Instant) -> io::Result<Self> {
         let wake = Arc::clone(wake);
         let reader = Worker::start("credential", 1, move |unix_now| files.read(unix_now), move || wake())?;
         let (trouble, next_complaint) = (String::new(), now);
@@ -47,7 +47,7 @@ impl Renewal {
 
     /// Starts reading the files and warns about the expiry of `credential`, if either is due. Returns when to call this
     /// again. `unix_now` is in seconds since 1970.
-    pub(super) fn on_time(&mut self, now: Instant, unix_now: i64, credential: &Credential) -> Instant {
+    pub(crate) fn on_time(&mut self, now: Instant, unix_now: i64, credential: &Credential) -> Instant {
         if now >= self.next_read {
             if now >= self.next_reminder {
                 for warning in expiry_warnings(credential, unix_now) {
@@ -63,7 +63,7 @@ impl Renewal {
     }
 
     /// What has changed in the files. As long as they make no sense, the node goes on with what it has.
-    pub(super) fn take_changed(&mut self, now: Instant) -> Option<Credential> {
+    pub(crate) fn take_changed(&mut self, now: Instant) -> Option<Credential> {
         match self.reader.next_done()? {
             Ok(found) => {
                 self.failures = 0;
@@ -104,7 +104,7 @@ impl Renewal {
     }
 
     /// What the files make impossible, in words; nothing if they are fine.
-    pub(super) fn trouble(&self) -> &str {
+    pub(crate) fn trouble(&self) -> &str {
         &self.trouble
     }
 }

@@ -10,7 +10,7 @@ use crate::types::account::Account;
 ///
 /// Invariant: `by_size` has every connection that takes some, and `sum` is over them.
 #[derive(Debug)]
-pub(super) struct Shares<Id = ConnectionId> {
+pub(crate) struct Shares<Id = ConnectionId> {
     by_size: BTreeSet<(usize, Id)>,
     sum: usize,
 }
@@ -23,7 +23,7 @@ impl<Id> Default for Shares<Id> {
 
 impl<Id: Copy + Ord> Shares<Id> {
     /// A connection takes `now`. It keeps its `share`, as it was until now.
-    pub(super) fn update(&mut self, id: Id, share: &mut usize, now: usize) {
+    pub(crate) fn update(&mut self, id: Id, share: &mut usize, now: usize) {
         if *share == now {
             return;
         }
@@ -38,12 +38,12 @@ impl<Id: Copy + Ord> Shares<Id> {
     }
 
     /// What all of them take.
-    pub(super) fn sum(&self) -> usize {
+    pub(crate) fn sum(&self) -> usize {
         self.sum
     }
 
     /// Who takes most, and how much that is.
-    pub(super) fn largest(&self) -> Option<(usize, Id)> {
+    pub(crate) fn largest(&self) -> Option<(usize, Id)> {
         self.by_size.last().copied()
     }
 }
@@ -52,7 +52,7 @@ impl<Id: Copy + Ord> Shares<Id> {
 ///
 /// Invariant: `by_account` and `accounts` have exactly the accounts whose connections hold something.
 #[derive(Debug, Default)]
-pub(super) struct Pool {
+pub(crate) struct Pool {
     connections: Shares,
     by_account: BTreeMap<Account, Shares>,
     accounts: Shares<Account>,
@@ -60,7 +60,7 @@ pub(super) struct Pool {
 
 impl Pool {
     /// Changes the `share` of a connection of `account` to `now`.
-    pub(super) fn update(&mut self, account: Account, id: ConnectionId, share: &mut usize, now: usize) {
+    pub(crate) fn update(&mut self, account: Account, id: ConnectionId, share: &mut usize, now: usize) {
         if *share == now {
             return;
         }
@@ -75,22 +75,22 @@ impl Pool {
     }
 
     /// Returns what all connections hold together.
-    pub(super) fn sum(&self) -> usize {
+    pub(crate) fn sum(&self) -> usize {
         self.connections.sum()
     }
 
     /// Returns what the connections of `account` hold together.
-    pub(super) fn held_by(&self, account: Account) -> usize {
+    pub(crate) fn held_by(&self, account: Account) -> usize {
         self.by_account.get(&account).map_or(0, Shares::sum)
     }
 
     /// Returns the largest share of any connection.
-    pub(super) fn largest_share(&self) -> usize {
+    pub(crate) fn largest_share(&self) -> usize {
         self.connections.largest().map_or(0, |(share, _)| share)
     }
 
     /// Returns the account that holds most, and its connection that holds most.
-    pub(super) fn largest_holder(&self) -> Option<(Account, ConnectionId)> {
+    pub(crate) fn largest_holder(&self) -> Option<(Account, ConnectionId)> {
         let (_, account) = self.accounts.largest()?;
         Some((account, self.by_account.get(&account)?.largest()?.1))
     }

@@ -16,7 +16,7 @@ const KEPT: usize = 512;
 
 /// Which way a message went.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
+pub(crate) enum Way {
     /// This node sent it.
     Out,
     /// It came in.
@@ -25,7 +25,7 @@ pub(super) enum Way {
 
 /// What happened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum What {
+pub(crate) enum What {
     LinkLost,
     /// A redial was refused, or reached a later process: the one behind the lost link is dead.
     KnownDead,
@@ -89,7 +89,7 @@ struct Step {
 
 /// The ring of them. Each has a number, counted from 0 in each boot.
 #[derive(Debug, Default)]
-pub(super) struct Steps {
+pub(crate) struct Steps {
     kept: VecDeque<Step>,
     /// The number of the next one.
     next: u64,
@@ -100,12 +100,12 @@ pub(super) struct Steps {
 
 impl Steps {
     /// None yet, in this boot, whose time began so long after 1970.
-    pub(super) fn new(boot: BootNumber, origin: Duration) -> Self {
+    pub(crate) fn new(boot: BootNumber, origin: Duration) -> Self {
         Self { boot, origin, ..Self::default() }
     }
 
     /// Something happened.
-    pub(super) fn note(&mut self, at: Instant, what: What, member: Option<NodeId>, term: Term) {
+    pub(crate) fn note(&mut self, at: Instant, what: What, member: Option<NodeId>, term: Term) {
         if self.kept.len() == KEPT {
             self.kept.pop_front();
         }
@@ -114,14 +114,14 @@ impl Steps {
     }
 
     /// A message passed between this node and another one. Most are no steps.
-    pub(super) fn on_message(&mut self, at: Instant, way: Way, member: NodeId, message: &Message) {
+    pub(crate) fn on_message(&mut self, at: Instant, way: Way, member: NodeId, message: &Message) {
         if let Some((what, term)) = What::of(message, way) {
             self.note(at, what, Some(member), term);
         }
     }
 
     /// Notes that the part of node `own` in the cluster has changed.
-    pub(super) fn on_role_event(&mut self, now: Instant, own: NodeId, event: Event) {
+    pub(crate) fn on_role_event(&mut self, now: Instant, own: NodeId, event: Event) {
         let (at, what, member, term) = match event {
             Event::ElectionStarted { term, cause } => (now, What::ElectionStarted(cause), own, term),
             Event::Won { term } => (now, What::Elected, own, term),
@@ -134,19 +134,19 @@ impl Steps {
     }
 
     /// Microseconds between 1970 and a moment.
-    pub(super) fn micros_at(&self, at: Instant) -> u64 {
+    pub(crate) fn micros_at(&self, at: Instant) -> u64 {
         let since = self.origin + at.since(Instant::ZERO);
         u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
     }
 
     /// From which number on somebody is to be told who has seen the step of this id, or none.
-    pub(super) fn after(&self, seen: Option<(BootNumber, u64)>) -> u64 {
+    pub(crate) fn after(&self, seen: Option<(BootNumber, u64)>) -> u64 {
         let seen = seen.filter(|(boot, number)| *boot == self.boot && *number < self.next);
         seen.map_or(0, |(_, number)| number + 1)
     }
 
     /// The events from a number on, and the number of the first of them: a higher one, if some were lost.
-    pub(super) fn events_from(&self, number: u64) -> (u64, impl Iterator<Item = &str>) {
+    pub(crate) fn events_from(&self, number: u64) -> (u64, impl Iterator<Item = &str>) {
         let oldest = self.next - self.kept.len() as u64;
         let first = number.max(oldest);
         let skipped = usize::try_from(first - oldest).unwrap_or(usize::MAX);
@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn view_has_words_for_each_step_of_an_election() {
-        let view = include_str!("http/view.html");
+        let view = include_str!("../http/view.html");
         for what in [
             What::LinkLost,
             What::KnownDead,

@@ -16,11 +16,11 @@ use log::warn;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
-use super::connections::HANDSHAKE_TIMEOUT;
-use super::encryption::Encryption;
-use super::http::{self, Answer, Entrance, MAX_HEAD_BYTES, Manner, Page, Then};
-use super::pages::yes_or_no;
 use crate::net::{Door, Port, Readiness, Socket, Stream, TcpSocket};
+use crate::server::conn::connections::HANDSHAKE_TIMEOUT;
+use crate::server::http::pages::yes_or_no;
+use crate::server::http::protocol::{self as http, Answer, Entrance, MAX_HEAD_BYTES, Manner, Page, Then};
+use crate::server::tls::encryption::Encryption;
 use crate::time::{Clock, Instant};
 use crate::tls;
 use crate::wire::frame::{self, FrameKind};
@@ -30,7 +30,7 @@ use crate::worker::Worker;
 /// Serves the ports until it is dropped. After the drop the worker accepts no connection and holds no listener, but it
 /// still responds on the connections that it has accepted.
 #[derive(Debug)]
-pub(super) struct LoadingResponder {
+pub(crate) struct LoadingResponder {
     /// Shutting this down stops the worker, which confirms by closing the other end.
     stop: UnixStream,
 }
@@ -40,7 +40,7 @@ impl LoadingResponder {
     ///
     /// # Errors
     /// The process cannot open another file or start another thread.
-    pub(super) fn start(
+    pub(crate) fn start(
         listeners: Vec<(Door, Port)>,
         encryption: Encryption,
         max_connections: usize,

@@ -18,7 +18,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 
 /// Counted since the start of the process.
 #[derive(Debug, Default)]
-pub(super) struct Traffic {
+pub(crate) struct Traffic {
     requests: [u64; KINDS.len()],
     responses: [u64; RESULTS.len()],
     handshakes: [u64; HANDSHAKES.len()],
@@ -27,7 +27,7 @@ pub(super) struct Traffic {
 
 /// What became of a TLS handshake, in the order of `HANDSHAKES`.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum HandshakeEnd {
+pub(crate) enum HandshakeEnd {
     Ok,
     Failed,
     GivenUp,
@@ -44,7 +44,7 @@ struct RoundTrip {
 
 impl Traffic {
     /// A client asks.
-    pub(super) fn on_request(&mut self, body: &RequestBody) {
+    pub(crate) fn on_request(&mut self, body: &RequestBody) {
         let kind = match body {
             RequestBody::Write(_) => 0,
             RequestBody::Get { .. } => 1,
@@ -55,7 +55,7 @@ impl Traffic {
     }
 
     /// A client is answered.
-    pub(super) fn on_response(&mut self, body: &ResponseBody) {
+    pub(crate) fn on_response(&mut self, body: &ResponseBody) {
         use ResponseBody::{Refused as No, Value, Written};
         let result = match body {
             Value(None) | Written { outcome: Outcome::NotFound | Outcome::Mismatch { .. }, .. } => 1,
@@ -70,12 +70,12 @@ impl Traffic {
     }
 
     /// A TLS handshake that somebody else began has come to its end.
-    pub(super) fn on_handshake(&mut self, end: HandshakeEnd) {
+    pub(crate) fn on_handshake(&mut self, end: HandshakeEnd) {
         self.handshakes[end as usize] += 1;
     }
 
     /// This leader asks a follower whether it follows.
-    pub(super) fn on_heartbeat(&mut self, now: Instant, to: NodeId, heartbeat: &Heartbeat) {
+    pub(crate) fn on_heartbeat(&mut self, now: Instant, to: NodeId, heartbeat: &Heartbeat) {
         let trip = self.round_trips.entry(to).or_default();
         if heartbeat.round > 0 && trip.asked.is_none_or(|(_, then)| now.since(then) > PATIENCE) {
             trip.asked = Some((heartbeat.round, now));
@@ -83,7 +83,7 @@ impl Traffic {
     }
 
     /// A follower does.
-    pub(super) fn on_heartbeat_answered(&mut self, now: Instant, from: NodeId, answer: &HeartbeatResponse) {
+    pub(crate) fn on_heartbeat_answered(&mut self, now: Instant, from: NodeId, answer: &HeartbeatResponse) {
         let Some(trip) = self.round_trips.get_mut(&from) else { return };
         if let Some((_, then)) = trip.asked.take_if(|(round, _)| answer.round >= *round) {
             let took = now.since(then);
@@ -92,22 +92,22 @@ impl Traffic {
     }
 
     /// How many requests came, by kind.
-    pub(super) fn requests(&self) -> impl Iterator<Item = (&'static str, u64)> {
+    pub(crate) fn requests(&self) -> impl Iterator<Item = (&'static str, u64)> {
         KINDS.into_iter().zip(self.requests)
     }
 
     /// How many answers were given, by what they came to.
-    pub(super) fn responses(&self) -> impl Iterator<Item = (&'static str, u64)> {
+    pub(crate) fn responses(&self) -> impl Iterator<Item = (&'static str, u64)> {
         RESULTS.into_iter().zip(self.responses)
     }
 
     /// How many TLS handshakes others began, by what became of them.
-    pub(super) fn handshakes(&self) -> impl Iterator<Item = (&'static str, u64)> {
+    pub(crate) fn handshakes(&self) -> impl Iterator<Item = (&'static str, u64)> {
         HANDSHAKES.into_iter().zip(self.handshakes)
     }
 
     /// How soon a member answered this leader's heartbeats.
-    pub(super) fn round_trip(&self, member: NodeId) -> Option<Duration> {
+    pub(crate) fn round_trip(&self, member: NodeId) -> Option<Duration> {
         self.round_trips.get(&member)?.took
     }
 }

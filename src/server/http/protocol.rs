@@ -13,7 +13,7 @@ use crate::types::BootNumber;
 use crate::wire::Writer;
 
 /// The longest head of a request.
-pub(super) const MAX_HEAD_BYTES: usize = 8 << 10;
+pub(crate) const MAX_HEAD_BYTES: usize = 8 << 10;
 /// The most fields in it.
 const MAX_FIELDS: usize = 32;
 /// By this a browser asks again half a second after its stream has broken.
@@ -66,7 +66,7 @@ pub struct Manner {
 }
 
 /// That of an answer to what cannot be understood.
-pub(super) const LAST: Manner = Manner { is_head: false, then: Then::Refuse };
+pub(crate) const LAST: Manner = Manner { is_head: false, then: Then::Refuse };
 
 /// What becomes of a connection after an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,28 +111,28 @@ enum Body {
 
 impl Answer {
     /// Something that is there.
-    pub(super) fn ok(content_type: &'static str, body: impl Into<Bytes>) -> Self {
+    pub(crate) fn ok(content_type: &'static str, body: impl Into<Bytes>) -> Self {
         Self { status: "200 OK", content_type, body: Body::Whole(body.into()), reader: None }
     }
 
     /// The beginning of a stream of events, with all steps from this one on.
-    pub(super) fn events(from: u64, reader: Option<String>) -> Self {
+    pub(crate) fn events(from: u64, reader: Option<String>) -> Self {
         Self { status: "200 OK", content_type: "text/event-stream", body: Body::Events(from), reader }
     }
 
     /// One line of text.
-    pub(super) fn line(status: &'static str, line: &str) -> Self {
+    pub(crate) fn line(status: &'static str, line: &str) -> Self {
         let body = Body::Whole(format!("{line}\n").into());
         Self { status, content_type: "text/plain; charset=utf-8", body, reader: None }
     }
 
     /// Returns the response to a plain-text request on a port that requires TLS.
-    pub(super) fn tls_only() -> Self {
+    pub(crate) fn tls_only() -> Self {
         Self::line("400 Bad Request", "this node speaks TLS only: ask https://")
     }
 
     /// The step from which on events follow, if they do.
-    pub(super) fn first_step(&self) -> Option<u64> {
+    pub(crate) fn first_step(&self) -> Option<u64> {
         match self.body {
             Body::Events(from) => Some(from),
             Body::Whole(_) => None,
@@ -140,7 +140,7 @@ impl Answer {
     }
 
     /// Appends the answer as it leaves.
-    pub(super) fn encode(&self, manner: Manner, out: &mut Writer) {
+    pub(crate) fn encode(&self, manner: Manner, out: &mut Writer) {
         let Self { status, content_type, body, reader } = self;
         let is_stream = matches!(body, Body::Events(_));
         let (body, framing) = match body {
@@ -169,7 +169,7 @@ impl Answer {
 }
 
 /// Whether a connection that begins with this byte speaks HTTP. Frames begin with a `K`, as no method does.
-pub(super) fn is_first_byte(byte: u8) -> bool {
+pub(crate) fn is_first_byte(byte: u8) -> bool {
     byte.is_ascii_uppercase() && byte != b'K'
 }
 
@@ -242,7 +242,7 @@ fn request(head: &httparse::Request<'_, '_>, entrance: Entrance<'_>) -> Request 
 
 /// A page of a stranger can point a name of its own at this machine, and would be allowed to read what it finds there:
 /// its browser takes that for the stranger's. But it says the name.
-pub(super) fn is_this_machine(host: &[u8]) -> bool {
+pub(crate) fn is_this_machine(host: &[u8]) -> bool {
     let Ok(host) = str::from_utf8(host) else { return false };
     let name = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((address, _)) => address,

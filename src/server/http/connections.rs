@@ -2,10 +2,10 @@
 //!
 //! A viewer is one that was answered with a stream of events, which never ends.
 
-use super::connections::{Connections, Inbound, Party};
-use super::http::{self, Answer, Entrance, MAX_HEAD_BYTES, Manner, Then};
-use super::hub::{CloseCause, Connection, Rank};
+use super::protocol::{self as http, Answer, Entrance, MAX_HEAD_BYTES, Manner, Then};
 use crate::net::{ConnectionId, Door, Socket};
+use crate::server::conn::connections::{Connections, Inbound, Party};
+use crate::server::conn::hub::{CloseCause, Connection, Rank};
 use crate::time::{Duration, Instant};
 
 /// How long a request may take to arrive.
@@ -13,7 +13,7 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a connection may ask nothing: longer than collectors pause, so that they keep theirs.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// What may wait for one viewer. Beyond it, it is told nothing until it has read some.
-pub(super) const VIEWER_OUTPUT_BYTES: usize = 64 << 10;
+pub(crate) const VIEWER_OUTPUT_BYTES: usize = 64 << 10;
 /// Steps were lost that a viewer has not seen.
 const GAP: &str = "event: gap\ndata: {}\n\n";
 /// What a viewer says is thrown away; so much of it at once.
@@ -21,7 +21,7 @@ const THROWN_AWAY_BYTES: usize = 1 << 10;
 
 /// What is known of one of them.
 #[derive(Debug)]
-pub(super) struct HttpConnection {
+pub(crate) struct HttpConnection {
     door: Door,
     /// How the answer must look that it waits for.
     owed: Option<Manner>,
@@ -35,7 +35,7 @@ pub(super) struct HttpConnection {
 
 impl HttpConnection {
     /// When the connection has kept this node waiting for too long; `now` if its TLS handshake is not over.
-    pub(super) fn due<S: Socket>(&self, connection: &Connection<S, Party>, now: Instant) -> Option<Instant> {
+    pub(crate) fn due<S: Socket>(&self, connection: &Connection<S, Party>, now: Instant) -> Option<Instant> {
         // At the address of `--http`, a connection counts as HTTP before its handshake.
         if connection.stream.tls().is_some_and(|tls| !tls.may_seal()) {
             return Some(now);
@@ -47,7 +47,7 @@ impl HttpConnection {
 }
 
 /// A connection begins as HTTP does, or came in where nothing else is spoken.
-pub(super) fn begin<S: Socket>(connections: &mut Connections<S>, id: ConnectionId, door: Door) {
+pub(crate) fn begin<S: Socket>(connections: &mut Connections<S>, id: ConnectionId, door: Door) {
     let answered_at = connections.hub.now;
     let http = HttpConnection { door, owed: None, then: Then::GoOn, answered_at, next_step: None };
     if let Some(connection) = connections.hub.get_mut(id) {
@@ -68,7 +68,7 @@ fn count<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) {
 ///
 /// # Errors
 /// The connection must end.
-pub(super) fn read<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) -> Result<(), CloseCause> {
+pub(crate) fn read<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) -> Result<(), CloseCause> {
     let Some(Connection { stream, party: Party::Http(http), .. }) = connections.hub.get(id) else {
         return Ok(());
     };
@@ -135,7 +135,7 @@ fn read_request<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) -
 }
 
 /// Answers the request that a connection waits for.
-pub(super) fn answer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId, answer: &Answer) {
+pub(crate) fn answer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId, answer: &Answer) {
     let now = connections.hub.now;
     let Some(Connection { stream, party: Party::Http(http), .. }) = connections.hub.get_mut(id) else {
         return;
@@ -156,7 +156,7 @@ pub(super) fn answer<S: Socket>(connections: &mut Connections<S>, id: Connection
 
 /// Tells all viewers of new steps, and of this node's state if it is given. One that has too much waiting is not
 /// told of the state, since the next one says it all; steps wait for it as long as they are kept.
-pub(super) fn tell_viewers<S: Socket>(connections: &mut Connections<S>, state: Option<&str>) {
+pub(crate) fn tell_viewers<S: Socket>(connections: &mut Connections<S>, state: Option<&str>) {
     for id in connections.limits.viewers().to_vec() {
         let Some(Connection { stream, party: Party::Http(http), .. }) = connections.hub.get_mut(id) else {
             continue;

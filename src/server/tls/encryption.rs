@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::connections::{Hub, Party};
-use super::dialler::Failure;
-use super::hub::CloseCause;
 use crate::net::{ConnectionId, Socket};
+use crate::server::conn::connections::{Hub, Party};
+use crate::server::conn::hub::CloseCause;
+use crate::server::peers::Failure;
 use crate::tls::{Certificate, Credential, Tls};
 use crate::types::NodeId;
 use crate::types::identity::{Identity, Who};
@@ -13,7 +13,7 @@ use crate::wire::client::SecurityStatus;
 use crate::wire::hello::{Refusal, RefusalReason};
 
 /// Who is put out in one turn, at most: each takes a write of its own, and there may be tens of thousands.
-pub(super) const PUT_OUT_PER_TURN: usize = 64;
+pub(crate) const PUT_OUT_PER_TURN: usize = 64;
 
 /// What connections may speak.
 #[derive(Clone, Debug, Default)]
@@ -21,14 +21,14 @@ pub struct Encryption {
     /// What this node shows of itself. Without it there is no TLS.
     credential: Option<Credential>,
     /// Whether plain text is taken where there is TLS, too. Whoever speaks it may do everything.
-    pub(super) takes_plain: bool,
+    pub(crate) takes_plain: bool,
     /// The entries of `--peers` whose next dial is in plain text, while that is taken: a node that knows no TLS yet ends
     /// the connection. For each, whether such a dial was made.
     plain_next: BTreeMap<usize, bool>,
     /// Whether others than this machine may come in with plain text.
-    pub(super) is_exposed: bool,
+    pub(crate) is_exposed: bool,
     /// Why the files of the credential are not read anew, for `status`.
-    pub(super) trouble: String,
+    pub(crate) trouble: String,
     /// Who is still to be put out: those whose certificate was revoked, or whose authority is believed no more.
     unwanted: Vec<(ConnectionId, Unwanted)>,
     /// The nodes whose certificates have client permissions. `None` while this node has no configuration, and so no data.
@@ -50,12 +50,12 @@ impl Encryption {
     }
 
     /// Returns the credential in use, or `None` without TLS.
-    pub(super) fn credential(&self) -> Option<&Credential> {
+    pub(crate) fn credential(&self) -> Option<&Credential> {
         self.credential.as_ref()
     }
 
     /// What `status` tells of it.
-    pub(super) fn status(&self) -> SecurityStatus {
+    pub(crate) fn status(&self) -> SecurityStatus {
         let expiry = self.credential.as_ref().map(Credential::expiry);
         SecurityStatus {
             insecure: self.is_exposed,
@@ -66,17 +66,17 @@ impl Encryption {
     }
 
     /// Whether the node's own port takes TLS only.
-    pub(super) fn refuses_plain(&self) -> bool {
+    pub(crate) fn refuses_plain(&self) -> bool {
         self.credential.is_some() && !self.takes_plain
     }
 
     /// The TLS state for a connection that came in, if this node speaks TLS.
-    pub(super) fn accept(&self) -> Option<Tls> {
+    pub(crate) fn accept(&self) -> Option<Tls> {
         self.credential.as_ref().map(Credential::accept)
     }
 
     /// What a dial to an entry begins with, if it speaks TLS.
-    pub(super) fn dial(&mut self, entry: usize) -> Option<Tls> {
+    pub(crate) fn dial(&mut self, entry: usize) -> Option<Tls> {
         if let Some(is_tried) = self.plain_next.get_mut(&entry) {
             *is_tried = true;
             return None;
@@ -85,7 +85,7 @@ impl Encryption {
     }
 
     /// A dial to an entry has failed. TLS and plain text are tried by turns, also if a dial and an inquiry fail together.
-    pub(super) fn on_dial_failed(&mut self, entry: usize, failure: Failure) {
+    pub(crate) fn on_dial_failed(&mut self, entry: usize, failure: Failure) {
         // Where nobody listens, the next process may know TLS.
         if self.plain_next.get(&entry) == Some(&true) || failure == Failure::Refused {
             self.plain_next.remove(&entry);
@@ -98,7 +98,7 @@ impl Encryption {
     ///
     /// # Errors
     /// Why it may not come in.
-    pub(super) fn identify(&self, tls: Option<&Tls>) -> Result<Option<Identity>, Refusal> {
+    pub(crate) fn identify(&self, tls: Option<&Tls>) -> Result<Option<Identity>, Refusal> {
         let refused = |why: String| Err(Refusal::new(RefusalReason::Certificate, why));
         let (Some(credential), Some(tls)) = (&self.credential, tls) else { return Ok(None) };
         let Some(shown) = tls.peer() else {
@@ -128,7 +128,7 @@ impl Encryption {
     }
 
     /// Rejects a client that uses the certificate of a node that is not a member.
-    pub(super) fn check_client(&self, identity: Option<&Identity>) -> Result<(), Refusal> {
+    pub(crate) fn check_client(&self, identity: Option<&Identity>) -> Result<(), Refusal> {
         match (identity.map(Identity::who), &self.members) {
             (Some(Who::Node(node)), Some(members)) if !members.contains(node) => Err(Refusal::new(
                 RefusalReason::Certificate,
@@ -141,7 +141,7 @@ impl Encryption {
     }
 
     /// Sets the current members, and marks the client and HTTP connections of removed nodes for closing.
-    pub(super) fn set_members<S: Socket>(&mut self, hub: &Hub<S>, members: Option<BTreeSet<NodeId>>) {
+    pub(crate) fn set_members<S: Socket>(&mut self, hub: &Hub<S>, members: Option<BTreeSet<NodeId>>) {
         if self.members == members {
             return;
         }
@@ -157,7 +157,7 @@ impl Encryption {
     }
 
     /// Whether a connection may be a node's; if it says which, that one's.
-    pub(super) fn identify_node(&self, tls: Option<&Tls>, says: Option<NodeId>) -> Result<(), Refusal> {
+    pub(crate) fn identify_node(&self, tls: Option<&Tls>, says: Option<NodeId>) -> Result<(), Refusal> {
         let refused = |why: String| Err(Refusal::new(RefusalReason::Certificate, why));
         match self.identify(tls)?.as_ref().map(Identity::who) {
             None => Ok(()),
@@ -175,7 +175,7 @@ impl Encryption {
     /// This node's certificate was renewed, or others were revoked: who has shown one of those is put out. If an authority is
     /// believed no more, all must come anew, since nobody has noted who was let in by which. Everybody is looked at, and that
     /// takes its time; but no stranger can cause it.
-    pub(super) fn renew<S: Socket>(&mut self, hub: &Hub<S>, credential: Credential) {
+    pub(crate) fn renew<S: Socket>(&mut self, hub: &Hub<S>, credential: Credential) {
         let before = self.credential.as_ref();
         let is_doubted = before.is_some_and(|before| !credential.believes_all_of(before));
         let judge = |tls: &Tls| match tls.peer() {
@@ -193,12 +193,12 @@ impl Encryption {
     }
 
     /// Whether some are still to be put out.
-    pub(super) fn has_unwanted(&self) -> bool {
+    pub(crate) fn has_unwanted(&self) -> bool {
         !self.unwanted.is_empty()
     }
 
     /// Makes those connections fail that are unwanted since [`Encryption::renew`], as many as one turn may end.
-    pub(super) fn put_out<S: Socket>(&mut self, hub: &mut Hub<S>) {
+    pub(crate) fn put_out<S: Socket>(&mut self, hub: &mut Hub<S>) {
         let kept = self.unwanted.len().saturating_sub(PUT_OUT_PER_TURN);
         for (id, why) in self.unwanted.split_off(kept) {
             let Some(connection) = hub.get(id) else { continue };

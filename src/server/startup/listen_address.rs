@@ -3,24 +3,24 @@
 use std::io;
 use std::net::SocketAddr;
 
-use super::StartError;
 use super::config::Config;
-use super::connection_limits::Limits;
+use super::error::StartError;
 use super::loading::LoadingResponder;
-use super::message_bus::Encryption;
 use crate::net::{self, Door, Port, resolve};
+use crate::server::conn::connection_limits::Limits;
+use crate::server::message_bus::Encryption;
 use crate::tls::CredentialFiles;
 
 /// Ports that this process has taken: the node's own, and perhaps one for HTTP alone. With what it shows of itself there.
 #[derive(Debug)]
 pub struct Ports {
-    pub(super) main: Port,
-    pub(super) side: Option<Port>,
-    pub(super) encryption: Encryption,
+    pub(crate) main: Port,
+    pub(crate) side: Option<Port>,
+    pub(crate) encryption: Encryption,
     /// To be read again.
-    pub(super) files: Option<CredentialFiles>,
+    pub(crate) files: Option<CredentialFiles>,
     /// Serves both ports until the event loop takes over.
-    pub(super) responder: LoadingResponder,
+    pub(crate) responder: LoadingResponder,
 }
 
 /// Listens on the node's ports. Until the server opens, they respond to probes and reject clients and other nodes.

@@ -19,7 +19,7 @@ const FULLEST_BOUNDS: usize = 5;
 const VISIBLE_HEARTBEAT: Duration = Duration::from_millis(100);
 
 /// All that the view shows of a node, but for steps.
-pub(super) fn state<D: Disk, S: Socket>(node: &View<'_, D, S>) -> Value {
+pub(crate) fn state<D: Disk, S: Socket>(node: &View<'_, D, S>) -> Value {
     let status = node.status();
     let (raft, log) = (node.replica.raft(), node.replica.raft().log());
     let first = status.last_index.0.saturating_sub(LAST_ENTRIES) + 1;

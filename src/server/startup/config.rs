@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use clap::Args;
 use thiserror::Error;
 
+use crate::server::peers::PeerEntry;
 use crate::time::Duration;
 use crate::types::NodeId;
 use crate::wire::{MAX_MEMBERS, address};
@@ -139,15 +140,6 @@ pub struct Timing {
     pub election_min: Duration,
     /// The longest one.
     pub election_max: Duration,
-}
-
-/// One entry of `--peers`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerEntry {
-    /// The id that must answer there, if the entry names one.
-    pub node: Option<NodeId>,
-    /// Where.
-    pub address: String,
 }
 
 /// Flags that make no sense. Whoever typed them can act on it.

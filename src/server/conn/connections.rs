@@ -9,17 +9,17 @@ use std::io::ErrorKind;
 use bytes::Bytes;
 use log::debug;
 
-use super::clients::Client;
 use super::connection_limits::{ConnectionLimits, Limits};
-use super::encryption::Encryption;
-use super::http::{self, Page};
-use super::http_connections::HttpConnection;
 use super::hub::{self, CloseCause, Connection, Rank};
 use super::rate_limited_log::RateLimitedLog;
-use super::steps::Steps;
-use super::traffic::{HandshakeEnd, Traffic};
 use crate::net::{self, ConnectionId, Door, Socket};
 use crate::replica::ClientConnection;
+use crate::server::clients::Client;
+use crate::server::http::connections::HttpConnection;
+use crate::server::http::protocol::{self as http, Page};
+use crate::server::metrics::steps::Steps;
+use crate::server::metrics::traffic::{HandshakeEnd, Traffic};
+use crate::server::tls::encryption::Encryption;
 use crate::time::{Duration, Instant};
 use crate::tls::{self, Tls, TlsError};
 use crate::types::account::Account;
@@ -34,7 +34,7 @@ use crate::wire::peer::{Knock, Message};
 use crate::wire::{DecodeError, Reader, Writer};
 
 /// How long a connection may take to introduce itself.
-pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a refusal may take to be read.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -70,7 +70,7 @@ pub enum Inbound {
 
 /// Who is behind a connection.
 #[derive(Debug)]
-pub(super) enum Party {
+pub(crate) enum Party {
     /// It came in and has not said what it is.
     Unknown,
     /// We dialled this entry, and it has not answered.
@@ -91,23 +91,23 @@ pub(super) enum Party {
 }
 
 /// The streams of a node, each with who is behind it.
-pub(super) type Hub<S> = hub::Hub<S, Party>;
+pub(crate) type Hub<S> = hub::Hub<S, Party>;
 
 /// What all connections have in common, whoever is behind them.
-pub(super) struct Connections<S: Socket> {
-    pub(super) hub: Hub<S>,
-    pub(super) limits: ConnectionLimits,
-    pub(super) encryption: Encryption,
+pub(crate) struct Connections<S: Socket> {
+    pub(crate) hub: Hub<S>,
+    pub(crate) limits: ConnectionLimits,
+    pub(crate) encryption: Encryption,
     /// What the replica must learn, in the order in which it happened.
-    pub(super) inbox: VecDeque<Inbound>,
-    pub(super) log: RateLimitedLog,
-    pub(super) traffic: Traffic,
-    pub(super) steps: Steps,
+    pub(crate) inbox: VecDeque<Inbound>,
+    pub(crate) log: RateLimitedLog,
+    pub(crate) traffic: Traffic,
+    pub(crate) steps: Steps,
 }
 
 impl<S: Socket> Connections<S> {
     /// None yet. They come in from `driver`, or are dialled by it.
-    pub(super) fn new(driver: S::Driver, limits: Limits, encryption: Encryption, now: Instant) -> Self {
+    pub(crate) fn new(driver: S::Driver, limits: Limits, encryption: Encryption, now: Instant) -> Self {
         Self {
             hub: Hub::new(driver, now),
             limits: ConnectionLimits::new(limits),
@@ -120,30 +120,30 @@ impl<S: Socket> Connections<S> {
     }
 
     /// Who is behind a connection, unless it has ended.
-    pub(super) fn party(&self, id: ConnectionId) -> Option<&Party> {
+    pub(crate) fn party(&self, id: ConnectionId) -> Option<&Party> {
         self.hub.get(id).map(|connection| &connection.party)
     }
 
     /// The TLS state of a connection that has one.
-    pub(super) fn tls(&self, id: ConnectionId) -> Option<&Tls> {
+    pub(crate) fn tls(&self, id: ConnectionId) -> Option<&Tls> {
         self.hub.get(id)?.stream.tls()
     }
 
     /// Returns the identity of a client or HTTP connection, or `None` in plain text.
-    pub(super) fn identify(&self, id: ConnectionId) -> Result<Option<Identity>, Refusal> {
+    pub(crate) fn identify(&self, id: ConnectionId) -> Result<Option<Identity>, Refusal> {
         let identity = self.encryption.identify(self.tls(id))?;
         self.encryption.check_client(identity.as_ref())?;
         Ok(identity)
     }
 
     /// Returns whether the limit on viewers, and its identity's share of it, allow this connection to become one.
-    pub(super) fn may_watch(&self, id: ConnectionId) -> bool {
+    pub(crate) fn may_watch(&self, id: ConnectionId) -> bool {
         let account = |id| Account::of(self.identify(id).ok().flatten().as_ref());
         account(id).may_join(self.limits.viewers().iter().copied().map(account), self.limits.limits.viewers)
     }
 
     /// Accepts a connection, if one waits and can be accepted. Where it came in.
-    pub(super) fn accept(&mut self) -> Option<(ConnectionId, Door)> {
+    pub(crate) fn accept(&mut self) -> Option<(ConnectionId, Door)> {
         let now = self.hub.now;
         let accepted = self.hub.accept(Party::Unknown).unwrap_or_else(|error| {
             let cure = if net::is_exhausted(&error) { " (raise the limit on open files)" } else { "" };
@@ -166,7 +166,7 @@ impl<S: Socket> Connections<S> {
     }
 
     /// The first bytes of a connection that came in say whether it speaks TLS. Gives whether it may go on.
-    pub(super) fn on_first_bytes(&mut self, id: ConnectionId) -> Result<bool, CloseCause> {
+    pub(crate) fn on_first_bytes(&mut self, id: ConnectionId) -> Result<bool, CloseCause> {
         let Some(Connection { stream, party, .. }) = self.hub.get_mut(id) else { return Ok(false) };
         let Some(&first) = stream.input.first().filter(|_| stream.tls().is_none()) else { return Ok(true) };
         let why = if first == tls::FIRST_BYTE {
@@ -191,7 +191,7 @@ impl<S: Socket> Connections<S> {
     }
 
     /// It is known who is behind a connection: from now on its larger frames are taken.
-    pub(super) fn recognise(&mut self, id: ConnectionId, party: Party, rank: Rank) {
+    pub(crate) fn recognise(&mut self, id: ConnectionId, party: Party, rank: Rank) {
         let Some(connection) = self.hub.get_mut(id) else { return };
         (connection.party, connection.rank) = (party, rank);
         self.limits.forget(id);
@@ -199,7 +199,7 @@ impl<S: Socket> Connections<S> {
     }
 
     /// Queues a frame on a connection, if it still exists and is not about to end.
-    pub(super) fn queue(&mut self, id: ConnectionId, kind: FrameKind, write: impl FnOnce(&mut Writer)) {
+    pub(crate) fn queue(&mut self, id: ConnectionId, kind: FrameKind, write: impl FnOnce(&mut Writer)) {
         let Some(Connection { stream, party, .. }) = self.hub.get_mut(id) else { return };
         if matches!(party, Party::Closing) {
             return;
@@ -214,7 +214,7 @@ impl<S: Socket> Connections<S> {
 
     /// Ends a connection. An other end that can be told why is told first. Gives who was there, and the cause: the
     /// caller passes both on to whoever looked after that party.
-    pub(super) fn end(&mut self, id: ConnectionId, cause: CloseCause) -> Option<(Party, CloseCause)> {
+    pub(crate) fn end(&mut self, id: ConnectionId, cause: CloseCause) -> Option<(Party, CloseCause)> {
         let cause = match cause {
             CloseCause::Frame(error @ FrameError::TooLarge { .. }) => {
                 Refusal::new(RefusalReason::FrameTooLarge, error.to_string()).into()
@@ -242,7 +242,7 @@ impl<S: Socket> Connections<S> {
     /// Delivers what is queued, ignores what arrives, and lets the other end close. It is written at once, as
     /// far as the socket takes it: the connection may be read to its end, and closed, before this turn's flush.
     /// Gives who was there.
-    pub(super) fn dismiss(&mut self, id: ConnectionId) -> Option<Party> {
+    pub(crate) fn dismiss(&mut self, id: ConnectionId) -> Option<Party> {
         let connection = self.hub.get_mut(id)?;
         let party = std::mem::replace(&mut connection.party, Party::Closing);
         connection.rank = Rank::Later;
@@ -254,7 +254,7 @@ impl<S: Socket> Connections<S> {
     }
 
     /// Ends a connection at once. Gives who was there.
-    pub(super) fn close(&mut self, id: ConnectionId, cause: &CloseCause) -> Option<Party> {
+    pub(crate) fn close(&mut self, id: ConnectionId, cause: &CloseCause) -> Option<Party> {
         let party = self.hub.close(id)?;
         debug!("connection {id:?} ended: {cause}");
         self.limits.forget(id);
@@ -273,7 +273,7 @@ impl<S: Socket> Connections<S> {
     }
 
     /// A refusal between nodes is worth a warning, but for what passes by itself.
-    pub(super) fn log_refusal(&mut self, reason: Option<RefusalReason>, line: String) {
+    pub(crate) fn log_refusal(&mut self, reason: Option<RefusalReason>, line: String) {
         match reason {
             Some(RefusalReason::Early) => self.log.warn_if_it_lasts(self.hub.now, line),
             _ => self.log.warn(self.hub.now, line),
@@ -307,12 +307,12 @@ impl<S: Socket> Connections<S> {
 }
 
 /// The refusal of what cannot be understood.
-pub(super) fn malformed(message: String) -> Refusal {
+pub(crate) fn malformed(message: String) -> Refusal {
     Refusal::new(RefusalReason::Malformed, message)
 }
 
 /// Decodes a whole payload; `what` names it in the refusal.
-pub(super) fn decode_all<T>(
+pub(crate) fn decode_all<T>(
     what: &str,
     payload: Bytes,
     decode: impl FnOnce(&mut Reader) -> Result<T, DecodeError>,

@@ -30,7 +30,7 @@ const SCRATCH_BYTES: usize = 256 << 10;
 
 /// Why a connection ended.
 #[derive(Debug, Error)]
-pub(super) enum CloseCause {
+pub(crate) enum CloseCause {
     /// The system says so: closed by the other end, reset, refused, timed out.
     #[error("{0}")]
     Io(#[from] io::Error),
@@ -56,14 +56,14 @@ impl From<Refusal> for CloseCause {
 
 impl CloseCause {
     /// Why TLS has failed, if that is the cause.
-    pub(super) fn tls_error(&self) -> Option<&TlsError> {
+    pub(crate) fn tls_error(&self) -> Option<&TlsError> {
         if let Self::Io(error) = self { net::tls_error(error) } else { None }
     }
 }
 
 /// How soon a connection is served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Rank {
+pub(crate) enum Rank {
     /// Before all clients.
     First,
     /// After the nodes.
@@ -74,7 +74,7 @@ pub(super) enum Rank {
 
 /// What a timer is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Timer {
+pub(crate) enum Timer {
     /// A connection is to be looked at: its time may be over.
     Connection(ConnectionId),
     /// The pause of accepting is over.
@@ -89,48 +89,48 @@ pub(super) enum Timer {
 
 /// A stream, and who is behind it.
 #[derive(Debug)]
-pub(super) struct Connection<S, P> {
+pub(crate) struct Connection<S, P> {
     id: ConnectionId,
-    pub(super) stream: Stream<S>,
-    pub(super) party: P,
-    pub(super) rank: Rank,
+    pub(crate) stream: Stream<S>,
+    pub(crate) party: P,
+    pub(crate) rank: Rank,
     /// The input may hold more than was taken in the last turn.
-    pub(super) has_more: bool,
+    pub(crate) has_more: bool,
     /// Since when the rest is awaited of what has begun to arrive, and when bytes came last.
-    pub(super) input_since: Option<Instant>,
+    pub(crate) input_since: Option<Instant>,
     heard_at: Instant,
     /// Something comes again and again within this time, unless the other end has fallen silent.
-    pub(super) due_within: Option<Duration>,
+    pub(crate) due_within: Option<Duration>,
     /// Since when nothing has left of the output that waits.
     output_since: Option<Instant>,
     timer: Option<(Instant, TimerKey)>,
     is_ready: bool,
     /// It stands among those with output, here or with its owner.
-    pub(super) is_dirty: bool,
+    pub(crate) is_dirty: bool,
 }
 
 impl<S: Socket, P> Connection<S, P> {
     /// Whether there may be something to read, or something read and not yet taken.
-    pub(super) fn has_input(&self) -> bool {
+    pub(crate) fn has_input(&self) -> bool {
         self.stream.is_readable() || self.has_more
     }
 
     /// When it has kept this node waiting for too long, if it does.
-    pub(super) fn stalls_at(&self) -> Option<Instant> {
+    pub(crate) fn stalls_at(&self) -> Option<Instant> {
         let input = self.input_since.filter(|_| !self.has_input());
         let since = input.into_iter().chain(self.output_since).min()?;
         Some(since + PROGRESS_TIMEOUT)
     }
 
     /// Whether nothing has come for longer than it may take: for `patience`, if nothing is due sooner.
-    pub(super) fn is_silent(&self, now: Instant, patience: Duration) -> bool {
+    pub(crate) fn is_silent(&self, now: Instant, patience: Duration) -> bool {
         now.since(self.heard_at) > self.due_within.unwrap_or(patience)
     }
 
     /// Whether the rest of what lies in the input may be waited for as for the message that it will be: more of it came
     /// within a heartbeat, and it does not take for ever. That bears a MiB on a link of 10 Mbit/s; a leader that is
     /// slower, or drips, is none.
-    pub(super) fn may_end_soon(&self, now: Instant, heartbeat: Duration) -> bool {
+    pub(crate) fn may_end_soon(&self, now: Instant, heartbeat: Duration) -> bool {
         let is_young = |since| now.since(since) < heartbeat * LONGEST_ARRIVAL;
         self.input_since.is_some_and(is_young) && now.since(self.heard_at) < heartbeat
     }
@@ -144,10 +144,10 @@ const LONGEST_ARRIVAL: u32 = 32;
 /// Invariants: a name finds exactly the connection that it was given to, or nothing. A connection that may have input
 /// stands in the queue of its rank, unless its owner took it out and did not want more of it; one with output stands in
 /// the list of those until the next flush.
-pub(super) struct Hub<S: Socket, P> {
+pub(crate) struct Hub<S: Socket, P> {
     driver: S::Driver,
     /// As of the last call that was told.
-    pub(super) now: Instant,
+    pub(crate) now: Instant,
     connections: Slab<Connection<S, P>>,
     next_generation: u32,
     /// Sockets of connections that have ended.
@@ -158,19 +158,19 @@ pub(super) struct Hub<S: Socket, P> {
     ready: [VecDeque<ConnectionId>; 2],
     /// Who has output since the last flush, by rank.
     dirty: [Vec<ConnectionId>; 2],
-    pub(super) timers: TimerWheel<Timer>,
+    pub(crate) timers: TimerWheel<Timer>,
     /// Where somebody may be waiting to be accepted.
     waiting: VecDeque<Door>,
     /// The process has run out of descriptors: nobody is accepted until some are free again.
     is_paused: bool,
     scratch: Box<[u8]>,
     /// What reading has taken since this was set to zero: see [`Hub::read`].
-    pub(super) work: usize,
+    pub(crate) work: usize,
 }
 
 impl<S: Socket, P> Hub<S, P> {
     /// Without connections. Somebody may have come before the listener was looked at.
-    pub(super) fn new(driver: S::Driver, now: Instant) -> Self {
+    pub(crate) fn new(driver: S::Driver, now: Instant) -> Self {
         Self {
             driver,
             now,
@@ -189,18 +189,18 @@ impl<S: Socket, P> Hub<S, P> {
     }
 
     /// The connection of this name, unless it has ended.
-    pub(super) fn get(&self, id: ConnectionId) -> Option<&Connection<S, P>> {
+    pub(crate) fn get(&self, id: ConnectionId) -> Option<&Connection<S, P>> {
         self.connections.get(id.slot as usize).filter(|connection| connection.id == id)
     }
 
     /// The same, to change it.
-    pub(super) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut Connection<S, P>> {
+    pub(crate) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut Connection<S, P>> {
         self.connections.get_mut(id.slot as usize).filter(|connection| connection.id == id)
     }
 
     /// The name that the next connection will have. A socket needs it before it exists, since its events are named so
     /// from its registration on.
-    pub(super) fn next_id(&self) -> ConnectionId {
+    pub(crate) fn next_id(&self) -> ConnectionId {
         let slot = u32::try_from(self.connections.vacant_key()).expect("caps keep slots far below 2^32");
         ConnectionId { generation: self.next_generation, slot }
     }
@@ -226,14 +226,14 @@ impl<S: Socket, P> Hub<S, P> {
     }
 
     /// Begins to dial. An event says when to ask whether that has succeeded.
-    pub(super) fn dial(&mut self, address: SocketAddr, party: P) -> io::Result<ConnectionId> {
+    pub(crate) fn dial(&mut self, address: SocketAddr, party: P) -> io::Result<ConnectionId> {
         let id = self.next_id();
         let stream = Stream::dialled(S::dial(&mut self.driver, id, address)?);
         Ok(self.insert(stream, party))
     }
 
     /// Somebody waits to be accepted.
-    pub(super) fn on_listener_ready(&mut self, door: Door) {
+    pub(crate) fn on_listener_ready(&mut self, door: Door) {
         if !self.waiting.contains(&door) {
             self.waiting.push_back(door);
         }
@@ -244,7 +244,7 @@ impl<S: Socket, P> Hub<S, P> {
     /// # Errors
     /// The process has run out of descriptors or memory. Those who wait cause no further event: it is tried again after a
     /// pause, or once something was closed.
-    pub(super) fn accept(&mut self, party: P) -> io::Result<Option<(ConnectionId, Door)>> {
+    pub(crate) fn accept(&mut self, party: P) -> io::Result<Option<(ConnectionId, Door)>> {
         while let Some(door) = self.waiting.front().copied().filter(|_| !self.is_paused) {
             let id = self.next_id();
             match S::accept(&mut self.driver, door, id) {
@@ -269,12 +269,12 @@ impl<S: Socket, P> Hub<S, P> {
     }
 
     /// Accepting makes sense again after a pause.
-    pub(super) fn resume_accepting(&mut self) {
+    pub(crate) fn resume_accepting(&mut self) {
         self.is_paused = false;
     }
 
     /// An event names a connection. One that has ended meanwhile is not known any more.
-    pub(super) fn on_event(&mut self, id: ConnectionId, readiness: Readiness) {
+    pub(crate) fn on_event(&mut self, id: ConnectionId, readiness: Readiness) {
         let Some(connection) = self.get_mut(id) else { return };
         connection.stream.on_event(readiness);
         self.enlist(id);
@@ -282,7 +282,7 @@ impl<S: Socket, P> Hub<S, P> {
     }
 
     /// Puts a connection that may have input into the queue of its rank, if it does not stand there.
-    pub(super) fn enlist(&mut self, id: ConnectionId) {
+    pub(crate) fn enlist(&mut self, id: ConnectionId) {
         let connection = self.connections.get_mut(id.slot as usize).filter(|connection| connection.id == id);
         let Some(connection) = connection else { return };
         let has_input = connection.has_input() || !connection.stream.is_connected();
@@ -296,7 +296,7 @@ impl<S: Socket, P> Hub<S, P> {
     }
 
     /// Puts a connection that has output among those who are written to by the next flush.
-    pub(super) fn note_output(&mut self, id: ConnectionId) {
+    pub(crate) fn note_output(&mut self, id: ConnectionId) {
         let connection = self.connections.get_mut(id.slot as usize).filter(|connection| connection.id == id);
         let Some(connection) = connection.filter(|connection| connection.stream.has_output()) else { return };
         if !std::mem::replace(&mut connection.is_dirty, true) {
@@ -305,12 +305,12 @@ impl<S: Socket, P> Hub<S, P> {
     }
 
     /// How many of a rank may have input.
-    pub(super) fn ready(&self, rank: Rank) -> usize {
+    pub(crate) fn ready(&self, rank: Rank) -> usize {
         self.ready[rank as usize].len()
     }
 
     /// Takes the one of a rank that has waited longest to be read.
-    pub(super) fn next_ready(&mut self, rank: Rank) -> Option<ConnectionId> {
+    pub(crate) fn next_ready(&mut self, rank: Rank) -> Option<ConnectionId> {
         let id = self.ready[rank as usize].pop_front()?;
         if let Some(connection) = self.get_mut(id) {
             connection.is_ready = false;
@@ -320,7 +320,7 @@ impl<S: Socket, P> Hub<S, P> {
 
     /// Reads once from a connection, no more than so many bytes. How much that was; with TLS, as many bytes as would take
     /// as long.
-    pub(super) fn read(&mut self, id: ConnectionId, most: usize) -> io::Result<usize> {
+    pub(crate) fn read(&mut self, id: ConnectionId, most: usize) -> io::Result<usize> {
         let Some(connection) = self.connections.get_mut(id.slot as usize) else { return Ok(0) };
         let window = most.min(self.scratch.len());
         let work = |stream: &Stream<S>| stream.tls().map_or(0, Tls::work);
@@ -338,7 +338,7 @@ impl<S: Socket, P> Hub<S, P> {
     }
 
     /// A connection was read from; whether something was taken from its input.
-    pub(super) fn on_read(&mut self, id: ConnectionId, has_taken: bool) {
+    pub(crate) fn on_read(&mut self, id: ConnectionId, has_taken: bool) {
         let now = self.now;
         let Some(connection) = self.get_mut(id) else { return };
         connection.stream.compact();
@@ -350,12 +350,12 @@ impl<S: Socket, P> Hub<S, P> {
     }
 
     /// Takes those of a rank that have output since the last flush.
-    pub(super) fn take_dirty(&mut self, rank: Rank) -> Vec<ConnectionId> {
+    pub(crate) fn take_dirty(&mut self, rank: Rank) -> Vec<ConnectionId> {
         std::mem::take(&mut self.dirty[rank as usize])
     }
 
     /// Writes out what waits on a connection, as far as its socket takes it now. How many bytes it took.
-    pub(super) fn flush(&mut self, id: ConnectionId) -> u64 {
+    pub(crate) fn flush(&mut self, id: ConnectionId) -> u64 {
         let now = self.now;
         let Some(connection) = self.get_mut(id) else { return 0 };
         connection.is_dirty = false;
@@ -371,12 +371,12 @@ impl<S: Socket, P> Hub<S, P> {
     }
 
     /// A connection cannot go on: its owner is to close it.
-    pub(super) fn fail(&mut self, id: ConnectionId, cause: CloseCause) {
+    pub(crate) fn fail(&mut self, id: ConnectionId, cause: CloseCause) {
         self.failed.push((id, cause));
     }
 
     /// The next that is to be closed, and why.
-    pub(super) fn next_failed(&mut self) -> Option<(ConnectionId, CloseCause)> {
+    pub(crate) fn next_failed(&mut self) -> Option<(ConnectionId, CloseCause)> {
         self.failed.pop()
     }
 
@@ -391,7 +391,7 @@ impl<S: Socket, P> Hub<S, P> {
     }
 
     /// Looks at a connection at this time, instead of any other that was set.
-    pub(super) fn set_timer(&mut self, id: ConnectionId, at: Instant) {
+    pub(crate) fn set_timer(&mut self, id: ConnectionId, at: Instant) {
         let connection = self.connections.get_mut(id.slot as usize).filter(|connection| connection.id == id);
         let Some(connection) = connection else { return };
         let timer = self.timers.insert(at, Timer::Connection(id));
@@ -401,13 +401,13 @@ impl<S: Socket, P> Hub<S, P> {
     }
 
     /// The timer of a connection has fired. Gives the connection, unless it has ended or has another timer by now.
-    pub(super) fn on_timer(&mut self, id: ConnectionId, key: TimerKey) -> Option<&mut Connection<S, P>> {
+    pub(crate) fn on_timer(&mut self, id: ConnectionId, key: TimerKey) -> Option<&mut Connection<S, P>> {
         let connection = self.get_mut(id)?;
         connection.timer.take_if(|(_, timer)| *timer == key).map(|_| connection)
     }
 
     /// Ends a connection: from now on its name finds nothing. Who was behind it.
-    pub(super) fn close(&mut self, id: ConnectionId) -> Option<P> {
+    pub(crate) fn close(&mut self, id: ConnectionId) -> Option<P> {
         self.get(id)?;
         let Connection { stream, party, timer, .. } = self.connections.remove(id.slot as usize);
         if let Some((_, timer)) = timer {
@@ -418,26 +418,26 @@ impl<S: Socket, P> Hub<S, P> {
     }
 
     /// Closes the sockets of what has ended, as many as one turn may close.
-    pub(super) fn reap(&mut self) {
+    pub(crate) fn reap(&mut self) {
         let count = self.ended.len().min(CLOSES_PER_TURN);
         self.ended.drain(..count);
         self.is_paused &= count == 0;
     }
 
     /// Whether something is left to do for which no event will come, but for reading clients.
-    pub(super) fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         let is_idle = self.ready[0].is_empty() && self.dirty.iter().all(Vec::is_empty);
         !is_idle || !self.ended.is_empty() || !self.waiting.is_empty() && !self.is_paused
     }
 
     /// All of them.
-    pub(super) fn connections(&self) -> impl Iterator<Item = (ConnectionId, &Connection<S, P>)> {
+    pub(crate) fn connections(&self) -> impl Iterator<Item = (ConnectionId, &Connection<S, P>)> {
         self.connections.iter().map(|(_, connection)| (connection.id, connection))
     }
 
     /// How many there are.
     #[cfg(test)]
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.connections.len()
     }
 }

@@ -7,17 +7,19 @@
 //! this way is bounded too: a read beyond that is refused as busy. What was done is not undone by a
 //! lack of room, and "busy" would say that it was not: with that answer its client is closed.
 
+mod permissions;
+mod shares;
+
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::connection_limits::Limits;
-use super::connections::{Connections, Hub, Inbound, Party, decode_all, malformed};
-use super::hub::{CloseCause, Connection, Rank};
-use super::rights;
-use super::shares::Pool;
+use self::shares::Pool;
 use crate::net::{ConnectionId, Socket};
 use crate::replica::ClientConnection;
+use crate::server::conn::connection_limits::Limits;
+use crate::server::conn::connections::{Connections, Hub, Inbound, Party, decode_all, malformed};
+use crate::server::conn::hub::{CloseCause, Connection, Rank};
 use crate::time::{Duration, Instant};
 use crate::tls::MAX_RECORD_BYTES;
 use crate::types::Revision;
@@ -31,7 +33,7 @@ use crate::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, Writer};
 /// How long a client may ask nothing. Its library connects again when it has something to ask.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// A client with more output than this waiting is not read until half of it has left.
-pub(super) const SOFT_OUTPUT_BYTES: usize = 1 << 20;
+pub(crate) const SOFT_OUTPUT_BYTES: usize = 1 << 20;
 /// A client that waits for so many answers is not read until it has half of them.
 const MAX_UNANSWERED: usize = 1024;
 /// All output that clients have not taken, together. Beyond it, the identity that has left most loses the
@@ -41,11 +43,11 @@ const ALL_OUTPUT_BYTES: usize = 256 << 20;
 const CLIENT_INPUT_BYTES: usize = MAX_CLIENT_FRAME_BYTES as usize + HEADER_BYTES + MAX_RECORD_BYTES;
 /// All that clients have sent of frames that are not complete, together. Beyond it, the identity that has sent most
 /// loses the connection whose frame has taken longest: others complete theirs within milliseconds.
-pub(super) const ALL_INPUT_BYTES: usize = 256 << 20;
+pub(crate) const ALL_INPUT_BYTES: usize = 256 << 20;
 /// What the withheld answers of one client hold on to. A read beyond it is refused as busy.
-pub(super) const WITHHELD_BYTES: usize = 64 << 20;
+pub(crate) const WITHHELD_BYTES: usize = 64 << 20;
 /// The same, of all clients together.
-pub(super) const ALL_WITHHELD_BYTES: usize = 256 << 20;
+pub(crate) const ALL_WITHHELD_BYTES: usize = 256 << 20;
 /// What one flush writes to clients, but for the last one's; the rest waits for the next, behind what
 /// nodes are sent.
 const FLUSH_BYTES: u64 = 4 << 20;
@@ -57,7 +59,7 @@ const FIRST_ID: ConnectionId = ConnectionId { generation: 0, slot: 0 };
 
 /// A client that was welcomed.
 #[derive(Debug)]
-pub(super) struct Client {
+pub(crate) struct Client {
     /// Whose certificate it has shown; nobody's in plain text.
     identity: Option<Identity>,
     account: Account,
@@ -71,8 +73,8 @@ pub(super) struct Client {
     /// What these hold on to.
     withheld_bytes: usize,
     /// What has come of a frame that is not complete, and since when.
-    pub(super) input_bytes: usize,
-    pub(super) input_since: Instant,
+    pub(crate) input_bytes: usize,
+    pub(crate) input_since: Instant,
     /// Output that it did not take, as it was counted last.
     output_bytes: usize,
 }
@@ -94,27 +96,27 @@ impl Client {
     }
 
     /// How many requests it may still ask now; none if it must take answers first.
-    pub(super) fn room(&self, unsent: usize) -> usize {
+    pub(crate) fn room(&self, unsent: usize) -> usize {
         if unsent > SOFT_OUTPUT_BYTES { 0 } else { MAX_UNANSWERED - self.unanswered }
     }
 
     /// Until when it may ask nothing.
-    pub(super) fn idle_at(&self, now: Instant) -> Instant {
+    pub(crate) fn idle_at(&self, now: Instant) -> Instant {
         if self.unanswered > 0 { now + IDLE_TIMEOUT } else { self.asked_at + IDLE_TIMEOUT }
     }
 }
 
 /// What all clients take together, and who is to be written to.
 #[derive(Debug)]
-pub(super) struct Clients {
+pub(crate) struct Clients {
     /// Of frames that are not complete.
-    pub(super) input: Pool,
+    pub(crate) input: Pool,
     /// Whose these are, by account and by when the frame began.
     slowest: BTreeSet<(Account, Instant, ConnectionId)>,
     /// What withheld answers hold on to.
-    pub(super) withheld: Pool,
+    pub(crate) withheld: Pool,
     /// Of those that did not take all of it when they were last written to, or could not be written to in their turn.
-    pub(super) output: Pool,
+    pub(crate) output: Pool,
     /// How many clients have as many requests under way as the index says.
     unanswered: Box<[u32]>,
     /// Who has output for the next flush, so that none takes more than its share of a turn: withheld answers that were
@@ -124,7 +126,7 @@ pub(super) struct Clients {
 
 impl Clients {
     /// None.
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             input: Pool::default(),
             slowest: BTreeSet::new(),
@@ -136,12 +138,12 @@ impl Clients {
     }
 
     /// Whether somebody waits for the next flush.
-    pub(super) fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.postponed.is_empty()
     }
 
     /// Somebody introduces itself as a client.
-    pub(super) fn on_hello<S: Socket>(
+    pub(crate) fn on_hello<S: Socket>(
         connections: &mut Connections<S>,
         id: ConnectionId,
         payload: Bytes,
@@ -168,7 +170,7 @@ impl Clients {
     ///
     /// # Errors
     /// The request has no id to respond to, or the client's certificate is that of a removed node.
-    pub(super) fn on_request<S: Socket>(
+    pub(crate) fn on_request<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
@@ -185,7 +187,7 @@ impl Clients {
             Ok(request) => {
                 traffic.on_request(&request.body);
                 // Before anybody looks whether it has a result already: that may hold a value.
-                let Err(refused) = rights::check(client.identity.as_ref(), &request.body) else {
+                let Err(refused) = permissions::check(client.identity.as_ref(), &request.body) else {
                     inbox.push_back(Inbound::Request(ClientConnection(id.to_u64()), request));
                     return Ok(());
                 };
@@ -206,7 +208,7 @@ impl Clients {
     }
 
     /// A client's connection has ended.
-    pub(super) fn on_gone<S: Socket>(
+    pub(crate) fn on_gone<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
@@ -218,7 +220,7 @@ impl Clients {
     }
 
     /// A client was read from. Keeps what clients have sent of incomplete frames within its bound.
-    pub(super) fn on_read<S: Socket>(&mut self, hub: &mut Hub<S>, id: ConnectionId) {
+    pub(crate) fn on_read<S: Socket>(&mut self, hub: &mut Hub<S>, id: ConnectionId) {
         let Some(Connection { stream, party: Party::Client(client), input_since, .. }) = hub.get_mut(id)
         else {
             return;
@@ -242,7 +244,7 @@ impl Clients {
     }
 
     /// Answers a client: now, or once it has taken the answers before.
-    pub(super) fn answer<S: Socket>(
+    pub(crate) fn answer<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
@@ -279,7 +281,7 @@ impl Clients {
     }
 
     /// Writes out what is queued, as much as one flush may: to those first who have waited since the last one.
-    pub(super) fn flush<S: Socket>(&mut self, hub: &mut Hub<S>) {
+    pub(crate) fn flush<S: Socket>(&mut self, hub: &mut Hub<S>) {
         let mut left_bytes = FLUSH_BYTES;
         // No more than there are now: a client whose withheld answers this releases waits for the next flush.
         for _ in 0..self.postponed.len() {
@@ -375,7 +377,7 @@ impl Clients {
 
     /// Each bound, with the largest use of any one client where it holds for each. It takes no longer the more
     /// clients there are.
-    pub(super) fn bounds(&self, limits: Limits) -> [(&'static str, usize, usize); 7] {
+    pub(crate) fn bounds(&self, limits: Limits) -> [(&'static str, usize, usize); 7] {
         let requests = self.unanswered.iter().rposition(|clients| *clients > 0);
         [
             ("client_requests", requests.unwrap_or(0), MAX_UNANSWERED),

@@ -21,8 +21,12 @@
 //! This is a state machine without sockets or timers: connections and what happens to them go in,
 //! [`Effect`]s come out.
 
+mod addresses;
+mod dialler;
 mod discovery;
+mod founding;
 mod link_choice;
+mod links;
 mod list;
 mod may_link;
 mod members;
@@ -36,17 +40,18 @@ use std::net::SocketAddr;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use self::addresses::LOOK_UP_PAUSE;
+pub(super) use self::dialler::Failure;
+use self::dialler::{Dial, Dialler};
 use self::discovery::Meeting;
-pub use self::list::warn_of_list;
+use self::founding::{Decision, Waiting};
+pub(super) use self::links::Links;
+pub use self::list::{PeerEntry, warn_of_list};
 pub use self::members::Membership;
 use self::verification::Claim;
 pub use self::verification::Inquirer;
 use self::whereabouts::Doubt;
 pub use self::whereabouts::Seen;
-use super::addresses::LOOK_UP_PAUSE;
-use super::config::PeerEntry;
-use super::dialler::{self, Dial, Dialler, Failure};
-use super::founding::{Decision, Waiting};
 use crate::net::ConnectionId;
 use crate::time::{Duration, Instant};
 use crate::types::{BootNumber, Incarnation, LogIndex, NodeId};

@@ -20,20 +20,20 @@
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
-use super::clients::Clients;
-use super::connection_limits::Limits;
-pub use super::connections::Inbound;
-use super::connections::{Connections, Party, malformed};
-pub use super::encryption::Encryption;
-use super::handshakes::{self, Handshakes, NODE_STEPS_PER_TURN, Queue, STEPS_PER_TURN};
-use super::http;
-use super::http_connections::{self, VIEWER_OUTPUT_BYTES};
-use super::hub::{CloseCause, Connection, Rank, Timer};
-use super::links::Links;
-use super::peers::{Membership, Peers};
-use super::traffic::HandshakeEnd;
 use crate::net::{ConnectionId, Door, Readiness, Socket};
 use crate::replica::{ClientConnection, Transport};
+use crate::server::clients::Clients;
+use crate::server::conn::connection_limits::Limits;
+pub use crate::server::conn::connections::Inbound;
+use crate::server::conn::connections::{Connections, Party, malformed};
+use crate::server::conn::handshakes::{self, Handshakes, NODE_STEPS_PER_TURN, Queue, STEPS_PER_TURN};
+use crate::server::conn::hub::{CloseCause, Connection, Rank, Timer};
+use crate::server::http::connections::{self as http_connections, VIEWER_OUTPUT_BYTES};
+use crate::server::http::protocol as http;
+use crate::server::metrics::traffic::HandshakeEnd;
+use crate::server::peers::Links;
+use crate::server::peers::{Membership, Peers};
+pub use crate::server::tls::encryption::Encryption;
 use crate::time::Instant;
 use crate::timer_wheel::TimerKey;
 use crate::tls::Tls;
@@ -83,8 +83,8 @@ impl ReadBudget {
 /// leave; of each member, `LinkUp` and `LinkDown` by turns, but for an `Up` after an `Up` where
 /// another link took over, or has shown where the member is.
 pub struct MessageBus<S: Socket> {
-    pub(super) connections: Connections<S>,
-    pub(super) links: Links,
+    pub(crate) connections: Connections<S>,
+    pub(crate) links: Links,
     clients: Clients,
     handshakes: Handshakes,
     /// What was read in this turn of all who have not introduced themselves.

@@ -15,10 +15,10 @@ use std::net::SocketAddr;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
+use super::PeerEntry;
 use super::addresses::Addresses;
-use super::config::PeerEntry;
 use super::founding::Report;
-use super::peers::{Inquirer, Seen};
+use super::{Inquirer, Seen};
 use crate::net::ConnectionId;
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;

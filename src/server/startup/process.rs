@@ -10,10 +10,10 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::flag;
 use signal_hook_mio::v1_0::Signals;
 
-use super::StartError;
 use super::config::Config;
-use super::connection_limits::Limits;
+use super::error::StartError;
 use crate::net;
+use crate::server::conn::connection_limits::Limits;
 
 /// The exit status of a process that was told to end a second time.
 const ENDED_AT_ONCE: i32 = 1;
@@ -42,12 +42,12 @@ fn ignore_signals() -> io::Result<()> {
 }
 
 /// Processor time that this process has taken.
-pub(super) fn processor_time() -> Duration {
+pub(crate) fn processor_time() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
 /// Returns the resident memory of this process, or `None` if `/proc` is not mounted. The read never waits for a disk.
-pub(super) fn resident_bytes() -> Option<u64> {
+pub(crate) fn resident_bytes() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"))?;
     kib.trim().parse::<u64>().ok()?.checked_mul(1024)
@@ -62,7 +62,7 @@ fn is_ended_by_hangup() -> bool {
 /// The signals that tell a node to leave, as events of the poll. A second SIGTERM or SIGINT ends the process from
 /// within the signal itself, even if the loop hangs in a sync. A second SIGHUP does not: a terminal that is closed sends
 /// it by way of the shell and by itself.
-pub(super) fn leave_signals() -> io::Result<Signals> {
+pub(crate) fn leave_signals() -> io::Result<Signals> {
     let was_told = Arc::new(AtomicBool::new(false));
     for signal in [SIGTERM, SIGINT] {
         flag::register_conditional_shutdown(signal, ENDED_AT_ONCE, Arc::clone(&was_told))?;

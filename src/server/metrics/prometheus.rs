@@ -6,16 +6,16 @@
 use std::fmt::{Display, Write};
 use std::sync::LazyLock;
 
-use super::pages::{View, is_joining};
-use super::process::{processor_time, resident_bytes};
 use crate::histogram::Histogram;
 use crate::net::Socket;
+use crate::server::http::pages::{View, is_joining};
+use crate::server::startup::process::{processor_time, resident_bytes};
 use crate::storage::Disk;
 use crate::wire::client::{NodeStatus, RoleName};
 use crate::wire::entry::{Configuration, Member};
 
 /// Prometheus 3 takes nothing that does not say what it is.
-pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// What all names begin with, but for those that every process has.
 const PREFIX: &str = "kvstore_";
 /// Room for all of the text, most often.
@@ -29,7 +29,7 @@ static BOUNDS: LazyLock<Vec<String>> = LazyLock::new(|| {
 });
 
 /// All figures.
-pub(super) fn text<D: Disk, S: Socket>(node: &View<'_, D, S>) -> String {
+pub(crate) fn text<D: Disk, S: Socket>(node: &View<'_, D, S>) -> String {
     let status = node.status();
     let mut out = Text { text: String::with_capacity(USUAL_BYTES), name: String::new() };
     consensus(&mut out, node, &status);

@@ -1,0 +1,4 @@
+//! The TLS policy of a node.
+
+pub(super) mod encryption;
+pub(super) mod renewal;
