@@ -5,15 +5,10 @@
 //! values of 100. `-- --quick` is a look at each with a hundredth of that, and judges nothing. `-- memory`
 //! runs only the rows whose names begin so: pauses, disk, memory, restart, catch-up.
 
-#[path = "load/mod.rs"]
-#[expect(unused, reason = "other benches use the rest")]
-mod load;
-
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-
-use load::{Nodes, figure, machine};
+use testkit::load::{Nodes, figure, machine};
 
 const MIB: u64 = 1 << 20;
 

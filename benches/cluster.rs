@@ -2,16 +2,11 @@
 //!
 //! How far a put is above what the machine can do at best is told by `floor`.
 
-#[path = "../src/bin/kvstore/demo/cluster.rs"]
-#[expect(unused, reason = "the demo uses all of it")]
-mod cluster;
-
 use std::time::Duration;
 
 use anyhow::Result;
 use criterion::Criterion;
-
-use cluster::{Cluster, list_of_others};
+use kvstore::local_cluster::{Cluster, list_of_others};
 
 const VALUE: [u8; 64] = [b'v'; 64];
 

@@ -12,9 +12,6 @@
 //!
 //! `cargo bench --bench floor` takes about half a minute; with `-- --quick`, two seconds.
 
-#[path = "../src/bin/kvstore/demo/cluster.rs"]
-#[expect(unused, reason = "the demo uses all of it")]
-mod cluster;
 #[path = "../src/bin/kvstore/demo/percentile.rs"]
 mod percentile;
 #[path = "floor/processes.rs"]
@@ -27,13 +24,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail, ensure};
 use bytes::{Bytes, BytesMut};
 use kvstore::client::Client;
+use kvstore::local_cluster::{Cluster, Port, free_ports, list_of_others};
 use kvstore::types::{ClientId, Sequence};
 use kvstore::wire::client::{Operation, Outcome, Request, RequestBody, Response, ResponseBody, Write as Put};
 use kvstore::wire::frame::{self, Frame, FrameKind};
 use kvstore::wire::hello::Welcome;
 use kvstore::wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
 
-use cluster::{Cluster, Port, free_ports, list_of_others};
 use percentile::percentile;
 use processes::Floor;
 

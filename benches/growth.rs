@@ -8,13 +8,8 @@
 //!
 //! Past its peak, throughput must stay above 80 % of it: a row that does not is marked as a cliff.
 
-#[path = "load/mod.rs"]
-#[expect(unused, reason = "other benches use the rest")]
-mod load;
-
 use anyhow::{Context, Result};
-
-use load::{Nodes, figure, machine};
+use testkit::load::{Nodes, figure, machine};
 
 /// Bytes of all values together, at most, in the sweep of their size.
 const MAX_DATA: u64 = 64 << 20;

@@ -6,10 +6,6 @@
 //! an allocator that counts. System calls are counted by `strace` in a run of its own, since it makes
 //! nodes slow, which makes their turns larger; without `strace` they are left out.
 
-#[path = "load/mod.rs"]
-#[expect(unused, reason = "other benches use the rest")]
-mod load;
-
 use std::alloc::System;
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,8 +24,7 @@ use kvstore::types::Incarnation;
 use rustix::process::{Pid, Signal, kill_process};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 use tempfile::TempDir;
-
-use load::{Nodes, figure, machine};
+use testkit::load::{Nodes, figure, machine};
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;

@@ -1,9 +1,6 @@
 //! What TLS costs: a handshake on each side and the sealing of bytes, alone; then two clusters of three processes, one
 //! with TLS and one without, under the same loads by turns; and what clients with TLS feel of a crowd that begins handshakes.
 
-#[path = "../src/bin/kvstore/demo/cluster.rs"]
-#[expect(unused, reason = "the demo uses all of it")]
-mod cluster;
 #[path = "../src/bin/kvstore/demo/percentile.rs"]
 mod percentile;
 
@@ -17,12 +14,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::BytesMut;
+use kvstore::local_cluster::{Cluster, list_of_others};
 use kvstore::tls::{Credential, Tls};
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use cluster::{Cluster, list_of_others};
 use percentile::percentile;
 
 const HANDSHAKES: u32 = 500;

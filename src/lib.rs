@@ -32,3 +32,7 @@ pub mod server;
 // Shared by the two binaries.
 #[doc(hidden)]
 pub mod terminal;
+
+// Layer 5: a cluster of child processes on this machine, for `kvstore demo` and the tests.
+#[doc(hidden)]
+pub mod local_cluster;

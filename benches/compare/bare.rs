@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use testkit::load::Ports;
 
 use crate::driver::{Measured, Protocol, run};
 use crate::floor::{ACK_BYTES, Floor, RECORD_BYTES};
-use crate::load::Ports;
 use crate::work::{Op, Work};
 
 /// Measures puts; it can do nothing else.

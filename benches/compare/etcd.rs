@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use tempfile::TempDir;
+use testkit::load::Ports;
 
 use crate::driver::{Measured, Protocol, fill, run};
-use crate::load::Ports;
 use crate::work::{Op, Work};
 
 pub(crate) const PROGRAM: &str = "etcd";

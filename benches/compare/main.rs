@@ -13,9 +13,6 @@ mod etcd;
 #[path = "../floor/processes.rs"]
 #[expect(unused, reason = "it brings a client of its own")]
 mod floor;
-#[path = "../load/mod.rs"]
-#[expect(unused, reason = "other benches use the rest")]
-mod load;
 mod ours;
 mod redis;
 mod work;
@@ -24,10 +21,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use testkit::load::machine;
 
 use driver::Measured;
 use etcd::Etcd;
-use load::machine;
 use redis::Redis;
 use work::{KEYS, Op, Row, VALUE_BYTES, WORKS, Work};
 

@@ -13,9 +13,9 @@ use kvstore::wire::client::{Operation, Outcome, Request, RequestBody, Response, 
 use kvstore::wire::frame::{self, Frame, FrameKind};
 use kvstore::wire::hello::Welcome;
 use kvstore::wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
+use testkit::load::Nodes;
 
 use crate::driver::{Measured, PATIENCE, Protocol, fill, run};
-use crate::load::Nodes;
 use crate::work::{Op, Work};
 
 /// Does a work on three new nodes: puts go to the leader, reads to all.

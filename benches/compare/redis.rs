@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use tempfile::TempDir;
+use testkit::load::Ports;
 
 use crate::driver::{Measured, Protocol, fill, run};
-use crate::load::Ports;
 use crate::work::{Op, Work};
 
 pub(crate) const PROGRAM: &str = "redis-server";

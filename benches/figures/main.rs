@@ -8,9 +8,6 @@
 //! A file of JSON lines has the plot's title, axes and conditions in its first line, and a series,
 //! or a mark, in every other.
 
-#[path = "../load/mod.rs"]
-#[expect(unused, reason = "other benches use the rest")]
-mod load;
 mod svg;
 
 use std::fs;
@@ -21,8 +18,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
+use testkit::load::{Nodes, figure, machine};
 
-use load::{Nodes, figure, machine};
 use svg::{Axis, Mark, Plot, Series};
 
 /// How much is measured.

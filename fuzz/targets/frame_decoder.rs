@@ -1,7 +1,3 @@
 #![no_main]
 
-#[expect(unused, reason = "each target has one body")]
-#[path = "../bodies/mod.rs"]
-mod bodies;
-
-libfuzzer_sys::fuzz_target!(|data: &[u8]| bodies::frame_decoder(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| testkit::fuzz::frame_decoder(data));

@@ -1,7 +1,3 @@
 #![no_main]
 
-#[expect(unused, reason = "each target has one body")]
-#[path = "../bodies/mod.rs"]
-mod bodies;
-
-libfuzzer_sys::fuzz_target!(|data: &[u8]| bodies::raft_step(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| testkit::fuzz::raft_step(data));

@@ -1,7 +1,3 @@
 #![no_main]
 
-#[expect(unused, reason = "each target has one body")]
-#[path = "../bodies/mod.rs"]
-mod bodies;
-
-libfuzzer_sys::fuzz_target!(|data: &[u8]| bodies::timer_wheel(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| testkit::fuzz::timer_wheel(data));

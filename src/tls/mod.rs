@@ -422,6 +422,6 @@ fn too_much(error: io::Error) -> (rustls::Error, Option<AcceptedAlert>) {
 }
 
 #[cfg(test)]
-pub(crate) mod authority;
+pub(crate) use testkit::ca as authority;
 #[cfg(test)]
 mod tests;

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use kvstore::client::{Client, Error, Options};
 use kvstore::wire::client::ResponseBody;
 use socket2::{Domain, Socket, Type};
+use testkit::stalls::StallWatch;
 
 use crate::fake_node::{FakeNode, Reaction, address, address_of, bound, listener};
-use crate::stalls::StallWatch;
 
 const TIMEOUT: Duration = Duration::from_millis(1_500);
 

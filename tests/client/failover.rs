@@ -7,9 +7,9 @@ use kvstore::client::{Client, Error, Options};
 use kvstore::types::{ClientId, NodeId, Sequence, Term};
 use kvstore::wire::client::{Operation, Refused, Request, RequestBody, SilentLeader, Write};
 use kvstore::wire::hello::MemberAddress;
+use testkit::stalls::StallWatch;
 
 use crate::fake_node::{FakeNode, Reaction, refuse, written};
-use crate::stalls::StallWatch;
 
 const PATIENT: Duration = Duration::from_secs(30);
 

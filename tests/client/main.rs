@@ -8,7 +8,4 @@ mod failover;
 mod fake_node;
 mod lost_output;
 mod members;
-#[expect(unused, reason = "the tests of faults use all of it")]
-#[path = "../faults/stalls.rs"]
-mod stalls;
 mod status;

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use kvstore::types::{ClusterId, LogIndex, NodeId, Term};
 use kvstore::wire::client::{NodeStatus, Refused, RequestBody, ResponseBody, RoleName};
 use kvstore::wire::hello::MemberAddress;
+use testkit::stalls::StallWatch;
 
 use crate::command_line::line;
 use crate::fake_node::{FakeNode, Reaction, Store, address_of, bound, refuse};
-use crate::stalls::StallWatch;
 
 /// A node whose status is that of a leader, but for this. It knows no leader who could list the members.
 fn node(change: impl Fn(&mut NodeStatus) + Send + 'static) -> FakeNode {

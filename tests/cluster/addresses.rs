@@ -6,11 +6,10 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
+use kvstore::local_cluster::Cluster;
 use rustix::process::Signal;
 use socket2::{Domain, Socket, Type};
-
-use crate::cluster::Cluster;
-use crate::setup::{eventually, founded, founded_with, kv, prepared_with, program, voters};
+use testkit::setup::{eventually, founded, founded_with, kv, prepared_with, program, voters};
 
 /// Elections that are soon over, also where no redial proves a death.
 const SOON: [&str; 4] = ["--heartbeat-ms", "100", "--election-ms", "1000-2000"];

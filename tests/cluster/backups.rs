@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Options};
+use kvstore::local_cluster::{Cluster, PATIENCE};
 use rustix::process::Signal;
+use testkit::setup::{Ended, eventually, founded, kv, kv_client, run};
 
-use crate::cluster::{Cluster, PATIENCE};
 use crate::inspect::inspect;
-use crate::setup::{Ended, eventually, founded, kv, kv_client, run};
 use crate::writers::Writers;
 
 /// Makes a backup by way of a node.

@@ -8,10 +8,9 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::{Cluster, Port, free_ports, list_of_others};
 use rustix::process::Signal;
-
-use crate::cluster::{Cluster, Port, free_ports, list_of_others};
-use crate::setup::{CALM, Ended, founded, kv, prepared, prepared_with, program, run, with_options};
+use testkit::setup::{CALM, Ended, founded, kv, prepared, prepared_with, program, run, with_options};
 
 /// A start that is refused: exactly one line, which holds these words.
 fn refused(command: Command, status: i32, words: &[&str]) -> Result<Ended> {

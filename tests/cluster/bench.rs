@@ -6,11 +6,10 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::Cluster;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-
-use crate::cluster::Cluster;
-use crate::setup::{founded, kv, run, stop};
+use testkit::setup::{founded, kv, run, stop};
 
 /// A load that runs beside the test.
 struct Running {

@@ -5,14 +5,14 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::{PATIENCE, free_ports};
 use rustix::process::{Signal, geteuid};
 use serde_json::{Value, json};
+use testkit::setup::{Ending, eventually, founded, stop};
 
-use crate::cluster::{PATIENCE, free_ports};
 use crate::config_examples::start_nginx;
 use crate::http::read_answer;
 use crate::rights::{door, secured};
-use crate::setup::{Ending, eventually, founded, stop};
 
 /// Nothing but the page is fetched: a browser looks for news of its own else.
 const QUIET: [&str; 7] = [

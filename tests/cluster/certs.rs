@@ -11,8 +11,8 @@ use std::thread;
 use anyhow::{Context, Result, ensure};
 use kvstore::tls::{Credential, Revoked};
 use tempfile::TempDir;
+use testkit::setup::{Ended, as_another, program, run};
 
-use crate::setup::{Ended, as_another, program, run};
 use crate::tls::later;
 
 /// `kvstore certs` in a directory.

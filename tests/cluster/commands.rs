@@ -6,10 +6,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::{Cluster, free_ports};
 use rustix::process::Signal;
-
-use crate::cluster::{Cluster, free_ports};
-use crate::setup::{
+use testkit::setup::{
     Ended, PATIENT, answered_by, eventually, founded, founded_with, kv, kv_client, run, stop,
 };
 

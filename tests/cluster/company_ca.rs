@@ -6,13 +6,13 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use kvstore::client::{Client, Options};
+use kvstore::local_cluster::{Cluster, PATIENCE, list_of_others};
 use kvstore::tls::Credential;
 use rustix::process::Signal;
 use tempfile::TempDir;
+use testkit::setup::{CALM, Ended, eventually, program, run};
 
 use crate::certs::has_openssl;
-use crate::cluster::{Cluster, PATIENCE, list_of_others};
-use crate::setup::{CALM, Ended, eventually, program, run};
 
 /// Creates the CAs and one directory per identity. The keys are SEC 1 after `EC PARAMETERS`, PKCS #1 and PKCS #8, and each
 /// certificate follows openssl's description of it. Only `ours` is in the node's `ca.crt`, without a final newline.

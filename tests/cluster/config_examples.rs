@@ -8,14 +8,14 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::{Cluster, PATIENCE, Port, free_ports};
 use kvstore::tls::Credential;
 use tempfile::TempDir;
+use testkit::setup::{Ending, eventually, founded, is_installed, prepared, program, run};
 
 use crate::certs::made;
-use crate::cluster::{Cluster, PATIENCE, Port, free_ports};
 use crate::http::page;
 use crate::rights::secured;
-use crate::setup::{Ending, eventually, founded, is_installed, prepared, program, run};
 
 const GUIDE: &str = include_str!("../../docs/operations.md");
 

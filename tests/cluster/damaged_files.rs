@@ -7,10 +7,9 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::Cluster;
 use rustix::process::Signal;
-
-use crate::cluster::Cluster;
-use crate::setup::{Ended, founded, kv, kv_client, run};
+use testkit::setup::{Ended, founded, kv, kv_client, run};
 
 /// Places in a file at which a bit is flipped, one after the other.
 const PLACES: usize = 12;

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::{PATIENCE, has_ended};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+use testkit::setup::{Ended, Ending, eventually, program, run};
 
-use crate::cluster::{PATIENCE, has_ended};
 use crate::full_disk::SmallDisk;
 use crate::http::page;
-use crate::setup::{Ended, Ending, eventually, program, run};
 
 /// A demo that has its directory in `place`. It stops nodes and kills none, so each keeps its process.
 fn demo(place: &Path) -> Command {

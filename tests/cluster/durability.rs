@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use rustix::process::Signal;
+use testkit::setup::running;
 
-use crate::setup::running;
 use crate::writers::{Writers, check_nothing_is_lost};
 
 #[test]

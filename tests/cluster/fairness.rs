@@ -6,6 +6,7 @@ use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
 use bytes::BytesMut;
+use kvstore::local_cluster::{Cluster, PATIENCE};
 use kvstore::tls::{Credential, Tls};
 use kvstore::types::{ClientId, ClientName, ClusterTime, Sequence};
 use kvstore::wire::client::{Operation, Refused, RequestBody, Response, ResponseBody, Write};
@@ -13,7 +14,6 @@ use kvstore::wire::frame::{self, Frame};
 use kvstore::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, PATIENCE};
 use crate::raw;
 use crate::rights::{kv_as, secured};
 

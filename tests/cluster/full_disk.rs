@@ -7,10 +7,9 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::{Cluster, DIRECTORY_PREFIX};
 use rustix::process::Signal;
-
-use crate::cluster::{Cluster, DIRECTORY_PREFIX};
-use crate::setup::{CALM, eventually, kv, kv_client, prepared_with, run};
+use testkit::setup::{CALM, eventually, kv, kv_client, prepared_with, run};
 
 /// Room for a log of two segments and a spare, a snapshot, and some air.
 const SIZE: &str = "size=72m";

@@ -7,10 +7,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::{Cluster, PATIENCE, free_ports};
 use rustix::process::Signal;
-
-use crate::cluster::{Cluster, PATIENCE, free_ports};
-use crate::setup::{PATIENT, eventually, founded, kv, prepared, prepared_with, run, stop};
+use testkit::setup::{PATIENT, eventually, founded, kv, prepared, prepared_with, run, stop};
 
 const ALERTS: &str = include_str!("../../docs/alerts.yml");
 

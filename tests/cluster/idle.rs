@@ -4,9 +4,9 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use testkit::setup::running;
 
 use crate::hostile::{processor_time, resident_bytes};
-use crate::setup::running;
 
 /// What a node may hold while it has next to no data.
 const RESIDENT_BYTES: u64 = 32 << 20;

@@ -10,13 +10,12 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use kvstore::local_cluster::Cluster;
 use kvstore::storage::{Batch, Event, FileDisk, Options, Storage};
 use kvstore::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use kvstore::wire::entry::{Configuration, Entry, Member, Payload, Snapshot};
 use rustix::process::Signal;
-
-use crate::cluster::Cluster;
-use crate::setup::{Ended, as_another, eventually, founded, kv, prepared, program, run};
+use testkit::setup::{Ended, as_another, eventually, founded, kv, prepared, program, run};
 
 const SEGMENT: &str = "0000000001.wal";
 

@@ -5,12 +5,12 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::{Cluster, PATIENCE, free_ports};
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::setup::{Ending, client_of, eventually, founded, is_installed, kv, run, stop};
 
-use crate::cluster::{Cluster, PATIENCE, free_ports};
 use crate::http::page;
 use crate::rights::secured;
-use crate::setup::{Ending, client_of, eventually, founded, is_installed, kv, run, stop};
 
 /// A node that `strace` holds in the system call that locks its data directory.
 struct LoadingNode(Ending);

@@ -7,9 +7,9 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::setup::{Ending, eventually, founded, kv, prepared, program};
 
 use crate::backups::backup;
-use crate::setup::{Ending, eventually, founded, kv, prepared, program};
 
 #[test]
 fn reader_that_has_gone_changes_no_status_and_lost_output_is_an_error() -> Result<()> {

@@ -4,9 +4,6 @@
 //! away with it, and waits for what the nodes log or answer, never for a time to pass. Limits of
 //! time are generous: these tests say that things happen, `kvstore demo` says how soon.
 
-#[path = "../../src/bin/kvstore/demo/cluster.rs"]
-mod cluster;
-
 mod addresses;
 mod backups;
 mod bad_input;
@@ -38,7 +35,6 @@ mod repeated_writes;
 mod restores;
 mod rights;
 mod second_cluster;
-mod setup;
 mod signals;
 mod strangers;
 mod tls;

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::{Cluster, free_ports, list_of_others};
 use kvstore::wire::client::RoleName;
 use rustix::process::Signal;
+use testkit::setup::{CALM, Ended, eventually, kv, program, run, stop, voters, with_options};
 
-use crate::cluster::{Cluster, free_ports, list_of_others};
 use crate::full_disk::SmallDisk;
 use crate::http::page;
 use crate::inspect::inspect;
-use crate::setup::{CALM, Ended, eventually, kv, program, run, stop, voters, with_options};
 use crate::writers::{Writers, check_nothing_is_lost};
 
 /// Some nodes at so many places that are founded among themselves; those at the other places know the first.

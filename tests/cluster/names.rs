@@ -10,10 +10,9 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::Cluster;
 use rustix::process::Signal;
-
-use crate::cluster::Cluster;
-use crate::setup::{Ended, Ending, founded, prepared, program, run};
+use testkit::setup::{Ended, Ending, founded, prepared, program, run};
 
 /// What programs find in `/etc/hosts`.
 struct Hosts {
@@ -255,7 +254,7 @@ fn node_that_is_in_no_cluster_says_in_its_status_what_it_waits_for() -> Result<(
     kill(&mut cluster, 2)?;
     fs::remove_dir_all(cluster.data(2))?;
     cluster.start(2)?;
-    crate::setup::eventually("a node that is kept out and says so", || {
+    testkit::setup::eventually("a node that is kept out and says so", || {
         let waiting_for = cluster.status(2).ok()?.cluster.err()?;
         waiting_for.contains("refuses this node: id 3 belongs to another data directory").then_some(())
     })

@@ -9,10 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Options};
+use kvstore::local_cluster::{Cluster, PATIENCE, free_ports, list_of_others};
 use rustix::process::Signal;
-
-use crate::cluster::{Cluster, PATIENCE, free_ports, list_of_others};
-use crate::setup::{
+use testkit::setup::{
     CALM, Ending, client_of, eventually, founded, founded_with, kv, program, run, with_options,
 };
 

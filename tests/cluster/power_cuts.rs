@@ -6,11 +6,11 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::Result;
+use kvstore::local_cluster::{Cluster, PATIENCE};
 use rustix::process::Signal;
+use testkit::setup::{prepared_with, stop};
 
-use crate::cluster::{Cluster, PATIENCE};
 use crate::full_disk::SmallDisk;
-use crate::setup::{prepared_with, stop};
 use crate::writers::{Writers, check_nothing_is_lost};
 
 /// Snapshots and new segments every few dozen writes, so that power fails in the middle of them, too.

@@ -3,10 +3,9 @@
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::Cluster;
 use rustix::process::Signal;
-
-use crate::cluster::Cluster;
-use crate::setup::{answered_by, founded, kv, stop};
+use testkit::setup::{answered_by, founded, kv, stop};
 
 #[test]
 fn quest_with_a_leader_that_is_killed_holds() -> Result<()> {

@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::{Bytes, BytesMut};
+use kvstore::local_cluster::PATIENCE;
 use kvstore::types::{ClientId, Sequence};
 use kvstore::wire::client::{Operation, Request, RequestBody, Response, Write as ClientWrite};
 use kvstore::wire::frame::{self, Frame, FrameKind};
 use kvstore::wire::hello::Welcome;
 use kvstore::wire::{MAX_PEER_FRAME_BYTES, Reader, Writer};
 use socket2::SockRef;
-
-use crate::cluster::PATIENCE;
 
 /// One frame's bytes.
 pub(super) fn frame(kind: FrameKind, write: impl FnOnce(&mut Writer)) -> Vec<u8> {

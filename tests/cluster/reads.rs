@@ -5,9 +5,8 @@ use std::thread;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::Client;
-
-use crate::cluster::PATIENCE;
-use crate::setup::{client_of, founded};
+use kvstore::local_cluster::PATIENCE;
+use testkit::setup::{client_of, founded};
 
 const WRITES: u64 = 300;
 /// So many reads of each node at least, however fast the writes and however late a reader begins.

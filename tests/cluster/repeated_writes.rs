@@ -1,10 +1,9 @@
 //! The same write sent again by hand: by another process, to another leader, after a restart.
 
 use anyhow::{Result, ensure};
+use kvstore::local_cluster::Cluster;
 use rustix::process::Signal;
-
-use crate::cluster::Cluster;
-use crate::setup::{founded, kv};
+use testkit::setup::{founded, kv};
 
 const WRITE: &str = "--client-id shop --seq 3 put stock 10";
 const COMPARE: &str = "--client-id shop --seq 4 cas stock 10 9";

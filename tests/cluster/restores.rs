@@ -6,13 +6,13 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::{Cluster, PATIENCE};
 use rustix::process::Signal;
+use testkit::setup::{Ended, client_of, founded, kv, kv_client, prepared, program, run};
 
 use crate::backups::{backup, fill};
-use crate::cluster::{Cluster, PATIENCE};
 use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
-use crate::setup::{Ended, client_of, founded, kv, kv_client, prepared, program, run};
 use crate::writers::{Writers, Written, check_nothing_is_lost};
 
 /// `kvstore restore` with the command line of a node.

@@ -10,6 +10,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use bytes::{Bytes, BytesMut};
 use kvstore::client::{Client, Error, Options};
+use kvstore::local_cluster::{Cluster, PATIENCE, free_ports, list_of_others};
 use kvstore::tls::Credential;
 use kvstore::types::{ClientId, ClusterTime};
 use kvstore::wire::MAX_CLIENT_FRAME_BYTES;
@@ -17,12 +18,11 @@ use kvstore::wire::client::RequestBody;
 use kvstore::wire::frame::{self, FrameKind};
 use rustix::process::Signal;
 use tempfile::TempDir;
+use testkit::setup::{CALM, Ended, Ending, eventually, program, run};
 
 use crate::certs::{has_openssl, made};
-use crate::cluster::{Cluster, PATIENCE, free_ports, list_of_others};
 use crate::http::{exchange, page};
 use crate::raw;
-use crate::setup::{CALM, Ended, Ending, eventually, program, run};
 
 /// Who may send a command: these, from the least to the most.
 const USERS: [(&str, &str); 4] = [

@@ -5,10 +5,9 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
+use kvstore::local_cluster::{Cluster, list_of_others};
 use rustix::process::Signal;
-
-use crate::cluster::{Cluster, list_of_others};
-use crate::setup::{CALM, Ended, kv, program, run, stop, with_options};
+use testkit::setup::{CALM, Ended, kv, program, run, stop, with_options};
 
 /// Bootstraps a cluster of the first `initial` nodes, writes `key`, and grows it to `nodes`. The first nodes list only
 /// each other in `--peers`.

@@ -6,14 +6,14 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use kvstore::local_cluster::{Cluster, PATIENCE};
 use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
-
-use crate::cluster::{Cluster, PATIENCE};
-use crate::raw::Raw;
-use crate::setup::{
+use testkit::setup::{
     CALM, PATIENT, client_of, eventually, founded, founded_with, kv, prepared_with, running, stop,
 };
+
+use crate::raw::Raw;
 use crate::writers::{Writers, check_nothing_is_lost};
 
 #[test]

@@ -8,15 +8,15 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::Cluster;
 use kvstore::types::{ClientId, ClusterTime};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+use testkit::setup::{Ending, founded, kv, run};
 
 use crate::certs::has_openssl;
-use crate::cluster::Cluster;
 use crate::raw;
 use crate::rights::{kv_as, secured};
-use crate::setup::{Ending, founded, kv, run};
 
 /// A key of its own for whom a certificate names, and for an authority that calls itself like that of the cluster.
 const NEW_KEY: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";

@@ -10,12 +10,11 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Error, Options};
+use kvstore::local_cluster::{Cluster, PATIENCE, list_of_others};
 use kvstore::tls::{Credential, Revoked};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-
-use crate::cluster::{Cluster, PATIENCE, list_of_others};
-use crate::setup::{CALM, Ended, Ending, certify, eventually, program, raise_descriptor_limit, run};
+use testkit::setup::{CALM, Ended, Ending, certify, eventually, program, raise_descriptor_limit, run};
 
 /// Three nodes with certificates, and files for others.
 pub(crate) struct Secured {

@@ -7,16 +7,16 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use bytes::BytesMut;
 use kvstore::client::{Client, Options};
+use kvstore::local_cluster::{Cluster, PATIENCE, list_of_others};
 use kvstore::tls::{Credential, Tls};
 use kvstore::types::{BootNumber, LogIndex, NodeId};
 use kvstore::wire::frame::{self, FrameKind};
 use kvstore::wire::hello::{PeerHello, Refusal, RefusalReason};
 use kvstore::wire::{MAX_HELLO_BYTES, Reader};
+use testkit::setup::{CALM, eventually, founded, kv, program, voters, with_options};
 
-use crate::cluster::{Cluster, PATIENCE, list_of_others};
 use crate::old_copies::{copy, exchange, kill};
 use crate::raw::frame;
-use crate::setup::{CALM, eventually, founded, kv, program, voters, with_options};
 use crate::tls::Secured;
 
 #[test]

@@ -8,11 +8,10 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::{Port, free_ports};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
-
-use crate::cluster::{Port, free_ports};
-use crate::setup::{eventually, program};
+use testkit::setup::{eventually, program};
 
 /// The script waits for what the logs say, where a person would look at them.
 const SCRIPT: &str = r#"

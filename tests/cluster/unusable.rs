@@ -9,12 +9,12 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::Cluster;
 use rustix::process::Signal;
+use testkit::setup::{Ended, as_another, founded, kv, kv_client, prepared, program, run};
 
-use crate::cluster::Cluster;
 use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
-use crate::setup::{Ended, as_another, founded, kv, kv_client, prepared, program, run};
 
 /// Every name that a node gives to a file of its own.
 const NAMES: [&str; 9] = [

@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvstore::client::{Client, Options};
-
-use crate::cluster::{Cluster, PATIENCE};
-use crate::setup::eventually;
+use kvstore::local_cluster::{Cluster, PATIENCE};
+use testkit::setup::eventually;
 
 /// Keys and values that were acknowledged.
 pub(crate) type Acknowledged = BTreeMap<String, String>;
@@ -106,7 +105,7 @@ fn write(
 
 /// Checks that a node has every acknowledged write.
 pub(crate) fn check_nothing_is_lost(cluster: &Cluster, node: usize, written: &Written) -> Result<()> {
-    let mut client = crate::setup::client_of(cluster, &[node], PATIENCE)?;
+    let mut client = testkit::setup::client_of(cluster, &[node], PATIENCE)?;
     let mut found = Acknowledged::new();
     let mut after: Option<Vec<u8>> = None;
     loop {

@@ -3,8 +3,8 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
+use testkit::setup::{eventually, kv, voters};
 
-use crate::setup::{eventually, kv, voters};
 use crate::stage::{Scene, Stage};
 
 /// A change of members that must succeed, whoever leads meanwhile.

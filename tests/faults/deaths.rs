@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use kvstore::client::Client;
+use kvstore::local_cluster::proxy::Weather;
 use rustix::process::Signal;
+use testkit::setup::{eventually, program, run};
 
-use crate::proxy::Weather;
-use crate::setup::{eventually, program, run};
 use crate::stage::{Scene, Stage};
 
 #[test]

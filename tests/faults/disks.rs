@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use rand::RngExt;
+use testkit::setup::eventually;
 
-use crate::setup::eventually;
 use crate::stage::{Scene, Stage};
 use crate::syscalls::{Injection, can_inject};
 

@@ -6,10 +6,10 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use kvstore::tls::Credential;
 use tempfile::TempDir;
+use testkit::setup::certify;
 
 use crate::deaths::leave;
 use crate::load::{Load, REST};
-use crate::setup::certify;
 use crate::stage::{Scene, Stage};
 
 /// Restarts every node with these options, one after the other, while clients ask.

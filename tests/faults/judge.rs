@@ -6,13 +6,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use testkit::checker::history::{Attempt, Ending, History};
+use testkit::checker::history_lines::parse_attempts;
+use testkit::checker::linearizability::{Verdict, check};
+use testkit::checker::revisions;
+use testkit::checker::store_model::Input;
 
-use crate::history::{Attempt, Ending, History};
-use crate::history_lines::parse_attempts;
-use crate::linearizability::{Verdict, check};
 use crate::load::{deadline_of, is_patient};
-use crate::revisions;
-use crate::store_model::Input;
 
 /// Steps for one key, far more than a key of a run needs. A key that takes more is not decided, and
 /// that is no success.

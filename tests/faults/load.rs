@@ -9,17 +9,17 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use kvstore::client::{Client, Error, Identity, Options, Reply};
+use kvstore::local_cluster::PATIENCE;
 use kvstore::tls::Credential;
 use kvstore::types::{ClientId, ClientName, Sequence};
 use kvstore::wire::client::{Operation, Outcome};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use testkit::checker::history::{Attempt, Ending};
+use testkit::checker::store_model::{Input, Output};
+use testkit::setup::eventually;
 
-use crate::cluster::PATIENCE;
-use crate::history::{Attempt, Ending};
 use crate::record::Recorder;
-use crate::setup::eventually;
-use crate::store_model::{Input, Output};
 
 /// Keys that are in use at one time.
 const KEYS: u64 = 4;

@@ -15,24 +15,6 @@
 //! A scenario that fails keeps its directory, with the history and the logs of all nodes, and says
 //! where. How soon things happen decides nothing here; it is printed.
 
-#[path = "../../src/bin/kvstore/demo/cluster.rs"]
-mod cluster;
-#[path = "../sim/history.rs"]
-mod history;
-#[path = "../sim/history_lines.rs"]
-mod history_lines;
-#[path = "../sim/linearizability.rs"]
-mod linearizability;
-#[path = "../../src/bin/kvstore/demo/proxy.rs"]
-mod proxy;
-#[path = "../sim/revisions.rs"]
-mod revisions;
-#[expect(unused, reason = "the tests of the command line use all of it")]
-#[path = "../cluster/setup.rs"]
-mod setup;
-#[path = "../sim/store_model.rs"]
-mod store_model;
-
 mod changes;
 mod deaths;
 mod disks;
@@ -46,6 +28,5 @@ mod overload;
 mod pauses;
 mod record;
 mod stage;
-mod stalls;
 mod syscalls;
 mod upgrades;

@@ -10,9 +10,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-
-use crate::cluster::{Cluster, list_of_others};
-use crate::setup::{CALM, eventually, program};
+use kvstore::local_cluster::{Cluster, list_of_others};
+use testkit::setup::{CALM, eventually, program};
 
 const PORT: &str = "9000";
 

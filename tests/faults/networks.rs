@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use kvstore::local_cluster::proxy::Weather;
 use rand::RngExt;
+use testkit::setup::{CALM, eventually};
 
 use crate::deaths::Filler;
-use crate::proxy::Weather;
-use crate::setup::{CALM, eventually};
 use crate::stage::{Scene, Stage};
 
 /// Which node's bytes no longer reach which.

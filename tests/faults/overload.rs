@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use kvstore::client::Client;
+use testkit::setup::{eventually, founded};
 
 use crate::load::Load;
-use crate::setup::{eventually, founded};
 use crate::stage::Scene;
 
 /// Calls of which a typical one is taken.

@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use rustix::process::Signal;
+use testkit::setup::{CALM, stop};
 
-use crate::setup::{CALM, stop};
 use crate::stage::{Scene, Stage};
 
 /// From a tenth of the longest default election timeout to five times that.

@@ -10,8 +10,7 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use kvstore::client::Error;
 use serde_json::{Value as Json, json};
-
-use crate::history::Attempt;
+use testkit::checker::history::Attempt;
 
 /// Writes the history. All stamps are nanoseconds since its beginning, by one monotonic clock.
 pub(crate) struct Recorder {

@@ -6,19 +6,19 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use anyhow::{Context, Error, Result, anyhow, ensure};
+use kvstore::local_cluster::proxy::{Mesh, Weather};
+use kvstore::local_cluster::{Cluster, PATIENCE, place_of};
 use kvstore::wire::client::RoleName;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
+use testkit::setup::{client_of, eventually, prepared_with, program, with_options};
+use testkit::stalls::StallWatch;
 
-use crate::cluster::{Cluster, PATIENCE, place_of};
 use crate::judge;
 use crate::load::{Load, REST, read_for_the_record};
-use crate::proxy::{Mesh, Weather};
 use crate::record::Recorder;
-use crate::setup::{client_of, eventually, prepared_with, program, with_options};
-use crate::stalls::StallWatch;
 
 const HISTORY: &str = "history.jsonl";
 

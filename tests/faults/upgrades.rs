@@ -8,12 +8,12 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
+use kvstore::local_cluster::Cluster;
 use rustix::process::Signal;
+use testkit::setup::{eventually, kv, prepared_with, program, run};
 
-use crate::cluster::Cluster;
 use crate::deaths::leave;
 use crate::next_release::next_program;
-use crate::setup::{eventually, kv, prepared_with, program, run};
 use crate::stage::{Scene, Stage};
 
 /// Long enough to look at a cluster before it goes on to the next level.

@@ -49,7 +49,7 @@
 //! | 10.2.1 the leader's own disk | `replicate_leader_counts_itself_only_when_its_disk_has_it`, `replicate_majority_without_the_leaders_disk_commits` |
 //!
 //! Our rules of fail-over, and the traps that others fell into (names of real tests; those that are not
-//! scripts are in `src/server/`, `tests/cluster/`, `tests/faults/`, `tests/replica/` or `tests/sim/`):
+//! scripts are in `src/server/`, `tests/cluster/`, `tests/faults/`, `tests/components/` or `tests/simulation/`):
 //!
 //! | rule, or trap | script, or test |
 //! |---|---|
@@ -83,7 +83,7 @@
 //! Chapter 4 of the thesis, changes of the members: `members_*`.
 //!
 //! Section 7 of the paper, snapshots: `snapshots.rs` has what the core knows of them, `log.rs` the log
-//! after its base, and `tests/replica/snapshots.rs` whole nodes.
+//! after its base, and `tests/components/replica/taking_snapshots.rs` whole nodes.
 //!
 //! Our own: what proves a death (`evidence_*`, `held_pre_vote_*`, `unread_*`), the founding
 //! (`found_*`), clusters of one and two (`alone_*`, `pair_*`), what hostile peers say (`hostile_*`).

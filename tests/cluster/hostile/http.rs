@@ -5,9 +5,9 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use kvstore::local_cluster::PATIENCE;
 
 use super::Target;
-use crate::cluster::PATIENCE;
 use crate::http::{exchange, read_answer};
 use crate::raw::Raw;
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
+use testkit::setup::{CALM, eventually, founded, prepared_with, raise_descriptor_limit};
 
 use super::{Target, processor_time};
 use crate::raw::{Raw, client_hello};
-use crate::setup::{CALM, eventually, founded, prepared_with, raise_descriptor_limit};
 
 #[test]
 fn ten_thousand_idle_clients_are_served_and_take_little_memory() -> Result<()> {

@@ -15,10 +15,9 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::Client;
+use kvstore::local_cluster::{Cluster, PATIENCE};
 use kvstore::wire::client::NodeStatus;
-
-use crate::cluster::{Cluster, PATIENCE};
-use crate::setup::{CALM, client_of, eventually, founded_in};
+use testkit::setup::{CALM, client_of, eventually, founded_in};
 
 /// What a node may keep of an attack, warm caches included.
 const KEPT_BYTES: u64 = 24 << 20;

@@ -7,6 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::{Cluster, PATIENCE};
 use kvstore::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
 use kvstore::wire::Reader;
 use kvstore::wire::frame::FrameKind;
@@ -16,11 +17,10 @@ use kvstore::wire::peer::{
     AppendEntries, Message, PreVote, PreVoteResponse, RequestVote, RequestVoteResponse, TimeoutNow,
 };
 use rustix::process::Signal;
+use testkit::setup::{client_of, eventually, stop};
 
 use super::Target;
-use crate::cluster::{Cluster, PATIENCE};
 use crate::raw::{Raw, frame};
-use crate::setup::{client_of, eventually, stop};
 
 static DIALS: AtomicU64 = AtomicU64::new(1);
 

@@ -6,10 +6,10 @@ use anyhow::{Context, Result, ensure};
 use kvstore::types::{ClientId, ClientName};
 use kvstore::wire::client::{Refused, RequestBody, ResponseBody};
 use rustix::process::Signal;
+use testkit::setup::{PATIENT, eventually, kv, stop};
 
 use super::Target;
 use crate::raw::{Raw, get, put, request};
-use crate::setup::{PATIENT, eventually, kv, stop};
 
 /// Answers are read as they come, so far more may be asked for than could ever wait as bytes. What
 /// is too much even to remember is refused, and asked for again.

@@ -8,10 +8,10 @@ use anyhow::{Context, Result, ensure};
 use kvstore::wire::MAX_CLIENT_FRAME_BYTES;
 use kvstore::wire::client::{Response, ResponseBody};
 use kvstore::wire::frame::FrameKind;
+use testkit::setup::eventually;
 
 use super::{Target, processor_time};
 use crate::raw::{Raw, client_hello, get, header, put, request};
-use crate::setup::eventually;
 
 /// So long a slow sender may be borne with.
 const BORNE_WITH: Duration = Duration::from_secs(20);

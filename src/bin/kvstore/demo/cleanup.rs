@@ -10,10 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::proxy::Mesh;
+use kvstore::local_cluster::{Cluster, DIRECTORY_PREFIX};
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
-
-use super::cluster::{Cluster, DIRECTORY_PREFIX};
-use super::proxy::Mesh;
 
 /// This program's own file.
 pub(super) fn own_program() -> Result<PathBuf> {

@@ -4,8 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
-
-use super::cluster::Cluster;
+use kvstore::local_cluster::Cluster;
 
 /// One node's process.
 #[derive(Clone, Copy, Debug)]

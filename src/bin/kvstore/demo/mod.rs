@@ -10,10 +10,8 @@ macro_rules! say {
 
 mod bystander;
 mod cleanup;
-mod cluster;
 mod footprint;
 mod percentile;
-mod proxy;
 mod quest;
 mod soak;
 mod trials;

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kvstore::client::{Client, Identity};
+use kvstore::local_cluster::{Cluster, list_of_others, place_of};
 use kvstore::types::{ClientId, ClientName, Sequence};
 use kvstore::wire::client::Operation;
 use rustix::process::Signal;
@@ -13,7 +14,6 @@ use rustix::process::Signal;
 use super::OutputError;
 use super::bystander::Bystander;
 use super::cleanup::prepare;
-use super::cluster::{Cluster, list_of_others, place_of};
 
 /// Within so long a follower must have become a candidate and won.
 const ELECTION_LIMIT: Duration = Duration::from_millis(500);

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
+use kvstore::local_cluster::proxy::{Mesh, Weather};
+use kvstore::local_cluster::{Cluster, list_of_others};
 use rustix::process::Signal;
 
 use super::OutputError;
 use super::cleanup::{own_program, prepare, prepare_with_cables};
-use super::cluster::{Cluster, list_of_others};
 use super::footprint::Footprint;
 use super::percentile::percentile;
-use super::proxy::{Mesh, Weather};
 
 const NODES: usize = 3;
 

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use kvstore::client::{Client, Options};
+use kvstore::local_cluster::Cluster;
+use kvstore::local_cluster::proxy::{Mesh, Weather};
 use kvstore::server::config::DEFAULT_HEARTBEAT_MS;
 use kvstore::terminal::stdin;
 use rustix::process::Signal;
 
 use super::cleanup::prepare_with_cables;
-use super::cluster::Cluster;
-use super::proxy::{Mesh, Weather};
 
 const NODES: usize = 3;
 /// With longer timeouts a node would not start.

@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::{Cluster, LogLine};
 use kvstore::server::config::DEFAULT_ELECTION_MS;
 
 use super::super::OutputError;
 use super::super::bystander::Bystander;
-use super::super::cluster::{Cluster, LogLine};
 use super::NODES;
 use super::load::Requests;
 use super::stretch::{Seen, Stretch};

@@ -11,11 +11,11 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::Result;
+use kvstore::local_cluster::Cluster;
+use kvstore::local_cluster::proxy::Mesh;
 
 use super::bystander::Bystander;
 use super::cleanup::prepare_with_cables;
-use super::cluster::Cluster;
-use super::proxy::Mesh;
 use load::{Requests, Shared, keep_busy, probe};
 use stretch::{Seen, Stage, Stretch};
 

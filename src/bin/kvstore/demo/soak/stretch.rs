@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::Client;
+use kvstore::local_cluster::proxy::{Mesh, Weather};
+use kvstore::local_cluster::{Cluster, place_of};
 use rustix::process::Signal;
 
 use super::super::OutputError;
-use super::super::cluster::{Cluster, place_of};
 use super::super::footprint::Footprint;
-use super::super::proxy::{Mesh, Weather};
 use super::load::{Requests, Shared, VALUE, pace};
 use super::{NODES, guests};
 

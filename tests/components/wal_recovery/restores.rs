@@ -1,0 +1,264 @@
+//! Backups as files, and directories that are restored: with a crash or a failure at each operation, and with damage.
+
+use std::os::unix::fs::PermissionsExt;
+
+use bytes::Bytes;
+use kvstore::storage::{
+    BackupError, BackupWriter, FileDisk, OpenError, RestoreError, Storage, read_backup, restore,
+};
+use kvstore::types::{ClusterId, ClusterTime, Incarnation, LogIndex, Term};
+use kvstore::wire::entry::{Configuration, HardState, Member, Snapshot, SnapshotId};
+use testkit::sim_disk::{End, Fault, SimDisk};
+
+use super::inspecting::inspected;
+use super::script::{NODE, SMALL, Turn};
+use super::snapshots::{save, state_at};
+
+const INDEX: u64 = 40;
+const FAULTS: [fn(u64) -> Fault; 3] = [Fault::Crash, Fault::Once, Fault::From];
+
+/// A backup: its id and its bytes.
+fn backup() -> (SnapshotId, Vec<u8>) {
+    let disk = SimDisk::new(1);
+    let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(5)).unwrap();
+    let founding = super::script::founding();
+    storage.persist(&founding.batch()).unwrap();
+    let entries = (2..=INDEX).map(|index| super::script::command(index, 3, 10)).collect();
+    let hard_state = Some(HardState { term: Term(3), voted_for: None });
+    storage.persist(&Turn { hard_state, entries, ..Turn::default() }.batch()).unwrap();
+    let id = save(&mut storage, INDEX, Term(3)).unwrap();
+    let name = disk.names().into_iter().find(|name| name.ends_with(".snap")).unwrap();
+    (id, disk.content(&name))
+}
+
+fn write<D: kvstore::storage::Disk>(
+    mut writer: BackupWriter<D>,
+    bytes: &[u8],
+) -> Result<(Snapshot, SnapshotId), BackupError> {
+    for piece in bytes.chunks(1500) {
+        writer.write(piece)?;
+    }
+    writer.finish()
+}
+
+/// Does something with a fault at each operation in turn, until one run has met none. Gives how many
+/// operations there were.
+fn at_each_operation(mut run: impl FnMut(Fault, End, u64) -> bool) -> u64 {
+    let mut operations = 0;
+    for fault in FAULTS {
+        for end in [End::Kill, End::PowerCut] {
+            for number in 0.. {
+                if run(fault(number), end, number) {
+                    operations = number;
+                    break;
+                }
+            }
+        }
+    }
+    operations
+}
+
+#[test]
+fn crash_at_each_operation_of_a_backup_leaves_the_old_file_or_the_new_one() {
+    let (id, bytes) = backup();
+    let operations = at_each_operation(|fault, end, number| {
+        let disk = SimDisk::new(number);
+        disk.put("b", b"the one before".to_vec());
+        disk.put("b.kvstore.part", b"of an attempt that died".to_vec());
+        let make = |disk: SimDisk| write(BackupWriter::begin(disk, "b", Some(id), true)?, &bytes);
+        disk.set_fault(fault);
+        let before = disk.operations();
+        let made = make(disk.clone());
+        let is_through = disk.operations().0 - before.0 <= number;
+        disk.end_process(end);
+        let content = disk.content("b");
+        assert!(content == bytes || (made.is_err() && content == b"the one before"), "{fault:?} {end:?}");
+        make(disk.clone()).expect("the next attempt needs no hand");
+        assert_eq!(disk.content("b"), bytes);
+        is_through
+    });
+    assert!(operations > 8, "{operations} operations");
+}
+
+#[test]
+fn backup_is_refused_for_any_damage_and_an_unknown_version_by_name() {
+    let (id, bytes) = backup();
+    let read = |bytes: Vec<u8>| {
+        let mut disk = SimDisk::new(1);
+        disk.put("b", bytes);
+        read_backup::<_, BackupError>(&mut disk, "b", |_, _| Ok(()))
+    };
+    assert_eq!(read(bytes.clone()).unwrap().1, id);
+    for at in (0..bytes.len()).filter(|at| *at < 64 || *at > 4080 && *at < 4120 || at % 97 == 0) {
+        let mut damaged = bytes.clone();
+        damaged[at] ^= 1 << (at % 8);
+        assert!(matches!(read(damaged), Err(BackupError::Content { .. })), "byte {at}");
+    }
+    for end in (0..bytes.len()).step_by(131) {
+        assert!(matches!(read(bytes[..end].to_vec()), Err(BackupError::Content { .. })), "cut at {end}");
+    }
+    let mut unknown = bytes;
+    unknown[8] = 77;
+    let checksum = crc32c::crc32c(&unknown[..4092]);
+    unknown[4092..4096].copy_from_slice(&checksum.to_le_bytes());
+    let error = read(unknown).unwrap_err().to_string();
+    assert!(error.contains("version 77"), "{error}");
+}
+
+#[test]
+fn snapshot_of_an_unknown_version_is_refused_by_name_and_left_alone() {
+    let (_, bytes) = backup();
+    let mut unknown = bytes;
+    unknown[8] = 77;
+    let checksum = crc32c::crc32c(&unknown[..4092]);
+    unknown[4092..4096].copy_from_slice(&checksum.to_le_bytes());
+    // The snapshot that a log names, and the one of which a directory was made.
+    let disk = SimDisk::new(1);
+    let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(5)).unwrap();
+    storage.persist(&super::script::founding().batch()).unwrap();
+    save(&mut storage, 1, Term(0)).unwrap();
+    drop(storage);
+    let name = "0000000001.snap";
+    disk.put(name, unknown);
+    let names = disk.names();
+    let error = Storage::open(disk.clone(), NODE, SMALL, Incarnation(9)).map(drop).unwrap_err();
+    assert!(matches!(error, OpenError::UnknownVersion { version: 77, .. }), "{error}");
+    assert!(error.to_string().contains(name), "{error}");
+    assert_eq!(disk.names(), names);
+}
+
+/// On a real file system, where both are there at a time.
+#[test]
+fn backups_into_one_name_at_a_time_never_mix_and_replace_nothing_unasked() {
+    let (id, bytes) = backup();
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("b");
+    let begin = |may_replace| {
+        let (disk, name) = FileDisk::of_file(&path).unwrap();
+        BackupWriter::begin(disk, &name, Some(id), may_replace)
+    };
+    let names = || std::fs::read_dir(directory.path()).unwrap().count();
+    // What died, longer than what comes.
+    std::fs::write(directory.path().join("b.kvstore.part"), vec![7; 2 * bytes.len()]).unwrap();
+
+    let first = begin(false).unwrap();
+    let second = begin(true).unwrap_err();
+    assert!(
+        matches!(second, BackupError::InUse { .. }) && second.to_string().contains("b.kvstore.part"),
+        "{second}"
+    );
+    write(first, &bytes).unwrap();
+    assert!(std::fs::read(&path).unwrap() == bytes && names() == 1);
+
+    let late = begin(false).unwrap();
+    assert!(matches!(write(late, &bytes), Err(BackupError::Exists { .. })), "the name was taken meanwhile");
+    std::fs::write(&path, "another's").unwrap();
+    assert!(matches!(write(begin(false).unwrap(), &bytes), Err(BackupError::Exists { .. })));
+    assert!(std::fs::read(&path).unwrap() == b"another's" && names() == 1, "nothing is left, nothing lost");
+    write(begin(true).unwrap(), &bytes).unwrap();
+    assert!(std::fs::read(&path).unwrap() == bytes && names() == 1);
+}
+
+#[test]
+fn backup_is_private_and_removes_what_killed_ones_left_and_nothing_else() {
+    let (id, bytes) = backup();
+    let directory = tempfile::tempdir().unwrap();
+    let begin = |name: &str| {
+        let (disk, name) = FileDisk::of_file(&directory.path().join(name)).unwrap();
+        BackupWriter::begin(disk, &name, Some(id), false).unwrap()
+    };
+    let kept = ["downloaded.part", "monday"];
+    for name in kept.into_iter().chain(["killed.kvstore.part"]) {
+        std::fs::write(directory.path().join(name), &bytes).unwrap();
+    }
+    let under_way = begin("under-way");
+    write(begin("tuesday"), &bytes).unwrap();
+    write(under_way, &bytes).unwrap();
+    let entries = std::fs::read_dir(directory.path()).unwrap();
+    let mut names: Vec<String> =
+        entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    names.sort_unstable();
+    assert_eq!(names, ["downloaded.part", "monday", "tuesday", "under-way"]);
+    let mode = std::fs::metadata(directory.path().join("tuesday")).unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o600);
+}
+
+#[test]
+fn backup_of_another_snapshot_than_announced_never_gets_its_name() {
+    let (id, bytes) = backup();
+    let disk = SimDisk::new(1);
+    let other = SnapshotId { checksum: id.checksum ^ 1, ..id };
+    let writer = BackupWriter::begin(disk.clone(), "b", Some(other), false).unwrap();
+    assert!(matches!(write(writer, &bytes), Err(BackupError::Content { .. })));
+    let writer = BackupWriter::begin(disk.clone(), "b", Some(id), false).unwrap();
+    assert!(matches!(write(writer, &bytes[..bytes.len() - 8]), Err(BackupError::Content { .. })));
+    assert_eq!(disk.names(), [""; 0], "nothing is left of them");
+}
+
+/// Makes the directory of the only member of a cluster.
+fn make(disk: SimDisk) -> Result<(), RestoreError> {
+    let member = Member { id: NODE, incarnation: Incarnation(7) };
+    let configuration = Configuration::founding(ClusterId(9), 1, [(member, "db2:9001".to_owned())]).unwrap();
+    let (index, term, stamp) = (LogIndex(INDEX), Term(3), ClusterTime(5));
+    let snapshot = Snapshot { index, term, stamp, configuration };
+    let slices: Vec<Bytes> = state_at(INDEX).chunks(100).map(Bytes::copy_from_slice).collect();
+    restore(disk, NODE, SMALL, member.incarnation, snapshot, slices.into_iter())
+}
+
+/// Whether a directory is restored, whole. One that is not is refused, or nothing is there yet.
+fn is_restored(disk: &SimDisk) -> bool {
+    let is_untouched = disk.names().is_empty();
+    let inspection = inspected(disk);
+    let opened = Storage::open(disk.clone(), NODE, SMALL, Incarnation(9));
+    assert_eq!(inspection.verdict.is_ok(), opened.is_ok());
+    match opened {
+        Ok((_, recovered)) if is_untouched => recovered.admission.is_some(),
+        Ok((_, recovered)) => {
+            let admission = recovered.admission.expect("a start may not overlook a restore");
+            assert_eq!((admission.cluster, admission.index), (ClusterId(9), LogIndex(INDEX)));
+            assert_eq!((recovered.incarnation, recovered.hard_state.term), (Incarnation(7), Term(3)));
+            recovered.snapshot.is_some_and(|found| found.state.concat() == state_at(INDEX))
+        }
+        Err(OpenError::UnfinishedRestore { .. }) => false,
+        Err(error) => panic!("{error}"),
+    }
+}
+
+#[test]
+fn crash_at_each_operation_of_a_restore_leaves_nothing_to_start_from_by_mistake() {
+    let (mut finished, mut unfinished) = (0, 0);
+    at_each_operation(|fault, end, number| {
+        let disk = SimDisk::new(number);
+        disk.set_fault(fault);
+        let before = disk.operations();
+        let made = make(disk.clone());
+        let is_through = disk.operations().0 - before.0 <= number;
+        disk.end_process(end);
+        let restored = is_restored(&disk.fork(number));
+        assert!(restored || made.is_err(), "{fault:?} {end:?}: what is done stays");
+        *(if restored { &mut finished } else { &mut unfinished }) += 1;
+        match make(disk.clone()) {
+            Ok(()) => assert!(!restored && is_restored(&disk)),
+            Err(RestoreError::Place(BackupError::NotEmpty { .. })) => {
+                assert!(restored, "an unfinished one is done again");
+            }
+            Err(error) => panic!("{error}"),
+        }
+        is_through
+    });
+    assert!(finished > 3 && unfinished > 20, "{finished} finished, {unfinished} unfinished");
+}
+
+#[test]
+fn restore_over_anything_is_refused_and_changes_nothing() {
+    for name in ["0000000001.wal", "notes.txt", "spare.tmp"] {
+        let disk = SimDisk::new(1);
+        disk.put(name, vec![1]);
+        let refused = make(disk.clone());
+        assert!(matches!(refused, Err(RestoreError::Place(BackupError::NotEmpty { .. }))), "{name}");
+        assert_eq!(disk.names(), [name]);
+    }
+    let disk = SimDisk::new(1);
+    disk.put("lost+found", Vec::new());
+    make(disk).expect("a new file system is empty");
+}

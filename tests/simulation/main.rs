@@ -1,0 +1,190 @@
+//! Whole clusters under simulated faults; see `docs/simulation.md`.
+
+mod addresses;
+mod byte_node;
+mod case;
+mod checker;
+mod clients;
+mod clock;
+mod handshake;
+mod linear_order;
+mod membership;
+mod message_node;
+mod mirror;
+mod network;
+mod node;
+mod open_tls;
+mod operations;
+mod pipe_plan;
+mod pipes;
+mod plan;
+mod reference;
+mod rng;
+mod runner;
+mod settings;
+mod shrinking;
+mod sockets;
+mod stats;
+mod trace;
+mod transfers;
+mod trimmed;
+mod words;
+mod world;
+
+use std::time::Duration;
+
+use case::Case;
+use pipe_plan::Mode;
+use plan::{Fault, Plan};
+use settings::{modes, number};
+use world::behind;
+use world::narrow::{self, Outcome};
+use world::wide::{Figures, Wide};
+
+/// Runs that are made at most to shrink one.
+const SHRINKING_RUNS: u32 = 1_000;
+
+/// `SIM_SEED=n` runs one seed, `SIM_TRACE=1` with its log; `SIM_SKIP`, `SIM_CLIENTS` and
+/// `SIM_TURMOIL_MS` run less of it. `SIM_SHRINK=1` looks for the least of it that still fails.
+#[test]
+fn one_seed_twice_is_the_same_run() {
+    // In byte mode it has TLS, whose random numbers must change nothing.
+    let seed = number("SIM_SEED").unwrap_or(4);
+    let is_printed = number("SIM_TRACE").is_some();
+    if number("SIM_SHRINK").is_some() {
+        return shrink_one_seed(seed);
+    }
+    for mode in modes() {
+        let case = Case { reduction: settings::reduction(), ..Case::whole(mode, seed) };
+        let faults = if case.is_whole() { Vec::new() } else { runner::faults_of(mode, seed) };
+        let run = |is_printed| {
+            runner::run_case(&case, &faults, is_printed).unwrap_or_else(|failure| panic!("{failure}"))
+        };
+        let (first, second) = (run(is_printed), run(false));
+        assert_eq!(first.trace_hash, second.trace_hash, "seed {seed} in {mode:?} is not reproducible");
+    }
+}
+
+/// Fails as the seed fails, so that nobody takes a smaller failure for a success.
+fn shrink_one_seed(seed: u64) {
+    for mode in modes() {
+        let case = Case { reduction: settings::reduction(), ..Case::whole(mode, seed) };
+        match shrinking::shrink(&case, SHRINKING_RUNS) {
+            Some(smallest) => panic!("the smallest run that was found to fail so:\n{smallest}"),
+            None => println!("seed {seed} in mode {} violates no rule: nothing to shrink", mode.name()),
+        }
+    }
+}
+
+/// `SIM_SEEDS=n` runs so many seeds, `SIM_SECONDS=n` for so long; both begin at `SIM_FROM`. With
+/// `SIM_JUDGE_SPEED=1` a run that is slower than it should be in a release build fails, too.
+/// `SIM_IMPOSTORS=1` skips all seeds without clones, rollbacks and empty directories.
+#[test]
+fn many_seeds_violate_no_rule() {
+    let from = number("SIM_FROM").unwrap_or(1);
+    let count = number("SIM_SEEDS");
+    let seconds = number("SIM_SECONDS").unwrap_or(if count.is_some() { 1 << 20 } else { 15 });
+    let only_impostors = number("SIM_IMPOSTORS") == Some(1);
+    for mode in modes().into_iter().filter(|mode| !only_impostors || *mode == Mode::Bytes) {
+        let seeds = (0..count.unwrap_or(u64::MAX)).map(|offset| from.wrapping_add(offset));
+        let seeds = seeds.filter(|seed| !only_impostors || Plan::draw(*seed, mode).has(Fault::Clone));
+        let began = std::time::Instant::now();
+        let (stats, failures) = runner::run_many(mode, seeds, Duration::from_secs(seconds));
+        let took = began.elapsed();
+        assert!(failures.is_empty(), "{} runs failed; they are told above", failures.len());
+        if count.is_none() {
+            let shortcomings = stats.shortcomings(mode);
+            assert!(shortcomings.is_empty(), "the runs exercised too little: {shortcomings:?}");
+        }
+        if number("SIM_JUDGE_SPEED") == Some(1) {
+            let (speed, least) = (stats.speed(took), mode.least_speed());
+            assert!(speed >= least, "{speed:.0} cluster-seconds a second, at least {least:.0} are asked for");
+        }
+    }
+}
+
+#[test]
+fn seeds_that_failed_once_pass() {
+    let lines = include_str!("kept_seeds.txt").lines().filter(|line| !line.starts_with('#'));
+    let kept: Vec<(Mode, u64)> = lines.map(kept_seed).collect();
+    for mode in [Mode::Messages, Mode::Bytes] {
+        let seeds = kept.iter().filter(|(of, _)| *of == mode).map(|(_, seed)| *seed);
+        let (_, failures) = runner::run_many(mode, seeds, Duration::from_secs(600));
+        assert!(failures.is_empty(), "{} runs failed; they are told above", failures.len());
+    }
+}
+
+/// A line is "seed why", of message mode, or "bytes seed why".
+fn kept_seed(line: &str) -> (Mode, u64) {
+    let (mode, line) = match line.strip_prefix("bytes ") {
+        Some(line) => (Mode::Bytes, line),
+        None => (Mode::Messages, line),
+    };
+    let seed = line.split(' ').next().and_then(|seed| seed.parse().ok());
+    (mode, seed.expect("a line names its seed"))
+}
+
+/// `WIDE_SEEDS=n` takes medians over so many fail-overs. Prints the table of `docs/performance.md`.
+#[test]
+fn wide_links_cost_little_more_than_their_round_trips() {
+    let seeds = number("WIDE_SEEDS").unwrap_or(1);
+    println!(
+        "| nodes | round trip | heartbeat, election | put, least | put | killed, least | killed | silent, least | silent |"
+    );
+    println!("|---|---|---|---|---|---|---|---|---|");
+    let ms = |time: Duration| format!("{:.1} ms", time.as_secs_f64() * 1e3);
+    for round_trip in [1, 10, 50, 150].map(Duration::from_millis) {
+        for nodes in [3, 5, 7] {
+            let wide = Wide { nodes, round_trip };
+            let (timing, least, found) = (wide.timing(), wide.least(), wide.measure(seeds));
+            let Figures { put, killed, silent } = found;
+            // Disks take a little, and so do turns; and a dying listener lets a redial in for up to 5 ms,
+            // which is then tried again every 5 ms.
+            let spare = Duration::from_millis(15);
+            assert!(put <= least.put + spare, "{wide:?}: a put takes {put:?}");
+            assert!(killed <= least.killed + spare, "{wide:?}: a fail-over takes {killed:?}");
+            // Patience is drawn, and votes may split once.
+            let drawn = timing.election_max + timing.heartbeat;
+            assert!(silent <= least.silent + drawn + spare, "{wide:?}: after silence it takes {silent:?}");
+            println!(
+                "| {nodes} | {} ms | {}, {}-{} ms | {} | {} | {} | {} | {} | {} |",
+                round_trip.as_millis(),
+                timing.heartbeat.as_millis(),
+                timing.election_min.as_millis(),
+                timing.election_max.as_millis(),
+                ms(least.put),
+                ms(put),
+                ms(least.killed),
+                ms(killed),
+                ms(least.silent),
+                ms(silent),
+            );
+        }
+    }
+}
+
+/// A follower that is sent a large entry over a narrow link waits for it, though that takes longer than
+/// the shortest election timeout. With TLS nothing of a record can be read before all of it is there.
+#[test]
+fn entries_that_take_longer_to_arrive_than_a_timeout_cause_no_election() {
+    for (seed, is_secured) in [(1, false), (1, true), (2, false), (2, true)] {
+        let Outcome { terms: [before, after], puts } = narrow::run(seed, is_secured);
+        assert_eq!(before, after, "seed {seed}, TLS: {is_secured}: elections among {puts} puts");
+        assert!(puts > 60, "seed {seed}, TLS: {is_secured}: only {puts} puts");
+    }
+}
+
+/// Round trips of 30 ms, and one chunk after the other: by the time that takes, others have written more than the
+/// log keeps, so such a follower would need the next snapshot, and the next.
+#[test]
+fn follower_that_is_sent_a_snapshot_under_load_catches_up_soon() {
+    for mode in [Mode::Messages, Mode::Bytes] {
+        for slow_disk in [Duration::ZERO, Duration::from_millis(5)] {
+            let outcome = behind::run(1, mode, slow_disk);
+            let behind::Outcome { took, chunks, installed } = outcome;
+            assert!(chunks > 100 && installed > 0, "{outcome:?}");
+            let one_by_one = Duration::from_millis(30) * u32::try_from(chunks).expect("a small state");
+            assert!(took < one_by_one / 2, "{mode:?}, disk {slow_disk:?}: {outcome:?}");
+        }
+    }
+}

@@ -1,0 +1,330 @@
+//! A process in message mode: a replica to which whole messages are brought.
+//!
+//! Links, handshakes and evidence are done here in few words; what the server makes of bytes is for
+//! byte mode. The turn is the server's: what has arrived is read, nodes before clients, timers are
+//! fired, and the replica's effects happen.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kvstore::replica::{ClientConnection, Replica, Transport};
+use kvstore::server::node::membership;
+use kvstore::server::peers::Membership;
+use kvstore::storage::WriteError;
+use kvstore::time::{Duration, Instant};
+use kvstore::types::LogIndex;
+use kvstore::wire::client::{Request, Response};
+use kvstore::wire::entry::{Configuration, Member};
+use kvstore::wire::level::Levels;
+use kvstore::wire::peer::{Admit, Knock, Message};
+use testkit::sim_disk::SimDisk;
+
+use super::handshake::{Hello, Verdict};
+use super::node::{Connection, Refusal, Sent, TurnEffects, address, encoded, index_of};
+
+/// Inputs that one turn takes at most; the rest waits for the next.
+const INPUTS_PER_TURN: usize = 256;
+
+/// What arrives at a process.
+#[derive(Clone, Debug)]
+pub(crate) enum Input {
+    /// A message of a node.
+    Peer { from: usize, connection: Connection, bytes: Bytes },
+    /// Two processes have shaken hands.
+    LinkUp { hello: Hello, connection: Connection },
+    /// A connection to a node is gone.
+    LinkDown { peer: usize, connection: Connection },
+    /// The process at the other end has become a member.
+    HelloAgain { hello: Hello, connection: Connection },
+    /// The other end does not want the connection.
+    Unwanted(Refusal),
+    /// A dial was refused: the process that it meant is dead.
+    Refused { peer: usize, dial: u64 },
+    /// A client has connected.
+    ClientHello { connection: Connection },
+    /// A client's request.
+    ClientRequest { connection: Connection, bytes: Bytes },
+    /// A client's connection is gone.
+    ClientGone { connection: Connection },
+    /// All nodes were met: the cluster can be founded.
+    Found(Configuration),
+}
+
+/// This end of a connection to another node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LinkEnd {
+    pub(crate) connection: Connection,
+    /// The process at the other end.
+    pub(crate) hello: Hello,
+    /// When it was told that it is a member, if it does not know it.
+    told_at: Option<Instant>,
+}
+
+/// A process in message mode.
+pub(crate) struct MessageNode {
+    pub(crate) replica: Replica<SimDisk>,
+    listed: Vec<usize>,
+    pub(crate) inbox: Vec<Input>,
+    pub(crate) links: BTreeMap<usize, LinkEnd>,
+    /// Connections to peers that were lost, with the boot behind each, until it is known what
+    /// became of it.
+    suspects: BTreeMap<usize, LinkEnd>,
+    /// The others were told that it is one.
+    is_member: bool,
+    /// The version of the membership by which links are kept.
+    configured: u64,
+    /// The cluster has removed this node, by the configuration at this index.
+    removed_at: Option<LogIndex>,
+}
+
+impl MessageNode {
+    /// `listed` are the nodes of `--peers`.
+    pub(crate) fn new(replica: Replica<SimDisk>, listed: Vec<usize>) -> Self {
+        let configured = replica.configuration_version();
+        let is_member = membership(&replica).admission.is_some();
+        let (links, suspects) = (BTreeMap::new(), BTreeMap::new());
+        Self { replica, listed, inbox: Vec::new(), links, suspects, is_member, configured, removed_at: None }
+    }
+
+    /// One turn.
+    pub(crate) fn turn(&mut self, now: Instant, disk: &SimDisk) -> TurnEffects {
+        let mut effects = TurnEffects::default();
+        self.inbox.sort_by_key(Input::is_of_client);
+        let rest = self.inbox.split_off(self.inbox.len().min(INPUTS_PER_TURN));
+        for input in std::mem::replace(&mut self.inbox, rest) {
+            self.take(now, input, &mut effects);
+        }
+        self.note_unread(now);
+        if self.replica.next_wake().is_some_and(|wake| wake <= now) {
+            self.replica.tick(now);
+        }
+        let before = disk.operations().1;
+        let mut outbox = Outbox { disk, before, effects: &mut effects };
+        let result = self.replica.process_ready(now, || now, &mut outbox);
+        effects.failed = result.err();
+        effects.syncs = disk.operations().1 - before;
+        if effects.failed.is_none() {
+            self.follow_membership(now, &mut effects);
+            self.admit_members(now, &mut effects);
+        }
+        effects
+    }
+
+    /// As the server's node does it.
+    pub(crate) fn take_removal(&mut self) -> Result<Option<LogIndex>, WriteError> {
+        let Some(index) = self.removed_at.take() else { return Ok(None) };
+        self.replica.on_removed(index)
+    }
+
+    /// When the next turn must begin at the latest.
+    pub(crate) fn end_turn(&self, now: Instant) -> Option<Instant> {
+        if !self.inbox.is_empty() || self.replica.has_work(now) {
+            return Some(now);
+        }
+        let wakes = [self.replica.next_wake(), self.replica.exit_at()];
+        wakes.into_iter().flatten().min()
+    }
+
+    fn take(&mut self, now: Instant, input: Input, effects: &mut TurnEffects) {
+        match input {
+            Input::Peer { from, connection, bytes } => {
+                let link = self.links.get_mut(&from).filter(|link| link.connection == connection);
+                if let Some(link) = link {
+                    let message = Message::decode(bytes).expect("what a node sends can be read");
+                    self.replica.on_message(now, link.hello.member, message);
+                }
+            }
+            Input::LinkUp { hello, connection } => self.on_hello(now, hello, connection, effects),
+            Input::HelloAgain { hello, connection } => {
+                let link = self.links.get_mut(&index_of(hello.member.id));
+                if let Some(link) = link.filter(|link| link.connection == connection) {
+                    link.hello = hello;
+                }
+            }
+            Input::Unwanted(Refusal { peer, connection, removed, .. }) => {
+                self.removed_at = self.removed_at.or(removed);
+                if self.links.get(&peer).is_some_and(|link| link.connection == connection) {
+                    self.drop_link(now, peer);
+                }
+            }
+            Input::LinkDown { peer, connection } => {
+                if self.links.get(&peer).is_some_and(|link| link.connection == connection) {
+                    let link = self.links.remove(&peer).expect("it was just seen");
+                    self.suspects.insert(peer, link);
+                    self.replica.on_link_down(now, link.hello.member);
+                    effects.lost.push(peer);
+                }
+            }
+            Input::Refused { peer, dial } => {
+                // A dial older than the link that was lost says nothing about who was behind that.
+                let lost = self.suspects.get(&peer).filter(|lost| lost.connection.0 < dial);
+                if let Some(member) = lost.map(|lost| lost.hello.member)
+                    && !self.links.contains_key(&peer)
+                {
+                    self.suspects.remove(&peer);
+                    self.replica.on_peer_dead(now, member);
+                }
+            }
+            Input::ClientHello { connection } => {
+                effects.welcomes.push((connection, self.replica.welcome(now)));
+            }
+            Input::ClientRequest { connection, bytes } => {
+                let request = Request::decode(bytes).expect("what a client sends can be read");
+                self.replica.on_request(now, ClientConnection(connection.0), request);
+            }
+            Input::ClientGone { connection } => self.replica.on_client_gone(ClientConnection(connection.0)),
+            Input::Found(configuration) => {
+                if self.replica.admission().is_none() {
+                    self.replica.found(now, configuration);
+                }
+            }
+        }
+    }
+
+    /// Another process introduces itself.
+    fn on_hello(&mut self, now: Instant, hello: Hello, connection: Connection, effects: &mut TurnEffects) {
+        let peer = index_of(hello.member.id);
+        let verdict = hello.judge(&membership(&self.replica), &self.listed);
+        if verdict == Verdict::Link {
+            self.assert_admitted(&hello);
+            return self.on_link_up(now, peer, LinkEnd { connection, hello, told_at: None });
+        }
+        if verdict == Verdict::Knock {
+            self.replica.on_knock(now, Knock { member: hello.member, address: address(peer) });
+        }
+        effects.refused.push(refusal(&hello, connection, verdict));
+    }
+
+    /// As the server does it: a link of an older boot is lost, and its process dead; a second link
+    /// between the same two boots takes the place of the first. A link to a lost directory says nothing of the next.
+    fn on_link_up(&mut self, now: Instant, peer: usize, link: LinkEnd) {
+        let Hello { member, boot, .. } = link.hello;
+        if self.links.get(&peer).is_some_and(|old| old.connection > link.connection) {
+            return;
+        }
+        if self.links.get(&peer).is_some_and(|old| old.hello.member != member) {
+            self.drop_link(now, peer);
+        }
+        let old = self.links.get(&peer).map(|old| old.hello.boot);
+        if old.is_some_and(|old| old > boot) {
+            return;
+        }
+        let suspect = self.suspects.remove(&peer).filter(|lost| lost.hello.member == member);
+        if old.is_some_and(|old| old < boot) {
+            self.replica.on_link_down(now, member);
+        }
+        if suspect.map(|lost| lost.hello.boot).or(old).is_some_and(|seen| seen < boot) {
+            self.replica.on_peer_dead(now, member);
+        }
+        self.links.insert(peer, link);
+        self.replica.on_link_up(now, member, boot, &address(peer), Levels::OWN);
+    }
+
+    /// A link ends that is wanted no more: that is no evidence of anything.
+    fn drop_link(&mut self, now: Instant, peer: usize) {
+        let link = self.links.remove(&peer).expect("there is a link");
+        self.replica.on_link_down(now, link.hello.member);
+    }
+
+    /// Links go by what the log says of the members.
+    fn follow_membership(&mut self, now: Instant, effects: &mut TurnEffects) {
+        let version = self.replica.configuration_version();
+        if std::mem::replace(&mut self.configured, version) == version {
+            return;
+        }
+        let own = membership(&self.replica);
+        effects.is_admitted = own.admission.is_some() && !std::mem::replace(&mut self.is_member, true);
+        for (peer, link) in self.links.clone() {
+            let verdict = link.hello.judge(&own, &self.listed);
+            if verdict != Verdict::Link {
+                self.drop_link(now, peer);
+                effects.refused.push(refusal(&link.hello, link.connection, verdict));
+            }
+        }
+    }
+
+    /// The server judges by this whether a node was put back from an old copy. None ever is here. (Words of
+    /// a process whose next boot is known already come too late to matter.)
+    fn assert_admitted(&self, hello: &Hello) {
+        let Hello { member, boot, last_index, .. } = *hello;
+        let seen = self.replica.seen(member);
+        if seen.boot <= boot {
+            let forgotten = seen.forgotten_by(boot, last_index);
+            assert_eq!(forgotten, None, "an honest node is refused: {seen:?}, boot {boot}, {last_index}");
+        }
+    }
+
+    fn note_unread(&mut self, now: Instant) {
+        let Some(leader) = self.replica.leader() else { return };
+        let is_leader = |peer: &usize| self.links.get(peer).is_some_and(|link| link.hello.member == leader);
+        let of_leader = |input: &Input| matches!(input, Input::Peer { from, .. } if is_leader(from));
+        if self.inbox.iter().any(of_leader) {
+            self.replica.on_unread(now, Some(leader));
+        }
+    }
+
+    /// The server tells whoever is linked that it is a member, until it knows.
+    fn admit_members(&mut self, now: Instant, effects: &mut TurnEffects) {
+        let Membership { admission: Some(_), configurations, committed, .. } = membership(&self.replica)
+        else {
+            return;
+        };
+        let admit = Admit { index: committed.max(LogIndex(1)), configuration: configurations[0].clone() };
+        for link in self.links.values_mut().filter(|link| !link.hello.is_of_cluster()) {
+            if link.told_at.is_some_and(|told_at| now.since(told_at) < Duration::from_millis(100)) {
+                continue;
+            }
+            link.told_at = Some(now);
+            let message = Message::Admit(admit.clone());
+            let bytes = encoded(|out| message.encode(out));
+            let syncs = effects.syncs;
+            effects.sends.push(Sent { what: (link.hello.member, message), syncs, bytes });
+        }
+    }
+}
+
+fn refusal(hello: &Hello, connection: Connection, verdict: Verdict) -> Refusal {
+    let removed = if let Verdict::Removed(index) = verdict { Some(index) } else { None };
+    Refusal { peer: index_of(hello.member.id), process: (hello.member, hello.boot), connection, removed }
+}
+
+impl Input {
+    /// Operators ask over no connection that anybody knows.
+    pub(crate) fn is_of_operator(&self) -> bool {
+        matches!(self, Input::ClientRequest { connection: Connection(0), .. })
+    }
+
+    fn is_of_client(&self) -> bool {
+        matches!(self, Input::ClientHello { .. } | Input::ClientRequest { .. } | Input::ClientGone { .. })
+    }
+}
+
+/// The replica's way out: notes what leaves, and after how many syncs.
+struct Outbox<'a> {
+    disk: &'a SimDisk,
+    /// Syncs before the turn.
+    before: u64,
+    effects: &'a mut TurnEffects,
+}
+
+impl Outbox<'_> {
+    fn sent<T>(&self, what: T, bytes: Bytes) -> Sent<T> {
+        Sent { what, syncs: self.disk.operations().1 - self.before, bytes }
+    }
+}
+
+impl Transport for Outbox<'_> {
+    fn send(&mut self, to: Member, message: &Message) {
+        let bytes = encoded(|out| message.encode(out));
+        let sent = self.sent((to, message.clone()), bytes);
+        self.effects.sends.push(sent);
+    }
+
+    fn reply(&mut self, client: ClientConnection, response: &Response) {
+        let bytes = encoded(|out| response.encode(out));
+        let sent = self.sent((Connection(client.0), response.clone()), bytes);
+        self.effects.replies.push(sent);
+    }
+
+    fn flush(&mut self) {}
+}

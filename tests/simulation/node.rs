@@ -1,0 +1,389 @@
+//! A simulated node: a machine with a disk, and at times a process on it.
+//!
+//! In message mode the process is a replica that is handed whole messages
+//! ([`super::message_node`]); in byte mode it is all of the server but its poll
+//! ([`super::byte_node`]). Either way it takes turns, and a turn takes virtual time, most of all its
+//! syncs; what arrives meanwhile waits.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kvstore::raft;
+use kvstore::replica::{Options, Replica, SnapshotOptions};
+use kvstore::server::conn::Limits;
+use kvstore::storage::{self, OpenError, Recovered, Storage, WriteError};
+use kvstore::time::{Duration, Instant};
+use kvstore::types::{BootNumber, Incarnation, LogIndex, NodeId};
+use kvstore::wire::Writer;
+use kvstore::wire::client::Response;
+use kvstore::wire::entry::{Member, Reached};
+use kvstore::wire::hello::Welcome;
+use kvstore::wire::level::Levels;
+use kvstore::wire::peer::Message;
+use kvstore::worker::Wake;
+use testkit::sim_disk::{End, SimDisk};
+
+use super::byte_node::{ByteNode, Surroundings};
+use super::clock::LocalClock;
+use super::message_node::MessageNode;
+use super::pipes::Pipes;
+use super::plan::{Caps, Timing};
+
+/// A connection between two nodes, or between a client and a node. Never used twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Connection(pub(crate) u64);
+
+/// When a process takes turns.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Schedule {
+    /// The next turn is scheduled for then.
+    pub(crate) turn_at: Option<Instant>,
+    pub(crate) busy_until: Instant,
+    pub(crate) paused_until: Instant,
+}
+
+/// A running process.
+pub(crate) struct Process {
+    /// Tells it from all other processes of the run.
+    pub(crate) number: u64,
+    pub(crate) engine: Engine,
+    pub(crate) boot: BootNumber,
+    pub(crate) levels: Levels,
+    pub(crate) clock: LocalClock,
+    pub(crate) schedule: Schedule,
+    pub(crate) leaving: bool,
+}
+
+/// What runs in a process.
+pub(crate) enum Engine {
+    Messages(Box<MessageNode>),
+    Bytes(Box<ByteNode>),
+}
+
+/// A machine.
+pub(crate) struct SimNode {
+    pub(crate) index: usize,
+    pub(crate) disk: SimDisk,
+    /// Which of the directories is on the disk that it ever had: with each new disk it gets another one.
+    directory: u64,
+    directories: u64,
+    /// The disk before, and its directory.
+    unmounted: Option<(SimDisk, u64)>,
+    pub(crate) purpose: Purpose,
+    /// Its `--peers`: who was meant by each entry, and the entry.
+    pub(crate) peers: Vec<(usize, String)>,
+    /// The program that the next process runs.
+    pub(crate) installed: Levels,
+    pub(crate) process: Option<Process>,
+    /// It has power. Without it nothing answers, not even with a refusal.
+    pub(crate) is_on: bool,
+    /// Its syncs take this much longer until then.
+    pub(crate) slow_until: (Instant, Duration),
+}
+
+/// What a machine is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// It has a node: whenever its process ends, another is started.
+    Node,
+    /// Nothing, for now.
+    Spare,
+    /// Nothing any more, unless its disk is sound after all: it is off, and about to lose that.
+    Doomed,
+}
+
+/// What of a turn leaves the process.
+#[derive(Default)]
+pub(crate) struct TurnEffects {
+    /// Messages to nodes.
+    pub(crate) sends: Vec<Sent<(Member, Message)>>,
+    /// Answers to clients.
+    pub(crate) replies: Vec<Sent<(Connection, Response)>>,
+    /// First words to clients.
+    pub(crate) welcomes: Vec<(Connection, Welcome)>,
+    /// How many files were synced.
+    pub(crate) syncs: u64,
+    /// Messages that waited in front of a full socket before they left.
+    pub(crate) late: u64,
+    /// These messages.
+    pub(crate) late_sends: Vec<(Member, Message)>,
+    /// Peers whose link was found lost.
+    pub(crate) lost: Vec<usize>,
+    /// The node has become a member: its peers are told.
+    pub(crate) is_admitted: bool,
+    /// Peers that were refused a link.
+    pub(crate) refused: Vec<Refusal>,
+    pub(crate) failed: Option<WriteError>,
+}
+
+/// Something that left in a turn, after so many of the turn's syncs.
+pub(crate) struct Sent<T> {
+    pub(crate) what: T,
+    pub(crate) syncs: u64,
+    pub(crate) bytes: Bytes,
+}
+
+/// In message mode: a node does not want a link to another.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Refusal {
+    pub(crate) peer: usize,
+    /// The process that is meant. The directory that takes a lost one's place counts its boots anew.
+    pub(crate) process: (Member, BootNumber),
+    pub(crate) connection: Connection,
+    /// The cluster has removed that one, by the configuration at this index.
+    pub(crate) removed: Option<LogIndex>,
+}
+
+/// What a process is started with.
+pub(crate) struct Start {
+    pub(crate) number: u64,
+    pub(crate) site: usize,
+    pub(crate) advertise: String,
+    pub(crate) timing: Timing,
+    pub(crate) caps: Caps,
+    pub(crate) snapshots: SnapshotOptions,
+    pub(crate) segment_bytes: u64,
+    pub(crate) seed: u64,
+    pub(crate) clock: LocalClock,
+    /// In byte mode: the network, and what connections may take.
+    pub(crate) pipes: Option<(Pipes, Limits)>,
+}
+
+/// The name with which a node begins. In message mode it keeps it.
+pub(crate) fn address(node: usize) -> String {
+    format!("node:{}", node + 1)
+}
+
+/// The node behind such a name.
+pub(crate) fn node_at(address: &str) -> usize {
+    let number = address.strip_prefix("node:").and_then(|number| number.parse::<usize>().ok());
+    number.expect("an address that the simulator gave out") - 1
+}
+
+/// The id of a node.
+pub(crate) fn id_of(node: usize) -> NodeId {
+    NodeId(node as u64 + 1)
+}
+
+/// The node of an id.
+pub(crate) fn index_of(id: NodeId) -> usize {
+    usize::try_from(id.0).expect("small") - 1
+}
+
+impl SimNode {
+    pub(crate) fn new(index: usize, disk: SimDisk) -> Self {
+        let slow_until = (Instant::ZERO, Duration::ZERO);
+        Self {
+            index,
+            disk,
+            directory: 1,
+            directories: 1,
+            unmounted: None,
+            purpose: Purpose::Node,
+            peers: Vec::new(),
+            installed: Levels::OWN,
+            process: None,
+            is_on: true,
+            slow_until,
+        }
+    }
+
+    /// The node with its present directory.
+    pub(crate) fn member(&self) -> Member {
+        let incarnation = Incarnation(1_000 * self.directory + self.index as u64);
+        Member { id: id_of(self.index), incarnation }
+    }
+
+    /// Returns a stopped clone of this machine, with its disk as a kill would leave it.
+    pub(crate) fn fork(&self, seed: u64) -> Self {
+        let disk = self.disk.fork(seed);
+        disk.end_process(End::Kill);
+        let installed = self.process.as_ref().map_or(self.installed, |process| process.levels);
+        Self {
+            directory: self.directory,
+            peers: self.peers.clone(),
+            installed,
+            ..Self::new(self.index, disk)
+        }
+    }
+
+    /// Returns another machine with this node's id and program, and a new directory on `disk`.
+    pub(crate) fn with_new_directory(&mut self, disk: SimDisk) -> Self {
+        self.directories += 1;
+        Self { directory: self.directories, installed: self.installed, ..Self::new(self.index, disk) }
+    }
+
+    /// Opens and closes the directory until its boot number is at least `boot`. Clears the faults of the disk.
+    pub(crate) fn raise_boot(&self, boot: BootNumber, segment_bytes: u64) {
+        self.disk.set_capacity(u64::MAX);
+        while self.reopen(segment_bytes).boot < boot {}
+    }
+
+    /// Returns how far `other` had come, according to this node's disk.
+    pub(crate) fn stored_progress_of(&self, other: Member, segment_bytes: u64) -> Option<Reached> {
+        let peers = self.fork(0).reopen(segment_bytes).peers;
+        peers.into_iter().find(|(member, _)| *member == other).map(|(_, reached)| reached)
+    }
+
+    fn reopen(&self, segment_bytes: u64) -> Recovered {
+        assert!(self.process.is_none(), "the disk is in use");
+        let Member { id, incarnation } = self.member();
+        let levels = Levels { lowest: 0, ..Levels::OWN };
+        let options = storage::Options { segment_bytes: segment_bytes, sync: true, levels };
+        self.disk.end_process(End::Kill);
+        let (_, recovered) =
+            Storage::open(self.disk.clone(), id, options, incarnation).expect("a sound disk");
+        self.disk.end_process(End::Kill);
+        recovered
+    }
+
+    /// The machine gets an empty disk.
+    pub(crate) fn empty(&mut self, disk: SimDisk) {
+        assert!(self.process.is_none(), "the disk is in use");
+        self.unmounted = Some((std::mem::replace(&mut self.disk, disk), self.directory));
+        self.directories += 1;
+        self.directory = self.directories;
+    }
+
+    /// The disk before is there again, in place of the present one. Whether there is one.
+    pub(crate) fn mount_last(&mut self) -> bool {
+        assert!(self.process.is_none(), "the disk is in use");
+        let last = self.unmounted.take();
+        let is_there = last.is_some();
+        last.into_iter().for_each(|last| (self.disk, self.directory) = last);
+        is_there
+    }
+
+    /// Starts a process, unless the directory says that the cluster has removed it; gives what storage recovered.
+    pub(crate) fn start(&mut self, now: Instant, start: Start) -> Result<Recovered, OpenError> {
+        let Member { id, incarnation } = self.member();
+        let levels = self.installed;
+        let options = storage::Options { segment_bytes: start.segment_bytes, sync: true, levels };
+        let (mut storage, recovered) = Storage::open(self.disk.clone(), id, options, incarnation)?;
+        if recovered.admission.is_some_and(|admission| admission.removed.is_some()) {
+            drop(storage);
+            self.disk.end_process(End::Kill);
+            return Ok(recovered);
+        }
+        let wake: Wake = Arc::new(|| {}); // the world knows when a job is done
+        storage.start_workers(&wake).expect("threads are not simulated");
+        let Timing { heartbeat, election_min, election_max } = start.timing;
+        let options = Options {
+            address: start.advertise.clone(),
+            raft: raft::Config { heartbeat, election_min, election_max, seed: start.seed, ..start.caps.raft },
+            sessions: start.caps.sessions,
+            levels,
+            upgrade_after: election_max * 2,
+            fsync: true,
+            snapshots: start.snapshots,
+        };
+        let local = start.clock.at(now);
+        let replica = Replica::new(options, storage, recovered.clone(), || local).unwrap();
+        let (listed, peers) = self.peers.iter().cloned().unzip();
+        let engine = match start.pipes {
+            None => Engine::Messages(Box::new(MessageNode::new(replica, listed))),
+            Some((pipes, limits)) => {
+                let Start { site, advertise, seed, .. } = start;
+                let surroundings = Surroundings {
+                    site,
+                    advertise,
+                    peers,
+                    levels,
+                    limits,
+                    heartbeat,
+                    recovered: &recovered,
+                    seed,
+                };
+                Engine::Bytes(Box::new(ByteNode::start(local, replica, pipes, surroundings)))
+            }
+        };
+        self.process = Some(Process {
+            number: start.number,
+            engine,
+            boot: recovered.boot,
+            levels,
+            clock: start.clock,
+            schedule: Schedule { turn_at: None, busy_until: now, paused_until: now },
+            leaving: false,
+        });
+        Ok(recovered)
+    }
+
+    /// One turn of the process.
+    pub(crate) fn turn(&mut self, now: Instant) -> TurnEffects {
+        let process = self.process.as_mut().expect("the process runs");
+        let local = process.clock.at(now);
+        match &mut process.engine {
+            Engine::Messages(messages) => messages.turn(local, &self.disk),
+            Engine::Bytes(bytes) => bytes.turn(local, &self.disk),
+        }
+    }
+}
+
+impl SimNode {
+    /// Whether the process was told in its last turn that the cluster has removed it: then its directory says so, and
+    /// it ends.
+    pub(crate) fn take_removal(&mut self) -> Result<bool, WriteError> {
+        let index = match &mut self.process.as_mut().expect("the process runs").engine {
+            Engine::Messages(messages) => messages.take_removal(),
+            Engine::Bytes(bytes) => bytes.node.take_removal(),
+        };
+        index.map(|index| index.is_some())
+    }
+}
+
+impl Process {
+    /// The replica, to look at.
+    pub(crate) fn replica(&self) -> &Replica<SimDisk> {
+        match &self.engine {
+            Engine::Messages(messages) => &messages.replica,
+            Engine::Bytes(bytes) => bytes.node.replica(),
+        }
+    }
+
+    /// In message mode, what the process is.
+    pub(crate) fn messages(&self) -> Option<&MessageNode> {
+        match &self.engine {
+            Engine::Messages(messages) => Some(messages),
+            Engine::Bytes(_) => None,
+        }
+    }
+
+    /// The process is told to leave; at `now` on its own clock.
+    pub(crate) fn leave(&mut self, now: Instant) {
+        if std::mem::replace(&mut self.leaving, true) {
+            return;
+        }
+        match &mut self.engine {
+            Engine::Messages(messages) => messages.replica.begin_hand_over(now),
+            Engine::Bytes(bytes) => bytes.node.begin_hand_over(now),
+        }
+    }
+
+    /// Why the process must end, if it has found in its last turn that it cannot take part.
+    pub(crate) fn take_unfit(&mut self) -> Option<String> {
+        match &mut self.engine {
+            Engine::Messages(_) => None,
+            Engine::Bytes(bytes) => bytes.node.take_unfit(),
+        }
+    }
+
+    /// Whether it has left.
+    pub(crate) fn may_exit(&self, now: Instant) -> bool {
+        self.leaving && self.replica().may_exit(now)
+    }
+
+    /// A turn has ended at `now`: when the next must begin at the latest.
+    pub(crate) fn end_turn(&mut self, now: Instant) -> Option<Instant> {
+        match &mut self.engine {
+            Engine::Messages(messages) => messages.end_turn(now),
+            Engine::Bytes(bytes) => bytes.end_turn(now),
+        }
+    }
+}
+
+pub(crate) fn encoded(encode: impl FnOnce(&mut Writer)) -> Bytes {
+    let mut out = Writer::new();
+    encode(&mut out);
+    out.into_bytes()
+}

@@ -1,0 +1,155 @@
+//! TLS whose records are not encrypted, so that the checkers can read what leaves a node. All else is as everywhere:
+//! handshakes, certificates, records and their order.
+//!
+//! The bytes differ from run to run, since handshakes have random numbers in them. How many there are does not: keys and
+//! signatures are of a kind that has one length.
+
+use std::sync::LazyLock;
+
+use bytes::{Buf, BytesMut};
+use kvstore::tls::{Credential, Revoked};
+use kvstore::types::NodeId;
+use rustls::crypto::cipher::{
+    AeadKey, InboundOpaqueMessage, InboundPlainMessage, Iv, MessageDecrypter, MessageEncrypter,
+    OutboundOpaqueMessage, OutboundPlainMessage, PrefixedPayload, Tls13AeadAlgorithm,
+    UnsupportedOperationError,
+};
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::{
+    CipherSuiteCommon, ConnectionTrafficSecrets, ContentType, Error, ProtocolVersion, SupportedCipherSuite,
+    Tls13CipherSuite,
+};
+use testkit::ca::Authority;
+
+/// The most nodes that a simulated cluster ever has.
+const NODES: u64 = 16;
+/// Type, version and length of a record.
+const HEADER_BYTES: usize = 5;
+const TAG_BYTES: usize = 16;
+
+/// What simulated processes show of themselves.
+struct Credentials {
+    nodes: Vec<Credential>,
+    operator: Credential,
+}
+
+static CREDENTIALS: LazyLock<Credentials> = LazyLock::new(|| {
+    open_provider().install_default().expect("nothing else in this process speaks TLS");
+    let authority = Authority::new();
+    let credential = |name: &str| {
+        let pem = authority.issue(&format!("kvstore://simulated/{name}"));
+        Credential::from_pem(pem.as_bytes(), Revoked::default()).expect("it was just made")
+    };
+    Credentials {
+        nodes: (1..=NODES).map(|node| credential(&format!("node/{node}"))).collect(),
+        operator: credential("user/operator?can=admin"),
+    }
+});
+
+/// A node's.
+pub(crate) fn of_node(node: NodeId) -> Credential {
+    CREDENTIALS.nodes[node.0 as usize - 1].clone()
+}
+
+/// That of all who are no node.
+pub(crate) fn of_operator() -> &'static Credential {
+    &CREDENTIALS.operator
+}
+
+/// Cuts the first record off what was written; what it says to the application, if it is whole.
+pub(crate) fn cut_record(written: &mut BytesMut) -> Option<BytesMut> {
+    let length = usize::from(u16::from_be_bytes(*written.get(3..HEADER_BYTES)?.first_chunk()?));
+    if written.len() < HEADER_BYTES + length {
+        return None;
+    }
+    let kind = ContentType::from(written.get_u8());
+    written.advance(HEADER_BYTES - 1);
+    let mut record = written.split_to(length);
+    if kind != ContentType::ApplicationData {
+        return Some(BytesMut::new());
+    }
+    record.truncate(length - TAG_BYTES);
+    let kind = record.split_off(record.len() - 1);
+    Some(if kind[0] == u8::from(ContentType::ApplicationData) { record } else { BytesMut::new() })
+}
+
+/// `ring`, but for the cipher. `credential.rs` says what is deprecated.
+#[expect(deprecated)]
+fn open_provider() -> CryptoProvider {
+    let SupportedCipherSuite::Tls13(suite) = ring::cipher_suite::TLS13_AES_128_GCM_SHA256;
+    let common = CipherSuiteCommon { ..suite.common };
+    let open = Tls13CipherSuite { common, hkdf_provider: suite.hkdf_provider, aead_alg: &Open, quic: None };
+    CryptoProvider {
+        cipher_suites: vec![SupportedCipherSuite::Tls13(Box::leak(Box::new(open)))],
+        kx_groups: vec![ring::kx_group::X25519],
+        ..ring::default_provider()
+    }
+}
+
+/// A cipher that hides nothing, and still tells whether a record was made with the same key and is next in order.
+struct Open;
+
+struct OpenKey([u8; TAG_BYTES]);
+
+impl OpenKey {
+    fn boxed(key: &AeadKey) -> Box<Self> {
+        Box::new(Self(*key.as_ref().first_chunk().expect("a key of so many bytes")))
+    }
+
+    fn tag(&self, seq: u64) -> [u8; TAG_BYTES] {
+        (u128::from_be_bytes(self.0) ^ u128::from(seq)).to_be_bytes()
+    }
+}
+
+impl Tls13AeadAlgorithm for Open {
+    fn encrypter(&self, key: AeadKey, _: Iv) -> Box<dyn MessageEncrypter> {
+        OpenKey::boxed(&key)
+    }
+
+    fn decrypter(&self, key: AeadKey, _: Iv) -> Box<dyn MessageDecrypter> {
+        OpenKey::boxed(&key)
+    }
+
+    fn key_len(&self) -> usize {
+        TAG_BYTES
+    }
+
+    fn extract_keys(&self, _: AeadKey, _: Iv) -> Result<ConnectionTrafficSecrets, UnsupportedOperationError> {
+        Err(UnsupportedOperationError)
+    }
+}
+
+impl MessageEncrypter for OpenKey {
+    fn encrypt(
+        &mut self,
+        message: OutboundPlainMessage<'_>,
+        seq: u64,
+    ) -> Result<OutboundOpaqueMessage, Error> {
+        let mut payload = PrefixedPayload::with_capacity(self.encrypted_payload_len(message.payload.len()));
+        payload.extend_from_chunks(&message.payload);
+        payload.extend_from_slice(&[message.typ.into()]);
+        payload.extend_from_slice(&self.tag(seq));
+        Ok(OutboundOpaqueMessage::new(ContentType::ApplicationData, ProtocolVersion::TLSv1_2, payload))
+    }
+
+    fn encrypted_payload_len(&self, payload_len: usize) -> usize {
+        payload_len + 1 + TAG_BYTES
+    }
+}
+
+impl MessageDecrypter for OpenKey {
+    fn decrypt<'a>(
+        &mut self,
+        mut message: InboundOpaqueMessage<'a>,
+        seq: u64,
+    ) -> Result<InboundPlainMessage<'a>, Error> {
+        match message.payload.split_last_chunk() {
+            Some((plain, tag)) if *tag == self.tag(seq) => {
+                let length = plain.len();
+                message.payload.truncate(length);
+                message.into_tls13_unpadded_message()
+            }
+            _ => Err(Error::DecryptError),
+        }
+    }
+}

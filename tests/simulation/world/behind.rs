@@ -1,0 +1,103 @@
+//! A follower that comes back and lacks what the others' logs no longer have, while everybody writes.
+//!
+//! A calm cluster on links with round trips of 30 ms. Each snapshot is many chunks, and what is written while
+//! one of them is under way is soon more than the log keeps for anybody who is not behind.
+
+use kvstore::raft::LogBounds;
+use kvstore::replica::SnapshotOptions;
+use kvstore::time::{Duration, Instant};
+use testkit::sim_disk::End;
+
+use super::{Event, World};
+use crate::pipe_plan::Mode;
+use crate::plan::{Caps, Plan, Timing};
+
+/// For so long links are made, the cluster is founded, and the state grows.
+const SETTLING: Duration = Duration::from_secs(8);
+/// For so long the follower is away.
+const AWAY: Duration = Duration::from_secs(4);
+/// Who has not caught up by then never will.
+const LONGEST: Duration = Duration::from_secs(60);
+const ONE_WAY: Duration = Duration::from_millis(15);
+const CHUNK_BYTES: usize = 1 << 10;
+
+/// What became of a run.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Outcome {
+    /// From the start of the follower's process until it has what was committed a moment ago.
+    pub(crate) took: Duration,
+    /// Chunks of the last snapshot of the leader.
+    pub(crate) chunks: u64,
+    /// Snapshots that the follower installed.
+    pub(crate) installed: u64,
+}
+
+/// Ends a follower, and starts it again. With `slow_disk`, each of its writes takes so much longer then.
+pub(crate) fn run(seed: u64, mode: Mode, slow_disk: Duration) -> Outcome {
+    let mut world = World::new(seed, plan(seed, mode), false);
+    world.run_until(Instant::ZERO + SETTLING);
+    let leader = world.leader_now().expect("a calm cluster has a leader");
+    let follower = (leader + 1) % world.plan.nodes;
+    world.end_process(follower, End::Kill);
+    world.run_until(world.now + AWAY);
+    let installed = world.checker.transfers.counts.installed;
+    world.nodes[follower].slow_until = (Instant::MAX, slow_disk);
+    world.queue.add(world.now, Event::Start { node: follower });
+    let began = world.now;
+    while !world.has_caught_up(follower) {
+        assert!(world.now.since(began) < LONGEST, "node {} does not catch up", follower + 1);
+        world.run_until(world.now + Duration::from_millis(10));
+    }
+    let state = world.nodes[leader].process.as_ref().expect("it runs").replica().state();
+    Outcome {
+        took: world.now.since(began),
+        chunks: state.snapshot_bytes() / CHUNK_BYTES as u64,
+        installed: world.checker.transfers.counts.installed - installed,
+    }
+}
+
+fn plan(seed: u64, mode: Mode) -> Plan {
+    let mut plan = Plan::draw(seed, mode);
+    (plan.nodes, plan.spares) = (3, 0);
+    let ms = Duration::from_millis;
+    plan.timing = Timing { heartbeat: ms(30), election_min: ms(150), election_max: ms(250) };
+    plan.weather.latency = (ONE_WAY, ONE_WAY);
+    (plan.weather.tail_per_million, plan.weather.loss_per_million) = (0, 0);
+    (plan.weather.duplicate_per_million, plan.weather.in_order) = (0, true);
+    let sync = Duration::from_micros(200);
+    (plan.disk.sync, plan.disk.slow_per_million) = ((sync, sync), 0);
+    (plan.disk.short_counts, plan.disk.segment_bytes) = (false, 128 << 10);
+    (plan.clients.count, plan.clients.asking, plan.clients.keys) = (8, 8, 200);
+    plan.clients.think = ms(1);
+    (plan.clients.least_patience, plan.clients.patience) = (Duration::from_secs(60), Duration::from_secs(60));
+    (plan.clients.mix, plan.clients.named_per_million) = ([1, 0, 0, 0, 0, 0, 0, 0], 0);
+    plan.clients.large_per_million = 1_000_000;
+    plan.caps = Caps::default();
+    let log_bounds = LogBounds { trailing_bytes: 0, max_bytes: 0 };
+    plan.snapshots = SnapshotOptions { floor_bytes: 20_000, slice_bytes: CHUNK_BYTES, log_bounds };
+    plan.faults.means.clear();
+    plan.clock_error_ppm = 0;
+    // Who was ended is started by the run alone.
+    plan.longest_fault = Duration::from_secs(1 << 20);
+    (plan.pipes.capacity, plan.pipes.fragments_per_million) = (256 << 10, 0);
+    (plan.pipes.oddity_per_million, plan.pipes.interrupts_per_million) = (0, 0);
+    plan
+}
+
+impl World {
+    fn leader_now(&self) -> Option<usize> {
+        let leads = |node: &usize| {
+            let machine = &self.nodes[*node];
+            let process = machine.process.as_ref();
+            process.is_some_and(|process| process.replica().leader() == Some(machine.member()))
+        };
+        (0..self.plan.nodes).find(leads)
+    }
+
+    /// Whether a node lacks no more than is always under way: a few writes of each client.
+    fn has_caught_up(&self, node: usize) -> bool {
+        let Some(process) = &self.nodes[node].process else { return false };
+        let lag = self.checker.committed_index() - process.replica().raft().log().applied().0;
+        lag <= 4 * self.plan.clients.count as u64
+    }
+}

@@ -1,0 +1,273 @@
+//! Byte mode: clients' connections, driven as the blocking client drives its own.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use kvstore::client::connection::{Connection as Talk, Said};
+use kvstore::client::session::LinkId;
+use kvstore::net::{Readiness, Stream};
+use kvstore::time::Duration;
+use kvstore::wire::client::{Request, Response};
+
+use super::World;
+use crate::checker::violated;
+use crate::clients::ClientLink;
+use crate::node::{Connection, Engine};
+use crate::open_tls;
+use crate::sockets::SimSocket;
+
+/// Bytes that are read at once.
+const READ_BYTES: usize = 4 << 10;
+
+/// A connection of a client, or of an operator.
+pub(super) struct Line {
+    owner: Owner,
+    talk: Talk<SimSocket>,
+    /// Requests that were sent on it and not answered.
+    asked: BTreeSet<u64>,
+}
+
+#[derive(Clone, Debug)]
+enum Owner {
+    /// A client, and how its session names the connection.
+    Client(usize, LinkId),
+    /// Asks one thing, and goes once it is answered.
+    Operator(Request),
+    /// Sends these requests to the impostor at this site, and disconnects after the last response.
+    OperatorOfImpostor(usize, Vec<Request>),
+}
+
+impl Line {
+    fn new(owner: Owner, socket: SimSocket, is_secured: bool) -> Self {
+        let mut stream = Stream::dialled(socket);
+        if is_secured {
+            stream.secure(open_tls::of_operator().dial()).expect("nothing has arrived yet");
+        }
+        Self { owner, talk: Talk::new(stream), asked: BTreeSet::new() }
+    }
+
+    fn queue(&mut self, request: &Request) {
+        self.asked.insert(request.id);
+        self.talk.queue(request);
+    }
+
+    /// The next thing that the node said. It must speak the protocol, and answer what was asked here.
+    fn next_said(&mut self) -> io::Result<Option<Said>> {
+        let said = self.talk.next_said();
+        match &said {
+            Ok(Some(Said::Response(response))) if !self.asked.remove(&response.id) => {
+                violated!("answers go to who asked", "nobody asked here for {response:?}");
+            }
+            Err(error) if is_nonsense(error) => violated!("nodes speak the protocol", "{error}"),
+            _ => said,
+        }
+    }
+
+    /// Reads what has arrived.
+    fn read(&mut self) -> io::Result<()> {
+        let mut buffer = [0; READ_BYTES];
+        while self.talk.stream.is_readable() {
+            self.talk.stream.read(&mut buffer)?;
+        }
+        Ok(())
+    }
+}
+
+/// Whether the client took what a node said for something else than a reason to part.
+fn is_nonsense(error: &io::Error) -> bool {
+    let text = error.to_string();
+    text.starts_with("unexpected frame") || text.starts_with("it is no node")
+}
+
+impl World {
+    /// A client's session wants a connection.
+    pub(super) fn dial_line(&mut self, client: usize, link: LinkId, name: &str) {
+        let Some(address) = self.network.pipes.book().resolve(name) else {
+            let error = io::Error::from(io::ErrorKind::NotFound);
+            return self.clients.all[client].session.on_lost(self.now, link, &error);
+        };
+        let node = self.network.pipes.book().holder(address);
+        let socket = SimSocket::dial_from(&self.network.pipes, self.site_of(client), address);
+        let pipe = socket.pipe();
+        self.clients.all[client].links.insert(link, ClientLink { node, connection: Some(pipe) });
+        self.clients
+            .lines
+            .insert(pipe, Line::new(Owner::Client(client, link), socket, self.plan.pipes.is_secured));
+        self.launch(&[self.now]);
+    }
+
+    /// A client's session has something to say.
+    pub(super) fn send_on_line(&mut self, client: usize, link: LinkId, request: &Request) {
+        let pipe = self.clients.all[client].links.get(&link).and_then(|end| end.connection);
+        match pipe.and_then(|pipe| Some((pipe, self.clients.lines.get_mut(&pipe)?))) {
+            Some((pipe, line)) => {
+                line.queue(request);
+                self.flush_line(pipe);
+            }
+            None => self.clients.all[client].session.on_not_sent(self.now, link, request.id),
+        }
+    }
+
+    /// Writes what a line's socket takes. What an error says is for the next read.
+    fn flush_line(&mut self, pipe: Connection) {
+        let Some(Line { owner, talk, .. }) = self.clients.lines.get_mut(&pipe) else { return };
+        let result = talk.flush();
+        if let Owner::Client(client, link) = *owner {
+            let session = &mut self.clients.all[client].session;
+            match result {
+                Ok(true) => session.on_progress(self.now, link),
+                Ok(false) => {}
+                Err(not_sent) => {
+                    not_sent.into_iter().for_each(|request| session.on_not_sent(self.now, link, request));
+                }
+            }
+        }
+        self.launch(&[self.now]);
+    }
+
+    /// Something has changed for a line's socket.
+    pub(super) fn on_line_ready(&mut self, pipe: Connection) {
+        let Some(line) = self.clients.lines.get_mut(&pipe) else { return };
+        let owner = line.owner.clone();
+        line.talk.stream.on_event(Readiness { readable: true, writable: true, ..Readiness::default() });
+        let result = match line.talk.stream.finish_connect() {
+            Ok(true) => {
+                let result = self.read_line(pipe, &owner);
+                // With TLS, what was read may be what the output waited for.
+                self.flush_line(pipe);
+                result
+            }
+            Ok(false) => Ok(()),
+            Err(error) => Err(error),
+        };
+        if let Err(error) = result {
+            self.clients.lines.remove(&pipe);
+            if let Owner::Client(client, link) = owner {
+                self.clients.all[client].links.remove(&link);
+                self.clients.all[client].session.on_lost(self.now, link, &error);
+            }
+        }
+        self.launch(&[self.now]);
+        if let Owner::Client(client, _) = owner {
+            self.pull(client);
+        }
+    }
+
+    /// Reads a line and hands on what was said.
+    fn read_line(&mut self, pipe: Connection, owner: &Owner) -> io::Result<()> {
+        let Some(line) = self.clients.lines.get_mut(&pipe) else { return Ok(()) };
+        let result = line.read();
+        loop {
+            // What was said may have ended the line.
+            let Some(line) = self.clients.lines.get_mut(&pipe) else { return Ok(()) };
+            let Some(said) = line.next_said()? else {
+                if let Owner::Client(client, link) = *owner
+                    && line.talk.stream.arriving() > 0
+                {
+                    self.clients.all[client].session.on_progress(self.now, link);
+                }
+                return result;
+            };
+            match owner {
+                Owner::Client(client, link) => self.on_said(*client, *link, said),
+                Owner::Operator(request) => self.on_operator_told(pipe, request, said),
+                Owner::OperatorOfImpostor(_, requests) => self.on_impostor_said(pipe, requests, &said),
+            }
+        }
+    }
+
+    fn on_said(&mut self, client: usize, link: LinkId, said: Said) {
+        let session = &mut self.clients.all[client].session;
+        match said {
+            Said::Welcome(welcome) => session.on_connected(self.now, link, &welcome),
+            Said::Response(response) => session.on_response(self.now, link, response),
+        }
+    }
+
+    /// A client lets go of a connection.
+    pub(super) fn hang_up(&mut self, pipe: Connection) {
+        self.clients.lines.remove(&pipe);
+        self.launch(&[self.now]);
+    }
+
+    /// An operator connects to a node and asks for something, whatever becomes of it.
+    pub(super) fn operate(&mut self, node: usize, request: &Request) {
+        self.dial_as_operator(node, Owner::Operator(request.clone()));
+    }
+
+    /// Sends requests to the impostor at `site`, and ignores the responses.
+    pub(super) fn operate_impostor(&mut self, site: usize, requests: Vec<Request>) {
+        self.dial_as_operator(site, Owner::OperatorOfImpostor(site, requests));
+    }
+
+    fn dial_as_operator(&mut self, site: usize, owner: Owner) {
+        let address = self.network.pipes.book().address(site);
+        let socket = SimSocket::dial_from(&self.network.pipes, self.site_of(0), address);
+        self.clients.lines.insert(socket.pipe(), Line::new(owner, socket, self.plan.pipes.is_secured));
+        self.launch(&[self.now]);
+    }
+
+    /// Returns whether a connection belongs to a client or an operator of the real cluster.
+    pub(super) fn is_for_cluster(&self, pipe: Connection) -> bool {
+        self.clients.lines.get(&pipe).is_some_and(|line| !matches!(line.owner, Owner::OperatorOfImpostor(..)))
+    }
+
+    /// Closes the operators' connections to an impostor, so that no late dial reaches the next process at `site`.
+    pub(super) fn disconnect_operators_of_impostor(&mut self, site: usize) {
+        self.clients
+            .lines
+            .retain(|_, line| !matches!(line.owner, Owner::OperatorOfImpostor(at, _) if at == site));
+        self.launch(&[self.now]);
+    }
+
+    fn on_impostor_said(&mut self, pipe: Connection, requests: &[Request], said: &Said) {
+        let Some(line) = self.clients.lines.get_mut(&pipe) else { return };
+        if matches!(said, Said::Welcome(_)) {
+            requests.iter().for_each(|request| line.queue(request));
+            self.flush_line(pipe);
+        } else if line.asked.is_empty() {
+            self.hang_up(pipe);
+        }
+    }
+
+    /// What an operator wanted and no node has read yet comes to nothing.
+    pub(super) fn forget_operators(&mut self) {
+        let of_operator = |line: &Line| matches!(line.owner, Owner::Operator(_));
+        let lines = self.clients.lines.iter().filter(|(_, line)| of_operator(line));
+        let pipes: Vec<Connection> = lines.map(|(pipe, _)| *pipe).collect();
+        pipes.into_iter().for_each(|pipe| self.hang_up(pipe));
+        for process in self.nodes.iter_mut().filter_map(|node| node.process.as_mut()) {
+            if let Engine::Messages(messages) = &mut process.engine {
+                messages.inbox.retain(|input| !input.is_of_operator());
+            }
+        }
+    }
+
+    fn on_operator_told(&mut self, pipe: Connection, request: &Request, said: Said) {
+        match said {
+            Said::Welcome(_) => {
+                if let Some(line) = self.clients.lines.get_mut(&pipe) {
+                    line.queue(request);
+                    self.flush_line(pipe);
+                }
+            }
+            Said::Response(response) => {
+                self.clients.told_operator = Some(response);
+                self.hang_up(pipe);
+            }
+        }
+    }
+
+    /// Asks a node something over a connection of its own; none if it does not answer.
+    pub(super) fn ask_node(&mut self, node: usize, request: &Request) -> Option<Response> {
+        self.clients.told_operator = None;
+        self.operate(node, request);
+        for _ in 0..1_000 {
+            self.run_until(self.now + Duration::from_millis(1));
+            if self.clients.told_operator.is_some() {
+                break;
+            }
+        }
+        self.clients.told_operator.take()
+    }
+}

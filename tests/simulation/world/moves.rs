@@ -1,0 +1,133 @@
+//! Byte mode: nodes get other names and addresses, and operators do about it what `docs/operations.md` says.
+
+use std::net::SocketAddr;
+
+use kvstore::time::{Duration, Instant};
+use kvstore::wire::client::MemberChange;
+use kvstore::wire::entry::{Configuration, MemberRow};
+use testkit::sim_disk::End;
+
+use super::pipes::Relief;
+use super::{Event, Phase, World};
+use crate::addresses::refuses_when_vacant;
+use crate::node::index_of;
+use crate::plan::Fault;
+
+/// So many of a million processes start at another address than the last one of their node, under the same name.
+const RELOCATIONS_PER_MILLION: u64 = 200_000;
+/// After so long without a leader, operators correct all start lines.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+impl World {
+    /// The `--advertise` of a node.
+    pub(super) fn advertise(&self, node: usize) -> String {
+        self.network.pipes.book().advertise(node)
+    }
+
+    /// A process is about to listen.
+    pub(super) fn draw_relocation(&mut self, node: usize) {
+        // A member that still has an old address of an empty node cannot stop it from bootstrapping.
+        if self.streams.faults.chance(RELOCATIONS_PER_MILLION) && !self.plan.has(Fault::EmptyDirectories) {
+            let address = self.free_address();
+            self.network.pipes.book().relocate(node, address);
+        }
+    }
+
+    /// An address that nobody has. Where nodes move, another one may have had it.
+    fn free_address(&mut self) -> SocketAddr {
+        let book = self.network.pipes.book();
+        let mut free = vec![book.unused()];
+        if self.plan.has(Fault::Move) && self.is_founded() {
+            free.extend(book.used_by(&self.members()).into_iter().filter(|used| book.is_vacant(*used)));
+        }
+        self.streams.faults.pick(&free)
+    }
+
+    /// One node moves, or all do at once, or two take each other's place.
+    pub(super) fn move_nodes(&mut self, node: usize) {
+        if !self.is_founded() {
+            return;
+        }
+        match self.streams.faults.weighted(&[60, 15, 25]) {
+            0 => self.rename(node),
+            1 => (0..self.plan.nodes).for_each(|node| self.rename(node)),
+            _ => {
+                let other = self.streams.faults.index(self.plan.nodes);
+                self.stop_to_move(node);
+                self.stop_to_move(other);
+                self.network.pipes.book().exchange(node, other);
+                self.trace.line(self.now, || format!("nodes {} and {} exchange places", node + 1, other + 1));
+            }
+        }
+    }
+
+    fn stop_to_move(&mut self, node: usize) {
+        let how = self.streams.faults.pick(&[End::Kill, End::PowerCut]);
+        self.end_process(node, how);
+        self.checker.membership.counts.moves += 1;
+    }
+
+    fn rename(&mut self, node: usize) {
+        self.stop_to_move(node);
+        let (old, address) = (self.advertise(node), self.free_address());
+        let new = match self.streams.faults.chance(500_000) {
+            true => format!("host{}:{}", self.take_number(), node + 1),
+            false => address.to_string(),
+        };
+        self.trace.line(self.now, || format!("node {} moves from {old} to {new} ({address})", node + 1));
+        let mut book = self.network.pipes.book();
+        if self.streams.faults.chance(500_000) {
+            book.forget(&old);
+        }
+        book.rename(node, new, address);
+    }
+
+    /// For a while the name of a node leads nowhere, to another member, or to where one was.
+    pub(super) fn mislead(&mut self, node: usize) {
+        if !self.is_founded() {
+            return;
+        }
+        let used = self.network.pipes.book().used_by(&self.members());
+        let to = self.streams.faults.chance(700_000).then(|| self.streams.faults.pick(&used));
+        self.trace.line(self.now, || format!("{} leads to {to:?}", self.advertise(node)));
+        self.network.pipes.book().mislead(node, to);
+        let until = self.now + self.how_long();
+        self.queue.add(until, Event::Relief(Relief::Names));
+    }
+
+    /// Operators help only where nodes cannot know of a move: where nothing answers at the old address, and where there is
+    /// no leader who could note the new one.
+    pub(super) fn look_after_moves(&mut self, now: &Configuration, led_at: Instant) {
+        if !self.plan.has(Fault::Move) {
+            return;
+        }
+        for row in now.rows().iter().filter(|row| row.directory.is_some()) {
+            let node = index_of(row.id);
+            if self.has_left_silence(row) {
+                self.ask_leader(MemberChange::Move { id: row.id, address: self.advertise(node) });
+            }
+        }
+        if self.now.since(led_at) > PATIENCE && now.rows().len() > 1 {
+            self.correct_start_lines();
+        }
+    }
+
+    fn has_left_silence(&self, row: &MemberRow) -> bool {
+        let book = self.network.pipes.book();
+        let is_silent = |old| book.is_vacant(old) && !refuses_when_vacant(old);
+        let is_wrong = !row.address.is_empty() && row.address != book.advertise(index_of(row.id));
+        is_wrong && (book.resolve(&row.address).is_none_or(is_silent) || self.phase == Phase::Turmoil)
+    }
+
+    fn correct_start_lines(&mut self) {
+        let members = self.members();
+        let peers = self.with_addresses(members.clone());
+        for node in members {
+            let machine = &mut self.nodes[node];
+            if machine.peers != peers && self.checker.membership.was_admitted(machine.member()) {
+                machine.peers.clone_from(&peers);
+                self.end_process(node, End::Kill);
+            }
+        }
+    }
+}

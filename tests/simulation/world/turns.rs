@@ -1,0 +1,385 @@
+//! Processes: started, taking turns, ended.
+
+use kvstore::storage::{Kind, OpenError};
+use kvstore::time::{Duration, Instant};
+use kvstore::types::ClusterId;
+use kvstore::wire::entry::Configuration;
+use testkit::sim_disk::End;
+
+use super::{Event, Phase, ToClient, World};
+use crate::checker::violated;
+use crate::clock::LocalClock;
+use crate::message_node::Input;
+use crate::node::{Connection, Engine, Purpose, Sent, Start, TurnEffects, address, index_of};
+use crate::pipe_plan::SocketFault;
+use crate::plan::Fault;
+
+impl World {
+    /// A node gets its process.
+    pub(super) fn start(&mut self, node: usize) {
+        if self.nodes[node].purpose != Purpose::Node || !self.impostors.let_start(node) {
+            return;
+        }
+        self.nodes[node].is_on = true;
+        if self.nodes[node].process.is_some() {
+            return;
+        }
+        self.nodes[node].peers = self.peers_of(node);
+        self.overtake_rolled_back_boot(node);
+        let start = self.draw_start(node);
+        self.network.pipes.set_power(node, true);
+        self.trace.speaker(Some((self.now, node)));
+        let result = self.nodes[node].start(self.now, start);
+        match result {
+            Ok(recovered) => {
+                let (boot, entries) = (recovered.boot, recovered.entries.len());
+                self.trace.line(self.now, || {
+                    format!(
+                        "node {} starts, boot {boot}, {entries} entries, {:?}",
+                        node + 1,
+                        recovered.hard_state
+                    )
+                });
+                self.trace.note(self.now, &[1, node as u64, boot.0, entries as u64]);
+                self.checker.on_start(self.nodes[node].member(), &recovered);
+                if self.nodes[node].process.is_none() {
+                    return self.retire(node);
+                }
+                self.schedule_turn(node, self.now);
+                if self.is_bytes() {
+                    self.open_door(node);
+                } else {
+                    self.dial_others(node);
+                }
+            }
+            Err(error @ (OpenError::Read { .. } | OpenError::Write(_))) => {
+                self.trace.line(self.now, || format!("node {} does not start: {error}", node + 1));
+                self.nodes[node].disk.end_process(End::PowerCut);
+                self.queue.add(self.now + Duration::from_millis(50), Event::Start { node });
+            }
+            Err(error @ OpenError::Level { .. }) => {
+                self.on_unfit(node, self.nodes[node].installed, &error.to_string());
+                self.nodes[node].disk.end_process(End::Kill);
+                self.queue.add(self.now + Duration::from_millis(50), Event::Start { node });
+            }
+            Err(error) => violated!("a sound disk is not refused", "node {}: {error}", node + 1),
+        }
+    }
+
+    /// What the next process of a node is started with.
+    pub(super) fn draw_start(&mut self, node: usize) -> Start {
+        let ppm = self.plan.clock_error_ppm;
+        let rate = 1_000_000 - ppm + self.streams.starts.between(0, 2 * ppm);
+        let origin = Instant::from_millis(self.streams.starts.pick(&[0, 0, 1 << 31, 1 << 42]));
+        Start {
+            number: self.take_number(),
+            site: node,
+            advertise: self.advertise(node),
+            timing: self.plan.timing,
+            caps: self.plan.caps,
+            snapshots: self.plan.snapshots,
+            segment_bytes: self.plan.disk.segment_bytes,
+            seed: self.streams.starts.u64(),
+            clock: LocalClock::new(self.now, origin, rate),
+            pipes: self.is_bytes().then(|| {
+                let limits = self.plan.pipes.limits(&self.plan.caps, &self.plan.snapshots);
+                (self.network.pipes.clone(), limits)
+            }),
+        }
+    }
+
+    /// Something arrives at a process. `other` is the process at the other end of a new link.
+    pub(super) fn on_arrival(&mut self, node: usize, number: u64, input: Input, other: u64) {
+        let Some(process) = self.nodes[node].process.as_mut().filter(|process| process.number == number)
+        else {
+            return;
+        };
+        let link = match input {
+            Input::LinkUp { ref hello, connection } => Some((index_of(hello.member.id), connection)),
+            _ => None,
+        };
+        let Engine::Messages(messages) = &mut process.engine else { return };
+        messages.inbox.push(input);
+        self.schedule_turn_when_free(node);
+        if let Some((peer, connection)) = link
+            && self.process_number(peer) != Some(other)
+        {
+            self.lose_link_end(node, peer, connection, Duration::from_millis(300));
+        }
+    }
+
+    /// A process is told to leave.
+    pub(super) fn on_leave(&mut self, node: usize, number: u64) {
+        if let Some(process) = self.nodes[node].process.as_mut().filter(|process| process.number == number) {
+            process.leave(process.clock.at(self.now));
+            self.schedule_turn_when_free(node);
+        }
+    }
+
+    /// Lets a process take a turn as soon as it can.
+    pub(super) fn schedule_turn_when_free(&mut self, node: usize) {
+        let Some(process) = &self.nodes[node].process else { return };
+        let at = self.now.max(process.schedule.busy_until).max(process.schedule.paused_until);
+        self.schedule_turn(node, at);
+    }
+
+    /// Puts the next turn at `at`, or leaves it where it is if that is earlier.
+    pub(super) fn schedule_turn(&mut self, node: usize, at: Instant) {
+        let Some(process) = &mut self.nodes[node].process else { return };
+        if process.schedule.turn_at.is_none_or(|scheduled| at < scheduled) {
+            process.schedule.turn_at = Some(at);
+            self.queue.add(at, Event::Turn { node });
+        }
+    }
+
+    pub(super) fn on_turn_due(&mut self, node: usize) {
+        let Some(process) = &mut self.nodes[node].process else { return };
+        if process.schedule.turn_at != Some(self.now) {
+            return; // it was put to another moment
+        }
+        process.schedule.turn_at = None;
+        let free_at = process.schedule.busy_until.max(process.schedule.paused_until);
+        if free_at > self.now {
+            return self.schedule_turn(node, free_at);
+        }
+        self.take_turn(node);
+    }
+
+    fn take_turn(&mut self, node: usize) {
+        self.interrupt_poll(node);
+        let before = self.before_turn(node);
+        self.trace.speaker(Some((self.now, node)));
+        let effects = self.nodes[node].turn(self.now);
+        self.trace.speaker(None);
+        let replica = self.nodes[node].process.as_ref().expect("it runs").replica();
+        let raft = replica.raft();
+        let words = [2, node as u64, raft.term().0, raft.log().last_index().0, raft.log().committed().0];
+        self.trace.note(self.now, &words);
+        self.trace.note(self.now, &[replica.state().digest()]);
+        let member = self.nodes[node].member();
+        if self.checker.on_turn(member, replica, &effects) && effects.failed.is_none() {
+            self.on_snapshot(node);
+        }
+        self.check_level(node);
+        self.check_leader_of(node, &before, &effects);
+        let departures = self.departures(node, &effects);
+        self.dispatch(node, &effects, &departures);
+        self.launch(&departures);
+        self.stats.faults.late_messages += effects.late;
+        let end = *departures.last().expect("the turn ends after its last sync");
+        let removal = if effects.failed.is_none() { self.nodes[node].take_removal() } else { Ok(false) };
+        let process = self.nodes[node].process.as_mut().expect("it runs");
+        process.schedule.busy_until = end;
+        if let Some(error) = effects.failed.as_ref().or(removal.as_ref().err()) {
+            self.trace.line(self.now, || format!("node {} fails: {error}", node + 1));
+            self.stats.on_fault(Fault::DiskError);
+            let how = if self.streams.faults.chance(500_000) { End::PowerCut } else { End::Kill };
+            self.end_process(node, how);
+        } else if removal.is_ok_and(|is_removed| is_removed) {
+            self.checker.membership.on_removal_stored(member);
+            self.trace.line(self.now, || format!("node {} learns that it was removed", node + 1));
+            self.end_process(node, End::Kill);
+        } else if let Some(why) = process.take_unfit() {
+            let levels = process.levels;
+            self.on_unfit(node, levels, &why);
+            self.end_process(node, End::Kill);
+        } else if process.may_exit(process.clock.at(self.now)) {
+            self.trace.line(self.now, || format!("node {} has left", node + 1));
+            self.end_process(node, End::Kill);
+        } else {
+            if let Some(wake) = process.end_turn(process.clock.at(end)) {
+                let at = end.max(process.clock.when(wake));
+                self.schedule_turn(node, at);
+            }
+            self.begin_jobs(node);
+            self.found_if_all_met();
+        }
+    }
+
+    /// A process that was stopped and goes on may find that its poll was interrupted.
+    fn interrupt_poll(&mut self, node: usize) {
+        let process = self.nodes[node].process.as_mut().expect("it runs");
+        if let Engine::Bytes(bytes) = &mut process.engine
+            && process.schedule.paused_until == self.now
+            && self.streams.faults.chance(500_000)
+        {
+            bytes.is_interrupted = true;
+            self.network.pipes.on_fault(SocketFault::InterruptedPoll);
+        }
+    }
+
+    /// The jobs that were begun in this turn take their time, beside the process.
+    fn begin_jobs(&mut self, node: usize) {
+        let process = self.process_number(node).expect("it runs");
+        for (kind, syncs) in self.nodes[node].disk.take_begun() {
+            let mut took = (0..=syncs).map(|_| self.sync_time(node)).sum::<Duration>();
+            if syncs == 0 && self.nodes[node].slow_until.0 == Instant::MAX {
+                // Broken for good is how it syncs. A leader that read as slowly would send a snapshot for ever.
+                took = took.min(self.plan.disk.sync.1);
+            }
+            self.queue.add(self.now + took, Event::JobDone { node, process, kind });
+        }
+    }
+
+    /// The disk of a process has done a job, unless the process has ended meanwhile.
+    pub(super) fn on_job_done(&mut self, node: usize, number: u64, kind: Kind) {
+        if self.process_number(node) == Some(number) {
+            self.nodes[node].disk.end_job(kind);
+            self.schedule_turn_when_free(node);
+        }
+    }
+
+    /// How long a disk takes for its next sync.
+    fn sync_time(&mut self, node: usize) -> Duration {
+        let disk = &self.plan.disk;
+        let rng = &mut self.streams.disks;
+        let mut took = rng.duration(disk.sync.0, disk.sync.1);
+        if disk.slow_per_million > 0 && rng.chance(disk.slow_per_million) {
+            took += rng.duration(Duration::ZERO, disk.slow);
+        }
+        let (slow_until, slow) = self.nodes[node].slow_until;
+        if self.now < slow_until {
+            took += rng.duration(Duration::ZERO, slow);
+        }
+        took
+    }
+
+    /// When what left after so many syncs is on its way: a turn's work takes time, its syncs most.
+    fn departures(&mut self, node: usize, effects: &TurnEffects) -> Vec<Instant> {
+        let work = 20 + 2 * (effects.sends.len() + effects.replies.len()) as u64;
+        let mut at = self.now + Duration::from_micros(work);
+        let mut departures = vec![at];
+        for _ in 0..effects.syncs {
+            at += self.sync_time(node);
+            departures.push(at);
+        }
+        departures
+    }
+
+    fn dispatch(&mut self, node: usize, effects: &TurnEffects, departures: &[Instant]) {
+        for (connection, welcome) in &effects.welcomes {
+            let Some(end) = self.clients.ends.get(connection).copied() else { continue };
+            let site = self.site_of(end.client);
+            for at in self.network.send(node, site, departures[0]).into_iter().flatten() {
+                let what = ToClient::Welcome(*connection, Box::new(welcome.clone()));
+                self.queue
+                    .add(at, Event::ToClient { client: end.client, life: end.life, link: end.link, what });
+            }
+        }
+        for Sent { what: (to, message), syncs, bytes, .. } in &effects.sends {
+            self.stats.on_message(bytes);
+            self.trace.note_bytes(bytes);
+            let depart = departures[*syncs as usize];
+            self.trace.line(self.now, || {
+                format!("node {} -> {to}: {}", node + 1, crate::words::of_message(message))
+            });
+            if self.is_bytes() {
+                continue;
+            }
+            if let Some(bytes) = self.network.trim(message) {
+                self.send_to_peer(node, *to, bytes, depart);
+            }
+            self.send_to_peer(node, *to, bytes.clone(), depart);
+        }
+        for Sent { what: (connection, response), syncs, bytes, .. } in &effects.replies {
+            self.trace.note_bytes(bytes);
+            let Some(end) = self.clients.ends.get(connection).copied() else { continue };
+            self.trace.line(self.now, || format!("node {} -> client {}: {response:?}", node + 1, end.client));
+            let site = self.site_of(end.client);
+            for at in self.network.send(node, site, departures[*syncs as usize]).into_iter().flatten() {
+                let what = ToClient::Answer(bytes.clone());
+                self.queue
+                    .add(at, Event::ToClient { client: end.client, life: end.life, link: end.link, what });
+            }
+        }
+        if effects.is_admitted {
+            self.introduce_again(node);
+        }
+        effects.refused.iter().for_each(|refusal| self.refuse_link(node, *refusal));
+        for peer in &effects.lost {
+            let pause = self.network.latency() * 2;
+            self.queue.add(self.now + pause, Event::Dial { one: node, other: *peer });
+        }
+    }
+
+    /// The lowest id founds once every node has met every other and none belongs to a cluster.
+    fn found_if_all_met(&mut self) {
+        let founders = self.plan.nodes - self.plan.spares;
+        let is_ready = |node: &crate::node::SimNode| {
+            let process = node.process.as_ref();
+            let links = process.filter(|process| process.replica().configuration().is_none());
+            let links = links.and_then(crate::node::Process::messages).map(|messages| &messages.links);
+            let is_met =
+                |other: usize| other == node.index || links.is_some_and(|links| links.contains_key(&other));
+            links.is_some() && (0..founders).all(is_met)
+        };
+        // Whose disk was emptied later asks to be let in.
+        let is_founded = self.plan.spares > 0 && self.checker.membership.configuration().is_some();
+        if is_founded || !self.nodes[..founders].iter().all(is_ready) {
+            return;
+        }
+        let voters = self.nodes[..founders].iter().map(|node| (node.member(), address(node.index)));
+        // The same one again if the first founding never reached a disk.
+        let cluster = ClusterId(7);
+        let configuration = Configuration::founding(cluster, 1, voters).expect("distinct ids");
+        let number = self.process_number(0).expect("it runs");
+        self.queue.add(
+            self.now,
+            Event::Arrive { node: 0, process: number, input: Input::Found(configuration), other: 0 },
+        );
+    }
+
+    /// A process ends, with or without its machine.
+    pub(super) fn end_process(&mut self, node: usize, how: End) {
+        let Some(process) = self.nodes[node].process.take() else { return };
+        self.end_clone_of(node);
+        let has_power = how == End::Kill;
+        self.nodes[node].disk.end_process(how);
+        self.nodes[node].is_on = has_power;
+        self.network.pipes.set_power(node, has_power);
+        self.trace.line(self.now, || format!("node {} ends ({how:?})", node + 1));
+        self.trace.note(self.now, &[3, node as u64, u64::from(how == End::Kill)]);
+        let number = process.number;
+        drop(process); // its sockets are closed
+        if self.is_bytes() {
+            self.close_door(node, has_power);
+        } else {
+            self.lose_connections_of(node, number, how);
+        }
+        let longest = match self.phase {
+            Phase::Turmoil => self.plan.longest_fault,
+            Phase::Settling | Phase::Liveness { .. } | Phase::Calm => Duration::from_millis(100),
+        };
+        let downtime = self.streams.faults.duration(Duration::from_millis(5), longest);
+        self.queue.add(self.now + downtime, Event::Start { node });
+    }
+
+    /// Message mode: whoever was connected to a process learns that it ended.
+    fn lose_connections_of(&mut self, node: usize, number: u64, how: End) {
+        for other in 0..self.plan.nodes {
+            if let Some(connection) = self.link_between(other, node) {
+                let pause = self.notice_of_end(node, other, how);
+                self.lose_link_end(other, node, connection, pause);
+            }
+        }
+        let ends = self.clients.ends.iter().filter(|(_, end)| end.process == number);
+        let connections: Vec<Connection> = ends.map(|(connection, _)| *connection).collect();
+        for connection in connections {
+            let end = self.clients.ends.remove(&connection).expect("it was just seen");
+            let pause = self.notice_of_end(node, self.site_of(end.client), how);
+            let what = ToClient::Lost("reset");
+            let event = Event::ToClient { client: end.client, life: end.life, link: end.link, what };
+            self.queue.add(self.now + pause, event);
+        }
+    }
+
+    /// After how long the other end learns that a process ended: at once if the machine is there to
+    /// say so, else when it has waited long enough.
+    fn notice_of_end(&mut self, node: usize, site: usize, how: End) -> Duration {
+        if how == End::Kill && self.network.is_open(node, site) {
+            self.network.latency()
+        } else {
+            self.streams.faults.duration(Duration::from_millis(300), Duration::from_secs(4))
+        }
+    }
+}
