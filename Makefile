@@ -24,9 +24,9 @@ planted:
 demo: all
 	./build/kvstore demo
 
-soak: all
+soak:
 	SIM_JUDGE_SPEED=1 SIM_FROM=$$(date +%s) SIM_SECONDS=$(SOAK_SECONDS) cargo test --release --test simulation many -- --nocapture
-	./build/kvstore demo --soak $(SOAK_SECONDS)
+	SOAK_SECONDS=$(SOAK_SECONDS) cargo test --release --test soak under_long_load -- --nocapture
 
 # Needs cargo-fuzz. Nothing is unsafe here, so no sanitizer; its flags are not stable ones all the same.
 fuzz:
@@ -34,17 +34,18 @@ fuzz:
 		RUSTC_BOOTSTRAP=1 cargo fuzz run -s none $$target -- -max_total_time=$(FUZZ_SECONDS) || exit 1; \
 	done
 
-# The plots of docs/performance.md, measured and drawn: about four minutes on two cores.
+# The plots of docs/performance.md, measured and drawn: about four minutes on two cores. Needs matplotlib.
 figures:
-	cargo bench --bench figures
+	cargo bench --bench system -- figures
+	python3 benches/system/plot.py docs/plots
 
 # The same work on ours, etcd and Redis: about two and a half minutes.
 compare:
-	cargo bench --bench compare
+	cargo bench --bench system -- compare
 
 # More clients, larger values, more nodes, more keys, idle connections: about six minutes.
 growth:
-	cargo bench --bench growth
+	cargo bench --bench system -- growth
 
 ci:
 	.ci/run

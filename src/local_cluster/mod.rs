@@ -2,6 +2,8 @@
 //!
 //! Used by `kvstore demo`, and by the tests and benches that run real processes.
 
+pub mod bystander;
+pub mod cleanup;
 pub mod proxy;
 
 use std::io::{self, BufRead, BufReader};

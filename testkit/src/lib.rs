@@ -4,15 +4,25 @@
 
 pub mod ca;
 pub mod checker;
+pub mod footprint;
 pub mod fuzz;
 pub mod load;
 pub mod memory_disk;
+pub mod percentile;
 pub mod setup;
 pub mod sim_disk;
 pub mod stalls;
 
-use std::env;
+use std::io::{self, Write};
 use std::path::PathBuf;
+use std::{env, thread};
+
+/// Reports that the calling test is skipped, with its name and the reason. The caller then returns early.
+pub fn skip(reason: &str) {
+    let line = format!("SKIPPED {}: {reason}\n", thread::current().name().unwrap_or("a test"));
+    // The test harness captures `eprintln!` and hides it for a test that passes. It does not capture this.
+    io::stderr().write_all(line.as_bytes()).expect("stderr is writable");
+}
 
 /// Returns the path of the `kvstore` or `kv_client` binary that cargo built for the running test or bench.
 fn binary(name: &str) -> PathBuf {

@@ -14,10 +14,10 @@ use testkit::setup::{Ended, Ending, eventually, program, run};
 use crate::full_disk::SmallDisk;
 use crate::http::page;
 
-/// A demo that has its directory in `place`. It stops nodes and kills none, so each keeps its process.
+/// A demo that has its directory in `place`. It runs until its stdin is closed.
 fn demo(place: &Path) -> Command {
     let mut demo = Command::new(program());
-    demo.args(["demo", "--trials", "100000", "--signal", "stop"]).env("TMPDIR", place);
+    demo.args(["demo", "--view"]).env("TMPDIR", place).stdin(Stdio::piped());
     demo
 }
 
@@ -26,8 +26,8 @@ fn running(place: &Path) -> Result<(Child, PathBuf, Pid)> {
     let mut demo = demo(place).stdout(Stdio::piped()).spawn()?;
     // The pipe stays open: a demo ends when its reader has gone.
     let mut told = BufReader::new(demo.stdout.as_mut().context("a demo without stdout")?).lines();
-    let line = told.next().context("the demo says nothing")??;
-    let directory = PathBuf::from(line.split("data in ").last().context("no directory")?);
+    told.next().context("the demo says nothing")??;
+    let directory = fs::read_dir(place)?.next().context("no directory")??.path();
     let pid = fs::read_to_string(directory.join("node-1/lock"))?.parse().ok().and_then(Pid::from_raw);
     Ok((demo, directory, pid.context("no process in the lock")?))
 }

@@ -6,6 +6,7 @@
 mod docs;
 mod fuzz;
 mod linearizability;
+mod percentile;
 mod protocol_doc;
 mod replica;
 mod sim_disk;

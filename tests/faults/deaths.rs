@@ -190,7 +190,7 @@ pub(crate) fn leave(stage: &mut Stage, node: usize) -> Result<()> {
 
 /// How long a client that is connected waits, where the leader is killed and where its cables fall
 /// silent. What is printed is no measurement: other tests run, and a proxy before a dead leader's port
-/// accepts and closes, which is no evidence of a death. `kvstore demo --trials` measures.
+/// accepts and closes, which is no evidence of a death. The `failover` bench measures.
 #[test]
 fn failovers_one_after_another_with_resets_and_in_silence_are_all_survived() -> Result<()> {
     Scene { cables: true, ..Scene::new("failovers") }.play(|stage| {

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use clap::error::ErrorKind;
 use clap::{Parser, Subcommand};
+use kvstore::local_cluster::cleanup::end_with;
 use kvstore::server::config::{Config, Flags};
 use kvstore::server::{self, Ports, Server, StartError, prepare_process};
 use kvstore::storage::{FileDisk, Options, Storage, inspect};
@@ -46,7 +47,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Runs three nodes, kills and stops leaders, and checks what happens; or measures fail-overs.
+    /// Runs three nodes, kills and stops leaders, and checks what happens.
     Demo(demo::DemoFlags),
     /// Reads a stopped node's directory, checks all of it, and says what a start would make of it.
     Inspect(inspect::InspectFlags),
@@ -106,8 +107,7 @@ fn run_node(flags: Flags, ends_with: Option<i32>) -> ExitCode {
     }
     let prepared = prepare_process(&config).map_err(anyhow::Error::from); // the log has a thread
     let log = log_writer::init();
-    let result =
-        prepared.and_then(|()| ends_with.map_or(Ok(()), demo::end_with)).and_then(|()| serve(&config));
+    let result = prepared.and_then(|()| ends_with.map_or(Ok(()), end_with)).and_then(|()| serve(&config));
     log.flush();
     match result {
         Ok(()) => ExitCode::SUCCESS,

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kvstore::client::{Client, Identity};
+use kvstore::local_cluster::bystander::Bystander;
+use kvstore::local_cluster::cleanup::prepare;
 use kvstore::local_cluster::{Cluster, list_of_others, place_of};
 use kvstore::types::{ClientId, ClientName, Sequence};
 use kvstore::wire::client::Operation;
 use rustix::process::Signal;
 
-use super::OutputError;
-use super::bystander::Bystander;
-use super::cleanup::prepare;
+use super::{OutputError, own_program};
 
 /// Within so long a follower must have become a candidate and won.
 const ELECTION_LIMIT: Duration = Duration::from_millis(500);
@@ -40,9 +40,10 @@ struct Failover {
 /// # Errors
 /// The first requirement that was not seen to hold, and why.
 pub(super) fn play() -> Result<()> {
-    let (cluster, _cleaner) = prepare(3, list_of_others)?;
+    let program = own_program()?;
+    let (cluster, _cleaner) = prepare(&program, 3, list_of_others)?;
     say!("three nodes, data in {}\n", cluster.directory().display())?;
-    let mut quest = Quest { cluster, bystander: Bystander::start()?, failovers: Vec::new() };
+    let mut quest = Quest { cluster, bystander: Bystander::start(&program)?, failovers: Vec::new() };
     let first = quest.found()?;
     quest.write_three(first)?;
     let leader = quest.kill_the_leader(first)?;

@@ -7,12 +7,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use kvstore::client::{Client, Options};
 use kvstore::local_cluster::Cluster;
+use kvstore::local_cluster::cleanup::prepare_with_cables;
 use kvstore::local_cluster::proxy::{Mesh, Weather};
 use kvstore::server::config::DEFAULT_HEARTBEAT_MS;
 use kvstore::terminal::stdin;
 use rustix::process::Signal;
 
-use super::cleanup::prepare_with_cables;
+use super::own_program;
 
 const NODES: usize = 3;
 /// With longer timeouts a node would not start.
@@ -39,7 +40,7 @@ struct Stage {
 
 /// Runs until it is told to quit, or hears no more.
 pub(super) fn play(slow: u32) -> Result<()> {
-    let (cluster, mesh, _cleaner) = prepare_with_cables(NODES, || timings(slow))?;
+    let (cluster, mesh, _cleaner) = prepare_with_cables(&own_program()?, NODES, || timings(slow))?;
     let mut stage = Stage { cluster, mesh, is_dead: [false; NODES], is_cut: [false; NODES] };
     for node in 0..NODES {
         stage.cluster.start(node)?;

@@ -1,0 +1,17 @@
+//! Criterion benchmarks of single operations.
+//!
+//! `cargo bench --features criterion --bench micro` runs all of them. Add a filter such as `-- wire/` to run some.
+
+mod cluster;
+mod kv;
+mod timer_wheel;
+mod wal;
+mod wire;
+
+fn main() -> anyhow::Result<()> {
+    wire::run();
+    timer_wheel::run();
+    kv::run();
+    wal::run();
+    cluster::run()
+}

@@ -1,0 +1,121 @@
+//! Our three nodes, asked in their own protocol over the driver that asks the others.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::io::{Read, Write as _};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use bytes::{Bytes, BytesMut};
+use kvstore::types::{ClientId, ClusterTime, Sequence};
+use kvstore::wire::client::{Operation, Outcome, Request, RequestBody, Response, ResponseBody, Write};
+use kvstore::wire::frame::{self, Frame, FrameKind};
+use kvstore::wire::hello::Welcome;
+use kvstore::wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
+use testkit::load::Nodes;
+
+use super::driver::{Measured, PATIENCE, Protocol, fill, run};
+use super::work::{Op, Work};
+
+/// Does a work on three new nodes: puts go to the leader, reads to all.
+pub(crate) fn measure(work: Work, time: Duration) -> Result<Measured> {
+    let nodes = Nodes::start(3)?;
+    let ports = nodes.ports();
+    let leader = &ports[..1];
+    let (born, next_nonce) = (cluster_time(leader[0])?, Cell::new(0));
+    let protocol = || {
+        next_nonce.set(next_nonce.get() + 1);
+        Frames::new(ClientId::Library { born, nonce: next_nonce.get() })
+    };
+    if work.op != Op::Put {
+        fill(leader, protocol)?;
+    }
+    run(if work.op == Op::Put { leader } else { &ports }, work, time, protocol)
+}
+
+/// Asks a node what time its cluster has, of which client ids are made.
+fn cluster_time(port: u16) -> Result<ClusterTime> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.write_all(&encode(FrameKind::ClientHello, |_| {}))?;
+    let (mut received, mut buffer) = (BytesMut::new(), [0; 4096]);
+    loop {
+        let count = stream.read(&mut buffer)?;
+        ensure!(count > 0, "the node closed the connection");
+        received.extend_from_slice(&buffer[..count]);
+        if let Some(Frame { payload, .. }) = frame::cut(&mut received, MAX_CLIENT_FRAME_BYTES)? {
+            return Ok(Welcome::decode(&mut Reader::new(payload))?.cluster_time);
+        }
+    }
+}
+
+fn encode(kind: FrameKind, write: impl FnOnce(&mut Writer)) -> Bytes {
+    let mut out = Writer::new();
+    frame::encode(kind, &mut out, write);
+    out.into_bytes()
+}
+
+/// The protocol of `docs/protocol.md`. A connection is a session.
+struct Frames {
+    client: ClientId,
+    received: BytesMut,
+    /// Writes without an answer, by their numbers.
+    unanswered: VecDeque<u64>,
+}
+
+impl Frames {
+    fn new(client: ClientId) -> Self {
+        Self { client, received: BytesMut::new(), unanswered: VecDeque::new() }
+    }
+
+    fn write(&mut self, number: u64, key: Bytes, value: &[u8]) -> Write {
+        self.unanswered.push_back(number);
+        // A session's writes are numbered from 1.
+        let sequence = |number| Sequence(number + 1);
+        Write {
+            client: self.client.clone(),
+            sequence: sequence(number),
+            acknowledged: sequence(self.unanswered[0]),
+            operation: Operation::Put { key, value: Bytes::copy_from_slice(value) },
+        }
+    }
+}
+
+impl Protocol for Frames {
+    fn greet(&mut self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&encode(FrameKind::ClientHello, |_| {}));
+    }
+
+    fn ask(&mut self, number: u64, op: Op, key: &[u8], value: &[u8], out: &mut Vec<u8>) {
+        let key = Bytes::copy_from_slice(key);
+        let body = match op {
+            Op::Put => RequestBody::Write(self.write(number, key, value)),
+            Op::Get | Op::StaleGet => RequestBody::Get { key, stale: op == Op::StaleGet },
+        };
+        let time_left_ms = PATIENCE.as_millis() as u32;
+        let request = Request { id: number, time_left_ms, silent_leader: None, body };
+        out.extend_from_slice(&encode(FrameKind::Request, |out| request.encode(out)));
+    }
+
+    fn take(&mut self, input: &[u8], _: &mut Vec<u8>, done: &mut Vec<u64>) -> Result<usize> {
+        self.received.extend_from_slice(input);
+        while let Some(Frame { kind, payload }) = frame::cut(&mut self.received, MAX_CLIENT_FRAME_BYTES)? {
+            if kind == FrameKind::Welcome {
+                continue;
+            }
+            ensure!(kind == FrameKind::Response, "a frame of kind {kind:?}");
+            let Response { id, body, .. } = Response::decode(payload)?;
+            match body {
+                ResponseBody::Value(Some(_)) => {}
+                ResponseBody::Written { outcome: Outcome::Done, .. } => {
+                    let place = self.unanswered.iter().position(|number| *number == id);
+                    self.unanswered.remove(place.context("an answer to nothing")?);
+                }
+                other => bail!("unexpected answer {other:?}"),
+            }
+            done.push(id);
+        }
+        Ok(input.len())
+    }
+}

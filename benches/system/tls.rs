@@ -1,0 +1,290 @@
+//! What TLS costs: a handshake on each side and the sealing of bytes, alone; then two clusters of three processes, one
+//! with TLS and one without, under the same loads by turns; and what clients with TLS feel of a crowd that begins handshakes.
+
+use std::hint::black_box;
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use bytes::BytesMut;
+use kvstore::local_cluster::{Cluster, list_of_others};
+use kvstore::tls::{Credential, Tls};
+use rustix::process::Signal;
+use serde_json::Value;
+use tempfile::TempDir;
+use testkit::percentile::percentile;
+
+const HANDSHAKES: u32 = 500;
+
+/// Clients that all lose their leader.
+const CROWD: usize = 1_000;
+/// Connections that say hello, or half of it, and nothing more.
+const STRANGERS: usize = 4_000;
+
+/// After so many seconds one client is connected to all nodes.
+const ONE_CONNECTED: u32 = 1;
+/// After so many seconds each client is connected to all nodes. Loads are measured from then on.
+const CONNECTED: u32 = 4;
+/// The same for a crowd: each handshake takes its time, and there are two more for each client.
+const CROWD_CONNECTED: u32 = 8;
+
+/// Rounds of each load, the seconds of each that are left out and that are measured, and fail-overs.
+const WHOLE: (usize, u32, u32, usize) = (9, CONNECTED, 3, 100);
+/// The same for a quick look: `cargo bench --bench tls -- --quick`.
+const QUICK: (usize, u32, u32, usize) = (1, 0, 1, 1);
+
+pub(crate) fn run(words: &[String]) -> Result<()> {
+    let is_quick = words.iter().any(|word| word == "--quick" || word == "--test");
+    let (rounds, warm_up, seconds, fail_overs) = if is_quick { QUICK } else { WHOLE };
+    let directory = TempDir::new()?;
+    let files = directory.path().join("certs");
+    let hosts = ["127.0.0.1"; 3];
+    let made = Command::new(env!("CARGO_BIN_EXE_kvstore"))
+        .args(["certs", "init", "bench"])
+        .args(hosts)
+        .arg("--dir")
+        .arg(&files)
+        .output()?;
+    ensure!(made.status.success(), "{made:?}");
+    measure_alone(&files)?;
+
+    let mut rivals = [Rival::start(None)?, Rival::start(Some(&files))?];
+    println!("\n{:<44} {:>10} {:>10} {:>7}", "three nodes", "plain", "TLS", "ratio");
+    // Before the loads: the system frees the memory of a killed process before it closes its sockets.
+    let gap = |summary: &Value| summary["longest_gap_ms"].as_f64();
+    let one = measure_fail_overs(&mut rivals, fail_overs, 1, warm_up.min(ONE_CONNECTED), gap)?;
+    let slow = one.clone().map(|seen| vec![quantile(seen, 0.99)]);
+    print_row(&format!("SIGKILL to the next write, median of {fail_overs}, ms"), one);
+    print_row("the same, 99 %", slow);
+    for (name, words, field) in [
+        ("put of one client, p50, µs", "--clients 1", "p50_us"),
+        ("puts a second, 64 clients", "--clients 64", "ops_per_s"),
+        ("puts a second, 64 clients, 16 in flight each", "--clients 64 --pipeline 16", "ops_per_s"),
+    ] {
+        let seconds = warm_up + seconds;
+        let mut seen = [Vec::new(), Vec::new()];
+        for _ in 0..rounds {
+            for (rival, seen) in rivals.iter().zip(&mut seen) {
+                let summary = finish(rival.begin(&format!("{words} --seconds {seconds}"))?)?;
+                let figures = since(warm_up, &summary, field);
+                seen.push(figures.iter().sum::<f64>() / figures.len() as f64);
+            }
+        }
+        print_row(name, seen);
+    }
+    measure_storm(&rivals[1], rounds)?;
+    let last = |summary: &Value| {
+        since(CROWD_CONNECTED, summary, "max_us").into_iter().reduce(f64::max).map(|us| us / 1e3)
+    };
+    let all = measure_fail_overs(&mut rivals, rounds, CROWD, CROWD_CONNECTED, last)?;
+    print_row(&format!("until the last of {CROWD} clients is answered, ms"), all);
+    Ok(())
+}
+
+/// The leader of each cluster is killed, by turns, when so many clients have written for `warm_up` seconds.
+fn measure_fail_overs(
+    rivals: &mut [Rival; 2],
+    rounds: usize,
+    clients: usize,
+    warm_up: u32,
+    figure: impl Fn(&Value) -> Option<f64>,
+) -> Result<[Vec<f64>; 2]> {
+    let mut seen = [Vec::new(), Vec::new()];
+    for _ in 0..rounds {
+        for (rival, seen) in rivals.iter_mut().zip(&mut seen) {
+            seen.push(figure(&rival.fail_over(clients, warm_up)?).context("a figure")?);
+        }
+    }
+    Ok(seen)
+}
+
+/// The slowest hundredth of the writes of some clients within a second, in quiet and while a crowd comes that says hello
+/// and nothing more, by turns.
+fn measure_storm(secured: &Rival, rounds: usize) -> Result<()> {
+    let file = secured.file.as_deref().context("it has TLS")?;
+    let hello = output(&mut Credential::read(file)?.dial());
+    let leader = secured.cluster.port(secured.leader()?);
+    let mut seen = [Vec::new(), Vec::new()];
+    for _ in 0..rounds {
+        for (is_storm, seen) in [false, true].into_iter().zip(&mut seen) {
+            let mut load = secured.begin("--clients 8 --seconds 1")?;
+            load.stderr.as_mut().context("no stderr")?.read_exact(&mut [0])?;
+            // Every other one stops half way. None goes before the end.
+            let strangers = (0..if is_storm { STRANGERS } else { 0 }).map(|number| {
+                let mut stream = TcpStream::connect(("127.0.0.1", leader))?;
+                stream.write_all(&hello[..hello.len() / (1 + number % 2)])?;
+                Ok(stream)
+            });
+            let _strangers = strangers.collect::<io::Result<Vec<_>>>()?;
+            seen.push(finish(load)?["p99_us"].as_f64().context("a figure")?);
+        }
+    }
+    let [quiet, storm] = seen.map(median);
+    println!(
+        "p99 of 8 clients' puts: {quiet:.0} µs in quiet, {storm:.0} µs while {STRANGERS} strangers say hello, {:.2} times",
+        storm / quiet
+    );
+    Ok(())
+}
+
+/// The library alone: both ends in this process.
+fn measure_alone(files: &Path) -> Result<()> {
+    let node = Credential::read(&files.join("node-1.pem"))?;
+    let client = Credential::read(&files.join("admin.pem"))?;
+    let (mut of_client, mut of_node) = (Duration::ZERO, [Duration::ZERO; 2]);
+    let mut plain = BytesMut::new();
+    let mut ends = None;
+    for _ in 0..HANDSHAKES {
+        let begun = Instant::now();
+        let mut dialled = client.dial();
+        let hello = output(&mut dialled);
+        of_client += begun.elapsed();
+        let begun = Instant::now();
+        let mut accepted = node.accept();
+        accepted.open(&hello, &mut plain)?;
+        accepted.answer(&mut plain)?;
+        let answer = output(&mut accepted);
+        of_node[0] += begun.elapsed();
+        let begun = Instant::now();
+        dialled.open(&answer, &mut plain)?;
+        let finished = output(&mut dialled);
+        of_client += begun.elapsed();
+        let begun = Instant::now();
+        accepted.open(&finished, &mut plain)?;
+        of_node[1] += begun.elapsed();
+        ends = Some((dialled, accepted));
+    }
+    let micros = |time: Duration| time.as_secs_f64() * 1e6 / f64::from(HANDSHAKES);
+    println!(
+        "a handshake takes {:.0} µs of the client, {:.0} µs and {:.0} µs of the node",
+        micros(of_client),
+        micros(of_node[0]),
+        micros(of_node[1])
+    );
+    let (mut sender, mut receiver) = ends.context("there were some")?;
+    for (bytes, times) in [(100, 20_000), (1 << 20, 50)] {
+        let (text, mut sealing, mut opening) = (vec![7; bytes], Duration::ZERO, Duration::ZERO);
+        for _ in 0..times {
+            let mut cipher = Vec::with_capacity(bytes + bytes / 64 + 64);
+            let begun = Instant::now();
+            sender.seal(&text, &mut cipher);
+            sealing += begun.elapsed();
+            let begun = Instant::now();
+            receiver.open(&cipher, &mut plain)?;
+            opening += begun.elapsed();
+            ensure!(black_box(&plain).len() == bytes);
+            plain.clear();
+        }
+        let micros = |time: Duration| time.as_secs_f64() * 1e6 / f64::from(times);
+        println!(
+            "{bytes} bytes are sealed in {:.1} µs and opened in {:.1} µs",
+            micros(sealing),
+            micros(opening)
+        );
+    }
+    Ok(())
+}
+
+fn output(tls: &mut Tls) -> Vec<u8> {
+    let mut cipher = Vec::new();
+    tls.seal(b"", &mut cipher);
+    cipher
+}
+
+/// One of the two clusters.
+struct Rival {
+    cluster: Cluster,
+    file: Option<PathBuf>,
+}
+
+impl Rival {
+    fn start(files: Option<&Path>) -> Result<Self> {
+        let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_kvstore").into(), 3, |node, ports| {
+            let mut arguments = list_of_others(node, ports);
+            let file = files.map(|files| files.join(format!("node-{}.pem", node + 1)));
+            arguments.extend(file.iter().flat_map(|file| ["--tls".to_owned(), file.display().to_string()]));
+            arguments
+        })?;
+        (0..3).try_for_each(|node| cluster.start(node))?;
+        let this = Self { cluster, file: files.map(|files| files.join("admin.pem")) };
+        this.leader()?;
+        Ok(this)
+    }
+
+    fn client(&self) -> Command {
+        let ports: Vec<String> = (0..3).map(|node| self.cluster.port(node).to_string()).collect();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
+        command.args(["--json", "--timeout-ms", "20000", "--port", &ports.join(",")]);
+        command.envs(self.file.iter().map(|file| ("KVSTORE_TLS", file)));
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    }
+
+    fn begin(&self, words: &str) -> Result<Child> {
+        Ok(self.client().arg("bench").args(words.split(' ')).spawn()?)
+    }
+
+    /// The place of the node that leads, once all follow it.
+    fn leader(&self) -> Result<usize> {
+        for _ in 0..1_000 {
+            let status: Value = serde_json::from_slice(&self.client().arg("status").output()?.stdout)?;
+            let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
+            let follows = nodes.iter().filter(|node| node["leader"] == status["leader"] && node["lag"] == 0);
+            if let Some(leader) = status["leader"].as_u64()
+                && follows.count() == 3
+            {
+                return Ok(usize::try_from(leader)? - 1);
+            }
+            thread::sleep(Duration::from_millis(10)); // nothing tells when it is so
+        }
+        anyhow::bail!("the cluster does not become whole")
+    }
+
+    /// What a load came to whose leader was killed.
+    fn fail_over(&mut self, clients: usize, warm_up: u32) -> Result<Value> {
+        let leader = self.leader()?;
+        // One client as fast as it can would measure the disk's pauses.
+        let pace = if clients == 1 { " --rate 500" } else { "" };
+        let mut load = self.begin(&format!("--clients {clients}{pace} --seconds {}", warm_up + 1))?;
+        // The heading of what it measures: all are connected.
+        load.stderr.as_mut().context("no stderr")?.read_exact(&mut [0])?;
+        // How long the load runs before the kill is chosen here, not waited for.
+        thread::sleep(Duration::from_secs(warm_up.into()));
+        self.cluster.signal(leader, Signal::KILL)?;
+        self.cluster.wait_for_exit(leader)?;
+        let summary = finish(load)?;
+        self.cluster.start(leader)?;
+        Ok(summary)
+    }
+}
+
+fn finish(load: Child) -> Result<Value> {
+    let ended = load.wait_with_output()?;
+    ensure!(ended.status.success(), "a request failed");
+    Ok(serde_json::from_slice(&ended.stdout)?)
+}
+
+/// A figure of each second of a load, but for so many at its beginning.
+fn since(second: u32, summary: &Value, field: &str) -> Vec<f64> {
+    let intervals = summary["intervals"].as_array().into_iter().flatten();
+    let late = intervals.filter(|interval| interval["at_s"].as_f64() > Some(f64::from(second) + 0.5));
+    late.filter_map(|interval| interval[field].as_f64()).collect()
+}
+
+fn print_row(name: &str, seen: [Vec<f64>; 2]) {
+    let [plain, tls] = seen.map(median);
+    println!("{name:<44} {plain:>10.1} {tls:>10.1} {:>7.2}", tls / plain);
+}
+
+fn median(seen: Vec<f64>) -> f64 {
+    quantile(seen, 0.5)
+}
+
+fn quantile(mut seen: Vec<f64>, share: f64) -> f64 {
+    seen.sort_by(f64::total_cmp);
+    percentile(&seen, share)
+}
