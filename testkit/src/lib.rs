@@ -24,6 +24,26 @@ pub fn skip(reason: &str) {
     io::stderr().write_all(line.as_bytes()).expect("stderr is writable");
 }
 
+/// Returns whether `tool` is in `PATH`. If it is not, reports that the calling test is skipped.
+///
+/// `.ci/run` must install every tool that is passed here.
+///
+/// # Panics
+/// If the tool is missing and `CI=true`, so that CI cannot pass without running the test.
+pub fn is_installed(tool: &str) -> bool {
+    let path = env::var_os("PATH").unwrap_or_default();
+    let is_installed = env::split_paths(&path).any(|directory| directory.join(tool).is_file());
+    if !is_installed {
+        let is_ci = env::var("CI").is_ok_and(|value| value == "true");
+        assert!(
+            !is_ci,
+            "{tool} is not installed, and CI=true forbids skipping. Check the `need` list in .ci/run."
+        );
+        skip(&format!("{tool} is not installed"));
+    }
+    is_installed
+}
+
 /// Returns the path of the `kvstore` or `kv_client` binary that cargo built for the running test or bench.
 fn binary(name: &str) -> PathBuf {
     if let Some(path) = env::var_os(format!("CARGO_BIN_EXE_{name}")) {

@@ -200,16 +200,6 @@ pub fn run(mut command: Command, stdin: &[u8]) -> Result<Ended> {
     Ok(Ended { status: status.code().context("ended by a signal")?, stdout, stderr })
 }
 
-/// Returns whether `tool` is installed. If not, reports that the calling test is skipped.
-pub fn is_installed(tool: &str) -> Result<bool> {
-    let is_installed = Command::new(tool).arg("-h").output().is_ok();
-    if !is_installed {
-        let test = thread::current();
-        writeln!(std::io::stderr(), "SKIPPED {}: {tool} is not installed", test.name().unwrap_or("a test"))?;
-    }
-    Ok(is_installed)
-}
-
 /// Raises this process' limit on open files, as nodes do with theirs. What it is then.
 pub fn raise_descriptor_limit() -> Result<u64> {
     let limit = getrlimit(Resource::Nofile);

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::{PATIENCE, free_ports};
 use rustix::process::{Signal, geteuid};
 use serde_json::{Value, json};
+use testkit::is_installed;
 use testkit::setup::{Ending, eventually, founded, stop};
 
 use crate::config_examples::start_nginx;
@@ -48,14 +49,14 @@ fn command(port: u16, method: &str, path: &str, body: &Value) -> Result<Value> {
 
 impl Browser {
     /// None, if there is no browser here.
-    fn open(test: &str) -> Result<Option<Self>> {
+    fn open() -> Result<Option<Self>> {
+        if !is_installed("chromedriver") {
+            return Ok(None);
+        }
         let claimed = free_ports(1)?;
         let port = claimed[0].number();
-        let driver = Command::new("chromedriver").arg(format!("--port={port}")).stdout(Stdio::null()).spawn();
-        let Ok(driver) = driver else {
-            writeln!(std::io::stderr(), "SKIPPED {test}: there is no chromedriver")?;
-            return Ok(None);
-        };
+        let driver =
+            Command::new("chromedriver").arg(format!("--port={port}")).stdout(Stdio::null()).spawn()?;
         let driver = Ending(driver);
         eventually("a driver that listens", || command(port, "GET", "/status", &Value::Null).ok())?;
         // A browser refuses to start as root, unless it may do without its protection.
@@ -123,7 +124,7 @@ impl Drop for Browser {
 
 #[test]
 fn view_outlives_the_node_that_served_it_and_tells_an_election() -> Result<()> {
-    let Some(browser) = Browser::open("view_outlives_the_node_that_served_it")? else { return Ok(()) };
+    let Some(browser) = Browser::open()? else { return Ok(()) };
     let mut cluster = founded(3)?;
     browser.visit(&format!("http://{}/", cluster.endpoint(2)))?;
     browser.wait_for("Node 1 leads term 1. 3 of 3 nodes are connected; one may fail.")?;
@@ -158,7 +159,7 @@ fn view_outlives_the_node_that_served_it_and_tells_an_election() -> Result<()> {
 
 #[test]
 fn view_says_what_is_so_of_nodes_that_are_stopped_cut_off_or_without_a_vote() -> Result<()> {
-    let Some(browser) = Browser::open("view_says_what_is_so")? else { return Ok(()) };
+    let Some(browser) = Browser::open()? else { return Ok(()) };
     let cluster = founded(3)?;
     browser.visit(&format!("http://{}/", cluster.endpoint(0)))?;
     browser.wait_for("Node 1 leads term 1. 3 of 3 nodes are connected; one may fail.")?;
@@ -178,7 +179,7 @@ fn view_says_what_is_so_of_nodes_that_are_stopped_cut_off_or_without_a_vote() ->
 
 #[test]
 fn view_has_room_for_one_to_five_nodes() -> Result<()> {
-    let Some(browser) = Browser::open("view_has_room_for_one_to_five_nodes")? else { return Ok(()) };
+    let Some(browser) = Browser::open()? else { return Ok(()) };
     let cluster = founded(5)?;
     browser.visit(&format!("http://{}/", cluster.endpoint(0)))?;
     browser.wait_for("Node 1 leads term 1. 5 of 5 nodes are connected; two may fail.")?;
@@ -194,7 +195,7 @@ fn view_has_room_for_one_to_five_nodes() -> Result<()> {
 
 #[test]
 fn view_through_a_door_hears_every_node_of_a_cluster_that_speaks_tls() -> Result<()> {
-    let Some(browser) = Browser::open("view_through_a_door")? else { return Ok(()) };
+    let Some(browser) = Browser::open()? else { return Ok(()) };
     let (cluster, files) = secured(3)?;
     let (_view, port) = door(&cluster, files.path())?;
     browser.visit(&format!("http://127.0.0.1:{port}/?door"))?;
@@ -211,7 +212,7 @@ fn view_through_a_door_hears_every_node_of_a_cluster_that_speaks_tls() -> Result
 
 #[test]
 fn view_behind_the_documented_nginx_proxy_gets_events_from_every_node() -> Result<()> {
-    let Some(browser) = Browser::open("view_behind_the_documented_nginx_proxy")? else { return Ok(()) };
+    let Some(browser) = Browser::open()? else { return Ok(()) };
     let (cluster, files) = secured(3)?;
     let Some((_nginx, port)) = start_nginx(&cluster, files.path())? else { return Ok(()) };
     browser.visit(&format!("http://127.0.0.1:{}/kvstore/", port.number()))?;

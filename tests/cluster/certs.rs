@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -12,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore::tls::{Credential, Revoked};
 use tempfile::TempDir;
 use testkit::setup::{Ended, as_another, program, run};
+use testkit::{is_installed, skip};
 
 use crate::tls::later;
 
@@ -35,15 +35,6 @@ pub(crate) fn made(directory: &Path, words: &str) -> Result<String> {
     Ok(ended.text().to_owned())
 }
 
-/// Whether there is a second program that knows certificates; a test without it says that it is skipped.
-pub(crate) fn has_openssl(test: &str) -> Result<bool> {
-    let is_there = Command::new("openssl").arg("version").output().is_ok();
-    if !is_there {
-        writeln!(std::io::stderr(), "SKIPPED {test}: there is no openssl")?;
-    }
-    Ok(is_there)
-}
-
 /// What `docs/operations.md` says to do for node 1 where a company has an authority. Its key and the node's are for
 /// these curves.
 fn company_file(directory: &Path, curve: &str, own_curve: &str) -> Result<PathBuf> {
@@ -65,8 +56,7 @@ fn company_file(directory: &Path, curve: &str, own_curve: &str) -> Result<PathBu
 
 #[test]
 fn file_by_the_authority_of_a_company_is_good_unless_others_could_not_read_its_signature() -> Result<()> {
-    if !has_openssl("file_by_the_authority_of_a_company_is_good_unless_others_could_not_read_its_signature")?
-    {
+    if !is_installed("openssl") {
         return Ok(());
     }
     let directory = TempDir::new()?;
@@ -119,7 +109,7 @@ fn certificates_are_private_files_that_openssl_takes_for_their_purposes_only() -
         let words = words.replace("certs/", &format!("{}/", directory.join("certs").display()));
         Command::new("openssl").args(words.split(' ')).output().context("openssl")
     };
-    if !has_openssl("certificates_are_private_files_that_openssl_takes_for_their_purposes_only")? {
+    if !is_installed("openssl") {
         return Ok(());
     }
     for (name, purpose, is_fit) in [
@@ -289,11 +279,13 @@ fn check_way_on(words: &str, fault: &str) -> Result<()> {
 
 #[test]
 fn command_that_is_killed_or_finds_the_disk_full_at_any_moment_leaves_a_way_on() -> Result<()> {
+    if !is_installed("strace") {
+        return Ok(());
+    }
     for words in [INIT, "node 2 ::1", "user alice", "renew admin", "renew authority", "revoke admin"] {
         let calls = traced(prepared(words)?.path(), words, None).map(|(_, calls)| calls).unwrap_or_default();
         if calls.is_empty() {
-            let test = "command_that_is_killed_or_finds_the_disk_full_at_any_moment_leaves_a_way_on";
-            writeln!(std::io::stderr(), "SKIPPED {test}: strace is not there, or may not trace processes")?;
+            skip("strace is not permitted to trace processes");
             return Ok(());
         }
         at_once(&calls, |(call, number)| {
@@ -309,12 +301,11 @@ fn command_that_is_killed_or_finds_the_disk_full_at_any_moment_leaves_a_way_on()
 
 #[test]
 fn certificate_lasts_as_long_as_it_was_made_for_though_the_authority_ends_sooner() -> Result<()> {
-    let test = "certificate_lasts_as_long_as_it_was_made_for_though_the_authority_ends_sooner";
     let directory = TempDir::new()?;
     let directory = directory.path();
     made(directory, "init prod ::1")?;
     for by in ["+9y", "+11y"] {
-        let Some(time) = later(test, by)? else { return Ok(()) };
+        let Some(time) = later(by)? else { return Ok(()) };
         for words in ["node 2 ::1", "user alice --days 730", "renew node-2", "renew alice"] {
             let ended = certs_at(&time, directory, words)?;
             ensure!(ended.status == 0, "{words}: {ended:?}");
@@ -334,8 +325,7 @@ fn certificate_lasts_as_long_as_it_was_made_for_though_the_authority_ends_sooner
 
 #[test]
 fn revoked_certificate_stays_in_the_list_when_its_time_is_over_until_another_needs_its_place() -> Result<()> {
-    let test = "revoked_certificate_stays_in_the_list_when_its_time_is_over_until_another_needs_its_place";
-    let Some(time) = later(test, "+2d")? else { return Ok(()) };
+    let Some(time) = later("+2d")? else { return Ok(()) };
     let directory = TempDir::new()?;
     let directory = directory.path();
     made(directory, "init prod ::1")?;

@@ -10,9 +10,8 @@ use kvstore::local_cluster::{Cluster, PATIENCE, list_of_others};
 use kvstore::tls::Credential;
 use rustix::process::Signal;
 use tempfile::TempDir;
+use testkit::is_installed;
 use testkit::setup::{CALM, Ended, eventually, program, run};
-
-use crate::certs::has_openssl;
 
 /// Creates the CAs and one directory per identity. The keys are SEC 1 after `EC PARAMETERS`, PKCS #1 and PKCS #8, and each
 /// certificate follows openssl's description of it. Only `ours` is in the node's `ca.crt`, without a final newline.
@@ -66,7 +65,7 @@ fn kv_as(cluster: &Cluster, files: &TempDir, user: &str, words: &str) -> Result<
 
 #[test]
 fn sibling_intermediate_is_trusted_only_once_it_is_appended_to_ca_crt() -> Result<()> {
-    if !has_openssl("sibling_intermediate_is_trusted_only_once_it_is_appended_to_ca_crt")? {
+    if !is_installed("openssl") {
         return Ok(());
     }
     let since = Instant::now();
@@ -89,7 +88,7 @@ fn sibling_intermediate_is_trusted_only_once_it_is_appended_to_ca_crt() -> Resul
 
 #[test]
 fn intermediate_that_expires_soon_is_named_in_the_log_the_status_and_the_client() -> Result<()> {
-    if !has_openssl("intermediate_that_expires_soon_is_named_in_the_log_the_status_and_the_client")? {
+    if !is_installed("openssl") {
         return Ok(());
     }
     let since = Instant::now();
@@ -104,7 +103,7 @@ fn intermediate_that_expires_soon_is_named_in_the_log_the_status_and_the_client(
 
 #[test]
 fn running_client_presents_its_new_certificate_when_it_reconnects() -> Result<()> {
-    if !has_openssl("running_client_presents_its_new_certificate_when_it_reconnects")? {
+    if !is_installed("openssl") {
         return Ok(());
     }
     let (mut cluster, files) = start()?;

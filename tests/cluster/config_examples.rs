@@ -11,7 +11,8 @@ use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::{Cluster, PATIENCE, Port, free_ports};
 use kvstore::tls::Credential;
 use tempfile::TempDir;
-use testkit::setup::{Ending, eventually, founded, is_installed, prepared, program, run};
+use testkit::is_installed;
+use testkit::setup::{Ending, eventually, founded, prepared, program, run};
 
 use crate::certs::made;
 use crate::http::page;
@@ -50,7 +51,7 @@ fn claim_port() -> Result<Port> {
 
 /// Starts nginx with the documented configuration. Returns `None` if nginx is not installed.
 pub(crate) fn start_nginx(cluster: &Cluster, files: &Path) -> Result<Option<(Ending, Port)>> {
-    if !is_installed("nginx")? {
+    if !is_installed("nginx") {
         return Ok(None);
     }
     let port = claim_port()?;
@@ -106,7 +107,7 @@ fn check_haproxy_finds_the_leader(proxy: &str, directory: &Path) -> Result<()> {
 
 #[test]
 fn haproxy_finds_the_leader_with_and_without_tls() -> Result<()> {
-    if !is_installed("haproxy")? {
+    if !is_installed("haproxy") {
         return Ok(());
     }
     let (cluster, files) = secured(3)?;
@@ -119,7 +120,7 @@ fn haproxy_finds_the_leader_with_and_without_tls() -> Result<()> {
 
 #[test]
 fn prometheus_scrapes_every_node_and_loads_the_alerts() -> Result<()> {
-    if !is_installed("prometheus")? {
+    if !is_installed("prometheus") {
         return Ok(());
     }
     let (cluster, files) = secured(3)?;
@@ -140,7 +141,7 @@ fn prometheus_scrapes_every_node_and_loads_the_alerts() -> Result<()> {
 
 #[test]
 fn systemd_accepts_the_unit_without_a_warning() -> Result<()> {
-    if !is_installed("systemd-analyze")? {
+    if !is_installed("systemd-analyze") {
         return Ok(());
     }
     let directory = TempDir::new()?;
@@ -188,7 +189,7 @@ fn paths_of_the_kubernetes_probes_respond_with_200() -> Result<()> {
 /// The settings for a node are tested in `certs.rs`.
 #[test]
 fn openssl_settings_for_a_user_give_a_valid_certificate() -> Result<()> {
-    if !is_installed("openssl")? {
+    if !is_installed("openssl") {
         return Ok(());
     }
     let directory = TempDir::new()?;

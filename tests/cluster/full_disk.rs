@@ -10,6 +10,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::{Cluster, DIRECTORY_PREFIX};
 use rustix::process::Signal;
 use testkit::setup::{CALM, eventually, kv, kv_client, prepared_with, run};
+use testkit::skip;
 
 /// Room for a log of two segments and a spare, a snapshot, and some air.
 const SIZE: &str = "size=72m";
@@ -28,7 +29,7 @@ impl SmallDisk {
         match run(command, b"") {
             Ok(ended) if ended.status == 0 => Ok(Some(Self(path.to_owned()))),
             refused => {
-                eprintln!("SKIPPED: no small file system can be mounted here: {refused:?}");
+                skip(&format!("no small file system can be mounted here: {refused:?}"));
                 Ok(None)
             }
         }
@@ -47,7 +48,7 @@ impl SmallDisk {
             disk.mount_again(file)
         });
         if let Err(refused) = is_mounted {
-            eprintln!("SKIPPED: no file system can be made in a file here: {refused}");
+            skip(&format!("no file system can be made in a file here: {refused}"));
             return Ok(None);
         }
         Ok(Some(disk))

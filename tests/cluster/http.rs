@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::{Cluster, PATIENCE, free_ports};
 use rustix::process::Signal;
+use testkit::is_installed;
 use testkit::setup::{PATIENT, eventually, founded, kv, prepared, prepared_with, run, stop};
 
 const ALERTS: &str = include_str!("../../docs/alerts.yml");
@@ -144,8 +145,7 @@ impl Scrape {
 
 /// Runs a tool of Prometheus, if it is there.
 fn promtool(arguments: &[&str], input: &str) -> Result<()> {
-    if Command::new("promtool").arg("--version").stdout(Stdio::null()).status().is_err() {
-        writeln!(std::io::stderr(), "SKIPPED promtool {}: it is not installed", arguments.join(" "))?;
+    if !is_installed("promtool") {
         return Ok(());
     }
     let mut command = Command::new("promtool");

@@ -7,7 +7,8 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::{Cluster, PATIENCE, free_ports};
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::setup::{Ending, client_of, eventually, founded, is_installed, kv, run, stop};
+use testkit::is_installed;
+use testkit::setup::{Ending, client_of, eventually, founded, kv, run, stop};
 
 use crate::http::page;
 use crate::rights::secured;
@@ -66,7 +67,7 @@ fn curl(url: &str) -> Result<String> {
 
 #[test]
 fn loading_node_is_alive_but_not_ready_and_delays_neither_clients_nor_failover() -> Result<()> {
-    if !is_installed("strace")? {
+    if !is_installed("strace") {
         return Ok(());
     }
     let mut cluster = founded(3)?;
@@ -88,7 +89,7 @@ fn loading_node_is_alive_but_not_ready_and_delays_neither_clients_nor_failover()
 
 #[test]
 fn loading_node_with_tls_responds_to_probes_on_both_ports() -> Result<()> {
-    if !is_installed("strace")? || !is_installed("curl")? {
+    if !is_installed("strace") || !is_installed("curl") {
         return Ok(());
     }
     let (mut cluster, _files) = secured(3)?;

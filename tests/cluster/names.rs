@@ -13,6 +13,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::Cluster;
 use rustix::process::Signal;
 use testkit::setup::{Ended, Ending, founded, prepared, program, run};
+use testkit::skip;
 
 /// What programs find in `/etc/hosts`.
 struct Hosts {
@@ -28,7 +29,7 @@ impl Hosts {
         let hosts = Self { file, names: Vec::new() };
         let seen = run(hosts.shown_to(&Command::new("true")), b"");
         if !seen.as_ref().is_ok_and(|ended| ended.status == 0) {
-            eprintln!("SKIPPED: no mount namespace can be made here: {seen:?}");
+            skip(&format!("no mount namespace can be made here: {seen:?}"));
             return Ok(None);
         }
         Ok(Some(hosts))

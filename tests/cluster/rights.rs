@@ -18,9 +18,10 @@ use kvstore::wire::client::RequestBody;
 use kvstore::wire::frame::{self, FrameKind};
 use rustix::process::Signal;
 use tempfile::TempDir;
+use testkit::is_installed;
 use testkit::setup::{CALM, Ended, Ending, eventually, program, run};
 
-use crate::certs::{has_openssl, made};
+use crate::certs::made;
 use crate::http::{exchange, page};
 use crate::raw;
 
@@ -254,7 +255,7 @@ fn anonymous(port: u16, bytes: &[u8]) -> Result<Vec<u8>> {
 
 #[test]
 fn without_a_certificate_nothing_is_reached_but_one_word_for_probes() -> Result<()> {
-    if !has_openssl("without_a_certificate_nothing_is_reached_but_one_word_for_probes")? {
+    if !is_installed("openssl") {
         return Ok(());
     }
     let (cluster, files) = secured(1)?;

@@ -2,7 +2,7 @@
 //! `strace` to listen with.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
@@ -13,8 +13,8 @@ use kvstore::types::{ClientId, ClusterTime};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::setup::{Ending, founded, kv, run};
+use testkit::{is_installed, skip};
 
-use crate::certs::has_openssl;
 use crate::raw;
 use crate::rights::{kv_as, secured};
 
@@ -61,7 +61,7 @@ impl Forger {
 
 #[test]
 fn certificate_of_a_stranger_opens_no_node() -> Result<()> {
-    if !has_openssl("certificate_of_a_stranger_opens_no_node")? {
+    if !is_installed("openssl") {
         return Ok(());
     }
     let (mut cluster, files) = secured(1)?;
@@ -95,7 +95,7 @@ fn certificate_of_a_stranger_opens_no_node() -> Result<()> {
 
 #[test]
 fn client_tells_nothing_to_who_only_says_it_is_a_node() -> Result<()> {
-    if !has_openssl("client_tells_nothing_to_who_only_says_it_is_a_node")? {
+    if !is_installed("openssl") {
         return Ok(());
     }
     let (_cluster, files) = secured(1)?;
@@ -165,6 +165,9 @@ fn overheard(cluster: &Cluster, node: usize, talk: impl FnOnce() -> Result<()>) 
 
 #[test]
 fn who_listens_on_the_network_hears_no_key_and_no_value() -> Result<()> {
+    if !is_installed("strace") {
+        return Ok(());
+    }
     let open = founded(3)?;
     let put = "put key_of_alice value_of_alice";
     let talk = || {
@@ -173,10 +176,7 @@ fn who_listens_on_the_network_hears_no_key_and_no_value() -> Result<()> {
         Ok(())
     };
     let Some(heard) = overheard(&open, 0, talk)? else {
-        writeln!(
-            std::io::stderr(),
-            "SKIPPED who_listens_on_the_network_hears_no_key_and_no_value: strace cannot listen"
-        )?;
+        skip("strace is not permitted to trace processes");
         return Ok(());
     };
     let times = |heard: &str| heard.matches("key_of_alice").count() + heard.matches("value_of_alice").count();

@@ -15,6 +15,7 @@ use kvstore::tls::{Credential, Revoked};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::setup::{CALM, Ended, Ending, certify, eventually, program, raise_descriptor_limit, run};
+use testkit::{is_installed, skip};
 
 /// Three nodes with certificates, and files for others.
 pub(crate) struct Secured {
@@ -246,11 +247,11 @@ fn authority_is_replaced_under_load_and_whom_the_old_one_named_are_put_out() -> 
 }
 
 /// What makes it so much later for a process, as in `+2y`. Without the program `faketime` a test says that it is skipped.
-pub(crate) fn later(test: &str, by: &str) -> Result<Option<[(&'static str, String); 3]>> {
-    let Ok(told) = Command::new("faketime").args(["-f", by, "printenv", "LD_PRELOAD"]).output() else {
-        writeln!(std::io::stderr(), "SKIPPED {test}: there is no faketime")?;
+pub(crate) fn later(by: &str) -> Result<Option<[(&'static str, String); 3]>> {
+    if !is_installed("faketime") {
         return Ok(None);
-    };
+    }
+    let told = Command::new("faketime").args(["-f", by, "printenv", "LD_PRELOAD"]).output()?;
     let library = String::from_utf8(told.stdout)?.trim_end().to_owned();
     let shift = [("FAKETIME", by), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
     let [time, rest] = shift.map(|(name, value)| (name, value.to_owned()));
@@ -259,8 +260,7 @@ pub(crate) fn later(test: &str, by: &str) -> Result<Option<[(&'static str, Strin
 
 #[test]
 fn cluster_restarts_with_clocks_two_years_ahead_and_names_the_user_who_must_renew() -> Result<()> {
-    let test = "cluster_restarts_with_clocks_two_years_ahead_and_names_the_user_who_must_renew";
-    let Some(later) = later(test, "+2y")? else { return Ok(()) };
+    let Some(later) = later("+2y")? else { return Ok(()) };
     let mut this = Secured::founded()?;
     for node in 0..3 {
         this.cluster.signal(node, Signal::TERM)?;
@@ -284,10 +284,9 @@ fn cluster_restarts_with_clocks_two_years_ahead_and_names_the_user_who_must_rene
 
 #[test]
 fn status_tells_of_a_nodes_certificate_a_month_before_it_ends() -> Result<()> {
-    let test = "status_tells_of_a_nodes_certificate_a_month_before_it_ends";
     let this = Secured::founded()?;
     for (by, is_told) in [("+3600d", false), ("+3640d", true)] {
-        let Some(later) = later(test, by)? else { return Ok(()) };
+        let Some(later) = later(by)? else { return Ok(()) };
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
         command.args(["--port", &this.cluster.port(0).to_string(), "--timeout-ms", "20000", "status"]);
         let status = run_with(command.envs(later), Some(&this.file("admin.pem")))?;
@@ -303,8 +302,7 @@ fn storm_of_handshakes_causes_no_election_and_fails_no_request() -> Result<()> {
     const CROWD: usize = 4_000;
     let descriptors = raise_descriptor_limit()?;
     if descriptors < CROWD as u64 + 1_000 {
-        let test = "storm_of_handshakes_causes_no_election_and_fails_no_request";
-        writeln!(std::io::stderr(), "SKIPPED {test}: the limit on open files is {descriptors}")?;
+        skip(&format!("the limit on open files is {descriptors}"));
         return Ok(());
     }
     let mut this = Secured::founded()?;

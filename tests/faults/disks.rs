@@ -19,7 +19,7 @@ fn inject(stage: &Stage, node: usize, fault: &str) -> Result<Injection> {
 /// sync would succeed proves nothing. Started again it has lost nothing.
 #[test]
 fn node_whose_sync_fails_ends_and_comes_back_with_all_it_promised() -> Result<()> {
-    if !can_inject("node_whose_sync_fails_ends_and_comes_back_with_all_it_promised")? {
+    if !can_inject()? {
         return Ok(());
     }
     Scene::new("sync-fails").play(|stage| {
@@ -53,7 +53,7 @@ fn node_whose_sync_fails_ends_and_comes_back_with_all_it_promised() -> Result<()
 /// one history.
 #[test]
 fn leader_whose_syncs_take_long_splits_nothing() -> Result<()> {
-    if !can_inject("leader_whose_syncs_take_long_splits_nothing")? {
+    if !can_inject()? {
         return Ok(());
     }
     Scene::new("sync-slow").play(|stage| {

@@ -4,7 +4,6 @@
 //! acknowledged, so it shows what TCP does by itself. It takes the right to make network namespaces;
 //! where that is missing the tests say that they are skipped.
 
-use std::io::Write;
 use std::process::{Command, Output};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -12,6 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use kvstore::local_cluster::{Cluster, list_of_others};
 use testkit::setup::{CALM, eventually, program};
+use testkit::skip;
 
 const PORT: &str = "9000";
 
@@ -123,9 +123,7 @@ fn founded(lab: &Lab) -> Result<Cluster> {
 fn cable_cut_for_seconds_ends_its_links_and_is_found_mended_at_once() -> Result<()> {
     const CUT: Duration = Duration::from_secs(7);
     let Some(lab) = Lab::build(3) else {
-        let test = "cable_cut_for_seconds_ends_its_links_and_is_found_mended_at_once";
-        // Past the capture of test output.
-        writeln!(std::io::stderr(), "SKIPPED {test}: no network namespaces can be made here")?;
+        skip("no network namespaces can be made here");
         return Ok(());
     };
     let mut cluster = founded(&lab)?;

@@ -1,12 +1,13 @@
 //! System calls of a running node that fail or take long, by `strace` where it is there.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result};
 use rustix::process::Pid;
+use testkit::{is_installed, skip};
 
 /// What becomes of each `fdatasync` of a process while this lives.
 pub(crate) struct Injection {
@@ -50,7 +51,10 @@ impl Drop for Injection {
 }
 
 /// Whether system calls can be made to fail here; if not, says so past the capture of test output.
-pub(crate) fn can_inject(test: &str) -> Result<bool> {
+pub(crate) fn can_inject() -> Result<bool> {
+    if !is_installed("strace") {
+        return Ok(false);
+    }
     let mut child = Command::new("sleep").arg("60").spawn()?;
     let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw).context("no process id")?;
     let report = tempfile::NamedTempFile::new()?;
@@ -59,7 +63,7 @@ pub(crate) fn can_inject(test: &str) -> Result<bool> {
     child.wait()?;
     let can = injection?.is_some();
     if !can {
-        writeln!(std::io::stderr(), "SKIPPED {test}: strace is not there, or may not trace processes")?;
+        skip("strace is not permitted to trace processes");
     }
     Ok(can)
 }

@@ -1,12 +1,12 @@
 //! Very many connections, and few descriptors.
 
-use std::io::Write;
 use std::process::Command;
 use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use testkit::setup::{CALM, eventually, founded, prepared_with, raise_descriptor_limit};
+use testkit::skip;
 
 use super::{Target, processor_time};
 use crate::raw::{Raw, client_hello};
@@ -16,9 +16,7 @@ fn ten_thousand_idle_clients_are_served_and_take_little_memory() -> Result<()> {
     const IDLE: usize = 10_000;
     let descriptors = raise_descriptor_limit()?;
     if descriptors < IDLE as u64 + 2_000 {
-        let why = format!("the limit on open files is {descriptors}");
-        // Past the capture of test output.
-        writeln!(std::io::stderr(), "SKIPPED ten_thousand_idle_clients: {why}")?;
+        skip(&format!("the limit on open files is {descriptors}"));
         return Ok(());
     }
     let target = Target::new()?;

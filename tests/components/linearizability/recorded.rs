@@ -2,10 +2,10 @@
 //! not in it; where they are absent, these tests say so and check nothing.
 
 use std::fs;
-use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use testkit::checker::linearizability::{Model, Operation, Verdict, Violation, check};
+use testkit::skip;
 
 use super::{STEP_LIMIT, jepsen, kv_log, one_key};
 
@@ -13,8 +13,7 @@ use super::{STEP_LIMIT, jepsen, kv_log, one_key};
 fn folder(name: &str) -> Option<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/histories").join(name);
     if !folder.is_dir() {
-        writeln!(io::stderr(), "skipped: no recorded histories in {}", folder.display())
-            .expect("stderr takes a line");
+        skip(&format!("no recorded histories in {}", folder.display()));
         return None;
     }
     Some(folder)
