@@ -27,7 +27,7 @@ fn build() -> Result<PathBuf> {
     }
     fs::create_dir_all(&tree)?;
     // With their dates: what has not changed since the last time is not built again.
-    let parts = ["Cargo.toml", "Cargo.lock", "src", "benches"];
+    let parts = ["Cargo.toml", "Cargo.lock", "src", "benches", "tests", "testkit"];
     run(Command::new("cp").args(["-a", "--"]).args(parts).arg(&tree).current_dir(root))?;
     let patch = root.join("tests/faults/next_release.patch");
     let options =
@@ -49,6 +49,14 @@ fn build() -> Result<PathBuf> {
         .env("CARGO_BUILD_BUILD_DIR", target)
         .env("CARGO_TARGET_DIR", &work)
         .current_dir(&tree);
+    // Cargo sets these variables for this test. Build scripts such as ring's are run again when they change, so
+    // inheriting them would make this build and the next `cargo test` both recompile the shared dependencies.
+    for (name, _) in std::env::vars_os() {
+        let prefixes = ["CARGO_MANIFEST_", "CARGO_PKG_", "OUT_DIR"];
+        if prefixes.iter().any(|prefix| name.as_encoded_bytes().starts_with(prefix.as_bytes())) {
+            build.env_remove(name);
+        }
+    }
     run(&mut build)?;
     Ok(work.join("debug/kvstore"))
 }
