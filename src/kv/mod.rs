@@ -7,7 +7,7 @@
 //!
 //! # A write
 //!
-//! What would come of a write is worked out; its session judges it (`sessions.rs` has the table of answers)
+//! What would come of a write is worked out; its session judges it (`sessions/mod.rs` has the table of answers)
 //! and records that result; and only then is the data changed. Each step before the last may refuse, and a
 //! refused write was certainly not applied.
 //!
@@ -29,23 +29,15 @@
 //! a clone, written out beside the event loop while the original goes on ([`SnapshotWriter`]),
 //! and built again of slices as they arrive ([`SnapshotReader`]).
 
-mod digest;
-mod ended;
-mod ledger;
-mod limits;
-mod rows;
-mod session;
 mod sessions;
 mod snapshot;
 mod store;
-mod tree;
 
 use std::fmt;
 
 use bytes::Bytes;
 
-pub use limits::{Limits, Quota};
-pub use session::Recorded;
+pub use sessions::{Limits, Quota, Recorded};
 pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
 pub use store::Page;
 
@@ -55,9 +47,8 @@ use crate::wire::client::{
     Bound, Command, MAX_MISMATCH_BYTES, Operation, Outcome, Refused, SessionInfo, Write,
 };
 use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use digest::Hash64;
 use sessions::{SessionCheck, Sessions};
-use store::Store;
+use store::{Hash64, Store};
 
 /// Sets the digest of a whole state apart from the hashes that it is made of.
 const STATE_DOMAIN: u64 = 5;

@@ -22,11 +22,8 @@
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::limits::Limits;
-use super::rows::Rows;
-use super::session::Session;
-use super::sessions::{SessionLeaves, Sessions};
-use super::tree::{Leaf, Leaves};
+use super::sessions::{Limits, Session, SessionLeaves, Sessions};
+use super::store::{Leaf, Leaves, Rows};
 use super::{ClusterTime, Revision, StateMachine};
 use crate::wire::layout::{put, take};
 use crate::wire::{DecodeError, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer};
@@ -293,5 +290,4 @@ impl std::fmt::Debug for SnapshotReader {
 }
 
 #[cfg(test)]
-#[path = "snapshot_tests.rs"]
 mod tests;

@@ -1,0 +1,252 @@
+//! The rows of one leaf of the store, packed.
+//!
+//! They lie one behind the other in one piece of memory, keys ascending:
+//!
+//! ```text
+//! bytes: | row 0 | row 1 | ...        ends: where each row ends, u32
+//! row:   bytes of the key, u16 | key | value
+//! ```
+//!
+//! So a search touches a few neighbouring pages, however many keys there are; a leaf is copied for a
+//! snapshot by copying two pieces of memory; and a million small rows take little more than their
+//! bytes. With a piece of memory for each row, nearly every step of a search waits for the memory.
+
+use std::ops::Range;
+
+use smallvec::SmallVec;
+
+use super::tree::Leaf;
+
+/// A leaf that holds more is split at its next change, unless it is a single row.
+const MAX_BYTES: usize = 8 << 10;
+/// A leaf that a removal leaves below this is joined with a neighbour, if one leaf holds both.
+const MIN_BYTES: usize = MAX_BYTES / 4;
+
+/// A key and its value.
+#[derive(Clone, Copy)]
+pub(crate) struct Row<'a> {
+    pub(crate) key: &'a [u8],
+    pub(crate) value: &'a [u8],
+}
+
+impl Row<'_> {
+    /// Bytes of key and value.
+    pub(crate) fn len(&self) -> usize {
+        self.key.len() + self.value.len()
+    }
+}
+
+/// Some rows.
+///
+/// Invariants: `ends` ascends and its last is the length of `bytes`; keys ascend strictly.
+#[derive(Clone, Default)]
+pub(crate) struct Rows {
+    bytes: Vec<u8>,
+    ends: Vec<u32>,
+}
+
+impl Rows {
+    /// A row.
+    pub(crate) fn row(&self, at: usize) -> Row<'_> {
+        let (length, row) = self.bytes[self.place(at)].split_at(2);
+        let (key, value) = row.split_at(usize::from(u16::from_le_bytes([length[0], length[1]])));
+        Row { key, value }
+    }
+
+    /// All rows as they lie here, which is how a snapshot has them.
+    pub(crate) fn encoded(&self) -> impl Iterator<Item = &[u8]> {
+        (0..self.ends.len()).map(|at| &self.bytes[self.place(at)])
+    }
+
+    /// Puts a row in at this place.
+    ///
+    /// # Panics
+    /// If the key is longer than 65,535 bytes.
+    pub(crate) fn insert(&mut self, at: usize, row: Row<'_>) {
+        let start = self.start(at);
+        self.ends.insert(at, to_end(start));
+        self.replace(at, row);
+    }
+
+    /// Puts a row behind the others, if its key is above theirs, and says whether it is. More are expected:
+    /// there is room for a full leaf at once, and what is left of it goes when the leaf is
+    /// [split](Leaf::split).
+    ///
+    /// # Panics
+    /// As [`Rows::insert`].
+    pub(crate) fn push(&mut self, row: Row<'_>) -> bool {
+        let is_above = self.ends.len().checked_sub(1).is_none_or(|last| self.key(last) < row.key);
+        if is_above {
+            self.bytes.reserve_exact(MAX_BYTES.saturating_sub(self.bytes.len()));
+            self.insert(self.ends.len(), row);
+        }
+        is_above
+    }
+
+    /// Puts a row in the place of the one that is there.
+    ///
+    /// # Panics
+    /// As [`Rows::insert`].
+    pub(crate) fn replace(&mut self, at: usize, Row { key, value }: Row<'_>) {
+        let length = u16::try_from(key.len()).expect("keys have at most 4 KiB").to_le_bytes();
+        let room = self.resize(at, length.len() + key.len() + value.len());
+        let (length_room, room) = room.split_at_mut(length.len());
+        let (key_room, value_room) = room.split_at_mut(key.len());
+        length_room.copy_from_slice(&length);
+        key_room.copy_from_slice(key);
+        value_room.copy_from_slice(value);
+    }
+
+    /// Takes a row out.
+    pub(crate) fn remove(&mut self, at: usize) {
+        self.resize(at, 0);
+        self.ends.remove(at);
+    }
+
+    fn start(&self, at: usize) -> usize {
+        at.checked_sub(1).map_or(0, |before| self.ends[before] as usize)
+    }
+
+    fn place(&self, at: usize) -> Range<usize> {
+        self.start(at)..self.ends[at] as usize
+    }
+
+    /// Makes room for so many bytes in the place of a row, and moves those behind it.
+    fn resize(&mut self, at: usize, bytes: usize) -> &mut [u8] {
+        let Range { start, end } = self.place(at);
+        let new_end = start + bytes;
+        if new_end == end {
+            return &mut self.bytes[start..end];
+        }
+        if new_end > end {
+            let more = new_end - end;
+            if self.bytes.capacity() - self.bytes.len() < more {
+                // Doubling would leave a quarter of all memory empty, and there are many leaves.
+                self.bytes.reserve_exact(more.max(self.bytes.len() / 8));
+            }
+            let behind = end..self.bytes.len();
+            self.bytes.resize(behind.end + more, 0);
+            self.bytes.copy_within(behind, new_end);
+        } else {
+            self.bytes.drain(new_end..end);
+            if self.bytes.capacity() > self.bytes.len() * 2 + MAX_BYTES {
+                self.bytes.shrink_to_fit();
+            }
+        }
+        for later in &mut self.ends[at..] {
+            *later = to_end(*later as usize + new_end - end);
+        }
+        &mut self.bytes[start..new_end]
+    }
+}
+
+/// Leaves are far below 4 GiB: they hold [`MAX_BYTES`] and one row more.
+fn to_end(offset: usize) -> u32 {
+    u32::try_from(offset).expect("a leaf is small")
+}
+
+impl Leaf for Rows {
+    type Key = [u8];
+    type Separator = SmallVec<[u8; 24]>;
+
+    fn len(&self) -> usize {
+        self.ends.len()
+    }
+
+    fn key(&self, at: usize) -> &[u8] {
+        self.row(at).key
+    }
+
+    fn separator(&self) -> Self::Separator {
+        SmallVec::from_slice(self.key(0))
+    }
+
+    fn split(&mut self, changed: usize) -> Option<Self> {
+        let last = self.ends.len().checked_sub(1)?;
+        if last == 0 || self.bytes.len() <= MAX_BYTES {
+            return None;
+        }
+        let middle = self.ends.partition_point(|end| (*end as usize) < self.bytes.len() / 2);
+        let at = if changed == last { last } else { middle.clamp(1, last) };
+        let start = self.start(at);
+        let mut right = Self { bytes: self.bytes.split_off(start), ends: self.ends.split_off(at) };
+        right.ends.iter_mut().for_each(|end| *end -= to_end(start));
+        self.bytes.shrink_to_fit();
+        Some(right)
+    }
+
+    fn is_sparse(&self) -> bool {
+        self.bytes.len() < MIN_BYTES
+    }
+
+    fn fits(&self, next: &Self) -> bool {
+        self.bytes.len() + next.bytes.len() <= MAX_BYTES
+    }
+
+    fn append(&mut self, next: Self) {
+        let start = to_end(self.bytes.len());
+        self.bytes.extend(next.bytes);
+        self.ends.extend(next.ends.iter().map(|end| start + end));
+    }
+}
+
+#[cfg(test)]
+impl Rows {
+    /// Asserts the invariants.
+    pub(crate) fn check(&self) {
+        assert!(self.ends.is_sorted());
+        assert_eq!(self.ends.last().map_or(0, |end| *end as usize), self.bytes.len());
+        assert!((1..self.ends.len()).all(|at| self.key(at - 1) < self.key(at)));
+        assert!(self.bytes.capacity() <= self.bytes.len() * 2 + MAX_BYTES, "memory that nobody uses");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rows(sizes: &[usize]) -> Rows {
+        let mut rows = Rows::default();
+        for (at, size) in sizes.iter().enumerate() {
+            rows.insert(at, Row { key: &[at as u8], value: &vec![at as u8; *size] });
+        }
+        rows
+    }
+
+    #[test]
+    fn leaf_that_grew_at_its_end_stays_full_and_any_other_is_halved() {
+        let lengths = |changed| {
+            let mut left = rows(&[1000; 9]);
+            let right = left.split(changed).expect("too much for one leaf");
+            left.check();
+            right.check();
+            assert_eq!(right.row(0).value[0] as usize, left.len());
+            (left.len(), right.len())
+        };
+        assert_eq!((lengths(8), lengths(3)), ((8, 1), (4, 5)));
+        assert!(rows(&[1000; 8]).split(7).is_none() && rows(&[100_000]).split(0).is_none());
+    }
+
+    #[test]
+    fn large_row_ends_up_alone() {
+        let mut left = rows(&[10, 10, 100_000, 10]);
+        let mut middle = left.split(0).expect("too much for one leaf");
+        let right = middle.split(0).expect("still too much");
+        assert_eq!([left.len(), middle.len(), right.len()], [2, 1, 1]);
+        assert!(!middle.fits(&right) && !right.fits(&middle));
+    }
+
+    #[test]
+    fn rows_replaced_by_shorter_and_longer_ones_move_those_behind_them() {
+        let mut rows = rows(&[5, 5, 5]);
+        for size in [0, 3, 300, 0] {
+            rows.replace(1, Row { key: &[1], value: &vec![9; size] });
+            rows.check();
+            assert_eq!([0, 1, 2].map(|at| rows.row(at).value.len()), [5, size, 5]);
+            assert_eq!((rows.row(0).value, rows.row(2).value), (&[0; 5][..], &[2; 5][..]));
+        }
+        rows.remove(0);
+        rows.check();
+        assert_eq!((rows.len(), rows.key(0), rows.key(1)), (2, &[1][..], &[2][..]));
+    }
+}

@@ -1,0 +1,320 @@
+//! What people are told of the members: `member list`, and what a change comes to.
+
+use super::goals::plan;
+use super::next_step::{Facts, held_up_by};
+use super::upgrade::describe_level;
+use crate::replica::Replica;
+use crate::replica::space::mebibytes;
+use crate::storage::Disk;
+use crate::time::{Duration, Instant};
+use crate::types::{NodeId, nodes_in_words};
+use crate::wire::client::{MemberChange, MemberInfo, MemberList};
+use crate::wire::entry::{Configuration, Goal, Member, MemberRole, MemberRow};
+use crate::wire::peer::{Room, RoomLevel};
+
+/// So many members a new node is told of. One that lives is enough, and all might not fit into an answer.
+const NAMED_PEERS: usize = 3;
+
+impl<D: Disk> Replica<D> {
+    /// The members, for `member list`.
+    pub(crate) fn member_list(&self, now: Instant) -> Option<MemberList> {
+        let configuration = self.configuration()?;
+        let facts = self.facts(now);
+        let info = |row: &MemberRow| {
+            let member = row.member();
+            let answers = facts.answers(member);
+            let matched = match member {
+                Some(member) if member == self.own.member => Some(self.raft.log().committed()),
+                _ => member.and_then(|member| self.raft.progress_of(member)).map(|known| known.match_index),
+            };
+            let lag = matched.filter(|_| answers).map(|at| self.raft.log().committed().distance_from(at));
+            let place = lag.map(|lag| match member.and_then(|member| self.snapshot_progress(member)) {
+                Some((received, size, began)) => progress(received, size, now.since(began)),
+                None => format!("lag {lag}"),
+            });
+            MemberInfo {
+                row: row.clone(),
+                state: self.state_of(configuration, &facts, row, place),
+                lag,
+                version: member.map(|member| self.version_of(member)).unwrap_or_default(),
+            }
+        };
+        Some(MemberList {
+            seen: self.seen_members(),
+            members: configuration.rows().iter().map(info).collect(),
+            summary: self.summary(configuration, &facts),
+            level: configuration.level,
+            upgrade: describe_level(configuration, &facts),
+        })
+    }
+
+    fn version_of(&self, member: Member) -> String {
+        if member == self.own.member {
+            return env!("CARGO_PKG_VERSION").to_owned();
+        }
+        self.members.version_of(member)
+    }
+
+    /// `place` says how far a member is that answers.
+    fn state_of(&self, now: &Configuration, facts: &Facts, row: &MemberRow, place: Option<String>) -> String {
+        let goal = match row.goal {
+            Some(Goal::Leave) => ", leaving".to_owned(),
+            Some(Goal::ReplacedBy(id)) if id == row.id => ", awaits a new directory".to_owned(),
+            Some(Goal::ReplacedBy(id)) => format!(", until node {id} votes"),
+            None => String::new(),
+        };
+        let Some(member) = row.member() else {
+            let start = format!(": start it with --id {}", row.id);
+            let start = if row.goal == Some(Goal::Leave) { "" } else { &start };
+            return format!("invited{start}{goal}");
+        };
+        if member == self.own.member {
+            return format!("leads{goal}");
+        }
+        let Some(place) = place else { return format!("silent{goal}") };
+        let cut_off = facts.cut_off(now, member);
+        if row.role == MemberRole::Joining && !cut_off.is_empty() {
+            return format!("{place}, not reached by {}{goal}", nodes_in_words(&cut_off));
+        }
+        format!("{place}{goal}")
+    }
+
+    /// How many voters may fail now, and what the cluster waits for.
+    fn summary(&self, now: &Configuration, facts: &Facts) -> String {
+        let learners = now.rows().iter().filter(|row| row.role != MemberRole::Voter && row.goal.is_none());
+        let lacking = learners.filter_map(|row| self.what_it_lacks(now, facts, row)).next();
+        let remarks = [silent_voters(now, facts), silent_learner(now, facts), awaited(now), lacking];
+        [may_fail(now, facts)].into_iter().chain(remarks.into_iter().flatten()).collect::<Vec<_>>().join("; ")
+    }
+
+    /// Why a member that answers has no vote yet, or is no use as a reader yet.
+    fn what_it_lacks(&self, now: &Configuration, facts: &Facts, row: &MemberRow) -> Option<String> {
+        let (id, member) = (row.id, row.member()?);
+        if !facts.answers(Some(member)) {
+            return None;
+        }
+        let Room { free_bytes, reserve_bytes, level } = self.members.room(member);
+        if level != RoomLevel::Enough {
+            let (free, needed) = (mebibytes(free_bytes), mebibytes(reserve_bytes));
+            return Some(format!(
+                "the disk of node {id} has no room for the data: {free} are free, and {needed} needed"
+            ));
+        }
+        if row.role == MemberRole::Reader {
+            return (!facts.is_ready(Some(member))).then(|| format!("node {id} is catching up"));
+        }
+        if let Some(why) = held_up(now, facts, row) {
+            return Some(why);
+        }
+        let cut_off = facts.cut_off(now, member);
+        if !cut_off.is_empty() {
+            let place = place_of(row);
+            return Some(format!(
+                "node {id} gets its vote once it is reached at {place} by {}",
+                nodes_in_words(&cut_off)
+            ));
+        }
+        Some(format!("node {id} gets a vote once it has caught up"))
+    }
+}
+
+/// Which silent voter keeps somebody from its vote, and what helps.
+pub(crate) fn held_up(now: &Configuration, facts: &Facts, row: &MemberRow) -> Option<String> {
+    let (id, silent) = (row.id, held_up_by(now, facts, row)?);
+    let why = format!("node {id} gets its vote once node {silent} is back or replaced");
+    // It may be on its way to another place, or the silent one have a successor.
+    let replace = MemberChange::Replace { old: silent, new: Some(id) };
+    let is_cure = plan(now, facts, &replace).is_ok();
+    Some(if is_cure { format!("{why}: member replace {silent} {id}") } else { why })
+}
+
+/// What a command comes to, where people have something to do after it.
+pub(crate) fn what_comes(
+    now: &Configuration,
+    facts: &Facts,
+    next: &Configuration,
+    change: &MemberChange,
+) -> String {
+    let what = match change {
+        MemberChange::Add { id, .. } if now.row(*id).is_none() => format!("node {id} is invited"),
+        MemberChange::Add { id, .. } => format!("node {id} stays"),
+        MemberChange::Promote { id } => format!("node {id} gets a vote once it has caught up"),
+        MemberChange::Replace { old, new: None } => {
+            format!("a new directory may take the place of node {old}")
+        }
+        MemberChange::Replace { old, new: Some(new) } => {
+            let is_invited = if now.row(*new).is_none() { "is invited, and " } else { "" };
+            format!("node {new} {is_invited}takes the place of node {old}")
+        }
+        MemberChange::Remove { ids, .. } => {
+            let leaving = now.rows().iter().map(|row| row.id).filter(|id| ids.contains(id));
+            let leaving: Vec<NodeId> = leaving.collect();
+            let stays = |row: &&MemberRow| {
+                row.goal.is_some() && next.row(row.id).is_some_and(|row| row.goal.is_none())
+            };
+            let staying: Vec<NodeId> = now.rows().iter().filter(stays).map(|row| row.id).collect();
+            let staying = (!staying.is_empty())
+                .then(|| format!(". Not replaced any more: {}", nodes_in_words(&staying)));
+            format!(
+                "on the way out: {}. What runs ends by itself: do not stop it before{}",
+                nodes_in_words(&leaving),
+                staying.unwrap_or_default()
+            )
+        }
+        MemberChange::Move { .. } => return String::new(),
+    };
+    let start = start_line(now, facts, next, change);
+    [what].into_iter().chain(start).collect::<Vec<_>>().join(". ")
+}
+
+/// The same where nothing changes.
+pub(crate) fn so_already(now: &Configuration, facts: &Facts, change: &MemberChange) -> String {
+    let more = match change {
+        // The id may be mistyped.
+        MemberChange::Remove { ids, .. } if ids.iter().all(|id| now.row(*id).is_none()) => {
+            Some(format!("Not among the members: {}", nodes_in_words(ids)))
+        }
+        MemberChange::Replace { old, .. } if now.row(*old).is_none() => {
+            Some(format!("Not among the members: node {old}"))
+        }
+        MemberChange::Replace { old, new: None }
+            if now.row(*old).is_some_and(|row| row.goal.is_none() && facts.answers(row.member())) =>
+        {
+            Some(format!("Node {old} responds from its new directory. To replace it again, stop it first"))
+        }
+        _ => start_line(now, facts, now, change),
+    };
+    ["it is so already".to_owned()].into_iter().chain(more).collect::<Vec<_>>().join(". ")
+}
+
+/// How the node is started that a change waits for, if it waits for one. It asks these members to be let in, and learns of
+/// the others then.
+fn start_line(
+    now: &Configuration,
+    facts: &Facts,
+    next: &Configuration,
+    change: &MemberChange,
+) -> Option<String> {
+    let (MemberChange::Add { id, .. }
+    | MemberChange::Promote { id }
+    | MemberChange::Replace { new: Some(id), .. }
+    | MemberChange::Replace { old: id, new: None }) = change
+    else {
+        return None;
+    };
+    next.row(*id).filter(|row| row.is_awaited())?;
+    let port = now.row(*id).and_then(|row| row.address.rsplit(':').next()).filter(|port| !port.is_empty());
+    let others = next.rows().iter().filter(|row| row.id != *id && !row.address.is_empty());
+    let mut others: Vec<&MemberRow> = others.collect();
+    others.sort_by_key(|row| !facts.answers(row.member()));
+    let peers: Vec<&str> = others.iter().take(NAMED_PEERS).map(|row| row.address.as_str()).collect();
+    let alone = match now.rows() {
+        [only] => format!(
+            "\nAdd --join to the command line of node {}, and the new address to its --peers. Otherwise it may bootstrap \
+             a second cluster if it starts with an empty directory",
+            only.id
+        ),
+        _ => String::new(),
+    };
+    Some(format!(
+        "On its machine, with the --host, --advertise and --tls that it needs:\n    \
+         kvstore --id {id} --port {} --peers {} --join{alone}",
+        port.unwrap_or("PORT"),
+        peers.join(",")
+    ))
+}
+
+/// How many voters may fail now.
+fn may_fail(now: &Configuration, facts: &Facts) -> String {
+    let voters = now.voters().count();
+    let more = if voters == 1 { "voter" } else { "voters" };
+    format!("{voters} {more}: {} may fail", few(facts.may_fail(now)))
+}
+
+/// Which voters do not answer, and what helps.
+fn silent_voters(now: &Configuration, facts: &Facts) -> Option<String> {
+    let is_silent = |row: &&MemberRow| row.role == MemberRole::Voter && !facts.answers(row.member());
+    let silent: Vec<&MemberRow> = now.rows().iter().filter(is_silent).collect();
+    if silent.len() > 1 && silent.iter().all(|row| row.goal.is_none()) {
+        let ids: Vec<NodeId> = silent.iter().map(|row| row.id).collect();
+        return Some(format!(
+            "{} are silent: start them, or see the logs of those that run. If a directory is lost: member replace ID. If \
+             one runs elsewhere: member move ID ADDRESS",
+            nodes_in_words(&ids)
+        ));
+    }
+    let MemberRow { id, goal, .. } = silent.first()?;
+    let cure = match goal {
+        None => format!(
+            ": start it, or see its log if it runs. If its directory is lost: member replace {id}. If it runs elsewhere: \
+             member move {id} ADDRESS"
+        ),
+        Some(Goal::ReplacedBy(new)) if new == id => {
+            ": move its old directory aside and start it with an empty directory".to_owned()
+        }
+        Some(Goal::ReplacedBy(new)) => format!(", and node {new} takes its place"),
+        Some(Goal::Leave) => " and leaves".to_owned(),
+    };
+    Some(format!("node {id} is silent{cure}"))
+}
+
+/// Who is invited, or is to come with a new directory; of voters that is told elsewhere.
+fn awaited(now: &Configuration) -> Option<String> {
+    let may_come = |row: &&MemberRow| row.is_awaited() && row.goal != Some(Goal::Leave);
+    let awaited = now.rows().iter().filter(|row| row.role != MemberRole::Voter).filter(may_come);
+    let ids: Vec<NodeId> = awaited.map(|row| row.id).collect();
+    let is = if ids.len() == 1 { "is" } else { "are" };
+    (!ids.is_empty()).then(|| format!("{} {is} awaited", nodes_in_words(&ids)))
+}
+
+/// Somebody without a vote who has come and does not answer. It may never have been reached: then its address is wrong.
+fn silent_learner(now: &Configuration, facts: &Facts) -> Option<String> {
+    let is_silent = |row: &&MemberRow| {
+        row.role != MemberRole::Voter
+            && row.goal.is_none()
+            && row.directory.is_some()
+            && !facts.answers(row.member())
+    };
+    let row = now.rows().iter().find(is_silent)?;
+    let (id, place) = (row.id, place_of(row));
+    Some(format!(
+        "node {id} is silent: start it, so that all others reach it at {place}, or see its log if it runs. If its \
+         directory is lost: member replace {id}. If it runs elsewhere: member move {id} ADDRESS"
+    ))
+}
+
+/// Where a node must be reached: at another address than the log has for somebody else, if it has none for this one.
+fn place_of(row: &MemberRow) -> &str {
+    if row.address.is_empty() { "an --advertise of its own" } else { &row.address }
+}
+
+/// How much of a snapshot there is after so long, and how long the rest takes if it goes on like that.
+fn progress(received: u64, size: u64, took: Duration) -> String {
+    let left = ((size - received) * took.as_secs()).checked_div(received).filter(|left| *left > 0);
+    let left = left.map(|left| format!(", about {left} s")).unwrap_or_default();
+    format!("{} % of {}{left}", received * 100 / size.max(1), mebibytes(size))
+}
+
+/// A small number in words, as it stands in a sentence.
+pub(crate) fn few(number: i64) -> String {
+    match number {
+        i64::MIN..=0 => "none".to_owned(),
+        1 => "one".to_owned(),
+        2 => "two".to_owned(),
+        more => more.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn newcomer_is_told_how_long_it_still_takes_once_that_is_known() {
+        let after =
+            |received: u64, seconds| progress(received << 20, 1000 << 20, Duration::from_secs(seconds));
+        assert_eq!(after(0, 5), "0 % of 1000.0 MiB");
+        assert_eq!(after(620, 0), "62 % of 1000.0 MiB");
+        assert_eq!(after(620, 10), "62 % of 1000.0 MiB, about 6 s");
+    }
+}

@@ -1,0 +1,486 @@
+use super::*;
+use crate::replica::membership::goals::{Plan, plan};
+use crate::time::Duration;
+use crate::types::{ClusterId, Incarnation};
+use crate::wire::client::MemberChange;
+use crate::wire::level::Levels;
+
+mod advice;
+
+fn member(id: u64) -> Member {
+    Member { id: NodeId(id), incarnation: Incarnation(id) }
+}
+
+fn cluster(voters: &[u64]) -> Configuration {
+    let voters = voters.iter().map(|id| (member(*id), format!("db{id}:9001")));
+    Configuration::founding(ClusterId(1), 1, voters).unwrap()
+}
+
+/// Node 1 leads; these others answer, keep up, and are linked to everybody.
+fn facts(now: &Configuration, answering: &[u64]) -> Facts {
+    let links: Vec<Member> = now.members().collect();
+    let fact = |id: &u64| {
+        let fact =
+            Fact { answers: true, is_current: true, is_ready: true, links: links.clone(), ..Fact::default() };
+        (member(*id), fact)
+    };
+    let members = answering.iter().map(fact).collect();
+    let program = Program { levels: Levels { lowest: 1, highest: 1 }, runs_for: Duration::ZERO };
+    let upgrade = Upgrade { own: program, next: None, after: Duration::ZERO };
+    Facts { own: member(1), own_address: None, members, knocks: BTreeMap::new(), upgrade }
+}
+
+fn wish(now: &Configuration, answering: &[u64], change: &MemberChange) -> Result<Configuration, String> {
+    match plan(now, &facts(now, answering), change)? {
+        Plan::Change(next) => Ok(next),
+        Plan::Nothing => Ok(now.clone()),
+    }
+}
+
+fn remove(ids: &[u64], force: bool) -> MemberChange {
+    MemberChange::Remove { ids: ids.iter().copied().map(NodeId).collect(), force }
+}
+
+fn replace(old: u64, new: Option<u64>) -> MemberChange {
+    MemberChange::Replace { old: NodeId(old), new: new.map(NodeId) }
+}
+
+/// What is known if these answer, and each node that is awaited comes, answers and keeps up.
+fn come(now: &Configuration, answering: &[u64]) -> Facts {
+    let mut known = facts(now, answering);
+    let awaited = now.rows().iter().filter(|row| row.is_awaited());
+    known.knocks = awaited
+        .map(|row| {
+            let member = Member { id: row.id, incarnation: Incarnation(row.id.0 + 100) };
+            (row.id, Knock { member, address: format!("new{}:9001", row.id) })
+        })
+        .collect();
+    // Who has come answers and keeps up.
+    let links: Vec<Member> = now.members().collect();
+    for member in now.members().filter(|member| member.incarnation.0 > 100) {
+        let fact =
+            Fact { answers: true, is_current: true, is_ready: true, links: links.clone(), ..Fact::default() };
+        known.members.insert(member, fact);
+    }
+    known
+}
+
+/// Takes steps until there is none. A node that is awaited comes as soon as it may. Gives the voters after each
+/// step that changed them, and whether this node gives way in the end.
+fn run(mut now: Configuration, answering: &[u64]) -> (Vec<Vec<u64>>, bool) {
+    let voters = |all: &Configuration| all.voters().map(|voter| voter.id.0).collect::<Vec<_>>();
+    let mut seen = vec![voters(&now)];
+    for _ in 0..100 {
+        let known = come(&now, answering);
+        match next_step(&now, &known) {
+            Some(Step::Change(next)) => now = next,
+            Some(Step::HandOver) => return (seen, true),
+            None => return (seen, false),
+        }
+        if seen.last() != Some(&voters(&now)) {
+            seen.push(voters(&now));
+        }
+    }
+    panic!("it never comes to an end: {now:?}");
+}
+
+#[test]
+fn cluster_grows_and_shrinks_by_one_voter_at_a_time() {
+    let one = cluster(&[1]);
+    let two = wish(&one, &[], &MemberChange::Add { id: NodeId(2), read_only: false }).unwrap();
+    let three = wish(&two, &[], &MemberChange::Add { id: NodeId(3), read_only: false }).unwrap();
+    assert_eq!(run(three, &[]).0, [vec![1], vec![1, 2], vec![1, 2, 3]]);
+    let five = cluster(&[1, 2, 3, 4, 5]);
+    let shrinking = wish(&five, &[2, 3, 4, 5], &remove(&[4, 5], true)).unwrap();
+    let steps = [vec![1, 2, 3, 4, 5], vec![1, 2, 3, 5], vec![1, 2, 3]];
+    assert_eq!(run(shrinking, &[2, 3, 4, 5]), (steps.to_vec(), false));
+}
+
+#[test]
+fn leader_that_is_to_leave_removes_the_others_first_and_gives_way() {
+    let five = cluster(&[1, 2, 3, 4, 5]);
+    let shrinking = wish(&five, &[2, 3, 4, 5], &remove(&[1, 5], true)).unwrap();
+    assert_eq!(run(shrinking, &[2, 3, 4, 5]), (vec![vec![1, 2, 3, 4, 5], vec![1, 2, 3, 4]], true));
+}
+
+#[test]
+fn leader_that_is_to_leave_lets_its_successor_in_first() {
+    let two = wish(&cluster(&[1, 2]), &[2], &remove(&[1], true)).unwrap();
+    let goal = wish(&two, &[2], &replace(2, Some(3))).unwrap();
+    assert_eq!(run(goal, &[2]), (vec![vec![1, 2], vec![1, 2, 3], vec![1, 3]], true));
+}
+
+#[test]
+fn last_voter_stays_though_it_was_to_leave() {
+    let leaving = with_row(&cluster(&[1]), NodeId(1), |row| row.goal = Some(Goal::Leave)).unwrap();
+    assert_eq!(next_step(&leaving, &facts(&leaving, &[])), Some(Step::Change(cluster(&[1]))));
+}
+
+#[test]
+fn successor_whose_directory_is_lost_is_replaced_under_its_id() {
+    let goal = wish(&cluster(&[1, 2]), &[2], &replace(2, Some(3))).unwrap();
+    let come = with_row(&goal, NodeId(3), |row| row.directory = Some(Incarnation(3))).unwrap();
+    let again = wish(&come, &[2], &replace(3, None)).unwrap();
+    assert_eq!(run(again, &[2]).0, [vec![1, 2], vec![1, 2, 3], vec![1, 3]]);
+}
+
+#[test]
+fn reader_whose_place_is_taken_is_not_promoted_and_goes_once_its_successor_is_ready() {
+    let with_reader =
+        wish(&cluster(&[1]), &[], &MemberChange::Add { id: NodeId(2), read_only: true }).unwrap();
+    let goal = wish(&with_reader, &[], &replace(2, Some(3))).unwrap();
+    let promoted = wish(&goal, &[], &MemberChange::Promote { id: NodeId(2) });
+    assert_eq!(promoted, Err("node 3 takes the place of node 2: member promote 3".to_owned()));
+    // As it could stand in a log, too.
+    for role in [MemberRole::Reader, MemberRole::Joining] {
+        let mut now = with_row(&goal, NodeId(2), |row| row.role = role).unwrap();
+        while let Some(Step::Change(next)) = next_step(&now, &come(&now, &[])) {
+            now = next;
+        }
+        assert_eq!(now.rows().iter().map(|row| row.id.0).collect::<Vec<_>>(), [1, 3]);
+    }
+}
+
+#[test]
+fn lost_directory_is_replaced_under_its_id_and_votes_again() {
+    let three = cluster(&[1, 2, 3]);
+    let goal = wish(&three, &[2], &replace(3, None)).unwrap();
+    assert_eq!(run(goal.clone(), &[2]).0, [vec![1, 2, 3], vec![1, 2], vec![1, 2, 3]]);
+    // The old one answers after all: it was not lost.
+    assert_eq!(run(goal, &[2, 3]).0, [vec![1, 2, 3]]);
+}
+
+#[test]
+fn successor_votes_before_who_answers_leaves_and_after_who_is_silent() {
+    let three = cluster(&[1, 2, 3]);
+    let goal = wish(&three, &[2, 3], &replace(3, Some(4))).unwrap();
+    assert_eq!(run(goal.clone(), &[2, 3]).0, [vec![1, 2, 3], vec![1, 2, 3, 4], vec![1, 2, 4]]);
+    assert_eq!(run(goal, &[2]).0, [vec![1, 2, 3], vec![1, 2], vec![1, 2, 4]]);
+}
+
+#[test]
+fn successor_that_is_replaced_leaves_both_places_to_the_next_and_never_gets_one_back() {
+    let third = wish(&cluster(&[1, 2]), &[2], &replace(2, Some(3))).unwrap();
+    let circle = wish(&third, &[2], &replace(3, Some(2)));
+    assert_eq!(circle, Err("node 2 votes already: to let node 3 go, member remove 3".to_owned()));
+    let fourth = wish(&third, &[2], &replace(3, Some(4))).unwrap();
+    assert_eq!(run(fourth, &[2]), (vec![vec![1, 2], vec![1, 2, 4], vec![1, 4]], false));
+    // The same of two that do not vote yet.
+    let two = wish(&cluster(&[1]), &[], &MemberChange::Add { id: NodeId(2), read_only: false }).unwrap();
+    let third = wish(&two, &[], &replace(2, Some(3))).unwrap();
+    let circle = wish(&third, &[], &replace(3, Some(2)));
+    assert_eq!(circle, Err("node 3 takes the place of node 2: member replace 3 4".to_owned()));
+}
+
+#[test]
+fn successor_of_a_reader_is_a_reader_and_of_a_voter_a_voter() {
+    let add = MemberChange::Add { id: NodeId(4), read_only: true };
+    let with_reader = |directory: bool| {
+        let invited = wish(&cluster(&[1, 2, 3]), &[2, 3], &add).unwrap();
+        let come = with_row(&invited, NodeId(4), |row| row.directory = directory.then_some(Incarnation(4)));
+        come.unwrap()
+    };
+    for replaced in [replace(4, None), replace(4, Some(5))] {
+        let next = wish(&with_reader(true), &[2, 3], &replaced).unwrap();
+        assert_eq!(run(next, &[2, 3]), (vec![vec![1, 2, 3]], false), "{replaced:?}");
+    }
+    let next = wish(&with_reader(true), &[2, 3, 4], &replace(3, Some(4))).unwrap();
+    assert_eq!(run(next, &[2, 3, 4]).0, [vec![1, 2, 3], vec![1, 2, 3, 4], vec![1, 2, 4]]);
+    assert!(wish(&cluster(&[1, 2, 3]), &[2, 3], &replace(3, Some(2))).unwrap_err().contains("votes already"));
+}
+
+#[test]
+fn members_are_noted_where_they_were_found_and_nobody_else_is_there_any_more() {
+    let now = cluster(&[1, 2, 3]);
+    let noted = |own: Option<&str>, others: &[(u64, &str)]| {
+        let mut known = facts(&now, &[2, 3]);
+        known.own_address = own.map(str::to_owned);
+        for (id, address) in others {
+            known.members.get_mut(&member(*id)).unwrap().address = Some((*address).to_owned());
+        }
+        let next = match next_step(&now, &known) {
+            Some(Step::Change(next)) => next,
+            None => now.clone(),
+            other => panic!("{other:?}"),
+        };
+        next.rows().iter().map(|row| row.address.clone()).collect::<Vec<_>>()
+    };
+    assert_eq!(noted(Some("db9:9001"), &[(2, "db2:9001")]), ["db9:9001", "db2:9001", "db3:9001"]);
+    let rotated = noted(Some("db2:9001"), &[(2, "db3:9001"), (3, "db1:9001")]);
+    assert_eq!(rotated, ["db2:9001", "db3:9001", "db1:9001"], "in one step");
+    assert_eq!(noted(None, &[(2, "db3:9001")]), ["db1:9001", "db3:9001", ""], "node 3 is elsewhere, or dead");
+}
+
+#[test]
+fn newcomer_at_the_address_of_a_member_takes_it_only_once_it_was_found_there() {
+    let goal = wish(&cluster(&[1, 2, 3]), &[2], &replace(3, Some(4))).unwrap();
+    let mut known = come(&goal, &[2]);
+    known.knocks.get_mut(&NodeId(4)).unwrap().address = "db3:9001".to_owned();
+    let Some(Step::Change(filled)) = next_step(&goal, &known) else { panic!("it is not let in") };
+    let addresses = |all: &Configuration| [3, 4].map(|id| all.row(NodeId(id)).unwrap().address.clone());
+    assert_eq!(addresses(&filled), ["db3:9001", ""]);
+    let mut known = facts(&filled, &[2]);
+    let found = Fact { answers: true, address: Some("db3:9001".to_owned()), ..Fact::default() };
+    known.members.insert(filled.member(NodeId(4)).unwrap(), found);
+    let Some(Step::Change(noted)) = next_step(&filled, &known) else { panic!("it is not noted") };
+    assert_eq!(addresses(&noted), ["", "db3:9001"]);
+}
+
+#[test]
+fn members_on_their_way_out_count_no_more_when_others_are_to_leave() {
+    let leaving = wish(&cluster(&[1, 2, 3]), &[2, 3], &remove(&[2, 3], true)).unwrap();
+    let refused = wish(&leaving, &[2, 3], &remove(&[1], true)).unwrap_err();
+    assert!(refused.contains("the last voter cannot leave"), "{refused}");
+}
+
+#[test]
+fn lost_directory_can_be_replaced_or_removed_while_all_others_are_to_leave_and_one_comes() {
+    let four = wish(&cluster(&[1, 2, 3]), &[2, 3], &MemberChange::Add { id: NodeId(4), read_only: false });
+    let four = with_row(&four.unwrap(), NodeId(4), |row| row.directory = Some(Incarnation(4))).unwrap();
+    let leaving = wish(&four, &[2, 3, 4], &remove(&[1, 3], true)).unwrap();
+    for (change, last) in [(replace(2, None), vec![1, 2, 4]), (remove(&[2], true), vec![1, 4])] {
+        let (voters, gives_way) = run(wish(&leaving, &[3, 4], &change).unwrap(), &[3, 4]);
+        assert_eq!((voters.last().unwrap(), gives_way), (&last, true), "{change:?}: {voters:?}");
+    }
+}
+
+#[test]
+fn who_is_on_the_way_in_or_out_does_not_count_for_those_that_a_removal_leaves() {
+    let three = cluster(&[1, 2, 3]);
+    let come = |now: &Configuration, role| {
+        with_row(now, NodeId(4), |row| (row.directory, row.role) = (Some(Incarnation(4)), role)).unwrap()
+    };
+    let added = wish(&three, &[2, 3], &MemberChange::Add { id: NodeId(4), read_only: false }).unwrap();
+    let replaced = wish(&three, &[2, 3], &replace(3, Some(4))).unwrap();
+    let refused =
+        |now: &Configuration| wish(now, &[2, 3, 4], &remove(&[2], false)).expect_err("it is refused");
+    for catching_up in [&added, &replaced] {
+        let told = refused(&come(catching_up, MemberRole::Joining));
+        assert_eq!(told, "one of 3 voters may fail now, none of 2 could: add --force if you mean it");
+    }
+    // Node 3 has yet to leave.
+    let told = refused(&come(&replaced, MemberRole::Voter));
+    assert_eq!(told, "one of 4 voters may fail now, none of 2 could: add --force if you mean it");
+    let voting = come(&added, MemberRole::Voter);
+    let shrinking = wish(&voting, &[2, 3, 4], &remove(&[2], false)).unwrap();
+    assert_eq!(run(shrinking, &[2, 3, 4]).0, [vec![1, 2, 3, 4], vec![1, 3, 4]]);
+}
+
+#[test]
+fn forced_removal_names_all_voters_that_leave() {
+    let reader = MemberChange::Add { id: NodeId(4), read_only: true };
+    let four = wish(&cluster(&[1, 2, 3]), &[2, 3], &reader).unwrap();
+    let leaving = wish(&four, &[2, 3], &remove(&[1], true)).unwrap();
+    let told = wish(&leaving, &[2, 3], &remove(&[3], true)).expect_err("somebody agreed to two voters");
+    assert_eq!(told, "others are leaving already: if you mean that, member remove 3 1 --force");
+    assert!(wish(&leaving, &[2, 3], &remove(&[1, 3], true)).is_ok());
+    assert!(wish(&leaving, &[2, 3], &remove(&[4], false)).is_ok(), "it never voted");
+}
+
+#[test]
+fn vote_waits_until_every_voter_reaches_the_newcomer() {
+    let now = wish(&cluster(&[1, 2]), &[2], &MemberChange::Add { id: NodeId(3), read_only: false }).unwrap();
+    let now = with_row(&now, NodeId(3), |row| row.directory = Some(Incarnation(3))).unwrap();
+    let mut known = facts(&now, &[2, 3]);
+    assert!(next_step(&now, &known).is_some());
+    known.members.get_mut(&member(2)).unwrap().links.clear();
+    assert_eq!(next_step(&now, &known), None);
+    assert_eq!(known.cut_off(&now, member(3)), [member(2)]);
+}
+
+#[test]
+fn reader_never_votes_unless_it_is_promoted() {
+    let now = wish(&cluster(&[1]), &[], &MemberChange::Add { id: NodeId(2), read_only: true }).unwrap();
+    assert_eq!(run(now.clone(), &[]).0, [vec![1]]);
+    let promoted = wish(&now, &[], &MemberChange::Promote { id: NodeId(2) }).unwrap();
+    assert_eq!(run(promoted, &[]).0, [vec![1], vec![1, 2]]);
+}
+
+#[test]
+fn change_that_would_stop_the_cluster_or_lock_out_a_member_is_refused_with_the_cure() {
+    let (two, three) = (cluster(&[1, 2]), cluster(&[1, 2, 3]));
+    let refused = |now: &Configuration, answering: &[u64], change: &MemberChange| {
+        wish(now, answering, change).expect_err("it is refused")
+    };
+    assert_eq!(
+        refused(&three, &[2], &remove(&[2], true)),
+        "would leave voters 1 and 3, and 3 is silent: the cluster would stop. Remove node 3 first"
+    );
+    assert_eq!(
+        refused(&three, &[2, 3], &remove(&[3], false)),
+        "one of 3 voters may fail now, none of 2 could: add --force if you mean it"
+    );
+    assert_eq!(
+        refused(&three, &[2, 3], &remove(&[2, 3], false)),
+        "one of 3 voters may fail now, the last one could not: add --force if you mean it"
+    );
+    assert_eq!(
+        refused(&cluster(&[1, 2, 3, 4, 5]), &[2, 3, 4], &remove(&[4], false)),
+        "one of 5 voters may fail now, none of 4 could: add --force if you mean it"
+    );
+    assert_eq!(
+        refused(&three, &[2, 3], &replace(3, None)),
+        "node 3 answers: if it is the new one, all is done. Else stop it first, or name its successor: member replace 3 4"
+    );
+    let elsewhere = MemberChange::Move { id: NodeId(2), address: "db9:9001".to_owned() };
+    assert_eq!(
+        refused(&three, &[2, 3], &elsewhere),
+        "node 2 answers at db2:9001: a wrong address would lock it out"
+    );
+    let taken = MemberChange::Move { id: NodeId(3), address: "db2:9001".to_owned() };
+    assert_eq!(
+        refused(&three, &[2], &taken),
+        "node 2 answers at db2:9001: name the address at which others reach node 3"
+    );
+    assert_eq!(refused(&two, &[2], &remove(&[1, 2], true)), "the last voter cannot leave: stop it instead");
+    for address in ["db9", "0.0.0.0:9001", "db9:9001\n", "\u{1b}[2J:9001"] {
+        let nowhere = MemberChange::Move { id: NodeId(3), address: address.to_owned() };
+        assert!(refused(&three, &[2], &nowhere).ends_with("is no HOST:PORT at which others reach a node"));
+    }
+    for nobody in [replace(3, Some(0)), MemberChange::Add { id: NodeId(0), read_only: true }] {
+        assert_eq!(refused(&three, &[2], &nobody), "the id of a node is 1 or more");
+    }
+    for mistyped in [replace(7, None), replace(7, Some(2))] {
+        assert!(refused(&two, &[2], &mistyped).starts_with("there is no node 7 in this cluster"));
+    }
+}
+
+#[test]
+fn second_wish_for_a_member_that_comes_or_leaves_contradicts_none_or_names_the_cure() {
+    let three = cluster(&[1, 2, 3]);
+    let add = |id, read_only| MemberChange::Add { id: NodeId(id), read_only };
+    let refused = |now: &Configuration, change| wish(now, &[2, 3], &change).expect_err("it is refused");
+    let replaced = wish(&three, &[2, 3], &replace(3, Some(4))).unwrap();
+    assert_eq!(
+        refused(&replaced, replace(2, Some(4))),
+        "node 4 takes the place of node 3: member replace 2 5"
+    );
+    let other = "node 4 takes the place of node 3 already: member remove 4 first";
+    assert_eq!(refused(&replaced, replace(3, Some(5))), other);
+    assert_eq!(refused(&replaced, replace(3, None)), other);
+    let keep = "node 4 takes the place of node 3: member remove 4 keeps node 3";
+    assert_eq!(refused(&replaced, add(3, false)), keep);
+    let undone = wish(&replaced, &[2, 3], &remove(&[4], false)).unwrap();
+    assert_eq!(plan(&undone, &facts(&undone, &[2, 3]), &add(3, false)), Ok(Plan::Nothing));
+    assert_eq!(run(undone, &[2, 3]).0, [vec![1, 2, 3]]);
+    // Also if the successor votes already, and the other one has not left yet.
+    let votes = |row: &mut MemberRow| (row.directory, row.role) = (Some(Incarnation(4)), MemberRole::Voter);
+    let both = with_row(&replaced, NodeId(4), votes).unwrap();
+    let undone = wish(&both, &[2, 3, 4], &remove(&[4], true)).unwrap();
+    assert_eq!(run(undone, &[2, 3, 4]).0, [vec![1, 2, 3, 4], vec![1, 2, 3]]);
+
+    let with_reader = wish(&three, &[2, 3], &add(4, true)).unwrap();
+    assert_eq!(refused(&with_reader, add(4, false)), "node 4 is read-only: member promote 4 gives it a vote");
+    assert!(refused(&with_reader, add(3, true)).starts_with("node 3 was added with a vote: member remove 3"));
+
+    let leaving = wish(&three, &[2, 3], &remove(&[3], true)).unwrap();
+    assert_eq!(refused(&leaving, replace(2, Some(3))), "node 3 is leaving: member add 3 keeps it");
+    for stays in [add(3, false), MemberChange::Promote { id: NodeId(3) }] {
+        assert_eq!(wish(&leaving, &[2, 3], &stays), Ok(three.clone()));
+    }
+    let leaving = wish(&with_reader, &[2, 3], &remove(&[4], false)).unwrap();
+    assert!(refused(&leaving, add(4, false)).contains("member promote 4 gives it a vote"));
+    let promoted = wish(&leaving, &[2, 3], &MemberChange::Promote { id: NodeId(4) }).unwrap();
+    assert_eq!(run(promoted, &[2, 3]).0, [vec![1, 2, 3], vec![1, 2, 3, 4]]);
+}
+
+#[test]
+fn what_is_so_already_changes_nothing() {
+    let three = cluster(&[1, 2, 3]);
+    let known = facts(&three, &[2]);
+    let add = MemberChange::Add { id: NodeId(2), read_only: false };
+    for change in [add, remove(&[9], false), MemberChange::Promote { id: NodeId(2) }] {
+        assert_eq!(plan(&three, &known, &change), Ok(Plan::Nothing), "{change:?}");
+    }
+    let goal = wish(&three, &[2], &replace(3, None)).unwrap();
+    assert_eq!(plan(&goal, &known, &replace(3, None)), Ok(Plan::Nothing));
+    // Its new directory has come, and answers: nobody means that one.
+    let come = with_row(&three, NodeId(3), |row| row.role = MemberRole::Joining).unwrap();
+    assert_eq!(plan(&come, &facts(&come, &[2, 3]), &replace(3, None)), Ok(Plan::Nothing));
+}
+
+/// No step leads where no majority answers, whatever the goals, and none changes more than one voter.
+#[test]
+fn every_step_from_every_state_of_five_nodes_leaves_a_majority() {
+    let goals = [None, Some(Goal::Leave), Some(Goal::ReplacedBy(NodeId(5)))];
+    for code in 0..4_usize.pow(4) * 3_usize.pow(4) {
+        let digit = |place: u32, base: usize, shift: usize| code / shift / base.pow(place) % base;
+        let rows = (1..=5_u64).map(|id| {
+            let place = (id as u32).saturating_sub(2);
+            let kind = if id == 1 { 0 } else { digit(place, 4, 1) };
+            let role = [MemberRole::Voter, MemberRole::Voter, MemberRole::Joining, MemberRole::Reader][kind];
+            let goal = if id == 1 { None } else { goals[digit(place, 3, 256)] };
+            MemberRow { role, goal, ..cluster(&[id]).rows()[0].clone() }
+        });
+        let now = Configuration::new(ClusterId(1), 1, rows.collect()).unwrap();
+        let answering: Vec<u64> = (2..=5).filter(|id| (code >> id) % 3 != 0).collect();
+        let known = facts(&now, &answering);
+        if let Some(Step::Change(next)) = next_step(&now, &known) {
+            let differing = now.voters().filter(|voter| !next.voters().any(|other| other == *voter)).count()
+                + next.voters().filter(|voter| !now.voters().any(|other| other == *voter)).count();
+            assert!(differing <= 1, "{now:?} to {next:?}");
+            assert!(differing == 0 || known.has_majority(&next), "{now:?} to {next:?}");
+        }
+    }
+}
+
+#[test]
+fn member_that_the_others_still_need_holds_up_nobody_who_leaves() {
+    let now = wish(&cluster(&[1, 2, 3, 4]), &[2, 3, 4], &remove(&[2, 3], true)).unwrap();
+    let mut known = facts(&now, &[2, 3, 4]);
+    for behind in [3, 4] {
+        known.members.get_mut(&member(behind)).unwrap().is_current = false;
+    }
+    let Some(Step::Change(next)) = next_step(&now, &known) else { panic!("nobody leaves") };
+    assert_eq!(next.voters().map(|voter| voter.id.0).collect::<Vec<_>>(), [1, 2, 4]);
+}
+
+fn with_goal(now: &Configuration, id: u64, goal: Goal) -> Configuration {
+    with_row(now, NodeId(id), |row| row.goal = Some(goal)).unwrap()
+}
+
+fn with_joining(ids: &[u64], id: u64) -> Configuration {
+    with_row(&cluster(ids), NodeId(id), |row| row.role = MemberRole::Joining).unwrap()
+}
+
+#[test]
+fn voter_is_removed_only_if_a_majority_of_the_rest_responds() {
+    let now = with_goal(&cluster(&[1, 2, 3, 4, 5]), 5, Goal::Leave);
+    assert_eq!(run(now.clone(), &[2]).0, [vec![1, 2, 3, 4, 5]]);
+    assert_eq!(run(now, &[2, 3]).0, [vec![1, 2, 3, 4, 5], vec![1, 2, 3, 4]]);
+}
+
+#[test]
+fn unresponsive_voter_is_removed_before_a_responsive_one() {
+    let now = with_goal(&with_goal(&cluster(&[1, 2, 3, 4, 5]), 2, Goal::Leave), 5, Goal::Leave);
+    assert_eq!(run(now, &[2, 3, 4]).0[1..], [vec![1, 2, 3, 4], vec![1, 3, 4]]);
+}
+
+#[test]
+fn learner_is_promoted_while_a_voter_is_down_only_if_more_may_fail_afterwards() {
+    assert_eq!(run(with_joining(&[1, 2, 3, 4], 4), &[2, 4]).0, [vec![1, 2, 3]]);
+    assert_eq!(run(with_joining(&[1, 2, 3, 4, 5], 5), &[2, 3, 5]).0[1..], [vec![1, 2, 3, 4, 5]]);
+}
+
+#[test]
+fn responsive_voter_stays_until_the_learner_has_its_vote() {
+    for goal in [Goal::Leave, Goal::ReplacedBy(NodeId(4))] {
+        let now = with_goal(&with_joining(&[1, 2, 3, 4], 4), 3, goal);
+        let mut known = facts(&now, &[2, 3, 4]);
+        known.members.get_mut(&member(2)).unwrap().links.clear();
+        assert_eq!(next_step(&now, &known), None, "node 2 cannot reach the learner");
+    }
+}
+
+#[test]
+fn new_directory_takes_the_id_of_a_member_only_after_a_replace_command() {
+    let now = cluster(&[1, 2, 3]);
+    let mut known = facts(&now, &[2]);
+    let newcomer = Member { id: NodeId(3), incarnation: Incarnation(103) };
+    known.knocks.insert(NodeId(3), Knock { member: newcomer, address: "new3:9001".to_owned() });
+    assert_eq!(next_step(&now, &known), None);
+    let step = next_step(&with_goal(&now, 3, Goal::ReplacedBy(NodeId(3))), &known);
+    let Some(Step::Change(next)) = step else { panic!("{step:?}") };
+    let row = next.row(NodeId(3)).unwrap();
+    assert_eq!((row.member(), row.address.as_str()), (Some(newcomer), "new3:9001"));
+}

@@ -1,0 +1,172 @@
+//! Reads on their way: from a read index to the state that reflects it.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::parking::{Arrival, Backlog};
+use crate::raft::ReadState;
+use crate::replica::ClientConnection;
+use crate::types::LogIndex;
+use crate::wire::client::RequestBody;
+
+/// Reads that are not answered yet, and writes whose recorded results wait for a read round.
+///
+/// A linearizable read (thesis 6.4) passes through three places: `turn`, until the turn ends and all its
+/// reads are asked for as one batch; `asked`, until the leader has confirmed a read index for the batch;
+/// `confirmed`, until that index is applied here. A stale one begins at the last of them. There, scans stand apart:
+/// each may take as long as thousands of others, which go first.
+///
+/// Invariants: `backlog` counts all three, and stays below `MAX_BYTES` except for the
+/// last one that came.
+#[derive(Debug, Default)]
+pub(crate) struct Reads {
+    turn: Vec<Arrival>,
+    asked: BTreeMap<u64, Vec<Arrival>>,
+    /// All others first, then the scans.
+    confirmed: [BTreeMap<LogIndex, VecDeque<Arrival>>; 2],
+    /// Whose connections were closed in this turn.
+    gone: BTreeSet<ClientConnection>,
+    last_batch: u64,
+    backlog: Backlog,
+}
+
+impl Reads {
+    /// More are refused as busy.
+    pub(crate) const MAX_READS: usize = 1 << 16;
+    /// Keys and prefixes (and the values of writes that are looked up) beyond this are refused as busy too.
+    pub(crate) const MAX_BYTES: usize = 32 << 20;
+
+    pub(crate) fn len(&self) -> usize {
+        self.backlog.requests.total()
+    }
+
+    /// Bytes of keys, prefixes and values in all of them.
+    pub(crate) fn bytes(&self) -> usize {
+        self.backlog.bytes.total()
+    }
+
+    /// Returns whether the limits, and its identity's share of them, allow this read to wait.
+    pub(crate) fn allows(&self, read: &Arrival) -> bool {
+        self.backlog.allows(read.waiter(), Self::MAX_READS, Self::MAX_BYTES)
+    }
+
+    pub(crate) fn push(&mut self, mut read: Arrival) {
+        self.count_in(&mut read);
+        self.turn.push(read);
+    }
+
+    /// A read for which the state at `applied`, or any later one, will do.
+    pub(crate) fn push_stale(&mut self, applied: LogIndex, mut read: Arrival) {
+        self.count_in(&mut read);
+        self.confirm(applied, read);
+    }
+
+    fn confirm(&mut self, index: LogIndex, read: Arrival) {
+        let is_scan = matches!(read.request.body, RequestBody::Scan { .. });
+        self.confirmed[usize::from(is_scan)].entry(index).or_default().push_back(read);
+    }
+
+    /// Whether a batch is to be asked for.
+    pub(crate) fn has_turn(&self) -> bool {
+        !self.turn.is_empty()
+    }
+
+    /// The turn ends: gives the number of the batch to ask for, if there are reads.
+    pub(crate) fn begin_batch(&mut self) -> Option<u64> {
+        if self.turn.is_empty() {
+            return None;
+        }
+        self.last_batch += 1;
+        self.asked.insert(self.last_batch, std::mem::take(&mut self.turn));
+        Some(self.last_batch)
+    }
+
+    /// A batch got its read index; gives its reads back if they must be asked for again.
+    pub(crate) fn on_read_state(&mut self, state: ReadState) -> Vec<Arrival> {
+        let batch = self.asked.remove(&state.batch).unwrap_or_default();
+        match state.read_index {
+            Some(index) => {
+                batch.into_iter().for_each(|read| self.confirm(index, read));
+                Vec::new()
+            }
+            None => {
+                batch.iter().for_each(|read| self.count_out(read));
+                batch
+            }
+        }
+    }
+
+    /// A connection is closed.
+    pub(crate) fn on_client_gone(&mut self, client: ClientConnection) {
+        self.gone.insert(client);
+    }
+
+    /// Forgets the reads of those that are gone. One look at all of them does for all clients of a turn, of whom
+    /// thousands may leave at once.
+    pub(crate) fn forget_gone(&mut self) {
+        let clients = std::mem::take(&mut self.gone);
+        if clients.is_empty() {
+            return;
+        }
+        let mut stays = |read: &Arrival| {
+            let is_gone = clients.contains(&read.client);
+            if is_gone {
+                self.backlog.remove(read.waiter());
+            }
+            !is_gone
+        };
+        for batch in self.asked.values_mut().chain([&mut self.turn]) {
+            batch.retain(&mut stays);
+        }
+        for confirmed in &mut self.confirmed {
+            confirmed.retain(|_, reads| {
+                reads.retain(&mut stays);
+                !reads.is_empty()
+            });
+        }
+    }
+
+    /// Whether the state at `applied` answers some read.
+    pub(crate) fn has_answerable(&self, applied: LogIndex) -> bool {
+        let mut first = self.confirmed.iter().filter_map(BTreeMap::first_key_value);
+        first.any(|(index, _)| *index <= applied)
+    }
+
+    /// Takes the next read that the state at `applied` answers.
+    pub(crate) fn next_answerable(&mut self, applied: LogIndex) -> Option<Arrival> {
+        (0..self.confirmed.len()).find_map(|kind| self.next_of(kind, applied))
+    }
+
+    /// The same, if it is a scan.
+    pub(crate) fn next_scan(&mut self, applied: LogIndex) -> Option<Arrival> {
+        self.next_of(1, applied)
+    }
+
+    fn next_of(&mut self, kind: usize, applied: LogIndex) -> Option<Arrival> {
+        let mut first = self.confirmed[kind].first_entry().filter(|first| *first.key() <= applied)?;
+        let read = first.get_mut().pop_front();
+        if first.get().is_empty() {
+            first.remove();
+        }
+        read.iter().for_each(|read| self.count_out(read));
+        read
+    }
+
+    /// Takes all, wherever they are.
+    pub(crate) fn take_all(&mut self) -> Vec<Arrival> {
+        let Self { turn, asked, confirmed, .. } = std::mem::take(self);
+        let asked = asked.into_values().flatten();
+        turn.into_iter()
+            .chain(asked)
+            .chain(confirmed.into_iter().flat_map(BTreeMap::into_values).flatten())
+            .collect()
+    }
+
+    fn count_in(&mut self, read: &mut Arrival) {
+        read.request.body.detach();
+        self.backlog.add(read.waiter());
+    }
+
+    fn count_out(&mut self, read: &Arrival) {
+        self.backlog.remove(read.waiter());
+    }
+}

@@ -1,0 +1,252 @@
+//! Snapshots on demand, and their bytes for clients that make backups.
+//!
+//! A backup is the file of a snapshot, byte for byte, so all that a node does for one is to see that
+//! it has a snapshot that is young enough, and to read from it. What "young enough" means: the first
+//! request of a backup is a linearizable read, and the snapshot must reach the index that this node
+//! had applied when the read was due. So all that was acknowledged before the backup began is in it.
+//!
+//! One request gives one chunk, which the disk reads beside the loop. A file that is being read stays readable when the node
+//! takes a newer snapshot; it is closed with the client's connection, or when the client has asked for
+//! nothing more for a while.
+
+use std::collections::BTreeMap;
+
+use crate::replica::requests::parking::Arrival;
+use crate::replica::requests::writes::Waiter;
+use crate::replica::{ClientConnection, Replica};
+use crate::storage::{Disk, OpenSnapshot, WriteError};
+use crate::time::{Duration, Instant};
+use crate::types::LogIndex;
+use crate::types::account::Account;
+use crate::wire::client::{Refused, RequestBody, ResponseBody};
+use crate::wire::entry::SnapshotId;
+
+/// Who waits for a snapshot of this node's.
+#[derive(Clone, Copy, Debug)]
+struct Demand {
+    waiter: Waiter,
+    /// It must reach this index.
+    at_least: LogIndex,
+    /// Its bytes are wanted, too.
+    for_backup: bool,
+}
+
+/// A request for some bytes.
+#[derive(Clone, Copy, Debug)]
+struct ChunkRequest {
+    waiter: Waiter,
+    snapshot: SnapshotId,
+    offset: u64,
+}
+
+/// A backup's file, open for a client.
+#[derive(Debug)]
+struct Reading<F> {
+    snapshot: OpenSnapshot<F>,
+    account: Account,
+    /// When bytes of it were asked for last, or given.
+    used_at: Instant,
+}
+
+/// The demand for snapshots and their bytes.
+///
+/// Invariants: at most `MAX_WAITERS` wait; those of them that make a backup, the files that are open,
+/// and those that are about to be are at most `MAX_BACKUPS` together; a client has one file open at most.
+#[derive(Debug)]
+pub(crate) struct Backups<F> {
+    demands: Vec<Demand>,
+    open: BTreeMap<ClientConnection, Reading<F>>,
+    asked: Vec<ChunkRequest>,
+}
+
+impl<F> Default for Backups<F> {
+    fn default() -> Self {
+        Self { demands: Vec::new(), open: BTreeMap::new(), asked: Vec::new() }
+    }
+}
+
+impl<F> Backups<F> {
+    /// More who wait for a snapshot are refused as busy.
+    const MAX_WAITERS: usize = 64;
+    /// More backups at a time are refused as busy.
+    pub(crate) const MAX_BACKUPS: usize = 4;
+    /// Who asks for nothing more for so long gives its place to others. It may go on later, if there is a
+    /// place then, and the snapshot is still this node's.
+    const MAX_PAUSE: Duration = Duration::from_secs(30);
+
+    /// Backups under way, and about to be.
+    pub(crate) fn len(&self) -> usize {
+        self.accounts().count()
+    }
+
+    /// Returns the account of each backup that is running or about to start.
+    fn accounts(&self) -> impl Iterator<Item = Account> {
+        let opening = self.asked.iter().filter(|asked| !self.open.contains_key(&asked.waiter.client));
+        let waiting = self.demands.iter().filter(|demand| demand.for_backup);
+        let waiters = opening.map(|asked| asked.waiter).chain(waiting.map(|demand| demand.waiter));
+        self.open.values().map(|reading| reading.account).chain(waiters.map(|waiter| waiter.account))
+    }
+
+    /// Why a client gets no bytes now.
+    fn refusal(&self, Waiter { client, account, .. }: Waiter) -> Option<Refused> {
+        let waits = self.asked.iter().any(|asked| asked.waiter.client == client)
+            || self.demands.iter().any(|demand| demand.for_backup && demand.waiter.client == client);
+        if waits {
+            return Some(Refused::Busy(
+                "the next bytes of a backup can be asked for once those before came".to_owned(),
+            ));
+        }
+        let count = self.len();
+        let is_full =
+            !self.open.contains_key(&client) && !account.may_join(self.accounts(), Self::MAX_BACKUPS);
+        is_full.then(|| {
+            Refused::Busy(format!("{count} backups are being made here: ask another node, or later"))
+        })
+    }
+
+    /// Whether somebody waits for a snapshot that reaches further than this one.
+    pub(crate) fn wants_beyond(&self, snapshot: Option<SnapshotId>) -> bool {
+        let reached = snapshot.map(|snapshot| snapshot.index);
+        self.demands.iter().any(|demand| Some(demand.at_least) > reached)
+    }
+
+    /// Whether [`Replica::serve_backups`] has something to do.
+    pub(crate) fn has_work(&self, snapshot: Option<SnapshotId>) -> bool {
+        let reached = snapshot.map(|snapshot| snapshot.index);
+        let is_being_read = |asked: &ChunkRequest| {
+            self.open.get(&asked.waiter.client).is_some_and(|reading| reading.snapshot.is_awaited())
+        };
+        !self.asked.iter().all(is_being_read)
+            || self.demands.iter().any(|demand| Some(demand.at_least) <= reached)
+    }
+
+    /// Gives the places of those up who paused for too long. There is a turn soon enough without a timer
+    /// of its own: a node that has a snapshot is a member, and wakes for heartbeats or elections.
+    fn give_up_idle(&mut self, now: Instant) {
+        self.open.retain(|_, reading| now.since(reading.used_at) < Self::MAX_PAUSE);
+    }
+
+    pub(crate) fn on_client_gone(&mut self, client: ClientConnection) {
+        self.demands.retain(|demand| demand.waiter.client != client);
+        self.asked.retain(|asked| asked.waiter.client != client);
+        self.open.remove(&client);
+    }
+
+    /// Whether the bytes of this snapshot can be had without another.
+    fn has(&self, client: ClientConnection, snapshot: SnapshotId, current: Option<SnapshotId>) -> bool {
+        current == Some(snapshot) || self.has_open(client, snapshot)
+    }
+
+    fn has_open(&self, client: ClientConnection, snapshot: SnapshotId) -> bool {
+        self.open.get(&client).is_some_and(|reading| reading.snapshot.id() == snapshot)
+    }
+}
+
+impl<D: Disk> Replica<D> {
+    /// A client asks for a snapshot. One that is being written will do.
+    pub(crate) fn on_snapshot_request(&mut self, arrival: &Arrival) {
+        let at_least = self.snapshots.being_written().unwrap_or(self.raft.log().applied());
+        self.wait_for_snapshot(arrival, at_least, false);
+    }
+
+    /// A client asks for bytes of a backup. Those of a snapshot that is there can be had at once;
+    /// anything else begins with a linearizable read.
+    pub(crate) fn on_backup_request(&mut self, now: Instant, arrival: Arrival) {
+        let RequestBody::Backup { snapshot, offset } = arrival.request.body else { return };
+        let current = self.storage.snapshot_id();
+        match snapshot.filter(|snapshot| self.snapshots.backups.has(arrival.client, *snapshot, current)) {
+            Some(snapshot) if offset <= snapshot.bytes => {
+                let waiter = arrival.waiter();
+                if let Some(refused) = self.snapshots.backups.refusal(waiter) {
+                    return self.refuse(waiter, refused);
+                }
+                if let Some(reading) = self.snapshots.backups.open.get_mut(&waiter.client) {
+                    reading.used_at = now;
+                }
+                self.snapshots.backups.asked.push(ChunkRequest { waiter, snapshot, offset });
+            }
+            Some(SnapshotId { bytes, .. }) => {
+                let message = format!("offset {offset} in a backup of {bytes} bytes");
+                self.refuse(arrival.waiter(), Refused::Malformed(message));
+            }
+            None if self.leader().is_none() => self.park(now, arrival),
+            None => self.on_read(arrival, false),
+        }
+    }
+
+    /// The read with which a backup begins is due: everything up to what is applied belongs in it.
+    pub(crate) fn begin_backup(&mut self, arrival: &Arrival) {
+        if let Some(refused) = self.snapshots.backups.refusal(arrival.waiter()) {
+            return self.refuse(arrival.waiter(), refused);
+        }
+        self.snapshots.backups.open.remove(&arrival.client);
+        self.wait_for_snapshot(arrival, self.raft.log().applied(), true);
+    }
+
+    fn wait_for_snapshot(&mut self, arrival: &Arrival, at_least: LogIndex, for_backup: bool) {
+        let waiting = self.snapshots.backups.demands.iter().map(|demand| demand.waiter.account);
+        if !arrival.account.may_join(waiting, Backups::<D::File>::MAX_WAITERS) {
+            return self.refuse_as_busy(arrival, "too many wait for a snapshot");
+        }
+        self.snapshots.backups.demands.push(Demand { waiter: arrival.waiter(), at_least, for_backup });
+    }
+
+    /// There is no room for a snapshot: nobody shall wait for one, unless it is being written.
+    pub(crate) fn refuse_snapshots(&mut self) {
+        if self.snapshots.being_written().is_some() {
+            return;
+        }
+        for Demand { waiter, .. } in std::mem::take(&mut self.snapshots.backups.demands) {
+            let why = "the node's disk has no room for a snapshot: free some space".to_owned();
+            self.refuse(waiter, Refused::NoSpace(why));
+        }
+    }
+
+    /// Answers those whose snapshot is durable, and gives each backup its next bytes.
+    pub(crate) fn serve_backups(&mut self, now: Instant) -> Result<(), WriteError> {
+        self.snapshots.backups.give_up_idle(now);
+        if let Some(snapshot) = self.storage.snapshot_id() {
+            let is_settled = |demand: &mut Demand| demand.at_least <= snapshot.index;
+            for Demand { waiter, for_backup, .. } in
+                self.snapshots.backups.demands.extract_if(.., is_settled).collect::<Vec<_>>()
+            {
+                match for_backup {
+                    true => self.snapshots.backups.asked.push(ChunkRequest { waiter, snapshot, offset: 0 }),
+                    false => self.answer(waiter, ResponseBody::SnapshotSaved(snapshot)),
+                }
+            }
+        }
+        for mut asked in std::mem::take(&mut self.snapshots.backups.asked) {
+            if !self.give_chunk(now, &mut asked)? {
+                self.snapshots.backups.asked.push(asked);
+            }
+        }
+        Ok(())
+    }
+
+    /// False if the disk has not read the chunk yet.
+    fn give_chunk(&mut self, now: Instant, asked: &mut ChunkRequest) -> Result<bool, WriteError> {
+        let client = asked.waiter.client;
+        if !self.snapshots.backups.has_open(client, asked.snapshot) {
+            let Some(snapshot) = self.storage.open_snapshot()? else { return Ok(true) };
+            if snapshot.id() != asked.snapshot {
+                // A newer one has taken its place in the meantime: the backup begins anew with that.
+                (asked.snapshot, asked.offset) = (snapshot.id(), 0);
+            }
+            self.snapshots
+                .backups
+                .open
+                .insert(client, Reading { snapshot, account: asked.waiter.account, used_at: now });
+        }
+        let ChunkRequest { waiter, snapshot, offset } = *asked;
+        let slice_bytes = self.snapshots.slice_bytes();
+        let reading = self.snapshots.backups.open.get_mut(&client).expect("it was just put there");
+        let read = self.storage.read_snapshot(&mut reading.snapshot, offset, slice_bytes)?;
+        let Some(chunk) = read else { return Ok(false) };
+        if offset + chunk.len() as u64 == snapshot.bytes {
+            self.snapshots.backups.open.remove(&client);
+        }
+        self.answer(waiter, ResponseBody::BackupChunk { snapshot, offset, chunk });
+        Ok(true)
+    }
+}
