@@ -1,36 +1,80 @@
-//! A replicated key-value store that survives the death of its leader.
+//! A replicated key-value store built on Raft, and its Rust client.
 //!
-//! The modules are layers: each imports only modules of lower layers (`tests/tidy` checks it). Read them
-//! from the lowest up, in the order of the lines below, or follow one put through all of them in
-//! `docs/architecture.md`.
+//! Start with [`client::Client`]. It finds the leader, retries during a failover, and applies each write at most once.
+//!
+//! ```no_run
+//! use kvstore::client::{Client, Comparison, Options};
+//!
+//! let mut client = Client::connect(Options::new(["127.0.0.1:9001", "127.0.0.1:9002"]))?;
+//!
+//! client.put("colour", "blue")?;
+//! assert_eq!(client.get("colour")?.value.as_deref(), Some(&b"blue"[..]));
+//!
+//! // Sets the key only if it does not exist yet.
+//! match client.compare_and_set("owner", None, "alice")?.value {
+//!     Comparison::Set => println!("alice is the owner"),
+//!     Comparison::Mismatch { current, .. } => println!("the owner is {current:?}"),
+//! }
+//! # Ok::<(), kvstore::client::Error>(())
+//! ```
+//!
+//! # Features
+//!
+//! - `server` (default) builds the node and the `kvstore` and `kv_client` binaries. Set `default-features = false` if
+//!   you need only the client.
+//! - `internal-docs` shows the internal modules in this documentation. They are public for the binaries, tests and
+//!   benchmarks, and are not a stable API. `docs/architecture.md` explains how they fit together.
+
+// The modules are layers, listed from the lowest up. Each imports only from lower layers, which
+// `tests/repository/layers.rs` checks.
 
 // Layer 0: the types that everything else uses, time as a value, durations that are counted, and a thread for
 // work that takes long.
+#[cfg(feature = "server")]
+#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod histogram;
+#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod time;
+#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod types;
+#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod worker;
 
 // Layer 1: values and their bytes; encryption; timers.
+#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod timer_wheel;
+#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod tls;
+#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod wire;
 
 // Layer 2, none of which imports another: consensus, the replicated state, the durable log, sockets.
+#[cfg(feature = "server")]
+#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod kv;
+#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod net;
+#[cfg(feature = "server")]
+#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod raft;
+#[cfg(feature = "server")]
+#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod storage;
 
 // Layer 3: one node without its sockets, made of raft, kv and storage.
+#[cfg(feature = "server")]
+#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod replica;
 
 // Layer 4: the two ends of a client's connection.
 pub mod client;
+#[cfg(feature = "server")]
+#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod server;
 
 // Shared by the two binaries.
-#[doc(hidden)]
+#[cfg(feature = "server")]
+#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod terminal;
 
 // Layer 5: a cluster of child processes on this machine, for `kvstore demo` and the tests.

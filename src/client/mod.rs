@@ -39,7 +39,25 @@ mod driver;
 
 pub use self::blocking::{BackupChunk, Client, Comparison, NodeView, Options, Page};
 pub use self::core::{Error, Identity, Reply, UnknownReason};
-pub use crate::wire::client::{MemberChange, MemberInfo, MemberList, Operation, Outcome};
+
+// Every type that appears in the client's signatures, so that a user needs no internal module.
+#[doc(no_inline)]
+pub use bytes::Bytes;
+
+#[doc(inline)]
+pub use crate::{
+    tls::{CertificateError, Credential, CredentialError, PemError, Revoked},
+    types::{
+        ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Sequence, Term,
+    },
+    wire::client::{
+        Bound, DiskStatus, MemberChange, MemberInfo, MemberList, NodeStatus, Operation, Outcome, RoleName,
+        SecurityStatus, SeenMembers, SessionInfo,
+    },
+    wire::entry::{Goal, Member, MemberRole, MemberRow, SnapshotId},
+    wire::hello::MemberAddress,
+    wire::{MAX_KEY_BYTES, MAX_MEMBERS, MAX_VALUE_BYTES},
+};
 
 // For `kv_client bench` and the simulator, which drive sessions from their own event loops.
 #[doc(hidden)]

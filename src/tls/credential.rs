@@ -212,12 +212,14 @@ impl Credential {
 
     /// The owner's certificate.
     #[must_use]
+    #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn certificate(&self) -> &Certificate {
         &self.certificate
     }
 
     /// Returns the first certificate to expire among the owner's and the CAs above it.
     #[must_use]
+    #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn expiry(&self) -> Expiry {
         let first = self.chain.first_to_expire();
         Expiry { at: first.expires, ca: (first.kind != Kind::Owner).then(|| first.to_string()) }
@@ -225,6 +227,7 @@ impl Credential {
 
     /// Returns the name and expiry time of each trusted CA, unless it is in the owner's chain or a renewed certificate
     /// for the same name and key is trusted too.
+    #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn other_ca_expiries(&self) -> impl Iterator<Item = (String, i64)> {
         let cas = || self.trusted_cas.iter().zip(&self.trusted.roots);
         cas()
@@ -235,18 +238,21 @@ impl Credential {
 
     /// Returns a line for the log that lists the trusted CAs, and any other CAs in the files with the reason why not.
     #[must_use]
+    #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn trust_summary(&self) -> &str {
         &self.trust_summary
     }
 
     /// Who is not believed although an authority says who it is.
     #[must_use]
+    #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn revoked(&self) -> &Revoked {
         &self.revoked
     }
 
     /// Whether all authorities are still believed that another one believes. A renewed one has the same key.
     #[must_use]
+    #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn believes_all_of(&self, other: &Self) -> bool {
         other.trusted.roots.iter().all(|root| self.trusted.roots.contains(root))
     }
@@ -254,6 +260,7 @@ impl Credential {
     /// Starts TLS as a client. A credential from [`Credential::read`] first reads its files again, and uses the last
     /// usable contents if they are missing, damaged or expired.
     #[must_use]
+    #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn dial(&self) -> Tls {
         let Some(source) = &self.source else {
             return Tls::dial(&self.dialling, Vec::new()).presenting(self.local(None));
@@ -266,12 +273,14 @@ impl Credential {
 
     /// TLS as a node has it with another that it dials.
     #[must_use]
+    #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn dial_as_node(&self) -> Tls {
         Tls::dial(&self.dialling, vec![NODE_PROTOCOL.to_vec()]).presenting(self.local(None))
     }
 
     /// Starts TLS on an accepted connection.
     #[must_use]
+    #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn accept(&self) -> Tls {
         Tls::accept(&self.accepting).presenting(self.local(None))
     }
