@@ -25,6 +25,11 @@
 //! - `internal-docs` shows the internal modules in this documentation. They are public for the binaries, tests and
 //!   benchmarks, and are not a stable API. `docs/architecture.md` explains how they fit together.
 
+// The simulator needs the library to be deterministic. See clippy.toml.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+// `println!` panics if the reader has closed the pipe.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
 // The modules are layers, listed from the lowest up. Each imports only from lower layers, which
 // `tests/repository/layers.rs` checks.
 
@@ -78,5 +83,7 @@ pub mod server;
 pub mod terminal;
 
 // Layer 5: a cluster of child processes on this machine, for `kvstore demo` and the tests.
-#[doc(hidden)]
+#[cfg(feature = "server")]
+#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
+#[expect(clippy::disallowed_methods, reason = "it waits for real processes in real time")]
 pub mod local_cluster;

@@ -86,6 +86,7 @@ pub struct Clock {
     last: Cell<Instant>,
 }
 
+#[expect(clippy::disallowed_methods, reason = "this is the library's only source of time")]
 impl Clock {
     /// A clock whose origin is now.
     #[must_use]

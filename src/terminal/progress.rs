@@ -22,6 +22,7 @@ impl Progress {
     pub const PATIENCE: Duration = Duration::from_secs(2);
 
     /// `program` begins what takes long; `words` say how far it has come, or what it waits for.
+    #[expect(clippy::disallowed_methods, reason = "progress is reported in real time")]
     pub fn begin(program: &'static str, words: impl Fn() -> String + Send + 'static) -> Self {
         let (end, ended) = mpsc::channel();
         let thread = thread::spawn(move || {

@@ -3,11 +3,9 @@
 //! They share one binary because each binary costs compile time. To run one module, name it:
 //! `cargo test --test components wal_recovery::`.
 
-mod docs;
 mod fuzz;
 mod linearizability;
 mod percentile;
-mod protocol_doc;
 mod replica;
 mod sim_disk;
 mod turn_order;

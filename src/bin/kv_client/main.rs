@@ -5,6 +5,9 @@
 //! exit status is part of the interface: 0 done, 1 a definite no, 2 wrong usage, 3 outcome unknown,
 //! 4 refused and certainly not applied.
 
+// `println!` panics if the reader has closed the pipe.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
 mod arguments;
 mod backup;
 mod bench;

@@ -1,5 +1,8 @@
 //! `kvstore`: one node of a replicated key-value store.
 
+// `println!` panics if the reader has closed the pipe.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
 mod certs;
 mod demo;
 mod inspect;

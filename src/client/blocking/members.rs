@@ -41,6 +41,7 @@ impl Client {
 
     /// An earlier copy of the request may have been applied, and its answer lost. So nothing is said to be refused after
     /// that, and who has come in the place of a member since is not meant.
+    #[expect(clippy::disallowed_methods, reason = "the blocking client may sleep on its caller's thread")]
     fn look_and_change(&mut self, change: &MemberChange, deadline: Instant) -> Result<Reply<String>, Error> {
         let mut first = None;
         let mut last: Option<Error> = None;

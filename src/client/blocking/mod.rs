@@ -114,6 +114,7 @@ impl Client {
     /// # Errors
     /// [`Error::Invalid`] if there is no endpoint, or one is not `HOST:PORT`; [`Error::Unreachable`] if this
     /// process may not open anything more.
+    #[expect(clippy::disallowed_methods, reason = "draws the seed for the deterministic session")]
     pub fn connect(options: Options) -> Result<Self, Error> {
         check_endpoints(&options.endpoints)?;
         let no_poll = |error| Error::Unreachable(format!("this process can open nothing more: {error}"));
