@@ -1,0 +1,62 @@
+#!/usr/bin/env python3
+"""The experiments of docs/tutorial.md, run against examples/echo.rs.
+
+    echo_client.py burst | slow | split | flood | idle [PORT]
+"""
+import socket, sys, threading, time
+
+KIB = b"x" * 1023 + b"\n"
+
+def receive(server, seconds):
+    """Returns the bytes that arrive until the server sends nothing for `seconds`."""
+    server.settimeout(seconds)
+    received = bytearray()
+    try:
+        while chunk := server.recv(1 << 16):
+            received += chunk
+    except socket.timeout:
+        pass
+    return bytes(received)
+
+def burst(server):
+    """Sends 32 KiB in one write."""
+    server.sendall(KIB * 32)
+    print(f"sent 32 KiB, received {len(receive(server, 1)) >> 10} KiB")
+
+def slow(server):
+    """Sends 16 MiB, and starts to read only after a second."""
+    threading.Thread(target=server.sendall, args=[KIB * 16384], daemon=True).start()
+    time.sleep(1)
+    print(f"expected 16384 KiB, received {len(receive(server, 2)) >> 10} KiB")
+
+def split(server):
+    """Sends four lines in pieces that ignore the line boundaries."""
+    for piece in [b"hel", b"lo\nwor", b"ld\none\ntwo\n"]:
+        server.sendall(piece)
+        print(f"sent {piece!r:20} received {receive(server, 0.3)!r}")
+
+def flood(server):
+    """Sends up to 200 MiB and never reads."""
+    server.settimeout(1)
+    for mib in range(200):
+        try:
+            server.sendall(KIB * 1024)
+        except socket.timeout:
+            return print(f"blocked after {mib} MiB")
+    print("sent 200 MiB without blocking")
+
+def idle(server):
+    """Sends nothing, and waits for the server to close the connection."""
+    start = time.monotonic()
+    server.settimeout(15)
+    try:
+        server.recv(1)
+        print(f"closed after {time.monotonic() - start:.1f} s")
+    except socket.timeout:
+        print("still open after 15 s")
+
+experiments = {run.__name__: run for run in [burst, slow, split, flood, idle]}
+if len(sys.argv) < 2 or sys.argv[1] not in experiments:
+    sys.exit(__doc__)
+port = int(sys.argv[2]) if len(sys.argv) > 2 else 7007
+experiments[sys.argv[1]](socket.create_connection(("127.0.0.1", port)))
