@@ -2,6 +2,8 @@
 //!
 //! This crate has no tests of its own. They are in `tests/components`, so that a plain `cargo test` runs them.
 
+#![expect(missing_docs, reason = "this crate is not published")]
+
 pub mod ca;
 pub mod checker;
 pub mod footprint;
