@@ -437,6 +437,18 @@ impl Raft {
         }
     }
 
+    /// Returns whether this node is the leader.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        matches!(self.role, Role::Leader(_))
+    }
+
+    /// Returns this node's identity.
+    #[must_use]
+    pub fn member(&self) -> Member {
+        self.core.config.member
+    }
+
     /// Whether this follower has heard its leader within two heartbeats: that one is well.
     #[must_use]
     pub fn hears_leader(&self, now: Instant) -> bool {

@@ -2,10 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::Replica;
 use crate::histogram::Histogram;
-use crate::raft::{Cause, Event};
-use crate::storage::Disk;
+use crate::raft::Cause;
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
 
@@ -25,8 +23,6 @@ pub struct Counters {
     pub commits: Histogram,
     /// Writes of the log, each with its sync.
     pub syncs: Histogram,
-    /// What changed in the last turn, as it was logged.
-    pub(super) events: Vec<Event>,
     /// Entries that this leader has proposed and not applied.
     proposed: VecDeque<Proposed>,
     /// The last index that was looked at.
@@ -50,7 +46,6 @@ impl Default for Counters {
             failovers: ["noticed", "won", "first_commit"].map(|phase| (phase, Histogram::default())),
             commits: Histogram::default(),
             syncs: Histogram::default(),
-            events: Vec::new(),
             proposed: VecDeque::new(),
             last: LogIndex(0),
         }
@@ -86,38 +81,6 @@ impl Counters {
         for ((_, histogram), step) in self.failovers.iter_mut().zip(steps) {
             histogram.record(step, 1);
         }
-    }
-}
-
-impl<D: Disk> Replica<D> {
-    /// What was counted.
-    #[must_use]
-    pub fn counters(&self) -> &Counters {
-        &self.counters
-    }
-
-    /// The log after the last snapshot, about as it lies on disk.
-    #[must_use]
-    pub fn log_bytes(&self) -> u64 {
-        self.snapshots.sizes.log_bytes
-    }
-
-    /// What changed in the last turn.
-    #[must_use]
-    pub fn events(&self) -> &[Event] {
-        &self.counters.events
-    }
-
-    /// The last entry that the snapshot stands for after which the log begins on disk; 0 if there is none.
-    #[must_use]
-    pub fn snapshot_index(&self) -> LogIndex {
-        self.storage.snapshot_id().map_or(LogIndex(0), |snapshot| snapshot.index)
-    }
-
-    /// The size of the last snapshot; 0 if there is none.
-    #[must_use]
-    pub fn snapshot_bytes(&self) -> u64 {
-        self.snapshots.sizes.last_bytes
     }
 }
 

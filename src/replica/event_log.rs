@@ -1,45 +1,72 @@
 //! What people follow in the log: one line for each change of role, in fixed words.
 
-use super::Replica;
-use crate::raft::{Cause, Event, Timeline};
-use crate::storage::Disk;
+use super::counters::Counters;
+use super::membership::Membership;
+use crate::raft::{Cause, Event, Raft, Timeline};
 use crate::time::{Duration, Instant};
 use crate::types::Term;
+use crate::wire::entry::Member;
 
 /// A broken protocol is told of once in this time.
 const WARNING_PERIOD: Duration = Duration::from_secs(1);
 
-impl<D: Disk> Replica<D> {
+/// Logs and counts Raft's events.
+#[derive(Debug)]
+pub(super) struct EventLog {
+    /// When this process started.
+    started: Instant,
+    /// A broken protocol is not told of again before this.
+    no_warning_before: Instant,
+    /// What changed in the last turn, as it was logged.
+    events: Vec<Event>,
+}
+
+impl EventLog {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { started: now, no_warning_before: now, events: Vec::new() }
+    }
+
+    /// Returns the events of the last turn.
+    pub(super) fn events(&self) -> &[Event] {
+        &self.events
+    }
+
     /// Logs the changes of this turn.
-    pub(super) fn announce(&mut self, now: Instant) {
-        let id = self.own.member;
-        self.counters.events = self.raft.take_events();
-        for event in self.counters.events.clone() {
+    pub(super) fn record(
+        &mut self,
+        now: Instant,
+        raft: &mut Raft,
+        membership: &Membership,
+        counters: &mut Counters,
+    ) {
+        let id = raft.member();
+        self.events = raft.take_events();
+        for event in self.events.clone() {
             match event {
                 Event::ElectionStarted { term, cause } => {
                     let cause = cause.as_str();
-                    *self.counters.elections.entry(cause).or_default() += 1;
-                    let port = self.port(id);
+                    *counters.elections.entry(cause).or_default() += 1;
+                    let port = membership.port(id, raft);
                     log::info!("election started id={id} port={port} term={term} cause=\"{cause}\"");
                 }
                 Event::Won { .. } => {}
                 Event::Elected { term, timeline, committed } => {
-                    self.counters.leader_changes += 1;
-                    self.announce_elected(term, timeline, committed);
+                    counters.leader_changes += 1;
+                    self.announce_elected(id, membership.port(id, raft), term, timeline, committed, counters);
                 }
                 Event::NewLeader { leader, term } => {
-                    self.counters.leader_changes += 1;
-                    let port = self.port(leader);
+                    counters.leader_changes += 1;
+                    let port = membership.port(leader, raft);
                     log::info!("new leader id={leader} port={port} term={term}");
                 }
                 Event::SteppingDown { from, to } => {
-                    let port = self.port(id);
+                    let port = membership.port(id, raft);
                     log::info!("stepping down id={id} port={port} term={from} new_term={to}");
                 }
                 // Who breaks it once may do so in every message.
-                Event::ProtocolViolation { .. } if now < self.own.no_warning_before => {}
+                Event::ProtocolViolation { .. } if now < self.no_warning_before => {}
                 Event::ProtocolViolation { from, what } => {
-                    self.own.no_warning_before = now + WARNING_PERIOD;
+                    self.no_warning_before = now + WARNING_PERIOD;
                     log::error!("node {from} broke the protocol, its message was dropped: {what}");
                 }
             }
@@ -47,22 +74,28 @@ impl<D: Disk> Replica<D> {
     }
 
     /// The winner's line, with the time line of the fail-over as the winner saw it.
-    fn announce_elected(&mut self, term: Term, timeline: Timeline, committed: Instant) {
-        let id = self.own.member;
+    fn announce_elected(
+        &self,
+        id: Member,
+        port: &str,
+        term: Term,
+        timeline: Timeline,
+        committed: Instant,
+        counters: &mut Counters,
+    ) {
         let steps = timeline.steps(committed);
         let [noticed, won, committed] = steps.map(millis);
         let since = match timeline.cause {
             Cause::Founding => "founding",
-            _ if timeline.last_heard == self.own.started => "start",
+            _ if timeline.last_heard == self.started => "start",
             _ => {
-                self.counters.on_failover(steps);
+                counters.on_failover(steps);
                 "last heard"
             }
         };
         log::info!(
-            "elected leader id={id} port={} term={term} cause=\"{}\" since=\"{since}\" \
+            "elected leader id={id} port={port} term={term} cause=\"{}\" since=\"{since}\" \
              noticed_ms={noticed:.1} won_ms={won:.1} first_commit_ms={committed:.1}",
-            self.port(id),
             timeline.cause.as_str(),
         );
     }

@@ -4,72 +4,58 @@
 //! Inputs are the `on_…` calls, [`Replica::found`], [`Replica::begin_hand_over`] and
 //! [`Replica::tick`]. All effects leave once a turn, by [`Replica::process_ready`], in an order that
 //! is written there and nowhere else. The server and the simulator run this very code.
+//!
+//! # Layout
+//!
+//! Each folder owns a part of the state and borrows whatever else it needs. A folder imports only from folders below it
+//! in this table, and none of them knows [`Replica`].
+//!
+//! | folder | owns |
+//! |---|---|
+//! | `requests/` | reads, writes and parked requests that wait for a response |
+//! | `membership/` | joining, peer status, membership changes and leadership transfer |
+//! | `snapshots/` | taking, sending and receiving snapshots; backups |
+//! | `space/` | the free disk space of this node and its peers |
+//! | `time/` | timers, the cluster clock and session expiry |
+//! | `transport/` | the [`Transport`] trait and the queue of responses |
+//!
+//! [`Replica`] connects them: this file has its inputs and the order of effects, `dispatch.rs` routes client requests,
+//! and `queries.rs` has its read-only views.
 
 mod counters;
 mod dispatch;
 mod event_log;
 mod membership;
+mod queries;
 mod recovered;
 mod requests;
 mod snapshots;
 mod space;
 mod time;
-
-use std::collections::BTreeMap;
-
-use crate::kv::{Limits, StateMachine};
-use crate::raft::{self, Envelope, Raft};
-use crate::storage::{self, Batch, Disk, Recovered, Storage};
-use crate::time::{Duration, Instant};
-use crate::types::account::Account;
-use crate::types::{BootNumber, LogIndex, Revision, Term};
-use crate::wire::client::{Bound, Command, Request, Response, SecurityStatus};
-use crate::wire::entry::{Configuration, Entry, Member, Payload};
-use crate::wire::level::Levels;
-use crate::wire::peer::Message;
+mod transport;
 
 pub use counters::Counters;
-
-use membership::Membership;
-use membership::leadership_transfer::HandOver;
-use membership::members::Members;
-use requests::parking::{Arrival, Parking};
-use requests::reads::Reads;
-use requests::writes::Writes;
-use snapshots::Snapshots;
-use space::Space;
-use time::timers::{Timer, Timers};
-
 pub use recovered::{StateError, check_commands, state_of, whole_state};
 pub use snapshots::SnapshotOptions;
+pub use transport::{ClientConnection, Transport};
 
-/// A client's connection, as the server names it; opaque here.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ClientConnection(pub u64);
-
-/// Where messages and answers go. The server's message bus implements it, and the simulator.
-pub trait Transport {
-    /// Queues a message to a member. Without a link to it the message is dropped: Raft sends again.
-    fn send(&mut self, to: Member, message: &Message);
-    /// Queues an answer. If the connection is gone it is dropped: the client asks again.
-    fn reply(&mut self, client: ClientConnection, response: &Response);
-    /// Writes out what is queued, as far as the sockets take it now.
-    fn flush(&mut self);
-    /// The disk has taken some, and it is later now than when the turn began.
-    fn on_synced(&mut self, _now: Instant) {}
-    /// What is bounded on the way, for `status`; nothing, unless an implementation says so.
-    fn bounds(&self) -> Vec<Bound> {
-        Vec::new()
-    }
-    /// Who can read and write what passes here, for `status`.
-    fn security(&self) -> SecurityStatus {
-        SecurityStatus::default()
-    }
-    /// While this node is in no cluster: what it waits for, in words.
-    fn waiting_for(&self) -> String {
-        String::new()
-    }
-}
+use crate::kv::{Applied, Limits, StateMachine};
+use crate::raft::{self, Envelope, Raft};
+use crate::storage::{self, Batch, Disk, Recovered, Storage, WriteError};
+use crate::time::{Duration, Instant};
+use crate::types::account::Account;
+use crate::types::{BootNumber, LogIndex, Revision};
+use crate::wire::client::{Command, Request, ResponseBody};
+use crate::wire::entry::{Configuration, Entry, Member, Payload, Reached};
+use crate::wire::level::Levels;
+use crate::wire::peer::{Knock, Message};
+use event_log::EventLog;
+use membership::{HandOver, LocalNode, Membership, Removal};
+use requests::Requests;
+use snapshots::Snapshots;
+use space::Space;
+use time::{ClusterClock, Deadlines, SessionExpiry, Timer, Timers};
+use transport::Responses;
 
 /// What a replica is told at its start.
 #[derive(Clone, Debug)]
@@ -93,48 +79,25 @@ pub struct Options {
 /// One node of the cluster without its sockets.
 ///
 /// Invariants: the state machine's revision is the log's applied index; every answer goes through
-/// `clients.responses` and leaves in `process_ready`, never before what it tells is durable on a majority.
+/// `responses` and leaves in `process_ready`, never before what it tells is durable on a majority.
 pub struct Replica<D: Disk> {
-    own: ThisNode,
     raft: Raft,
     state: StateMachine,
     storage: Storage<D>,
-    members: Members,
+
+    requests: Requests,
+    responses: Responses,
     membership: Membership,
-    writes: Writes,
-    reads: Reads,
-    parking: Parking,
-    timers: Timers,
-    snapshots: Snapshots<D::File>,
-    clients: Clients,
     hand_over: HandOver,
-    counters: Counters,
-}
-
-/// What a replica keeps about its clients, apart from their waiting requests.
-#[derive(Default)]
-struct Clients {
-    /// The accounts of the connections that have a certificate.
-    accounts: BTreeMap<ClientConnection, Account>,
-    /// The responses that leave in this turn.
-    responses: Vec<(ClientConnection, Response)>,
-}
-
-/// Who this node is, as storage and the command line have it, and what it saw last of its leader.
-struct ThisNode {
-    member: Member,
-    levels: Levels,
-    boot: BootNumber,
-    fsync: bool,
-    started: Instant,
-    /// The leader and term for which parked requests were last looked through.
-    leader_seen: (Option<Member>, Term),
-    /// Since when this leader's uncommitted log is at its cap, at this commit index.
-    full_since: Option<(Instant, LogIndex)>,
-    /// What room its disk has.
+    snapshots: Snapshots<D>,
     space: Space,
-    /// A broken protocol is not told of again before this.
-    no_warning_before: Instant,
+
+    timers: Timers,
+    clock: ClusterClock,
+    session_expiry: SessionExpiry,
+
+    counters: Counters,
+    event_log: EventLog,
 }
 
 /// Entries applied in one step of a turn; the rest follows in the next turn. After a turn's disk it may be twice what
@@ -143,6 +106,7 @@ const MAX_APPLY_ENTRIES: usize = 1024;
 /// So much work, at most, is what one step applies, but for a single larger entry: some milliseconds.
 const MAX_APPLY_BYTES: u64 = 16 << 20;
 
+// Inputs.
 impl<D: Disk> Replica<D> {
     /// Takes what storage recovered. `clock` is asked once that is read, which may take seconds: timers begin then.
     ///
@@ -156,47 +120,55 @@ impl<D: Disk> Replica<D> {
     ) -> Result<Self, StateError> {
         let own = Member { id: recovered.node, incarnation: recovered.incarnation };
         let config = raft::Config { member: own, ..options.raft };
-        let snapshots = Snapshots::new(&options, storage.snapshot_id());
+        let snapshots = Snapshots::new(options.snapshots, options.sessions, storage.snapshot_id());
         let (state, snapshot) = recovered::state_and_snapshot(recovered.snapshot, options.sessions)?;
         check_commands(&recovered.entries)?;
         let now = clock();
+        let local =
+            LocalNode { member: own, address: options.address, boot: recovered.boot, levels: options.levels };
+        let space = Space::new(options.fsync, storage.segment_bytes());
         Ok(Self {
-            own: ThisNode {
-                member: own,
-                boot: recovered.boot,
-                fsync: options.fsync,
-                started: now,
-                levels: options.levels,
-                leader_seen: (None, Term::ZERO),
-                full_since: None,
-                space: Space::default(),
-                no_warning_before: now,
-            },
             raft: Raft::recover(config, recovered.hard_state, snapshot, recovered.entries, now),
             state,
             storage,
-            members: Members::new(own, options.address, recovered.peers),
-            membership: Membership::new(recovered.admission, options.upgrade_after),
-            writes: Writes::default(),
-            reads: Reads::default(),
-            parking: Parking::default(),
-            timers: Timers::new(now),
-            snapshots,
-            clients: Clients::default(),
+            requests: Requests::default(),
+            responses: Responses::default(),
+            membership: Membership::new(
+                now,
+                local,
+                recovered.admission,
+                recovered.peers,
+                options.upgrade_after,
+            ),
             hand_over: HandOver::default(),
+            snapshots,
+            space,
+            timers: Timers::new(now),
+            clock: ClusterClock::default(),
+            session_expiry: SessionExpiry::new(now),
             counters: Counters::default(),
+            event_log: EventLog::new(now),
         })
+    }
+
+    /// Founds a cluster of these members: this node stores the configuration, and admits the others.
+    ///
+    /// # Panics
+    /// If this node has entries already.
+    pub fn found(&mut self, now: Instant, configuration: Configuration) {
+        self.membership.bootstrap(now, configuration, &mut self.raft);
     }
 
     /// A message of a member arrived on its link.
     pub fn on_message(&mut self, now: Instant, from: Member, message: Message) {
         match message {
-            Message::Admit(admit) => self.on_admit(from, admit),
-            // Before it belongs to a cluster, a node takes part in nothing.
-            _ if self.admission().is_none() || !self.is_heard(from) => {}
-            Message::Knock(knock) if self.leads() => self.on_knock(now, knock),
+            Message::Admit(admit) => self.membership.on_admit(from, admit, &self.raft),
+            _ if !self.membership.accepts_messages_from(from, &self.raft) => {}
+            Message::Knock(knock) if self.raft.is_leader() => self.on_knock(now, knock),
             Message::Knock(_) => {}
-            Message::PeerStatus(status) => self.on_peer_status(from, &status),
+            Message::PeerStatus(status) => {
+                self.membership.on_peer_status(from, &status, &self.raft, &mut self.space)
+            }
             message => self.raft.step(now, from, message),
         }
     }
@@ -208,27 +180,20 @@ impl<D: Disk> Replica<D> {
 
     /// Charges the requests of a new connection to `account`.
     pub fn on_client_hello(&mut self, client: ClientConnection, account: Account) {
-        if account != Account::ANONYMOUS {
-            self.clients.accounts.insert(client, account);
-        }
+        self.requests.on_client_hello(client, account);
     }
 
     /// A client's request arrived.
     pub fn on_request(&mut self, now: Instant, client: ClientConnection, request: Request) {
-        let account = self.clients.accounts.get(&client).copied().unwrap_or(Account::ANONYMOUS);
-        self.serve(now, Arrival::new(now, client, account, request));
+        self.serve(now, self.requests.accept(now, client, request));
     }
 
     /// A client's connection is closed: what waits for a leader, or for its word, dies with it.
     pub fn on_client_gone(&mut self, client: ClientConnection) {
-        self.clients.accounts.remove(&client);
-        self.reads.on_client_gone(client);
+        self.requests.on_client_gone(client, &mut self.timers);
         self.hand_over.on_client_gone(client);
-        self.snapshots.backups.on_client_gone(client);
+        self.snapshots.on_client_gone(client);
         self.membership.on_client_gone(client);
-        for timer in self.parking.take_of(client) {
-            self.timers.wheel.cancel(timer);
-        }
     }
 
     /// There is a link to this member (again), whose program supports these levels.
@@ -240,15 +205,17 @@ impl<D: Disk> Replica<D> {
         address: &str,
         levels: Levels,
     ) {
-        self.members.on_link_up(now, peer, boot, address, levels);
+        self.membership.on_link_up(now, peer, boot, address, levels);
+        self.space.on_link_up(peer);
         self.raft.on_link_up(now, peer);
         self.snapshots.on_link_up(now, peer);
-        self.resign_again(now);
+        self.hand_over.resign_again(now, &mut self.raft, &self.membership);
     }
 
     /// The link to this member was lost; a redial will tell whether the member is dead.
     pub fn on_link_down(&mut self, now: Instant, peer: Member) {
-        self.members.on_link_down(now, peer);
+        self.membership.on_link_down(peer);
+        self.space.on_link_down(now, peer);
         self.raft.on_link_down(now, peer);
     }
 
@@ -258,74 +225,54 @@ impl<D: Disk> Replica<D> {
         self.raft.on_peer_dead(now, peer);
     }
 
-    /// The members; none before the founding.
-    #[must_use]
-    pub fn configuration(&self) -> Option<&Configuration> {
-        self.raft.configuration()
+    /// Somebody who was invited asks this node to be let in. The leader learns of it in this turn.
+    pub fn on_knock(&mut self, now: Instant, knock: Knock) {
+        self.membership.on_knock(now, knock);
     }
 
-    /// The leader of the current term, if known (possibly this node).
-    #[must_use]
-    pub fn leader(&self) -> Option<Member> {
-        self.raft.leader()
+    /// The configuration at this index lacks this node. If it was let in before, that is final: the process must end, and
+    /// none starts from this directory any more. Gives the index then. A node that has nothing of the cluster yet may
+    /// come into it again, or into another one.
+    ///
+    /// # Errors
+    /// A failed write.
+    pub fn on_removed(&mut self, index: LogIndex) -> Result<Option<LogIndex>, WriteError> {
+        match self.membership.on_removed(index, &mut self.storage)? {
+            Removal::Ignored => Ok(None),
+            Removal::JoinCancelled => {
+                self.snapshots.stop(&mut self.storage);
+                Ok(None)
+            }
+            Removal::Permanent => Ok(Some(index)),
+        }
     }
 
-    fn leads(&self) -> bool {
-        self.raft.leader() == Some(self.own.member)
-    }
-
-    /// The consensus state, to look at.
-    #[must_use]
-    pub fn raft(&self) -> &Raft {
-        &self.raft
-    }
-
-    /// The state machine, to look at.
-    #[must_use]
-    pub fn state(&self) -> &StateMachine {
-        &self.state
+    /// SIGTERM: hands leadership over if this node leads, so that nobody waits for an election.
+    pub fn begin_hand_over(&mut self, now: Instant) {
+        self.hand_over.begin_shutdown(now, &mut self.raft, &self.membership);
     }
 
     /// Fires what is due.
     pub fn tick(&mut self, now: Instant) {
-        let mut fired = Vec::new();
-        self.timers.wheel.advance(now, &mut fired);
-        for (key, timer) in fired {
+        for (key, timer) in self.timers.advance(now) {
             match timer {
-                Timer::Raft => {
-                    self.timers.raft = None;
-                    self.raft.tick(now);
-                }
+                Timer::Raft => self.raft.tick(now),
                 Timer::Parked { slot } => self.on_parking_over(now, slot, key),
+                Timer::Expiry => self.session_expiry.propose(now, &self.clock, &mut self.raft, &self.state),
                 // Only to wake: whether there is news is looked at in every turn.
-                Timer::Announcements => self.timers.announcements = None,
-                Timer::Snapshot => self.timers.snapshot = None,
-                Timer::Expiry => {
-                    self.timers.expiry = None;
-                    self.propose_expiry(now);
-                }
+                Timer::Announcements | Timer::Snapshot => {}
             }
         }
     }
 
-    /// When `tick` must be called at the latest.
-    #[must_use]
-    pub fn next_wake(&self) -> Option<Instant> {
-        self.timers.wheel.next_wake()
+    /// The turn has ended by `now`; the server knows the clock.
+    pub fn on_turn_end(&mut self, now: Instant) {
+        self.snapshots.end_turn(now);
     }
+}
 
-    /// Whether `process_ready` has work left that waits for nothing.
-    #[must_use]
-    pub fn has_work(&self, now: Instant) -> bool {
-        let log = self.raft.log();
-        log.applied() < log.committed()
-            || self.reads.has_turn()
-            || self.reads.has_answerable(log.applied())
-            || !self.clients.responses.is_empty()
-            || self.has_snapshot_work(now)
-            || self.raft.has_ready(now)
-    }
-
+// Effects.
+impl<D: Disk> Replica<D> {
     /// The effects of a turn, in this order and for these reasons:
     ///
     /// 1. Send what promises nothing (entries, heartbeats, rounds of reads, pre-votes): followers
@@ -352,32 +299,30 @@ impl<D: Disk> Replica<D> {
         mut now: Instant,
         mut clock: impl FnMut() -> Instant,
         transport: &mut impl Transport,
-    ) -> Result<(), storage::WriteError> {
-        self.reads.forget_gone();
+    ) -> Result<(), WriteError> {
+        self.requests.drop_abandoned_reads();
         self.look_for_leader(now);
-        if let Some(batch) = self.reads.begin_batch() {
-            self.raft.read_index(batch);
-        }
-        self.counters.on_log(now, self.leads(), self.raft.log().last_index());
+        self.requests.request_read_index(&mut self.raft);
+        self.counters.on_log(now, self.raft.is_leader(), self.raft.log().last_index());
         let ready = self.raft.ready(now);
         send(transport, &ready.messages);
         transport.flush();
 
-        if self.writes.waiters() + self.reads.len() > 0 {
+        if self.requests.has_reads_or_writes() {
             self.apply_committed(now, MAX_APPLY_ENTRIES);
         }
-        self.reply(transport);
+        self.responses.send(transport);
 
         if ready.hard_state.is_some() || !ready.entries.is_empty() {
-            let peers = self.members.take_unstored();
+            let peers = self.membership.take_unstored_progress();
             let has_entries = !ready.entries.is_empty();
-            let admission = self.membership.unstored().filter(|_| has_entries);
+            let admission = self.membership.unstored_admission().filter(|_| has_entries);
             let batch =
                 Batch { hard_state: ready.hard_state, admission, entries: &ready.entries, peers: &peers };
             let began = clock();
             self.storage.persist(&batch)?;
             if has_entries {
-                self.membership.on_stored();
+                self.membership.on_admission_stored();
             }
             // Before anything is said of it: what was promised must not pass for a torn write.
             self.storage.mark_synced()?;
@@ -392,21 +337,27 @@ impl<D: Disk> Replica<D> {
 
         self.look_for_leader(now);
         self.apply_committed(now, MAX_APPLY_ENTRIES.max(2 * ready.entries.len()));
-        self.reply(transport);
+        self.responses.send(transport);
 
-        self.step_members(now);
+        self.membership.step(now, &mut self.raft, &self.space);
         self.look_at_space(now);
-        self.prepare_segment(now);
-        self.note_acknowledged();
-        self.forward_knocks(transport);
-        self.tell_peer_status(now, transport);
+        self.space.prepare_segment(now, &self.raft, &mut self.storage);
+        self.membership.note_acknowledged(&self.raft);
+        self.membership.forward_knocks(&self.raft, transport);
+        self.membership.send_status(now, self.space.room(), &self.raft, transport);
         self.work_on_snapshots(now, &mut clock, transport)?;
         self.storage.mark_synced()?;
-        self.announce(now);
+        self.event_log.record(now, &mut self.raft, &self.membership, &mut self.counters);
         self.arm_timers(now);
-        self.note_whether_full(now);
-        self.membership.listed = None;
+        self.requests.update_back_pressure(now, &self.raft);
+        self.membership.end_turn();
         Ok(())
+    }
+
+    /// Which members were seen to have come further since the last call: by this, links to them are
+    /// to be judged.
+    pub fn take_reached(&mut self) -> Vec<(Member, Reached)> {
+        self.membership.take_unjudged_progress()
     }
 
     /// Applies at most so many committed entries, answers who waited for them, and the reads
@@ -425,15 +376,6 @@ impl<D: Disk> Replica<D> {
         self.answer_reads(now);
     }
 
-    /// Reads whose leader is gone before it told their index ask the next one, or wait for it.
-    fn take_read_indexes(&mut self, now: Instant) {
-        for state in self.raft.take_reads() {
-            for read in self.reads.on_read_state(state) {
-                self.serve(now, read);
-            }
-        }
-    }
-
     fn apply(&mut self, now: Instant, entry: Entry) {
         let (index, revision) = (entry.index, Revision::from(entry.index));
         self.snapshots.on_applied(&entry);
@@ -441,21 +383,30 @@ impl<D: Disk> Replica<D> {
             Payload::NoOp { .. } => {
                 self.state.advance(revision, entry.stamp);
                 // Not if this node gave way between the entry's commitment and now.
-                if self.leads() && entry.term == self.raft.term() {
-                    self.timers.clock.start(entry.stamp, now);
+                if self.raft.is_leader() && entry.term == self.raft.term() {
+                    self.clock.start(entry.stamp, now);
                 }
             }
             Payload::Configuration(configuration) => {
                 self.state.advance(revision, entry.stamp);
-                let waiters = self.writes.on_applied(index, entry.term);
-                self.on_configuration_applied(index, &configuration, waiters.into_iter());
+                self.membership.forget_removed(index, &configuration, &self.raft, &mut self.storage);
+                for waiter in self.requests.take_waiters(index, entry.term) {
+                    let description = self.membership.finish_change(waiter).unwrap_or_default();
+                    self.respond(waiter, ResponseBody::MembersChanged(description));
+                }
             }
             Payload::Command(command) => {
                 let command = Command::decode(command).expect("it is looked at before it is stored");
-                self.apply_command(index, entry.term, entry.stamp, command);
+                self.requests.on_applying(&command);
+                let applied = self.state.apply(revision, entry.stamp, command);
+                if let Applied::Expired { .. } = applied {
+                    self.session_expiry.on_applied();
+                }
+                self.requests.on_command_applied(index, entry.term, applied, &mut self.responses);
             }
         }
-        self.refuse_overwritten(index);
+        let overwritten = self.requests.take_overwritten(index);
+        self.reject_lost(overwritten);
     }
 
     /// Notices that the leader or the term changed: a node that was elected looks for writes that
@@ -465,31 +416,88 @@ impl<D: Disk> Replica<D> {
         // Reads whose leader is gone are parked by this. It comes first, as the next leader may be known
         // by now: they would not be looked through again.
         self.take_read_indexes(now);
-        let seen = (self.raft.leader(), self.raft.term());
-        let is_new = seen != self.own.leader_seen;
-        if is_new {
-            self.own.leader_seen = seen;
-            if self.leads() {
-                self.writes.on_elected(self.raft.log());
-            } else {
-                self.timers.clock.stop();
-                self.writes.forget_in_flight();
+        let is_new = self.requests.observe_leader(&self.raft);
+        if !self.raft.is_leader() {
+            if is_new {
+                self.clock.stop();
             }
-        }
-        if !self.leads() {
-            self.refuse_truncated();
+            let truncated = self.requests.take_truncated(self.raft.log());
+            self.reject_lost(truncated);
         }
         let was_transferring = self.hand_over.note_transfer(self.raft.transferring_to());
-        self.answer_transfers();
+        self.hand_over.answer_transfers(&self.raft, &mut self.responses.at(self.state.revision()));
         if was_transferring {
-            self.resign_again(now);
+            self.hand_over.resign_again(now, &mut self.raft, &self.membership);
         }
-        if (is_new || was_transferring) && seen.0.is_some() && self.raft.transferring_to().is_none() {
-            for (arrival, timer) in self.parking.take_all() {
-                self.timers.wheel.cancel(timer);
+        if (is_new || was_transferring) && self.leader().is_some() && self.raft.transferring_to().is_none() {
+            for arrival in self.requests.take_parked(&mut self.timers) {
                 self.serve(now, arrival);
             }
         }
+    }
+
+    fn look_at_space(&mut self, now: Instant) {
+        let offered_bytes = self.snapshots.offered_bytes(now);
+        if self.space.measure(now, offered_bytes, &mut self.raft, &mut self.storage, &self.state) {
+            self.snapshots.on_space_changed();
+        }
+    }
+
+    fn has_snapshot_work(&self, now: Instant) -> bool {
+        self.snapshots.has_work(now, &self.raft, &self.storage, &self.state, &self.space)
+    }
+
+    /// Handles what the disk has finished in the background, moves each snapshot transfer on, and starts a snapshot if
+    /// one is due.
+    fn work_on_snapshots(
+        &mut self,
+        now: Instant,
+        mut clock: impl FnMut() -> Instant,
+        transport: &mut impl Transport,
+    ) -> Result<(), WriteError> {
+        self.snapshots.begin_turn();
+        if self.has_snapshot_work(now) {
+            self.snapshots.mark_busy(&mut clock);
+        }
+        while let Some(event) = self.storage.next_event()? {
+            self.snapshots.mark_busy(&mut clock);
+            self.on_storage_event(now, event)?;
+        }
+        let responder = &mut self.responses.at(self.state.revision());
+        self.snapshots.step(now, clock, &mut self.raft, &mut self.storage, transport, responder)?;
+        if self.snapshots.is_due(now, &self.raft, &self.storage, &self.state, &self.space) {
+            self.snapshots.begin(&self.raft, &mut self.storage, &self.state);
+        }
+        Ok(())
+    }
+
+    fn on_storage_event(&mut self, now: Instant, event: storage::Event) -> Result<(), WriteError> {
+        match event {
+            storage::Event::SnapshotWritten if self.snapshots.being_written().is_some() => {
+                self.snapshots.save(&mut self.raft, &mut self.storage)?;
+            }
+            storage::Event::SnapshotWritten => {
+                if let Some(received) = self.snapshots.take_received(&self.raft, &mut self.storage) {
+                    self.membership.store_admission(&mut self.storage)?;
+                    self.snapshots.install(received, &mut self.raft, &mut self.storage, &mut self.state)?;
+                }
+            }
+            storage::Event::NoRoomForSegment => self.space.on_no_room_for_segment(now, self.raft.member().id),
+            storage::Event::NoRoomForSnapshot => {
+                let responder = &mut self.responses.at(self.state.revision());
+                self.snapshots.on_disk_full(now, &self.raft, &mut self.storage, responder);
+            }
+        }
+        Ok(())
+    }
+
+    fn arm_timers(&mut self, now: Instant) {
+        self.timers.arm(Deadlines {
+            raft: Some(self.raft.next_deadline()).filter(|deadline| *deadline < Instant::MAX),
+            expiry: self.session_expiry.deadline(&self.clock, &self.state),
+            announcements: self.membership.status_deadline(self.space.room(), &self.raft),
+            snapshot: self.snapshots.deadline(now),
+        });
     }
 }
 

@@ -1,125 +1,136 @@
 //! What people are told of the members: `member list`, and what a change comes to.
 
 use super::goals::plan;
+use super::members::Members;
 use super::next_step::{Facts, held_up_by};
 use super::upgrade::describe_level;
-use crate::replica::Replica;
-use crate::replica::space::mebibytes;
-use crate::storage::Disk;
+use crate::raft::Raft;
+use crate::replica::space::{Space, mebibytes};
 use crate::time::{Duration, Instant};
 use crate::types::{NodeId, nodes_in_words};
-use crate::wire::client::{MemberChange, MemberInfo, MemberList};
+use crate::wire::client::{MemberChange, MemberInfo, MemberList, SeenMembers};
 use crate::wire::entry::{Configuration, Goal, Member, MemberRole, MemberRow};
 use crate::wire::peer::{Room, RoomLevel};
 
 /// So many members a new node is told of. One that lives is enough, and all might not fit into an answer.
 const NAMED_PEERS: usize = 3;
 
-impl<D: Disk> Replica<D> {
-    /// The members, for `member list`.
-    pub(crate) fn member_list(&self, now: Instant) -> Option<MemberList> {
-        let configuration = self.configuration()?;
-        let facts = self.facts(now);
-        let info = |row: &MemberRow| {
-            let member = row.member();
-            let answers = facts.answers(member);
-            let matched = match member {
-                Some(member) if member == self.own.member => Some(self.raft.log().committed()),
-                _ => member.and_then(|member| self.raft.progress_of(member)).map(|known| known.match_index),
-            };
-            let lag = matched.filter(|_| answers).map(|at| self.raft.log().committed().distance_from(at));
-            let place = lag.map(|lag| match member.and_then(|member| self.snapshot_progress(member)) {
-                Some((received, size, began)) => progress(received, size, now.since(began)),
-                None => format!("lag {lag}"),
-            });
-            MemberInfo {
-                row: row.clone(),
-                state: self.state_of(configuration, &facts, row, place),
-                lag,
-                version: member.map(|member| self.version_of(member)).unwrap_or_default(),
-            }
+/// The members, for `member list`.
+///
+/// `snapshot_progress` returns the bytes received, total bytes and start time of a snapshot that is being sent to a member.
+pub(super) fn member_list(
+    now: Instant,
+    facts: &Facts,
+    raft: &Raft,
+    members: &Members,
+    space: &Space,
+    snapshot_progress: impl Fn(Member) -> Option<(u64, u64, Instant)>,
+) -> Option<MemberList> {
+    let configuration = raft.configuration()?;
+    let info = |row: &MemberRow| {
+        let member = row.member();
+        let answers = facts.answers(member);
+        let matched = match member {
+            Some(member) if member == raft.member() => Some(raft.log().committed()),
+            _ => member.and_then(|member| raft.progress_of(member)).map(|known| known.match_index),
         };
-        Some(MemberList {
-            seen: self.seen_members(),
-            members: configuration.rows().iter().map(info).collect(),
-            summary: self.summary(configuration, &facts),
-            level: configuration.level,
-            upgrade: describe_level(configuration, &facts),
-        })
-    }
+        let lag = matched.filter(|_| answers).map(|at| raft.log().committed().distance_from(at));
+        let place = lag.map(|lag| match member.and_then(&snapshot_progress) {
+            Some((received, size, began)) => progress(received, size, now.since(began)),
+            None => format!("lag {lag}"),
+        });
+        MemberInfo {
+            row: row.clone(),
+            state: state_of(configuration, facts, row, place),
+            lag,
+            version: member.map(|member| version_of(member, facts, members)).unwrap_or_default(),
+        }
+    };
+    Some(MemberList {
+        seen: seen_members(raft),
+        members: configuration.rows().iter().map(info).collect(),
+        summary: summary(configuration, facts, space),
+        level: configuration.level,
+        upgrade: describe_level(configuration, facts),
+    })
+}
 
-    fn version_of(&self, member: Member) -> String {
-        if member == self.own.member {
-            return env!("CARGO_PKG_VERSION").to_owned();
-        }
-        self.members.version_of(member)
-    }
+/// What whoever looks at the members now names when asking for others.
+pub(crate) fn seen_members(raft: &Raft) -> SeenMembers {
+    SeenMembers { term: raft.term(), index: raft.log().configured_at() }
+}
 
-    /// `place` says how far a member is that answers.
-    fn state_of(&self, now: &Configuration, facts: &Facts, row: &MemberRow, place: Option<String>) -> String {
-        let goal = match row.goal {
-            Some(Goal::Leave) => ", leaving".to_owned(),
-            Some(Goal::ReplacedBy(id)) if id == row.id => ", awaits a new directory".to_owned(),
-            Some(Goal::ReplacedBy(id)) => format!(", until node {id} votes"),
-            None => String::new(),
-        };
-        let Some(member) = row.member() else {
-            let start = format!(": start it with --id {}", row.id);
-            let start = if row.goal == Some(Goal::Leave) { "" } else { &start };
-            return format!("invited{start}{goal}");
-        };
-        if member == self.own.member {
-            return format!("leads{goal}");
-        }
-        let Some(place) = place else { return format!("silent{goal}") };
-        let cut_off = facts.cut_off(now, member);
-        if row.role == MemberRole::Joining && !cut_off.is_empty() {
-            return format!("{place}, not reached by {}{goal}", nodes_in_words(&cut_off));
-        }
-        format!("{place}{goal}")
+fn version_of(member: Member, facts: &Facts, members: &Members) -> String {
+    if member == facts.own {
+        return env!("CARGO_PKG_VERSION").to_owned();
     }
+    members.version_of(member)
+}
 
-    /// How many voters may fail now, and what the cluster waits for.
-    fn summary(&self, now: &Configuration, facts: &Facts) -> String {
-        let learners = now.rows().iter().filter(|row| row.role != MemberRole::Voter && row.goal.is_none());
-        let lacking = learners.filter_map(|row| self.what_it_lacks(now, facts, row)).next();
-        let remarks = [silent_voters(now, facts), silent_learner(now, facts), awaited(now), lacking];
-        [may_fail(now, facts)].into_iter().chain(remarks.into_iter().flatten()).collect::<Vec<_>>().join("; ")
+/// `place` says how far a member is that answers.
+fn state_of(now: &Configuration, facts: &Facts, row: &MemberRow, place: Option<String>) -> String {
+    let goal = match row.goal {
+        Some(Goal::Leave) => ", leaving".to_owned(),
+        Some(Goal::ReplacedBy(id)) if id == row.id => ", awaits a new directory".to_owned(),
+        Some(Goal::ReplacedBy(id)) => format!(", until node {id} votes"),
+        None => String::new(),
+    };
+    let Some(member) = row.member() else {
+        let start = format!(": start it with --id {}", row.id);
+        let start = if row.goal == Some(Goal::Leave) { "" } else { &start };
+        return format!("invited{start}{goal}");
+    };
+    if member == facts.own {
+        return format!("leads{goal}");
     }
+    let Some(place) = place else { return format!("silent{goal}") };
+    let cut_off = facts.cut_off(now, member);
+    if row.role == MemberRole::Joining && !cut_off.is_empty() {
+        return format!("{place}, not reached by {}{goal}", nodes_in_words(&cut_off));
+    }
+    format!("{place}{goal}")
+}
 
-    /// Why a member that answers has no vote yet, or is no use as a reader yet.
-    fn what_it_lacks(&self, now: &Configuration, facts: &Facts, row: &MemberRow) -> Option<String> {
-        let (id, member) = (row.id, row.member()?);
-        if !facts.answers(Some(member)) {
-            return None;
-        }
-        let Room { free_bytes, reserve_bytes, level } = self.members.room(member);
-        if level != RoomLevel::Enough {
-            let (free, needed) = (mebibytes(free_bytes), mebibytes(reserve_bytes));
-            return Some(format!(
-                "the disk of node {id} has no room for the data: {free} are free, and {needed} needed"
-            ));
-        }
-        if row.role == MemberRole::Reader {
-            return (!facts.is_ready(Some(member))).then(|| format!("node {id} is catching up"));
-        }
-        if let Some(why) = held_up(now, facts, row) {
-            return Some(why);
-        }
-        let cut_off = facts.cut_off(now, member);
-        if !cut_off.is_empty() {
-            let place = place_of(row);
-            return Some(format!(
-                "node {id} gets its vote once it is reached at {place} by {}",
-                nodes_in_words(&cut_off)
-            ));
-        }
-        Some(format!("node {id} gets a vote once it has caught up"))
+/// How many voters may fail now, and what the cluster waits for.
+fn summary(now: &Configuration, facts: &Facts, space: &Space) -> String {
+    let learners = now.rows().iter().filter(|row| row.role != MemberRole::Voter && row.goal.is_none());
+    let lacking = learners.filter_map(|row| what_it_lacks(now, facts, row, space)).next();
+    let remarks = [silent_voters(now, facts), silent_learner(now, facts), awaited(now), lacking];
+    [may_fail(now, facts)].into_iter().chain(remarks.into_iter().flatten()).collect::<Vec<_>>().join("; ")
+}
+
+/// Why a member that answers has no vote yet, or is no use as a reader yet.
+fn what_it_lacks(now: &Configuration, facts: &Facts, row: &MemberRow, space: &Space) -> Option<String> {
+    let (id, member) = (row.id, row.member()?);
+    if !facts.answers(Some(member)) {
+        return None;
     }
+    let Room { free_bytes, reserve_bytes, level } = space.peer_room(member);
+    if level != RoomLevel::Enough {
+        let (free, needed) = (mebibytes(free_bytes), mebibytes(reserve_bytes));
+        return Some(format!(
+            "the disk of node {id} has no room for the data: {free} are free, and {needed} needed"
+        ));
+    }
+    if row.role == MemberRole::Reader {
+        return (!facts.is_ready(Some(member))).then(|| format!("node {id} is catching up"));
+    }
+    if let Some(why) = held_up(now, facts, row) {
+        return Some(why);
+    }
+    let cut_off = facts.cut_off(now, member);
+    if !cut_off.is_empty() {
+        let place = place_of(row);
+        return Some(format!(
+            "node {id} gets its vote once it is reached at {place} by {}",
+            nodes_in_words(&cut_off)
+        ));
+    }
+    Some(format!("node {id} gets a vote once it has caught up"))
 }
 
 /// Which silent voter keeps somebody from its vote, and what helps.
-pub(crate) fn held_up(now: &Configuration, facts: &Facts, row: &MemberRow) -> Option<String> {
+pub(super) fn held_up(now: &Configuration, facts: &Facts, row: &MemberRow) -> Option<String> {
     let (id, silent) = (row.id, held_up_by(now, facts, row)?);
     let why = format!("node {id} gets its vote once node {silent} is back or replaced");
     // It may be on its way to another place, or the silent one have a successor.
@@ -129,7 +140,7 @@ pub(crate) fn held_up(now: &Configuration, facts: &Facts, row: &MemberRow) -> Op
 }
 
 /// What a command comes to, where people have something to do after it.
-pub(crate) fn what_comes(
+pub(super) fn what_comes(
     now: &Configuration,
     facts: &Facts,
     next: &Configuration,
@@ -168,7 +179,7 @@ pub(crate) fn what_comes(
 }
 
 /// The same where nothing changes.
-pub(crate) fn so_already(now: &Configuration, facts: &Facts, change: &MemberChange) -> String {
+pub(super) fn so_already(now: &Configuration, facts: &Facts, change: &MemberChange) -> String {
     let more = match change {
         // The id may be mistyped.
         MemberChange::Remove { ids, .. } if ids.iter().all(|id| now.row(*id).is_none()) => {
@@ -296,7 +307,7 @@ fn progress(received: u64, size: u64, took: Duration) -> String {
 }
 
 /// A small number in words, as it stands in a sentence.
-pub(crate) fn few(number: i64) -> String {
+pub(super) fn few(number: i64) -> String {
     match number {
         i64::MIN..=0 => "none".to_owned(),
         1 => "one".to_owned(),

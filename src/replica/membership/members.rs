@@ -2,33 +2,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::peer_status::Announcements;
-use crate::replica::Replica;
-use crate::storage::Disk;
-use crate::time::{Duration, Instant};
+use crate::raft::Raft;
+use crate::time::Instant;
 use crate::types::{BootNumber, LogIndex};
 use crate::wire::entry::{Member, MemberRow, Reached};
-use crate::wire::hello::{MemberAddress, Welcome};
+use crate::wire::hello::MemberAddress;
 use crate::wire::level::Levels;
-use crate::wire::peer::{PeerStatus, Room};
+use crate::wire::peer::PeerStatus;
 
 /// What links told of the members. Who they are stands in the configuration alone.
 #[derive(Debug)]
-pub(crate) struct Members {
+pub(super) struct Members {
     /// Where this node is, and where linked members were found. Empty where they are not where they say.
     addresses: BTreeMap<Member, String>,
     seen: BTreeMap<Member, Seen>,
-    /// What room the disks have of those that are linked (enough, until they tell), or were a moment
-    /// ago: a link that flaps says nothing about a disk.
-    rooms: BTreeMap<Member, Room>,
     /// To whom others have links, and the version of their programs, as they told last.
     told: BTreeMap<Member, (Vec<Member>, String)>,
     /// Those that are linked: since when, and what their programs support.
     linked: BTreeMap<Member, (Instant, Levels)>,
-    /// Those in `rooms` that are not, and since when.
-    unlinked: BTreeMap<Member, Instant>,
-    /// What they were told of this node.
-    pub(crate) announcements: Announcements,
+    /// Rises whenever a member reports a different set of links.
+    links_version: u64,
+    /// Rises whenever a member is seen to have come further.
+    progress_version: u64,
 }
 
 /// How far a member was seen to have come.
@@ -43,17 +38,16 @@ struct Seen {
 
 impl Members {
     /// `reached` as storage recovered it.
-    pub(crate) fn new(own: Member, own_address: String, reached: Vec<(Member, Reached)>) -> Self {
+    pub(super) fn new(own: Member, own_address: String, reached: Vec<(Member, Reached)>) -> Self {
         let addresses = BTreeMap::from([(own, own_address)]);
         let seen = reached.into_iter().map(|(id, reached)| (id, Seen { reached, ..Seen::default() }));
         let seen = seen.collect();
-        let (rooms, told) = (BTreeMap::new(), BTreeMap::new());
-        let (linked, unlinked, announcements) = (BTreeMap::new(), BTreeMap::new(), Announcements::default());
-        Self { addresses, seen, rooms, told, linked, unlinked, announcements }
+        let (told, linked) = (BTreeMap::new(), BTreeMap::new());
+        Self { addresses, seen, told, linked, links_version: 0, progress_version: 0 }
     }
 
     /// There is a link to this boot of a member.
-    pub(crate) fn on_link_up(
+    pub(super) fn on_link_up(
         &mut self,
         now: Instant,
         peer: Member,
@@ -64,97 +58,81 @@ impl Members {
         self.addresses.insert(peer, address.to_owned());
         // One link may take the place of another one to the same process.
         self.linked.entry(peer).or_insert((now, levels));
-        self.announcements.on_link_up(peer);
-        self.unlinked.remove(&peer);
-        self.rooms.entry(peer).or_default();
         self.on_reached(peer, Reached { boot, ..Reached::default() });
     }
 
     /// The link to a member was lost.
-    pub(crate) fn on_link_down(&mut self, now: Instant, peer: Member) {
-        self.announcements.on_link_down(peer);
+    pub(super) fn on_link_down(&mut self, peer: Member) {
         self.linked.remove(&peer);
         self.addresses.remove(&peer);
-        self.unlinked.entry(peer).or_insert(now);
     }
 
     /// The cluster has removed this member. Its address goes with its link: a later entry may have let it in again.
-    pub(crate) fn forget(&mut self, member: Member) {
+    pub(super) fn forget(&mut self, member: Member) {
         self.seen.remove(&member);
         self.told.remove(&member);
     }
 
-    /// Forgets the rooms of members that have not been linked for so long.
-    pub(crate) fn forget_rooms(&mut self, now: Instant, unlinked_for: Duration) {
-        for (peer, _) in self.unlinked.extract_if(.., |_, since| now.since(*since) >= unlinked_for) {
-            self.rooms.remove(&peer);
-        }
+    /// Records the links and the program version that a member reports.
+    pub(super) fn on_status(&mut self, member: Member, status: &PeerStatus) {
+        let before = self.told.insert(member, (status.links.clone(), status.version.clone()));
+        self.links_version += u64::from(before.is_none_or(|(links, _)| links != status.links));
     }
 
-    /// A member tells how it stands. Whether it has other links than before.
-    pub(crate) fn on_status(&mut self, member: Member, status: &PeerStatus) -> bool {
-        self.rooms.insert(member, status.room);
-        let told = (status.links.clone(), status.version.clone());
-        let before = self.told.insert(member, told);
-        before.is_none_or(|(links, _)| links != status.links)
+    pub(super) fn links_version(&self) -> u64 {
+        self.links_version
+    }
+
+    pub(super) fn progress_version(&self) -> u64 {
+        self.progress_version
     }
 
     /// To whom these members have links, as they say.
-    pub(crate) fn vouched(&self, by: &[Member]) -> BTreeSet<Member> {
+    pub(super) fn vouched(&self, by: &[Member]) -> BTreeSet<Member> {
         by.iter().flat_map(|member| self.links_of(*member)).collect()
     }
 
     /// The members that are linked.
-    pub(crate) fn linked(&self) -> Vec<Member> {
+    pub(super) fn linked(&self) -> Vec<Member> {
         self.linked.keys().copied().collect()
     }
 
     /// Whether there is a link to a member now.
-    pub(crate) fn is_linked(&self, member: Member) -> bool {
+    pub(super) fn is_linked(&self, member: Member) -> bool {
         self.linked.contains_key(&member)
     }
 
     /// Since when a member is linked without a break, and what its program supports.
-    pub(crate) fn program_of(&self, member: Member) -> Option<(Instant, Levels)> {
+    pub(super) fn program_of(&self, member: Member) -> Option<(Instant, Levels)> {
         self.linked.get(&member).copied()
     }
 
     /// To whom a member has links, as it says.
-    pub(crate) fn links_of(&self, member: Member) -> Vec<Member> {
+    pub(super) fn links_of(&self, member: Member) -> Vec<Member> {
         self.told.get(&member).map(|(links, _)| links.clone()).unwrap_or_default()
     }
 
     /// The version of a member's program; empty until it tells.
-    pub(crate) fn version_of(&self, member: Member) -> String {
+    pub(super) fn version_of(&self, member: Member) -> String {
         self.told.get(&member).map(|(_, version)| version.clone()).unwrap_or_default()
     }
 
     /// Where a linked member was found, if that is where it says that it is. Of this node, its own word.
-    pub(crate) fn found_address(&self, member: Member) -> Option<&String> {
+    pub(super) fn found_address(&self, member: Member) -> Option<&String> {
         self.addresses.get(&member).filter(|address| !address.is_empty())
     }
 
-    /// What room a member's disk has: enough, until it tells.
-    pub(crate) fn room(&self, member: Member) -> Room {
-        self.rooms.get(&member).copied().unwrap_or_default()
-    }
-
-    /// The room of each member that is linked, or was a moment ago.
-    pub(crate) fn rooms(&self) -> impl Iterator<Item = (Member, Room)> {
-        self.rooms.iter().map(|(id, room)| (*id, *room))
-    }
-
     /// This member has come so far, at least.
-    pub(crate) fn on_reached(&mut self, member: Member, reached: Reached) {
+    pub(super) fn on_reached(&mut self, member: Member, reached: Reached) {
         let seen = self.seen.entry(member).or_default();
         if seen.reached.raise_to(reached) {
             (seen.is_unstored, seen.is_unjudged) = (true, true);
-            self.announcements.on_seen_more();
+            self.progress_version += 1;
         }
     }
 
     /// The boot of this member that is linked, or was linked last, has acknowledged so much.
-    pub(crate) fn on_acknowledged(&mut self, member: Member, index: LogIndex) {
+    pub(super) fn on_acknowledged(&mut self, member: Member, index: LogIndex) {
         // Nothing is noted any more of who was removed, and has a last word.
         if let Some(boot) = self.seen.get(&member).map(|seen| seen.reached.boot) {
             self.on_reached(member, Reached { boot, index, ..Reached::default() });
@@ -162,17 +140,17 @@ impl Members {
     }
 
     /// How far each other member is known to have come, ids ascending.
-    pub(crate) fn reached(&self) -> impl Iterator<Item = (Member, Reached)> {
+    pub(super) fn reached(&self) -> impl Iterator<Item = (Member, Reached)> {
         self.seen.iter().map(|(id, seen)| (*id, seen.reached))
     }
 
     /// Takes what is to be stored with the next write.
-    pub(crate) fn take_unstored(&mut self) -> Vec<(Member, Reached)> {
+    pub(super) fn take_unstored(&mut self) -> Vec<(Member, Reached)> {
         self.take_news(|seen| &mut seen.is_unstored)
     }
 
     /// Takes what links are to be judged by from now on.
-    pub(crate) fn take_unjudged(&mut self) -> Vec<(Member, Reached)> {
+    pub(super) fn take_unjudged(&mut self) -> Vec<(Member, Reached)> {
         self.take_news(|seen| &mut seen.is_unjudged)
     }
 
@@ -185,52 +163,28 @@ impl Members {
     }
 
     /// Where clients reach a member: where it was found or else as the configuration has it.
-    fn address(&self, row: &MemberRow) -> MemberAddress {
+    pub(super) fn address(&self, row: &MemberRow) -> MemberAddress {
         let found = row.member().and_then(|member| self.found_address(member));
         MemberAddress { id: row.id, address: found.unwrap_or(&row.address).clone() }
     }
-}
 
-impl<D: Disk> Replica<D> {
     /// A member's port, for log lines; a question mark until it is known.
-    pub(crate) fn port(&self, member: Member) -> &str {
-        let noted = || Some(&self.configuration()?.row(member.id)?.address);
-        let address = self.members.found_address(member).or_else(noted);
+    pub(super) fn port<'a>(&'a self, member: Member, raft: &'a Raft) -> &'a str {
+        let noted = || Some(&raft.configuration()?.row(member.id)?.address);
+        let address = self.found_address(member).or_else(noted);
         address.and_then(|address| Some(address.rsplit_once(':')?.1)).unwrap_or("?")
     }
 
-    /// What a client is told first.
-    #[must_use]
-    pub fn welcome(&self, now: Instant) -> Welcome {
-        // After a start all entries are still to be applied, and an id of the time before them would be too old at once.
-        let stamp = self.raft.log().last_stamp().max(self.state.cluster_time());
-        Welcome {
-            cluster: self.configuration().map(|configuration| configuration.cluster),
-            node: self.own.member.id,
-            cluster_time: self.timers.clock.read(now, stamp),
-            revision: self.state.revision(),
-            term: self.raft.term(),
-            leader: self.raft.leader().map(|leader| leader.id),
-            members: self.member_addresses(),
-        }
-    }
-
     /// All members that have come, this node included, ids ascending. Before the founding: those that are linked.
-    pub(crate) fn member_addresses(&self) -> Vec<MemberAddress> {
-        let Some(configuration) = self.configuration() else {
-            let linked = self.members.addresses.iter();
+    pub(super) fn all_addresses(&self, raft: &Raft) -> Vec<MemberAddress> {
+        let Some(configuration) = raft.configuration() else {
+            let linked = self.addresses.iter();
             return linked
                 .map(|(member, address)| MemberAddress { id: member.id, address: address.clone() })
                 .collect();
         };
         let have_come = configuration.rows().iter().filter(|row| row.directory.is_some());
-        have_come.map(|row| self.members.address(row)).collect()
-    }
-
-    /// The leader, for clients that must go there.
-    pub(crate) fn leader_address(&self) -> Option<MemberAddress> {
-        let leader = self.raft.leader()?;
-        Some(self.members.address(self.known_members()?.row(leader.id)?))
+        have_come.map(|row| self.address(row)).collect()
     }
 }
 
@@ -267,26 +221,7 @@ mod tests {
         members.on_link_up(Instant::ZERO, member(2), BootNumber(1), "b:2", Levels::OWN);
         members.forget(member(2));
         assert!(members.found_address(member(2)).is_some());
-        members.on_link_down(Instant::ZERO, member(2));
+        members.on_link_down(member(2));
         assert_eq!(members.found_address(member(2)), None);
-    }
-
-    #[test]
-    fn room_of_a_member_is_forgotten_once_it_was_not_linked_for_so_long() {
-        let mut members = Members::new(member(1), "a:1".to_owned(), Vec::new());
-        let rooms = |members: &Members| members.rooms().count();
-        let link_up = |members: &mut Members| {
-            members.on_link_up(Instant::ZERO, member(2), BootNumber(1), "b:2", Levels::OWN);
-        };
-        link_up(&mut members);
-        members.on_link_down(Instant::from_millis(10), member(2));
-        link_up(&mut members);
-        members.forget_rooms(Instant::from_millis(500), Duration::from_millis(250));
-        assert_eq!(rooms(&members), 1, "it is linked");
-        members.on_link_down(Instant::from_millis(500), member(2));
-        members.forget_rooms(Instant::from_millis(749), Duration::from_millis(250));
-        assert_eq!(rooms(&members), 1);
-        members.forget_rooms(Instant::from_millis(750), Duration::from_millis(250));
-        assert_eq!(rooms(&members), 0);
     }
 }

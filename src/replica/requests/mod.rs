@@ -1,6 +1,309 @@
-//! Client requests that are waiting for a response.
+//! Client requests that are waiting for a response, and the limits on them.
+//!
+//! A request waits in one of three places:
+//!
+//! - [`parking`]: until a leader is known.
+//! - [`reads`]: until the leader has confirmed a read index, and this node has applied it.
+//! - [`writes`]: until its log entry is applied.
+//!
+//! The replica's `dispatch.rs` decides where each request goes.
 
-pub(super) mod back_pressure;
-pub(super) mod parking;
-pub(super) mod reads;
-pub(super) mod writes;
+mod back_pressure;
+mod parking;
+mod pending;
+mod reads;
+mod writes;
+
+use std::collections::BTreeMap;
+
+pub(super) use pending::Arrival;
+
+use super::time::Timers;
+use super::transport::{ClientConnection, Responses, Waiter, busy};
+use crate::kv::Applied;
+use crate::raft::{Log, ProposeError, Raft, ReadState};
+use crate::time::Instant;
+use crate::timer_wheel::TimerKey;
+use crate::types::account::Account;
+use crate::types::{ClusterTime, LogIndex, Revision, Term};
+use crate::wire::client::{Command, Refused, Request, ResponseBody, Write};
+use crate::wire::entry::Member;
+use back_pressure::BackPressure;
+use parking::Parking;
+use reads::Reads;
+use writes::{Waiters, Writes};
+
+/// The waiting requests of all clients.
+#[derive(Debug, Default)]
+pub(super) struct Requests {
+    /// The accounts of the connections that have a certificate.
+    accounts: BTreeMap<ClientConnection, Account>,
+    parking: Parking,
+    reads: Reads,
+    writes: Writes,
+    back_pressure: BackPressure,
+    /// The leader and term for which parked requests were last looked through.
+    leader_seen: (Option<Member>, Term),
+}
+
+// Connections and limits.
+impl Requests {
+    /// Charges the requests of a new connection to `account`.
+    pub(super) fn on_client_hello(&mut self, client: ClientConnection, account: Account) {
+        if account != Account::ANONYMOUS {
+            self.accounts.insert(client, account);
+        }
+    }
+
+    /// Attaches its connection's account and a parking deadline to a new request.
+    pub(super) fn accept(&self, now: Instant, client: ClientConnection, request: Request) -> Arrival {
+        let account = self.accounts.get(&client).copied().unwrap_or(Account::ANONYMOUS);
+        Arrival::new(now, client, account, request)
+    }
+
+    /// Drops the reads and parked requests of a closed connection. Its writes are in the log, and stay.
+    pub(super) fn on_client_gone(&mut self, client: ClientConnection, timers: &mut Timers) {
+        self.accounts.remove(&client);
+        self.reads.on_client_gone(client);
+        for timer in self.parking.take_of(client) {
+            timers.cancel_parked(timer);
+        }
+    }
+
+    /// Returns whether the leader or the term has changed since the last call.
+    pub(super) fn observe_leader(&mut self, raft: &Raft) -> bool {
+        let seen = (raft.leader(), raft.term());
+        if seen == self.leader_seen {
+            return false;
+        }
+        self.leader_seen = seen;
+        if raft.is_leader() {
+            self.writes.on_elected(raft.log());
+        } else {
+            self.writes.forget_in_flight();
+        }
+        true
+    }
+
+    /// Returns whether any read or write is waiting for entries to be applied.
+    pub(super) fn has_reads_or_writes(&self) -> bool {
+        self.writes.waiters() + self.reads.len() > 0
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        !self.has_reads_or_writes() && self.parking.len() == 0
+    }
+
+    /// Returns whether a read can make progress immediately, with the log applied up to `applied`.
+    pub(super) fn has_work(&self, applied: LogIndex) -> bool {
+        self.reads.has_turn() || self.reads.has_answerable(applied)
+    }
+
+    /// Returns whether the server should read requests from its clients.
+    pub(super) fn takes_requests(&self, now: Instant) -> bool {
+        self.back_pressure.takes_requests(now)
+    }
+
+    /// Records whether the uncommitted log is full at the end of a turn.
+    pub(super) fn update_back_pressure(&mut self, now: Instant, raft: &Raft) {
+        let free_bytes = free_uncommitted_bytes(raft);
+        // An identity reaches its share before the log is full, and needs the same back pressure.
+        let is_full = free_bytes == 0 || self.writes.is_still_throttled(free_bytes);
+        self.back_pressure.update(now, is_full && raft.is_leader(), raft.log().committed());
+    }
+
+    /// Returns the name, current use and maximum of each limit.
+    pub(super) fn limits(&self) -> [(&'static str, usize, usize); 5] {
+        [
+            ("waiting_writes", self.writes.waiters(), Writes::MAX_WAITERS),
+            ("waiting_reads", self.reads.len(), Reads::MAX_READS),
+            ("waiting_read_bytes", self.reads.bytes(), Reads::MAX_BYTES),
+            ("parked_requests", self.parking.len(), Parking::MAX_PARKED),
+            ("parked_bytes", self.parking.bytes(), Parking::MAX_BYTES),
+        ]
+    }
+}
+
+// Parked requests.
+impl Requests {
+    /// The request waits for a leader, for as long as it may.
+    pub(super) fn park(
+        &mut self,
+        now: Instant,
+        arrival: Arrival,
+        timers: &mut Timers,
+    ) -> Result<(), Refused> {
+        if !self.parking.allows(&arrival) {
+            return Err(busy("too many requests wait for a leader"));
+        }
+        if now >= arrival.leave_at {
+            return Err(Refused::NoLeader);
+        }
+        let timer = timers.start_parked(arrival.leave_at, self.parking.vacant());
+        self.parking.park(arrival, timer);
+        Ok(())
+    }
+
+    /// Takes the parked request whose timer fired, unless it has left already.
+    pub(super) fn take_timed_out(&mut self, slot: usize, timer: TimerKey) -> Option<Arrival> {
+        self.parking.take(slot, timer)
+    }
+
+    /// Takes all parked requests and cancels their timers.
+    pub(super) fn take_parked(&mut self, timers: &mut Timers) -> Vec<Arrival> {
+        let (arrivals, keys): (Vec<_>, Vec<_>) = self.parking.take_all().into_iter().unzip();
+        keys.into_iter().for_each(|key| timers.cancel_parked(key));
+        arrivals
+    }
+}
+
+// Reads.
+impl Requests {
+    /// Queues a linearizable read for this turn's batch.
+    pub(super) fn push_read(&mut self, read: Arrival) -> Result<(), Refused> {
+        self.check_read_limit(&read)?;
+        self.reads.push(read);
+        Ok(())
+    }
+
+    /// Queues a read that the state at `applied`, or any later state, can serve.
+    pub(super) fn push_stale_read(&mut self, read: Arrival, applied: LogIndex) -> Result<(), Refused> {
+        self.check_read_limit(&read)?;
+        self.reads.push_stale(applied, read);
+        Ok(())
+    }
+
+    fn check_read_limit(&self, read: &Arrival) -> Result<(), Refused> {
+        if self.reads.allows(read) { Ok(()) } else { Err(busy("too many reads are under way")) }
+    }
+
+    /// Drops the reads of the connections that closed in this turn.
+    pub(super) fn drop_abandoned_reads(&mut self) {
+        self.reads.forget_gone();
+    }
+
+    /// Asks Raft for one read index that covers all reads of this turn.
+    pub(super) fn request_read_index(&mut self, raft: &mut Raft) {
+        if let Some(batch) = self.reads.begin_batch() {
+            raft.read_index(batch);
+        }
+    }
+
+    /// Records the read index of a batch. If the batch got none, returns its reads so that they can be served again.
+    pub(super) fn on_read_state(&mut self, state: ReadState) -> Vec<Arrival> {
+        self.reads.on_read_state(state)
+    }
+
+    /// Takes the next read that the state at `applied` can serve. Scans come last.
+    pub(super) fn next_read(&mut self, applied: LogIndex) -> Option<Arrival> {
+        self.reads.next_answerable(applied)
+    }
+
+    /// Takes the next scan that the state at `applied` can serve.
+    pub(super) fn next_scan(&mut self, applied: LogIndex) -> Option<Arrival> {
+        self.reads.next_scan(applied)
+    }
+
+    /// Takes all waiting reads.
+    pub(super) fn take_reads(&mut self) -> Vec<Arrival> {
+        self.reads.take_all()
+    }
+}
+
+// Writes.
+impl Requests {
+    /// Rejects a write if its account has too many writes waiting.
+    pub(super) fn check_write_limit(&self, account: Account) -> Result<(), Refused> {
+        if self.writes.allows(account) { Ok(()) } else { Err(busy("too many writes are under way")) }
+    }
+
+    /// Rejects a write that exceeds its account's share of the uncommitted log.
+    pub(super) fn check_log_share(&mut self, waiter: Waiter, raft: &Raft) -> Result<(), Refused> {
+        if self.writes.throttle(waiter, free_uncommitted_bytes(raft)) {
+            return Err(busy("this identity's earlier writes wait for a majority of disks"));
+        }
+        Ok(())
+    }
+
+    /// Returns the index of an earlier attempt of `write` that is in the log but not yet applied.
+    pub(super) fn find_in_flight(&self, write: &Write, log: &Log) -> Option<LogIndex> {
+        self.writes.find_in_flight(log, write)
+    }
+
+    /// Puts a command into the log, and has its client wait for the entry to be applied.
+    pub(super) fn propose(
+        &mut self,
+        waiter: Waiter,
+        command: &Command,
+        timestamp: ClusterTime,
+        raft: &mut Raft,
+    ) -> Result<(), ProposeError> {
+        let index = raft.propose(timestamp, command.to_bytes())?;
+        self.writes.on_proposed(index, command);
+        self.wait_for_entry(waiter, index, raft.log());
+        Ok(())
+    }
+
+    /// Makes `waiter` wait until the entry at `index` is applied.
+    pub(super) fn wait_for_entry(&mut self, waiter: Waiter, index: LogIndex, log: &Log) {
+        let term = log.term_at(index).expect("the entry is in the log");
+        self.writes.wait_for(index, term, waiter);
+    }
+
+    /// Records that `command` is being applied, so it is no longer in flight.
+    pub(super) fn on_applying(&mut self, command: &Command) {
+        if let Some(write) = command.as_write() {
+            self.writes.on_recorded(write);
+        }
+    }
+
+    /// Responds to the clients that wait for the command in this entry.
+    pub(super) fn on_command_applied(
+        &mut self,
+        index: LogIndex,
+        term: Term,
+        applied: Applied,
+        responses: &mut Responses,
+    ) {
+        let waiters = self.take_waiters(index, term);
+        if waiters.is_empty() {
+            return;
+        }
+        let (revision, body) = answer_of(applied, Revision::from(index));
+        for waiter in waiters {
+            responses.at(revision).respond(waiter, body.clone());
+        }
+    }
+
+    /// Takes the clients that wait for an entry that was just applied.
+    pub(super) fn take_waiters(&mut self, index: LogIndex, term: Term) -> Waiters {
+        self.writes.on_applied(index, term)
+    }
+
+    /// Takes the clients whose entries, up to the applied `index`, another leader has overwritten.
+    pub(super) fn take_overwritten(&mut self, index: LogIndex) -> Vec<Waiter> {
+        self.writes.take_overwritten(index)
+    }
+
+    /// Takes the clients whose entries a new leader has truncated. Their indexes may stay unused for a long time, so
+    /// [`Self::take_overwritten`] would find them too late.
+    pub(super) fn take_truncated(&mut self, log: &Log) -> Vec<Waiter> {
+        self.writes.take_lost(log)
+    }
+}
+
+/// Returns how many bytes the uncommitted log may still grow.
+fn free_uncommitted_bytes(raft: &Raft) -> usize {
+    raft.config().max_uncommitted_bytes.saturating_sub(raft.log().uncommitted_bytes())
+}
+
+/// What a client is told of an applied command; an entry of its own has the entry's revision.
+fn answer_of(applied: Applied, revision: Revision) -> (Revision, ResponseBody) {
+    match applied {
+        Applied::Written { revision, outcome, cached } => {
+            (revision, ResponseBody::Written { outcome, cached })
+        }
+        Applied::Refused(refused) => (revision, ResponseBody::Refused(refused)),
+        Applied::Expired { .. } => unreachable!("no client waits for an expiry"),
+    }
+}

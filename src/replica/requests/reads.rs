@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::parking::{Arrival, Backlog};
+use super::pending::{Arrival, Backlog};
 use crate::raft::ReadState;
-use crate::replica::ClientConnection;
+use crate::replica::transport::ClientConnection;
 use crate::types::LogIndex;
 use crate::wire::client::RequestBody;
 
@@ -18,7 +18,7 @@ use crate::wire::client::RequestBody;
 /// Invariants: `backlog` counts all three, and stays below `MAX_BYTES` except for the
 /// last one that came.
 #[derive(Debug, Default)]
-pub(crate) struct Reads {
+pub(super) struct Reads {
     turn: Vec<Arrival>,
     asked: BTreeMap<u64, Vec<Arrival>>,
     /// All others first, then the scans.
@@ -31,31 +31,31 @@ pub(crate) struct Reads {
 
 impl Reads {
     /// More are refused as busy.
-    pub(crate) const MAX_READS: usize = 1 << 16;
+    pub(super) const MAX_READS: usize = 1 << 16;
     /// Keys and prefixes (and the values of writes that are looked up) beyond this are refused as busy too.
-    pub(crate) const MAX_BYTES: usize = 32 << 20;
+    pub(super) const MAX_BYTES: usize = 32 << 20;
 
-    pub(crate) fn len(&self) -> usize {
-        self.backlog.requests.total()
+    pub(super) fn len(&self) -> usize {
+        self.backlog.requests().total()
     }
 
     /// Bytes of keys, prefixes and values in all of them.
-    pub(crate) fn bytes(&self) -> usize {
-        self.backlog.bytes.total()
+    pub(super) fn bytes(&self) -> usize {
+        self.backlog.bytes().total()
     }
 
     /// Returns whether the limits, and its identity's share of them, allow this read to wait.
-    pub(crate) fn allows(&self, read: &Arrival) -> bool {
+    pub(super) fn allows(&self, read: &Arrival) -> bool {
         self.backlog.allows(read.waiter(), Self::MAX_READS, Self::MAX_BYTES)
     }
 
-    pub(crate) fn push(&mut self, mut read: Arrival) {
+    pub(super) fn push(&mut self, mut read: Arrival) {
         self.count_in(&mut read);
         self.turn.push(read);
     }
 
     /// A read for which the state at `applied`, or any later one, will do.
-    pub(crate) fn push_stale(&mut self, applied: LogIndex, mut read: Arrival) {
+    pub(super) fn push_stale(&mut self, applied: LogIndex, mut read: Arrival) {
         self.count_in(&mut read);
         self.confirm(applied, read);
     }
@@ -66,12 +66,12 @@ impl Reads {
     }
 
     /// Whether a batch is to be asked for.
-    pub(crate) fn has_turn(&self) -> bool {
+    pub(super) fn has_turn(&self) -> bool {
         !self.turn.is_empty()
     }
 
     /// The turn ends: gives the number of the batch to ask for, if there are reads.
-    pub(crate) fn begin_batch(&mut self) -> Option<u64> {
+    pub(super) fn begin_batch(&mut self) -> Option<u64> {
         if self.turn.is_empty() {
             return None;
         }
@@ -81,7 +81,7 @@ impl Reads {
     }
 
     /// A batch got its read index; gives its reads back if they must be asked for again.
-    pub(crate) fn on_read_state(&mut self, state: ReadState) -> Vec<Arrival> {
+    pub(super) fn on_read_state(&mut self, state: ReadState) -> Vec<Arrival> {
         let batch = self.asked.remove(&state.batch).unwrap_or_default();
         match state.read_index {
             Some(index) => {
@@ -96,13 +96,13 @@ impl Reads {
     }
 
     /// A connection is closed.
-    pub(crate) fn on_client_gone(&mut self, client: ClientConnection) {
+    pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
         self.gone.insert(client);
     }
 
     /// Forgets the reads of those that are gone. One look at all of them does for all clients of a turn, of whom
     /// thousands may leave at once.
-    pub(crate) fn forget_gone(&mut self) {
+    pub(super) fn forget_gone(&mut self) {
         let clients = std::mem::take(&mut self.gone);
         if clients.is_empty() {
             return;
@@ -126,18 +126,18 @@ impl Reads {
     }
 
     /// Whether the state at `applied` answers some read.
-    pub(crate) fn has_answerable(&self, applied: LogIndex) -> bool {
+    pub(super) fn has_answerable(&self, applied: LogIndex) -> bool {
         let mut first = self.confirmed.iter().filter_map(BTreeMap::first_key_value);
         first.any(|(index, _)| *index <= applied)
     }
 
     /// Takes the next read that the state at `applied` answers.
-    pub(crate) fn next_answerable(&mut self, applied: LogIndex) -> Option<Arrival> {
+    pub(super) fn next_answerable(&mut self, applied: LogIndex) -> Option<Arrival> {
         (0..self.confirmed.len()).find_map(|kind| self.next_of(kind, applied))
     }
 
     /// The same, if it is a scan.
-    pub(crate) fn next_scan(&mut self, applied: LogIndex) -> Option<Arrival> {
+    pub(super) fn next_scan(&mut self, applied: LogIndex) -> Option<Arrival> {
         self.next_of(1, applied)
     }
 
@@ -152,7 +152,7 @@ impl Reads {
     }
 
     /// Takes all, wherever they are.
-    pub(crate) fn take_all(&mut self) -> Vec<Arrival> {
+    pub(super) fn take_all(&mut self) -> Vec<Arrival> {
         let Self { turn, asked, confirmed, .. } = std::mem::take(self);
         let asked = asked.into_values().flatten();
         turn.into_iter()

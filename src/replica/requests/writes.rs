@@ -4,26 +4,16 @@ use std::collections::{BTreeMap, VecDeque};
 
 use smallvec::{SmallVec, smallvec};
 
-use super::parking::Backlog;
+use super::pending::Backlog;
 use crate::raft::Log;
-use crate::replica::ClientConnection;
+use crate::replica::transport::Waiter;
 use crate::types::account::Account;
 use crate::types::{ClientId, LogIndex, Term};
 use crate::wire::client::{Command, Write};
 use crate::wire::entry::{Entry, Payload};
 
-/// Whose request waits for its answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Waiter {
-    pub(crate) client: ClientConnection,
-    pub(crate) account: Account,
-    pub(crate) request: u64,
-    /// Bytes of keys and values in the request.
-    pub(crate) bytes: usize,
-}
-
 /// Those of one entry: as a rule, the one client that sent it.
-type Waiters = SmallVec<[Waiter; 1]>;
+pub(crate) type Waiters = SmallVec<[Waiter; 1]>;
 
 /// An entry that somebody waits for.
 #[derive(Debug)]
@@ -52,7 +42,7 @@ impl Awaited {
 /// Invariants: `awaited` ascends strictly by index and term, and `backlog` counts all in it. Entries come at its end
 /// and leave at its beginning, but for a few after a change of leader.
 #[derive(Debug, Default)]
-pub(crate) struct Writes {
+pub(super) struct Writes {
     awaited: VecDeque<Awaited>,
     backlog: Backlog,
     /// The last write that was rejected because its identity held its share of the uncommitted log.
@@ -63,24 +53,24 @@ pub(crate) struct Writes {
 
 impl Writes {
     /// More are refused as busy.
-    pub(crate) const MAX_WAITERS: usize = 1 << 16;
+    pub(super) const MAX_WAITERS: usize = 1 << 16;
     /// So many entries does an elected node look through, before its first heartbeat: some milliseconds' work. After a
     /// restart of all nodes, none of what they hold is known to be applied, and that may be millions.
     const MAX_LOOKED_THROUGH: u64 = 1 << 12;
 
-    pub(crate) fn waiters(&self) -> usize {
-        self.backlog.requests.total()
+    pub(super) fn waiters(&self) -> usize {
+        self.backlog.requests().total()
     }
 
     /// Returns whether the limit, and its identity's share of it, allow one more write to wait.
-    pub(crate) fn allows(&self, account: Account) -> bool {
-        self.backlog.requests.allows(account, 1, Self::MAX_WAITERS)
+    pub(super) fn allows(&self, account: Account) -> bool {
+        self.backlog.requests().allows(account, 1, Self::MAX_WAITERS)
     }
 
     /// Returns whether a write exceeds its identity's share of the uncommitted log, which has `free_bytes` left.
     /// Raft enforces the limit itself.
-    pub(crate) fn throttle(&mut self, waiter: Waiter, free_bytes: usize) -> bool {
-        let held = self.backlog.bytes.held_by(waiter.account);
+    pub(super) fn throttle(&mut self, waiter: Waiter, free_bytes: usize) -> bool {
+        let held = self.backlog.bytes().held_by(waiter.account);
         let is_throttled = held > 0 && !waiter.account.may_take(waiter.bytes, held, free_bytes);
         if is_throttled {
             self.throttled = Some(waiter);
@@ -89,7 +79,7 @@ impl Writes {
     }
 
     /// Returns whether the last write that was throttled would still be.
-    pub(crate) fn is_still_throttled(&mut self, free_bytes: usize) -> bool {
+    pub(super) fn is_still_throttled(&mut self, free_bytes: usize) -> bool {
         self.throttled.take().is_some_and(|waiter| self.throttle(waiter, free_bytes))
     }
 
@@ -104,7 +94,7 @@ impl Writes {
     }
 
     /// `waiter` wants the answer of the entry at `index`, proposed in `term`.
-    pub(crate) fn wait_for(&mut self, index: LogIndex, term: Term, waiter: Waiter) {
+    pub(super) fn wait_for(&mut self, index: LogIndex, term: Term, waiter: Waiter) {
         self.backlog.add(waiter);
         let at = match self.awaited.back() {
             Some(last) if last.entry() >= (index, term) => self.find(index, term),
@@ -117,7 +107,7 @@ impl Writes {
     }
 
     /// A command of a client is in the log. Only writes are sent again under their old name.
-    pub(crate) fn on_proposed(&mut self, index: LogIndex, command: &Command) {
+    pub(super) fn on_proposed(&mut self, index: LogIndex, command: &Command) {
         if let Some(write) = command.as_write()
             && let Some(hint) = Self::hint(write)
         {
@@ -126,7 +116,7 @@ impl Writes {
     }
 
     /// The entry that holds this very write already, if it is in the log and not applied.
-    pub(crate) fn find_in_flight(&self, log: &Log, write: &Write) -> Option<LogIndex> {
+    pub(super) fn find_in_flight(&self, log: &Log, write: &Write) -> Option<LogIndex> {
         let index = *self.in_flight.get(&Self::hint(write)?)?;
         let command = command_of(log.entry(index)?)?;
         let held = command.as_write()?;
@@ -137,7 +127,7 @@ impl Writes {
     }
 
     /// Takes those who wait for an entry that was applied.
-    pub(crate) fn on_applied(&mut self, index: LogIndex, term: Term) -> Waiters {
+    pub(super) fn on_applied(&mut self, index: LogIndex, term: Term) -> Waiters {
         let awaited = self.find(index, term).ok().and_then(|at| self.awaited.remove(at));
         let waiters = awaited.map(|awaited| awaited.waiters).unwrap_or_default();
         waiters.iter().for_each(|waiter| self.backlog.remove(*waiter));
@@ -151,7 +141,7 @@ impl Writes {
 
     /// Takes those who wait for entries up to `index`, all of which are applied by now: other
     /// entries took the place of theirs.
-    pub(crate) fn take_overwritten(&mut self, index: LogIndex) -> Vec<Waiter> {
+    pub(super) fn take_overwritten(&mut self, index: LogIndex) -> Vec<Waiter> {
         let mut waiters = Vec::new();
         while let Some(first) = self.awaited.pop_front_if(|first| first.index <= index) {
             waiters.extend(first.waiters);
@@ -162,7 +152,7 @@ impl Writes {
 
     /// Takes those at the end whose entries the log holds no more: a new leader's log ends before
     /// them, or has others in their place.
-    pub(crate) fn take_lost(&mut self, log: &Log) -> Vec<Waiter> {
+    pub(super) fn take_lost(&mut self, log: &Log) -> Vec<Waiter> {
         let mut waiters = Vec::new();
         while let Some(last) = self.awaited.pop_back_if(|last| log.term_at(last.index) != Some(last.term)) {
             waiters.extend(last.waiters);
@@ -172,7 +162,7 @@ impl Writes {
     }
 
     /// A write was applied: it is recorded now, no longer in flight.
-    pub(crate) fn on_recorded(&mut self, write: &Write) {
+    pub(super) fn on_recorded(&mut self, write: &Write) {
         if let Some(hint) = Self::hint(write) {
             self.in_flight.remove(&hint);
         }
@@ -180,7 +170,7 @@ impl Writes {
 
     /// This node was elected: what its log holds and has not applied is in flight. Clients send again what they sent
     /// last, so the last entries will do.
-    pub(crate) fn on_elected(&mut self, log: &Log) {
+    pub(super) fn on_elected(&mut self, log: &Log) {
         self.in_flight.clear();
         let last = log.last_index().0.saturating_sub(Self::MAX_LOOKED_THROUGH);
         for entry in log.entries_from(log.applied().max(LogIndex(last)).next(), usize::MAX) {
@@ -191,7 +181,7 @@ impl Writes {
     }
 
     /// This node leads no more. Who waits goes on waiting: the entries may yet be applied.
-    pub(crate) fn forget_in_flight(&mut self) {
+    pub(super) fn forget_in_flight(&mut self) {
         self.in_flight.clear();
     }
 }

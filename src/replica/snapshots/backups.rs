@@ -11,14 +11,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::replica::requests::parking::Arrival;
-use crate::replica::requests::writes::Waiter;
-use crate::replica::{ClientConnection, Replica};
-use crate::storage::{Disk, OpenSnapshot, WriteError};
+use crate::replica::transport::{ClientConnection, Responder, Waiter, busy};
+use crate::storage::{Disk, OpenSnapshot, Storage, WriteError};
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
 use crate::types::account::Account;
-use crate::wire::client::{Refused, RequestBody, ResponseBody};
+use crate::wire::client::{Refused, ResponseBody};
 use crate::wire::entry::SnapshotId;
 
 /// Who waits for a snapshot of this node's.
@@ -53,29 +51,28 @@ struct Reading<F> {
 /// Invariants: at most `MAX_WAITERS` wait; those of them that make a backup, the files that are open,
 /// and those that are about to be are at most `MAX_BACKUPS` together; a client has one file open at most.
 #[derive(Debug)]
-pub(crate) struct Backups<F> {
+pub(super) struct Backups<F> {
+    chunk_bytes: usize,
     demands: Vec<Demand>,
     open: BTreeMap<ClientConnection, Reading<F>>,
     asked: Vec<ChunkRequest>,
-}
-
-impl<F> Default for Backups<F> {
-    fn default() -> Self {
-        Self { demands: Vec::new(), open: BTreeMap::new(), asked: Vec::new() }
-    }
 }
 
 impl<F> Backups<F> {
     /// More who wait for a snapshot are refused as busy.
     const MAX_WAITERS: usize = 64;
     /// More backups at a time are refused as busy.
-    pub(crate) const MAX_BACKUPS: usize = 4;
+    pub(super) const MAX_BACKUPS: usize = 4;
     /// Who asks for nothing more for so long gives its place to others. It may go on later, if there is a
     /// place then, and the snapshot is still this node's.
     const MAX_PAUSE: Duration = Duration::from_secs(30);
 
+    pub(super) fn new(chunk_bytes: usize) -> Self {
+        Self { chunk_bytes, demands: Vec::new(), open: BTreeMap::new(), asked: Vec::new() }
+    }
+
     /// Backups under way, and about to be.
-    pub(crate) fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.accounts().count()
     }
 
@@ -105,13 +102,13 @@ impl<F> Backups<F> {
     }
 
     /// Whether somebody waits for a snapshot that reaches further than this one.
-    pub(crate) fn wants_beyond(&self, snapshot: Option<SnapshotId>) -> bool {
+    pub(super) fn wants_beyond(&self, snapshot: Option<SnapshotId>) -> bool {
         let reached = snapshot.map(|snapshot| snapshot.index);
         self.demands.iter().any(|demand| Some(demand.at_least) > reached)
     }
 
-    /// Whether [`Replica::serve_backups`] has something to do.
-    pub(crate) fn has_work(&self, snapshot: Option<SnapshotId>) -> bool {
+    /// Whether [`Self::serve`] has something to do.
+    pub(super) fn has_work(&self, snapshot: Option<SnapshotId>) -> bool {
         let reached = snapshot.map(|snapshot| snapshot.index);
         let is_being_read = |asked: &ChunkRequest| {
             self.open.get(&asked.waiter.client).is_some_and(|reading| reading.snapshot.is_awaited())
@@ -126,127 +123,131 @@ impl<F> Backups<F> {
         self.open.retain(|_, reading| now.since(reading.used_at) < Self::MAX_PAUSE);
     }
 
-    pub(crate) fn on_client_gone(&mut self, client: ClientConnection) {
+    pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
         self.demands.retain(|demand| demand.waiter.client != client);
         self.asked.retain(|asked| asked.waiter.client != client);
         self.open.remove(&client);
     }
 
     /// Whether the bytes of this snapshot can be had without another.
-    fn has(&self, client: ClientConnection, snapshot: SnapshotId, current: Option<SnapshotId>) -> bool {
+    pub(super) fn has(
+        &self,
+        client: ClientConnection,
+        snapshot: SnapshotId,
+        current: Option<SnapshotId>,
+    ) -> bool {
         current == Some(snapshot) || self.has_open(client, snapshot)
     }
 
     fn has_open(&self, client: ClientConnection, snapshot: SnapshotId) -> bool {
         self.open.get(&client).is_some_and(|reading| reading.snapshot.id() == snapshot)
     }
-}
 
-impl<D: Disk> Replica<D> {
-    /// A client asks for a snapshot. One that is being written will do.
-    pub(crate) fn on_snapshot_request(&mut self, arrival: &Arrival) {
-        let at_least = self.snapshots.being_written().unwrap_or(self.raft.log().applied());
-        self.wait_for_snapshot(arrival, at_least, false);
-    }
-
-    /// A client asks for bytes of a backup. Those of a snapshot that is there can be had at once;
-    /// anything else begins with a linearizable read.
-    pub(crate) fn on_backup_request(&mut self, now: Instant, arrival: Arrival) {
-        let RequestBody::Backup { snapshot, offset } = arrival.request.body else { return };
-        let current = self.storage.snapshot_id();
-        match snapshot.filter(|snapshot| self.snapshots.backups.has(arrival.client, *snapshot, current)) {
-            Some(snapshot) if offset <= snapshot.bytes => {
-                let waiter = arrival.waiter();
-                if let Some(refused) = self.snapshots.backups.refusal(waiter) {
-                    return self.refuse(waiter, refused);
-                }
-                if let Some(reading) = self.snapshots.backups.open.get_mut(&waiter.client) {
-                    reading.used_at = now;
-                }
-                self.snapshots.backups.asked.push(ChunkRequest { waiter, snapshot, offset });
-            }
-            Some(SnapshotId { bytes, .. }) => {
-                let message = format!("offset {offset} in a backup of {bytes} bytes");
-                self.refuse(arrival.waiter(), Refused::Malformed(message));
-            }
-            None if self.leader().is_none() => self.park(now, arrival),
-            None => self.on_read(arrival, false),
+    /// Queues a request for the bytes from `offset` on, of a snapshot that this node [has](Self::has).
+    pub(super) fn request_chunk(
+        &mut self,
+        now: Instant,
+        waiter: Waiter,
+        snapshot: SnapshotId,
+        offset: u64,
+    ) -> Result<(), Refused> {
+        if offset > snapshot.bytes {
+            return Err(Refused::Malformed(format!(
+                "offset {offset} in a backup of {} bytes",
+                snapshot.bytes
+            )));
         }
+        if let Some(refused) = self.refusal(waiter) {
+            return Err(refused);
+        }
+        if let Some(reading) = self.open.get_mut(&waiter.client) {
+            reading.used_at = now;
+        }
+        self.asked.push(ChunkRequest { waiter, snapshot, offset });
+        Ok(())
     }
 
     /// The read with which a backup begins is due: everything up to what is applied belongs in it.
-    pub(crate) fn begin_backup(&mut self, arrival: &Arrival) {
-        if let Some(refused) = self.snapshots.backups.refusal(arrival.waiter()) {
-            return self.refuse(arrival.waiter(), refused);
+    pub(super) fn begin(&mut self, waiter: Waiter, applied: LogIndex) -> Result<(), Refused> {
+        if let Some(refused) = self.refusal(waiter) {
+            return Err(refused);
         }
-        self.snapshots.backups.open.remove(&arrival.client);
-        self.wait_for_snapshot(arrival, self.raft.log().applied(), true);
+        self.open.remove(&waiter.client);
+        self.push_demand(Demand { waiter, at_least: applied, for_backup: true })
     }
 
-    fn wait_for_snapshot(&mut self, arrival: &Arrival, at_least: LogIndex, for_backup: bool) {
-        let waiting = self.snapshots.backups.demands.iter().map(|demand| demand.waiter.account);
-        if !arrival.account.may_join(waiting, Backups::<D::File>::MAX_WAITERS) {
-            return self.refuse_as_busy(arrival, "too many wait for a snapshot");
-        }
-        self.snapshots.backups.demands.push(Demand { waiter: arrival.waiter(), at_least, for_backup });
+    /// Makes `waiter` wait for a durable snapshot that reaches the index `at_least`.
+    pub(super) fn wait_for_snapshot(&mut self, waiter: Waiter, at_least: LogIndex) -> Result<(), Refused> {
+        self.push_demand(Demand { waiter, at_least, for_backup: false })
     }
 
-    /// There is no room for a snapshot: nobody shall wait for one, unless it is being written.
-    pub(crate) fn refuse_snapshots(&mut self) {
-        if self.snapshots.being_written().is_some() {
-            return;
+    fn push_demand(&mut self, demand: Demand) -> Result<(), Refused> {
+        let Waiter { account, .. } = demand.waiter;
+        if !account.may_join(self.demands.iter().map(|demand| demand.waiter.account), Self::MAX_WAITERS) {
+            return Err(busy("too many wait for a snapshot"));
         }
-        for Demand { waiter, .. } in std::mem::take(&mut self.snapshots.backups.demands) {
+        self.demands.push(demand);
+        Ok(())
+    }
+
+    /// Rejects all clients that wait for a snapshot, because the disk has no space for one.
+    pub(super) fn reject_waiting(&mut self, responder: &mut Responder<'_>) {
+        for Demand { waiter, .. } in std::mem::take(&mut self.demands) {
             let why = "the node's disk has no room for a snapshot: free some space".to_owned();
-            self.refuse(waiter, Refused::NoSpace(why));
+            responder.reject(waiter, Refused::NoSpace(why));
         }
     }
 
     /// Answers those whose snapshot is durable, and gives each backup its next bytes.
-    pub(crate) fn serve_backups(&mut self, now: Instant) -> Result<(), WriteError> {
-        self.snapshots.backups.give_up_idle(now);
-        if let Some(snapshot) = self.storage.snapshot_id() {
+    pub(super) fn serve(
+        &mut self,
+        now: Instant,
+        storage: &mut Storage<impl Disk<File = F>>,
+        responder: &mut Responder<'_>,
+    ) -> Result<(), WriteError> {
+        self.give_up_idle(now);
+        if let Some(snapshot) = storage.snapshot_id() {
             let is_settled = |demand: &mut Demand| demand.at_least <= snapshot.index;
-            for Demand { waiter, for_backup, .. } in
-                self.snapshots.backups.demands.extract_if(.., is_settled).collect::<Vec<_>>()
-            {
+            for Demand { waiter, for_backup, .. } in self.demands.extract_if(.., is_settled) {
                 match for_backup {
-                    true => self.snapshots.backups.asked.push(ChunkRequest { waiter, snapshot, offset: 0 }),
-                    false => self.answer(waiter, ResponseBody::SnapshotSaved(snapshot)),
+                    true => self.asked.push(ChunkRequest { waiter, snapshot, offset: 0 }),
+                    false => responder.respond(waiter, ResponseBody::SnapshotSaved(snapshot)),
                 }
             }
         }
-        for mut asked in std::mem::take(&mut self.snapshots.backups.asked) {
-            if !self.give_chunk(now, &mut asked)? {
-                self.snapshots.backups.asked.push(asked);
+        for mut asked in std::mem::take(&mut self.asked) {
+            if !self.give_chunk(now, &mut asked, storage, responder)? {
+                self.asked.push(asked);
             }
         }
         Ok(())
     }
 
     /// False if the disk has not read the chunk yet.
-    fn give_chunk(&mut self, now: Instant, asked: &mut ChunkRequest) -> Result<bool, WriteError> {
+    fn give_chunk(
+        &mut self,
+        now: Instant,
+        asked: &mut ChunkRequest,
+        storage: &mut Storage<impl Disk<File = F>>,
+        responder: &mut Responder<'_>,
+    ) -> Result<bool, WriteError> {
         let client = asked.waiter.client;
-        if !self.snapshots.backups.has_open(client, asked.snapshot) {
-            let Some(snapshot) = self.storage.open_snapshot()? else { return Ok(true) };
+        if !self.has_open(client, asked.snapshot) {
+            let Some(snapshot) = storage.open_snapshot()? else { return Ok(true) };
             if snapshot.id() != asked.snapshot {
                 // A newer one has taken its place in the meantime: the backup begins anew with that.
                 (asked.snapshot, asked.offset) = (snapshot.id(), 0);
             }
-            self.snapshots
-                .backups
-                .open
-                .insert(client, Reading { snapshot, account: asked.waiter.account, used_at: now });
+            self.open.insert(client, Reading { snapshot, account: asked.waiter.account, used_at: now });
         }
         let ChunkRequest { waiter, snapshot, offset } = *asked;
-        let slice_bytes = self.snapshots.slice_bytes();
-        let reading = self.snapshots.backups.open.get_mut(&client).expect("it was just put there");
-        let read = self.storage.read_snapshot(&mut reading.snapshot, offset, slice_bytes)?;
+        let reading = self.open.get_mut(&client).expect("it was just put there");
+        let read = storage.read_snapshot(&mut reading.snapshot, offset, self.chunk_bytes)?;
         let Some(chunk) = read else { return Ok(false) };
         if offset + chunk.len() as u64 == snapshot.bytes {
-            self.snapshots.backups.open.remove(&client);
+            self.open.remove(&client);
         }
-        self.answer(waiter, ResponseBody::BackupChunk { snapshot, offset, chunk });
+        responder.respond(waiter, ResponseBody::BackupChunk { snapshot, offset, chunk });
         Ok(true)
     }
 }

@@ -1,5 +1,5 @@
-//! Keeping the log bounded: taking snapshots, [sending](self::sending) them to followers that lack what
-//! the log no longer has, and [taking them over](self::receiving).
+//! Keeping the log bounded: taking snapshots, [sending](sending) them to followers that lack what
+//! the log no longer has, and [taking them over](receiving).
 //!
 //! A snapshot is a clone of the state at one applied entry, which is written beside the loop: the clone is
 //! handed to the disk, and dropped there. So is what is not wanted any more, a state that was replaced or a
@@ -9,28 +9,29 @@
 //! What is sent and received goes in chunks of a bounded size, at the end of a turn: for each follower one, of
 //! which the next leaves when it is answered for. So requests, heartbeats and other followers never wait long.
 
-pub(super) mod backups;
-pub(super) mod receiving;
-pub(super) mod sending;
+mod backups;
+mod receiving;
+mod sending;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
-use self::backups::Backups;
-use self::sending::Transfer;
-use super::{Options, Replica, Transport};
+use super::space::{Space, patience};
+use super::transport::{ClientConnection, Responder, Transport, Waiter};
 use crate::kv::{Limits, SnapshotReader, SnapshotWriter, StateMachine};
-use crate::raft::{LogBounds, SnapshotInput};
-use crate::storage::{Disk, Event, WriteError};
+use crate::raft::{LogBounds, Raft, SnapshotInput};
+use crate::storage::{Disk, Storage, WriteError};
 use crate::time::{Duration, Instant};
 use crate::types::{LogIndex, NodeId};
 use crate::wire::MAX_SNAPSHOT_CHUNK_BYTES;
+use crate::wire::client::Refused;
 use crate::wire::entry::{Entry, Member, SnapshotId};
 use crate::wire::peer::InstallSnapshot;
+use backups::Backups;
+use receiving::ReceivedSnapshot;
+use sending::Sender;
 
 /// Entries that one turn removes from the log in memory.
 const COMPACT_ENTRIES: usize = 4096;
-/// Chunks that wait here at most: as many as a leader has under way. More are dropped, and sent again.
-const MAX_WAITING: usize = 64;
 /// What an entry takes of the log on disk besides its own bytes, in a record of its own.
 const RECORD_OVERHEAD_BYTES: u64 = 64;
 
@@ -67,46 +68,34 @@ impl Default for SnapshotOptions {
 }
 
 /// What is under way with snapshots on this node.
-pub(super) struct Snapshots<F> {
+pub(super) struct Snapshots<D: Disk> {
     options: SnapshotOptions,
     /// Those of the sessions in a snapshot that is read.
-    pub(super) limits: Limits,
-    pub(super) sizes: Sizes,
-    pub(super) work: Work,
+    limits: Limits,
+    work: Work,
+    /// Chunks from the leader that wait for the disk.
     waiting: VecDeque<(Member, InstallSnapshot)>,
     /// One that was sent and could not be taken over, and until when it is not received again.
-    pub(super) refused: Option<(SnapshotId, Instant)>,
-    pub(super) transfers: BTreeMap<Member, Transfer<F>>,
-    pub(super) backups: Backups<F>,
-}
-
-/// What decides whether a snapshot is due, and what snapshots cost.
-#[derive(Debug, Default)]
-pub(super) struct Sizes {
+    refused: Option<(SnapshotId, Instant)>,
     /// The log after the last snapshot, about as it lies on disk.
-    pub(super) log_bytes: u64,
+    log_bytes: u64,
     /// There was no room for a snapshot, and none was saved since: no other is begun before this.
-    pub(super) no_room_until: Option<Instant>,
+    no_room_until: Option<Instant>,
     /// What the leader's snapshot takes, for which there was no room, and until when that counts: it is offered again
     /// and again.
-    pub(super) offered: Option<(u64, Instant)>,
+    offered: Option<(u64, Instant)>,
     /// The last snapshot.
-    pub(super) last_bytes: u64,
+    last_bytes: u64,
     /// Since when this turn is held up by work for snapshots or for compaction, if it does any.
-    pub(super) busy_since: Option<Instant>,
+    busy_since: Option<Instant>,
     /// How long such work held up a turn at most, since people were told.
-    pub(super) longest_turn: Duration,
-}
-
-impl Sizes {
-    /// Whether a snapshot found no room so shortly ago that none is begun.
-    pub(super) fn is_waiting_for_room(&self, now: Instant) -> bool {
-        self.no_room_until.is_some_and(|until| now < until)
-    }
+    longest_turn: Duration,
+    sender: Sender<D::File>,
+    backups: Backups<D::File>,
 }
 
 /// The one snapshot that is written to this node's disk.
-pub(super) enum Work {
+enum Work {
     None,
     /// The disk writes this node's own.
     Writing {
@@ -120,115 +109,106 @@ pub(super) enum Work {
         reader: SnapshotReader,
     },
     /// All of it has come, and not all is on the disk.
-    Received {
-        id: SnapshotId,
-        from: Member,
-        state: StateMachine,
-    },
+    Received(ReceivedSnapshot),
 }
 
-impl<F> Snapshots<F> {
-    pub(super) fn new(options: &Options, last: Option<SnapshotId>) -> Self {
-        let SnapshotOptions { slice_bytes, .. } = options.snapshots;
+// Taking snapshots, and the work of each turn.
+impl<D: Disk> Snapshots<D> {
+    /// Starts with `last`, the snapshot that storage has recovered.
+    pub(super) fn new(options: SnapshotOptions, limits: Limits, last: Option<SnapshotId>) -> Self {
+        let slice_bytes = options.slice_bytes;
         assert!((1..=MAX_SNAPSHOT_CHUNK_BYTES).contains(&slice_bytes), "a slice of {slice_bytes} bytes");
         Self {
-            options: options.snapshots,
-            limits: options.sessions,
-            sizes: Sizes { last_bytes: last.map_or(0, |last| last.bytes), ..Sizes::default() },
+            options,
+            limits,
             work: Work::None,
             waiting: VecDeque::new(),
             refused: None,
-            transfers: BTreeMap::new(),
-            backups: Backups::default(),
+            log_bytes: 0,
+            no_room_until: None,
+            offered: None,
+            last_bytes: last.map_or(0, |last| last.bytes),
+            busy_since: None,
+            longest_turn: Duration::ZERO,
+            sender: Sender::new(slice_bytes),
+            backups: Backups::new(slice_bytes),
         }
     }
 
-    pub(super) fn on_applied(&mut self, entry: &Entry) {
-        self.sizes.log_bytes += entry.encoded().len() as u64 + RECORD_OVERHEAD_BYTES;
+    pub(super) fn log_bytes(&self) -> u64 {
+        self.log_bytes
     }
 
-    /// The size of the log at which a snapshot is due on this node. Nodes differ in it, so that
-    /// those on one disk do not all take theirs at once.
-    fn threshold(&self, id: NodeId) -> u64 {
-        let common = self.options.floor_bytes.max(self.sizes.last_bytes / 2);
-        common.saturating_add(common / 8 * (id.0 % 4))
+    pub(super) fn last_bytes(&self) -> u64 {
+        self.last_bytes
+    }
+
+    pub(super) fn on_applied(&mut self, entry: &Entry) {
+        self.log_bytes += entry.encoded().len() as u64 + RECORD_OVERHEAD_BYTES;
     }
 
     /// The index of this node's own snapshot that is being written.
     pub(super) fn being_written(&self) -> Option<LogIndex> {
         match &self.work {
             Work::Writing { index, .. } => Some(*index),
-            Work::None | Work::Receiving { .. } | Work::Received { .. } => None,
+            Work::None | Work::Receiving { .. } | Work::Received(_) => None,
         }
     }
 
-    /// The bytes of a slice, and of a chunk.
-    pub(super) fn slice_bytes(&self) -> usize {
-        self.options.slice_bytes
-    }
-
-    /// A chunk waits to be taken; what is too much is dropped, and sent again.
-    pub(super) fn push_waiting(&mut self, from: Member, chunk: InstallSnapshot) {
-        if self.waiting.len() < MAX_WAITING {
-            self.waiting.push_back((from, chunk));
-        }
-    }
-}
-
-impl<D: Disk> Replica<D> {
     /// Whether there is something to do that waits for nothing.
-    pub(super) fn has_snapshot_work(&self, now: Instant) -> bool {
-        let snapshots = &self.snapshots;
-        (self.storage.takes_copy() && !snapshots.waiting.is_empty())
-            || self.storage.has_news()
-            || self.has_chunk_to_send()
-            || self.raft.has_compactable(now, self.log_bounds())
-            || snapshots.backups.has_work(self.storage.snapshot_id())
-            || self.is_snapshot_due(now)
+    pub(super) fn has_work(
+        &self,
+        now: Instant,
+        raft: &Raft,
+        storage: &Storage<D>,
+        state: &StateMachine,
+        space: &Space,
+    ) -> bool {
+        (storage.takes_copy() && !self.waiting.is_empty())
+            || storage.has_news()
+            || self.sender.has_chunk_to_send(raft)
+            || raft.has_compactable(now, self.log_bounds())
+            || self.backups.has_work(storage.snapshot_id())
+            || self.is_due(now, raft, storage, state, space)
     }
 
     /// When to look again whether the disk has room for a snapshot.
-    pub(super) fn snapshot_wake(&self, now: Instant) -> Option<Instant> {
-        self.snapshots.sizes.no_room_until.filter(|until| now < *until)
+    pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
+        self.no_room_until.filter(|until| now < *until)
     }
 
     /// A part of all that is under way, so that the turn stays short.
-    pub(super) fn work_on_snapshots(
+    pub(super) fn step(
         &mut self,
         now: Instant,
         mut clock: impl FnMut() -> Instant,
+        raft: &mut Raft,
+        storage: &mut Storage<D>,
         transport: &mut impl Transport,
+        responder: &mut Responder<'_>,
     ) -> Result<(), WriteError> {
-        self.snapshots.sizes.busy_since = self.has_snapshot_work(now).then(&mut clock);
-        while let Some(event) = self.storage.next_event()? {
-            self.snapshots.sizes.busy_since.get_or_insert_with(&mut clock);
-            self.on_storage_event(now, event)?;
-        }
-        for input in self.raft.take_snapshot_inputs() {
-            self.snapshots.sizes.busy_since.get_or_insert_with(&mut clock);
+        for input in raft.take_snapshot_inputs() {
+            self.mark_busy(&mut clock);
             match input {
-                SnapshotInput::Chunk(from, chunk) => self.snapshots.push_waiting(from, chunk),
-                SnapshotInput::Answer(from, answer) => self.on_chunk_answered(now, from, answer),
+                SnapshotInput::Chunk(from, chunk) => self.push_waiting(from, chunk),
+                SnapshotInput::Answer(from, answer) => self.sender.on_chunk_answered(now, from, answer, raft),
             }
         }
-        if let Work::Receiving { id, .. } = &self.snapshots.work
-            && !self.raft.needs_snapshot(id)
+        if let Work::Receiving { id, .. } = &self.work
+            && !raft.needs_snapshot(id)
         {
-            self.stop_snapshot(); // the log got there by itself
+            self.stop(storage); // the log got there by itself
         }
-        self.send_chunks(now, transport)?;
-        self.raft.compact(now, COMPACT_ENTRIES, self.log_bounds());
-        self.serve_backups(now)?;
-        if self.snapshots.sizes.is_waiting_for_room(now) {
-            self.refuse_snapshots();
+        self.sender.send_chunks(now, raft, storage, transport)?;
+        raft.compact(now, COMPACT_ENTRIES, self.log_bounds());
+        self.backups.serve(now, storage, responder)?;
+        if self.is_waiting_for_room(now) {
+            self.reject_waiting(responder);
         }
-        if self.storage.takes_copy()
-            && let Some((from, chunk)) = self.snapshots.waiting.pop_front()
+        if storage.takes_copy()
+            && let Some((from, chunk)) = self.waiting.pop_front()
         {
-            self.on_chunk(now, from, chunk);
-        }
-        if self.is_snapshot_due(now) {
-            self.begin_snapshot();
+            self.on_chunk(now, from, chunk, raft, storage, responder);
         }
         Ok(())
     }
@@ -237,83 +217,183 @@ impl<D: Disk> Replica<D> {
     /// Half of that size is written before the next one is due. And whoever can take entries as fast as they are
     /// written has taken a snapshot before as much again is written: so it finds the entries that follow.
     fn log_bounds(&self) -> LogBounds {
-        let LogBounds { trailing_bytes, max_bytes } = self.snapshots.options.log_bounds;
-        let wanted_bytes = usize::try_from(2 * self.snapshots.sizes.last_bytes).unwrap_or(usize::MAX);
+        let LogBounds { trailing_bytes, max_bytes } = self.options.log_bounds;
+        let wanted_bytes = usize::try_from(2 * self.last_bytes).unwrap_or(usize::MAX);
         LogBounds { trailing_bytes, max_bytes: max_bytes.max(wanted_bytes) }
     }
 
-    /// The turn has ended by `now`; the server knows the clock.
-    pub fn on_turn_end(&mut self, now: Instant) {
-        let sizes = &mut self.snapshots.sizes;
-        if let Some(since) = sizes.busy_since.take() {
-            sizes.longest_turn = sizes.longest_turn.max(now.since(since));
-        }
+    /// The size of the log at which a snapshot is due on this node. Nodes differ in it, so that
+    /// those on one disk do not all take theirs at once.
+    fn threshold(&self, id: NodeId) -> u64 {
+        let common = self.options.floor_bytes.max(self.last_bytes / 2);
+        common.saturating_add(common / 8 * (id.0 % 4))
     }
 
-    fn is_snapshot_due(&self, now: Instant) -> bool {
-        let log_bytes = self.snapshots.sizes.log_bytes;
-        let is_wanted = log_bytes >= self.snapshots.threshold(self.own.member.id)
-            || self.would_free_space(log_bytes)
-            || self.snapshots.backups.wants_beyond(self.storage.snapshot_id());
-        matches!(self.snapshots.work, Work::None)
+    pub(super) fn is_due(
+        &self,
+        now: Instant,
+        raft: &Raft,
+        storage: &Storage<D>,
+        state: &StateMachine,
+        space: &Space,
+    ) -> bool {
+        let log_bytes = self.log_bytes;
+        let is_wanted = log_bytes >= self.threshold(raft.member().id)
+            || space.would_free_space(log_bytes, storage, state)
+            || self.backups.wants_beyond(storage.snapshot_id());
+        matches!(self.work, Work::None)
             && is_wanted
-            && !self.snapshots.sizes.is_waiting_for_room(now)
-            && self.raft.next_snapshot().is_some()
+            && !self.is_waiting_for_room(now)
+            && raft.next_snapshot().is_some()
     }
 
-    fn begin_snapshot(&mut self) {
-        let Some(snapshot) = self.raft.next_snapshot() else { return };
-        assert_eq!(self.state.revision(), snapshot.index.into(), "the state is that of the applied index");
-        let (state, log_bytes) = (self.state.clone(), std::mem::take(&mut self.snapshots.sizes.log_bytes));
-        self.snapshots.work = Work::Writing { index: snapshot.index, log_bytes };
-        let (expected_bytes, slice_bytes) = (state.snapshot_bytes(), self.snapshots.options.slice_bytes);
+    /// Starts writing a snapshot of `state` in the background.
+    pub(super) fn begin(&mut self, raft: &Raft, storage: &mut Storage<D>, state: &StateMachine) {
+        let Some(snapshot) = raft.next_snapshot() else { return };
+        assert_eq!(state.revision(), snapshot.index.into(), "the state is that of the applied index");
+        let (state, log_bytes) = (state.clone(), std::mem::take(&mut self.log_bytes));
+        self.work = Work::Writing { index: snapshot.index, log_bytes };
+        let (expected_bytes, slice_bytes) = (state.snapshot_bytes(), self.options.slice_bytes);
         let mut writer = SnapshotWriter::new(state);
         let slices = std::iter::from_fn(move || writer.next_slice(slice_bytes));
-        self.storage.write_snapshot(snapshot, expected_bytes, slices);
-    }
-
-    fn on_storage_event(&mut self, now: Instant, event: Event) -> Result<(), WriteError> {
-        match (event, &self.snapshots.work) {
-            (Event::SnapshotWritten, Work::Writing { .. }) => self.save_snapshot(),
-            (Event::SnapshotWritten, _) => self.install(),
-            (Event::NoRoomForSegment, _) => {
-                self.on_no_room_for_segment(now);
-                Ok(())
-            }
-            (Event::NoRoomForSnapshot, work) => {
-                let whose =
-                    if matches!(work, Work::Writing { .. }) { "of this node" } else { "of the leader" };
-                self.stop_snapshot();
-                self.on_no_room(now, whose);
-                Ok(())
-            }
-        }
+        storage.write_snapshot(snapshot, expected_bytes, slices);
     }
 
     /// This node's own snapshot is durable: from its record on the log begins after it.
-    fn save_snapshot(&mut self) -> Result<(), WriteError> {
-        let (id, snapshot) = self.storage.save_snapshot()?;
-        let longest_ms = std::mem::take(&mut self.snapshots.sizes.longest_turn).as_secs_f64() * 1e3;
+    pub(super) fn save(&mut self, raft: &mut Raft, storage: &mut Storage<D>) -> Result<(), WriteError> {
+        let (id, snapshot) = storage.save_snapshot()?;
+        let longest_ms = std::mem::take(&mut self.longest_turn).as_secs_f64() * 1e3;
         log::info!(
             "snapshot saved index={} term={} bytes={} longest_turn_ms={longest_ms:.1}",
             id.index,
             id.term,
             id.bytes
         );
-        self.raft.on_snapshot_saved(snapshot);
-        self.snapshots.work = Work::None;
-        self.snapshots.sizes.last_bytes = id.bytes;
-        self.snapshots.sizes.no_room_until = None;
+        raft.on_snapshot_saved(snapshot);
+        self.work = Work::None;
+        self.last_bytes = id.bytes;
+        self.no_room_until = None;
         Ok(())
     }
 
     /// Gives up the snapshot that is being written or received.
-    pub(super) fn stop_snapshot(&mut self) {
-        let work = std::mem::replace(&mut self.snapshots.work, Work::None);
+    pub(super) fn stop(&mut self, storage: &mut Storage<D>) {
+        let work = std::mem::replace(&mut self.work, Work::None);
         if let Work::Writing { log_bytes, .. } = work {
-            self.snapshots.sizes.log_bytes += log_bytes;
+            self.log_bytes += log_bytes;
         }
-        self.storage.drop_aside(work);
-        self.storage.abandon_snapshot();
+        storage.drop_aside(work);
+        storage.abandon_snapshot();
+    }
+
+    /// Resets the timing of snapshot work for a new turn.
+    pub(super) fn begin_turn(&mut self) {
+        self.busy_since = None;
+    }
+
+    /// Starts timing this turn's snapshot work now, unless it is being timed already.
+    pub(super) fn mark_busy(&mut self, clock: impl FnOnce() -> Instant) {
+        self.busy_since.get_or_insert_with(clock);
+    }
+
+    /// Stops timing, and keeps the longest duration for the next `snapshot saved` log line.
+    pub(super) fn end_turn(&mut self, now: Instant) {
+        if let Some(since) = self.busy_since.take() {
+            self.longest_turn = self.longest_turn.max(now.since(since));
+        }
+    }
+}
+
+// A full disk.
+impl<D: Disk> Snapshots<D> {
+    /// Cancels the snapshot that is being written or received, because the disk filled up.
+    pub(super) fn on_disk_full(
+        &mut self,
+        now: Instant,
+        raft: &Raft,
+        storage: &mut Storage<D>,
+        responder: &mut Responder<'_>,
+    ) {
+        let whose = if self.being_written().is_some() { "of this node" } else { "of the leader" };
+        self.stop(storage);
+        self.on_no_room(now, whose, raft, responder);
+    }
+
+    /// Allows the next snapshot immediately, because the disk became low on space or recovered.
+    pub(super) fn on_space_changed(&mut self) {
+        self.no_room_until = None;
+    }
+
+    /// There is no room for a snapshot, or for the rest of one: none is begun for a while.
+    fn on_no_room(&mut self, now: Instant, whose: &str, raft: &Raft, responder: &mut Responder<'_>) {
+        let before = self.no_room_until.replace(now + patience(raft.member().id));
+        if before.is_none() {
+            log::warn!("no room for a snapshot {whose}: until there is, the log grows; free some space");
+        }
+        self.reject_waiting(responder);
+    }
+
+    /// Whether a snapshot found no room so shortly ago that none is begun.
+    fn is_waiting_for_room(&self, now: Instant) -> bool {
+        self.no_room_until.is_some_and(|until| now < until)
+    }
+
+    /// There is no room for a snapshot: nobody shall wait for one, unless it is being written.
+    fn reject_waiting(&mut self, responder: &mut Responder<'_>) {
+        if self.being_written().is_none() {
+            self.backups.reject_waiting(responder);
+        }
+    }
+}
+
+// Followers and clients that want a snapshot.
+impl<D: Disk> Snapshots<D> {
+    pub(super) fn on_link_up(&mut self, now: Instant, peer: Member) {
+        self.sender.on_link_up(now, peer);
+    }
+
+    /// Returns the bytes received, total bytes and start time of the snapshot that is being sent to `member`.
+    pub(super) fn progress(&self, member: Member) -> Option<(u64, u64, Instant)> {
+        self.sender.progress(member)
+    }
+
+    /// A client asks for a snapshot. One that is being written will do.
+    pub(super) fn request_snapshot(&mut self, waiter: Waiter, applied: LogIndex) -> Result<(), Refused> {
+        self.backups.wait_for_snapshot(waiter, self.being_written().unwrap_or(applied))
+    }
+
+    /// Starts a backup that contains all entries up to `applied`.
+    pub(super) fn begin_backup(&mut self, waiter: Waiter, applied: LogIndex) -> Result<(), Refused> {
+        self.backups.begin(waiter, applied)
+    }
+
+    /// Returns whether `client` can still read `snapshot`.
+    pub(super) fn can_resume_backup(
+        &self,
+        client: ClientConnection,
+        snapshot: SnapshotId,
+        storage: &Storage<D>,
+    ) -> bool {
+        self.backups.has(client, snapshot, storage.snapshot_id())
+    }
+
+    /// Queues a request for the chunk of `snapshot` that starts at `offset`.
+    pub(super) fn resume_backup(
+        &mut self,
+        now: Instant,
+        waiter: Waiter,
+        snapshot: SnapshotId,
+        offset: u64,
+    ) -> Result<(), Refused> {
+        self.backups.request_chunk(now, waiter, snapshot, offset)
+    }
+
+    /// Returns the name, current use and maximum of the limit on backups.
+    pub(super) fn backup_limit(&self) -> (&'static str, usize, usize) {
+        ("backups", self.backups.len(), Backups::<D::File>::MAX_BACKUPS)
+    }
+
+    pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
+        self.backups.on_client_gone(client);
     }
 }

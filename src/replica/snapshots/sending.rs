@@ -8,10 +8,11 @@
 //!
 //! The file stays open until its last byte was taken: a newer snapshot of the leader's disturbs nobody.
 
-use crate::raft::SnapshotReceiver;
-use crate::replica::snapshots::Snapshots;
-use crate::replica::{Replica, Transport};
-use crate::storage::{Disk, OpenSnapshot, WriteError};
+use std::collections::BTreeMap;
+
+use crate::raft::{Raft, SnapshotReceiver};
+use crate::replica::transport::Transport;
+use crate::storage::{Disk, OpenSnapshot, Storage, WriteError};
 use crate::time::Instant;
 use crate::wire::entry::Member;
 use crate::wire::peer::{InstallResult, InstallSnapshot, InstallSnapshotResponse, Message};
@@ -19,7 +20,7 @@ use crate::wire::peer::{InstallResult, InstallSnapshot, InstallSnapshotResponse,
 /// A snapshot on its way to one follower.
 ///
 /// Invariant: `received` <= `sent` <= the size of its file.
-pub(crate) struct Transfer<F> {
+struct Transfer<F> {
     snapshot: OpenSnapshot<F>,
     /// When it began.
     began: Instant,
@@ -58,58 +59,66 @@ impl<F> Transfer<F> {
     }
 }
 
-impl<F> Snapshots<F> {
+/// The snapshots that this leader is sending, at most one per follower.
+pub(super) struct Sender<F> {
+    chunk_bytes: usize,
+    transfers: BTreeMap<Member, Transfer<F>>,
+}
+
+impl<F> Sender<F> {
+    pub(super) fn new(chunk_bytes: usize) -> Self {
+        Self { chunk_bytes, transfers: BTreeMap::new() }
+    }
+
     /// There is another link to this member: what was under way may be lost.
-    pub(crate) fn on_link_up(&mut self, now: Instant, peer: Member) {
+    pub(super) fn on_link_up(&mut self, now: Instant, peer: Member) {
         if let Some(transfer) = self.transfers.get_mut(&peer) {
             transfer.ask_at = now;
         }
     }
-}
 
-impl<D: Disk> Replica<D> {
     /// Who is to be sent a snapshot, with as much under way as its window and the chunks allow.
-    fn snapshot_receivers(&self) -> impl Iterator<Item = SnapshotReceiver> {
-        let most_bytes = self.raft.config().window_messages.saturating_mul(self.snapshots.slice_bytes());
-        self.raft.snapshot_receivers().map(move |receiver| SnapshotReceiver {
+    fn receivers(&self, raft: &Raft) -> impl Iterator<Item = SnapshotReceiver> {
+        let most_bytes = raft.config().window_messages.saturating_mul(self.chunk_bytes);
+        raft.snapshot_receivers().map(move |receiver| SnapshotReceiver {
             window_bytes: receiver.window_bytes.min(most_bytes),
             ..receiver
         })
     }
 
     /// Of a snapshot that a member is sent: how many bytes it has, how many there are, and since when it is sent.
-    pub(crate) fn snapshot_progress(&self, member: Member) -> Option<(u64, u64, Instant)> {
-        let transfer = self.snapshots.transfers.get(&member)?;
+    pub(super) fn progress(&self, member: Member) -> Option<(u64, u64, Instant)> {
+        let transfer = self.transfers.get(&member)?;
         Some((transfer.received, transfer.snapshot.id().bytes, transfer.began))
     }
 
     /// Whether the next chunk may leave for somebody.
-    pub(crate) fn has_chunk_to_send(&self) -> bool {
-        let transfers = &self.snapshots.transfers;
+    pub(super) fn has_chunk_to_send(&self, raft: &Raft) -> bool {
+        let transfers = &self.transfers;
         let may_send = |receiver: SnapshotReceiver| {
             let transfer = transfers.get(&receiver.id).filter(|_| receiver.is_linked);
             let transfer = transfer.filter(|transfer| !transfer.snapshot.is_awaited());
-            transfer.is_some_and(|transfer| {
-                transfer.may_send(self.snapshots.slice_bytes(), receiver.window_bytes)
-            })
+            transfer.is_some_and(|transfer| transfer.may_send(self.chunk_bytes, receiver.window_bytes))
         };
-        !transfers.is_empty() && self.snapshot_receivers().any(may_send)
+        !transfers.is_empty() && self.receivers(raft).any(may_send)
     }
 
     /// One chunk to each follower that is sent a snapshot, as far as its window has room.
-    pub(crate) fn send_chunks(
+    pub(super) fn send_chunks(
         &mut self,
         now: Instant,
+        raft: &mut Raft,
+        storage: &mut Storage<impl Disk<File = F>>,
         transport: &mut impl Transport,
     ) -> Result<(), WriteError> {
-        let receivers: Vec<SnapshotReceiver> = self.snapshot_receivers().collect();
+        let receivers: Vec<SnapshotReceiver> = self.receivers(raft).collect();
         // What was sent and installed in the meantime may not reach far enough any more.
-        self.snapshots.transfers.retain(|id, transfer| {
+        self.transfers.retain(|id, transfer| {
             let reaches = transfer.snapshot.id().index;
             receivers.iter().any(|receiver| receiver.id == *id && receiver.at_least <= reaches)
         });
         for receiver in receivers.iter().filter(|receiver| receiver.is_linked) {
-            self.send_chunk(now, receiver, transport)?;
+            self.send_chunk(now, receiver, raft, storage, transport)?;
         }
         if !receivers.is_empty() {
             transport.flush();
@@ -121,43 +130,50 @@ impl<D: Disk> Replica<D> {
         &mut self,
         now: Instant,
         receiver: &SnapshotReceiver,
+        raft: &mut Raft,
+        storage: &mut Storage<impl Disk<File = F>>,
         transport: &mut impl Transport,
     ) -> Result<(), WriteError> {
         let to = receiver.id;
-        if !self.snapshots.transfers.contains_key(&to) {
-            let Some(snapshot) = self.storage.open_snapshot()? else { return Ok(()) };
+        if !self.transfers.contains_key(&to) {
+            let Some(snapshot) = storage.open_snapshot()? else { return Ok(()) };
             let (index, bytes) = (snapshot.id().index, snapshot.id().bytes);
             log::info!("sending a snapshot to id={to} index={index} bytes={bytes}");
             let transfer =
                 Transfer { snapshot, began: now, received: 0, sent: 0, is_flowing: false, ask_at: now };
-            self.snapshots.transfers.insert(to, transfer);
+            self.transfers.insert(to, transfer);
         }
-        let chunk_bytes = self.snapshots.slice_bytes();
-        let transfer = self.snapshots.transfers.get_mut(&to).expect("it was just put there");
-        let max_bytes = match transfer.may_send(chunk_bytes, receiver.window_bytes) {
-            true => chunk_bytes,
+        let transfer = self.transfers.get_mut(&to).expect("it was just put there");
+        let max_bytes = match transfer.may_send(self.chunk_bytes, receiver.window_bytes) {
+            true => self.chunk_bytes,
             false if now >= transfer.ask_at => 0,
             false => return Ok(()),
         };
         let offset = transfer.sent;
-        let read = self.storage.read_snapshot(&mut transfer.snapshot, offset, max_bytes)?;
+        let read = storage.read_snapshot(&mut transfer.snapshot, offset, max_bytes)?;
         let Some(chunk) = read else { return Ok(()) }; // the disk reads it, and wakes the loop then
         transfer.sent += chunk.len() as u64;
-        transfer.ask_at = now + self.raft.config().election_max;
-        self.raft.on_chunks(to, transfer.under_way());
-        let (term, snapshot) = (self.raft.term(), transfer.snapshot.id());
+        transfer.ask_at = now + raft.config().election_max;
+        raft.on_chunks(to, transfer.under_way());
+        let (term, snapshot) = (raft.term(), transfer.snapshot.id());
         transport.send(to, &Message::InstallSnapshot(InstallSnapshot { term, snapshot, offset, chunk }));
         Ok(())
     }
 
     /// A follower says how far it is. An answer to another transfer changes nothing.
-    pub(crate) fn on_chunk_answered(&mut self, now: Instant, from: Member, answer: InstallSnapshotResponse) {
-        let Some(transfer) = self.snapshots.transfers.get_mut(&from) else { return };
+    pub(super) fn on_chunk_answered(
+        &mut self,
+        now: Instant,
+        from: Member,
+        answer: InstallSnapshotResponse,
+        raft: &mut Raft,
+    ) {
+        let Some(transfer) = self.transfers.get_mut(&from) else { return };
         let InstallResult::Received { chunk, offset } = answer.result else { return };
         if answer.snapshot == transfer.snapshot.id() && offset <= answer.snapshot.bytes {
             transfer.on_answer(chunk, offset);
-            transfer.ask_at = now + self.raft.config().election_max;
-            self.raft.on_chunks(from, transfer.under_way());
+            transfer.ask_at = now + raft.config().election_max;
+            raft.on_chunks(from, transfer.under_way());
         }
     }
 }

@@ -9,14 +9,18 @@
 //! Deletes make the next snapshot smaller, so they are accepted until the log itself is about to run out of space.
 //! Reads, elections, no-ops and expiry always continue. A node recovers by itself once it has enough free space again.
 
-use super::Replica;
-use crate::storage::Disk;
+mod peer_disks;
+
+use crate::kv::StateMachine;
+use crate::raft::Raft;
+use crate::storage::{Disk, Storage};
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
 use crate::wire::MAX_CLIENT_FRAME_BYTES;
 use crate::wire::client::{DiskStatus, Operation, Refused};
 use crate::wire::entry::Member;
 use crate::wire::peer::{Room, RoomLevel};
+use peer_disks::PeerDisks;
 
 /// How often the disk is asked at most.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -30,10 +34,15 @@ const LOG_MARGIN_BYTES: u64 = 4 << 20;
 /// An estimate of the log space that a write takes besides its key and values.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
-/// What room there is on this node's disk.
+/// The free space on this node's disk and on its peers' disks.
 #[derive(Debug, Default)]
 pub(super) struct Space {
+    /// Whether writes to this disk are synced. Only reported in `status`.
+    fsync: bool,
+    /// The size of a log segment.
+    segment_bytes: u64,
     room: Room,
+    peers: PeerDisks,
     looked_at: Option<Instant>,
     /// Bytes that this leader took since the last look, and between the one before and that: the rooms that others
     /// tell are of then.
@@ -47,63 +56,80 @@ pub(super) struct Space {
 }
 
 impl Space {
+    pub(super) fn new(fsync: bool, segment_bytes: u64) -> Self {
+        Self { fsync, segment_bytes, ..Self::default() }
+    }
+
     pub(super) fn room(&self) -> Room {
         self.room
     }
 
-    pub(super) fn level(&self) -> RoomLevel {
-        self.room.level
+    /// Returns what `peer` last reported. A peer that has not reported counts as having enough space.
+    pub(super) fn peer_room(&self, peer: Member) -> Room {
+        self.peers.room(peer)
+    }
+
+    /// For people.
+    pub(super) fn disk_status(&self) -> DiskStatus {
+        let Room { free_bytes, reserve_bytes, .. } = self.room;
+        DiskStatus { fsync: self.fsync, free_bytes, reserve_bytes }
+    }
+
+    pub(super) fn on_link_up(&mut self, peer: Member) {
+        self.peers.on_link_up(peer);
+    }
+
+    pub(super) fn on_link_down(&mut self, now: Instant, peer: Member) {
+        self.peers.on_link_down(now, peer);
+    }
+
+    pub(super) fn on_peer_report(&mut self, peer: Member, room: Room) {
+        self.peers.on_report(peer, room);
     }
 
     /// A write of so many bytes is in the log.
     pub(super) fn on_taken(&mut self, bytes: usize) {
         self.taken_bytes[0] += bytes + ENTRY_OVERHEAD_BYTES;
     }
-}
 
-/// How long a node tries nothing again for which there was no room. Nodes that share a disk differ in it,
-/// so that one of them finds what the others gave back.
-fn patience(id: NodeId) -> Duration {
-    Duration::from_secs(1 + id.0 % 4)
-}
-
-impl<D: Disk> Replica<D> {
-    /// For people.
-    pub(super) fn disk_status(&self) -> DiskStatus {
-        let Room { free_bytes, reserve_bytes, .. } = self.own.space.room;
-        DiskStatus { fsync: self.own.fsync, free_bytes, reserve_bytes }
-    }
-
-    /// Asks the disk, now and then, tells people of changes, and gives way if others have room.
-    pub(super) fn look_at_space(&mut self, now: Instant) {
-        if self.own.space.looked_at.is_some_and(|then| now.since(then) < PERIOD) {
-            return;
+    /// Measures the disk, at most once per [`PERIOD`], and transfers leadership if this leader is low on space.
+    /// Returns whether the node became low on space or recovered.
+    ///
+    /// `offered_bytes` is the size of a snapshot from the leader that did not fit, or 0.
+    pub(super) fn measure(
+        &mut self,
+        now: Instant,
+        offered_bytes: u64,
+        raft: &mut Raft,
+        storage: &mut Storage<impl Disk>,
+        state: &StateMachine,
+    ) -> bool {
+        if self.looked_at.is_some_and(|then| now.since(then) < PERIOD) {
+            return false;
         }
-        self.own.space.looked_at = Some(now);
-        self.own.space.taken_bytes = [0, self.own.space.taken_bytes[0]];
-        self.members.forget_rooms(now, self.raft.config().election_max);
-        let before = self.own.space.level();
-        let room = self.room_now(now, before);
-        self.own.space.room = room;
-        if (before == RoomLevel::Enough) != (room.level == RoomLevel::Enough) {
-            self.announce_space(room);
-            self.snapshots.sizes.no_room_until = None;
-        }
-        self.give_way_if_low(now);
-    }
-
-    fn room_now(&mut self, now: Instant, before: RoomLevel) -> Room {
-        // The next snapshot can use this room. Without it, each new snapshot would make a tight disk seem full for a moment.
-        let freeing_bytes = self.storage.freeing_bytes();
-        let Some(free_bytes) = self.storage.free_bytes() else { return Room::default() };
+        self.looked_at = Some(now);
+        self.taken_bytes = [0, self.taken_bytes[0]];
+        self.peers.forget_rooms(now, raft.config().election_max);
+        let before = self.room.level;
         // The next snapshot is the leader's, if it offers one.
-        let offered = self.snapshots.sizes.offered.filter(|(_, until)| now < *until);
-        let snapshot_bytes = offered.map_or(0, |(bytes, _)| bytes).max(self.state.snapshot_bytes());
+        self.room = self.room_now(before, offered_bytes.max(state.snapshot_bytes()), storage);
+        let has_changed = (before == RoomLevel::Enough) != (self.room.level == RoomLevel::Enough);
+        if has_changed {
+            announce_space(self.room, state);
+        }
+        self.give_way_if_low(now, raft);
+        has_changed
+    }
+
+    fn room_now(&mut self, before: RoomLevel, snapshot_bytes: u64, storage: &mut Storage<impl Disk>) -> Room {
+        // The next snapshot can use this room. Without it, each new snapshot would make a tight disk seem full for a moment.
+        let freeing_bytes = storage.freeing_bytes();
+        let Some(free_bytes) = storage.free_bytes() else { return Room::default() };
         let snapshot_bytes = snapshot_bytes.saturating_sub(freeing_bytes);
-        self.own.space.is_too_full_for_spare = free_bytes < self.storage.reserve_bytes(snapshot_bytes, 1);
-        let needed_bytes = self.storage.reserve_bytes(snapshot_bytes, RESERVED_SEGMENTS);
+        self.is_too_full_for_spare = free_bytes < storage.reserve_bytes(snapshot_bytes, 1);
+        let needed_bytes = storage.reserve_bytes(snapshot_bytes, RESERVED_SEGMENTS);
         // One of the reserved segments is for writes in flight. It may be smaller than a single write.
-        let headroom_bytes = self.burst_bytes(RoomLevel::Enough) - self.storage.segment_bytes();
+        let headroom_bytes = self.burst_bytes(RoomLevel::Enough) - self.segment_bytes;
         let reserve_bytes = needed_bytes.saturating_add(headroom_bytes);
         if before == RoomLevel::Enough && free_bytes >= reserve_bytes {
             return Room { free_bytes, reserve_bytes, level: RoomLevel::Enough };
@@ -112,7 +138,7 @@ impl<D: Disk> Replica<D> {
         let raised_bytes = reserve_bytes.saturating_add(needed_bytes / 8);
         let (reserve_bytes, level) = if free_bytes >= raised_bytes {
             (reserve_bytes, RoomLevel::Enough)
-        } else if self.storage.log_capacity_bytes(free_bytes) >= self.log_margin_bytes() {
+        } else if storage.log_capacity_bytes(free_bytes) >= self.log_margin_bytes() {
             (raised_bytes, RoomLevel::Low)
         } else {
             (raised_bytes, RoomLevel::None)
@@ -121,161 +147,165 @@ impl<D: Disk> Replica<D> {
     }
 
     fn log_margin_bytes(&self) -> u64 {
-        self.storage.segment_bytes().min(LOG_MARGIN_BYTES)
+        self.segment_bytes.min(LOG_MARGIN_BYTES)
     }
 
     /// Returns how many bytes of a disk's reserve writes may use before the disk is measured again.
     fn burst_bytes(&self, level: RoomLevel) -> u64 {
         match level {
-            RoomLevel::Enough => self.storage.segment_bytes().max(MAX_CLIENT_FRAME_BYTES.into()),
+            RoomLevel::Enough => self.segment_bytes.max(MAX_CLIENT_FRAME_BYTES.into()),
             RoomLevel::Low => self.log_margin_bytes() / 2,
             RoomLevel::None => 0,
         }
     }
 
-    fn announce_space(&self, room: Room) {
-        let (free, reserve) = (mebibytes(room.free_bytes), mebibytes(room.reserve_bytes));
-        match room.level {
-            RoomLevel::Enough => log::info!("the disk has room again: {free} are free, {reserve} in reserve"),
-            RoomLevel::Low | RoomLevel::None => log::warn!(
-                "the disk is nearly full: {free} are free, less than the reserve of {reserve}. Writes that need this node \
-                 are rejected: {}",
-                self.advice(room)
-            ),
-        }
-    }
-
-    /// Returns what ends a shortage. Suggests deleting keys only if deletes are accepted and can lower the reserve enough.
-    fn advice(&self, room: Room) -> String {
-        let missing_bytes = room.reserve_bytes.saturating_sub(room.free_bytes);
-        let deleting_helps = room.level == RoomLevel::Low && self.state.data_bytes() >= missing_bytes;
-        let alternative = if deleting_helps { ", or delete keys" } else { "" };
-        format!(
-            "free some space on that disk (at least {} MiB){alternative}",
-            missing_bytes.div_ceil(1 << 20)
-        )
-    }
-
-    /// There is no room for a snapshot, or for the rest of one: none is begun for a while.
-    pub(super) fn on_no_room(&mut self, now: Instant, whose: &str) {
-        let before = self.snapshots.sizes.no_room_until.replace(now + patience(self.own.member.id));
-        if before.is_none() {
-            log::warn!("no room for a snapshot {whose}: until there is, the log grows; free some space");
-        }
-        self.refuse_snapshots();
-    }
-
     /// There is no room for the log's next segment: it is not made for a while.
-    pub(super) fn on_no_room_for_segment(&mut self, now: Instant) {
-        self.own.space.no_segment_until = Some(now + patience(self.own.member.id));
+    pub(super) fn on_no_room_for_segment(&mut self, now: Instant, id: NodeId) {
+        self.no_segment_until = Some(now + patience(id));
     }
 
     /// Has the log's next segment made, as soon as it may be. Where the disk is low, gives back what is kept beyond
     /// that: the reserve has no use for it.
-    pub(super) fn prepare_segment(&mut self, now: Instant) {
-        let space = &self.own.space;
-        let (level, is_early) = (space.level(), space.no_segment_until.is_some_and(|until| now < until));
-        if level != RoomLevel::Enough {
-            self.storage.give_back();
+    pub(super) fn prepare_segment(&self, now: Instant, raft: &Raft, storage: &mut Storage<impl Disk>) {
+        let is_early = self.no_segment_until.is_some_and(|until| now < until);
+        if self.room.level != RoomLevel::Enough {
+            storage.give_back();
         }
         // Without a leader the disk is kept free for votes; without room, for the log itself.
-        if self.leader().is_some() && !self.own.space.is_too_full_for_spare && !is_early {
-            self.storage.prepare_segment();
+        if raft.leader().is_some() && !self.is_too_full_for_spare && !is_early {
+            storage.prepare_segment();
         }
     }
 
     /// Whether a snapshot is worth taking early: the disk is low, and the log before it would go.
-    pub(super) fn would_free_space(&self, log_bytes: u64) -> bool {
-        self.own.space.level() != RoomLevel::Enough
-            && log_bytes >= self.storage.segment_bytes() * RESERVED_SEGMENTS
-            && self.own.space.room.free_bytes >= self.storage.reserve_bytes(self.state.snapshot_bytes(), 1)
+    pub(super) fn would_free_space(
+        &self,
+        log_bytes: u64,
+        storage: &Storage<impl Disk>,
+        state: &StateMachine,
+    ) -> bool {
+        self.room.level != RoomLevel::Enough
+            && log_bytes >= self.segment_bytes * RESERVED_SEGMENTS
+            && self.room.free_bytes >= storage.reserve_bytes(state.snapshot_bytes(), 1)
     }
 
-    /// Returns the reason why this leader rejects `operation`, if the disks cannot take it now.
-    pub(super) fn lacks_space(&self, operation: &Operation) -> Option<Refused> {
+    /// Rejects `operation` if the disks cannot take it now.
+    pub(super) fn check_write(
+        &self,
+        operation: &Operation,
+        raft: &Raft,
+        state: &StateMachine,
+    ) -> Result<(), Refused> {
         let needed = match operation {
             Operation::Delete { .. } | Operation::CloseSession { .. } => RoomLevel::Low,
             _ => RoomLevel::Enough,
         };
-        if let Some((id, room)) = self.blocking_disk(|room| room.level >= needed) {
+        if let Some((id, room)) = self.blocking_disk(raft, |room| room.level >= needed) {
             let (free, reserve) = (mebibytes(room.free_bytes), mebibytes(room.reserve_bytes));
-            let advice = self.advice(room);
-            return Some(Refused::NoSpace(format!(
+            let advice = advice(room, state);
+            return Err(Refused::NoSpace(format!(
                 "node {id} has {free} of disk left, less than its reserve of {reserve}: {advice}"
             )));
         }
         // A burst must not overrun a disk between two measurements. This passes within two periods, so clients retry.
-        let bytes = (operation.payload_bytes() + self.own.space.taken_bytes.iter().sum::<usize>()) as u64;
-        let (id, _) = self.blocking_disk(|room| {
+        let bytes = (operation.payload_bytes() + self.taken_bytes.iter().sum::<usize>()) as u64;
+        let overrun = self.blocking_disk(raft, |room| {
             let surplus_bytes = room.free_bytes.saturating_sub(room.reserve_bytes);
             room.level >= needed && bytes <= surplus_bytes.saturating_add(self.burst_bytes(room.level))
-        })?;
-        Some(Refused::Busy(format!("writes are slowed down because node {id} has little disk space left")))
+        });
+        let Some((id, _)) = overrun else { return Ok(()) };
+        Err(Refused::Busy(format!("writes are slowed down because node {id} has little disk space left")))
     }
 
     /// Returns the fullest disk that fails `has_room`, if this leader's disk fails it or no majority passes it.
-    fn blocking_disk(&self, has_room: impl Fn(Room) -> bool + Copy) -> Option<(Member, Room)> {
-        let quorum = self.quorum()?;
-        let (with_room, without) = self.count_rooms(has_room);
-        let is_own = !has_room(self.own.space.room) && self.raft.transferring_to().is_none();
+    fn blocking_disk(&self, raft: &Raft, has_room: impl Fn(Room) -> bool + Copy) -> Option<(Member, Room)> {
+        let quorum = quorum(raft)?;
+        let (with_room, without) = self.count_rooms(raft, has_room);
+        let is_own = !has_room(self.room) && raft.transferring_to().is_none();
         let is_majority = with_room < quorum && with_room + without >= quorum;
         if !is_own && !is_majority {
             return None;
         }
         // A learner's disk blocks nothing, and a full follower is not the cause if only the leader's disk blocks.
-        let voters = self.raft.log().voters();
-        let others = self.members.rooms().filter(|(member, _)| is_majority && voters.contains(*member));
-        let rooms = [(self.own.member, self.own.space.room)].into_iter().chain(others);
+        let voters = raft.log().voters();
+        let others = self.peers.rooms().filter(|(member, _)| is_majority && voters.contains(*member));
+        let rooms = [(raft.member(), self.room)].into_iter().chain(others);
         rooms.filter(|(_, room)| !has_room(*room)).min_by_key(|(_, room)| room.free_bytes)
     }
 
     /// A leader that is low gives way if a majority of the others are not.
-    fn give_way_if_low(&mut self, now: Instant) {
-        if !self.leads() {
-            self.own.space.handed_over = None;
+    fn give_way_if_low(&mut self, now: Instant, raft: &mut Raft) {
+        if !raft.is_leader() {
+            self.handed_over = None;
             return;
         }
-        let is_low = self.own.space.level() != RoomLevel::Enough;
-        let pause = self.raft.config().election_max * HAND_OVER_TIMEOUTS;
-        let is_early = self.own.space.handed_over.is_some_and(|(then, _)| now.since(then) < pause);
-        if !is_low || is_early || self.raft.transferring_to().is_some() {
+        let is_low = self.room.level != RoomLevel::Enough;
+        let pause = raft.config().election_max * HAND_OVER_TIMEOUTS;
+        let is_early = self.handed_over.is_some_and(|(then, _)| now.since(then) < pause);
+        if !is_low || is_early || raft.transferring_to().is_some() {
             return;
         }
-        let Some(quorum) = self.quorum() else { return };
-        if self.count_rooms(|room| room.level == RoomLevel::Enough).0 < quorum {
+        let Some(quorum) = quorum(raft) else { return };
+        if self.count_rooms(raft, |room| room.level == RoomLevel::Enough).0 < quorum {
             return;
         }
         let has_room = |id: Member| {
-            let mut rooms = self.members.rooms();
+            let mut rooms = self.peers.rooms();
             rooms.any(|(member, room)| member == id && room.level == RoomLevel::Enough)
         };
         // Who was tried in vain may hear nothing, or be asleep: another one's turn comes.
-        let tried = self.own.space.handed_over.map(|(_, to)| to);
-        let another = self.raft.successor(|id| has_room(id) && Some(id) != tried);
-        if let Some(to) = another.or_else(|| self.raft.successor(has_room))
-            && self.raft.transfer_leadership(now, to).is_ok()
+        let tried = self.handed_over.map(|(_, to)| to);
+        let another = raft.successor(|id| has_room(id) && Some(id) != tried);
+        if let Some(to) = another.or_else(|| raft.successor(has_room))
+            && raft.transfer_leadership(now, to).is_ok()
         {
-            self.own.space.handed_over = Some((now, to));
+            self.handed_over = Some((now, to));
             log::warn!("handing over to id={to}, whose disk has more room");
         }
     }
 
     /// How many voters, this one included, have room, and how many have not. Who has not been linked for a
     /// while is not counted.
-    fn count_rooms(&self, has_room: impl Fn(Room) -> bool) -> (usize, usize) {
-        let voters = self.raft.log().voters();
-        let others = self.members.rooms().filter(|(member, _)| voters.contains(*member));
-        let rooms = others.map(|(_, room)| room).chain([self.own.space.room]);
+    fn count_rooms(&self, raft: &Raft, has_room: impl Fn(Room) -> bool) -> (usize, usize) {
+        let voters = raft.log().voters();
+        let others = self.peers.rooms().filter(|(member, _)| voters.contains(*member));
+        let rooms = others.map(|(_, room)| room).chain([self.room]);
         rooms.fold((0, 0), |(with_room, without), room| match has_room(room) {
             true => (with_room + 1, without),
             false => (with_room, without + 1),
         })
     }
+}
 
-    fn quorum(&self) -> Option<usize> {
-        let voters = self.raft.log().voters();
-        (!voters.is_empty()).then(|| voters.majority())
+fn quorum(raft: &Raft) -> Option<usize> {
+    let voters = raft.log().voters();
+    (!voters.is_empty()).then(|| voters.majority())
+}
+
+fn announce_space(room: Room, state: &StateMachine) {
+    let (free, reserve) = (mebibytes(room.free_bytes), mebibytes(room.reserve_bytes));
+    match room.level {
+        RoomLevel::Enough => log::info!("the disk has room again: {free} are free, {reserve} in reserve"),
+        RoomLevel::Low | RoomLevel::None => log::warn!(
+            "the disk is nearly full: {free} are free, less than the reserve of {reserve}. Writes that need this node \
+             are rejected: {}",
+            advice(room, state)
+        ),
     }
+}
+
+/// Returns what ends a shortage. Suggests deleting keys only if deletes are accepted and can lower the reserve enough.
+fn advice(room: Room, state: &StateMachine) -> String {
+    let missing_bytes = room.reserve_bytes.saturating_sub(room.free_bytes);
+    let deleting_helps = room.level == RoomLevel::Low && state.data_bytes() >= missing_bytes;
+    let alternative = if deleting_helps { ", or delete keys" } else { "" };
+    format!("free some space on that disk (at least {} MiB){alternative}", missing_bytes.div_ceil(1 << 20))
+}
+
+/// How long a node tries nothing again for which there was no room. Nodes that share a disk differ in it,
+/// so that one of them finds what the others gave back.
+pub(super) fn patience(id: NodeId) -> Duration {
+    Duration::from_secs(1 + id.0 % 4)
 }
 
 #[expect(clippy::cast_precision_loss, reason = "for people, one digit behind the point")]

@@ -1,4 +1,9 @@
-//! Timers and cluster time.
+//! The replica's timers, the cluster clock, and the session expiry that the clock drives.
 
-pub(super) mod cluster_clock;
-pub(super) mod timers;
+mod cluster_clock;
+mod session_expiry;
+mod timers;
+
+pub(super) use cluster_clock::ClusterClock;
+pub(super) use session_expiry::SessionExpiry;
+pub(super) use timers::{Deadlines, Timer, Timers};

@@ -1,11 +1,7 @@
 //! What a replica waits for.
 
-use super::cluster_clock::ClusterClock;
-use crate::replica::Replica;
-use crate::storage::Disk;
 use crate::time::Instant;
 use crate::timer_wheel::{TimerKey, TimerWheel};
-use crate::wire::client::Command;
 
 /// Why it is to be woken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,59 +18,72 @@ pub(crate) enum Timer {
     Snapshot,
 }
 
-/// The replica's wheel, the four timers of which there is one each, and cluster time.
+/// The replica's timer wheel. Each parked request has a timer; every other kind of [`Timer`] exists at most once.
 pub(crate) struct Timers {
-    pub(crate) wheel: TimerWheel<Timer>,
-    pub(crate) raft: Option<(TimerKey, Instant)>,
-    pub(crate) expiry: Option<(TimerKey, Instant)>,
-    pub(crate) announcements: Option<(TimerKey, Instant)>,
-    pub(crate) snapshot: Option<(TimerKey, Instant)>,
-    /// The last proposal to expire sessions is given this long to be applied, and no longer than it takes.
-    pub(crate) no_expiry_before: Instant,
-    /// By which expiry is due.
-    pub(crate) clock: ClusterClock,
+    wheel: TimerWheel<Timer>,
+    raft: Armed,
+    expiry: Armed,
+    announcements: Armed,
+    snapshot: Armed,
 }
+
+/// The key and deadline of a timer, while it is in the wheel.
+type Armed = Option<(TimerKey, Instant)>;
 
 impl Timers {
     pub(crate) fn new(now: Instant) -> Self {
-        let (wheel, clock) = (TimerWheel::new(now), ClusterClock::default());
-        Self {
-            wheel,
-            raft: None,
-            expiry: None,
-            announcements: None,
-            snapshot: None,
-            no_expiry_before: now,
-            clock,
-        }
+        Self { wheel: TimerWheel::new(now), raft: None, expiry: None, announcements: None, snapshot: None }
     }
 
-    /// Sessions were expired, perhaps not all that are overdue: the next proposal need not wait.
-    pub(crate) fn on_expiry_applied(&mut self) {
-        self.no_expiry_before = Instant::ZERO;
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.wheel.next_wake()
+    }
+
+    /// Removes and returns the timers that are due, ordered by deadline.
+    pub(crate) fn advance(&mut self, now: Instant) -> Vec<(TimerKey, Timer)> {
+        let mut fired = Vec::new();
+        self.wheel.advance(now, &mut fired);
+        for (_, timer) in &fired {
+            match timer {
+                Timer::Raft => self.raft = None,
+                Timer::Expiry => self.expiry = None,
+                Timer::Announcements => self.announcements = None,
+                Timer::Snapshot => self.snapshot = None,
+                Timer::Parked { .. } => {}
+            }
+        }
+        fired
+    }
+
+    /// Starts the timer of the request that is parked in `slot`.
+    pub(crate) fn start_parked(&mut self, deadline: Instant, slot: usize) -> TimerKey {
+        self.wheel.insert(deadline, Timer::Parked { slot })
+    }
+
+    pub(crate) fn cancel_parked(&mut self, key: TimerKey) {
+        self.wheel.cancel(key);
     }
 
     /// Keeps each of these timers at its deadline or before: a deadline that moved later (as with every
     /// heartbeat heard) leaves the timer where it is, to fire for nothing once.
-    fn arm(&mut self, raft: Option<Instant>, expiry: Option<Instant>) {
-        let expiry = expiry.map(|moment| moment.max(self.no_expiry_before));
-        arm(&mut self.wheel, &mut self.raft, raft, Timer::Raft);
-        arm(&mut self.wheel, &mut self.expiry, expiry, Timer::Expiry);
-    }
-
-    /// The same for those that only wake.
-    fn arm_wakes(&mut self, announcements: Option<Instant>, snapshot: Option<Instant>) {
-        arm(&mut self.wheel, &mut self.announcements, announcements, Timer::Announcements);
-        arm(&mut self.wheel, &mut self.snapshot, snapshot, Timer::Snapshot);
+    pub(crate) fn arm(&mut self, deadlines: Deadlines) {
+        arm(&mut self.wheel, &mut self.raft, deadlines.raft, Timer::Raft);
+        arm(&mut self.wheel, &mut self.expiry, deadlines.expiry, Timer::Expiry);
+        arm(&mut self.wheel, &mut self.announcements, deadlines.announcements, Timer::Announcements);
+        arm(&mut self.wheel, &mut self.snapshot, deadlines.snapshot, Timer::Snapshot);
     }
 }
 
-fn arm(
-    wheel: &mut TimerWheel<Timer>,
-    armed: &mut Option<(TimerKey, Instant)>,
-    deadline: Option<Instant>,
-    timer: Timer,
-) {
+/// When each [`Timer`] of the same name must fire next, if at all.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Deadlines {
+    pub(crate) raft: Option<Instant>,
+    pub(crate) expiry: Option<Instant>,
+    pub(crate) announcements: Option<Instant>,
+    pub(crate) snapshot: Option<Instant>,
+}
+
+fn arm(wheel: &mut TimerWheel<Timer>, armed: &mut Armed, deadline: Option<Instant>, timer: Timer) {
     let Some(deadline) = deadline else { return };
     match armed {
         None => *armed = Some((wheel.insert(deadline, timer), deadline)),
@@ -83,24 +92,5 @@ fn arm(
             *at = deadline;
         }
         Some(_) => {}
-    }
-}
-
-impl<D: Disk> Replica<D> {
-    /// The leader's wake-up to expire sessions.
-    pub(crate) fn propose_expiry(&mut self, now: Instant) {
-        self.timers.no_expiry_before = now + self.raft.config().election_max;
-        let time = self.timers.clock.read(now, self.state.cluster_time());
-        if self.leads() && time >= self.state.next_expiry() {
-            // If it is refused now, the timer is armed again all the same.
-            let _ = self.raft.propose(time, Command::ExpireSessions.to_bytes());
-        }
-    }
-
-    pub(crate) fn arm_timers(&mut self, now: Instant) {
-        let raft = Some(self.raft.next_deadline()).filter(|deadline| *deadline < Instant::MAX);
-        let expiry = self.timers.clock.moment_of(self.state.next_expiry());
-        self.timers.arm(raft, expiry);
-        self.timers.arm_wakes(self.announcement_deadline(), self.snapshot_wake(now));
     }
 }

@@ -1,0 +1,67 @@
+//! A request that has no response yet, and the accounting of such requests.
+
+use crate::replica::transport::{ClientConnection, Waiter};
+use crate::time::{Duration, Instant};
+use crate::types::account::{Account, Usage};
+use crate::wire::client::Request;
+
+/// How long a request waits for a leader at most; then its client may know better where to ask.
+const PARKING_TIME: Duration = Duration::from_millis(150);
+
+/// A request, whose it is, and until when it may wait here.
+#[derive(Debug)]
+pub(crate) struct Arrival {
+    pub(super) client: ClientConnection,
+    pub(super) account: Account,
+    pub(crate) request: Request,
+    /// Set when the request first arrives, so that parking it again gains it no time.
+    pub(super) leave_at: Instant,
+}
+
+impl Arrival {
+    pub(super) fn new(now: Instant, client: ClientConnection, account: Account, request: Request) -> Self {
+        let time_left = Duration::from_millis(u64::from(request.time_left_ms));
+        // The answer must get there before its client gives up, and a definite no becomes unknown.
+        let may_wait = time_left - time_left / 4;
+        Self { client, account, leave_at: now + may_wait.min(PARKING_TIME), request }
+    }
+
+    /// Who is to be answered.
+    pub(crate) fn waiter(&self) -> Waiter {
+        let bytes = self.request.body.payload_bytes();
+        Waiter { client: self.client, account: self.account, request: self.request.id, bytes }
+    }
+}
+
+/// The number of waiting requests and the bytes of their keys and values, in total and by account.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    requests: Usage,
+    bytes: Usage,
+}
+
+impl Backlog {
+    pub(super) fn requests(&self) -> &Usage {
+        &self.requests
+    }
+
+    pub(super) fn bytes(&self) -> &Usage {
+        &self.bytes
+    }
+
+    /// Returns whether the request's identity may add it, under these limits.
+    pub(super) fn allows(&self, waiter: Waiter, max_requests: usize, max_bytes: usize) -> bool {
+        self.requests.allows(waiter.account, 1, max_requests)
+            && self.bytes.allows(waiter.account, waiter.bytes, max_bytes)
+    }
+
+    pub(super) fn add(&mut self, waiter: Waiter) {
+        self.requests.add(waiter.account, 1);
+        self.bytes.add(waiter.account, waiter.bytes);
+    }
+
+    pub(super) fn remove(&mut self, waiter: Waiter) {
+        self.requests.remove(waiter.account, 1);
+        self.bytes.remove(waiter.account, waiter.bytes);
+    }
+}

@@ -1,0 +1,75 @@
+//! Responses that are ready to be sent.
+
+use super::{ClientConnection, Transport};
+use crate::types::Revision;
+use crate::types::account::Account;
+use crate::wire::client::{Refused, Response, ResponseBody};
+
+/// Whose request waits for its answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Waiter {
+    pub(crate) client: ClientConnection,
+    pub(crate) account: Account,
+    pub(crate) request: u64,
+    /// Bytes of keys and values in the request.
+    pub(crate) bytes: usize,
+}
+
+/// The responses of the current turn. They are queued so that only `process_ready` decides when they are sent.
+#[derive(Debug, Default)]
+pub(crate) struct Responses {
+    queue: Vec<(ClientConnection, Response)>,
+}
+
+impl Responses {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// Returns a handle for queueing responses that reflect the state at `revision`.
+    pub(crate) fn at(&mut self, revision: Revision) -> Responder<'_> {
+        Responder { queue: &mut self.queue, revision }
+    }
+
+    /// Lets the answers of this turn leave. Some tell what only the transport knows.
+    pub(crate) fn send(&mut self, transport: &mut impl Transport) {
+        // Looked up once for all who ask in a turn: it takes longer the more connections there are.
+        let mut bounds = None;
+        for (client, mut response) in self.queue.drain(..) {
+            match &mut response.body {
+                ResponseBody::Status(status) => {
+                    status.bounds.extend_from_slice(bounds.get_or_insert_with(|| transport.bounds()));
+                    status.security = transport.security();
+                    if let Err(waiting_for) = &mut status.cluster {
+                        *waiting_for = transport.waiting_for();
+                    }
+                }
+                ResponseBody::Refused(Refused::NoCluster(why)) => *why = transport.waiting_for(),
+                _ => {}
+            }
+            transport.reply(client, &response);
+        }
+        transport.flush();
+    }
+}
+
+/// Queues responses that all carry the same revision.
+pub(crate) struct Responder<'a> {
+    queue: &'a mut Vec<(ClientConnection, Response)>,
+    revision: Revision,
+}
+
+impl Responder<'_> {
+    pub(crate) fn respond(&mut self, waiter: Waiter, body: ResponseBody) {
+        self.queue.push((waiter.client, Response { id: waiter.request, revision: self.revision, body }));
+    }
+
+    pub(crate) fn reject(&mut self, waiter: Waiter, error: Refused) {
+        self.respond(waiter, ResponseBody::Refused(error));
+    }
+}
+
+/// Returns the error for a request that exceeds a limit and can be retried shortly.
+pub(crate) fn busy(cause: &str) -> Refused {
+    Refused::Busy(format!("{cause}; try again in a moment"))
+}
