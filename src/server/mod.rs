@@ -14,13 +14,30 @@
 //! * **Nothing else waits.** The poll sleeps, and the sync of the log blocks. All else that the disk has to do, and
 //!   looking up host names, is done by threads that wake the poll when they are done.
 //!
-//! Below the loop, [`node`] joins the replica and the connections; [`message_bus`] has the map of the modules that serve
-//! those. None of them knows mio or a clock. `listen_address` takes the port before anything is written, and `loading`
-//! serves it until the loop starts. HTTP clients are shown `pages`, one of which has the `metrics`.
+//! # Map
+//!
+//! Each module imports only modules that are listed below it.
+//!
+//! | module | owns |
+//! |---|---|
+//! | this file | the poll, the clock and the signals |
+//! | `startup` | the configuration, the process setup, and the ports until the loop starts |
+//! | [`node`], `turns` | one turn: the order in which the replica and the message bus run, and how long that takes |
+//! | [`message_bus`] | the read budgets, and the dispatch of each connection to `clients`, `peers` or `http` |
+//! | `clients` | client connections: requests, permissions and back-pressure |
+//! | [`peers`] | the other nodes: discovery, verification, and the link to each |
+//! | `inbound` | the events that the message bus delivers to the node |
+//! | [`http`] | HTTP connections and the pages that they request |
+//! | [`conn`] | all sockets, with their queues, timers and limits |
+//! | `tls` | the node's credential, and which certificates are accepted |
+//! | `metrics` | counters, election steps, and the Prometheus text |
+//!
+//! `node` and the modules below it receive readiness and the time as arguments, so the simulator runs the same code.
 
 mod clients;
 pub mod conn;
 pub mod http;
+mod inbound;
 pub mod message_bus;
 mod metrics;
 pub mod node;
@@ -38,18 +55,14 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use signal_hook_mio::v1_0::Signals;
 
-use self::conn::connection_limits::Limits;
-use self::conn::connections::Connections;
+use self::config::Config;
+use self::conn::Limits;
 use self::message_bus::MessageBus;
-use self::metrics::steps::Steps;
+use self::metrics::Steps;
 use self::node::Node;
 use self::peers::{Identity, Peers};
-pub use self::startup::config;
-use self::startup::config::Config;
-pub use self::startup::error::{RunError, StartError};
-pub use self::startup::listen_address::{Ports, take_ports};
-pub use self::startup::process::prepare_process;
-use self::tls::renewal::Renewal;
+pub use self::startup::{Ports, RunError, StartError, config, prepare_process, take_ports};
+use self::tls::Renewal;
 use crate::net::{self, ConnectionId, Door, Names, TcpDriver, TcpSocket};
 use crate::raft;
 use crate::replica::{self, Replica};
@@ -140,9 +153,8 @@ impl<D: Disk> Server<D> {
         if config.join {
             peers.forbid_bootstrap();
         }
-        let mut bus = MessageBus::new(driver, peers, limits, ports.encryption, now);
-        bus.connections.encryption.is_exposed = config.is_exposed();
-        bus.connections.steps = Steps::new(boot, clock.unix_origin());
+        let steps = Steps::new(boot, clock.unix_origin());
+        let bus = MessageBus::new(driver, peers, limits, ports.encryption, now).with_steps(steps);
         let node = Node::new(bus, replica, config.timing.heartbeat, now);
         Ok(Self { clock, world, directory: config.data_dir.display().to_string(), node })
     }
@@ -165,7 +177,7 @@ impl<D: Disk> Server<D> {
                     );
                 }
             }
-            let renewal = world.renewal.as_mut().zip(node.bus().connections.encryption.credential());
+            let renewal = world.renewal.as_mut().zip(node.bus().credential());
             let renewal = renewal
                 .map(|(renewal, credential)| renewal.on_time(now, unix_seconds(&clock, now), credential));
             let wake = node.end_turn(now).into_iter().chain(renewal).min();
@@ -189,7 +201,7 @@ impl<D: Disk> Server<D> {
 impl World {
     fn new() -> io::Result<Self> {
         let poll = Poll::new()?;
-        let mut signals = startup::process::leave_signals()?;
+        let mut signals = startup::leave_signals()?;
         poll.registry().register(&mut signals, SIGNALS, Interest::READABLE)?;
         let events = Events::with_capacity(EVENTS_PER_POLL);
         let waker = Waker::new(poll.registry(), WAKER)?;
@@ -232,11 +244,10 @@ impl World {
                         node.bus_mut().on_looked_up(now, &address, &found);
                     }
                     if let Some(renewal) = &mut self.renewal {
-                        let Connections { encryption, hub, .. } = &mut node.bus_mut().connections;
                         if let Some(credential) = renewal.take_changed(now) {
-                            encryption.renew(hub, credential);
+                            node.bus_mut().renew(credential);
                         }
-                        renewal.trouble().clone_into(&mut encryption.trouble);
+                        node.bus_mut().set_renewal_error(renewal.trouble());
                     }
                 }
                 Token(bits) => {
@@ -272,155 +283,4 @@ fn replica_options(config: &Config, seed: u64) -> replica::Options {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::io::Write;
-    use std::net::TcpStream;
-
-    use tempfile::TempDir;
-
-    use super::config::Flags;
-    use super::*;
-    use crate::replica::Transport;
-    use crate::storage::{FileDisk, Options};
-    use crate::types::{Incarnation, NodeId};
-    use crate::wire::Writer;
-    use crate::wire::client::{Request, RequestBody};
-    use crate::wire::frame::{self, FrameKind};
-
-    /// More than any round number of events that a poll might be limited to.
-    const CLIENTS: usize = 1_100;
-
-    /// On the first port that is free, and in a directory that no attempt before has used.
-    fn open() -> (Server<FileDisk>, String, TempDir) {
-        let first = 15_000 + u16::try_from(std::process::id() % 10_000).unwrap();
-        let flags = |port| Flags {
-            id: 1,
-            port,
-            discovery: config::DiscoveryFlags::default(),
-            host: "127.0.0.1".to_owned(),
-            advertise: None,
-            data_dir: None,
-            heartbeat_ms: 1_000,
-            election_ms: "5000-6000".to_owned(),
-            snapshot_log_kib: config::DEFAULT_SNAPSHOT_LOG_KIB,
-            http: None,
-            upgrade_after_secs: config::DEFAULT_UPGRADE_AFTER_SECS,
-            tls: None,
-            insecure: false,
-            unsafe_no_fsync: true,
-        };
-        let start = |port| {
-            let config = Config::check(flags(port)).unwrap();
-            let ports = take_ports(&config).ok()?;
-            let directory = TempDir::new().unwrap();
-            let disk = FileDisk::open(directory.path()).unwrap();
-            let options = Options { sync: false, ..Options::default() };
-            let (storage, recovered) = Storage::open(disk, NodeId(1), options, Incarnation(1)).unwrap();
-            let server = Server::open(&config, ports, storage, recovered, [7; 32]).ok()?;
-            Some((server, config.listen, directory))
-        };
-        (first..30_000).find_map(start).expect("a free port")
-    }
-
-    impl Server<FileDisk> {
-        /// Polls; how many clients it told of. The turn follows.
-        fn turn(&mut self) -> usize {
-            let Self { clock, world, node, .. } = self;
-            let now = world.poll(node, clock, Some(Duration::from_millis(10))).unwrap();
-            let ready = node.bus().ready_clients();
-            node.turn::<RunError>(now, |_| Ok(()), || now).unwrap();
-            ready
-        }
-
-        fn used(&self, name: &str) -> usize {
-            let bounds = self.node.bus().bounds();
-            bounds.iter().find(|bound| bound.name == name).unwrap().used as usize
-        }
-    }
-
-    /// Connects this many clients.
-    fn connect(server: &mut Server<FileDisk>, address: &str, count: usize) -> Vec<TcpStream> {
-        let mut hello = Writer::new();
-        frame::encode(FrameKind::ClientHello, &mut hello, |_| {});
-        let hello = hello.into_bytes();
-        let mut clients = Vec::new();
-        while clients.len() < count {
-            clients.push(TcpStream::connect(address).unwrap());
-            clients.last_mut().unwrap().write_all(&hello).unwrap();
-            let is_admitted = (0..1_000).any(|_| {
-                server.turn();
-                server.used("client_connections") == clients.len()
-            });
-            assert!(is_admitted, "no more than {} clients are admitted", clients.len() - 1);
-        }
-        clients
-    }
-
-    #[test]
-    fn turn_reads_no_more_of_all_clients_than_its_share() {
-        const CLIENTS: usize = 200;
-        const BYTES: usize = 80 << 10;
-        let (mut server, address, _directory) = open();
-        let mut clients = connect(&mut server, &address, CLIENTS);
-        let mut begun = Writer::new();
-        frame::encode(FrameKind::Request, &mut begun, |out| out.put(&[0; 2 * BYTES]));
-        let begun = begun.into_bytes();
-        clients.iter_mut().for_each(|client| client.write_all(&begun[..BYTES]).unwrap());
-        let arrived = |server: &mut Server<FileDisk>| {
-            server.world.poll(&mut server.node, &server.clock, Some(Duration::from_millis(10))).unwrap();
-            server.node.bus().ready_clients() == CLIENTS
-        };
-        assert!((0..1_000).any(|_| arrived(&mut server)));
-        server.turn();
-        let read = server.used("all_clients_input_bytes");
-        assert!(read > 7 << 20 && read <= (8 << 20) + (64 << 10), "{read} bytes in one turn");
-        assert!((0..1_000).any(|_| {
-            server.turn();
-            server.used("all_clients_input_bytes") == CLIENTS * BYTES
-        }));
-    }
-
-    /// A node with its crowd, if so many files may be open.
-    fn crowded() -> Option<(Server<FileDisk>, Vec<TcpStream>, TempDir)> {
-        let (mut server, address, directory) = open();
-        // Each has two ends here. The server has raised the limit as far as it may.
-        let most = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-        if most.is_some_and(|most| most < 2 * CLIENTS as u64 + 300) {
-            let mut stderr = std::io::stderr(); // past the capture of test output
-            writeln!(stderr, "SKIPPED a test with a crowd: no more than {most:?} files may be open").unwrap();
-            return None;
-        }
-        let clients = connect(&mut server, &address, CLIENTS);
-        Some((server, clients, directory))
-    }
-
-    #[test]
-    fn turn_reads_no_more_than_its_share_of_a_crowd_of_whom_each_sent_a_byte() {
-        let Some((mut server, mut clients, _directory)) = crowded() else { return };
-        clients.iter_mut().for_each(|client| client.write_all(b"K").unwrap());
-        assert!((0..1_000).any(|_| {
-            server.world.poll(&mut server.node, &server.clock, Some(Duration::from_millis(10))).unwrap();
-            server.node.bus().ready_clients() == CLIENTS
-        }));
-        server.turn();
-        assert_eq!(server.used("all_clients_input_bytes"), 1_024);
-        server.turn();
-        assert_eq!(server.used("all_clients_input_bytes"), CLIENTS);
-    }
-
-    #[test]
-    fn one_poll_tells_of_all_who_are_ready_however_many_they_are() {
-        let Some((mut server, mut clients, _directory)) = crowded() else { return };
-        let mut request = Writer::new();
-        let body = RequestBody::Get { key: "key".into(), stale: true };
-        let get = Request { id: 1, time_left_ms: 1_000, silent_leader: None, body };
-        frame::encode(FrameKind::Request, &mut request, |out| get.encode(out));
-        let request = request.into_bytes();
-        // The system may deliver some of it a moment later: then the next time.
-        let is_told_of_all = (0..100).any(|_| {
-            clients.iter_mut().for_each(|client| client.write_all(&request).unwrap());
-            server.turn() == CLIENTS
-        });
-        assert!(is_told_of_all);
-    }
-}
+mod tests;

@@ -3,10 +3,9 @@
 //! Everything is here but the sleep, the clock and the signals, so that a simulator can run the
 //! very same node over its own sockets, disk and time.
 
-use super::http::connections as http_connections;
-use super::http::pages::{Pages, View};
+use super::http::Pages;
 use super::message_bus::{Inbound, MessageBus, ReadBudget};
-use super::metrics::steps::What;
+use super::metrics::{NetworkMetrics, View, What};
 use super::peers::Membership;
 use super::turns::Turns;
 use crate::net::Socket;
@@ -102,12 +101,8 @@ impl<D: Disk, S: Socket> Node<D, S> {
         self.bus.has_work() || self.may_read_clients(now) || self.replica.has_work(now)
     }
 
-    fn has_viewers(&self) -> bool {
-        !self.bus.connections.limits.viewers().is_empty()
-    }
-
     fn next_wake(&self) -> Option<Instant> {
-        let look = self.has_viewers().then(|| self.pages.next_look());
+        let look = self.bus.has_viewers().then(|| self.pages.next_look());
         let wakes = [self.bus.next_wake(), self.replica.next_wake(), self.replica.exit_at(), look];
         wakes.into_iter().flatten().min()
     }
@@ -139,8 +134,8 @@ impl<D: Disk, S: Socket> Node<D, S> {
         self.deliver(now);
         let leader = self.replica.leader();
         let is_awaited = match leader {
-            Some(leader) => self.bus.links.has_unread(&self.bus.connections, leader),
-            None => self.bus.links.peers.may_be_copy(now),
+            Some(leader) => self.bus.has_unread(leader),
+            None => self.bus.may_be_copy(now),
         };
         if is_awaited {
             self.replica.on_unread(now, leader);
@@ -167,17 +162,17 @@ impl<D: Disk, S: Socket> Node<D, S> {
     /// Notes the steps of this turn, and tells those who watch.
     fn tell_viewers(&mut self, now: Instant) {
         // Later than `now` if the disk has taken some time.
-        let (at, steps) = (self.bus.connections.hub.now, &mut self.bus.connections.steps);
+        let (at, steps) = (self.bus.now(), self.bus.steps_mut());
         for event in self.replica.events() {
             steps.on_role_event(at, self.replica.raft().config().member.id, *event);
         }
         if self.pages.has_new_snapshot(self.replica.snapshot_index()) {
             steps.note(at, What::Snapshot, None, self.replica.raft().term());
         }
-        if self.has_viewers() {
-            let node = View { replica: &self.replica, bus: &self.bus, turns: &self.turns };
+        if self.bus.has_viewers() {
+            let node = view(&self.replica, &self.bus, &self.turns);
             let news = self.pages.news(now, &node);
-            http_connections::tell_viewers(&mut self.bus.connections, news.as_deref());
+            self.bus.tell_viewers(news.as_deref());
         }
     }
 
@@ -238,9 +233,9 @@ impl<D: Disk, S: Socket> Node<D, S> {
                 }
                 Inbound::ClientGone(client) => self.replica.on_client_gone(client),
                 Inbound::Http(id, page) => {
-                    let node = View { replica: &self.replica, bus: &self.bus, turns: &self.turns };
-                    let answer = self.pages.show(now, id, page, &node);
-                    http_connections::answer(&mut self.bus.connections, id, &answer);
+                    let node = view(&self.replica, &self.bus, &self.turns);
+                    let answer = self.pages.show(now, page, &node, || self.bus.may_watch(id));
+                    self.bus.respond_http(id, &answer);
                 }
                 Inbound::LinkUp(node, boot, address, levels) => {
                     self.replica.on_link_up(now, node, boot, &address, levels);
@@ -260,6 +255,15 @@ impl<D: Disk, S: Socket> Node<D, S> {
             }
         }
     }
+}
+
+/// Borrows the parts of a node that its pages report.
+fn view<'a, D: Disk, S: Socket>(
+    replica: &'a Replica<D>,
+    bus: &'a MessageBus<S>,
+    turns: &'a Turns,
+) -> View<'a, D> {
+    View { replica, network: bus, turn_durations: turns.durations(), long_turns: turns.long() }
 }
 
 /// What a replica's log says of the members, for its links.

@@ -1,5 +1,8 @@
 //! Clients: their introductions and requests, what they may ask and leave unread, and the answers that wait for them.
 //!
+//! [`Clients`] owns the state of each client connection and the memory limits that all clients share. `permissions` decides
+//! what a certificate allows, and `shares` tracks which client uses most of a limit.
+//!
 //! A client may ask for more in one breath than could ever wait as bytes: a thousand gets of large
 //! values are a few kilobytes. Its answers are values that the store holds anyway; bytes are made of
 //! them one after the other, as the client takes those before. So it is never closed for having
@@ -15,11 +18,11 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 
 use self::shares::Pool;
+use super::conn::{CloseCause, Connection, ConnectionMap, Connections, Limits, Rank, decode_all, malformed};
+use super::inbound::{Inbound, Inbox};
+use super::metrics::RequestCounts;
 use crate::net::{ConnectionId, Socket};
 use crate::replica::ClientConnection;
-use crate::server::conn::connection_limits::Limits;
-use crate::server::conn::connections::{Connections, Hub, Inbound, Party, decode_all, malformed};
-use crate::server::conn::hub::{CloseCause, Connection, Rank};
 use crate::time::{Duration, Instant};
 use crate::tls::MAX_RECORD_BYTES;
 use crate::types::Revision;
@@ -27,13 +30,13 @@ use crate::types::account::Account;
 use crate::types::identity::Identity;
 use crate::wire::client::{Outcome, Refused, Request, RequestError, Response, ResponseBody};
 use crate::wire::frame::{self, FrameKind, HEADER_BYTES};
-use crate::wire::hello::{ClientHello, Refusal, RefusalReason};
+use crate::wire::hello::{ClientHello, Refusal};
 use crate::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, Writer};
 
 /// How long a client may ask nothing. Its library connects again when it has something to ask.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// A client with more output than this waiting is not read until half of it has left.
-pub(crate) const SOFT_OUTPUT_BYTES: usize = 1 << 20;
+pub(super) const SOFT_OUTPUT_BYTES: usize = 1 << 20;
 /// A client that waits for so many answers is not read until it has half of them.
 const MAX_UNANSWERED: usize = 1024;
 /// All output that clients have not taken, together. Beyond it, the identity that has left most loses the
@@ -43,11 +46,11 @@ const ALL_OUTPUT_BYTES: usize = 256 << 20;
 const CLIENT_INPUT_BYTES: usize = MAX_CLIENT_FRAME_BYTES as usize + HEADER_BYTES + MAX_RECORD_BYTES;
 /// All that clients have sent of frames that are not complete, together. Beyond it, the identity that has sent most
 /// loses the connection whose frame has taken longest: others complete theirs within milliseconds.
-pub(crate) const ALL_INPUT_BYTES: usize = 256 << 20;
+pub(super) const ALL_INPUT_BYTES: usize = 256 << 20;
 /// What the withheld answers of one client hold on to. A read beyond it is refused as busy.
-pub(crate) const WITHHELD_BYTES: usize = 64 << 20;
+pub(super) const WITHHELD_BYTES: usize = 64 << 20;
 /// The same, of all clients together.
-pub(crate) const ALL_WITHHELD_BYTES: usize = 256 << 20;
+pub(super) const ALL_WITHHELD_BYTES: usize = 256 << 20;
 /// What one flush writes to clients, but for the last one's; the rest waits for the next, behind what
 /// nodes are sent.
 const FLUSH_BYTES: u64 = 4 << 20;
@@ -59,7 +62,7 @@ const FIRST_ID: ConnectionId = ConnectionId { generation: 0, slot: 0 };
 
 /// A client that was welcomed.
 #[derive(Debug)]
-pub(crate) struct Client {
+struct Client {
     /// Whose certificate it has shown; nobody's in plain text.
     identity: Option<Identity>,
     account: Account,
@@ -73,8 +76,8 @@ pub(crate) struct Client {
     /// What these hold on to.
     withheld_bytes: usize,
     /// What has come of a frame that is not complete, and since when.
-    pub(crate) input_bytes: usize,
-    pub(crate) input_since: Instant,
+    input_bytes: usize,
+    input_since: Instant,
     /// Output that it did not take, as it was counted last.
     output_bytes: usize,
 }
@@ -96,73 +99,114 @@ impl Client {
     }
 
     /// How many requests it may still ask now; none if it must take answers first.
-    pub(crate) fn room(&self, unsent: usize) -> usize {
+    fn room(&self, unsent: usize) -> usize {
         if unsent > SOFT_OUTPUT_BYTES { 0 } else { MAX_UNANSWERED - self.unanswered }
     }
 
     /// Until when it may ask nothing.
-    pub(crate) fn idle_at(&self, now: Instant) -> Instant {
+    fn idle_at(&self, now: Instant) -> Instant {
         if self.unanswered > 0 { now + IDLE_TIMEOUT } else { self.asked_at + IDLE_TIMEOUT }
     }
 }
 
-/// What all clients take together, and who is to be written to.
+/// How many clients have each number of requests in flight, so that the maximum is known without visiting every client.
 #[derive(Debug)]
-pub(crate) struct Clients {
+struct InFlight {
+    clients_by_count: Box<[u32]>,
+}
+
+impl InFlight {
+    fn new() -> Self {
+        Self { clients_by_count: vec![0; MAX_UNANSWERED + 1].into_boxed_slice() }
+    }
+
+    /// Sets the number of requests that `client` has in flight.
+    fn set(&mut self, client: &mut Client, count: usize) {
+        if client.unanswered > 0 {
+            self.clients_by_count[client.unanswered] -= 1;
+        }
+        if count > 0 {
+            self.clients_by_count[count] += 1;
+        }
+        client.unanswered = count;
+    }
+
+    fn max(&self) -> usize {
+        self.clients_by_count.iter().rposition(|clients| *clients > 0).unwrap_or(0)
+    }
+}
+
+/// All clients, the memory that they use together, and those that wait for a flush.
+///
+/// Invariant: `clients` has exactly the connections that are a `Party::Client`.
+#[derive(Debug)]
+pub(super) struct Clients {
+    clients: ConnectionMap<Client>,
     /// Of frames that are not complete.
-    pub(crate) input: Pool,
+    input: Pool,
     /// Whose these are, by account and by when the frame began.
     slowest: BTreeSet<(Account, Instant, ConnectionId)>,
     /// What withheld answers hold on to.
-    pub(crate) withheld: Pool,
+    withheld: Pool,
     /// Of those that did not take all of it when they were last written to, or could not be written to in their turn.
-    pub(crate) output: Pool,
-    /// How many clients have as many requests under way as the index says.
-    unanswered: Box<[u32]>,
+    output: Pool,
+    in_flight: InFlight,
     /// Who has output for the next flush, so that none takes more than its share of a turn: withheld answers that were
     /// released, and what is more than one flush may write.
     postponed: VecDeque<ConnectionId>,
+    counts: RequestCounts,
 }
 
 impl Clients {
     /// None.
-    pub(crate) fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
+            clients: ConnectionMap::default(),
             input: Pool::default(),
             slowest: BTreeSet::new(),
             withheld: Pool::default(),
             output: Pool::default(),
-            unanswered: vec![0; MAX_UNANSWERED + 1].into_boxed_slice(),
+            in_flight: InFlight::new(),
             postponed: VecDeque::new(),
+            counts: RequestCounts::default(),
         }
     }
 
     /// Whether somebody waits for the next flush.
-    pub(crate) fn has_work(&self) -> bool {
+    pub(super) fn has_work(&self) -> bool {
         !self.postponed.is_empty()
     }
 
+    pub(super) fn counts(&self) -> &RequestCounts {
+        &self.counts
+    }
+
+    /// Returns how many more requests may be read from a client that has `unsent` bytes of output waiting.
+    pub(super) fn room(&self, id: ConnectionId, unsent: usize) -> usize {
+        self.clients.get(id).map_or(0, |client| client.room(unsent))
+    }
+
+    /// Returns when a client times out, because it has stalled or is idle.
+    pub(super) fn due<S: Socket>(&self, connections: &Connections<S>, id: ConnectionId) -> Option<Instant> {
+        let idle_at = self.clients.get(id)?.idle_at(connections.now());
+        connections.get(id)?.stalls_at().into_iter().chain([idle_at]).min()
+    }
+
     /// Somebody introduces itself as a client.
-    pub(crate) fn on_hello<S: Socket>(
+    pub(super) fn on_hello<S: Socket>(
+        &mut self,
         connections: &mut Connections<S>,
+        inbox: &mut Inbox,
         id: ConnectionId,
         payload: Bytes,
     ) -> Result<(), Refusal> {
         let identity = connections.identify(id)?;
         decode_all("introduction", payload, ClientHello::decode)?;
-        let client = Client::new(identity, connections.hub.now);
+        let client = Client::new(identity, connections.now());
         let account = client.account;
-        if !connections.limits.admit_client(account) {
-            let most = connections.limits.limits.clients;
-            let message = if connections.limits.clients() < most {
-                format!("this identity has used its share of the {most} client connections: close some")
-            } else {
-                format!("{most} clients are connected, and no more are allowed: try again later")
-            };
-            return Err(Refusal::new(RefusalReason::Busy, message));
-        }
-        connections.recognise(id, Party::Client(client), Rank::Later);
-        connections.inbox.push_back(Inbound::ClientHello(ClientConnection(id.to_u64()), account));
+        connections.recognise_client(id, account)?;
+        self.clients.insert(id, client);
+        inbox.push_back(Inbound::ClientHello(ClientConnection(id.to_u64()), account));
         Ok(())
     }
 
@@ -170,22 +214,21 @@ impl Clients {
     ///
     /// # Errors
     /// The request has no id to respond to, or the client's certificate is that of a removed node.
-    pub(crate) fn on_request<S: Socket>(
+    pub(super) fn on_request<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
+        inbox: &mut Inbox,
         id: ConnectionId,
         payload: Bytes,
     ) -> Result<(), Refusal> {
-        let Connections { hub, traffic, inbox, encryption, .. } = connections;
-        let now = hub.now;
-        let Some(Connection { party: Party::Client(client), .. }) = hub.get_mut(id) else { return Ok(()) };
+        let Some(client) = self.clients.get_mut(id) else { return Ok(()) };
         // The connections of a removed node are closed over several turns.
-        encryption.check_client(client.identity.as_ref())?;
-        client.asked_at = now;
-        self.set_unanswered(client, client.unanswered + 1);
+        connections.encryption().check_client(client.identity.as_ref())?;
+        client.asked_at = connections.now();
+        self.in_flight.set(client, client.unanswered + 1);
         let (request, refused) = match Request::decode(payload) {
             Ok(request) => {
-                traffic.on_request(&request.body);
+                self.counts.on_request(&request.body);
                 // Before anybody looks whether it has a result already: that may hold a value.
                 let Err(refused) = permissions::check(client.identity.as_ref(), &request.body) else {
                     inbox.push_back(Inbound::Request(ClientConnection(id.to_u64()), request));
@@ -208,29 +251,27 @@ impl Clients {
     }
 
     /// A client's connection has ended.
-    pub(crate) fn on_gone<S: Socket>(
+    pub(super) fn on_gone<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
+        inbox: &mut Inbox,
         id: ConnectionId,
-        mut client: Client,
     ) {
-        self.forget(id, &mut client);
-        connections.limits.on_client_gone(client.account);
-        connections.inbox.push_back(Inbound::ClientGone(ClientConnection(id.to_u64())));
+        self.forget(id);
+        let Some(client) = self.clients.remove(id) else { return };
+        connections.release_client(client.account);
+        inbox.push_back(Inbound::ClientGone(ClientConnection(id.to_u64())));
     }
 
     /// A client was read from. Keeps what clients have sent of incomplete frames within its bound.
-    pub(crate) fn on_read<S: Socket>(&mut self, hub: &mut Hub<S>, id: ConnectionId) {
-        let Some(Connection { stream, party: Party::Client(client), input_since, .. }) = hub.get_mut(id)
-        else {
-            return;
-        };
-        let bytes = stream.arriving();
+    pub(super) fn on_read<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
+        let Some((connection, client)) = connections.get(id).zip(self.clients.get_mut(id)) else { return };
+        let bytes = connection.stream.arriving();
         if bytes == 0 && client.input_bytes == 0 {
             return;
         }
         self.slowest.remove(&(client.account, client.input_since, id));
-        if let Some(since) = *input_since {
+        if let Some(since) = connection.input_since() {
             client.input_since = since;
             self.slowest.insert((client.account, since, id));
         }
@@ -239,31 +280,33 @@ impl Clients {
             && let Some((account, _)) = self.input.largest_holder()
             && let Some(&(_, _, slowest)) = self.slowest.range((account, Instant::ZERO, FIRST_ID)..).next()
         {
-            self.give_up(hub, slowest, "its frame took longest while memory was short");
+            self.give_up(connections, slowest, "its frame took longest while memory was short");
         }
     }
 
     /// Answers a client: now, or once it has taken the answers before.
-    pub(crate) fn answer<S: Socket>(
+    pub(super) fn answer<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
         response: &Response,
     ) {
-        let Connections { hub, limits, traffic, .. } = connections;
-        traffic.on_response(&response.body);
-        let Some(Connection { stream, party: Party::Client(client), .. }) = hub.get_mut(id) else { return };
+        self.counts.on_response(&response.body);
+        let Some((Connection { stream, .. }, client)) = connections.get_mut(id).zip(self.clients.get_mut(id))
+        else {
+            return;
+        };
         if stream.unsent() <= SOFT_OUTPUT_BYTES && client.withheld.is_empty() {
             frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
             let unsent = stream.unsent();
             if client.output_bytes > 0 {
                 self.output.update(client.account, id, &mut client.output_bytes, unsent);
             }
-            self.set_unanswered(client, client.unanswered.saturating_sub(1));
-            if unsent > limits.limits.client_output_bytes {
-                return self.give_up(hub, id, "it does not read its answers");
+            self.in_flight.set(client, client.unanswered.saturating_sub(1));
+            if unsent > connections.limits().client_output_bytes {
+                return self.give_up(connections, id, "it does not read its answers");
             }
-            return hub.note_output(id);
+            return connections.note_output(id);
         }
         let bytes = held_bytes(response);
         let (held, free) = (self.withheld.held_by(client.account), ALL_WITHHELD_BYTES - self.withheld.sum());
@@ -276,41 +319,42 @@ impl Clients {
         } else if is_of_a_read(response) {
             client.withheld.push_back(busy(response));
         } else {
-            self.give_up(hub, id, "it does not read its answers");
+            self.give_up(connections, id, "it does not read its answers");
         }
     }
 
     /// Writes out what is queued, as much as one flush may: to those first who have waited since the last one.
-    pub(crate) fn flush<S: Socket>(&mut self, hub: &mut Hub<S>) {
+    pub(super) fn flush<S: Socket>(&mut self, connections: &mut Connections<S>) {
         let mut left_bytes = FLUSH_BYTES;
         // No more than there are now: a client whose withheld answers this releases waits for the next flush.
         for _ in 0..self.postponed.len() {
             if left_bytes > 0
                 && let Some(id) = self.postponed.pop_front()
             {
-                left_bytes = left_bytes.saturating_sub(self.write(hub, id));
+                left_bytes = left_bytes.saturating_sub(self.write(connections, id));
             }
         }
-        for id in hub.take_dirty(Rank::Later) {
+        for id in connections.take_dirty(Rank::Later) {
             if left_bytes > 0 {
-                left_bytes = left_bytes.saturating_sub(self.write(hub, id));
+                left_bytes = left_bytes.saturating_sub(self.write(connections, id));
             } else {
-                self.postpone(hub, id);
+                self.postpone(connections, id);
             }
         }
         while self.output.sum() > ALL_OUTPUT_BYTES
             && let Some((_, slowest)) = self.output.largest_holder()
         {
-            self.give_up(hub, slowest, "it left more unread than any other");
+            self.give_up(connections, slowest, "it left more unread than any other");
         }
     }
 
     /// Writes to a client, which then has room again: for answers that were withheld, or for requests.
-    fn write<S: Socket>(&mut self, hub: &mut Hub<S>, id: ConnectionId) -> u64 {
-        let written = hub.flush(id).max(LEAST_WRITE_BYTES);
-        let Some(Connection { stream, party: Party::Client(client), .. }) = hub.get_mut(id) else {
+    fn write<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) -> u64 {
+        let written = connections.flush(id).max(LEAST_WRITE_BYTES);
+        let Some((Connection { stream, .. }, client)) = connections.get_mut(id).zip(self.clients.get_mut(id))
+        else {
             // Who speaks HTTP is read again once its answer has left.
-            hub.enlist(id);
+            connections.enlist(id);
             return written;
         };
         self.output.update(client.account, id, &mut client.output_bytes, stream.unsent());
@@ -324,63 +368,51 @@ impl Clients {
             let now = client.withheld_bytes - held_bytes(&response);
             self.withheld.update(client.account, id, &mut client.withheld_bytes, now);
             frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
-            self.set_unanswered(client, client.unanswered.saturating_sub(1));
+            self.in_flight.set(client, client.unanswered.saturating_sub(1));
         }
         if client.withheld.is_empty() {
             client.withheld.shrink_to_fit(); // no limit counts spare capacity
         }
         if client.withheld.len() < before {
-            self.postpone(hub, id);
+            self.postpone(connections, id);
         } else if client.unanswered < MAX_UNANSWERED / 2 {
-            hub.enlist(id);
+            connections.enlist(id);
         }
         written
     }
 
     /// A client is written to by the next flush. What waits for it counts from now on.
-    fn postpone<S: Socket>(&mut self, hub: &mut Hub<S>, id: ConnectionId) {
-        let Some(connection) = hub.get_mut(id) else { return };
-        connection.is_dirty = true;
-        if let Party::Client(client) = &mut connection.party {
+    fn postpone<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
+        let Some(connection) = connections.get_mut(id) else { return };
+        connection.defer_flush();
+        if let Some(client) = self.clients.get_mut(id) {
             self.output.update(client.account, id, &mut client.output_bytes, connection.stream.unsent());
         }
         self.postponed.push_back(id);
     }
 
     /// A client must go: what it holds is not counted any more.
-    fn give_up<S: Socket>(&mut self, hub: &mut Hub<S>, id: ConnectionId, why: &'static str) {
-        if let Some(Connection { party: Party::Client(client), .. }) = hub.get_mut(id) {
-            self.forget(id, client);
-        }
-        hub.fail(id, CloseCause::Own(why));
+    fn give_up<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId, why: &'static str) {
+        self.forget(id);
+        connections.fail(id, CloseCause::Own(why));
     }
 
     /// What a client has sent or has not taken is dropped with it.
-    fn forget(&mut self, id: ConnectionId, client: &mut Client) {
+    fn forget(&mut self, id: ConnectionId) {
+        let Some(client) = self.clients.get_mut(id) else { return };
         self.slowest.remove(&(client.account, client.input_since, id));
         self.input.update(client.account, id, &mut client.input_bytes, 0);
         client.withheld.clear();
         self.withheld.update(client.account, id, &mut client.withheld_bytes, 0);
         self.output.update(client.account, id, &mut client.output_bytes, 0);
-        self.set_unanswered(client, 0);
-    }
-
-    fn set_unanswered(&mut self, client: &mut Client, now: usize) {
-        if client.unanswered > 0 {
-            self.unanswered[client.unanswered] -= 1;
-        }
-        if now > 0 {
-            self.unanswered[now] += 1;
-        }
-        client.unanswered = now;
+        self.in_flight.set(client, 0);
     }
 
     /// Each bound, with the largest use of any one client where it holds for each. It takes no longer the more
     /// clients there are.
-    pub(crate) fn bounds(&self, limits: Limits) -> [(&'static str, usize, usize); 7] {
-        let requests = self.unanswered.iter().rposition(|clients| *clients > 0);
+    pub(super) fn bounds(&self, limits: &Limits) -> [(&'static str, usize, usize); 7] {
         [
-            ("client_requests", requests.unwrap_or(0), MAX_UNANSWERED),
+            ("client_requests", self.in_flight.max(), MAX_UNANSWERED),
             ("client_input_bytes", self.input.largest_share(), CLIENT_INPUT_BYTES),
             ("all_clients_input_bytes", self.input.sum(), ALL_INPUT_BYTES),
             ("client_withheld_bytes", self.withheld.largest_share(), WITHHELD_BYTES),
@@ -424,4 +456,25 @@ fn held_bytes(response: &Response) -> usize {
 fn busy(response: &Response) -> Response {
     let cure = "too many answers are unread: read them, then ask again".to_owned();
     Response { body: ResponseBody::Refused(Refused::Busy(cure)), ..*response }
+}
+
+/// Lets tests reach the shared limits without hundreds of megabytes of traffic.
+#[cfg(test)]
+impl Clients {
+    pub(super) fn input_pool(&mut self) -> &mut Pool {
+        &mut self.input
+    }
+
+    pub(super) fn withheld_pool(&mut self) -> &mut Pool {
+        &mut self.withheld
+    }
+
+    pub(super) fn output_bytes(&self) -> usize {
+        self.output.sum()
+    }
+
+    /// Returns when a client's incomplete frame began, and how many bytes of it have arrived.
+    pub(super) fn partial_frame(&self, id: ConnectionId) -> Option<(Instant, usize)> {
+        self.clients.get(id).map(|client| (client.input_since, client.input_bytes))
+    }
 }

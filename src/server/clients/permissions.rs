@@ -42,7 +42,7 @@ fn any_write(identity: &Identity) -> Right<'_> {
 }
 
 /// Refuses what somebody may not ask. Who has no identity speaks plain text, where that is allowed, and may do everything.
-pub(crate) fn check(identity: Option<&Identity>, body: &RequestBody) -> Result<(), Refused> {
+pub(super) fn check(identity: Option<&Identity>, body: &RequestBody) -> Result<(), Refused> {
     let Some(identity) = identity else { return Ok(()) };
     let needed = needs(identity, body);
     if !identity.may(&needed) {

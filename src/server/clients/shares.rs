@@ -10,7 +10,7 @@ use crate::types::account::Account;
 ///
 /// Invariant: `by_size` has every connection that takes some, and `sum` is over them.
 #[derive(Debug)]
-pub(crate) struct Shares<Id = ConnectionId> {
+struct Shares<Id = ConnectionId> {
     by_size: BTreeSet<(usize, Id)>,
     sum: usize,
 }
@@ -23,7 +23,7 @@ impl<Id> Default for Shares<Id> {
 
 impl<Id: Copy + Ord> Shares<Id> {
     /// A connection takes `now`. It keeps its `share`, as it was until now.
-    pub(crate) fn update(&mut self, id: Id, share: &mut usize, now: usize) {
+    fn update(&mut self, id: Id, share: &mut usize, now: usize) {
         if *share == now {
             return;
         }
@@ -38,12 +38,12 @@ impl<Id: Copy + Ord> Shares<Id> {
     }
 
     /// What all of them take.
-    pub(crate) fn sum(&self) -> usize {
+    fn sum(&self) -> usize {
         self.sum
     }
 
     /// Who takes most, and how much that is.
-    pub(crate) fn largest(&self) -> Option<(usize, Id)> {
+    fn largest(&self) -> Option<(usize, Id)> {
         self.by_size.last().copied()
     }
 }
@@ -80,17 +80,17 @@ impl Pool {
     }
 
     /// Returns what the connections of `account` hold together.
-    pub(crate) fn held_by(&self, account: Account) -> usize {
+    pub(super) fn held_by(&self, account: Account) -> usize {
         self.by_account.get(&account).map_or(0, Shares::sum)
     }
 
     /// Returns the largest share of any connection.
-    pub(crate) fn largest_share(&self) -> usize {
+    pub(super) fn largest_share(&self) -> usize {
         self.connections.largest().map_or(0, |(share, _)| share)
     }
 
     /// Returns the account that holds most, and its connection that holds most.
-    pub(crate) fn largest_holder(&self) -> Option<(Account, ConnectionId)> {
+    pub(super) fn largest_holder(&self) -> Option<(Account, ConnectionId)> {
         let (_, account) = self.accounts.largest()?;
         Some((account, self.by_account.get(&account)?.largest()?.1))
     }

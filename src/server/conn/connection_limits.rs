@@ -100,8 +100,8 @@ impl Limits {
 /// Invariant: `unknown`, `claims` and `http` never hold more than their limits between two calls, and no
 /// connection stands in two of them.
 #[derive(Debug)]
-pub(crate) struct ConnectionLimits {
-    pub(crate) limits: Limits,
+pub(super) struct ConnectionLimits {
+    limits: Limits,
     clients: Usage,
     /// By what they have said in TLS: nothing, hello, hello as a node.
     unknown: [BTreeSet<ConnectionId>; 3],
@@ -113,7 +113,7 @@ pub(crate) struct ConnectionLimits {
 
 impl ConnectionLimits {
     /// Of no connections yet.
-    pub(crate) fn new(limits: Limits) -> Self {
+    pub(super) fn new(limits: Limits) -> Self {
         Self {
             limits,
             clients: Usage::default(),
@@ -124,14 +124,18 @@ impl ConnectionLimits {
         }
     }
 
+    pub(super) fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
     /// How many may be accepted within one turn. No more than may be unknown: those who make room for
     /// others keep their descriptors until the turn's end.
-    pub(crate) fn accepts_per_turn(&self) -> usize {
+    pub(super) fn accepts_per_turn(&self) -> usize {
         self.limits.unknown.min(ACCEPTS_PER_TURN)
     }
 
     /// Somebody came in, or is being refused. If that makes one too many, the one to be closed.
-    pub(crate) fn on_unknown(&mut self, connection: ConnectionId) -> Option<ConnectionId> {
+    pub(super) fn on_unknown(&mut self, connection: ConnectionId) -> Option<ConnectionId> {
         self.forget(connection);
         self.unknown[0].insert(connection);
         let is_too_much = self.count_unknown() > self.limits.unknown;
@@ -140,7 +144,7 @@ impl ConnectionLimits {
     }
 
     /// An unknown connection has said hello in TLS, perhaps as a node.
-    pub(crate) fn on_hello(&mut self, connection: ConnectionId, is_node: bool) {
+    pub(super) fn on_hello(&mut self, connection: ConnectionId, is_node: bool) {
         if self.unknown[0].remove(&connection) {
             self.unknown[1 + usize::from(is_node)].insert(connection);
         }
@@ -151,7 +155,7 @@ impl ConnectionLimits {
     }
 
     /// An unknown connection says that it is a node. If that makes one too many of those, the one to be closed.
-    pub(crate) fn on_claim(&mut self, connection: ConnectionId) -> Option<ConnectionId> {
+    pub(super) fn on_claim(&mut self, connection: ConnectionId) -> Option<ConnectionId> {
         self.forget(connection);
         self.claims.insert(connection);
         if self.claims.len() > self.limits.claims { self.claims.pop_first() } else { None }
@@ -159,25 +163,25 @@ impl ConnectionLimits {
 
     /// A connection speaks HTTP, and asks something now or has just come. If that makes one too many of those, the one
     /// to be closed.
-    pub(crate) fn on_http(&mut self, connection: ConnectionId) -> Option<ConnectionId> {
+    pub(super) fn on_http(&mut self, connection: ConnectionId) -> Option<ConnectionId> {
         self.forget(connection);
         self.http.push(connection);
         (self.http.len() > self.limits.http).then(|| self.http.remove(0))
     }
 
     /// A connection that speaks HTTP watches this node from now on.
-    pub(crate) fn on_viewer(&mut self, connection: ConnectionId) {
+    pub(super) fn on_viewer(&mut self, connection: ConnectionId) {
         self.forget(connection);
         self.viewers.push(connection);
     }
 
     /// Who watches this node.
-    pub(crate) fn viewers(&self) -> &[ConnectionId] {
+    pub(super) fn viewers(&self) -> &[ConnectionId] {
         &self.viewers
     }
 
     /// A connection was recognised as a node's or a client's, or closed.
-    pub(crate) fn forget(&mut self, connection: ConnectionId) {
+    pub(super) fn forget(&mut self, connection: ConnectionId) {
         self.unknown.iter_mut().for_each(|alike| _ = alike.remove(&connection));
         self.claims.remove(&connection);
         self.http.retain(|http| *http != connection);
@@ -185,25 +189,25 @@ impl ConnectionLimits {
     }
 
     /// A client introduces itself: whether there is room for it. If so, it counts from now on.
-    pub(crate) fn admit_client(&mut self, account: Account) -> bool {
+    pub(super) fn admit_client(&mut self, account: Account) -> bool {
         let is_allowed = self.clients.allows(account, 1, self.limits.clients);
         self.clients.add(account, usize::from(is_allowed));
         is_allowed
     }
 
     /// Returns how many clients are connected.
-    pub(crate) fn clients(&self) -> usize {
+    pub(super) fn clients(&self) -> usize {
         self.clients.total()
     }
 
     /// A client that was admitted is gone.
-    pub(crate) fn on_client_gone(&mut self, account: Account) {
+    pub(super) fn on_client_gone(&mut self, account: Account) {
         self.clients.remove(account, 1);
     }
 
     /// How many clients there are, connections that have not said, nodes that are not confirmed, connections that speak
     /// HTTP, and viewers.
-    pub(crate) fn counts(&self) -> [(&'static str, usize, usize); 5] {
+    pub(super) fn counts(&self) -> [(&'static str, usize, usize); 5] {
         let Limits { clients, unknown, claims, http, viewers, .. } = self.limits;
         [
             ("client_connections", self.clients(), clients),

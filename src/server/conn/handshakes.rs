@@ -2,10 +2,9 @@
 //! reach the port can begin as many as he likes: so they take as long as all else in a turn, or one step if that is
 //! longer, and the newest go first. In a storm most of the others belong to clients that have given up.
 
-use super::connections::{Connections, Party};
-use super::hub::CloseCause;
+use super::{CloseCause, Connections, Party};
 use crate::net::{ConnectionId, Socket};
-use crate::server::metrics::traffic::HandshakeEnd;
+use crate::server::metrics::HandshakeEnd;
 use crate::time::{Duration, Instant};
 use crate::tls::Tls;
 
@@ -45,22 +44,22 @@ impl Handshakes {
 
     /// Queues a connection whose next step is costly, once that step has something to begin with.
     pub(crate) fn postpone<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
-        let Some(connection) = connections.hub.get(id) else { return };
+        let Some(connection) = connections.get(id) else { return };
         let Some(tls) = connection.stream.tls() else { return };
         if !is_costly(connections, id) || !(connection.stream.is_readable() || tls.is_greeted()) {
             return;
         }
         let is_node = tls.says_it_is_a_node();
-        connections.limits.on_hello(id, is_node);
+        connections.on_tls_hello(id, is_node);
         let queue = if is_node { &mut self.nodes } else { &mut self.others };
         if queue.iter().all(|(_, other)| *other != id) {
-            queue.push((connections.hub.now, id));
+            queue.push((connections.now(), id));
         }
     }
 
     /// Closes those that have waited for too long.
     pub(crate) fn close_late<S: Socket>(&mut self, connections: &mut Connections<S>) {
-        let now = connections.hub.now;
+        let now = connections.now();
         for queue in [&mut self.nodes, &mut self.others] {
             let late = queue.iter().take_while(|(since, _)| now.since(*since) > PATIENCE).count();
             for (_, id) in queue.drain(..late) {
@@ -82,7 +81,7 @@ impl Handshakes {
         };
         while let Some((_, id)) = queue.pop() {
             let is_hello = connections.tls(id).is_some_and(Tls::is_greeted);
-            let stream = connections.hub.get(id).map(|connection| &connection.stream);
+            let stream = connections.get(id).map(|connection| &connection.stream);
             if stream.is_some_and(|stream| !(is_hello && stream.is_read_closed())) {
                 return Some(id);
             }
@@ -94,12 +93,12 @@ impl Handshakes {
 
 /// Whether a connection must wait for its step before it is read.
 pub(crate) fn is_costly<S: Socket>(connections: &Connections<S>, id: ConnectionId) -> bool {
-    let connection = connections.hub.get(id).filter(|connection| !matches!(connection.party, Party::Closing));
+    let connection = connections.get(id).filter(|connection| !matches!(connection.party, Party::Closing));
     connection.and_then(|connection| connection.stream.tls()).is_some_and(Tls::is_costly)
 }
 
 /// Before its handshake is over, nobody looks after a connection who would have to be told.
 fn give_up<S: Socket>(connections: &mut Connections<S>, id: ConnectionId, why: &'static str) {
-    connections.traffic.on_handshake(HandshakeEnd::GivenUp);
+    connections.count_handshake(HandshakeEnd::GivenUp);
     connections.close(id, &CloseCause::Own(why));
 }

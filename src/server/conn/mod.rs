@@ -1,9 +1,23 @@
 //! Connections, whatever protocol they speak.
+//!
+//! `Connections` owns every socket of a node, the queues of those with input or output, the timers, and the [`Limits`] on how
+//! many may be open. `Handshakes` spreads the cost of TLS handshakes over several turns.
+//!
+//! An accepted connection is `Party::Unknown` until its first bytes show what it is. From then on `clients`, `peers` or `http`
+//! serves it. They borrow `Connections` for each call and keep their own state; this module does not know them.
 
-pub(super) mod connection_limits;
-pub(super) mod connections;
+mod connection;
+mod connection_limits;
+mod connection_map;
+mod connections;
+mod decode;
 pub(super) mod handshakes;
-pub(super) mod hub;
-pub(super) mod rate_limited_log;
+mod rate_limited_log;
 
+pub(super) use self::connection::{CloseCause, Connection, Party, Rank};
 pub use self::connection_limits::Limits;
+pub(super) use self::connection_map::ConnectionMap;
+#[cfg(test)]
+pub(super) use self::connections::PUT_OUT_PER_TURN;
+pub(super) use self::connections::{Connections, HANDSHAKE_TIMEOUT, Timer};
+pub(super) use self::decode::{decode_all, malformed};

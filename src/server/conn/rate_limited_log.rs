@@ -16,7 +16,7 @@ const MAX_LINES: usize = 64;
 /// Lines about this node and those of its list, and lines about strangers. Each kind is counted apart, so that no
 /// stranger can silence a line that somebody needs.
 #[derive(Debug, Default)]
-pub(crate) struct RateLimitedLog {
+pub(super) struct RateLimitedLog {
     own: Lines,
     of_strangers: Lines,
     passing: Passing,
@@ -24,19 +24,19 @@ pub(crate) struct RateLimitedLog {
 
 impl RateLimitedLog {
     /// Logs a line, unless it was logged lately, or too many others were.
-    pub(crate) fn warn(&mut self, now: Instant, line: String) {
+    pub(super) fn warn(&mut self, now: Instant, line: String) {
         self.own.warn(now, line);
     }
 
     /// The same of what most often passes by itself: only if it comes again after a while.
-    pub(crate) fn warn_if_it_lasts(&mut self, now: Instant, line: String) {
+    pub(super) fn warn_if_it_lasts(&mut self, now: Instant, line: String) {
         if self.passing.has_lasted(now, &line) {
             self.own.warn(now, line);
         }
     }
 
     /// The same of somebody who may be anybody.
-    pub(crate) fn warn_of_stranger(&mut self, now: Instant, line: String) {
+    pub(super) fn warn_of_stranger(&mut self, now: Instant, line: String) {
         self.of_strangers.warn(now, line);
     }
 }

@@ -2,10 +2,10 @@
 //!
 //! A viewer is one that was answered with a stream of events, which never ends.
 
-use super::protocol::{self as http, Answer, Entrance, MAX_HEAD_BYTES, Manner, Then};
+use super::protocol::{self, Answer, Entrance, LAST, MAX_HEAD_BYTES, Manner, Page, Then};
 use crate::net::{ConnectionId, Door, Socket};
-use crate::server::conn::connections::{Connections, Inbound, Party};
-use crate::server::conn::hub::{CloseCause, Connection, Rank};
+use crate::server::conn::{CloseCause, Connection, ConnectionMap, Connections, Party, Rank};
+use crate::server::metrics::Steps;
 use crate::time::{Duration, Instant};
 
 /// How long a request may take to arrive.
@@ -21,7 +21,7 @@ const THROWN_AWAY_BYTES: usize = 1 << 10;
 
 /// What is known of one of them.
 #[derive(Debug)]
-pub(crate) struct HttpConnection {
+struct HttpConnection {
     door: Door,
     /// How the answer must look that it waits for.
     owed: Option<Manner>,
@@ -35,168 +35,221 @@ pub(crate) struct HttpConnection {
 
 impl HttpConnection {
     /// When the connection has kept this node waiting for too long; `now` if its TLS handshake is not over.
-    pub(crate) fn due<S: Socket>(&self, connection: &Connection<S, Party>, now: Instant) -> Option<Instant> {
+    fn due<S: Socket>(&self, connection: &Connection<S>, now: Instant) -> Option<Instant> {
         // At the address of `--http`, a connection counts as HTTP before its handshake.
         if connection.stream.tls().is_some_and(|tls| !tls.may_seal()) {
             return Some(now);
         }
-        let input_since = connection.input_since.filter(|_| !connection.has_input());
+        let input_since = connection.input_since().filter(|_| !connection.has_input());
         let ends_at = input_since.map_or(self.answered_at + IDLE_TIMEOUT, |since| since + HEAD_TIMEOUT);
         connection.stalls_at().into_iter().chain(self.next_step.is_none().then_some(ends_at)).min()
     }
 }
 
-/// A connection begins as HTTP does, or came in where nothing else is spoken.
-pub(crate) fn begin<S: Socket>(connections: &mut Connections<S>, id: ConnectionId, door: Door) {
-    let answered_at = connections.hub.now;
-    let http = HttpConnection { door, owed: None, then: Then::GoOn, answered_at, next_step: None };
-    if let Some(connection) = connections.hub.get_mut(id) {
-        connection.has_more = true;
-    }
-    connections.recognise(id, Party::Http(http), Rank::Later);
-    count(connections, id);
-}
-
-/// Of too many, the one that has asked nothing for longest makes room.
-fn count<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) {
-    if let Some(idle) = connections.limits.on_http(id) {
-        connections.close(idle, &CloseCause::Own("idle while others wanted to ask over HTTP"));
-    }
-}
-
-/// One connection's turn: the next request, if the answer to the last one has left.
+/// The state of all HTTP connections.
 ///
-/// # Errors
-/// The connection must end.
-pub(crate) fn read<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) -> Result<(), CloseCause> {
-    let Some(Connection { stream, party: Party::Http(http), .. }) = connections.hub.get(id) else {
-        return Ok(());
-    };
-    if http.next_step.is_some() {
-        return read_viewer(connections, id);
-    }
-    if http.owed.is_some() || stream.unsent() > 0 {
-        // It is read again once that has left; unless it can never take it.
-        let never = stream.is_write_closed();
-        return if never { Err(CloseCause::Own("it takes no answers any more")) } else { Ok(()) };
-    }
-    match http.then {
-        Then::GoOn => {}
-        Then::Close => return Err(CloseCause::Own("it has its last answer")),
-        Then::Refuse => {
-            connections.dismiss(id);
-            return Ok(());
-        }
-    }
-    let has_request = read_request(connections, id)?;
-    connections.hub.on_read(id, has_request);
-    if let Some(since) = connections.hub.get(id).and_then(|connection| connection.input_since)
-        && !has_request
-    {
-        connections.hub.set_timer(id, since + HEAD_TIMEOUT);
-    }
-    Ok(())
+/// An entry is valid only while its connection is a [`Party::Http`]. Entries are not removed, because they own no resources.
+#[derive(Debug, Default)]
+pub(crate) struct HttpConnections {
+    states: ConnectionMap<HttpConnection>,
 }
 
-/// Reads until a request is whole, and passes it on. Whether there was one.
-fn read_request<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) -> Result<bool, CloseCause> {
-    let mut read_bytes = 0;
-    while connections.on_first_bytes(id)? {
-        let refusal = connections.identify(id).err();
-        let Some(Connection { stream, party: Party::Http(http), has_more, .. }) = connections.hub.get_mut(id)
-        else {
-            break;
+impl HttpConnections {
+    /// A connection begins as HTTP does, or came in where nothing else is spoken.
+    pub(crate) fn begin<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+        door: Door,
+    ) {
+        let answered_at = connections.now();
+        let http = HttpConnection { door, owed: None, then: Then::GoOn, answered_at, next_step: None };
+        if let Some(connection) = connections.get_mut(id) {
+            connection.set_has_more(true);
+        }
+        self.states.insert(id, http);
+        connections.recognise(id, Party::Http, Rank::Later);
+        connections.on_http_activity(id);
+    }
+
+    /// One connection's turn: returns the page of the next request, if the answer to the last one has left.
+    ///
+    /// # Errors
+    /// The connection must end.
+    pub(crate) fn read<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+    ) -> Result<Option<Page>, CloseCause> {
+        let Some((Connection { stream, .. }, http)) = self.get_mut(connections, id) else {
+            return Ok(None);
         };
-        // In TLS a browser finds out by itself who is behind a name.
-        let is_loopback = stream.tls().is_none() && stream.socket().is_at_loopback();
-        let stranger = refusal.as_ref().filter(|_| http.door == Door::Main);
-        let stranger = stranger.map(|refusal| refusal.message.as_str());
-        let entrance = Entrance { door: http.door, is_loopback, stranger };
-        if let Some(request) = http::cut(&mut stream.input, entrance) {
-            // It is looked at again once the answer has left.
-            (*has_more, http.owed) = (true, Some(request.manner));
-            count(connections, id);
-            match request.page {
-                Ok(page) => connections.inbox.push_back(Inbound::Http(id, page)),
-                Err(refusal) => answer(connections, id, &refusal),
-            }
-            return Ok(true);
+        if http.next_step.is_some() {
+            return read_viewer(connections, id).map(|()| None);
         }
-        *has_more = false;
-        // TLS may bring bytes for ever and no text.
-        if !stream.is_readable() || read_bytes >= MAX_HEAD_BYTES {
-            break;
+        if http.owed.is_some() || stream.unsent() > 0 {
+            // It is read again once that has left; unless it can never take it.
+            let never = stream.is_write_closed();
+            return if never { Err(CloseCause::Own("it takes no answers any more")) } else { Ok(None) };
         }
-        // What was not taken for a request is shorter than the longest head.
-        let room = MAX_HEAD_BYTES - stream.input.len();
-        read_bytes += connections.hub.read(id, room)?;
-    }
-    Ok(false)
-}
-
-/// Answers the request that a connection waits for.
-pub(crate) fn answer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId, answer: &Answer) {
-    let now = connections.hub.now;
-    let Some(Connection { stream, party: Party::Http(http), .. }) = connections.hub.get_mut(id) else {
-        return;
-    };
-    let Some(manner) = http.owed.take() else { return };
-    (http.then, http.answered_at) = (manner.then, now);
-    answer.encode(manner, stream.output());
-    match answer.first_step() {
-        Some(_) if manner.is_head => http.then = Then::Close,
-        Some(step) => {
-            http.next_step = Some(step);
-            connections.limits.on_viewer(id);
-        }
-        None => {}
-    }
-    connections.hub.note_output(id);
-}
-
-/// Tells all viewers of new steps, and of this node's state if it is given. One that has too much waiting is not
-/// told of the state, since the next one says it all; steps wait for it as long as they are kept.
-pub(crate) fn tell_viewers<S: Socket>(connections: &mut Connections<S>, state: Option<&str>) {
-    for id in connections.limits.viewers().to_vec() {
-        let Some(Connection { stream, party: Party::Http(http), .. }) = connections.hub.get_mut(id) else {
-            continue;
-        };
-        let Some(next) = &mut http.next_step else { continue };
-        let room = VIEWER_OUTPUT_BYTES.saturating_sub(stream.unsent());
-        let mut text = String::new();
-        let (first, events) = connections.steps.events_from(*next);
-        if *next < first && GAP.len() <= room {
-            text.push_str(GAP);
-            *next = first;
-        }
-        if *next == first {
-            for event in events {
-                if text.len() + event.len() > room {
-                    break;
-                }
-                text.push_str(event);
-                *next += 1;
+        match http.then {
+            Then::GoOn => {}
+            Then::Close => return Err(CloseCause::Own("it has its last answer")),
+            Then::Refuse => {
+                connections.dismiss(id);
+                return Ok(None);
             }
         }
-        if let Some(state) = state.map(|state| format!("event: state\ndata: {state}\n\n"))
-            && text.len() + state.len() <= room
+        let request = self.read_request(connections, id)?;
+        let has_request = request.is_some();
+        let page = match request {
+            Some(Ok(page)) => Some(page),
+            Some(Err(rejection)) => {
+                self.answer(connections, id, &rejection);
+                None
+            }
+            None => None,
+        };
+        connections.on_read(id, has_request);
+        if let Some(since) = connections.get(id).and_then(Connection::input_since)
+            && !has_request
         {
-            text.push_str(&state);
+            connections.set_timer(id, since + HEAD_TIMEOUT);
         }
-        if !text.is_empty() {
-            stream.output().put(text.as_bytes());
-            connections.hub.note_output(id);
+        Ok(page)
+    }
+
+    /// Reads until a request is complete. Returns the page that it asks for, or the response that rejects it.
+    fn read_request<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+    ) -> Result<Option<Result<Page, Answer>>, CloseCause> {
+        let mut read_bytes = 0;
+        while connections.detect_tls(id)? {
+            let refusal = connections.identify(id).err();
+            let Some((connection, http)) = self.get_mut(connections, id) else { break };
+            let stream = &mut connection.stream;
+            // In TLS a browser finds out by itself who is behind a name.
+            let is_loopback = stream.tls().is_none() && stream.socket().is_at_loopback();
+            let stranger = refusal.as_ref().filter(|_| http.door == Door::Main);
+            let stranger = stranger.map(|refusal| refusal.message.as_str());
+            let entrance = Entrance { door: http.door, is_loopback, stranger };
+            if let Some(request) = protocol::cut(&mut stream.input, entrance) {
+                // It is looked at again once the answer has left.
+                connection.set_has_more(true);
+                http.owed = Some(request.manner);
+                connections.on_http_activity(id);
+                return Ok(Some(request.page));
+            }
+            connection.set_has_more(false);
+            // TLS may bring bytes for ever and no text.
+            if !connection.stream.is_readable() || read_bytes >= MAX_HEAD_BYTES {
+                break;
+            }
+            // What was not taken for a request is shorter than the longest head.
+            let room = MAX_HEAD_BYTES - connection.stream.input.len();
+            read_bytes += connections.read(id, room)?;
+        }
+        Ok(None)
+    }
+
+    /// Answers the request that a connection waits for.
+    pub(crate) fn answer<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+        answer: &Answer,
+    ) {
+        let now = connections.now();
+        let Some((Connection { stream, .. }, http)) = self.get_mut(connections, id) else {
+            return;
+        };
+        let Some(manner) = http.owed.take() else { return };
+        (http.then, http.answered_at) = (manner.then, now);
+        answer.encode(manner, stream.output());
+        match answer.first_step() {
+            Some(_) if manner.is_head => http.then = Then::Close,
+            Some(step) => {
+                http.next_step = Some(step);
+                connections.add_viewer(id);
+            }
+            None => {}
+        }
+        connections.note_output(id);
+    }
+
+    /// Tells all viewers of new steps, and of this node's state if it is given. One that has too much waiting is not
+    /// told of the state, since the next one says it all; steps wait for it as long as they are kept.
+    pub(crate) fn tell_viewers<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        steps: &Steps,
+        state: Option<&str>,
+    ) {
+        for id in connections.viewers().to_vec() {
+            let Some((Connection { stream, .. }, http)) = self.get_mut(connections, id) else {
+                continue;
+            };
+            let Some(next) = &mut http.next_step else { continue };
+            let room = VIEWER_OUTPUT_BYTES.saturating_sub(stream.unsent());
+            let mut text = String::new();
+            let (first, events) = steps.events_from(*next);
+            if *next < first && GAP.len() <= room {
+                text.push_str(GAP);
+                *next = first;
+            }
+            if *next == first {
+                for event in events {
+                    if text.len() + event.len() > room {
+                        break;
+                    }
+                    text.push_str(event);
+                    *next += 1;
+                }
+            }
+            if let Some(state) = state.map(|state| format!("event: state\ndata: {state}\n\n"))
+                && text.len() + state.len() <= room
+            {
+                text.push_str(&state);
+            }
+            if !text.is_empty() {
+                stream.output().put(text.as_bytes());
+                connections.note_output(id);
+            }
         }
     }
+
+    /// Returns when a connection times out. See [`HttpConnection::due`].
+    pub(crate) fn due<S: Socket>(&self, connections: &Connections<S>, id: ConnectionId) -> Option<Instant> {
+        self.states.get(id)?.due(connections.get(id)?, connections.now())
+    }
+
+    /// Returns a connection and its state, unless it has ended or is closing.
+    fn get_mut<'a, S: Socket>(
+        &'a mut self,
+        connections: &'a mut Connections<S>,
+        id: ConnectionId,
+    ) -> Option<(&'a mut Connection<S>, &'a mut HttpConnection)> {
+        let connection = connections.get_mut(id).filter(|connection| connection.party() == Party::Http)?;
+        Some((connection, self.states.get_mut(id)?))
+    }
+}
+
+/// Responds to a plain-text request on a port that requires TLS, and closes the connection.
+pub(crate) fn reject_plain_text<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) {
+    let Some(connection) = connections.get_mut(id) else { return };
+    Answer::tls_only().encode(LAST, connection.stream.output());
+    connections.dismiss(id);
 }
 
 /// A viewer has nothing to say; but its end is heard.
 fn read_viewer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) -> Result<(), CloseCause> {
-    connections.hub.read(id, THROWN_AWAY_BYTES)?;
-    if let Some(connection) = connections.hub.get_mut(id) {
+    connections.read(id, THROWN_AWAY_BYTES)?;
+    if let Some(connection) = connections.get_mut(id) {
         connection.stream.input.clear();
-        connection.has_more = false;
+        connection.set_has_more(false);
     }
-    connections.hub.on_read(id, true);
+    connections.on_read(id, true);
     Ok(())
 }

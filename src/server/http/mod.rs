@@ -1,8 +1,14 @@
-//! The HTTP endpoints.
+//! The HTTP endpoints: probes, metrics, status and the live view.
+//!
+//! `protocol` parses requests and encodes responses. `HttpConnections` owns the state of each HTTP connection. `Pages` renders
+//! the response to a [`Page`], and `overview` the state that `view.html` displays.
 
-pub(super) mod connections;
-pub(super) mod overview;
-pub(super) mod pages;
-pub(super) mod protocol;
+mod connections;
+mod overview;
+mod pages;
+mod protocol;
 
+pub(super) use self::connections::{HttpConnections, VIEWER_OUTPUT_BYTES, reject_plain_text};
+pub(super) use self::pages::{Pages, yes_or_no};
 pub use self::protocol::{Answer, Entrance, Manner, Page, Request, Then, Watcher, cut};
+pub(super) use self::protocol::{LAST, MAX_HEAD_BYTES, is_first_byte};

@@ -2,8 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::pages::View;
-use crate::net::Socket;
+use crate::server::metrics::View;
 use crate::storage::Disk;
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
@@ -19,7 +18,7 @@ const FULLEST_BOUNDS: usize = 5;
 const VISIBLE_HEARTBEAT: Duration = Duration::from_millis(100);
 
 /// All that the view shows of a node, but for steps.
-pub(crate) fn state<D: Disk, S: Socket>(node: &View<'_, D, S>) -> Value {
+pub(super) fn state<D: Disk>(node: &View<'_, D>) -> Value {
     let status = node.status();
     let (raft, log) = (node.replica.raft(), node.replica.raft().log());
     let first = status.last_index.0.saturating_sub(LAST_ENTRIES) + 1;
@@ -40,7 +39,7 @@ pub(crate) fn state<D: Disk, S: Socket>(node: &View<'_, D, S>) -> Value {
         "commit": status.commit.0,
         "last": status.last_index.0,
         "terms": terms.map(|term| term.0).collect::<Vec<_>>(),
-        "deadline_us": deadline.map(|at| node.bus.connections.steps.micros_at(at)),
+        "deadline_us": deadline.map(|at| node.network.steps().micros_at(at)),
         "patience_us": raft.config().election_max.as_micros(),
         "commits": commits.count(),
         "commits_up_to_us": classes.collect::<Vec<_>>(),
@@ -49,11 +48,11 @@ pub(crate) fn state<D: Disk, S: Socket>(node: &View<'_, D, S>) -> Value {
     })
 }
 
-fn members<D: Disk, S: Socket>(node: &View<'_, D, S>, status: &NodeStatus) -> Vec<Value> {
+fn members<D: Disk>(node: &View<'_, D>, status: &NodeStatus) -> Vec<Value> {
     let acknowledged: Vec<_> = node.replica.raft().acknowledged().collect();
     let member = |known: &MemberAddress| {
         let row = node.replica.configuration().and_then(|configuration| configuration.row(known.id));
-        let has_link = row.and_then(MemberRow::member).is_some_and(|member| node.hears(member));
+        let has_link = row.and_then(MemberRow::member).is_some_and(|member| node.network.hears(member));
         let acknowledged = acknowledged.iter().find(|(member, _)| member.id == known.id);
         json!({
             "id": known.id.0,

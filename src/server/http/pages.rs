@@ -4,16 +4,12 @@ use bytes::Bytes;
 
 use super::overview;
 use super::protocol::{Answer, Page, Watcher, is_this_machine};
-use crate::net::{ConnectionId, Socket};
-use crate::replica::{Replica, Transport};
-use crate::server::message_bus::MessageBus;
-use crate::server::metrics::prometheus as metrics;
-use crate::server::turns::Turns;
+use crate::replica::Replica;
+use crate::server::metrics::{View, is_joining, prometheus};
 use crate::storage::Disk;
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
-use crate::wire::client::{NodeStatus, RoleName};
-use crate::wire::entry::{Configuration, Goal, Member, MemberRole};
+use crate::wire::client::RoleName;
 use crate::wire::hello::MemberAddress;
 use crate::wire::peer::Message;
 
@@ -27,31 +23,6 @@ const METRICS_PERIOD: Duration = Duration::from_millis(100);
 const LOOK_PERIOD: Duration = Duration::from_millis(100);
 /// How often they are told in any case.
 const TELLING_PERIOD: Duration = Duration::from_secs(1);
-
-/// A node, to look at.
-pub(crate) struct View<'a, D: Disk, S: Socket> {
-    pub(crate) replica: &'a Replica<D>,
-    pub(crate) bus: &'a MessageBus<S>,
-    pub(crate) turns: &'a Turns,
-}
-
-impl<D: Disk, S: Socket> View<'_, D, S> {
-    /// Whether there is a link to a member that has not fallen silent.
-    pub(crate) fn hears(&self, member: Member) -> bool {
-        self.bus.links.hears(&self.bus.connections, member)
-    }
-
-    /// What the node tells in `kv_client status`.
-    pub(crate) fn status(&self) -> NodeStatus {
-        let mut status = self.replica.status();
-        status.bounds.extend(self.bus.bounds());
-        status.security = self.bus.security();
-        if let Err(waiting_for) = &mut status.cluster {
-            *waiting_for = self.bus.waiting_for();
-        }
-        status
-    }
-}
 
 /// What must be remembered for the pages.
 #[derive(Debug, Default)]
@@ -77,13 +48,13 @@ impl Pages {
         }
     }
 
-    /// Shows a page.
-    pub(crate) fn show<D: Disk, S: Socket>(
+    /// Shows a page. `may_watch` returns whether the limit on viewers allows the connection to become one.
+    pub(crate) fn show<D: Disk>(
         &mut self,
         now: Instant,
-        connection: ConnectionId,
         page: Page,
-        node: &View<'_, D, S>,
+        node: &View<'_, D>,
+        may_watch: impl FnOnce() -> bool,
     ) -> Answer {
         match page {
             Page::View => Answer::ok("text/html; charset=utf-8", VIEW),
@@ -94,7 +65,7 @@ impl Pages {
                 let is_leader = leads(node.replica) && node.replica.raft().is_loyal(now);
                 yes_or_no((!is_leader).then_some("not leader"))
             }
-            Page::Metrics => Answer::ok(metrics::CONTENT_TYPE, self.metrics(now, node)),
+            Page::Metrics => Answer::ok(prometheus::CONTENT_TYPE, self.metrics(now, node)),
             Page::Events(Watcher { origin, seen }) => {
                 let members = node.replica.status().members;
                 match () {
@@ -104,12 +75,12 @@ impl Pages {
                             "only pages of a member may watch: open one by its address",
                         )
                     }
-                    () if !node.bus.connections.may_watch(connection) => {
+                    () if !may_watch() => {
                         Answer::line("503 Service Unavailable", "as many watch this node as may")
                     }
                     () => {
                         (self.told, self.next_look) = (None, now);
-                        Answer::events(node.bus.connections.steps.after(seen), origin)
+                        Answer::events(node.network.steps().after(seen), origin)
                     }
                 }
             }
@@ -125,13 +96,13 @@ impl Pages {
 
     /// What viewers are to be told of this node's state now: what has changed, ten times a second at most, and once a
     /// second in any case.
-    pub(crate) fn news<D: Disk, S: Socket>(&mut self, now: Instant, node: &View<'_, D, S>) -> Option<String> {
+    pub(crate) fn news<D: Disk>(&mut self, now: Instant, node: &View<'_, D>) -> Option<String> {
         if now < self.next_look {
             return None;
         }
         // At the same moments on all nodes, as far as their clocks agree: a view compares them.
-        let since_look = Duration::from_micros(node.bus.connections.steps.micros_at(now)).as_nanos()
-            % LOOK_PERIOD.as_nanos();
+        let since_look =
+            Duration::from_micros(node.network.steps().micros_at(now)).as_nanos() % LOOK_PERIOD.as_nanos();
         self.next_look = now + (LOOK_PERIOD - Duration::from_nanos(since_look as u64));
         let state = overview::state(node);
         let is_told = |(then, told): &(Instant, _)| *told == state && now.since(*then) < TELLING_PERIOD;
@@ -142,7 +113,7 @@ impl Pages {
         // For the difference between clocks; it is no news.
         Some(format!(
             "{{\"at_us\":{},\"state\":{state}}}",
-            node.bus.connections.steps.micros_at(node.bus.connections.hub.now)
+            node.network.steps().micros_at(node.network.now())
         ))
     }
 
@@ -177,24 +148,14 @@ impl Pages {
         }
     }
 
-    fn metrics<D: Disk, S: Socket>(&mut self, now: Instant, node: &View<'_, D, S>) -> Bytes {
+    fn metrics<D: Disk>(&mut self, now: Instant, node: &View<'_, D>) -> Bytes {
         let is_fresh = |made: &Instant| now.since(*made) < METRICS_PERIOD;
         let (_, text) = match self.metrics.take().filter(|(made, _)| is_fresh(made)) {
             Some(made) => self.metrics.insert(made),
-            None => self.metrics.insert((now, metrics::text(node).into())),
+            None => self.metrics.insert((now, prometheus::text(node).into())),
         };
         text.clone()
     }
-}
-
-/// Returns whether `member` has yet to take its place in `configuration`. A read-only member never gets a vote, so it does
-/// not wait for one. A replacement is joining until the node that it replaces is removed, which counts towards the
-/// majority until then.
-pub(crate) fn is_joining(configuration: &Configuration, member: Member) -> bool {
-    let local = configuration.row(member.id).filter(|local| local.member() == Some(member));
-    let mut others = configuration.rows().iter().filter(|other| other.id != member.id);
-    local.is_none_or(|local| local.role == MemberRole::Joining)
-        || others.any(|other| other.goal == Some(Goal::ReplacedBy(member.id)))
 }
 
 fn leads<D: Disk>(replica: &Replica<D>) -> bool {
@@ -227,11 +188,11 @@ mod tests {
     use super::*;
     use crate::kv::Limits;
     use crate::raft::Config;
-    use crate::replica::{ClientConnection, Options, SnapshotOptions};
+    use crate::replica::{ClientConnection, Options, SnapshotOptions, Transport};
     use crate::storage::{FileDisk, Storage};
     use crate::types::{ClusterId, ClusterTime, Incarnation, NodeId, Term};
     use crate::wire::client::Response;
-    use crate::wire::entry::{Entry, MemberRow, Payload};
+    use crate::wire::entry::{Configuration, Entry, Goal, Member, MemberRole, MemberRow, Payload};
     use crate::wire::peer::{Admit, AppendEntries};
 
     const NOW: Instant = Instant::ZERO;

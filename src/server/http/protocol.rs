@@ -1,6 +1,6 @@
 //! HTTP, as much of it as probes, collectors and browsers need: GET and HEAD, one request after the other.
 //!
-//! Bytes in, bytes out: which connection they belong to is the business of `http_connections`, and what a page shows is that of
+//! Bytes in, bytes out: which connection they belong to is the business of `connections`, and what a page shows is that of
 //! `pages`. No page shows a key, a value or a client's name, and none changes anything.
 
 use std::net::IpAddr;
@@ -111,7 +111,7 @@ enum Body {
 
 impl Answer {
     /// Something that is there.
-    pub(crate) fn ok(content_type: &'static str, body: impl Into<Bytes>) -> Self {
+    pub(super) fn ok(content_type: &'static str, body: impl Into<Bytes>) -> Self {
         Self { status: "200 OK", content_type, body: Body::Whole(body.into()), reader: None }
     }
 
@@ -132,7 +132,7 @@ impl Answer {
     }
 
     /// The step from which on events follow, if they do.
-    pub(crate) fn first_step(&self) -> Option<u64> {
+    pub(super) fn first_step(&self) -> Option<u64> {
         match self.body {
             Body::Events(from) => Some(from),
             Body::Whole(_) => None,
@@ -242,7 +242,7 @@ fn request(head: &httparse::Request<'_, '_>, entrance: Entrance<'_>) -> Request 
 
 /// A page of a stranger can point a name of its own at this machine, and would be allowed to read what it finds there:
 /// its browser takes that for the stranger's. But it says the name.
-pub(crate) fn is_this_machine(host: &[u8]) -> bool {
+pub(super) fn is_this_machine(host: &[u8]) -> bool {
     let Ok(host) = str::from_utf8(host) else { return false };
     let name = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((address, _)) => address,

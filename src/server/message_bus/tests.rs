@@ -6,7 +6,6 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::net::memory::{Host, MemorySocket, Network};
-use crate::server::conn::connection_limits::ConnectionLimits;
 use crate::server::peers::Identity;
 use crate::server::peers::PeerEntry;
 use crate::server::peers::tests::{member, membership_of};
@@ -206,15 +205,6 @@ impl World {
 }
 
 impl TestNode {
-    fn has_unread(&self, member: Member) -> bool {
-        self.bus.links.has_unread(&self.bus.connections, member)
-    }
-
-    fn renew(&mut self, credential: Credential) {
-        let Connections { encryption, hub, .. } = &mut self.bus.connections;
-        encryption.renew(hub, credential);
-    }
-
     /// One turn as the server's loop has it; whether anything happened.
     fn turn(&mut self, network: &Network, now: Instant) -> bool {
         let (events, is_listener_ready) = network.take_events(self.at);

@@ -1,5 +1,14 @@
-//! What a node measures.
+//! What a node measures, and the Prometheus text that reports it.
+//!
+//! `traffic` defines the counters and `steps` the recent election steps. Each is owned by the part of the server that updates
+//! it. A [`View`] borrows them all, and [`prometheus`] formats it.
 
+mod process;
 pub(super) mod prometheus;
-pub(super) mod steps;
-pub(super) mod traffic;
+mod steps;
+mod traffic;
+mod view;
+
+pub(super) use self::steps::{Steps, Way, What};
+pub(super) use self::traffic::{HandshakeCounts, HandshakeEnd, RequestCounts, RoundTrips};
+pub(super) use self::view::{NetworkMetrics, View, is_joining};

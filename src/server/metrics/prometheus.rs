@@ -6,10 +6,9 @@
 use std::fmt::{Display, Write};
 use std::sync::LazyLock;
 
+use super::process::{processor_time, resident_bytes};
+use super::{View, is_joining};
 use crate::histogram::Histogram;
-use crate::net::Socket;
-use crate::server::http::pages::{View, is_joining};
-use crate::server::startup::process::{processor_time, resident_bytes};
 use crate::storage::Disk;
 use crate::wire::client::{NodeStatus, RoleName};
 use crate::wire::entry::{Configuration, Member};
@@ -29,7 +28,7 @@ static BOUNDS: LazyLock<Vec<String>> = LazyLock::new(|| {
 });
 
 /// All figures.
-pub(crate) fn text<D: Disk, S: Socket>(node: &View<'_, D, S>) -> String {
+pub(crate) fn text<D: Disk>(node: &View<'_, D>) -> String {
     let status = node.status();
     let mut out = Text { text: String::with_capacity(USUAL_BYTES), name: String::new() };
     consensus(&mut out, node, &status);
@@ -39,11 +38,7 @@ pub(crate) fn text<D: Disk, S: Socket>(node: &View<'_, D, S>) -> String {
     storage(&mut out, node, &status);
     clients(&mut out, node);
     out.family("counter", "handshakes_total", "TLS handshakes that others began, by their end.");
-    node.bus
-        .connections
-        .traffic
-        .handshakes()
-        .for_each(|(result, count)| out.sample_of("result", result, count));
+    node.network.handshake_counts().iter().for_each(|(result, count)| out.sample_of("result", result, count));
     out.family("gauge", "bound_used", "What is used of each bound of docs/bounds.md.");
     status.bounds.iter().for_each(|bound| out.sample_of("bound", &bound.name, bound.used));
     out.family("gauge", "bound_limit", "The cap of each bound of docs/bounds.md.");
@@ -63,7 +58,7 @@ pub(crate) fn text<D: Disk, S: Socket>(node: &View<'_, D, S>) -> String {
     out.text
 }
 
-fn consensus<D: Disk, S: Socket>(out: &mut Text, node: &View<'_, D, S>, status: &NodeStatus) {
+fn consensus<D: Disk>(out: &mut Text, node: &View<'_, D>, status: &NodeStatus) {
     let is_leader = status.role == RoleName::Leader;
     let counters = node.replica.counters();
     out.single("gauge", "has_leader", "Whether this node knows a leader.", u8::from(status.leader.is_some()));
@@ -79,7 +74,7 @@ fn consensus<D: Disk, S: Socket>(out: &mut Text, node: &View<'_, D, S>, status: 
     out.single("gauge", "applied_index", "The last log entry that was applied.", status.applied);
 }
 
-fn durations<D: Disk, S: Socket>(out: &mut Text, node: &View<'_, D, S>) {
+fn durations<D: Disk>(out: &mut Text, node: &View<'_, D>) {
     let counters = node.replica.counters();
     let help = "Fail-overs that this node won: from the last word of the old leader to each step.";
     out.family("histogram", "failover_duration_seconds", help);
@@ -92,25 +87,25 @@ fn durations<D: Disk, S: Socket>(out: &mut Text, node: &View<'_, D, S>) {
     out.family("histogram", "log_sync_duration_seconds", "Writes of the log, each with its sync.");
     out.histogram("", &counters.syncs);
     out.family("histogram", "turn_duration_seconds", "Turns of the event loop.");
-    out.histogram("", node.turns.durations());
-    out.single("counter", "long_turns_total", "Turns that took longer than a heartbeat.", node.turns.long());
+    out.histogram("", node.turn_durations);
+    out.single("counter", "long_turns_total", "Turns that took longer than a heartbeat.", node.long_turns);
 }
 
-fn quorum<D: Disk, S: Socket>(out: &mut Text, node: &View<'_, D, S>) {
+fn quorum<D: Disk>(out: &mut Text, node: &View<'_, D>) {
     let (local, configuration) = (node.replica.raft().config().member, node.replica.configuration());
     let voters: Vec<Member> = configuration.into_iter().flat_map(Configuration::voters).collect();
     out.single("gauge", "voters", "Members that have a vote.", voters.len());
     let help = "How many more voters may fail, as seen from this node; negative without a majority.";
     out.family("gauge", "tolerated_failures", help);
     if !voters.is_empty() {
-        let connected = voters.iter().filter(|voter| **voter == local || node.hears(**voter)).count();
+        let connected = voters.iter().filter(|voter| **voter == local || node.network.hears(**voter)).count();
         out.sample("", connected as i64 - (voters.len() / 2 + 1) as i64);
     }
     let is_joining = configuration.is_none_or(|configuration| is_joining(configuration, local));
     out.single("gauge", "is_joining", "Whether this node has yet to finish joining.", u8::from(is_joining));
 }
 
-fn members<D: Disk, S: Socket>(out: &mut Text, node: &View<'_, D, S>) {
+fn members<D: Disk>(out: &mut Text, node: &View<'_, D>) {
     let own = node.replica.raft().config().member;
     let configuration = node.replica.configuration();
     let members = configuration.into_iter().flat_map(|configuration| configuration.members());
@@ -118,13 +113,13 @@ fn members<D: Disk, S: Socket>(out: &mut Text, node: &View<'_, D, S>) {
     let help = "Whether there is a link to the other member, and something comes over it.";
     out.family("gauge", "link_up", help);
     for member in &others {
-        out.sample_of("member", member.id, u8::from(node.hears(*member)));
+        out.sample_of("member", member.id, u8::from(node.network.hears(*member)));
     }
     let acknowledged: Vec<_> = node.replica.raft().acknowledged().collect();
     let help = "On the leader: how soon the member answers heartbeats, smoothed.";
     out.family("gauge", "round_trip_seconds", help);
     for (member, _) in &acknowledged {
-        if let Some(took) = node.bus.connections.traffic.round_trip(member.id) {
+        if let Some(took) = node.network.round_trips().get(member.id) {
             out.sample_of("member", member.id, took.as_secs_f64());
         }
     }
@@ -136,7 +131,7 @@ fn members<D: Disk, S: Socket>(out: &mut Text, node: &View<'_, D, S>) {
     }
 }
 
-fn storage<D: Disk, S: Socket>(out: &mut Text, node: &View<'_, D, S>, status: &NodeStatus) {
+fn storage<D: Disk>(out: &mut Text, node: &View<'_, D>, status: &NodeStatus) {
     let (replica, state) = (node.replica, node.replica.state());
     out.single("gauge", "log_bytes", "The log after the last snapshot.", replica.log_bytes());
     out.single("gauge", "snapshot_bytes", "The last snapshot.", replica.snapshot_bytes());
@@ -151,15 +146,12 @@ fn storage<D: Disk, S: Socket>(out: &mut Text, node: &View<'_, D, S>, status: &N
     out.single("gauge", "disk_reserve_bytes", help, status.disk.reserve_bytes);
 }
 
-fn clients<D: Disk, S: Socket>(out: &mut Text, node: &View<'_, D, S>) {
+fn clients<D: Disk>(out: &mut Text, node: &View<'_, D>) {
+    let counts = node.network.request_counts();
     out.family("counter", "requests_total", "Requests of clients, by kind.");
-    node.bus.connections.traffic.requests().for_each(|(kind, count)| out.sample_of("kind", kind, count));
+    counts.requests().for_each(|(kind, count)| out.sample_of("kind", kind, count));
     out.family("counter", "responses_total", "Answers to clients, by what they came to.");
-    node.bus
-        .connections
-        .traffic
-        .responses()
-        .for_each(|(result, count)| out.sample_of("result", result, count));
+    counts.responses().for_each(|(result, count)| out.sample_of("result", result, count));
 }
 
 /// The text as it grows: families, each with its samples.

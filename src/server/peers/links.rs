@@ -8,19 +8,20 @@ use bytes::Bytes;
 use log::{debug, info};
 
 use super::dialler::{DIAL_TIMEOUT, Failure, MAX_PAUSE};
-use super::{Effect, Peers};
+use super::plain_fallback::PlainFallback;
+use super::{Effect, Membership, Peers};
 use crate::net::{ConnectionId, Socket};
 use crate::replica::check_commands;
-use crate::server::conn::connections::{
-    Connections, HANDSHAKE_TIMEOUT, Inbound, Party, decode_all, malformed,
+use crate::server::conn::{
+    CloseCause, Connections, HANDSHAKE_TIMEOUT, Party, Rank, Timer, decode_all, malformed,
 };
-use crate::server::conn::hub::{CloseCause, Rank, Timer};
-use crate::server::metrics::steps::{Way, What};
+use crate::server::inbound::{Inbound, Inbox};
+use crate::server::metrics::{RoundTrips, Steps, Way, What};
 use crate::time::{Duration, Instant};
 use crate::timer_wheel::TimerKey;
-use crate::types::Term;
+use crate::types::{LogIndex, Term};
 use crate::wire::DecodeError;
-use crate::wire::entry::Member;
+use crate::wire::entry::{Member, Reached};
 use crate::wire::frame::FrameKind;
 use crate::wire::hello::{Confirmation, Inquiry, PeerHello, Refusal};
 use crate::wire::peer::Message;
@@ -40,29 +41,124 @@ const FOUNDING_LINE_PERIOD: Duration = Duration::from_secs(1);
 /// The connections to other nodes.
 #[derive(Debug)]
 pub(crate) struct Links {
-    pub(crate) peers: Peers,
+    peers: Peers,
     /// Names that are to be looked up, as `HOST:PORT`.
-    pub(crate) look_ups: Vec<String>,
+    look_ups: Vec<String>,
     /// The timer of each entry's next dial.
     redials: Vec<Option<TimerKey>>,
     has_founding_timer: bool,
     /// When it was last logged what the founding waits for.
     founding_logged_at: Instant,
+    plain_fallback: PlainFallback,
+    round_trips: RoundTrips,
 }
 
 impl Links {
     /// Begins to dial the entries that `peers` was made with.
     pub(crate) fn start<S: Socket>(connections: &mut Connections<S>, peers: Peers) -> Self {
-        let now = connections.hub.now;
-        let (look_ups, redials) = (Vec::new(), Vec::new());
-        let mut links = Self { peers, look_ups, redials, has_founding_timer: false, founding_logged_at: now };
+        let now = connections.now();
+        connections.set_members(peers.member_ids());
+        let mut links = Self {
+            peers,
+            look_ups: Vec::new(),
+            redials: Vec::new(),
+            has_founding_timer: false,
+            founding_logged_at: now,
+            plain_fallback: PlainFallback::new(connections.encryption().takes_plain()),
+            round_trips: RoundTrips::default(),
+        };
         links.look_after_founding(connections);
         links.peers.start(now);
         links
     }
 
-    /// Does one thing that the rules ask for.
-    pub(crate) fn run_effect<S: Socket>(&mut self, connections: &mut Connections<S>, effect: Effect) {
+    /// Returns each `HOST:PORT` that has needed a name lookup since the last call.
+    pub(crate) fn take_look_ups(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.look_ups)
+    }
+
+    /// Applies a change of the members to the links, and to the certificates that are accepted.
+    pub(crate) fn set_membership<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        membership: Membership,
+    ) {
+        self.peers.set_membership(connections.now(), membership);
+        connections.set_members(self.peers.member_ids());
+        self.look_after_founding(connections);
+    }
+
+    /// Passes the replica's progress, and what it has learned about the progress of other members, to [`Peers`].
+    pub(crate) fn set_status(
+        &mut self,
+        now: Instant,
+        last_index: LogIndex,
+        committed: LogIndex,
+        has_leader: bool,
+        reached: Vec<(Member, Reached)>,
+    ) {
+        self.peers.set_has_leader(now, has_leader);
+        self.peers.set_last_index(last_index);
+        self.peers.set_committed(committed);
+        for (node, reached) in reached {
+            self.peers.on_reached(node, reached);
+        }
+    }
+
+    /// Returns the connection that is the link to `node`.
+    pub(crate) fn link(&self, node: Member) -> Option<ConnectionId> {
+        self.peers.link(node)
+    }
+
+    /// Returns the connections to nodes that have introduced themselves.
+    pub(crate) fn connections(&self) -> impl Iterator<Item = ConnectionId> {
+        self.peers.connections()
+    }
+
+    pub(crate) fn round_trips(&self) -> &RoundTrips {
+        &self.round_trips
+    }
+
+    /// Returns whether this node still has to rule out that it is a clone of a running node.
+    pub(crate) fn may_be_copy(&mut self, now: Instant) -> bool {
+        self.peers.may_be_copy(now)
+    }
+
+    /// Describes what this node waits for while it is in no cluster.
+    pub(crate) fn waiting_for(&self) -> String {
+        let waiting = self.peers.waiting();
+        waiting.map_or_else(|| "the cluster is being founded".to_owned(), |waiting| waiting.to_string())
+    }
+
+    /// Returns the rejection to send on a connection that has timed out, if [`Peers`] knows the reason.
+    pub(crate) fn refusal_of_overdue(&self, id: ConnectionId) -> Option<Refusal> {
+        self.peers.refusal_of_overdue(id)
+    }
+
+    /// Runs the effects that [`Peers`] has queued, which may queue more. Returns whether there were any.
+    pub(crate) fn run_effects<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        inbox: &mut Inbox,
+        steps: &mut Steps,
+    ) -> bool {
+        let effects = self.peers.take_effects();
+        if effects.is_empty() {
+            return false;
+        }
+        for effect in effects {
+            self.run_effect(connections, inbox, steps, effect);
+        }
+        true
+    }
+
+    fn run_effect<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        inbox: &mut Inbox,
+        steps: &mut Steps,
+        effect: Effect,
+    ) {
         match effect {
             Effect::Dial(entry) => self.dial(connections, entry),
             Effect::DialAfter(entry, pause) => self.dial_after(connections, entry, pause),
@@ -70,7 +166,7 @@ impl Links {
             Effect::Hello(id) => self.queue_hello(connections, id),
             Effect::Inquire(entry) => self.inquire(connections, entry),
             Effect::InquireAfter(entry, pause) => {
-                connections.hub.timers.insert(connections.hub.now + pause, Timer::Inquiry(entry));
+                connections.schedule(connections.now() + pause, Timer::Inquiry(entry));
             }
             Effect::Admit(id) => become_peer(connections, id),
             Effect::Close(id) => drop(connections.dismiss(id)),
@@ -83,28 +179,28 @@ impl Links {
                 connections.queue(id, FrameKind::Message, |out| message.encode(out));
                 self.look_after_founding(connections);
             }
-            Effect::Knock(knock) => connections.inbox.push_back(Inbound::Knock(knock)),
+            Effect::Knock(knock) => inbox.push_back(Inbound::Knock(knock)),
             Effect::Up(node, boot, address, levels) => {
                 debug!("there is a link to node {node}, boot {boot}");
-                connections.inbox.push_back(Inbound::LinkUp(node, boot, address, levels));
+                inbox.push_back(Inbound::LinkUp(node, boot, address, levels));
             }
             Effect::Down(node) => {
                 debug!("the link to node {node} is lost");
-                connections.steps.note(connections.hub.now, What::LinkLost, Some(node.id), Term::ZERO);
-                connections.inbox.push_back(Inbound::LinkDown(node));
+                steps.note(connections.now(), What::LinkLost, Some(node.id), Term::ZERO);
+                inbox.push_back(Inbound::LinkDown(node));
             }
             Effect::Dead(node) => {
-                connections.steps.note(connections.hub.now, What::KnownDead, Some(node.id), Term::ZERO);
-                connections.inbox.push_back(Inbound::PeerDead(node));
+                steps.note(connections.now(), What::KnownDead, Some(node.id), Term::ZERO);
+                inbox.push_back(Inbound::PeerDead(node));
             }
-            Effect::Found(configuration) => connections.inbox.push_back(Inbound::Found(configuration)),
-            Effect::End(cure) => connections.inbox.push_back(Inbound::Unfit(cure)),
+            Effect::Found(configuration) => inbox.push_back(Inbound::Found(configuration)),
+            Effect::End(cure) => inbox.push_back(Inbound::Unfit(cure)),
         }
     }
 
     fn dial<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
         self.cancel_redial(connections, entry);
-        let id = connections.hub.next_id();
+        let id = connections.next_id();
         let address = self.peers.on_dial(entry, id);
         if let Err(error) = connect(connections, address, Party::Dialled(entry)) {
             self.on_dial_failed(connections, id, entry, &error.into());
@@ -120,7 +216,7 @@ impl Links {
         entry: usize,
         cause: &CloseCause,
     ) {
-        let (now, address) = (connections.hub.now, self.peers.address(entry));
+        let (now, address) = (connections.now(), self.peers.address(entry));
         if let CloseCause::Refusing(refusal) = cause {
             let line = format!("refused {address}: {}", refusal.message);
             self.peers.on_refusal(entry, &line);
@@ -128,14 +224,14 @@ impl Links {
         } else if let Some(error) = cause.tls_error() {
             let line = format!("no link to {address}: {error}");
             self.peers.on_refusal(entry, &line);
-            connections.log.warn(now, line);
+            connections.warn(line);
         } else if let Some(advice) = self.peers.advice_on_silence()
             && let CloseCause::Io(error) = cause
             && error.kind() != ErrorKind::UnexpectedEof
         {
-            connections.log.warn(now, format!("no link to {address}: {error}; {advice}"));
+            connections.warn(format!("no link to {address}: {error}; {advice}"));
         }
-        connections.encryption.on_dial_failed(entry, failure(cause));
+        self.plain_fallback.on_dial_failed(entry, failure(cause));
         self.peers.on_dial_failed(now, entry, id, failure(cause));
     }
 
@@ -144,23 +240,23 @@ impl Links {
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
-        party: &Party,
+        party: Party,
         cause: &CloseCause,
     ) {
-        match *party {
+        match party {
             Party::Dialled(entry) => self.on_dial_failed(connections, id, entry, cause),
             Party::Inquiring(entry) => {
-                connections.encryption.on_dial_failed(entry, failure(cause));
-                self.peers.on_inquiry_ended(connections.hub.now, entry, failure(cause) == Failure::Refused);
+                self.plain_fallback.on_dial_failed(entry, failure(cause));
+                self.peers.on_inquiry_ended(connections.now(), entry, failure(cause) == Failure::Refused);
             }
-            Party::Claimant | Party::Peer => self.peers.on_closed(connections.hub.now, id),
+            Party::Claimant | Party::Peer => self.peers.on_closed(connections.now(), id),
             _ => {}
         }
     }
 
     fn end<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId, cause: CloseCause) {
         if let Some((party, cause)) = connections.end(id, cause) {
-            self.on_gone(connections, id, &party, &cause);
+            self.on_gone(connections, id, party, &cause);
         }
     }
 
@@ -168,7 +264,7 @@ impl Links {
     fn inquire<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
         let address = self.peers.on_inquire(entry);
         if connect(connections, address, Party::Inquiring(entry)).is_err() {
-            self.peers.on_inquiry_ended(connections.hub.now, entry, false);
+            self.peers.on_inquiry_ended(connections.now(), entry, false);
         }
     }
 
@@ -180,15 +276,15 @@ impl Links {
         address: &str,
         found: &Result<Vec<SocketAddr>, String>,
     ) {
-        let now = connections.hub.now;
+        let now = connections.now();
         if let Err(error) = found {
             let line = format!(
                 "no address yet of {address}: {error}; trying again; correct the name or the name \
                  service if it is not about to appear"
             );
             match self.peers.is_address_of_cluster(address) {
-                true => connections.log.warn(now, line),
-                false => connections.log.warn_of_stranger(now, line),
+                true => connections.warn(line),
+                false => connections.warn_of_stranger(line),
             }
         }
         self.peers.on_looked_up(now, address, found);
@@ -196,21 +292,25 @@ impl Links {
 
     fn cancel_redial<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
         if let Some(timer) = self.redials.get_mut(entry).and_then(Option::take) {
-            connections.hub.timers.cancel(timer);
+            connections.cancel(timer);
         }
     }
 
     fn dial_after<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize, pause: Duration) {
         self.cancel_redial(connections, entry);
         self.redials.resize(self.redials.len().max(entry + 1), None);
-        self.redials[entry] =
-            Some(connections.hub.timers.insert(connections.hub.now + pause, Timer::Redial(entry)));
+        self.redials[entry] = Some(connections.schedule(connections.now() + pause, Timer::Redial(entry)));
     }
 
     /// The pause before the next dial of an entry is over.
     pub(crate) fn on_redial<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
         self.redials[entry] = None;
-        self.peers.on_dial_timer(connections.hub.now, entry);
+        self.peers.on_dial_timer(connections.now(), entry);
+    }
+
+    /// Handles the end of the pause before the next dial-back to `entry`.
+    pub(crate) fn on_inquiry_timer(&mut self, now: Instant, entry: usize) {
+        self.peers.on_inquiry_timer(now, entry);
     }
 
     /// A dial has ended, perhaps; if well, this node introduces itself, or asks.
@@ -219,24 +319,25 @@ impl Links {
         connections: &mut Connections<S>,
         id: ConnectionId,
     ) -> io::Result<()> {
-        let Some(connection) = connections.hub.get_mut(id) else { return Ok(()) };
+        let Some(connection) = connections.get_mut(id) else { return Ok(()) };
         if !connection.stream.finish_connect()? {
             return Ok(());
         }
+        let party = connection.party();
         // TLS begins only now: its hello takes arithmetic, and a dead node refuses many dials.
-        if let Party::Dialled(entry) | Party::Inquiring(entry) = connection.party
-            && let Some(tls) = connections.encryption.dial(entry)
+        if let Party::Dialled(entry) | Party::Inquiring(entry) = party
+            && !self.plain_fallback.on_connected(entry)
         {
-            connection.stream.secure(tls)?;
+            connections.start_tls(id)?;
         }
-        if let Party::Inquiring(entry) = connection.party {
+        if let Party::Inquiring(entry) = party {
             let inquiry = self.peers.inquiry(entry);
             connections.queue(id, FrameKind::Inquiry, |out| inquiry.encode(out));
         } else {
             self.queue_hello(connections, id);
         }
-        connections.hub.set_timer(id, connections.hub.now + HANDSHAKE_TIMEOUT);
-        connections.hub.enlist(id);
+        connections.set_timer(id, connections.now() + HANDSHAKE_TIMEOUT);
+        connections.enlist(id);
         Ok(())
     }
 
@@ -254,25 +355,18 @@ impl Links {
         payload: Bytes,
     ) -> Result<(), Refusal> {
         let hello = decode_all("introduction", payload, PeerHello::decode)?;
-        connections.encryption.identify_node(connections.tls(id), Some(hello.node))?;
-        let result = self.peers.on_hello(connections.hub.now, id, entry, hello);
+        connections.identify_node(id, Some(hello.node))?;
+        let result = self.peers.on_hello(connections.now(), id, entry, hello);
         result.map_err(|rejection| self.peers.with_sender(id, rejection))?;
         // If it is neither, it is a duplicate or this node itself: an effect will close it.
         if self.peers.is_handshaken(id) {
             become_peer(connections, id);
-        } else if self.peers.is_claim(id) {
-            self.become_claimant(connections, id);
-        }
-        Ok(())
-    }
-
-    fn become_claimant<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
-        let Some(connection) = connections.hub.get_mut(id) else { return };
-        (connection.party, connection.rank) = (Party::Claimant, Rank::Never);
-        connections.hub.set_timer(id, connections.hub.now + CONFIRMATION_TIMEOUT);
-        if let Some(oldest) = connections.limits.on_claim(id) {
+        } else if self.peers.is_claim(id)
+            && let Some(oldest) = connections.recognise_claimant(id, CONFIRMATION_TIMEOUT)
+        {
             self.end(connections, oldest, CloseCause::Own("not confirmed while others waited"));
         }
+        Ok(())
     }
 
     /// Somebody wants to know which dials are this node's.
@@ -283,7 +377,7 @@ impl Links {
         payload: Bytes,
     ) -> Result<(), Refusal> {
         let inquiry = decode_all("inquiry", payload, Inquiry::decode)?;
-        connections.encryption.identify_node(connections.tls(id), None)?;
+        connections.identify_node(id, None)?;
         let confirmation = self.peers.confirmation(&inquiry);
         connections.queue(id, FrameKind::Confirmation, |out| confirmation.encode(out));
         connections.dismiss(id);
@@ -299,7 +393,7 @@ impl Links {
         payload: Bytes,
     ) -> Result<(), Refusal> {
         let confirmation = decode_all("confirmation", payload, Confirmation::decode)?;
-        self.peers.on_confirmation(connections.hub.now, entry, &confirmation);
+        self.peers.on_confirmation(connections.now(), entry, &confirmation);
         self.end(connections, id, CloseCause::Own("it has answered"));
         Ok(())
     }
@@ -308,19 +402,20 @@ impl Links {
     pub(crate) fn on_refusal<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
+        inbox: &mut Inbox,
         id: ConnectionId,
         payload: Bytes,
     ) {
         let entry = match connections.party(id) {
-            Some(Party::Dialled(entry)) => Some(*entry),
+            Some(Party::Dialled(entry)) => Some(entry),
             _ => None,
         };
         let (reason, message) = match decode_all("refusal", payload, Refusal::decode) {
             Ok(rejection) => {
                 let sender = rejection.sender.as_ref().map(|sender| sender.node);
-                if connections.encryption.identify_node(connections.tls(id), sender).is_ok() {
-                    let removal = self.peers.on_rejection(connections.hub.now, id, entry, &rejection);
-                    connections.inbox.extend(removal.map(Inbound::Removed));
+                if connections.identify_node(id, sender).is_ok() {
+                    let removal = self.peers.on_rejection(connections.now(), id, entry, &rejection);
+                    inbox.extend(removal.map(Inbound::Removed));
                 }
                 (Some(rejection.reason), rejection.line())
             }
@@ -342,6 +437,8 @@ impl Links {
     pub(crate) fn on_message<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
+        inbox: &mut Inbox,
+        steps: &mut Steps,
         id: ConnectionId,
         payload: Bytes,
     ) -> Result<(), Refusal> {
@@ -349,7 +446,7 @@ impl Links {
         if let Some(cure) = newer_than_this_program(&decoded) {
             // To go on without it would be to skip an entry.
             if self.peers.is_link_to_current_member(id) {
-                connections.inbox.push_back(Inbound::Unfit(cure.clone()));
+                inbox.push_back(Inbound::Unfit(cure.clone()));
             }
             return Err(malformed(cure));
         }
@@ -357,11 +454,11 @@ impl Links {
         // Before the founding a node may talk to us that we have not met ourselves. It is not
         // believed; once we have met it, it says the same again.
         let Some(from) = self.peers.node_behind(id) else { return Ok(()) };
-        connections.steps.on_message(connections.hub.now, Way::In, from.id, &message);
+        steps.on_message(connections.now(), Way::In, from.id, &message);
         if let Message::HeartbeatResponse(answer) = &message {
-            connections.traffic.on_heartbeat_answered(connections.hub.now, from.id, answer);
+            self.round_trips.on_heartbeat_answered(connections.now(), from.id, answer);
         }
-        connections.inbox.push_back(Inbound::Message(from, message));
+        inbox.push_back(Inbound::Message(from, message));
         Ok(())
     }
 
@@ -369,17 +466,19 @@ impl Links {
     pub(crate) fn send<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
+        steps: &mut Steps,
         to: Member,
         message: &Message,
     ) {
         let Some(id) = self.peers.link(to) else { return };
-        connections.steps.on_message(connections.hub.now, Way::Out, to.id, message);
+        steps.on_message(connections.now(), Way::Out, to.id, message);
         if let Message::Heartbeat(heartbeat) = message {
-            connections.traffic.on_heartbeat(connections.hub.now, to.id, heartbeat);
+            self.round_trips.on_heartbeat(connections.now(), to.id, heartbeat);
         }
-        if matches!(message, Message::Heartbeat(_) | Message::HeartbeatResponse(_)) {
-            let silence = self.silence();
-            connections.hub.get_mut(id).into_iter().for_each(|link| link.due_within = Some(silence));
+        if matches!(message, Message::Heartbeat(_) | Message::HeartbeatResponse(_))
+            && let Some(link) = connections.get_mut(id)
+        {
+            link.expect_input_every(self.silence());
         }
         connections.queue(id, FrameKind::Message, |out| message.encode(out));
     }
@@ -387,9 +486,9 @@ impl Links {
     /// Whether there is a link to a member, and it has not fallen silent: the connections of a process that was stopped
     /// stay, and so do those whose cable was cut.
     pub(crate) fn hears<S: Socket>(&self, connections: &Connections<S>, node: Member) -> bool {
-        let link = self.peers.link(node).and_then(|id| connections.hub.get(id));
+        let link = self.peers.link(node).and_then(|id| connections.get(id));
         // Members tell each other how they stand, after ten heartbeats at the latest.
-        link.is_some_and(|link| !link.is_silent(connections.hub.now, 3 * self.silence()))
+        link.is_some_and(|link| !link.is_silent(connections.now(), 3 * self.silence()))
     }
 
     /// After four heartbeats without one, or without an answer to one, the other end counts as silent.
@@ -400,9 +499,9 @@ impl Links {
     /// Whether the link to a member has input that was not read yet, or of which no message could be made
     /// yet: its frame is still arriving.
     pub(crate) fn has_unread<S: Socket>(&self, connections: &Connections<S>, node: Member) -> bool {
-        let link = self.peers.link(node).and_then(|id| connections.hub.get(id));
+        let link = self.peers.link(node).and_then(|id| connections.get(id));
         link.is_some_and(|link| {
-            link.has_input() || link.may_end_soon(connections.hub.now, self.peers.heartbeat())
+            link.has_input() || link.may_end_soon(connections.now(), self.peers.heartbeat())
         })
     }
 
@@ -413,10 +512,10 @@ impl Links {
         self.peers.on_redial_pause_elapsed();
         let waiting = self.peers.waiting();
         if let Some(waiting) = &waiting
-            && connections.hub.now.since(self.founding_logged_at) >= FOUNDING_LINE_PERIOD
+            && connections.now().since(self.founding_logged_at) >= FOUNDING_LINE_PERIOD
         {
             info!("no cluster yet: {waiting}");
-            self.founding_logged_at = connections.hub.now;
+            self.founding_logged_at = connections.now();
         }
         if self.peers.is_member() {
             self.peers.admit_members_again();
@@ -427,23 +526,23 @@ impl Links {
     }
 
     /// Sets the founding's timer, if it is not set.
-    pub(crate) fn look_after_founding<S: Socket>(&mut self, connections: &mut Connections<S>) {
+    fn look_after_founding<S: Socket>(&mut self, connections: &mut Connections<S>) {
         if !self.has_founding_timer {
             self.has_founding_timer = true;
-            connections.hub.timers.insert(connections.hub.now + MAX_PAUSE, Timer::Founding);
+            connections.schedule(connections.now() + MAX_PAUSE, Timer::Founding);
         }
     }
 }
 
 fn connect<S: Socket>(connections: &mut Connections<S>, address: SocketAddr, party: Party) -> io::Result<()> {
-    let id = connections.hub.dial(address, party)?;
-    connections.hub.set_timer(id, connections.hub.now + DIAL_TIMEOUT);
+    let id = connections.dial(address, party)?;
+    connections.set_timer(id, connections.now() + DIAL_TIMEOUT);
     Ok(())
 }
 
 fn become_peer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) {
-    let Some(connection) = connections.hub.get(id) else { return };
-    if matches!(connection.party, Party::Peer) {
+    let Some(connection) = connections.get(id) else { return };
+    if connection.party() == Party::Peer {
         return;
     }
     if let Err(error) = connection.stream.socket().set_user_timeout(PEER_USER_TIMEOUT) {

@@ -30,6 +30,7 @@ mod links;
 mod list;
 mod may_link;
 mod members;
+mod plain_fallback;
 mod rejections;
 mod verification;
 mod whereabouts;
@@ -41,7 +42,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use self::addresses::LOOK_UP_PAUSE;
-pub(super) use self::dialler::Failure;
+use self::dialler::Failure;
 use self::dialler::{Dial, Dialler};
 use self::discovery::Meeting;
 use self::founding::{Decision, Waiting};

@@ -102,7 +102,7 @@ impl StartError {
         Some(StartError::Removed { node: recovered.node, index, directory })
     }
 
-    pub(crate) fn of_port(address: &str, cause: io::Error) -> Self {
+    pub(super) fn of_port(address: &str, cause: io::Error) -> Self {
         let address = address.to_owned();
         match cause.kind() {
             io::ErrorKind::AddrInUse => StartError::PortTaken { address },

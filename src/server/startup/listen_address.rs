@@ -7,20 +7,20 @@ use super::config::Config;
 use super::error::StartError;
 use super::loading::LoadingResponder;
 use crate::net::{self, Door, Port, resolve};
-use crate::server::conn::connection_limits::Limits;
-use crate::server::message_bus::Encryption;
+use crate::server::conn::Limits;
+use crate::server::tls::Encryption;
 use crate::tls::CredentialFiles;
 
 /// Ports that this process has taken: the node's own, and perhaps one for HTTP alone. With what it shows of itself there.
 #[derive(Debug)]
 pub struct Ports {
-    pub(crate) main: Port,
-    pub(crate) side: Option<Port>,
-    pub(crate) encryption: Encryption,
+    pub(in crate::server) main: Port,
+    pub(in crate::server) side: Option<Port>,
+    pub(in crate::server) encryption: Encryption,
     /// To be read again.
-    pub(crate) files: Option<CredentialFiles>,
+    pub(in crate::server) files: Option<CredentialFiles>,
     /// Serves both ports until the event loop takes over.
-    pub(crate) responder: LoadingResponder,
+    pub(in crate::server) responder: LoadingResponder,
 }
 
 /// Listens on the node's ports. Until the server opens, they respond to probes and reject clients and other nodes.
@@ -32,6 +32,7 @@ pub struct Ports {
 /// The credential is not this node's, a port is taken, or an address cannot be listened on (yet: see [`StartError::may_pass`]).
 pub fn take_ports(config: &Config) -> Result<Ports, StartError> {
     let (encryption, files) = encryption(config)?;
+    let encryption = encryption.with_exposure(config.is_exposed());
     let main = take(&config.listen)?;
     let side = config.http.as_deref().map(take).transpose()?;
     let mut listeners = vec![(Door::Main, main.try_clone()?)];

@@ -17,10 +17,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
 use crate::net::{Door, Port, Readiness, Socket, Stream, TcpSocket};
-use crate::server::conn::connections::HANDSHAKE_TIMEOUT;
-use crate::server::http::pages::yes_or_no;
-use crate::server::http::protocol::{self as http, Answer, Entrance, MAX_HEAD_BYTES, Manner, Page, Then};
-use crate::server::tls::encryption::Encryption;
+use crate::server::conn::HANDSHAKE_TIMEOUT;
+use crate::server::http::{self, Answer, Entrance, MAX_HEAD_BYTES, Manner, Page, Then, yes_or_no};
+use crate::server::tls::Encryption;
 use crate::time::{Clock, Instant};
 use crate::tls;
 use crate::wire::frame::{self, FrameKind};
@@ -40,7 +39,7 @@ impl LoadingResponder {
     ///
     /// # Errors
     /// The process cannot open another file or start another thread.
-    pub(crate) fn start(
+    pub(super) fn start(
         listeners: Vec<(Door, Port)>,
         encryption: Encryption,
         max_connections: usize,

@@ -1,7 +1,15 @@
 //! Everything that happens before the event loop starts.
+//!
+//! [`config`] validates the command line, and `process` sets up signals and the limit on open files. `listen_address` binds the
+//! ports before anything is written to disk, and `loading` serves them while the data directory is loaded.
 
 pub mod config;
-pub(super) mod error;
-pub(super) mod listen_address;
-pub(super) mod loading;
-pub(super) mod process;
+mod error;
+mod listen_address;
+mod loading;
+mod process;
+
+pub use self::error::{RunError, StartError};
+pub use self::listen_address::{Ports, take_ports};
+pub(super) use self::process::leave_signals;
+pub use self::process::prepare_process;

@@ -3,9 +3,7 @@
 use std::io::{self, IsTerminal};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::flag;
 use signal_hook_mio::v1_0::Signals;
@@ -13,7 +11,7 @@ use signal_hook_mio::v1_0::Signals;
 use super::config::Config;
 use super::error::StartError;
 use crate::net;
-use crate::server::conn::connection_limits::Limits;
+use crate::server::conn::Limits;
 
 /// The exit status of a process that was told to end a second time.
 const ENDED_AT_ONCE: i32 = 1;
@@ -39,18 +37,6 @@ fn ignore_signals() -> io::Result<()> {
         flag::register(signal, Arc::default())?;
     }
     Ok(())
-}
-
-/// Processor time that this process has taken.
-pub(crate) fn processor_time() -> Duration {
-    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
-}
-
-/// Returns the resident memory of this process, or `None` if `/proc` is not mounted. The read never waits for a disk.
-pub(crate) fn resident_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"))?;
-    kib.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
 /// SIGHUP has two meanings: the terminal was closed, or the log file was moved away. Only a node that logs to a

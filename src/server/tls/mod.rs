@@ -1,4 +1,10 @@
 //! The TLS policy of a node.
+//!
+//! [`Encryption`] owns the node's credential and decides which certificates are accepted. [`Renewal`] reloads the credential
+//! files on a worker thread. Neither touches a connection; the TLS protocol itself is in [`crate::tls`].
 
-pub(super) mod encryption;
-pub(super) mod renewal;
+mod encryption;
+mod renewal;
+
+pub use self::encryption::Encryption;
+pub(super) use self::renewal::Renewal;

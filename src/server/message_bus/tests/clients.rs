@@ -25,7 +25,7 @@ fn client_is_welcomed_asks_and_is_answered() {
     world.settle();
     assert_eq!(world.inbound(1), [Inbound::ClientGone(name)]);
     world.node(1).bus.reply(name, &response(6, 3));
-    assert_eq!(world.node(1).bus.connections.hub.len(), 0);
+    assert_eq!(world.node(1).bus.connections.len(), 0);
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn clients_that_are_being_refused_count_as_unknown() {
         world.settle();
         refused.push(client);
     }
-    assert_eq!(world.node(1).bus.connections.hub.len(), LIMITS.unknown);
+    assert_eq!(world.node(1).bus.connections.len(), LIMITS.unknown);
 }
 
 #[test]
@@ -412,8 +412,7 @@ fn answer_to_a_write_for_which_there_is_no_room_is_no_refusal_but_the_end() {
 #[test]
 fn flush_writes_no_more_to_clients_than_its_share_and_the_rest_in_their_order() {
     const ANSWER_BYTES: usize = 200 << 10;
-    let mut world = World::founded(2);
-    world.node(1).bus.connections.limits = ConnectionLimits::new(Limits { clients: 50, ..LIMITS });
+    let mut world = World { limits: Limits { clients: 50, ..LIMITS }, ..World::new() }.founding(2);
     let mut clients: Vec<(TestClient, ClientConnection)> = (0..50).map(|_| world.welcomed(1)).collect();
     for (id, (client, name)) in clients.iter_mut().enumerate() {
         client.receive();
@@ -468,11 +467,7 @@ fn frame_that_comes_byte_by_byte_counts_from_its_first() {
     let mut world = World::founded(1);
     let (mut client, name) = world.welcomed(1);
     let id = ConnectionId::from_u64(name.0);
-    let partial = |world: &mut World| {
-        let party = &world.node(1).bus.connections.hub.get(id).unwrap().party;
-        let Party::Client(client) = party else { panic!("{party:?}") };
-        (client.input_since, client.input_bytes)
-    };
+    let partial = |world: &mut World| world.node(1).bus.clients.partial_frame(id).unwrap();
     client.send_bytes(b"KV\x01");
     world.settle();
     let began = world.now;
@@ -538,7 +533,7 @@ fn client_whose_frame_takes_longest_makes_room_where_memory_is_short() {
     quick.send_bytes(b"K");
     world.settle();
     // Clients that are not played here have sent the rest.
-    world.node(1).bus.clients.input.update(Account::ANONYMOUS, ELSEWHERE, &mut 0, ALL_INPUT_BYTES - 3);
+    world.node(1).bus.clients.input_pool().update(Account::ANONYMOUS, ELSEWHERE, &mut 0, ALL_INPUT_BYTES - 3);
     world.settle();
     assert_eq!(world.inbound(1), [], "as much as may be");
     quick.send_bytes(b"V");
@@ -566,7 +561,7 @@ fn answers_withheld_for_all_clients_together_are_bounded_too() {
     let (mut client, name) = world.welcomed(1);
     // Answers to clients that are not played here hold on to the rest.
     let others = ALL_WITHHELD_BYTES - response(0, 1 << 20).body.payload_bytes();
-    world.node(1).bus.clients.withheld.update(Account::ANONYMOUS, ELSEWHERE, &mut 0, others);
+    world.node(1).bus.clients.withheld_pool().update(Account::ANONYMOUS, ELSEWHERE, &mut 0, others);
     for id in 0..3 {
         world.node(1).bus.reply(name, &response(id, 1 << 20));
     }
@@ -578,7 +573,7 @@ fn answers_withheld_for_all_clients_together_are_bounded_too() {
     let is_busy = |answer: &Response| matches!(answer.body, ResponseBody::Refused(Refused::Busy(_)));
     let busy: Vec<bool> = answers.iter().map(is_busy).collect();
     assert_eq!(busy, [false, false, true], "one is on its way, one just fits, and one does not");
-    assert_eq!(world.node(1).bus.clients.withheld.sum(), others);
+    assert_eq!(world.node(1).bus.clients.withheld_pool().sum(), others);
 }
 
 #[test]
@@ -589,11 +584,11 @@ fn client_that_goes_while_it_is_not_read_is_gone_at_once_and_leaves_nothing_behi
     client.send_get(2);
     world.settle();
     assert_eq!(world.inbound(1), [], "its answers wait, so it is not read");
-    assert!(world.node(1).bus.clients.output.sum() > 0);
+    assert!(world.node(1).bus.clients.output_bytes() > 0);
     drop(client);
     world.settle();
     assert_eq!(world.inbound(1), [Inbound::ClientGone(name)]);
-    assert_eq!(world.node(1).bus.clients.output.sum(), 0);
+    assert_eq!(world.node(1).bus.clients.output_bytes(), 0);
 }
 
 #[test]
@@ -617,7 +612,7 @@ fn answer_does_not_overtake_those_that_are_withheld() {
     }
     let queued = |world: &mut World| {
         let id = ConnectionId::from_u64(name.0);
-        world.node(1).bus.connections.hub.get(id).unwrap().stream.unsent()
+        world.node(1).bus.connections.get(id).unwrap().stream.unsent()
     };
     let mut answers = Vec::new();
     while queued(&mut world) > SOFT_OUTPUT_BYTES {
@@ -636,9 +631,8 @@ fn answer_does_not_overtake_those_that_are_withheld() {
 #[test]
 fn crowd_that_ends_at_once_is_written_to_and_closed_in_several_turns() {
     const CROWD: usize = 3_000;
-    let mut world = World::founded(1);
-    world.node(1).bus.connections.limits =
-        ConnectionLimits::new(Limits { clients: CROWD, unknown: 256, ..LIMITS });
+    let mut world =
+        World { limits: Limits { clients: CROWD, unknown: 256, ..LIMITS }, ..World::new() }.founding(1);
     let mut clients: Vec<(TestClient, ClientConnection)> = (0..CROWD).map(|_| world.welcomed(1)).collect();
     for (client, name) in &mut clients {
         client.receive();
@@ -669,18 +663,18 @@ fn client_that_is_given_up_with_responses_withheld_releases_them_once() {
         world.node(1).bus.reply(name, &response(id, 1 << 20));
     }
     let bus = &mut world.node(1).bus;
-    let (mut others, free) = (0, ALL_WITHHELD_BYTES - bus.clients.withheld.sum());
-    bus.clients.withheld.update(Account::ANONYMOUS, ELSEWHERE, &mut others, free);
+    let (mut others, free) = (0, ALL_WITHHELD_BYTES - bus.clients.withheld_pool().sum());
+    bus.clients.withheld_pool().update(Account::ANONYMOUS, ELSEWHERE, &mut others, free);
     let body = ResponseBody::Written { outcome: Outcome::Done, cached: false };
     bus.reply(name, &Response { id: 3, revision: Revision(2), body });
     // The socket drains before the connection is closed.
     let id = ConnectionId::from_u64(name.0);
-    while bus.connections.hub.flush(id) > 0 {
+    while bus.connections.flush(id) > 0 {
         client.receive();
         bus.on_event(id, Readiness { writable: true, ..Readiness::default() });
     }
     bus.flush();
-    assert_eq!(bus.clients.withheld.sum(), others);
+    assert_eq!(bus.clients.withheld_pool().sum(), others);
     world.settle();
     assert_eq!(world.inbound(1), [Inbound::ClientGone(name)]);
 }
@@ -699,7 +693,7 @@ fn identity_that_holds_most_input_loses_a_connection_although_another_is_slower(
     };
     let (mut alice, ..) = connect("alice", b"K");
     let (_mallory, name, account) = connect("mallory", b"K");
-    world.node(1).bus.clients.input.update(account, ELSEWHERE, &mut 0, ALL_INPUT_BYTES - 2);
+    world.node(1).bus.clients.input_pool().update(account, ELSEWHERE, &mut 0, ALL_INPUT_BYTES - 2);
     alice.stream.output().put(b"V");
     world.talk(&mut alice);
     assert_eq!(world.inbound(1), [Inbound::ClientGone(name)]);
@@ -727,8 +721,8 @@ fn withheld_errors_and_mismatches_count_with_their_contents() {
     let outcome = Outcome::Mismatch { current: Some(vec![7; 1000].into()), truncated: false };
     let forbidden = ResponseBody::Refused(Refused::Forbidden("x".repeat(1000)));
     for body in [forbidden, ResponseBody::Written { outcome, cached: false }] {
-        let before = bus.clients.withheld.sum();
+        let before = bus.clients.withheld_pool().sum();
         bus.reply(name, &Response { id: 1, revision: Revision(1), body });
-        assert!(bus.clients.withheld.sum() >= before + 1000);
+        assert!(bus.clients.withheld_pool().sum() >= before + 1000);
     }
 }

@@ -91,7 +91,7 @@ fn flood_of_forged_introductions_cuts_no_link_and_keeps_no_node_out() {
         }
         forgers.push(world.forger(&hello_of(2, 1 + dial % 5, 1 + dial)));
         world.pass(1);
-        assert!(world.node(1).bus.connections.hub.len() <= 2 + LIMITS.unknown + LIMITS.claims + 2);
+        assert!(world.node(1).bus.connections.len() <= 2 + LIMITS.unknown + LIMITS.claims + 2);
     }
     let up = Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), Levels::OWN);
     let mut inbound = world.inbound(1);

@@ -1,8 +1,8 @@
 //! Those who speak HTTP: one request after the other, and bounded like everybody.
 
 use super::*;
-use crate::server::http::protocol::{Answer, Page};
-use crate::server::metrics::steps::What;
+use crate::server::http::{Answer, Page};
+use crate::server::metrics::What;
 
 const LIVEZ: &[u8] = b"GET /livez HTTP/1.1\r\nHost: a\r\n\r\n";
 
@@ -20,7 +20,7 @@ fn show(world: &mut World) -> Vec<Page> {
     let mut pages = Vec::new();
     for inbound in world.inbound(1) {
         let Inbound::Http(id, page) = inbound else { panic!("{inbound:?}") };
-        http_connections::answer(&mut world.node(1).bus.connections, id, &Answer::line("200 OK", "shown"));
+        world.node(1).bus.respond_http(id, &Answer::line("200 OK", "shown"));
         pages.push(page);
     }
     world.node(1).bus.flush();
@@ -43,7 +43,7 @@ fn read(client: &mut TestClient) -> String {
 
 fn note_step(world: &mut World) {
     let now = world.now;
-    world.node(1).bus.connections.steps.note(now, What::Snapshot, None, crate::types::Term(7));
+    world.node(1).bus.steps.note(now, What::Snapshot, None, crate::types::Term(7));
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn next_request_is_read_once_the_answer_to_the_last_one_has_left() {
         last.contains("Content-Length: 6\r\n") && last.ends_with("\r\n\r\n") && client.is_closed,
         "{last}"
     );
-    assert_eq!(world.node(1).bus.connections.hub.len(), 0);
+    assert_eq!(world.node(1).bus.connections.len(), 0);
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn who_takes_no_answers_asks_no_more_and_is_closed() {
     }
     assert!(answered < 2_000, "what was sent fits into its socket");
     world.pass(10_001);
-    assert_eq!(world.node(1).bus.connections.hub.len(), 0);
+    assert_eq!(world.node(1).bus.connections.len(), 0);
 }
 
 #[test]
@@ -146,7 +146,7 @@ const EVENTS: &[u8] = b"GET /events HTTP/1.1\r\nHost: a\r\n\r\n";
 fn watched() -> (World, TestClient) {
     let (mut world, mut client) = asked(EVENTS);
     let Some(Inbound::Http(id, Page::Events(_))) = world.inbound(1).pop() else { panic!("nobody watches") };
-    http_connections::answer(&mut world.node(1).bus.connections, id, &Answer::events(0, None));
+    world.node(1).bus.respond_http(id, &Answer::events(0, None));
     world.node(1).bus.flush();
     let head = read(&mut client);
     assert!(head.contains("text/event-stream") && !head.contains("Content-Length"), "{head}");
@@ -158,7 +158,7 @@ fn viewer_is_told_of_each_step_once_and_lives_without_a_word() {
     let (mut world, mut client) = watched();
     note_step(&mut world);
     for expected in [1, 0] {
-        http_connections::tell_viewers(&mut world.node(1).bus.connections, Some("{}"));
+        world.node(1).bus.tell_viewers(Some("{}"));
         world.node(1).bus.flush();
         let text = read(&mut client);
         assert_eq!(text.matches("\"what\":\"snapshot\"").count(), expected, "{text}");
@@ -166,10 +166,10 @@ fn viewer_is_told_of_each_step_once_and_lives_without_a_word() {
     }
     client.send_bytes(b"what it says is of no interest");
     world.pass(120_000);
-    assert!(!world.node(1).bus.connections.limits.viewers().is_empty());
+    assert!(!world.node(1).bus.connections.viewers().is_empty());
     drop(client);
     world.settle();
-    assert!(world.node(1).bus.connections.limits.viewers().is_empty());
+    assert!(world.node(1).bus.connections.viewers().is_empty());
 }
 
 #[test]
@@ -178,12 +178,12 @@ fn viewer_that_reads_nothing_is_told_no_more_than_fits_and_closed() {
     let state = "x".repeat(10 << 10);
     for _ in 0..100 {
         note_step(&mut world);
-        http_connections::tell_viewers(&mut world.node(1).bus.connections, Some(&state));
+        world.node(1).bus.tell_viewers(Some(&state));
         world.node(1).bus.flush();
     }
     let bounds = world.node(1).bus.bounds();
     let bound = bounds.iter().find(|bound| bound.name == "viewer_output_bytes").unwrap();
     assert!(bound.used > 50 << 10 && bound.used <= bound.cap, "{bound:?}");
     world.pass(10_001);
-    assert!(world.node(1).bus.connections.limits.viewers().is_empty());
+    assert!(world.node(1).bus.connections.viewers().is_empty());
 }

@@ -48,7 +48,7 @@ fn node_that_was_told_and_does_not_know_is_told_again() {
 fn each_pair_of_nodes_ends_with_one_connection() {
     let mut world = World::founded(3);
     for node in &world.nodes {
-        assert_eq!(node.bus.connections.hub.len(), 2, "node {}", node.id);
+        assert_eq!(node.bus.connections.len(), 2, "node {}", node.id);
     }
     world.node(2).bus.send(member(3), &heartbeat(7));
     world.node(2).bus.flush();
@@ -64,7 +64,7 @@ fn peer_socket_takes_no_byte_and_the_others_heartbeat_leaves_in_the_same_flush()
     world.node(1).bus.connections.queue(stuck, FrameKind::Message, |out| out.put(&bytes));
     world.node(1).bus.flush(); // fills its socket: nobody reads at node 2
     let unsent = |world: &mut World| {
-        world.node(1).bus.connections.hub.get(stuck).map(|connection| connection.stream.unsent())
+        world.node(1).bus.connections.get(stuck).map(|connection| connection.stream.unsent())
     };
     let before = unsent(&mut world).expect("the link stands");
     assert!(before > 0);
@@ -83,27 +83,27 @@ fn drip(world: &mut World, bytes: usize) -> bool {
     let link = world.node(2).bus.link(member(1)).unwrap();
     let mut frame = Writer::new();
     frame::encode(FrameKind::Message, &mut frame, |out| out.put(&[7; 1 << 20]));
-    let come = world.node(2).bus.connections.hub.get(link).unwrap().stream.input.len();
+    let come = world.node(2).bus.connections.get(link).unwrap().stream.input.len();
     world.network.arrive(address(2), link, &frame.into_bytes()[come..come + bytes]);
     world.settle();
-    world.node(2).has_unread(member(1))
+    world.node(2).bus.has_unread(member(1))
 }
 
 #[test]
 fn frame_that_goes_on_arriving_counts_as_unread_until_it_stops() {
     let mut world = World::founded(2);
-    assert!(!world.node(2).has_unread(member(1)));
+    assert!(!world.node(2).bus.has_unread(member(1)));
     for _ in 0..20 {
         assert!(drip(&mut world, 10_000));
         world.pass(29);
-        assert!(world.node(2).has_unread(member(1)));
+        assert!(world.node(2).bus.has_unread(member(1)));
     }
     world.pass(1);
-    assert!(!world.node(2).has_unread(member(1)), "nothing came for a heartbeat");
+    assert!(!world.node(2).bus.has_unread(member(1)), "nothing came for a heartbeat");
     assert!(drip(&mut world, 1));
     (0..world.network.pipes()).for_each(|pipe| world.network.reset(pipe));
     world.turn_of(1);
-    assert!(!world.node(2).has_unread(member(1)), "its link is lost");
+    assert!(!world.node(2).bus.has_unread(member(1)), "its link is lost");
 }
 
 #[test]
@@ -126,10 +126,10 @@ fn frame_that_follows_others_has_as_much_time_as_they_had() {
     let frame = frame.into_bytes();
     for _ in 0..100 {
         // The rest of one frame, and the beginning of the next.
-        let come = world.node(2).bus.connections.hub.get(link).unwrap().stream.input.len();
+        let come = world.node(2).bus.connections.get(link).unwrap().stream.input.len();
         world.network.arrive(address(2), link, &[&frame[come..], &frame[..7]].concat());
         world.pass(20);
-        assert!(world.node(2).has_unread(member(1)));
+        assert!(world.node(2).bus.has_unread(member(1)));
     }
     assert_eq!(world.inbound(2).len(), 100);
 }
@@ -159,7 +159,7 @@ fn links_broken_at_random_moments_end_in_one_that_both_ends_agree_on() {
         let found_dead = world.nodes.iter().any(|node| node.inbound.iter().any(is_dead));
         assert!(seed % 2 == 0 || !found_dead, "seed {seed}: nobody died");
         for (from, to) in [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)] {
-            assert_eq!(world.node(from).bus.connections.hub.len(), 2, "seed {seed}, node {from}");
+            assert_eq!(world.node(from).bus.connections.len(), 2, "seed {seed}, node {from}");
             world.inbound(to);
             world.node(from).bus.send(member(to), &heartbeat(7));
             world.node(from).bus.flush();
@@ -260,7 +260,7 @@ fn nodes_of_two_clusters_refuse_each_other_and_stay_apart() {
     assert_eq!(world.inbound(1), []);
     assert_eq!(world.inbound(2), []);
     for node in &world.nodes {
-        assert!(node.bus.connections.hub.len() < 20, "refused connections are let go");
+        assert!(node.bus.connections.len() < 20, "refused connections are let go");
     }
 }
 
@@ -273,7 +273,7 @@ fn node_that_never_answers_is_given_up_and_delays_nobody() {
     world.pass(10);
     assert!(matches!(world.inbound(1)[..], [Inbound::LinkUp(Member { id: NodeId(3), .. }, ..), ..]));
     world.pass(10_000);
-    assert!(world.node(1).bus.connections.hub.len() <= 3);
+    assert!(world.node(1).bus.connections.len() <= 3);
 }
 
 /// Whether each of the nodes that run has a link to every other.
@@ -328,9 +328,7 @@ fn copy_of_the_only_voter_ends_beside_it_and_leads_never() {
         world.start(1, 2, &[], Some(cluster_of(&[1])));
         only_voter_elsewhere(&mut world, list);
         let now = world.now;
-        assert!(
-            world.node(2).bus.links.peers.may_be_copy(now) && !world.node(1).bus.links.peers.may_be_copy(now)
-        );
+        assert!(world.node(2).bus.may_be_copy(now) && !world.node(1).bus.may_be_copy(now));
         world.pass(10);
         let inbound = world.inbound(2);
         let is_told =
@@ -367,12 +365,12 @@ fn only_voter_that_has_moved_waits_for_a_refusal_from_its_old_address_or_for_two
         let _silent = is_silent.then(|| world.network.listen(address(1)));
         only_voter_elsewhere(&mut world, &[]);
         let began = world.now;
-        while world.nodes[0].bus.links.peers.may_be_copy(world.now) {
+        while world.nodes[0].bus.may_be_copy(world.now) {
             world.pass(1);
         }
         assert_eq!(world.now.since(began).as_millis(), wait);
         world.pass(5_000);
         assert_eq!(world.inbound(2), []);
-        assert!(world.node(2).bus.connections.hub.len() <= 1, "nobody is asked for ever");
+        assert!(world.node(2).bus.connections.len() <= 1, "nobody is asked for ever");
     }
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::net::Stream;
-use crate::server::tls::encryption::PUT_OUT_PER_TURN;
+use crate::server::conn::PUT_OUT_PER_TURN;
 use crate::tls::Tls;
 use crate::wire::frame::FrameError;
 use crate::wire::level::Levels;
@@ -251,12 +251,12 @@ fn over_https_everybody_may_probe_and_only_with_a_certificate_see_more() {
     let mut client = world.tls_client(1, ALICE);
     client.stream.output().put(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n");
     world.talk(&mut client);
-    assert!(matches!(world.inbound(1)[..], [Inbound::Http(_, crate::server::http::protocol::Page::Metrics)]));
+    assert!(matches!(world.inbound(1)[..], [Inbound::Http(_, crate::server::http::Page::Metrics)]));
 
     let alice = world.credential(ALICE);
     let revoked = Revoked::parse(&format!("{}\n", alice.certificate().serial)).unwrap();
     let own = world.authority.as_ref().unwrap().issue("kvstore://prod/node/1");
-    world.node(1).renew(Credential::from_pem(own.as_bytes(), revoked).unwrap());
+    world.node(1).bus.renew(Credential::from_pem(own.as_bytes(), revoked).unwrap());
     let mut client = world.begin_tls(1, alice.dial());
     client.stream.output().put(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n");
     world.talk(&mut client);
@@ -273,7 +273,7 @@ fn request_with_which_the_stream_ends_is_read_though_the_handshake_is_not_over()
     client.turn();
     client.stream.socket().close_half();
     world.settle();
-    assert!(matches!(world.inbound(1)[..], [Inbound::Http(_, crate::server::http::protocol::Page::Metrics)]));
+    assert!(matches!(world.inbound(1)[..], [Inbound::Http(_, crate::server::http::Page::Metrics)]));
 }
 
 #[test]
@@ -304,17 +304,12 @@ fn who_was_revoked_is_put_out_and_all_others_stay() {
         world.talk(client);
     }
     world.inbound(1);
-    let shown = world
-        .node(1)
-        .bus
-        .connections
-        .hub
-        .connections()
-        .filter_map(|(_, connection)| connection.stream.tls()?.peer());
+    let shown =
+        world.node(1).bus.connections.iter().filter_map(|(_, connection)| connection.stream.tls()?.peer());
     let shown = shown.flatten().find(|certificate| certificate.identity.to_string() == ALICE);
     let revoked = Revoked::parse(&format!("{}\n", shown.unwrap().serial)).unwrap();
     let own = world.authority.as_ref().unwrap().issue("kvstore://prod/node/1");
-    world.node(1).renew(Credential::from_pem(own.as_bytes(), revoked).unwrap());
+    world.node(1).bus.renew(Credential::from_pem(own.as_bytes(), revoked).unwrap());
     let [mut alice, mut bob] = clients;
     world.talk(&mut alice);
     world.talk(&mut bob);
@@ -337,7 +332,7 @@ fn who_was_let_in_by_an_authority_that_is_believed_no_more_must_come_anew() {
     let own = successor.issue("kvstore://prod/node/1");
     let renew = |world: &mut World, pem: String| {
         let credential = Credential::from_pem(pem.as_bytes(), Revoked::default()).unwrap();
-        world.node(1).renew(credential);
+        world.node(1).bus.renew(credential);
         world.settle();
         world.inbound(1).len()
     };
@@ -360,11 +355,11 @@ fn crowd_whose_authority_is_believed_no_more_is_put_out_in_several_turns() {
     }
     assert_eq!(world.inbound(1).len(), 90);
     let own = Authority::new().issue("kvstore://prod/node/1");
-    world.node(1).renew(Credential::from_pem(own.as_bytes(), Revoked::default()).unwrap());
+    world.node(1).bus.renew(Credential::from_pem(own.as_bytes(), Revoked::default()).unwrap());
     for left in [90 - PUT_OUT_PER_TURN, 0] {
         assert!(world.node(1).bus.has_work(), "no event tells of the rest");
         world.turn_of(0);
-        assert_eq!(world.node(1).bus.connections.hub.len(), left);
+        assert_eq!(world.node(1).bus.connections.len(), left);
     }
     world.settle();
     assert!(world.inbound(1).iter().all(|inbound| matches!(inbound, Inbound::ClientGone(_))));
@@ -375,8 +370,9 @@ fn handshake_at_the_second_door_may_take_two_seconds() {
     let mut world = secured(false).founding(1);
     let mut client = world.tls_client(1, ALICE);
     world.turn_of(0); // lets it in
-    let id = world.node(1).bus.connections.hub.connections().next().unwrap().0;
-    http_connections::begin(&mut world.node(1).bus.connections, id, Door::Side);
+    let id = world.node(1).bus.connections.iter().next().unwrap().0;
+    let bus = &mut world.node(1).bus;
+    bus.http.begin(&mut bus.connections, id, Door::Side);
     world.pass(2_001);
     client.turn();
     assert!(client.end.is_some());
@@ -437,7 +433,7 @@ fn second_step_of_a_node_does_not_wait_among_strangers_either() {
         stranger.write(&hello).unwrap();
     }
     world.turn_of(0);
-    assert!(world.node(1).bus.connections.traffic.handshakes().any(|end| end == ("ok", 1)));
+    assert!(world.node(1).bus.handshake_counts().iter().any(|end| end == ("ok", 1)));
 }
 
 #[test]
@@ -471,13 +467,13 @@ fn handshake_whose_dialler_has_gone_costs_no_step_and_one_that_waited_for_a_seco
     assert_eq!(waited.count(), 12);
     let mut stranger = world.begin_tls(1, stranger.dial());
     world.talk(&mut stranger);
-    let ends: Vec<_> = world.node(1).bus.connections.traffic.handshakes().collect();
+    let ends: Vec<_> = world.node(1).bus.handshake_counts().iter().collect();
     assert_eq!(ends, [("ok", 8), ("failed", 1), ("given up", 12)]);
 }
 
 /// How much text has come of all who are connected.
 fn text_of(world: &mut World) -> usize {
-    world.node(1).bus.connections.hub.connections().map(|(_, connection)| connection.stream.input.len()).sum()
+    world.node(1).bus.connections.iter().map(|(_, connection)| connection.stream.input.len()).sum()
 }
 
 #[test]

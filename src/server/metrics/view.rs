@@ -1,0 +1,53 @@
+//! Read-only access to a node, for the metrics and the HTTP pages.
+
+use super::{HandshakeCounts, RequestCounts, RoundTrips, Steps};
+use crate::histogram::Histogram;
+use crate::replica::{Replica, Transport};
+use crate::storage::Disk;
+use crate::time::Instant;
+use crate::wire::client::NodeStatus;
+use crate::wire::entry::{Configuration, Goal, Member, MemberRole};
+
+/// What the message bus measures. This is a trait because the bus depends on this module.
+pub(crate) trait NetworkMetrics: Transport {
+    /// Returns the latest time that the bus has seen. After a disk sync, this is later than the start of the turn.
+    fn now(&self) -> Instant;
+    /// Returns whether there is a link to `member` and the member is responsive.
+    fn hears(&self, member: Member) -> bool;
+    fn request_counts(&self) -> &RequestCounts;
+    fn handshake_counts(&self) -> &HandshakeCounts;
+    fn round_trips(&self) -> &RoundTrips;
+    fn steps(&self) -> &Steps;
+}
+
+/// The parts of a node that are reported, borrowed for one report.
+pub(crate) struct View<'a, D: Disk> {
+    pub(crate) replica: &'a Replica<D>,
+    pub(crate) network: &'a dyn NetworkMetrics,
+    pub(crate) turn_durations: &'a Histogram,
+    /// How many turns took longer than a heartbeat.
+    pub(crate) long_turns: u64,
+}
+
+impl<D: Disk> View<'_, D> {
+    /// What the node tells in `kv_client status`.
+    pub(crate) fn status(&self) -> NodeStatus {
+        let mut status = self.replica.status();
+        status.bounds.extend(self.network.bounds());
+        status.security = self.network.security();
+        if let Err(waiting_for) = &mut status.cluster {
+            *waiting_for = self.network.waiting_for();
+        }
+        status
+    }
+}
+
+/// Returns whether `member` has yet to take its place in `configuration`. A read-only member never gets a vote, so it does
+/// not wait for one. A replacement is joining until the node that it replaces is removed, which counts towards the
+/// majority until then.
+pub(crate) fn is_joining(configuration: &Configuration, member: Member) -> bool {
+    let local = configuration.row(member.id).filter(|local| local.member() == Some(member));
+    let mut others = configuration.rows().iter().filter(|other| other.id != member.id);
+    local.is_none_or(|local| local.role == MemberRole::Joining)
+        || others.any(|other| other.goal == Some(Goal::ReplacedBy(member.id)))
+}

@@ -1,0 +1,63 @@
+//! Dials in plain text while a running cluster migrates to TLS.
+
+use std::collections::BTreeMap;
+
+use super::dialler::Failure;
+
+/// Chooses between TLS and plain text for each dial.
+#[derive(Debug)]
+pub(super) struct PlainFallback {
+    /// Whether this node accepts plain text in addition to TLS.
+    takes_plain: bool,
+    /// The entries of `--peers` whose next dial is in plain text, while that is taken: a node that knows no TLS yet ends
+    /// the connection. For each, whether such a dial was made.
+    plain_next: BTreeMap<usize, bool>,
+}
+
+impl PlainFallback {
+    pub(super) fn new(takes_plain: bool) -> Self {
+        Self { takes_plain, plain_next: BTreeMap::new() }
+    }
+
+    /// Records that a dial to `entry` has connected. Returns whether it must use plain text.
+    pub(super) fn on_connected(&mut self, entry: usize) -> bool {
+        let Some(is_tried) = self.plain_next.get_mut(&entry) else { return false };
+        *is_tried = true;
+        true
+    }
+
+    /// A dial to an entry has failed. TLS and plain text are tried by turns, also if a dial and an inquiry fail together.
+    pub(super) fn on_dial_failed(&mut self, entry: usize, failure: Failure) {
+        // Where nobody listens, the next process may know TLS.
+        if self.plain_next.get(&entry) == Some(&true) || failure == Failure::Refused {
+            self.plain_next.remove(&entry);
+        } else if self.takes_plain && failure == Failure::ClosedEarly {
+            self.plain_next.insert(entry, false);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_that_was_down_is_dialled_over_tls_first() {
+        let mut fallback = PlainFallback::new(true);
+        fallback.on_dial_failed(0, Failure::ClosedEarly);
+        fallback.on_dial_failed(0, Failure::Refused);
+        assert!(fallback.plain_next.is_empty());
+    }
+
+    #[test]
+    fn plain_text_is_tried_once_however_many_dials_over_tls_failed_together() {
+        for together in 1..=3 {
+            let mut fallback = PlainFallback::new(true);
+            (0..together).for_each(|_| fallback.on_dial_failed(0, Failure::ClosedEarly));
+            assert!(fallback.plain_next.contains_key(&0));
+            assert!(fallback.on_connected(0));
+            fallback.on_dial_failed(0, Failure::Refusal);
+            assert!(fallback.plain_next.is_empty());
+        }
+    }
+}

@@ -1,0 +1,150 @@
+use std::io::Write;
+use std::net::TcpStream;
+
+use tempfile::TempDir;
+
+use super::config::Flags;
+use super::*;
+use crate::replica::Transport;
+use crate::storage::{FileDisk, Options};
+use crate::types::{Incarnation, NodeId};
+use crate::wire::Writer;
+use crate::wire::client::{Request, RequestBody};
+use crate::wire::frame::{self, FrameKind};
+
+/// More than any round number of events that a poll might be limited to.
+const CLIENTS: usize = 1_100;
+
+/// On the first port that is free, and in a directory that no attempt before has used.
+fn open() -> (Server<FileDisk>, String, TempDir) {
+    let first = 15_000 + u16::try_from(std::process::id() % 10_000).unwrap();
+    let flags = |port| Flags {
+        id: 1,
+        port,
+        discovery: config::DiscoveryFlags::default(),
+        host: "127.0.0.1".to_owned(),
+        advertise: None,
+        data_dir: None,
+        heartbeat_ms: 1_000,
+        election_ms: "5000-6000".to_owned(),
+        snapshot_log_kib: config::DEFAULT_SNAPSHOT_LOG_KIB,
+        http: None,
+        upgrade_after_secs: config::DEFAULT_UPGRADE_AFTER_SECS,
+        tls: None,
+        insecure: false,
+        unsafe_no_fsync: true,
+    };
+    let start = |port| {
+        let config = Config::check(flags(port)).unwrap();
+        let ports = take_ports(&config).ok()?;
+        let directory = TempDir::new().unwrap();
+        let disk = FileDisk::open(directory.path()).unwrap();
+        let options = Options { sync: false, ..Options::default() };
+        let (storage, recovered) = Storage::open(disk, NodeId(1), options, Incarnation(1)).unwrap();
+        let server = Server::open(&config, ports, storage, recovered, [7; 32]).ok()?;
+        Some((server, config.listen, directory))
+    };
+    (first..30_000).find_map(start).expect("a free port")
+}
+
+impl Server<FileDisk> {
+    /// Polls; how many clients it told of. The turn follows.
+    fn turn(&mut self) -> usize {
+        let Self { clock, world, node, .. } = self;
+        let now = world.poll(node, clock, Some(Duration::from_millis(10))).unwrap();
+        let ready = node.bus().ready_clients();
+        node.turn::<RunError>(now, |_| Ok(()), || now).unwrap();
+        ready
+    }
+
+    fn used(&self, name: &str) -> usize {
+        let bounds = self.node.bus().bounds();
+        bounds.iter().find(|bound| bound.name == name).unwrap().used as usize
+    }
+}
+
+/// Connects this many clients.
+fn connect(server: &mut Server<FileDisk>, address: &str, count: usize) -> Vec<TcpStream> {
+    let mut hello = Writer::new();
+    frame::encode(FrameKind::ClientHello, &mut hello, |_| {});
+    let hello = hello.into_bytes();
+    let mut clients = Vec::new();
+    while clients.len() < count {
+        clients.push(TcpStream::connect(address).unwrap());
+        clients.last_mut().unwrap().write_all(&hello).unwrap();
+        let is_admitted = (0..1_000).any(|_| {
+            server.turn();
+            server.used("client_connections") == clients.len()
+        });
+        assert!(is_admitted, "no more than {} clients are admitted", clients.len() - 1);
+    }
+    clients
+}
+
+#[test]
+fn turn_reads_no_more_of_all_clients_than_its_share() {
+    const CLIENTS: usize = 200;
+    const BYTES: usize = 80 << 10;
+    let (mut server, address, _directory) = open();
+    let mut clients = connect(&mut server, &address, CLIENTS);
+    let mut begun = Writer::new();
+    frame::encode(FrameKind::Request, &mut begun, |out| out.put(&[0; 2 * BYTES]));
+    let begun = begun.into_bytes();
+    clients.iter_mut().for_each(|client| client.write_all(&begun[..BYTES]).unwrap());
+    let arrived = |server: &mut Server<FileDisk>| {
+        server.world.poll(&mut server.node, &server.clock, Some(Duration::from_millis(10))).unwrap();
+        server.node.bus().ready_clients() == CLIENTS
+    };
+    assert!((0..1_000).any(|_| arrived(&mut server)));
+    server.turn();
+    let read = server.used("all_clients_input_bytes");
+    assert!(read > 7 << 20 && read <= (8 << 20) + (64 << 10), "{read} bytes in one turn");
+    assert!((0..1_000).any(|_| {
+        server.turn();
+        server.used("all_clients_input_bytes") == CLIENTS * BYTES
+    }));
+}
+
+/// A node with its crowd, if so many files may be open.
+fn crowded() -> Option<(Server<FileDisk>, Vec<TcpStream>, TempDir)> {
+    let (mut server, address, directory) = open();
+    // Each has two ends here. The server has raised the limit as far as it may.
+    let most = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    if most.is_some_and(|most| most < 2 * CLIENTS as u64 + 300) {
+        let mut stderr = std::io::stderr(); // past the capture of test output
+        writeln!(stderr, "SKIPPED a test with a crowd: no more than {most:?} files may be open").unwrap();
+        return None;
+    }
+    let clients = connect(&mut server, &address, CLIENTS);
+    Some((server, clients, directory))
+}
+
+#[test]
+fn turn_reads_no_more_than_its_share_of_a_crowd_of_whom_each_sent_a_byte() {
+    let Some((mut server, mut clients, _directory)) = crowded() else { return };
+    clients.iter_mut().for_each(|client| client.write_all(b"K").unwrap());
+    assert!((0..1_000).any(|_| {
+        server.world.poll(&mut server.node, &server.clock, Some(Duration::from_millis(10))).unwrap();
+        server.node.bus().ready_clients() == CLIENTS
+    }));
+    server.turn();
+    assert_eq!(server.used("all_clients_input_bytes"), 1_024);
+    server.turn();
+    assert_eq!(server.used("all_clients_input_bytes"), CLIENTS);
+}
+
+#[test]
+fn one_poll_tells_of_all_who_are_ready_however_many_they_are() {
+    let Some((mut server, mut clients, _directory)) = crowded() else { return };
+    let mut request = Writer::new();
+    let body = RequestBody::Get { key: "key".into(), stale: true };
+    let get = Request { id: 1, time_left_ms: 1_000, silent_leader: None, body };
+    frame::encode(FrameKind::Request, &mut request, |out| get.encode(out));
+    let request = request.into_bytes();
+    // The system may deliver some of it a moment later: then the next time.
+    let is_told_of_all = (0..100).any(|_| {
+        clients.iter_mut().for_each(|client| client.write_all(&request).unwrap());
+        server.turn() == CLIENTS
+    });
+    assert!(is_told_of_all);
+}
