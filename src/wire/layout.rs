@@ -126,6 +126,7 @@ pub(crate) fn put<T: Field>(value: &T, out: &mut Writer) {
 
 /// The encoding of a value by itself.
 #[inline]
+#[cfg(feature = "server")]
 pub(crate) fn to_bytes<T: Field>(value: &T) -> Bytes {
     let mut out = Writer::new();
     put(value, &mut out);
