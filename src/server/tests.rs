@@ -111,8 +111,7 @@ fn crowded() -> Option<(Server<FileDisk>, Vec<TcpStream>, TempDir)> {
     // Each has two ends here. The server has raised the limit as far as it may.
     let most = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     if most.is_some_and(|most| most < 2 * CLIENTS as u64 + 300) {
-        let mut stderr = std::io::stderr(); // past the capture of test output
-        writeln!(stderr, "SKIPPED a test with a crowd: no more than {most:?} files may be open").unwrap();
+        testkit::skip(&format!("no more than {most:?} files may be open"));
         return None;
     }
     let clients = connect(&mut server, &address, CLIENTS);

@@ -422,6 +422,4 @@ fn too_much(error: io::Error) -> (rustls::Error, Option<AcceptedAlert>) {
 }
 
 #[cfg(test)]
-pub(crate) use testkit::ca as authority;
-#[cfg(test)]
 mod tests;

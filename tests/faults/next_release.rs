@@ -27,7 +27,7 @@ fn build() -> Result<PathBuf> {
     }
     fs::create_dir_all(&tree)?;
     // With their dates: what has not changed since the last time is not built again.
-    let parts = ["Cargo.toml", "Cargo.lock", "src", "benches", "tests", "testkit"];
+    let parts = ["Cargo.toml", "Cargo.lock", "src", "benches", "examples", "testkit"];
     run(Command::new("cp").args(["-a", "--"]).args(parts).arg(&tree).current_dir(root))?;
     let patch = root.join("tests/faults/next_release.patch");
     let options =

@@ -3,6 +3,7 @@ use std::net::SocketAddr;
 use bytes::{Bytes, BytesMut};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use testkit::ca::Authority;
 
 use super::*;
 use crate::net::memory::{Host, MemorySocket, Network};
@@ -10,7 +11,6 @@ use crate::server::peers::Identity;
 use crate::server::peers::PeerEntry;
 use crate::server::peers::tests::{member, membership_of};
 use crate::time::Duration;
-use crate::tls::authority::Authority;
 use crate::tls::{Credential, Revoked};
 use crate::types::BootNumber;
 use crate::types::NodeId;

@@ -132,10 +132,10 @@ fn expiry_warnings(credential: &Credential, unix_now: i64) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, date_time_ymd};
+    use testkit::ca::Authority;
 
     use super::*;
     use crate::tls::Revoked;
-    use crate::tls::authority::Authority;
     use crate::types::NodeId;
 
     #[test]

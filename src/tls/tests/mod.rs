@@ -5,8 +5,8 @@ use rcgen::{
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use testkit::ca::Authority;
 
-use super::authority::Authority;
 use super::*;
 use crate::types::NodeId;
 use crate::types::identity::Who;
