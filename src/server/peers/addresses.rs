@@ -8,11 +8,26 @@
 use std::net::SocketAddr;
 
 use crate::time::{Duration, Instant};
+use crate::wire::entry::Member;
 
 /// A name is asked for once in this time, at most: a dead node is dialled more often than that.
 pub(super) const LOOK_UP_PAUSE: Duration = Duration::from_millis(500);
 /// More addresses than this of one name are not tried.
 const MAX_ADDRESSES: usize = 16;
+
+/// What the last dial or inquiry at an entry found.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Seen {
+    /// Nothing yet that tells.
+    #[default]
+    Unknown,
+    /// Who answers there. That may become a member later.
+    Node(Member),
+    /// Nobody listens there, or nobody who is a node.
+    Nobody,
+    /// No answer at all.
+    Silence,
+}
 
 /// The addresses of one entry.
 #[derive(Debug)]

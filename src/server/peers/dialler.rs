@@ -16,14 +16,14 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::PeerEntry;
-use super::addresses::Addresses;
+use super::addresses::{Addresses, Seen};
+use super::dial_back::Inquirer;
 use super::founding::Report;
-use super::{Inquirer, Seen};
 use crate::net::ConnectionId;
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
 use crate::wire::entry::Member;
-use crate::wire::hello::DialNumber;
+use crate::wire::hello::{DialNumber, Inquiry, PeerHello};
 
 /// How long a connect may take. The system itself would try for minutes.
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_millis(300);
@@ -81,50 +81,39 @@ pub(super) struct Dial {
     pub leads_here: bool,
 }
 
-/// Who says that a node is at an entry's address; nobody but a node that came, if neither is true.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Origin {
-    /// It stands in `--peers`.
-    pub is_listed: bool,
-    /// The members that the log has there: more than one while the address changes hands.
-    pub noted: Vec<NodeId>,
-}
-
-impl Origin {
-    /// Whether the log has a member there.
-    pub(super) fn is_members(&self) -> bool {
-        !self.noted.is_empty()
-    }
-}
-
 /// The state of one entry.
 #[derive(Debug)]
 pub(super) struct Dialler {
     /// Where, and who must answer there.
-    pub entry: PeerEntry,
-    /// Who says that somebody is there.
-    pub origin: Origin,
-    /// Where that is.
-    pub addresses: Addresses,
+    entry: PeerEntry,
+    /// It stands in `--peers`.
+    is_listed: bool,
+    /// The members that the log has there: more than one while the address changes hands.
+    noted: Vec<NodeId>,
+    /// The socket addresses that the entry resolves to.
+    addresses: Addresses,
+
     /// Who answered there last.
-    pub node: Option<Member>,
+    node: Option<Member>,
     /// The link to that node leads, or led last, to another entry: a refusal here says nothing of it.
-    pub is_other_way: bool,
+    is_other_way: bool,
     /// What the last dial or inquiry there found.
-    pub seen: Seen,
+    seen: Seen,
     /// What it told, for as long as there is a link to it and no cluster.
-    pub report: Option<Report>,
+    report: Option<Report>,
     /// Why there is no link to it, if there is more to say than that nobody answers.
-    pub trouble: Option<Trouble>,
-    /// The dial, also after it became a link.
-    pub dial: Option<Dial>,
-    /// What is asked there about others' dials.
-    pub inquirer: Inquirer,
+    trouble: Option<Trouble>,
+
     state: State,
+    /// The dial, also after it became a link.
+    dial: Option<Dial>,
     /// The addresses that were dialled since the last pause.
     tried: Vec<SocketAddr>,
     failures: u32,
     undecided: Option<Undecided>,
+
+    /// What is asked there about others' dials.
+    inquirer: Inquirer,
 }
 
 /// What keeps an entry from being met.
@@ -148,6 +137,7 @@ struct Undecided {
     until: Option<Instant>,
 }
 
+// The address, and where it comes from.
 impl Dialler {
     /// An entry that was never dialled; its timer is taken to run.
     #[must_use]
@@ -155,7 +145,8 @@ impl Dialler {
         Self {
             addresses: Addresses::of(&entry.address),
             entry,
-            origin: Origin { is_listed: true, noted: Vec::new() },
+            is_listed: true,
+            noted: Vec::new(),
             node: None,
             is_other_way: false,
             seen: Seen::Unknown,
@@ -170,13 +161,65 @@ impl Dialler {
         }
     }
 
-    /// The address to dial next.
-    ///
-    /// # Panics
-    /// If none is known.
-    pub(super) fn next_address(&self) -> SocketAddr {
-        let next = self.addresses.next(&self.tried).or(self.addresses.next(&[]));
-        next.expect("an entry is dialled once it has an address")
+    /// Creates an entry that is not in `--peers`, at which `node` is expected. The log has the members `noted` there.
+    pub(super) fn unlisted(node: NodeId, address: String, noted: Vec<NodeId>) -> Self {
+        Self { is_listed: false, noted, ..Self::new(PeerEntry { node: Some(node), address }) }
+    }
+
+    /// Returns the entry's `HOST:PORT`.
+    pub(super) fn address(&self) -> &str {
+        &self.entry.address
+    }
+
+    /// Returns the node that must respond at this address, if one is specified.
+    pub(super) fn expected(&self) -> Option<NodeId> {
+        self.entry.node
+    }
+
+    pub(super) fn is_listed(&self) -> bool {
+        self.is_listed
+    }
+
+    pub(super) fn noted(&self) -> &[NodeId] {
+        &self.noted
+    }
+
+    /// Returns whether the log has member `id` at this address.
+    pub(super) fn is_noted(&self, id: NodeId) -> bool {
+        self.noted.contains(&id)
+    }
+
+    /// Whether the log has a member there.
+    pub(super) fn is_members(&self) -> bool {
+        !self.noted.is_empty()
+    }
+
+    /// Whether an entry stands in `--peers` or in the log, and not only in the words of somebody who came.
+    pub(super) fn is_of_cluster(&self) -> bool {
+        self.is_listed || self.is_members()
+    }
+
+    /// Returns whether the address book may reuse this entry for another address.
+    pub(super) fn is_unused(&self) -> bool {
+        let is_busy = self.dial.is_some() || self.inquirer.is_busy() || self.addresses.is_looked_up();
+        !self.is_of_cluster() && !is_busy
+    }
+
+    /// Sets the members that the log has at this address. Once this node is a member, they override the id in `--peers`.
+    pub(super) fn set_noted(&mut self, noted: Vec<NodeId>, is_member: bool) {
+        self.noted = noted;
+        if is_member && self.is_of_cluster() {
+            self.entry.node = self.noted.first().copied();
+        }
+    }
+
+    pub(super) fn addresses(&self) -> &Addresses {
+        &self.addresses
+    }
+
+    /// Returns whether the entry's name must be looked up now.
+    pub(super) fn begin_look_up(&mut self, now: Instant) -> bool {
+        self.addresses.begin_look_up(now)
     }
 
     /// The name service has answered, with these addresses or with an error. Whether one is new, so
@@ -203,41 +246,34 @@ impl Dialler {
     pub(super) fn is_at(&self, advertise: &str, answered: Option<SocketAddr>) -> bool {
         self.entry.address == advertise || answered.is_some_and(|address| advertise.parse() == Ok(address))
     }
+}
+
+// The node that was found at the address.
+impl Dialler {
+    pub(super) fn node(&self) -> Option<Member> {
+        self.node
+    }
 
     /// Who answered last where the present dial leads. A name may lead to another address than that.
     pub(super) fn found(&self) -> Option<Member> {
         self.node.filter(|_| self.dial.map(|dial| dial.address) == self.addresses.answered())
     }
 
-    /// Whether this entry was found to be this node itself.
-    #[must_use]
-    pub(super) fn is_own(&self) -> bool {
-        self.state == State::Own
+    pub(super) fn is_other_way(&self) -> bool {
+        self.is_other_way
     }
 
-    /// Whether a dial is wanted that is not under way: true also while its timer runs.
-    #[must_use]
-    pub(super) fn is_waiting(&self) -> bool {
-        self.state == State::Waiting
+    /// Records that the link to this entry's node goes through another entry.
+    pub(super) fn on_linked_elsewhere(&mut self) {
+        self.is_other_way = true;
     }
 
-    /// A dial begins.
-    pub(super) fn on_dial(&mut self, dial: Dial) {
-        self.tried.push(dial.address);
-        self.dial = Some(dial);
-        self.state = State::Dialling;
-    }
-
-    /// This node answered its own dial.
-    pub(super) fn on_own(&mut self) {
-        self.state = State::Own;
-    }
-
-    /// The cluster is founded. Who was dialled and has not answered may have heard that there is none.
-    pub(super) fn on_founded(&mut self) {
-        self.report = None;
-        if let Some(dial) = &mut self.dial {
-            dial.is_outdated = true;
+    /// A member answers that has another address in the log, where it is looked for first. The dial is about to fail.
+    pub(super) fn on_other_way(&mut self, node: Member) {
+        self.node = Some(node);
+        self.is_other_way = true;
+        if let Some(dial) = self.dial {
+            self.addresses.on_answered(dial.address);
         }
     }
 
@@ -252,47 +288,131 @@ impl Dialler {
         self.is_other_way &= self.node != Some(node);
     }
 
-    /// A member answers that has another address in the log, where it is looked for first. The dial is about to fail.
-    pub(super) fn on_other_way(&mut self, node: Member) {
+    pub(super) fn seen(&self) -> Seen {
+        self.seen
+    }
+
+    /// Records the result of a dial or dial-back, and returns the previous one.
+    pub(super) fn replace_seen(&mut self, seen: Seen) -> Seen {
+        std::mem::replace(&mut self.seen, seen)
+    }
+
+    pub(super) fn report(&self) -> Option<&Report> {
+        self.report.as_ref()
+    }
+
+    pub(super) fn set_report(&mut self, hello: &PeerHello) {
+        let PeerHello { cluster, met, advertise, levels, .. } = hello.clone();
+        self.report = Some(Report { member: hello.member(), address: advertise, cluster, met, levels });
+    }
+
+    /// Updates the report if `hello` comes from the node that made it.
+    pub(super) fn update_report(&mut self, hello: &PeerHello) {
+        if let Some(report) = self.report.as_mut().filter(|report| report.member == hello.member()) {
+            report.cluster = hello.cluster;
+            report.met.clone_from(&hello.met);
+            report.levels = hello.levels;
+        }
+    }
+
+    /// The cluster is founded. Who was dialled and has not answered may have heard that there is none.
+    pub(super) fn on_founded(&mut self) {
+        self.report = None;
+        if let Some(dial) = &mut self.dial {
+            dial.is_outdated = true;
+        }
+    }
+
+    pub(super) fn trouble(&self) -> Option<&Trouble> {
+        self.trouble.as_ref()
+    }
+
+    /// The dial is about to end with a refusal, of which this line tells. Its cause may be known here already.
+    pub(super) fn on_refusal(&mut self, line: String) {
+        if let Some(dial) = self.dial {
+            self.addresses.on_refusal(dial.address);
+        }
+        if !matches!(self.trouble, Some(Trouble::Other(_))) {
+            self.trouble = Some(Trouble::Refusal(line, self.dial.map(|dial| dial.address)));
+        }
+    }
+
+    /// Records a mistake in `--peers` if a dial-back shows that this entry's dial has reached the wrong node, or a node
+    /// whose advertised address is another entry (`is_sender_listed`). The rejection that follows cannot name that cause.
+    pub(super) fn note_misled_dial(&mut self, inquiry: &Inquiry, is_sender_listed: bool) {
+        if !self.dial.is_some_and(|dial| inquiry.dials.contains(&dial.number)) {
+            return;
+        }
+        if self.entry.node.is_some_and(|expected| expected != inquiry.node) {
+            self.trouble = Some(Trouble::Other(inquiry.node));
+        } else if is_sender_listed && self.entry.address != inquiry.advertise {
+            self.trouble = Some(Trouble::Twice(inquiry.node, inquiry.advertise.clone()));
+        }
+    }
+}
+
+// Dials, and the pauses between them.
+impl Dialler {
+    pub(super) fn dial(&self) -> Option<Dial> {
+        self.dial
+    }
+
+    /// Whether this entry was found to be this node itself.
+    #[must_use]
+    pub(super) fn is_own(&self) -> bool {
+        self.state == State::Own
+    }
+
+    /// Whether a dial is wanted that is not under way: true also while its timer runs.
+    #[must_use]
+    pub(super) fn is_waiting(&self) -> bool {
+        self.state == State::Waiting
+    }
+
+    /// Returns whether this entry waits for a dial and is only in `--peers`, so that a member that has moved may be there.
+    pub(super) fn is_waiting_fallback(&self) -> bool {
+        self.is_listed && !self.is_members() && self.is_waiting()
+    }
+
+    /// The address to dial next.
+    ///
+    /// # Panics
+    /// If none is known.
+    pub(super) fn next_address(&self) -> SocketAddr {
+        let next = self.addresses.next(&self.tried).or(self.addresses.next(&[]));
+        next.expect("an entry is dialled once it has an address")
+    }
+
+    /// A dial begins.
+    pub(super) fn on_dial(&mut self, dial: Dial) {
+        self.tried.push(dial.address);
+        self.dial = Some(dial);
+        self.state = State::Dialling;
+    }
+
+    /// Records that this entry's dial has arrived at this node's listener, if it has this number.
+    pub(super) fn on_loopback(&mut self, number: DialNumber) {
+        if let Some(dial) = self.dial.as_mut().filter(|dial| dial.number == number) {
+            dial.leads_here = true;
+        }
+    }
+
+    /// This node answered its own dial.
+    pub(super) fn on_own(&mut self) {
+        self.state = State::Own;
+    }
+
+    /// The handshake succeeded: the next loss begins anew.
+    pub(super) fn on_handshake(&mut self, node: Member) {
         self.node = Some(node);
-        self.is_other_way = true;
+        self.is_other_way = false;
         if let Some(dial) = self.dial {
             self.addresses.on_answered(dial.address);
         }
-    }
-
-    /// There is a link to the node behind this entry, whoever dialled it.
-    pub(super) fn rest(&mut self) {
-        if matches!(self.state, State::Waiting | State::Dialling) {
-            self.state = State::Resting;
-        }
-    }
-
-    /// The link to the node behind this entry is wanted no more. Whether nothing else leads to the next dial.
-    pub(super) fn end_rest(&mut self) -> bool {
-        let is_resting = self.state == State::Resting;
-        if is_resting {
-            self.state = State::Waiting;
-        }
-        is_resting
-    }
-
-    /// The link to the node behind this entry was lost. Whether to dial now: yes, unless a dial is
-    /// under way, or the link `settled` not long enough to be worth anything; then a timer must
-    /// run, see [`Dialler::next_pause`].
-    pub(super) fn on_link_lost(&mut self, settled: bool) -> bool {
-        self.report = None;
+        self.trouble = None;
         self.tried.clear();
-        self.undecided = Some(Undecided { attempts: 0, until: None });
-        if settled {
-            self.failures = 0;
-        }
-        if !matches!(self.state, State::Resting | State::Waiting) {
-            return false;
-        }
-        self.state = State::Waiting;
-        // A second name of a member waits: its dial could displace the link to the address in the log, and then be refused.
-        self.failures == 0 && (!self.is_other_way || self.origin.is_members())
+        self.state = State::Resting;
+        self.undecided = None;
     }
 
     /// The dial, or its handshake, failed; after which pause to dial again. There is none before an address that
@@ -334,27 +454,43 @@ impl Dialler {
         self.next_pause(heartbeat, jitter)
     }
 
-    /// The dial is about to end with a refusal, of which this line tells. Its cause may be known here already.
-    pub(super) fn on_refusal(&mut self, line: String) {
-        if let Some(dial) = self.dial {
-            self.addresses.on_refusal(dial.address);
-        }
-        if !matches!(self.trouble, Some(Trouble::Other(_))) {
-            self.trouble = Some(Trouble::Refusal(line, self.dial.map(|dial| dial.address)));
+    /// Forgets this entry's dial if it opened `connection`.
+    pub(super) fn end_dial(&mut self, connection: ConnectionId) {
+        self.dial.take_if(|dial| dial.connection == connection);
+    }
+
+    /// There is a link to the node behind this entry, whoever dialled it.
+    pub(super) fn rest(&mut self) {
+        if matches!(self.state, State::Waiting | State::Dialling) {
+            self.state = State::Resting;
         }
     }
 
-    /// The handshake succeeded: the next loss begins anew.
-    pub(super) fn on_handshake(&mut self, node: Member) {
-        self.node = Some(node);
-        self.is_other_way = false;
-        if let Some(dial) = self.dial {
-            self.addresses.on_answered(dial.address);
+    /// The link to the node behind this entry is wanted no more. Whether nothing else leads to the next dial.
+    pub(super) fn end_rest(&mut self) -> bool {
+        let is_resting = self.state == State::Resting;
+        if is_resting {
+            self.state = State::Waiting;
         }
-        self.trouble = None;
+        is_resting
+    }
+
+    /// The link to the node behind this entry was lost. Whether to dial now: yes, unless a dial is
+    /// under way, or the link `settled` not long enough to be worth anything; then a timer must
+    /// run, see [`Dialler::next_pause`].
+    pub(super) fn on_link_lost(&mut self, settled: bool) -> bool {
+        self.report = None;
         self.tried.clear();
-        self.state = State::Resting;
-        self.undecided = None;
+        self.undecided = Some(Undecided { attempts: 0, until: None });
+        if settled {
+            self.failures = 0;
+        }
+        if !matches!(self.state, State::Resting | State::Waiting) {
+            return false;
+        }
+        self.state = State::Waiting;
+        // A second name of a member waits: its dial could displace the link to the address in the log, and then be refused.
+        self.failures == 0 && (!self.is_other_way || self.is_members())
     }
 
     /// The pause before the next dial: growing, with jitter.
@@ -377,6 +513,37 @@ impl Dialler {
         }
         self.undecided = None;
         None
+    }
+}
+
+// Dial-backs. They share the entry's socket addresses with its dials.
+impl Dialler {
+    pub(super) fn inquirer(&self) -> &Inquirer {
+        &self.inquirer
+    }
+
+    pub(super) fn inquirer_mut(&mut self) -> &mut Inquirer {
+        &mut self.inquirer
+    }
+
+    /// See [`Inquirer::begin`].
+    pub(super) fn begin_dial_back(&mut self, now: Instant, pause: Duration) -> Option<Duration> {
+        self.inquirer.begin(now, pause, &self.addresses)
+    }
+
+    /// See [`Inquirer::next_address`].
+    pub(super) fn next_dial_back_address(&mut self) -> SocketAddr {
+        self.inquirer.next_address(&self.addresses)
+    }
+
+    /// See [`Inquirer::take_invited`].
+    pub(super) fn take_invited(&mut self, member: Member) -> bool {
+        self.inquirer.take_invited(member, &self.addresses)
+    }
+
+    /// See [`Inquirer::on_ended`].
+    pub(super) fn on_dial_back_ended(&mut self, is_refused: bool) -> Option<Seen> {
+        self.inquirer.on_ended(is_refused, &self.addresses)
     }
 }
 

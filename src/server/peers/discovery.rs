@@ -3,175 +3,127 @@
 use std::collections::BTreeSet;
 
 use rand::RngExt;
+use rand::rngs::StdRng;
 
-use super::founding::{self, Decision, Report, ThisNode, Veto, Waiting};
-use super::{Effect, Peers};
-use crate::net::ConnectionId;
-use crate::time::{Duration, Instant};
+use super::address_book::AddressBook;
+use super::cluster_view::ClusterView;
+use super::founding::{self, Decision, ThisNode, Veto, Waiting};
 use crate::types::{ClusterId, LogIndex};
 use crate::wire::entry::{Configuration, Member};
-use crate::wire::hello::{DialNumber, PeerHello, Refusal, RefusalReason};
-
-/// How often a name is looked up that has led to this node itself: it may come to lead to another one.
-const OWN_PAUSE: Duration = Duration::from_secs(10);
+use crate::wire::hello::PeerHello;
 
 /// The bootstrap delay, in longest redial pauses. A live cluster dials a missing member within one pause; the rest is
 /// for the handshake and for a busy machine. Pauses are counted one by one, so that a stall of this process cannot use
 /// up the delay while a dial waits unread.
 pub(super) const BOOTSTRAP_DELAY_PAUSES: u32 = 3;
 
-/// What the founding has come to.
+/// This node's progress towards a bootstrap. It applies the rules in [`founding`] to the reports in the address book.
 #[derive(Debug)]
-pub(super) struct Meeting {
+pub(super) struct Discovery {
     /// Whom the last announced hello had met.
     announced: BTreeSet<Member>,
-    /// This node founds.
-    founding: bool,
+    /// Whether this node has started a bootstrap. It starts at most one.
+    has_bootstrapped: bool,
     veto: Option<Veto>,
 }
 
-impl Meeting {
-    /// Nobody was met yet.
+impl Discovery {
     pub(super) fn new() -> Self {
-        Self { announced: BTreeSet::new(), founding: false, veto: Some(Veto::Delay(BOOTSTRAP_DELAY_PAUSES)) }
-    }
-}
-
-impl Peers {
-    /// Forbids this node to bootstrap, alone or with others (`--join`).
-    pub fn forbid_bootstrap(&mut self) {
-        self.meeting.veto = Some(Veto::Join);
-    }
-
-    /// Advances the bootstrap delay by one longest redial pause.
-    pub fn on_redial_pause_elapsed(&mut self) {
-        if let Some(Veto::Delay(pauses)) = self.meeting.veto {
-            self.meeting.veto = (pauses > 1).then(|| Veto::Delay(pauses - 1));
-            self.announce();
-            self.found_if_ready();
+        Self {
+            announced: BTreeSet::new(),
+            has_bootstrapped: false,
+            veto: Some(Veto::Delay(BOOTSTRAP_DELAY_PAUSES)),
         }
     }
 
-    /// Rules out a bootstrap if the hello of an incoming connection comes from a member of a cluster.
+    pub(super) fn forbid_bootstrap(&mut self) {
+        self.veto = Some(Veto::Join);
+    }
+
+    /// Counts one pause of the bootstrap delay. Returns whether the delay was still running.
+    pub(super) fn advance_delay(&mut self) -> bool {
+        let Some(Veto::Delay(pauses)) = self.veto else { return false };
+        self.veto = (pauses > 1).then(|| Veto::Delay(pauses - 1));
+        true
+    }
+
+    /// Rules out a bootstrap if the hello of an incoming connection comes from a member of a cluster. Returns whether
+    /// the veto is new.
     ///
     /// The hello cannot be verified, since an empty node may know no member's address. So the veto is kept in memory
     /// only, and the node can still join: a forged hello costs a restart at most.
-    pub(super) fn veto_if_dialled_by_cluster(&mut self, hello: &PeerHello) {
+    pub(super) fn veto_if_dialled_by_cluster(&mut self, view: &ClusterView, hello: &PeerHello) -> bool {
         // A node whose first entry is not durable yet may lose it, and must then be able to bootstrap again.
-        let Some(cluster) = hello.cluster.filter(|_| hello.last_index > LogIndex::ZERO) else { return };
-        if !self.is_member() && matches!(self.meeting.veto, None | Some(Veto::Delay(_))) {
-            self.meeting.veto = Some(Veto::Dialled(hello.node, cluster));
-            self.announce();
+        let Some(cluster) = hello.cluster.filter(|_| hello.last_index > LogIndex::ZERO) else { return false };
+        let is_new = !view.is_member() && matches!(self.veto, None | Some(Veto::Delay(_)));
+        if is_new {
+            self.veto = Some(Veto::Dialled(hello.node, cluster));
         }
-    }
-
-    /// An entry that was dialled has answered.
-    pub(super) fn learn(&mut self, entry: usize, hello: &PeerHello) {
-        let is_member = self.is_member();
-        self.note_way(entry, hello.member());
-        let dialler = &mut self.diallers[entry];
-        dialler.on_handshake(hello.member());
-        if !is_member {
-            let PeerHello { cluster, met, advertise, levels, .. } = hello.clone();
-            let member = hello.member();
-            dialler.report = Some(Report { member, address: advertise, cluster, met, levels });
-        }
-    }
-
-    /// The link to a member leads to this entry.
-    pub(super) fn note_way(&mut self, entry: usize, member: Member) {
-        let diallers = self.diallers.iter_mut().enumerate();
-        let others = diallers.filter(|(other, dialler)| *other != entry && dialler.node == Some(member));
-        others.for_each(|(_, dialler)| dialler.is_other_way = true);
-    }
-
-    /// This node has met itself: unless the answer has the number of a dial, which no answer of a node
-    /// has. Then some other service echoes, and to take it for this node would found without the true one.
-    pub(super) fn on_own_hello(
-        &mut self,
-        now: Instant,
-        connection: ConnectionId,
-        entry: Option<usize>,
-        dial: DialNumber,
-    ) -> Result<(), Refusal> {
-        match entry {
-            Some(entry) if dial != DialNumber::NONE => {
-                let address = self.address(entry);
-                let message = format!("{address} is no node, it returns what it receives: correct --peers");
-                return Err(Refusal::new(RefusalReason::Contradiction, message));
-            }
-            Some(entry) => {
-                self.on_twin(entry);
-                self.end_dial(connection);
-                self.diallers[entry].on_own();
-                self.on_answer_of(now, entry, self.identity.member());
-                if self.diallers[entry].addresses.is_name() {
-                    self.effects.push(Effect::DialAfter(entry, OWN_PAUSE));
-                }
-                self.effects.push(Effect::Close(connection));
-                self.announce();
-                self.found_if_ready();
-            }
-            // The dialling end, which is this node too, needs the answer to find that out. Or it is somebody
-            // who repeats what this node says, over and over if he may.
-            None => {
-                let dials = self.diallers.iter_mut().filter_map(|dialler| dialler.dial.as_mut());
-                dials.filter(|own| own.number == dial).for_each(|own| own.leads_here = true);
-                self.effects.extend([Effect::Hello(connection), Effect::Close(connection)]);
-            }
-        }
-        Ok(())
-    }
-
-    /// A name that has led to this node itself is looked up again.
-    pub(super) fn look_up_own(&mut self, now: Instant, entry: usize) {
-        if self.diallers[entry].addresses.begin_look_up(now) {
-            self.effects.push(Effect::LookUp(self.address(entry).to_owned()));
-        }
-        self.effects.push(Effect::DialAfter(entry, OWN_PAUSE));
-    }
-
-    /// A node that answered a dial before says something newer, on whatever connection. A later boot
-    /// of it may have met fewer than its report says.
-    pub(super) fn learn_again(&mut self, hello: &PeerHello) {
-        let reports = self.diallers.iter_mut().filter_map(|dialler| dialler.report.as_mut());
-        for report in reports.filter(|report| report.member == hello.member()) {
-            report.cluster = hello.cluster;
-            report.met.clone_from(&hello.met);
-            report.levels = hello.levels;
-        }
+        is_new
     }
 
     /// Whom this node has met, as others are told. It names itself only once all of its list have answered: whoever
     /// lists fewer would else found a cluster without the rest, beside one in which they may be. It also leaves
     /// itself out while it has a [`Veto`].
-    pub(super) fn met(&self) -> BTreeSet<Member> {
-        let (own, entries) = (self.identity.member(), self.entries());
+    pub(super) fn met(&self, view: &ClusterView, book: &AddressBook) -> BTreeSet<Member> {
+        let (own, entries) = (view.local_member(), entries(book));
         let mut met = founding::met(own, &entries);
-        if self.meeting.veto.is_some() || entries.iter().any(|entry| entry.report.is_none()) {
+        if self.veto.is_some() || entries.iter().any(|entry| entry.report.is_none()) {
             met.remove(&own);
         }
         met
     }
 
-    fn entries(&self) -> Vec<founding::Entry<'_>> {
-        let others = self.diallers.iter().filter(|dialler| dialler.origin.is_listed && !dialler.is_own());
-        others
-            .map(|dialler| founding::Entry {
-                address: &dialler.entry.address,
-                report: dialler.report.as_ref(),
-                trouble: dialler.trouble.as_ref(),
-            })
-            .collect()
+    /// Returns whether the result of [`Self::met`] has changed since the last call, so that other nodes need a new hello.
+    pub(super) fn take_announcement(&mut self, view: &ClusterView, book: &AddressBook) -> bool {
+        if view.is_member() {
+            return false;
+        }
+        let met = self.met(view, book);
+        let has_changed = met != self.announced;
+        self.announced = met;
+        has_changed
     }
 
-    pub(super) fn decision(&self) -> Decision {
-        let own = ThisNode { member: self.identity.member(), address: &self.identity.advertise };
-        match (founding::decide(own, &self.entries()), self.meeting.veto) {
+    /// Returns the first configuration of a new cluster if this node must bootstrap it now.
+    pub(super) fn try_bootstrap(
+        &mut self,
+        view: &ClusterView,
+        book: &AddressBook,
+        random: &mut StdRng,
+    ) -> Option<Configuration> {
+        if view.is_member() || self.has_bootstrapped {
+            return None;
+        }
+        let Decision::Found(members) = self.decision(view, book) else { return None };
+        self.has_bootstrapped = true;
+        let voters = members.into_iter().map(|member| (member, advertised_by(view, book, member)));
+        let configuration =
+            Configuration::founding(ClusterId(random.random()), common_level(view, book), voters);
+        Some(configuration.expect("a list is bounded, its ids differ"))
+    }
+
+    /// Returns why this node has no cluster yet, or `None` if it has one or is about to bootstrap one.
+    pub(super) fn waiting(&self, view: &ClusterView, book: &AddressBook) -> Option<Waiting> {
+        if view.is_member() {
+            return None;
+        }
+        if view.is_let_in() {
+            return Some(Waiting::Admitted);
+        }
+        match self.decision(view, book) {
+            Decision::Wait(waiting) => Some(waiting),
+            Decision::Found(_) => None,
+        }
+    }
+
+    fn decision(&self, view: &ClusterView, book: &AddressBook) -> Decision {
+        let own = ThisNode { member: view.local_member(), address: view.local_address() };
+        match (founding::decide(own, &entries(book)), self.veto) {
             // A name that leads here by mistake, and only for now perhaps, must not begin a cluster of one. Elsewhere
             // the lists of the others tell of the mistake.
-            (Decision::Found(members), _) if members.len() == 1 && !self.aliases().is_empty() => {
-                Decision::Wait(Waiting::Alone(self.aliases()))
+            (Decision::Found(members), _) if members.len() == 1 && !aliases(view, book).is_empty() => {
+                Decision::Wait(Waiting::Alone(aliases(view, book)))
             }
             // The other reasons to wait are more specific, such as the command that lets this node join.
             (
@@ -181,47 +133,33 @@ impl Peers {
             (decision, _) => decision,
         }
     }
+}
 
-    /// Entries that have led to this node itself, though they are not its own address.
-    fn aliases(&self) -> Vec<String> {
-        let own = self.diallers.iter().filter(|dialler| dialler.is_own());
-        let addresses = own.map(|dialler| dialler.entry.address.clone());
-        addresses.filter(|address| *address != self.identity.advertise).collect()
-    }
+fn entries(book: &AddressBook) -> Vec<founding::Entry<'_>> {
+    let others = book.iter().filter(|dialler| dialler.is_listed() && !dialler.is_own());
+    others
+        .map(|dialler| founding::Entry {
+            address: dialler.address(),
+            report: dialler.report(),
+            trouble: dialler.trouble(),
+        })
+        .collect()
+}
 
-    /// Tells everybody whom this node has met, if that has changed.
-    pub(super) fn announce(&mut self) {
-        let met = self.met();
-        if !self.is_member() && met != self.meeting.announced {
-            self.meeting.announced = met;
-            self.effects.extend(self.handshaken.keys().copied().map(Effect::Hello));
-        }
-    }
+/// Entries that have led to this node itself, though they are not its own address.
+fn aliases(view: &ClusterView, book: &AddressBook) -> Vec<String> {
+    let own = book.iter().filter(|dialler| dialler.is_own());
+    let addresses = own.map(|dialler| dialler.address().to_owned());
+    addresses.filter(|address| *address != view.local_address()).collect()
+}
 
-    pub(super) fn found_if_ready(&mut self) {
-        if self.is_member() || self.meeting.founding {
-            return;
-        }
-        if let Decision::Found(members) = self.decision() {
-            let cluster = ClusterId(self.random.random());
-            let voters = members.into_iter().map(|member| (member, self.advertised_by(member)));
-            let configuration = Configuration::founding(cluster, self.common_level(), voters);
-            let configuration = configuration.expect("a list is bounded, its ids differ");
-            self.meeting.founding = true;
-            self.effects.push(Effect::Found(configuration));
-        }
-    }
+/// The highest level that all who were met support.
+fn common_level(view: &ClusterView, book: &AddressBook) -> u32 {
+    book.reports().map(|report| report.levels.highest).fold(view.identity().levels.highest, u32::min)
+}
 
-    /// The highest level that all who were met support.
-    fn common_level(&self) -> u32 {
-        let reports = self.diallers.iter().filter_map(|dialler| dialler.report.as_ref());
-        reports.map(|report| report.levels.highest).fold(self.identity.levels.highest, u32::min)
-    }
-
-    /// Where others reach a node that was met, as it says itself.
-    fn advertised_by(&self, member: Member) -> String {
-        let mut reports = self.diallers.iter().filter_map(|dialler| dialler.report.as_ref());
-        let found = reports.find(|report| report.member == member);
-        found.map_or(&self.identity.advertise, |report| &report.address).clone()
-    }
+/// Where others reach a node that was met, as it says itself.
+fn advertised_by(view: &ClusterView, book: &AddressBook, member: Member) -> String {
+    let report = book.reports().find(|report| report.member == member);
+    report.map_or(view.local_address(), |report| &report.address).to_owned()
 }

@@ -3,7 +3,7 @@
 //! Nodes are known by what they say of themselves on a link, never by the address that a link
 //! comes from (there may be proxies between). A node that answers a dial to an entry of `--peers` is
 //! believed. A node that dials us is believed once it is **confirmed** at such an entry (see
-//! `verification.rs`). Once this node belongs to a cluster, the log decides: its configuration names the members by
+//! `claims.rs`). Once this node belongs to a cluster, the log decides: its configuration names the members by
 //! id **and** incarnation, and has their addresses. `--peers` only says where else to look.
 //!
 //! All nodes dial all others, so at first there are two links between each pair:
@@ -21,71 +21,50 @@
 //! This is a state machine without sockets or timers: connections and what happens to them go in,
 //! [`Effect`]s come out.
 
+mod address_book;
 mod addresses;
+mod claims;
+mod clone_check;
+mod cluster_view;
+mod dial_back;
 mod dialler;
+mod dialling;
 mod discovery;
 mod founding;
-mod link_choice;
+mod handshake;
+mod link_rules;
+mod link_table;
 mod links;
 mod list;
-mod may_link;
-mod members;
+mod membership;
 mod plain_fallback;
 mod rejections;
-mod verification;
-mod whereabouts;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
 
+use rand::SeedableRng;
 use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
 
-use self::addresses::LOOK_UP_PAUSE;
-use self::dialler::Failure;
-use self::dialler::{Dial, Dialler};
-use self::discovery::Meeting;
-use self::founding::{Decision, Waiting};
+use self::address_book::AddressBook;
+use self::addresses::Seen;
+use self::claims::Claims;
+use self::clone_check::CloneCheck;
+use self::cluster_view::ClusterView;
+pub use self::cluster_view::Identity;
+use self::dialler::Dialler;
+use self::discovery::Discovery;
+use self::founding::Waiting;
+use self::link_table::LinkTable;
 pub(super) use self::links::Links;
 pub use self::list::{PeerEntry, warn_of_list};
-pub use self::members::Membership;
-use self::verification::Claim;
-pub use self::verification::Inquirer;
-use self::whereabouts::Doubt;
-pub use self::whereabouts::Seen;
+pub use self::membership::Membership;
 use crate::net::ConnectionId;
 use crate::time::{Duration, Instant};
-use crate::types::{BootNumber, Incarnation, LogIndex, NodeId};
+use crate::types::{BootNumber, LogIndex, NodeId};
 use crate::wire::entry::{Configuration, Member, Reached};
-use crate::wire::hello::{DialNumber, PeerHello, Refusal, RefusalReason};
+use crate::wire::hello::{DialNumber, PeerHello, Refusal};
 use crate::wire::level::Levels;
 use crate::wire::peer::{Admit, Knock};
-
-/// How often an entry is looked at that nobody needs: of `--peers`, if all members are linked.
-const IDLE_PAUSE: Duration = Duration::from_secs(10);
-
-/// What this node says of itself.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
-    /// Its id.
-    pub node: NodeId,
-    /// Its directory's incarnation.
-    pub incarnation: Incarnation,
-    /// Its boot number.
-    pub boot: BootNumber,
-    /// The last index of the log that its disk has.
-    pub last_index: LogIndex,
-    /// The `HOST:PORT` at which others reach it.
-    pub advertise: String,
-    /// The levels that its program supports.
-    pub levels: Levels,
-}
-
-impl Identity {
-    fn member(&self) -> Member {
-        Member { id: self.node, incarnation: self.incarnation }
-    }
-}
 
 /// What the owner of the sockets must do, or must tell the replica, in this order.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,42 +105,24 @@ pub enum Effect {
 
 /// All that is known of the other nodes.
 ///
-/// Invariants: every connection in `links` is in `handshaken`, and belongs to a node that is
-/// believed; a node has at most one link; no other connection of a linked node is in `handshaken`.
-/// Every connection in `handshaken` was dialled by us, or confirmed by the node that it claims to be.
+/// Each part owns its state and borrows the parts above it as arguments. `Peers` routes each event to the parts in the
+/// right order: events from the replica in this file, events on connections in `handshake.rs` and `dialling.rs`.
 #[derive(Debug)]
 pub struct Peers {
-    identity: Identity,
-    heartbeat: Duration,
-    membership: Membership,
-    /// Whether a leader is known here.
-    has_leader: bool,
-    diallers: Vec<Dialler>,
-    handshaken: BTreeMap<ConnectionId, Handshaken>,
-    /// Who has come in and is not confirmed.
-    claims: BTreeMap<ConnectionId, Claim>,
-    links: BTreeMap<Member, ConnectionId>,
-    /// How far each member was seen to have come.
-    reached: BTreeMap<Member, Reached>,
-    /// Members whose link was lost, and the boot behind it, until it is known what became of it.
-    suspects: BTreeMap<Member, BootNumber>,
-    doubt: Doubt,
-    meeting: Meeting,
+    /// This node's identity and the membership in its log.
+    view: ClusterView,
+    /// The addresses of other nodes, and the dials to them.
+    book: AddressBook,
+    /// Whether this node is a clone.
+    clone_check: CloneCheck,
+    /// Whether this node may bootstrap a cluster.
+    discovery: Discovery,
+    /// Verified connections.
+    links: LinkTable,
+    /// Incoming connections that are not verified yet.
+    claims: Claims,
     random: StdRng,
     effects: Vec<Effect>,
-}
-
-/// A connection whose other end has introduced itself.
-#[derive(Clone, Debug)]
-struct Handshaken {
-    hello: PeerHello,
-    /// The entry that was dialled; none if the other end dialled.
-    entry: Option<usize>,
-    /// It was found to answer at the address that it tells.
-    is_where_it_says: bool,
-    since: Instant,
-    /// The other end was told that it is a member, and of whom else.
-    told: bool,
 }
 
 impl Peers {
@@ -177,18 +138,12 @@ impl Peers {
         seed: [u8; 32],
     ) -> Self {
         Self {
-            reached: reached.iter().copied().collect(),
-            meeting: Meeting::new(),
-            identity,
-            heartbeat,
-            membership,
-            has_leader: false,
-            diallers: entries.into_iter().map(Dialler::new).collect(),
-            handshaken: BTreeMap::new(),
-            claims: BTreeMap::new(),
-            links: BTreeMap::new(),
-            suspects: BTreeMap::new(),
-            doubt: Doubt::None,
+            view: ClusterView::new(identity, membership, reached),
+            book: AddressBook::new(entries, heartbeat),
+            clone_check: CloneCheck::new(),
+            discovery: Discovery::new(),
+            links: LinkTable::default(),
+            claims: Claims::default(),
             random: StdRng::from_seed(seed),
             effects: Vec::new(),
         }
@@ -196,8 +151,8 @@ impl Peers {
 
     /// Dials every entry.
     pub fn start(&mut self, now: Instant) {
-        self.doubt_own_address(now);
-        (0..self.diallers.len()).for_each(|entry| self.dial(now, entry));
+        self.clone_check.start(now, &self.view, &mut self.book);
+        self.book.entries().for_each(|entry| self.book.dial(now, entry, &mut self.effects));
         // Those that `--peers` lacks are dialled by this.
         self.place_members(now);
     }
@@ -206,306 +161,237 @@ impl Peers {
     pub fn take_effects(&mut self) -> Vec<Effect> {
         std::mem::take(&mut self.effects)
     }
+}
 
+// Queries.
+impl Peers {
     /// Time between heartbeats.
     #[must_use]
     pub fn heartbeat(&self) -> Duration {
-        self.heartbeat
+        self.book.heartbeat()
     }
 
     /// Returns the ids of the members in the latest configuration, or `None` if this node has no configuration.
     #[must_use]
     pub fn member_ids(&self) -> Option<BTreeSet<NodeId>> {
-        Some(self.membership.configurations.last()?.members().map(|member| member.id).collect())
+        Some(self.view.membership().configurations.last()?.members().map(|member| member.id).collect())
     }
 
     /// Whether this node belongs to a cluster.
     #[must_use]
     pub fn is_member(&self) -> bool {
-        self.membership.admission.is_some()
+        self.view.is_member()
     }
 
     /// The link to a member.
     #[must_use]
     pub fn link(&self, node: Member) -> Option<ConnectionId> {
-        self.links.get(&node).copied()
+        self.links.link(node)
     }
 
     /// The member behind a connection, if this is the link to it.
     #[must_use]
     pub fn node_behind(&self, connection: ConnectionId) -> Option<Member> {
-        let node = self.handshaken.get(&connection)?.hello.member();
-        (self.links.get(&node) == Some(&connection)).then_some(node)
+        self.links.node_behind(connection)
+    }
+
+    /// Returns whether `connection` is the link to a member of the latest configuration.
+    #[must_use]
+    pub fn is_link_to_current_member(&self, connection: ConnectionId) -> bool {
+        self.node_behind(connection)
+            .is_some_and(|member| self.view.membership().current_row(member).is_some())
     }
 
     /// The connections to nodes that have introduced themselves and were not refused.
     pub fn connections(&self) -> impl Iterator<Item = ConnectionId> {
-        self.handshaken.keys().copied()
+        self.links.connections()
     }
 
     /// Whether the other end has introduced itself and was not refused.
     #[must_use]
     pub fn is_handshaken(&self, connection: ConnectionId) -> bool {
-        self.handshaken.contains_key(&connection)
+        self.links.get(connection).is_some()
+    }
+
+    /// Whether a connection waits until it is confirmed.
+    #[must_use]
+    pub fn is_claim(&self, connection: ConnectionId) -> bool {
+        self.claims.get(connection).is_some()
     }
 
     /// The address of an entry.
     #[must_use]
     pub fn address(&self, entry: usize) -> &str {
-        &self.diallers[entry].entry.address
+        self.book[entry].address()
+    }
+
+    /// Whether a `HOST:PORT` stands in `--peers` or in the log.
+    #[must_use]
+    pub fn is_address_of_cluster(&self, address: &str) -> bool {
+        self.book.iter().any(|dialler| dialler.address() == address && dialler.is_of_cluster())
     }
 
     /// What this node says of itself now, on this connection.
     #[must_use]
     pub fn hello(&self, connection: ConnectionId) -> PeerHello {
-        let mut dials = self.diallers.iter().filter_map(|dialler| dialler.dial);
-        let dial = dials.find(|dial| dial.connection == connection);
-        let admission = self.membership.admission;
-        let noted = self.membership.row(self.identity.node).map(|row| &row.address);
-        let met = if admission.is_some() { BTreeSet::new() } else { self.met() };
-        PeerHello {
-            cluster: admission.map(|admission| admission.cluster),
-            node: self.identity.node,
-            incarnation: self.identity.incarnation,
-            boot: self.identity.boot,
-            last_index: self.identity.last_index,
-            dial: dial.map_or(DialNumber::NONE, |dial| dial.number),
-            advertise: self.identity.advertise.clone(),
-            met: met.into_iter().collect(),
-            admitted: admission.map_or(LogIndex::ZERO, |admission| admission.index),
-            has_moved: admission.is_some() && noted != Some(&self.identity.advertise),
-            committed_voters: self.membership.committed_voters().cloned(),
-            levels: self.identity.levels,
+        let dial = self.book.dial_on(connection).map_or(DialNumber::NONE, |dial| dial.number);
+        let met = if self.is_member() { BTreeSet::new() } else { self.discovery.met(&self.view, &self.book) };
+        self.view.hello(dial, met)
+    }
+
+    /// Whether this node may yet turn out to be a copy of one that runs. Until that is known it must not lead.
+    pub fn may_be_copy(&mut self, now: Instant) -> bool {
+        self.clone_check.may_be_clone(now, &self.book)
+    }
+
+    /// What to say of a member that does not answer; nothing where that is no trouble.
+    #[must_use]
+    pub fn advice_on_silence(&self) -> Option<&'static str> {
+        match self.view.has_leader() {
+            _ if !self.is_member() || self.clone_check.is_in_doubt() => None,
+            true => Some("trying again"),
+            false => {
+                Some("trying again; if addresses have changed, start the nodes with the new ones in --peers")
+            }
+        }
+    }
+}
+
+// Events from the replica.
+impl Peers {
+    /// The log says something else of the members: from now on that decides who is linked, and where members are.
+    pub fn set_membership(&mut self, now: Instant, membership: Membership) {
+        let previous = self.view.replace_membership(membership);
+        let expected = self.place_members(now);
+        if !self.is_member() {
+            // Those who admit this node may name members that are connected already, and were not believed so far.
+            let nodes: BTreeSet<Member> = self.links.hellos().map(PeerHello::member).collect();
+            nodes.into_iter().for_each(|node| self.choose_link(node));
+            return;
+        }
+        // They may be looked at seldom, since nobody was missed there.
+        expected.into_iter().for_each(|entry| self.on_dial_timer(now, entry));
+        let has_joined = previous.admission.is_none();
+        if has_joined {
+            self.book.on_joined();
+        }
+        self.recheck_connections();
+        if has_joined {
+            self.send_hellos();
+        }
+        if previous.since != self.view.membership().since {
+            self.links.resend_configuration(|_| true);
+        }
+        self.check_new_addresses(now);
+        self.admit_members();
+    }
+
+    /// The log of this node's disk ends here now.
+    pub fn set_last_index(&mut self, last_index: LogIndex) {
+        self.view.set_last_index(last_index);
+    }
+
+    /// So much of the log is known to be committed here.
+    pub fn set_committed(&mut self, committed: LogIndex) {
+        self.view.set_committed(committed);
+    }
+
+    /// Whether a leader is known here.
+    pub fn set_has_leader(&mut self, now: Instant, has_leader: bool) {
+        let has_lost_leader = self.view.has_leader() && !has_leader;
+        self.view.set_has_leader(has_leader);
+        if has_lost_leader {
+            let unresponsive = self.book.iter().filter(|dialler| dialler.seen() == Seen::Silence);
+            let ids: Vec<NodeId> = unresponsive.flat_map(Dialler::noted).copied().collect();
+            ids.into_iter().for_each(|id| self.look_elsewhere(now, id));
+        }
+    }
+
+    /// A member was seen to have come this far. If it is linked, and its earlier boots had more than it
+    /// came with, it is refused now.
+    pub fn on_reached(&mut self, node: Member, reached: Reached) {
+        self.view.raise_high_water_mark(node, reached);
+        if let Some((connection, hello)) = self.links.link(node).zip(self.links.hello_of(node))
+            && let Err(refusal) = self.view.check_memory(hello)
+        {
+            self.drop_link(connection, node, refusal);
+        }
+    }
+
+    /// Updates the address book from the membership, and returns the waiting entries that have gained a member.
+    fn place_members(&mut self, now: Instant) -> Vec<usize> {
+        let expected = self.book.place_members(now, &self.view, &mut self.effects);
+        // A claim may have arrived before its node's address was known.
+        self.book.entries().for_each(|entry| self.inquire_at(now, entry));
+        expected
+    }
+
+    /// Links or rejects every verified connection according to the current membership.
+    fn recheck_connections(&mut self) {
+        for connection in self.connections().collect::<Vec<_>>() {
+            // An earlier iteration may have closed it as a duplicate.
+            let Some(handshaken) = self.links.get(connection) else { continue };
+            let node = handshaken.member();
+            match handshaken.belongs(&self.view, &self.book) {
+                Ok(()) => self.choose_link(node),
+                Err(refusal) => self.drop_link(connection, node, refusal),
+            }
+        }
+    }
+}
+
+// Bootstrap and joining.
+impl Peers {
+    /// Forbids this node to bootstrap, alone or with others (`--join`).
+    pub fn forbid_bootstrap(&mut self) {
+        self.discovery.forbid_bootstrap();
+    }
+
+    /// Advances the bootstrap delay by one longest redial pause.
+    pub fn on_redial_pause_elapsed(&mut self) {
+        if self.discovery.advance_delay() {
+            self.announce();
+            self.found_if_ready();
         }
     }
 
     /// Why there is no cluster yet; none if there is one.
     #[must_use]
     pub fn waiting(&self) -> Option<Waiting> {
-        if self.is_member() {
-            return None;
-        }
-        if self.membership.has(self.identity.member()) {
-            return Some(Waiting::Admitted);
-        }
-        match self.decision() {
-            Decision::Wait(waiting) => Some(waiting),
-            Decision::Found(_) => None,
-        }
+        self.discovery.waiting(&self.view, &self.book)
     }
 
-    /// Dials an entry and, if it is a name, has it looked up beside that.
-    fn dial(&mut self, now: Instant, entry: usize) {
-        let Dialler { addresses, entry: PeerEntry { address, .. }, .. } = &mut self.diallers[entry];
-        if addresses.begin_look_up(now) {
-            self.effects.push(Effect::LookUp(address.clone()));
-        }
-        if addresses.is_known() {
-            self.effects.push(Effect::Dial(entry));
-        } else if !addresses.is_looked_up() {
-            self.effects.push(Effect::DialAfter(entry, LOOK_UP_PAUSE));
-        }
+    /// Whether some linked member does not know that it is one.
+    #[must_use]
+    pub fn has_untold(&self) -> bool {
+        self.is_member() && self.links.hellos().any(|hello| hello.cluster.is_none())
     }
 
-    /// The name service has told where a `HOST:PORT` is, or why it cannot.
-    pub fn on_looked_up(&mut self, now: Instant, address: &str, found: &Result<Vec<SocketAddr>, String>) {
-        for entry in 0..self.diallers.len() {
-            let dialler = &mut self.diallers[entry];
-            if dialler.entry.address != address {
-                continue;
-            }
-            let has_new = dialler.on_looked_up(found.clone());
-            let (is_waiting, is_known) = (dialler.is_waiting(), dialler.addresses.is_known());
-            if !is_known && !dialler.addresses.is_looked_up() {
-                dialler.inquirer.invited = None; // if it still runs, it says hello again
-                self.on_seen(now, entry, Seen::Silence);
-            }
-            if is_waiting && (has_new || !is_known) && self.is_worth_a_dial(entry) {
-                self.dial(now, entry);
-            }
-            self.inquire_at(now, entry);
-        }
-    }
-
-    /// The dial of an entry ends with a refusal, of which this line tells.
-    pub fn on_refusal(&mut self, entry: usize, line: &str) {
-        self.diallers[entry].on_refusal(line.to_owned());
-    }
-
-    /// The timer of an entry has fired. Dials it, unless there is no need any more.
-    pub fn on_dial_timer(&mut self, now: Instant, entry: usize) {
-        let dialler = &self.diallers[entry];
-        let linked = dialler.node.is_some_and(|node| self.links.contains_key(&node));
-        let met = self.membership.admission.is_some() || dialler.report.is_some();
-        if linked && met && !(dialler.is_other_way && self.is_missed_at(entry)) {
-            self.diallers[entry].rest();
-        } else if !self.is_worth_a_dial(entry) {
-            self.effects.push(Effect::DialAfter(entry, IDLE_PAUSE));
-        } else if self.diallers[entry].is_waiting() {
-            self.dial(now, entry);
-        } else if self.diallers[entry].is_own() {
-            self.look_up_own(now, entry);
-        }
-    }
-
-    /// The dial of an entry begins, on this connection: to which address.
-    pub fn on_dial(&mut self, entry: usize, connection: ConnectionId) -> SocketAddr {
-        let number = DialNumber(self.random.random_range(1..=u64::MAX));
-        let address = self.diallers[entry].next_address();
-        self.diallers[entry].on_dial(Dial {
-            connection,
-            address,
-            number,
-            is_outdated: false,
-            leads_here: false,
-        });
-        address
-    }
-
-    /// The dial of an entry, or its handshake, failed. If another one has begun since, that decides: a link
-    /// came and was lost meanwhile, and what was found before proves nothing about who was behind it.
-    pub fn on_dial_failed(&mut self, now: Instant, entry: usize, connection: ConnectionId, failure: Failure) {
-        let dialler = &mut self.diallers[entry];
-        if dialler.dial.is_some_and(|dial| dial.connection != connection) {
-            return;
-        }
-        let address = dialler.dial.map(|dial| dial.address);
-        let pause = dialler.on_failure(now, failure, self.heartbeat, &mut self.random);
-        // Where a name leads now, nobody may have listened ever.
-        if failure == Failure::Refused
-            && address == dialler.addresses.answered()
-            && !dialler.is_other_way
-            && let Some(node) = dialler.node
-            && self.suspects.remove(&node).is_some()
-        {
-            self.effects.push(Effect::Dead(node));
-        }
-        if !self.diallers[entry].is_own() {
-            self.effects.push(Effect::DialAfter(entry, pause));
-        }
-        // Another address of the same name may yet answer, and a refusal may be that of the member.
-        match failure {
-            _ if pause == Duration::ZERO => {}
-            Failure::Refused => self.on_seen(now, entry, Seen::Nobody),
-            Failure::ClosedEarly | Failure::Other => self.on_seen(now, entry, Seen::Silence),
-            Failure::Refusal => self.ask_who_refuses(now, entry),
-        }
-    }
-
-    /// The other end of a connection introduces itself: first, or again when what it says of
-    /// itself has changed. `entry` is what was dialled, if we did.
-    ///
-    /// # Errors
-    /// It must be refused, and the connection closed.
-    pub fn on_hello(
-        &mut self,
-        now: Instant,
-        connection: ConnectionId,
-        entry: Option<usize>,
-        hello: PeerHello,
-    ) -> Result<(), Refusal> {
-        if self.handshaken.contains_key(&connection) {
-            return self.on_hello_again(connection, hello);
-        }
-        if hello.member() == self.identity.member() {
-            return self.on_own_hello(now, connection, entry, hello.dial);
-        }
-        if entry.is_none() {
-            self.veto_if_dialled_by_cluster(&hello);
-        }
-        self.check_advertise(&hello)?;
-        self.note_knock(now, &hello);
-        if let Some(entry) = entry {
-            self.on_answer_of(now, entry, hello.member());
-            self.exit_if_proven_old_copy(entry, &hello);
-        }
-        self.may_link(entry, &hello)?;
-        let Some(dialled) = entry else { return self.claim(now, connection, hello) };
-        self.check_place(dialled, hello.member())?;
-        self.learn(dialled, &hello);
-        if self.diallers[dialled].dial.is_some_and(|dial| dial.is_outdated) {
-            self.effects.push(Effect::Hello(connection));
-        }
-        let dialler = &self.diallers[dialled];
-        let is_where_it_says = dialler.is_at(&hello.advertise, dialler.dial.map(|dial| dial.address));
-        self.admit(connection, Handshaken { hello, entry, is_where_it_says, since: now, told: false });
-        Ok(())
-    }
-
-    /// A connection has ended that is not ours to redial by [`Peers::on_dial_failed`].
-    pub fn on_closed(&mut self, now: Instant, connection: ConnectionId) {
-        self.claims.remove(&connection);
-        self.end_dial(connection);
-        let Some(handshaken) = self.handshaken.remove(&connection) else { return };
-        let node = handshaken.hello.member();
-        if self.links.get(&node) != Some(&connection) {
-            return;
-        }
-        self.links.remove(&node);
-        self.suspects.insert(node, handshaken.hello.boot);
-        self.effects.push(Effect::Down(node));
-        // A link that lived for less is redialled with a pause, lest two nodes that disagree about it do
-        // nothing else.
-        let settled = now.since(handshaken.since) >= dialler::min_pause(self.heartbeat);
-        for entry in 0..self.diallers.len() {
-            let dialler = &mut self.diallers[entry];
-            if dialler.node != Some(node) {
-                if dialler.origin.is_listed && !dialler.origin.is_members() && dialler.is_waiting() {
-                    // As long as all were linked, it was seldom looked at.
-                    self.effects.push(Effect::DialAfter(entry, dialler::MAX_PAUSE));
-                }
-                continue;
-            }
-            let is_wanted = dialler.on_link_lost(settled);
-            if is_wanted || dialler.is_waiting() {
-                // Drawn in any case: a second loss soon after this one shall not be redialled at once again.
-                let pause = dialler.next_pause(self.heartbeat, &mut self.random);
-                match is_wanted {
-                    true => self.dial(now, entry),
-                    false => self.effects.push(Effect::DialAfter(entry, pause)),
-                }
-            }
-        }
-        self.announce();
-    }
-
-    /// A member was seen to have come this far. If it is linked, and its earlier boots had more than it
-    /// came with, it is refused now.
-    pub fn on_reached(&mut self, node: Member, reached: Reached) {
-        self.reached.entry(node).or_default().raise_to(reached);
-        let Some(connection) = self.links.get(&node).copied() else { return };
-        if let Err(refusal) = self.check_memory(&self.handshaken[&connection].hello) {
-            self.drop_link(connection, node, refusal);
-        }
-    }
-
-    fn on_hello_again(&mut self, connection: ConnectionId, hello: PeerHello) -> Result<(), Refusal> {
-        let handshaken = self.handshaken.get_mut(&connection).expect("looked up before");
-        let same =
-            |a: &PeerHello, b: &PeerHello| (a.node, a.incarnation, a.boot) == (b.node, b.incarnation, b.boot);
-        if !same(&handshaken.hello, &hello) {
-            return Err(Refusal::new(RefusalReason::Malformed, "a node cannot become another one"));
-        }
-        handshaken.hello = hello.clone();
-        // It has met somebody since: it may believe now what it did not before.
-        handshaken.told = false;
-        let entry = handshaken.entry;
-        self.belongs(&hello, entry)?;
-        self.learn_again(&hello);
+    /// Sends the configuration again to linked members that have no cluster yet. They may not have trusted this node
+    /// the first time.
+    pub fn admit_members_again(&mut self) {
+        self.links.resend_configuration(|hello| hello.cluster.is_none());
         self.admit_members();
-        self.found_if_ready();
-        Ok(())
     }
 
-    /// A connection whose other end is known is a link, or may become one.
-    fn admit(&mut self, connection: ConnectionId, handshaken: Handshaken) {
-        let (node, now) = (handshaken.hello.member(), handshaken.since);
-        self.handshaken.insert(connection, handshaken);
-        self.choose_link(node);
-        self.check_new_addresses(now);
-        self.admit_members();
-        self.announce();
-        self.found_if_ready();
+    fn admit_members(&mut self) {
+        self.links.admit_members(self.view.membership(), &mut self.effects);
+    }
+
+    /// Tells everybody whom this node has met, if that has changed.
+    fn announce(&mut self) {
+        if self.discovery.take_announcement(&self.view, &self.book) {
+            self.send_hellos();
+        }
+    }
+
+    fn send_hellos(&mut self) {
+        self.effects.extend(self.links.connections().map(Effect::Hello));
+    }
+
+    fn found_if_ready(&mut self) {
+        let configuration = self.discovery.try_bootstrap(&self.view, &self.book, &mut self.random);
+        self.effects.extend(configuration.map(Effect::Found));
     }
 }
 

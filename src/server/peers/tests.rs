@@ -1,7 +1,11 @@
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use super::dialler::Failure;
 use super::*;
-use crate::types::ClusterId;
+use crate::types::{ClusterId, Incarnation};
 use crate::wire::entry::Admission;
-use crate::wire::hello::{Confirmation, Inquiry};
+use crate::wire::hello::{Confirmation, Inquiry, RefusalReason};
 
 mod bootstrap;
 mod invited;
@@ -351,7 +355,7 @@ fn member_that_is_not_known_here_yet_is_believed_at_an_address_of_the_list() {
 #[test]
 fn entry_that_names_another_id_is_a_contradiction() {
     let mut peers = peers(1, &[2], None);
-    peers.diallers[0].entry.node = Some(NodeId(3));
+    peers.book[0] = Dialler::new(PeerEntry { node: Some(NodeId(3)), address: "10.0.0.2:9".to_owned() });
     let result = peers.on_hello(at(0), connection(1), Some(0), hello_before_founding(2, &[]));
     assert_eq!(reason(result), RefusalReason::Contradiction);
 }
@@ -587,7 +591,7 @@ fn node_cannot_become_another_one_on_its_link() {
 #[test]
 fn dial_whose_link_was_lost_is_confirmed_no_more() {
     let mut peers = founded(1);
-    let dial = peers.diallers[0].dial.expect("it is dialled");
+    let dial = peers.book[0].dial().expect("it is dialled");
     peers.on_hello(at(0), dial.connection, Some(0), hello(2, 1)).unwrap();
     let inquiry = Inquiry { node: NodeId(2), advertise: "10.0.0.2:9".to_owned(), dials: vec![dial.number] };
     assert_eq!(peers.confirmation(&inquiry).dials, [dial.number]);
@@ -682,8 +686,8 @@ fn node_with_a_leader_does_not_link_to_an_unknown_node_at_a_listed_address() {
 fn empty_node_does_not_invent_a_version_for_an_existing_cluster() {
     let newer = PeerHello { levels: Levels { lowest: 2, highest: 3 }, ..hello(2, 1) };
     let peers = peers(1, &[2], None);
-    assert_eq!(peers.understands(&newer), Ok(()));
-    assert_eq!(reason(peers.understands(&PeerHello { cluster: None, ..newer })), RefusalReason::Level);
+    assert_eq!(peers.view.understands(&newer), Ok(()));
+    assert_eq!(reason(peers.view.understands(&PeerHello { cluster: None, ..newer })), RefusalReason::Level);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Who says that it is a node is believed when that node confirms the dial.
 
 use super::*;
-use crate::server::peers::whereabouts::Elsewhere;
+use crate::server::peers::address_book::Elsewhere;
 
 #[test]
 fn claim_waits_for_the_node_that_it_names_and_changes_nothing_meanwhile() {
@@ -180,7 +180,7 @@ fn member_that_has_another_ones_address_now_is_linked_by_a_node_that_was_just_le
     let mut peers = peers(4, &[1], None);
     let membership = Membership { admission: None, ..membership_of(&cluster_of(&[1, 2, 3, 4])) };
     peers.set_membership(at(1), membership);
-    let entry = peers.diallers.iter().position(|dialler| dialler.entry.address == "10.0.0.2:9").unwrap();
+    let entry = entry_at(&peers, "10.0.0.2:9");
     peers.on_dial(entry, connection(5));
     let number = peers.hello(connection(5)).dial;
     let third = PeerHello { advertise: "10.0.0.2:9".to_owned(), ..hello(3, 2) };
@@ -259,8 +259,8 @@ fn members_whose_addresses_are_all_silent_find_each_other_by_the_list_unless_som
     for has_leader in [false, true] {
         let mut peers = founded_behind_proxies(1);
         peers.set_has_leader(at(0), has_leader);
-        for entry in 0..9 {
-            if entry < peers.diallers.len() && peers.diallers[entry].origin.is_members() {
+        for entry in peers.book.entries() {
+            if peers.book[entry].is_members() {
                 peers.on_dial(entry, connection(entry as u32));
                 peers.on_dial_failed(at(1), entry, connection(entry as u32), Failure::Other);
             }
@@ -323,7 +323,7 @@ fn copy_is_not_asked_where_it_is_whatever_was_found_at_the_members_address_befor
         peers.set_membership(at(1), membership_of(&cluster_of(&[1, 2, 3])));
         let copy = PeerHello { advertise: "10.0.0.9:9".to_owned(), ..hello(2, 2) };
         peers.on_hello(at(200), connection(2), None, dialling(2, copy)).unwrap();
-        let asked: Vec<&str> = (0..peers.diallers.len()).map(|entry| peers.address(entry)).collect();
+        let asked: Vec<&str> = peers.book.entries().map(|entry| peers.address(entry)).collect();
         assert_eq!(asked, ["10.0.0.2:9", "10.0.0.3:9"], "answered: {has_answered}");
     }
 }
@@ -342,9 +342,7 @@ fn found_at(peers: &mut Peers) -> Vec<String> {
 fn with_node_2_elsewhere(listed: &str, leads_to: &str) -> (Peers, usize) {
     let mut peers = founded(1);
     peers.on_dial_failed(at(0), 0, connection(1000), Failure::Refused);
-    let entry = PeerEntry { node: None, address: listed.to_owned() };
-    let entry = peers.add_entry(entry, true).unwrap();
-    peers.diallers[entry].origin.is_listed = true;
+    let entry = peers.book.find_or_list(listed);
     peers.on_looked_up(at(0), listed, &Ok(vec![leads_to.parse().unwrap()]));
     peers.on_dial(entry, connection(7));
     peers.take_effects();
@@ -418,7 +416,7 @@ fn member_that_comes_without_the_last_configuration_is_told_of_it_once() {
 }
 
 fn entry_at(peers: &Peers, address: &str) -> usize {
-    peers.diallers.iter().position(|dialler| dialler.entry.address == address).unwrap()
+    peers.book.find(address).unwrap()
 }
 
 /// The inquiry that is due at an address is answered; without an answer, nobody listens there.
@@ -468,7 +466,8 @@ fn copy_of_a_member_that_the_log_does_not_know_yet_is_not_vouched_for() {
     let copy = PeerHello { admitted: LogIndex(50), has_moved: true, ..moved(9, 1) };
     assert_eq!(reason(peers.on_hello(at(1), connection(1), None, copy)), RefusalReason::Early);
     assert!(!peers.hello(connection(2)).has_moved);
-    peers.identity.advertise = "10.0.9.1:9".to_owned();
+    let identity = Identity { advertise: "10.0.9.1:9".to_owned(), ..peers.view.identity().clone() };
+    peers.view = ClusterView::new(identity, peers.view.membership().clone(), &[]);
     assert!(peers.hello(connection(2)).has_moved);
 }
 
@@ -478,7 +477,7 @@ fn stranger_that_refuses_at_a_members_address_is_asked_who_it_is() {
     peers.on_dial_failed(at(0), 0, connection(1000), Failure::Refusal);
     assert_eq!(asked(&mut peers), ["10.0.0.2:9"]);
     answer_at(&mut peers, at(1), "10.0.0.2:9", Some(confirmation(7, 1, &[])));
-    assert_eq!(peers.elsewhere(NodeId(2)), Elsewhere::Anywhere);
+    assert_eq!(peers.book.elsewhere(&peers.view, NodeId(2)), Elsewhere::Anywhere);
 }
 
 #[test]
@@ -504,7 +503,7 @@ fn inquiry_that_was_answered_late_does_not_count_as_silence_when_it_ends() {
     let mut peers = founded(1);
     peers.on_hello(at(0), connection(1), None, moved(2, 1)).unwrap();
     answer_at(&mut peers, at(100), "10.0.0.2:9", Some(confirmation(7, 1, &[])));
-    assert_eq!(peers.diallers[0].seen, Seen::Node(member(7)));
+    assert_eq!(peers.book[0].seen(), Seen::Node(member(7)));
 }
 
 #[test]

@@ -1,0 +1,245 @@
+//! How [`Peers`] handles a connection's life: its hellos, its rejection and its end.
+
+use super::addresses::Seen;
+use super::dialler::min_pause;
+use super::dialling::OWN_PAUSE;
+use super::link_table::Handshaken;
+use super::{Effect, Peers, link_rules, rejections};
+use crate::net::ConnectionId;
+use crate::time::Instant;
+use crate::types::LogIndex;
+use crate::wire::entry::Member;
+use crate::wire::hello::{DialNumber, PeerHello, Refusal, RefusalReason};
+
+// Hellos.
+impl Peers {
+    /// The other end of a connection introduces itself: first, or again when what it says of
+    /// itself has changed. `entry` is what was dialled, if we did.
+    ///
+    /// # Errors
+    /// It must be refused, and the connection closed.
+    pub fn on_hello(
+        &mut self,
+        now: Instant,
+        connection: ConnectionId,
+        entry: Option<usize>,
+        hello: PeerHello,
+    ) -> Result<(), Refusal> {
+        if self.is_handshaken(connection) {
+            return self.on_hello_again(connection, &hello);
+        }
+        if hello.member() == self.view.local_member() {
+            return self.on_own_hello(now, connection, entry, hello.dial);
+        }
+        if entry.is_none() && self.discovery.veto_if_dialled_by_cluster(&self.view, &hello) {
+            self.announce();
+        }
+        self.links.check_advertise(&self.view, &hello)?;
+        self.note_knock(now, &hello);
+        match entry {
+            Some(entry) => self.on_outgoing_hello(now, connection, entry, hello),
+            None => self.on_incoming_hello(now, connection, hello),
+        }
+    }
+
+    /// Handles the first hello on a connection that this node dialled. The dialled address vouches for the sender.
+    fn on_outgoing_hello(
+        &mut self,
+        now: Instant,
+        connection: ConnectionId,
+        entry: usize,
+        hello: PeerHello,
+    ) -> Result<(), Refusal> {
+        self.on_seen(now, entry, Seen::Node(hello.member()));
+        self.exit_if_proven_old_copy(entry, &hello);
+        self.may_link(Some(entry), &hello)?;
+        self.book.check_place(&self.view, entry, hello.member())?;
+        self.book.learn(&self.view, entry, &hello);
+        let dial = self.book[entry].dial();
+        if dial.is_some_and(|dial| dial.is_outdated) {
+            self.effects.push(Effect::Hello(connection));
+        }
+        let is_where_it_says = self.book[entry].is_at(&hello.advertise, dial.map(|dial| dial.address));
+        self.admit(now, connection, Handshaken::new(hello, Some(entry), is_where_it_says, now));
+        Ok(())
+    }
+
+    /// Handles the first hello on a connection that another node dialled. It is only a claim until a dial-back confirms it.
+    fn on_incoming_hello(
+        &mut self,
+        now: Instant,
+        connection: ConnectionId,
+        hello: PeerHello,
+    ) -> Result<(), Refusal> {
+        self.may_link(None, &hello)?;
+        for entry in self.claims.insert(&self.view, &mut self.book, &self.links, now, connection, hello)? {
+            self.inquire_at(now, entry);
+        }
+        Ok(())
+    }
+
+    /// Completes the handshake of a claim that a dial-back at `entry` has confirmed.
+    pub(super) fn on_confirmed(
+        &mut self,
+        now: Instant,
+        entry: usize,
+        connection: ConnectionId,
+        hello: PeerHello,
+    ) {
+        self.effects.push(Effect::Admit(connection));
+        // What is known of it may have changed since it came.
+        if let Err(rejection) = self.may_link(None, &hello) {
+            self.effects.push(Effect::Refuse(connection, rejection));
+            return;
+        }
+        self.effects.push(Effect::Hello(connection));
+        self.book.learn_again(&hello);
+        let dialler = &self.book[entry];
+        let is_where_it_says = dialler.is_at(&hello.advertise, dialler.inquirer().last_tried());
+        self.admit(now, connection, Handshaken::new(hello, None, is_where_it_says, now));
+        // The founding counts only whom this node has dialled, and the pause until then may be long.
+        if !self.is_member() && self.book[entry].is_waiting() {
+            self.book.dial(now, entry, &mut self.effects);
+        }
+    }
+
+    fn on_hello_again(&mut self, connection: ConnectionId, hello: &PeerHello) -> Result<(), Refusal> {
+        self.links.update_hello(connection, hello)?.belongs(&self.view, &self.book)?;
+        self.book.learn_again(hello);
+        self.admit_members();
+        self.found_if_ready();
+        Ok(())
+    }
+
+    /// This node has met itself: unless the answer has the number of a dial, which no answer of a node
+    /// has. Then some other service echoes, and to take it for this node would found without the true one.
+    pub(super) fn on_own_hello(
+        &mut self,
+        now: Instant,
+        connection: ConnectionId,
+        entry: Option<usize>,
+        dial: DialNumber,
+    ) -> Result<(), Refusal> {
+        let Some(entry) = entry else {
+            // The dialling end, which is this node too, needs the answer to find that out. Or it is somebody
+            // who repeats what this node says, over and over if he may.
+            self.book.on_loopback(dial);
+            self.effects.extend([Effect::Hello(connection), Effect::Close(connection)]);
+            return Ok(());
+        };
+        if dial != DialNumber::NONE {
+            let address = self.address(entry);
+            let message = format!("{address} is no node, it returns what it receives: correct --peers");
+            return Err(Refusal::new(RefusalReason::Contradiction, message));
+        }
+        self.effects.extend(self.clone_check.twin_error(&self.view, &self.book[entry]).map(Effect::End));
+        self.book.end_dial(connection);
+        self.book[entry].on_own();
+        self.on_seen(now, entry, Seen::Node(self.view.local_member()));
+        if self.book[entry].addresses().is_name() {
+            self.effects.push(Effect::DialAfter(entry, OWN_PAUSE));
+        }
+        self.effects.push(Effect::Close(connection));
+        self.announce();
+        self.found_if_ready();
+        Ok(())
+    }
+
+    pub(super) fn may_link(&self, entry: Option<usize>, hello: &PeerHello) -> Result<(), Refusal> {
+        link_rules::may_link(&self.view, &self.book, &self.clone_check, hello, entry)
+    }
+
+    /// A connection whose other end is known is a link, or may become one.
+    fn admit(&mut self, now: Instant, connection: ConnectionId, handshaken: Handshaken) {
+        let node = handshaken.member();
+        self.links.insert(connection, handshaken);
+        self.choose_link(node);
+        self.check_new_addresses(now);
+        self.admit_members();
+        self.announce();
+        self.found_if_ready();
+    }
+
+    pub(super) fn choose_link(&mut self, node: Member) {
+        self.links.choose_link(node, &mut self.view, &mut self.book, &mut self.effects);
+    }
+}
+
+// Rejections and closed connections.
+impl Peers {
+    /// A connection has ended that is not ours to redial by [`Peers::on_dial_failed`].
+    pub fn on_closed(&mut self, now: Instant, connection: ConnectionId) {
+        self.claims.remove(connection);
+        self.book.end_dial(connection);
+        let Some((node, since)) = self.links.on_closed(connection, &mut self.effects) else { return };
+        // A link that lived for less is redialled with a pause, lest two nodes that disagree about it do
+        // nothing else.
+        let settled = now.since(since) >= min_pause(self.heartbeat());
+        self.book.on_link_lost(now, node, settled, &mut self.random, &mut self.effects);
+        self.announce();
+    }
+
+    /// A node that was believed turns out not to belong, or to have been put back from a copy.
+    pub(super) fn drop_link(&mut self, connection: ConnectionId, node: Member, refusal: Refusal) {
+        self.links.remove(connection, &mut self.effects);
+        self.book.end_dial(connection);
+        self.book.on_link_dropped(node, &mut self.random, &mut self.effects);
+        self.effects.push(Effect::Refuse(connection, refusal));
+    }
+
+    /// Adds this node's hello to a rejection that the receiver acts on only after verifying its sender.
+    #[must_use]
+    pub fn with_sender(&self, connection: ConnectionId, rejection: Refusal) -> Refusal {
+        let sender = rejections::needs_sender(&rejection).then(|| Box::new(self.hello(connection)));
+        Refusal { sender, ..rejection }
+    }
+
+    /// Handles a rejection that arrived on a link, or in response to a dial of `entry`. The caller has checked its sender
+    /// against the connection's certificate. Returns the index of the configuration that removed this node, if the
+    /// rejection establishes that.
+    pub fn on_rejection(
+        &mut self,
+        now: Instant,
+        connection: ConnectionId,
+        entry: Option<usize>,
+        rejection: &Refusal,
+    ) -> Option<LogIndex> {
+        let sender = rejections::sender(&self.view, rejection);
+        let is_verified = match entry {
+            Some(entry) => sender.is_some_and(|sender| {
+                rejections::is_current_member_at(&self.view, self.address(entry), sender)
+            }),
+            None => self.is_link_to_current_member(connection),
+        };
+        if rejections::is_about_old_copy(rejection) {
+            if is_verified {
+                self.on_refused_as_old_copy(rejection.line());
+            } else if let Some(entry) = entry.filter(|_| sender.is_some()) {
+                self.clone_check.extend_doubt(now, &mut self.book[entry]);
+            }
+        }
+        rejections::removal(&self.view, rejection).filter(|_| is_verified)
+    }
+
+    /// Makes the only voter exit if a verified current member, dialled at `entry`, has committed voters that its log lacks.
+    fn exit_if_proven_old_copy(&mut self, entry: usize, hello: &PeerHello) {
+        if let Err(rejection) = self.view.check_history(hello)
+            && self.view.is_only_voter()
+            && rejections::is_current_member_at(&self.view, self.address(entry), hello)
+        {
+            self.on_refused_as_old_copy(rejection.line());
+        }
+    }
+
+    /// Handles a verified member's rejection of this node as an old copy. This node then links to no other: with nodes
+    /// that do not know it, such as more copies, it could form a majority. The only voter could lead alone, so it exits.
+    pub(super) fn on_refused_as_old_copy(&mut self, line: String) {
+        self.clone_check.confirm();
+        if self.view.is_only_voter() {
+            self.effects.push(Effect::End(line));
+        }
+        for (node, connection) in self.links.links().collect::<Vec<_>>() {
+            self.drop_link(connection, node, link_rules::refusal_by_old_copy(&self.view));
+        }
+    }
+}
