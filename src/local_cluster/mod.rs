@@ -2,9 +2,9 @@
 //!
 //! Used by `kvstore demo`, and by the tests and benches that run real processes.
 
-pub mod bystander;
 pub mod cleanup;
 pub mod proxy;
+pub mod stall_detector;
 
 use std::io::{self, BufRead, BufReader};
 use std::os::linux::net::SocketAddrExt;

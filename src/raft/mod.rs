@@ -63,7 +63,7 @@ mod node;
 mod candidate;
 mod follower;
 mod leader;
-mod loyalty;
+mod stickiness;
 
 mod log;
 mod membership;

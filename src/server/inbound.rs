@@ -8,8 +8,8 @@ use crate::replica::ClientConnection;
 use crate::types::account::Account;
 use crate::types::{BootNumber, LogIndex};
 use crate::wire::client::Request;
+use crate::wire::cluster_version::Levels;
 use crate::wire::entry::{Configuration, Member};
-use crate::wire::level::Levels;
 use crate::wire::peer::{Knock, Message};
 
 /// Events that the node has not handled yet, in the order in which they happened.

@@ -68,7 +68,7 @@ use crate::raft;
 use crate::replica::{self, Replica};
 use crate::storage::{Disk, Recovered, Storage};
 use crate::time::{Clock, Duration, Instant};
-use crate::wire::level::Levels;
+use crate::wire::cluster_version::Levels;
 use crate::worker::Wake;
 
 /// The token of signals; connections and the listener never have it.

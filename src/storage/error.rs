@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use crate::types::NodeId;
 use crate::wire::DecodeError;
-use crate::wire::level::LevelError;
+use crate::wire::cluster_version::LevelError;
 
 /// A write or sync that failed. It is never retried: the process must end, and start again once
 /// the operator has seen to the cause.

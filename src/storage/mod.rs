@@ -72,8 +72,8 @@ use state::{LogSummary, State};
 use wal::{Obsolete, Wal};
 
 use crate::types::{BootNumber, Incarnation, LogIndex, NodeId};
+use crate::wire::cluster_version::Levels;
 use crate::wire::entry::{Admission, Entry, HardState, Member, Reached, Snapshot};
-use crate::wire::level::Levels;
 use crate::worker::Wake;
 
 /// The size of segments, unless the whole log is to be small.

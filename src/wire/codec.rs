@@ -7,7 +7,7 @@ use byteorder::{ByteOrder, LittleEndian};
 use bytes::{Buf, Bytes};
 use thiserror::Error;
 
-use super::level::LevelError;
+use super::cluster_version::LevelError;
 
 /// Why bytes are not a value. Whoever sent or stored them is at fault; the reader never panics.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

@@ -16,10 +16,10 @@ use std::fmt;
 
 use bytes::Bytes;
 
+use super::cluster_version::{LevelError, Levels};
 use super::codec::{DecodeError, Reader, Writer};
+pub use super::high_water_mark::{Forgotten, Reached};
 use super::layout::{Field, formats, layout, put, take};
-use super::level::{LevelError, Levels};
-pub use super::reached::{Forgotten, Reached};
 use super::{MAX_CLIENT_FRAME_BYTES, MAX_MEMBERS};
 use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 
@@ -152,7 +152,7 @@ layout! { struct MemberRow { id, directory, address, role, goal: Goal, level } }
 pub struct Configuration {
     /// The cluster that these members form.
     pub cluster: ClusterId,
-    /// What the programs of all members understand (see [`super::level`]).
+    /// What the programs of all members understand (see [`super::cluster_version`]).
     pub level: u32,
     rows: Vec<MemberRow>,
 }

@@ -18,10 +18,10 @@
 use thiserror::Error;
 
 use super::MAX_MEMBERS;
+use super::cluster_version::Levels;
 use super::codec::{DecodeError, Reader, Writer};
 use super::entry::Member;
 use super::layout::{UpTo, formats, layout};
-use super::level::Levels;
 use crate::types::{BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Term};
 
 /// A number that a node draws for each of its dials, and that nobody else can guess.

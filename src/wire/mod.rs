@@ -13,14 +13,14 @@
 
 pub mod address;
 pub mod client;
+pub mod cluster_version;
 pub mod codec;
 pub mod entry;
 pub mod frame;
 pub mod hello;
+mod high_water_mark;
 pub(crate) mod layout;
-pub mod level;
 pub mod peer;
-mod reached;
 
 pub use codec::{DecodeError, Reader, Writer};
 

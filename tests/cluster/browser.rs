@@ -13,7 +13,7 @@ use testkit::setup::{Ending, eventually, founded, stop};
 
 use crate::config_examples::start_nginx;
 use crate::http::read_answer;
-use crate::rights::{door, secured};
+use crate::permissions::{door, secured};
 
 /// Nothing but the page is fetched: a browser looks for news of its own else.
 const QUIET: [&str; 7] = [

@@ -16,7 +16,7 @@ use testkit::setup::{Ending, eventually, founded, prepared, program, run};
 
 use crate::certs::made;
 use crate::http::page;
-use crate::rights::secured;
+use crate::permissions::secured;
 
 const GUIDE: &str = include_str!("../../docs/operations.md");
 

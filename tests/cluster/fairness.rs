@@ -14,8 +14,8 @@ use kvstore::wire::frame::{self, Frame};
 use kvstore::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
 use rustix::process::Signal;
 
+use crate::permissions::{kv_as, secured};
 use crate::raw;
-use crate::rights::{kv_as, secured};
 
 /// A TLS connection that pipelines requests, which the client library does not.
 struct Attacker {

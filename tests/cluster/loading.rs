@@ -11,7 +11,7 @@ use testkit::is_installed;
 use testkit::setup::{Ending, client_of, eventually, founded, kv, run, stop};
 
 use crate::http::page;
-use crate::rights::secured;
+use crate::permissions::secured;
 
 /// A node that `strace` holds in the system call that locks its data directory.
 struct LoadingNode(Ending);

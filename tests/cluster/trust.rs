@@ -15,8 +15,8 @@ use kvstore::wire::hello::{PeerHello, Refusal, RefusalReason};
 use kvstore::wire::{MAX_HELLO_BYTES, Reader};
 use testkit::setup::{CALM, eventually, founded, kv, program, voters, with_options};
 
-use crate::old_copies::{copy, exchange, kill};
 use crate::raw::frame;
+use crate::stale_directories::{copy, exchange, kill};
 use crate::tls::Secured;
 
 #[test]

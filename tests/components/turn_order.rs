@@ -17,8 +17,8 @@ use kvstore::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Sequence, Term,
 };
 use kvstore::wire::client::{Operation, Request, RequestBody, Response, Write};
+use kvstore::wire::cluster_version::Levels;
 use kvstore::wire::entry::{Configuration, Entry, Member, Payload};
-use kvstore::wire::level::Levels;
 use kvstore::wire::peer::*;
 use tempfile::TempDir;
 

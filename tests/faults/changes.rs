@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use testkit::setup::{eventually, kv, voters};
 
-use crate::stage::{Scene, Stage};
+use crate::scenario::{Scene, Stage};
 
 /// A change of members that must succeed, whoever leads meanwhile.
 fn change(stage: &Stage, asked: usize, words: &str) -> Result<()> {

@@ -12,7 +12,7 @@ use kvstore::local_cluster::proxy::Weather;
 use rustix::process::Signal;
 use testkit::setup::{eventually, program, run};
 
-use crate::stage::{Scene, Stage};
+use crate::scenario::{Scene, Stage};
 
 #[test]
 fn leader_killed_again_and_again_loses_and_repeats_nothing() -> Result<()> {

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use rand::RngExt;
 use testkit::setup::eventually;
 
-use crate::stage::{Scene, Stage};
+use crate::scenario::{Scene, Stage};
 use crate::syscalls::{Injection, can_inject};
 
 fn inject(stage: &Stage, node: usize, fault: &str) -> Result<Injection> {

@@ -10,7 +10,7 @@ use testkit::setup::certify;
 
 use crate::deaths::leave;
 use crate::load::{Load, REST};
-use crate::stage::{Scene, Stage};
+use crate::scenario::{Scene, Stage};
 
 /// Restarts every node with these options, one after the other, while clients ask.
 fn restart_all(stage: &mut Stage, options: impl Fn(usize) -> Vec<String>) -> Result<()> {

@@ -8,7 +8,7 @@ use rand::RngExt;
 use testkit::setup::{CALM, eventually};
 
 use crate::deaths::Filler;
-use crate::stage::{Scene, Stage};
+use crate::scenario::{Scene, Stage};
 
 /// Which node's bytes no longer reach which.
 type Pairs = Vec<(usize, usize)>;

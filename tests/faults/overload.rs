@@ -7,7 +7,7 @@ use kvstore::client::Client;
 use testkit::setup::{eventually, founded};
 
 use crate::load::Load;
-use crate::stage::Scene;
+use crate::scenario::Scene;
 
 /// Calls of which a typical one is taken.
 const SAMPLE: usize = 31;

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use rustix::process::Signal;
 use testkit::setup::{CALM, stop};
 
-use crate::stage::{Scene, Stage};
+use crate::scenario::{Scene, Stage};
 
 /// From a tenth of the longest default election timeout to five times that.
 const PAUSES_MS: std::ops::Range<u64> = 25..1250;

@@ -14,7 +14,7 @@ use testkit::setup::{eventually, kv, prepared_with, program, run};
 
 use crate::deaths::leave;
 use crate::next_release::next_program;
-use crate::stage::{Scene, Stage};
+use crate::scenario::{Scene, Stage};
 
 /// Long enough to look at a cluster before it goes on to the next level.
 const OPTIONS: [&str; 2] = ["--upgrade-after-secs", "2"];

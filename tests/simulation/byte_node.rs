@@ -16,8 +16,8 @@ use kvstore::server::peers::{Identity, Peers};
 use kvstore::storage::{Recovered, WriteError};
 use kvstore::time::{Duration, Instant};
 use kvstore::wire::client::Response;
+use kvstore::wire::cluster_version::Levels;
 use kvstore::wire::frame::FrameKind;
-use kvstore::wire::level::Levels;
 use kvstore::wire::peer::Message;
 use testkit::sim_disk::SimDisk;
 

@@ -10,6 +10,7 @@ mod handshake;
 mod linear_order;
 mod membership;
 mod message_node;
+mod message_summary;
 mod mirror;
 mod network;
 mod node;
@@ -28,7 +29,6 @@ mod stats;
 mod trace;
 mod transfers;
 mod trimmed;
-mod words;
 mod world;
 
 use std::time::Duration;

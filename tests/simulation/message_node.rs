@@ -14,8 +14,8 @@ use kvstore::storage::WriteError;
 use kvstore::time::{Duration, Instant};
 use kvstore::types::LogIndex;
 use kvstore::wire::client::{Request, Response};
+use kvstore::wire::cluster_version::Levels;
 use kvstore::wire::entry::{Configuration, Member};
-use kvstore::wire::level::Levels;
 use kvstore::wire::peer::{Admit, Knock, Message};
 use testkit::sim_disk::SimDisk;
 

@@ -4,14 +4,14 @@
 //! sessions. The world brings messages, as bytes, and time; it takes away power. After each turn
 //! of a node the [`Checker`] looks at the whole cluster.
 
-mod asking;
 mod backups;
 pub(crate) mod behind;
+mod client_connections;
+mod client_driver;
 mod faults;
 mod images;
 mod impostors;
 mod leaders;
-mod lines;
 mod links;
 mod liveness;
 mod members;
@@ -82,7 +82,7 @@ struct Clients {
     /// Connections that nodes have accepted.
     ends: BTreeMap<Connection, ClientEnd>,
     /// In byte mode, their ends of connections.
-    lines: BTreeMap<Connection, lines::Line>,
+    lines: BTreeMap<Connection, client_connections::Line>,
     /// What an operator was answered last.
     told_operator: Option<Response>,
 }

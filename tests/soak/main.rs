@@ -3,10 +3,10 @@
 //!
 //! `make soak` runs it in a release build. A plain `cargo test` runs only the unit tests of `judge`.
 
-mod guests;
-mod judge;
+mod hostile_clients;
 mod load;
-mod stretch;
+mod phase;
+mod verdict;
 
 use std::env;
 use std::sync::atomic::Ordering;
@@ -15,14 +15,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::Cluster;
-use kvstore::local_cluster::bystander::Bystander;
 use kvstore::local_cluster::cleanup::prepare_with_cables;
 use kvstore::local_cluster::proxy::Mesh;
+use kvstore::local_cluster::stall_detector::Bystander;
 use testkit::setup::program;
 use testkit::skip;
 
 use load::{Requests, Shared, keep_busy, probe};
-use stretch::{Seen, Stage, Stretch};
+use phase::{Seen, Stage, Stretch};
 
 const NODES: usize = 3;
 /// Connections that are kept busy, each with one request after the other.
@@ -65,7 +65,7 @@ fn play(mut cluster: Cluster, mesh: &Mesh, length: Duration) -> Result<()> {
     requests.iter().for_each(Requests::report);
     let light = stretches.iter().map(|seen| &seen.light);
     let failed = requests.iter().chain(light).map(|requests| requests.failed).sum();
-    judge::judge(&mut cluster, &mut bystander, &stretches, failed)?;
+    verdict::judge(&mut cluster, &mut bystander, &stretches, failed)?;
     println!("\nheld");
     Ok(())
 }

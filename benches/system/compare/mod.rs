@@ -10,7 +10,7 @@
 mod bare;
 mod driver;
 mod etcd;
-mod ours;
+mod kvstore_cluster;
 mod redis;
 mod work;
 
@@ -124,7 +124,7 @@ impl System {
 
     fn measure(self, work: Work, time: Duration) -> Result<Row> {
         match self {
-            System::Ours => Ok(row(&ours::measure(work, time)?)),
+            System::Ours => Ok(row(&kvstore_cluster::measure(work, time)?)),
             System::Etcd => Ok(row(&Etcd::start()?.run(work, time)?)),
             System::Redis => Ok(row(&Redis::start()?.run(work, time)?)),
             System::Floor => Ok(row(&bare::measure(work, time)?)),

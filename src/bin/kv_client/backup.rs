@@ -13,7 +13,7 @@ use kvstore::types::NodeId;
 use kvstore::wire::entry::{Snapshot, SnapshotId};
 
 use crate::Failure;
-use crate::leftover::Leftover;
+use crate::partial_file::Leftover;
 
 /// A backup that has begun so often, and never came to its end, is given up: the nodes take newer
 /// snapshots faster than one can be fetched.

@@ -13,9 +13,9 @@ mod backup;
 mod bench;
 mod commands;
 mod goal;
-mod leftover;
 mod members;
 mod output;
+mod partial_file;
 mod status;
 mod view;
 

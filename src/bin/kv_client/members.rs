@@ -8,8 +8,8 @@ use kvstore::client::{Client, Error, MemberChange, MemberInfo, MemberList, NodeV
 use kvstore::terminal::write_table;
 use kvstore::types::NodeId;
 use kvstore::wire::address;
+use kvstore::wire::cluster_version::Release;
 use kvstore::wire::entry::{Goal, MemberRole};
-use kvstore::wire::level::Release;
 use serde_json::{Value, json};
 
 use crate::Failure;

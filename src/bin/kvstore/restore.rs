@@ -19,8 +19,8 @@ use kvstore::storage::{
 use kvstore::terminal::{complain, reader_may_leave, shell_word, stdout};
 use kvstore::types::{ClusterId, Incarnation};
 use kvstore::wire::MAX_SNAPSHOT_CHUNK_BYTES;
+use kvstore::wire::cluster_version::Levels;
 use kvstore::wire::entry::{Configuration, Member, Snapshot};
-use kvstore::wire::level::Levels;
 
 use crate::inspect::{Backup, STDIN_PATH, refusal, watch_reading};
 use crate::{Cli, wrong_usage};

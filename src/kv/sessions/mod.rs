@@ -40,7 +40,7 @@
 //! **Named sessions never expire**, and one that was closed is unknown: a later write opens it
 //! anew. Whoever closes one says by it that no copy of its writes is under way.
 
-pub(super) mod ended;
+pub(super) mod closed_ids;
 mod ledger;
 mod limits;
 mod session;
@@ -56,7 +56,7 @@ use crate::time::Duration;
 use crate::types::account::Account;
 use crate::types::{ClientId, ClusterTime};
 use crate::wire::client::{Bound, Refused, SessionInfo, Write};
-use ended::{ClosedId, Ended, LibraryId};
+use closed_ids::{ClosedId, Ended, LibraryId};
 use ledger::{Holder, Holding, Ledger, Resource};
 use session::{Known, Totals, kept_bytes};
 

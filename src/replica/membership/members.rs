@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::raft::Raft;
 use crate::time::Instant;
 use crate::types::{BootNumber, LogIndex};
+use crate::wire::cluster_version::Levels;
 use crate::wire::entry::{Member, MemberRow, Reached};
 use crate::wire::hello::MemberAddress;
-use crate::wire::level::Levels;
 use crate::wire::peer::PeerStatus;
 
 /// What links told of the members. Who they are stands in the configuration alone.

@@ -17,8 +17,8 @@ use crate::replica::transport::{ClientConnection, Transport, Waiter};
 use crate::time::{Duration, Instant};
 use crate::types::{LogIndex, NodeId};
 use crate::wire::client::{MemberChange, Refused};
+use crate::wire::cluster_version::{Levels, Release, after};
 use crate::wire::entry::{Goal, Member, MemberRow};
-use crate::wire::level::{Levels, Release, after};
 use crate::wire::peer::{Knock, Message, RoomLevel};
 
 /// Who lacks more than was written in this time is not up to date.

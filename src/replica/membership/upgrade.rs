@@ -6,8 +6,8 @@
 use super::next_step::{Facts, Step, with_row};
 use crate::time::Duration;
 use crate::types::{NodeId, nodes_in_words};
+use crate::wire::cluster_version::{Levels, Release};
 use crate::wire::entry::{Configuration, Member, MemberRow};
-use crate::wire::level::{Levels, Release};
 
 /// The program that a linked member runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

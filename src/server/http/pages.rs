@@ -214,7 +214,7 @@ mod tests {
             address: "b:2".to_owned(),
             raft: Config::new(Member::default(), 1),
             sessions: Limits::STANDARD,
-            levels: crate::wire::level::Levels::OWN,
+            levels: crate::wire::cluster_version::Levels::OWN,
             upgrade_after: Duration::ZERO,
             fsync: false,
             snapshots: SnapshotOptions::default(),

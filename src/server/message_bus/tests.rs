@@ -18,11 +18,11 @@ use crate::types::{ClusterId, Incarnation, Revision};
 use crate::wire::Writer;
 use crate::wire::client::Request;
 use crate::wire::client::{Outcome, Refused, RequestBody, ResponseBody};
+use crate::wire::cluster_version::Levels;
 use crate::wire::entry::Configuration;
 use crate::wire::entry::Member;
 use crate::wire::frame::Frame;
 use crate::wire::hello::{DialNumber, PeerHello, Refusal, RefusalReason};
-use crate::wire::level::Levels;
 use crate::wire::peer::{Heartbeat, TimeoutNow};
 use crate::wire::{MAX_CLIENT_FRAME_BYTES, Reader};
 

@@ -3,12 +3,12 @@
 //! `traffic` defines the counters and `steps` the recent election steps. Each is owned by the part of the server that updates
 //! it. A [`View`] borrows them all, and [`prometheus`] formats it.
 
+mod election_steps;
 mod process;
 pub(super) mod prometheus;
-mod steps;
 mod traffic;
 mod view;
 
-pub(super) use self::steps::{Steps, Way, What};
+pub(super) use self::election_steps::{Steps, Way, What};
 pub(super) use self::traffic::{HandshakeCounts, HandshakeEnd, RequestCounts, RoundTrips};
 pub(super) use self::view::{NetworkMetrics, View, is_joining};

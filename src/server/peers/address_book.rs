@@ -22,9 +22,9 @@ use std::ops::{Index, IndexMut, Range};
 use rand::rngs::StdRng;
 
 use super::addresses::{LOOK_UP_PAUSE, Seen};
+use super::bootstrap::Report;
 use super::cluster_view::ClusterView;
 use super::dialler::{Dial, Dialler, MAX_PAUSE};
-use super::founding::Report;
 use super::{Effect, PeerEntry};
 use crate::net::ConnectionId;
 use crate::time::{Duration, Instant};

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::membership::Membership;
 use crate::types::{BootNumber, Incarnation, LogIndex, NodeId};
+use crate::wire::cluster_version::Levels;
 use crate::wire::entry::{Forgotten, Member, Reached};
 use crate::wire::hello::{DialNumber, PeerHello, Refusal, RefusalReason};
-use crate::wire::level::Levels;
 
 /// What this node says of itself.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -17,8 +17,8 @@ use rand::rngs::StdRng;
 
 use super::PeerEntry;
 use super::addresses::{Addresses, Seen};
+use super::bootstrap::Report;
 use super::dial_back::Inquirer;
-use super::founding::Report;
 use crate::net::ConnectionId;
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
@@ -553,7 +553,7 @@ mod tests {
 
     use super::*;
     use crate::types::Incarnation;
-    use crate::wire::level::Levels;
+    use crate::wire::cluster_version::Levels;
 
     const MEMBER: Member = Member { id: NodeId(2), incarnation: Incarnation(1) };
     const HEARTBEAT: Duration = Duration::from_millis(30);

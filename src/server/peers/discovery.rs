@@ -6,8 +6,8 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::address_book::AddressBook;
+use super::bootstrap::{self, Decision, ThisNode, Veto, Waiting};
 use super::cluster_view::ClusterView;
-use super::founding::{self, Decision, ThisNode, Veto, Waiting};
 use crate::types::{ClusterId, LogIndex};
 use crate::wire::entry::{Configuration, Member};
 use crate::wire::hello::PeerHello;
@@ -67,7 +67,7 @@ impl Discovery {
     /// itself out while it has a [`Veto`].
     pub(super) fn met(&self, view: &ClusterView, book: &AddressBook) -> BTreeSet<Member> {
         let (own, entries) = (view.local_member(), entries(book));
-        let mut met = founding::met(own, &entries);
+        let mut met = bootstrap::met(own, &entries);
         if self.veto.is_some() || entries.iter().any(|entry| entry.report.is_none()) {
             met.remove(&own);
         }
@@ -119,7 +119,7 @@ impl Discovery {
 
     fn decision(&self, view: &ClusterView, book: &AddressBook) -> Decision {
         let own = ThisNode { member: view.local_member(), address: view.local_address() };
-        match (founding::decide(own, &entries(book)), self.veto) {
+        match (bootstrap::decide(own, &entries(book)), self.veto) {
             // A name that leads here by mistake, and only for now perhaps, must not begin a cluster of one. Elsewhere
             // the lists of the others tell of the mistake.
             (Decision::Found(members), _) if members.len() == 1 && !aliases(view, book).is_empty() => {
@@ -135,10 +135,10 @@ impl Discovery {
     }
 }
 
-fn entries(book: &AddressBook) -> Vec<founding::Entry<'_>> {
+fn entries(book: &AddressBook) -> Vec<bootstrap::Entry<'_>> {
     let others = book.iter().filter(|dialler| dialler.is_listed() && !dialler.is_own());
     others
-        .map(|dialler| founding::Entry {
+        .map(|dialler| bootstrap::Entry {
             address: dialler.address(),
             report: dialler.report(),
             trouble: dialler.trouble(),

@@ -23,6 +23,7 @@
 
 mod address_book;
 mod addresses;
+mod bootstrap;
 mod claims;
 mod clone_check;
 mod cluster_view;
@@ -30,7 +31,6 @@ mod dial_back;
 mod dialler;
 mod dialling;
 mod discovery;
-mod founding;
 mod handshake;
 mod link_rules;
 mod link_table;
@@ -47,13 +47,13 @@ use rand::rngs::StdRng;
 
 use self::address_book::AddressBook;
 use self::addresses::Seen;
+use self::bootstrap::Waiting;
 use self::claims::Claims;
 use self::clone_check::CloneCheck;
 use self::cluster_view::ClusterView;
 pub use self::cluster_view::Identity;
 use self::dialler::Dialler;
 use self::discovery::Discovery;
-use self::founding::Waiting;
 use self::link_table::LinkTable;
 pub(super) use self::links::Links;
 pub use self::list::{PeerEntry, warn_of_list};
@@ -61,9 +61,9 @@ pub use self::membership::Membership;
 use crate::net::ConnectionId;
 use crate::time::{Duration, Instant};
 use crate::types::{BootNumber, LogIndex, NodeId};
+use crate::wire::cluster_version::Levels;
 use crate::wire::entry::{Configuration, Member, Reached};
 use crate::wire::hello::{DialNumber, PeerHello, Refusal};
-use crate::wire::level::Levels;
 use crate::wire::peer::{Admit, Knock};
 
 /// What the owner of the sockets must do, or must tell the replica, in this order.

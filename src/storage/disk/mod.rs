@@ -3,7 +3,7 @@
 //! [`Disk`] is small so that a simulator can bring its own, with all that real disks do wrong.
 //! [`FileDisk`] is the only code of the library that opens a file.
 
-mod own_files;
+mod node_files;
 mod workers;
 
 use std::ffi::OsStr;
@@ -17,7 +17,7 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 
-use self::own_files::{check_files, make_private};
+use self::node_files::{check_files, make_private};
 use self::workers::Workers;
 use super::error::cure;
 use super::{BackupError, Done, Job, OpenError};

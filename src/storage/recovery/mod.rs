@@ -29,9 +29,9 @@ use super::wal::{self, Active, Chain, Held, UNFINISHED_SEGMENT, Wal, segment_nam
 use super::{Batch, OpenError, Options, RecoveredSnapshot, WriteError, segment, snapshot_file};
 use crate::types::{LogIndex, NodeId};
 use crate::wire::DecodeError;
+use crate::wire::cluster_version::Levels;
 use crate::wire::entry::{Entry, Payload, SnapshotId};
 use crate::wire::layout::take_whole;
-use crate::wire::level::Levels;
 
 /// Files that nothing is in yet: after a crash they are removed.
 pub(super) const UNFINISHED: [&str; 3] = [UNFINISHED_SPARE, UNFINISHED_SNAPSHOT, UNFINISHED_SEGMENT];

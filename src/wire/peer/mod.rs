@@ -18,7 +18,7 @@
 //! | Knock | a member | its leader | - |
 //! | PeerStatus | every member | every other | - |
 
-mod admission;
+mod join;
 mod status;
 
 use bytes::Bytes;
@@ -28,7 +28,7 @@ use super::entry::{Entries, Entry, SnapshotId};
 use super::layout::{UpTo, formats, layout};
 use crate::types::{LogIndex, Term};
 
-pub use admission::{Admit, Knock};
+pub use join::{Admit, Knock};
 pub use status::{PeerStatus, Room, RoomLevel};
 
 /// A message from one member to another.

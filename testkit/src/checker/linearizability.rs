@@ -39,7 +39,7 @@
 mod event_list;
 mod needs;
 mod order_search;
-mod tried;
+mod visited;
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug, Display};

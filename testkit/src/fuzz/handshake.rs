@@ -16,10 +16,10 @@ use kvstore::time::{Duration, Instant};
 use kvstore::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
 use kvstore::wire::Writer;
 use kvstore::wire::client::{Request, RequestBody};
+use kvstore::wire::cluster_version::Levels;
 use kvstore::wire::entry::{Admission, Configuration, Member, Reached};
 use kvstore::wire::frame::{self, FrameKind};
 use kvstore::wire::hello::{Confirmation, DialNumber, PeerHello};
-use kvstore::wire::level::Levels;
 use kvstore::wire::peer::{Heartbeat, Message};
 
 use super::source::Source;

@@ -7,8 +7,8 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use kvstore::storage::{Batch, Disk, OpenError, Options, Recovered, Storage};
 use kvstore::types::{BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
+use kvstore::wire::cluster_version::Levels;
 use kvstore::wire::entry::{Configuration, Entry, HardState, Member, Payload, Reached};
-use kvstore::wire::level::Levels;
 
 use super::source::Source;
 use crate::memory_disk::Memory;

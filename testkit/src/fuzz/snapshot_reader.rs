@@ -10,8 +10,8 @@ use kvstore::types::{
     ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Sequence, Term,
 };
 use kvstore::wire::client::{Command, Operation, Write};
+use kvstore::wire::cluster_version::Levels;
 use kvstore::wire::entry::{Configuration, Entry, HardState, Member, Payload, Snapshot, SnapshotId};
-use kvstore::wire::level::Levels;
 
 use super::source::Source;
 use crate::memory_disk::Memory;

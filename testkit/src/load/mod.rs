@@ -1,7 +1,7 @@
 //! A cluster of ours under `kv_client bench`, for the benches that load one; and what they say of
 //! the machine.
 
-mod bounds;
+mod recovery;
 
 use std::fs;
 use std::io::{BufRead, BufReader};

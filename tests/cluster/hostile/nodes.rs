@@ -10,9 +10,9 @@ use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::{Cluster, PATIENCE};
 use kvstore::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
 use kvstore::wire::Reader;
+use kvstore::wire::cluster_version::Levels;
 use kvstore::wire::frame::FrameKind;
 use kvstore::wire::hello::{Confirmation, DialNumber, Inquiry, PeerHello, Refusal, RefusalReason};
-use kvstore::wire::level::Levels;
 use kvstore::wire::peer::{
     AppendEntries, Message, PreVote, PreVoteResponse, RequestVote, RequestVoteResponse, TimeoutNow,
 };

@@ -3,11 +3,11 @@
 
 mod every_order;
 mod every_revision;
+mod handwritten;
 mod jepsen;
 mod kv_log;
 mod long_histories;
 mod mutations;
-mod own_histories;
 mod recorded;
 
 use std::collections::BTreeMap;

@@ -16,8 +16,8 @@ use kvstore::types::{
 use kvstore::wire::client::{
     Bound, Operation, Outcome, Refused, Request, RequestBody, Response, ResponseBody, SilentLeader, Write,
 };
+use kvstore::wire::cluster_version::Levels;
 use kvstore::wire::entry::{Configuration, Forgotten, Member};
-use kvstore::wire::level::Levels;
 use kvstore::wire::peer::{Admit, Heartbeat, Message};
 use limited_disk::{Free, LimitedDisk};
 use tempfile::TempDir;
@@ -25,7 +25,7 @@ use tempfile::TempDir;
 mod accounts;
 mod backups;
 mod full_disk;
-mod handing_over;
+mod leadership_transfer;
 mod leaving;
 mod limited_disk;
 mod peer_status;

@@ -1,7 +1,7 @@
 //! Disks that get full.
 
 use kvstore::wire::client::{MemberChange, NodeStatus};
-use kvstore::wire::level::Levels;
+use kvstore::wire::cluster_version::Levels;
 use kvstore::wire::peer::Knock;
 
 use super::*;

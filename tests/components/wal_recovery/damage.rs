@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use kvstore::storage::{Batch, Disk, OpenError, Storage};
 use kvstore::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
+use kvstore::wire::cluster_version::{Levels, Release};
 use kvstore::wire::entry::{Configuration, Entry, Payload};
-use kvstore::wire::level::{Levels, Release};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 use testkit::sim_disk::{End, Fault, SimDisk};

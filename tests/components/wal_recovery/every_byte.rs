@@ -16,7 +16,7 @@ use testkit::memory_disk::Memory;
 use testkit::sim_disk::{End, Fault};
 
 use super::damage::{Outcome, PAGE, SEGMENTS, records};
-use super::script::{Model, NODE, Node, SMALL, Turn, command, founding};
+use super::script::{Model, NODE, Node, SMALL, Turn, bootstrap, command};
 use super::snapshots::snapshot_of;
 
 const RECORDS: usize = 50;

@@ -5,7 +5,7 @@ use kvstore::types::{Incarnation, Term};
 use kvstore::wire::entry::SnapshotId;
 use testkit::sim_disk::{End, Fault, SimDisk};
 
-use super::script::{NODE, SMALL, Turn, command, founding};
+use super::script::{NODE, SMALL, Turn, bootstrap, command};
 use super::snapshots::{begin, copy, file_at};
 
 const INDEX: u64 = 40;

@@ -8,7 +8,7 @@ use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 use testkit::sim_disk::{End, Fault, SimDisk};
 
-use super::script::{NODE, Node, SMALL, Turn, command, founding};
+use super::script::{NODE, Node, SMALL, Turn, bootstrap, command};
 use super::snapshots::{file_at, install};
 
 /// Inspects, and checks that this changed nothing.

@@ -8,7 +8,7 @@ use rand::{RngExt, SeedableRng};
 use testkit::sim_disk::SimDisk;
 
 use super::damage::{PAGE, SEGMENTS, records};
-use super::script::{Model, NODE, SMALL, Turn, command, founding};
+use super::script::{Model, NODE, SMALL, Turn, bootstrap, command};
 use super::snapshots::save;
 
 /// Writes entries 1 to `last`, one per record, and a snapshot at `snapshot` two entries after that index.

@@ -14,7 +14,7 @@ use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 use testkit::sim_disk::{End, Fault, SimDisk, SimFile};
 
-use super::script::{NODE, SMALL, Turn, command, founding};
+use super::script::{NODE, SMALL, Turn, bootstrap, command};
 
 mod releasing;
 

@@ -11,7 +11,7 @@ use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use testkit::sim_disk::{End, Fault, SimDisk};
 
-use super::script::{Model, NODE, SMALL, Turn, command, founding, peer, random_turn};
+use super::script::{Model, NODE, SMALL, Turn, bootstrap, command, peer, random_turn};
 
 fn open(disk: &SimDisk, options: Options) -> (Storage<SimDisk>, Model) {
     let (storage, recovered) = Storage::open(disk.clone(), NODE, options, Incarnation(9)).unwrap();

@@ -10,10 +10,10 @@ use kvstore::types::{
 };
 use kvstore::wire::Writer;
 use kvstore::wire::client::*;
+use kvstore::wire::cluster_version::Levels;
 use kvstore::wire::entry::{Configuration, Entry, HardState, Member, Payload, Reached, SnapshotId};
 use kvstore::wire::frame::{self, Frame, FrameKind};
 use kvstore::wire::hello::{Confirmation, DialNumber, Inquiry, MemberAddress, PeerHello, Refusal, Welcome};
-use kvstore::wire::level::Levels;
 use kvstore::wire::peer::*;
 
 use super::Format;

@@ -6,9 +6,9 @@ use kvstore::types::{
     Sequence, Term,
 };
 use kvstore::wire::client::*;
+use kvstore::wire::cluster_version::Levels;
 use kvstore::wire::entry::{Configuration, Entry, Member, Payload, Reached, SnapshotId};
 use kvstore::wire::hello::{DialNumber, Inquiry, MemberAddress, PeerHello, Refusal, RefusalReason, Welcome};
-use kvstore::wire::level::Levels;
 use kvstore::wire::peer::{AppendEntries, InstallSnapshot, Message};
 use kvstore::wire::{self, DecodeError, Reader, Writer};
 

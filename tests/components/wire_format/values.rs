@@ -7,11 +7,11 @@ use kvstore::types::{
     Sequence, Term,
 };
 use kvstore::wire::client::*;
+use kvstore::wire::cluster_version::Levels;
 use kvstore::wire::entry::{Configuration, Entry, Member, Payload, Reached, SnapshotId};
 use kvstore::wire::hello::{
     Confirmation, DialNumber, Inquiry, MemberAddress, PeerHello, Refusal, RefusalReason, Welcome,
 };
-use kvstore::wire::level::Levels;
 use kvstore::wire::peer::*;
 use proptest::collection::vec;
 use proptest::option;

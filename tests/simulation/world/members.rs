@@ -4,8 +4,8 @@ use kvstore::server::node::membership;
 use kvstore::time::{Duration, Instant};
 use kvstore::types::NodeId;
 use kvstore::wire::client::{MemberChange, Request, RequestBody};
+use kvstore::wire::cluster_version::Levels;
 use kvstore::wire::entry::{Configuration, MemberRole, MemberRow};
-use kvstore::wire::level::Levels;
 use testkit::sim_disk::{End, SimDisk};
 
 use super::{Event, Phase, World};

@@ -3,7 +3,7 @@
 //! The release before this one is this program, told that it supports level 0 only. So what is tried here is when the level
 //! is raised and who is refused. Formats that differ are tried by `tests/faults/upgrades.rs`.
 
-use kvstore::wire::level::Levels;
+use kvstore::wire::cluster_version::Levels;
 
 use super::{Event, World};
 use crate::checker::violated;

@@ -271,7 +271,7 @@ impl World {
             self.trace.note_bytes(bytes);
             let depart = departures[*syncs as usize];
             self.trace.line(self.now, || {
-                format!("node {} -> {to}: {}", node + 1, crate::words::of_message(message))
+                format!("node {} -> {to}: {}", node + 1, crate::message_summary::of_message(message))
             });
             if self.is_bytes() {
                 continue;

@@ -21,7 +21,7 @@ use kvstore::wire::client::{Request, Response};
 use kvstore::wire::hello::Welcome;
 
 use super::connection::{Connection, Numbering};
-use super::figures::{Figures, Interval};
+use super::measurements::{Figures, Interval};
 use super::pace::Pace;
 use super::sockets::{Pool, SocketPoll};
 use super::workload::{Call, Task, Workload};

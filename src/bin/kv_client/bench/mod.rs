@@ -11,7 +11,7 @@ pub(crate) mod arguments;
 mod connection;
 mod distribution;
 mod driver;
-mod figures;
+mod measurements;
 mod pace;
 mod report;
 mod sockets;
@@ -30,7 +30,7 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use crate::Failure;
 use arguments::BenchArguments;
 use driver::{Driver, Load, Size};
-use figures::{Figures, Interval};
+use measurements::{Figures, Interval};
 use pace::{Pace, Until};
 use workload::{Task, Workload};
 

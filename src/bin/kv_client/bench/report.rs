@@ -9,7 +9,7 @@ use kvstore::types::NodeId;
 use serde_json::{Value, json};
 
 use super::arguments::{BenchArguments, name_of};
-use super::figures::{Figures, Interval};
+use super::measurements::{Figures, Interval};
 
 /// What a load came to, apart from its figures.
 #[derive(Clone, Copy, Debug)]

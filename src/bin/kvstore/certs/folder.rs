@@ -9,7 +9,7 @@ use anyhow::{Context, bail, ensure};
 use kvstore::tls::{Certificate, Revoked};
 use tempfile::{Builder, NamedTempFile};
 
-use super::authority::{Authority, Made};
+use super::ca::{Authority, Made};
 use super::issued::{self, Issued, now};
 
 /// The key that makes all certificates.

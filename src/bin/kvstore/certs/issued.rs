@@ -9,7 +9,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
 
 use super::DAY;
-use super::authority::NODE_NAME;
+use super::ca::NODE_NAME;
 
 /// A certificate that was made here.
 pub(super) struct Issued {

@@ -1,6 +1,6 @@
 //! `kvstore certs`: makes the certificates by which nodes and users know each other, and revokes them.
 
-mod authority;
+mod ca;
 mod folder;
 mod issued;
 
@@ -18,7 +18,7 @@ use kvstore::types::identity::{Identity, IdentityError, Right, Who};
 use kvstore::wire::address;
 
 use crate::{after_printing, wrong_usage};
-use authority::{Authority, LONG_LIFE};
+use ca::{Authority, LONG_LIFE};
 use folder::{AUTHORITY, Folder};
 use issued::{Issued, name_of, now};
 

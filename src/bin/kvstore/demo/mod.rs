@@ -17,7 +17,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use kvstore::local_cluster::{bystander, cleanup};
+use kvstore::local_cluster::{cleanup, stall_detector};
 use kvstore::terminal::{complain, stdout};
 use thiserror::Error;
 
@@ -42,7 +42,7 @@ pub(crate) struct DemoFlags {
 /// Plays the quest, telling what it does as it goes.
 pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
     let result = match *flags {
-        DemoFlags { bystander: true, .. } => bystander::stand_by(|line| Ok(say!("{line}")?)),
+        DemoFlags { bystander: true, .. } => stall_detector::stand_by(|line| Ok(say!("{line}")?)),
         DemoFlags { remove: Some(ref directory), .. } => cleanup::remove_after_demo(directory),
         DemoFlags { view: true, slow, .. } => view::play(slow),
         _ => quest::play(),

@@ -3,7 +3,7 @@ use crate::replica::membership::goals::{Plan, plan};
 use crate::time::Duration;
 use crate::types::{ClusterId, Incarnation};
 use crate::wire::client::MemberChange;
-use crate::wire::level::Levels;
+use crate::wire::cluster_version::Levels;
 
 mod advice;
 

@@ -4,8 +4,8 @@ use super::*;
 use crate::net::Stream;
 use crate::server::conn::PUT_OUT_PER_TURN;
 use crate::tls::Tls;
+use crate::wire::cluster_version::Levels;
 use crate::wire::frame::FrameError;
-use crate::wire::level::Levels;
 
 const ALICE: &str = "kvstore://prod/user/alice?can=read";
 

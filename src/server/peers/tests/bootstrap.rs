@@ -1,7 +1,7 @@
 //! When an empty node refuses to take part in a bootstrap.
 
 use super::*;
-use crate::server::peers::founding::Veto;
+use crate::server::peers::bootstrap::Veto;
 
 fn bootstraps(peers: &mut Peers) -> bool {
     peers.take_effects().iter().any(|effect| matches!(effect, Effect::Found(_)))

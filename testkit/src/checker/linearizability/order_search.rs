@@ -4,7 +4,7 @@ use std::mem;
 
 use super::event_list::{Event, EventList};
 use super::needs::{Needs, is_impossible};
-use super::tried::{Placed, Tried};
+use super::visited::{Placed, Tried};
 use super::{Model, Operation};
 
 /// What a search has come to.

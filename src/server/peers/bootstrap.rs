@@ -15,8 +15,8 @@ use std::fmt;
 
 use super::dialler::Trouble;
 use crate::types::{ClusterId, NodeId, in_words};
+use crate::wire::cluster_version::Levels;
 use crate::wire::entry::Member;
-use crate::wire::level::Levels;
 
 /// What one entry of the list has told, on a link that stands now and was dialled by us.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::bystander::Bystander;
+use kvstore::local_cluster::stall_detector::Bystander;
 use kvstore::local_cluster::{Cluster, LogLine};
 use kvstore::server::config::DEFAULT_ELECTION_MS;
 
 use super::NODES;
 use super::load::Requests;
-use super::stretch::{Seen, Stretch};
+use super::phase::{Seen, Stretch};
 
 /// How far before an election its excuse may lie.
 const EXCUSE_WINDOW: Duration = Duration::from_secs(1);

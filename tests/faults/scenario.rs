@@ -16,9 +16,9 @@ use rustix::process::Signal;
 use testkit::setup::{client_of, eventually, prepared_with, program, with_options};
 use testkit::stalls::StallWatch;
 
-use crate::judge;
 use crate::load::{Load, REST, read_for_the_record};
 use crate::record::Recorder;
+use crate::verdict;
 
 const HISTORY: &str = "history.jsonl";
 
@@ -202,13 +202,13 @@ impl Stage {
         self.cluster.wait_until_whole()?;
         let path = self.cluster.directory().join(HISTORY);
         self.load.shared.recorder.flush()?;
-        let keys: BTreeSet<String> = judge::read(&path)?.into_iter().map(|attempt| attempt.key).collect();
+        let keys: BTreeSet<String> = verdict::read(&path)?.into_iter().map(|attempt| attempt.key).collect();
         self.check_all_nodes_alike(&keys.into_iter().collect::<Vec<_>>())?;
         self.load.shared.recorder.flush()?;
         let stalled = self.stalls.take().map_or(Duration::ZERO, StallWatch::stop);
-        let attempts = judge::read(&path)?;
-        let summary = judge::judge(&attempts, stalled)?;
-        let unanswered = judge::unanswered(&attempts).filter(|_| self.scene.answers_all);
+        let attempts = verdict::read(&path)?;
+        let summary = verdict::judge(&attempts, stalled)?;
+        let unanswered = verdict::unanswered(&attempts).filter(|_| self.scene.answers_all);
         ensure!(unanswered.is_none(), "not answered: {unanswered:?}");
         self.check_logs()?;
         ensure!(self.proven > 0, "no fault was seen to have happened");

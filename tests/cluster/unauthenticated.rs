@@ -15,8 +15,8 @@ use tempfile::TempDir;
 use testkit::setup::{Ending, founded, kv, run};
 use testkit::{is_installed, skip};
 
+use crate::permissions::{kv_as, secured};
 use crate::raw;
-use crate::rights::{kv_as, secured};
 
 /// A key of its own for whom a certificate names, and for an authority that calls itself like that of the cluster.
 const NEW_KEY: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";

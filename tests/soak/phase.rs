@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use testkit::footprint::Footprint;
 
 use super::load::{Requests, Shared, VALUE, pace};
-use super::{NODES, guests};
+use super::{NODES, hostile_clients};
 
 const PROGRESS_PERIOD: Duration = Duration::from_secs(10);
 /// The pace of the light client.
@@ -106,7 +106,7 @@ impl Stage<'_> {
                 scope.spawn(move || pace(stretch.as_str(), LIGHT_PERIOD, || Instant::now() < end, put));
             scope.spawn(|| show_progress(shared, end));
             let is_visited = stretch == Stretch::Guests;
-            let guests = is_visited.then(|| scope.spawn(|| guests::visit(&endpoints, host, end)));
+            let guests = is_visited.then(|| scope.spawn(|| hostile_clients::visit(&endpoints, host, end)));
             let happened = disturb(stretch, cluster, mesh, end);
             // A stretch lasts as long as it was given; its end is looked at a moment before.
             thread::sleep(end.saturating_duration_since(Instant::now() + LAST_LOOK));
