@@ -17,12 +17,12 @@ pub type Wake = Arc<dyn Fn() + Send + Sync>;
 ///
 /// It ends when this value is dropped, after the job that it is at; nobody waits for that.
 #[derive(Debug)]
-pub struct Worker<Job, Done> {
+pub struct Worker<Job, FinishedJob> {
     jobs: SyncSender<Job>,
-    done: Receiver<Done>,
+    done: Receiver<FinishedJob>,
 }
 
-impl<Job: Send + 'static, Done: Send + 'static> Worker<Job, Done> {
+impl<Job: Send + 'static, FinishedJob: Send + 'static> Worker<Job, FinishedJob> {
     /// Starts a thread of this name, for which at most `capacity` jobs wait. `work` does a job; after each,
     /// `wake` is called from the thread, so that the loop looks for the result.
     ///
@@ -31,7 +31,7 @@ impl<Job: Send + 'static, Done: Send + 'static> Worker<Job, Done> {
     pub fn start(
         name: &str,
         capacity: usize,
-        mut work: impl FnMut(Job) -> Done + Send + 'static,
+        mut work: impl FnMut(Job) -> FinishedJob + Send + 'static,
         wake: impl Fn() + Send + 'static,
     ) -> io::Result<Self> {
         let (jobs, waiting) = mpsc::sync_channel(capacity);
@@ -66,7 +66,7 @@ impl<Job: Send + 'static, Done: Send + 'static> Worker<Job, Done> {
     ///
     /// # Panics
     /// As [`Worker::submit`].
-    pub fn next_done(&self) -> Option<Done> {
+    pub fn next_done(&self) -> Option<FinishedJob> {
         match self.done.try_recv() {
             Ok(done) => Some(done),
             Err(TryRecvError::Empty) => None,

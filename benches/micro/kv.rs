@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput};
-use kvstore::kv::{Limits, SnapshotReader, SnapshotWriter, StateMachine};
+use kvstore::kv::{SessionLimits, SnapshotReader, SnapshotWriter, StateMachine};
 use kvstore::types::{ClientId, ClusterTime, Revision, Sequence};
 use kvstore::wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use kvstore::wire::client::{Command, Operation, Write};
@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 const KEYS: u64 = 100_000;
-const ROWS: u32 = 100;
+const PAIRS: u32 = 100;
 
 pub(crate) fn run() {
     let mut criterion = Criterion::default().configure_from_args();
@@ -35,7 +35,7 @@ struct Fed {
 
 impl Fed {
     fn new() -> Self {
-        let mut fed = Self { state: StateMachine::new(Limits::STANDARD), sequence: Sequence(0) };
+        let mut fed = Self { state: StateMachine::new(SessionLimits::STANDARD), sequence: Sequence(0) };
         (0..KEYS).for_each(|number| fed.put(key(number)));
         fed
     }
@@ -44,7 +44,7 @@ impl Fed {
     fn put(&mut self, key: Bytes) {
         self.sequence = self.sequence.next();
         let write = Write {
-            client: ClientId::Library { born: ClusterTime::ZERO, nonce: 1 },
+            client: ClientId::Ephemeral { born: ClusterTime::ZERO, nonce: 1 },
             sequence: self.sequence,
             acknowledged: self.sequence,
             operation: Operation::Put { key, value: Bytes::from_static(&[b'v'; 64]) },
@@ -84,11 +84,11 @@ fn read(criterion: &mut Criterion) {
         bencher.iter(|| fed.state.get(&key(random.random_range(0..KEYS))));
     });
     let mut group = criterion.benchmark_group("kv/scan");
-    group.throughput(Throughput::Elements(u64::from(ROWS)));
+    group.throughput(Throughput::Elements(u64::from(PAIRS)));
     group.bench_function("100 of 100,000 keys", |bencher| {
         bencher.iter(|| {
-            let after = key(random.random_range(0..KEYS - u64::from(ROWS)));
-            fed.state.scan(b"key", Some(&after), ROWS)
+            let after = key(random.random_range(0..KEYS - u64::from(PAIRS)));
+            fed.state.scan(b"key", Some(&after), PAIRS)
         });
     });
 }
@@ -114,12 +114,12 @@ fn snapshot(criterion: &mut Criterion) {
     });
     group.bench_function("read", |bencher| {
         bencher.iter_custom(|count| {
-            let mut reader = SnapshotReader::new(Limits::STANDARD);
+            let mut reader = SnapshotReader::new(SessionLimits::STANDARD);
             let mut at = 0;
             let mut total = Duration::ZERO;
             for _ in 0..count {
                 if at == whole.len() - 1 {
-                    (reader, at) = (SnapshotReader::new(Limits::STANDARD), 0);
+                    (reader, at) = (SnapshotReader::new(SessionLimits::STANDARD), 0);
                 }
                 let begin = Instant::now();
                 reader.feed(&whole[at]).expect("a sound snapshot");

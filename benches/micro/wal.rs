@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput};
-use kvstore::storage::{Batch, FileDisk, Options, Storage};
+use kvstore::storage::{Batch, FileDisk, Storage, StorageOptions};
 use kvstore::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use kvstore::wire::entry::{Configuration, Entry, HardState, Member, Payload};
 use tempfile::TempDir;
@@ -33,13 +33,13 @@ impl Log {
     fn create() -> Self {
         let directory = TempDir::with_prefix("kvstore-wal-").expect("a temporary directory");
         let disk = FileDisk::open(directory.path()).expect("a directory of our own");
-        let opened = Storage::open(disk, NodeId(1), Options::default(), Incarnation(1));
+        let opened = Storage::open(disk, NodeId(1), StorageOptions::default(), Incarnation(1));
         let (storage, _) = opened.expect("a new log");
         let mut log = Self { storage, last: LogIndex::ZERO, _directory: directory };
         let member = Member { id: NodeId(1), incarnation: Incarnation(1) };
-        let founding =
-            Configuration::founding(ClusterId(1), 1, [(member, String::new())]).expect("one member");
-        let entry = Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, Payload::Configuration(founding));
+        let bootstrap =
+            Configuration::bootstrap(ClusterId(1), 1, [(member, String::new())]).expect("one member");
+        let entry = Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, Payload::Configuration(bootstrap));
         let hard_state = Some(HardState { term: Term(1), voted_for: None });
         log.storage.persist(&Batch { hard_state, entries: &[entry], ..Batch::default() }).expect("a disk");
         log.last = LogIndex(1);

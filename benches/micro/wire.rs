@@ -21,7 +21,7 @@ pub(crate) fn run() {
 
 fn put() -> Write {
     Write {
-        client: ClientId::Library { born: ClusterTime(1_000), nonce: 7 },
+        client: ClientId::Ephemeral { born: ClusterTime(1_000), nonce: 7 },
         sequence: Sequence(42),
         acknowledged: Sequence(42),
         operation: Operation::Put {
@@ -32,7 +32,7 @@ fn put() -> Write {
 }
 
 fn request() -> Request {
-    Request { id: 9, time_left_ms: 5_000, silent_leader: None, body: RequestBody::Write(put()) }
+    Request { id: 9, time_left_ms: 5_000, unresponsive_leader: None, body: RequestBody::Write(put()) }
 }
 
 fn requests(criterion: &mut Criterion) {

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
-use kvstore::local_cluster::cleanup::{prepare, prepare_with_cables};
-use kvstore::local_cluster::proxy::{Mesh, Weather};
+use kvstore::local_cluster::cleanup::{prepare, prepare_with_links};
+use kvstore::local_cluster::proxy::{LinkConditions, Mesh};
 use kvstore::local_cluster::{Cluster, list_of_others};
 use rustix::process::Signal;
 use testkit::footprint::Footprint;
@@ -20,7 +20,7 @@ const NODES: usize = 3;
 
 /// What happens to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Strike {
+enum LeaderFault {
     /// SIGKILL: the process dies, its connections are reset.
     Kill,
     /// SIGTERM: it hands over and leaves.
@@ -33,19 +33,19 @@ enum Strike {
     Deaf,
 }
 
-impl Strike {
+impl LeaderFault {
     /// Whether the links between the nodes must lead through cables.
-    fn needs_cables(self) -> bool {
-        matches!(self, Strike::Cut | Strike::Deaf)
+    fn needs_links(self) -> bool {
+        matches!(self, LeaderFault::Cut | LeaderFault::Deaf)
     }
 
     fn as_str(self) -> &'static str {
         match self {
-            Strike::Kill => "SIGKILL of the leader",
-            Strike::Term => "SIGTERM of the leader",
-            Strike::Stop => "SIGSTOP of the leader",
-            Strike::Cut => "the leader's cables cut, both directions",
-            Strike::Deaf => "a leader that is heard and hears nothing",
+            LeaderFault::Kill => "SIGKILL of the leader",
+            LeaderFault::Term => "SIGTERM of the leader",
+            LeaderFault::Stop => "SIGSTOP of the leader",
+            LeaderFault::Cut => "the leader's cables cut, both directions",
+            LeaderFault::Deaf => "a leader that is heard and hears nothing",
         }
     }
 }
@@ -59,7 +59,7 @@ struct Plan {
     count: u32,
     /// What happens to the leader in each trial.
     #[arg(long = "signal", value_enum, default_value = "kill")]
-    strike: Strike,
+    strike: LeaderFault,
     /// Puts K keys of 16 bytes with values of 100 bytes before the first trial.
     #[arg(long, value_name = "K", default_value_t = 0)]
     keys: u64,
@@ -98,8 +98,8 @@ impl Trial {
 /// Whatever went wrong in a trial: a trial that fails is no number to leave out.
 pub(crate) fn run(words: &[String]) -> Result<()> {
     let plan = Plan::parse_from(["failover".to_owned()].iter().chain(words));
-    if plan.strike.needs_cables() {
-        let (cluster, mesh, _cleaner) = prepare_with_cables(&program(), NODES, Vec::new)?;
+    if plan.strike.needs_links() {
+        let (cluster, mesh, _cleaner) = prepare_with_links(&program(), NODES, Vec::new)?;
         return repeat(cluster, Some(&mesh), plan);
     }
     let (cluster, _cleaner) = prepare(&program(), NODES, list_of_others)?;
@@ -166,33 +166,33 @@ fn report_size(cluster: &Cluster, keys: u64) -> Result<()> {
     Ok(())
 }
 
-fn try_once(cluster: &mut Cluster, mesh: Option<&Mesh>, strike: Strike) -> Result<Trial> {
+fn try_once(cluster: &mut Cluster, mesh: Option<&Mesh>, strike: LeaderFault) -> Result<Trial> {
     let leader = cluster.wait_until_whole()?;
     let mut client = cluster.client()?;
     client.put("connected", "before")?;
-    let cables = || mesh.context("only a cluster with cables is cut");
+    let links = || mesh.context("only a cluster with cables is cut");
     let held_up_before = mesh.map_or(0, Mesh::disturbed);
     let struck = Instant::now();
     match strike {
-        Strike::Kill => cluster.signal(leader, Signal::KILL)?,
-        Strike::Term => cluster.signal(leader, Signal::TERM)?,
-        Strike::Stop => cluster.signal(leader, Signal::STOP)?,
-        Strike::Cut => cables()?.set_around(leader, Weather::cut()),
-        Strike::Deaf => deafen(cables()?, leader),
+        LeaderFault::Kill => cluster.signal(leader, Signal::KILL)?,
+        LeaderFault::Term => cluster.signal(leader, Signal::TERM)?,
+        LeaderFault::Stop => cluster.signal(leader, Signal::STOP)?,
+        LeaderFault::Cut => links()?.set_around(leader, LinkConditions::cut()),
+        LeaderFault::Deaf => deafen(links()?, leader),
     }
     client.put("connected", "after")?;
     let first_write = struck.elapsed();
     let line = cluster.wait_for(struck, |line| line.text.contains("elected leader"))?;
     match strike {
-        Strike::Kill | Strike::Term => {
+        LeaderFault::Kill | LeaderFault::Term => {
             cluster.wait_for_exit(leader)?;
             cluster.start(leader)?;
         }
-        Strike::Stop => cluster.signal(leader, Signal::CONT)?,
-        Strike::Cut | Strike::Deaf => {
+        LeaderFault::Stop => cluster.signal(leader, Signal::CONT)?,
+        LeaderFault::Cut | LeaderFault::Deaf => {
             let held_up = mesh.map_or(0, Mesh::disturbed);
             ensure!(held_up > held_up_before, "the cut held nothing up");
-            cables()?.set_around(leader, Weather::default());
+            links()?.set_around(leader, LinkConditions::default());
         }
     }
     let step = |name: &str| {
@@ -210,7 +210,7 @@ fn try_once(cluster: &mut Cluster, mesh: Option<&Mesh>, strike: Strike) -> Resul
 
 /// Nothing of what the other nodes send reaches a node.
 fn deafen(mesh: &Mesh, node: usize) {
-    (0..NODES).filter(|other| *other != node).for_each(|other| mesh.set(other, node, Weather::cut()));
+    (0..NODES).filter(|other| *other != node).for_each(|other| mesh.set(other, node, LinkConditions::cut()));
 }
 
 fn show_progress(number: u32, count: u32, last: Duration) -> io::Result<()> {

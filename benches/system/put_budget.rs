@@ -17,11 +17,11 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use kvstore::server::config::{
-    Config, DEFAULT_ELECTION_MS, DEFAULT_HEARTBEAT_MS, DEFAULT_SNAPSHOT_LOG_KIB, DEFAULT_UPGRADE_AFTER_SECS,
-    DiscoveryFlags, Flags,
+    DEFAULT_ELECTION_MS, DEFAULT_HEARTBEAT_MS, DEFAULT_SNAPSHOT_LOG_KIB, DEFAULT_UPGRADE_AFTER_SECS,
+    DiscoveryFlags, Flags, ServerConfig,
 };
 use kvstore::server::{Server, take_ports};
-use kvstore::storage::{FileDisk, Options, Storage};
+use kvstore::storage::{FileDisk, Storage, StorageOptions};
 use kvstore::types::Incarnation;
 use rustix::process::{Pid, Signal, kill_process};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
@@ -62,7 +62,7 @@ fn serve(words: &[String]) -> Result<()> {
         let place = words.iter().position(|word| word == name).map(|place| place + 1);
         place.and_then(|place| words.get(place)).with_context(|| format!("{name} is missing"))
     };
-    let config = Config::check(Flags {
+    let config = ServerConfig::check(Flags {
         id: option("--id")?.parse()?,
         port: option("--port")?.parse()?,
         discovery: DiscoveryFlags { peers: Some(option("--peers")?.clone()), join: false },
@@ -82,7 +82,7 @@ fn serve(words: &[String]) -> Result<()> {
     let disk = FileDisk::open(&config.data_dir)?;
     // Seeds of its own, that no other node of this cluster has.
     let (incarnation, seed) = (Incarnation(config.node.0), [config.node.0 as u8; 32]);
-    let (storage, recovered) = Storage::open(disk, config.node, Options::default(), incarnation)?;
+    let (storage, recovered) = Storage::open(disk, config.node, StorageOptions::default(), incarnation)?;
     let server = Server::open(&config, ports, storage, recovered, seed)?;
     println!("node {} listening on {}", config.node, config.listen);
     let region = Region::new(ALLOCATOR);

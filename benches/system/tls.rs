@@ -23,7 +23,7 @@ const HANDSHAKES: u32 = 500;
 /// Clients that all lose their leader.
 const CROWD: usize = 1_000;
 /// Connections that say hello, or half of it, and nothing more.
-const STRANGERS: usize = 4_000;
+const UNAUTHENTICATED_PEERS: usize = 4_000;
 
 /// After so many seconds one client is connected to all nodes.
 const ONE_CONNECTED: u32 = 1;
@@ -70,8 +70,8 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
         for _ in 0..rounds {
             for (rival, seen) in rivals.iter().zip(&mut seen) {
                 let summary = finish(rival.begin(&format!("{words} --seconds {seconds}"))?)?;
-                let figures = since(warm_up, &summary, field);
-                seen.push(figures.iter().sum::<f64>() / figures.len() as f64);
+                let measurements = since(warm_up, &summary, field);
+                seen.push(measurements.iter().sum::<f64>() / measurements.len() as f64);
             }
         }
         print_row(name, seen);
@@ -114,18 +114,18 @@ fn measure_storm(secured: &Rival, rounds: usize) -> Result<()> {
             let mut load = secured.begin("--clients 8 --seconds 1")?;
             load.stderr.as_mut().context("no stderr")?.read_exact(&mut [0])?;
             // Every other one stops half way. None goes before the end.
-            let strangers = (0..if is_storm { STRANGERS } else { 0 }).map(|number| {
+            let unauthenticated = (0..if is_storm { UNAUTHENTICATED_PEERS } else { 0 }).map(|number| {
                 let mut stream = TcpStream::connect(("127.0.0.1", leader))?;
                 stream.write_all(&hello[..hello.len() / (1 + number % 2)])?;
                 Ok(stream)
             });
-            let _strangers = strangers.collect::<io::Result<Vec<_>>>()?;
+            let _unauthenticated = unauthenticated.collect::<io::Result<Vec<_>>>()?;
             seen.push(finish(load)?["p99_us"].as_f64().context("a figure")?);
         }
     }
     let [quiet, storm] = seen.map(median);
     println!(
-        "p99 of 8 clients' puts: {quiet:.0} µs in quiet, {storm:.0} µs while {STRANGERS} strangers say hello, {:.2} times",
+        "p99 of 8 clients' puts: {quiet:.0} µs in quiet, {storm:.0} µs while {UNAUTHENTICATED_PEERS} strangers say hello, {:.2} times",
         storm / quiet
     );
     Ok(())
@@ -146,11 +146,11 @@ fn measure_alone(files: &Path) -> Result<()> {
         let begun = Instant::now();
         let mut accepted = node.accept();
         accepted.open(&hello, &mut plain)?;
-        accepted.answer(&mut plain)?;
-        let answer = output(&mut accepted);
+        accepted.respond(&mut plain)?;
+        let response = output(&mut accepted);
         of_node[0] += begun.elapsed();
         let begun = Instant::now();
-        dialled.open(&answer, &mut plain)?;
+        dialled.open(&response, &mut plain)?;
         let finished = output(&mut dialled);
         of_client += begun.elapsed();
         let begun = Instant::now();

@@ -37,8 +37,8 @@ mod blocking;
 mod core;
 mod driver;
 
-pub use self::blocking::{BackupChunk, Client, Comparison, NodeView, Options, Page};
-pub use self::core::{Error, Identity, Reply, UnknownReason};
+pub use self::blocking::{BackupChunk, Client, Comparison, NodeView, Options, ScanPage};
+pub use self::core::{Error, Reply, UnknownReason, WriteId};
 
 // Every type that appears in the client's signatures, so that a user needs no internal module.
 #[doc(no_inline)]
@@ -51,10 +51,10 @@ pub use crate::{
         ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Sequence, Term,
     },
     wire::client::{
-        Bound, DiskStatus, MemberChange, MemberInfo, MemberList, NodeStatus, Operation, Outcome, RoleName,
-        SecurityStatus, SeenMembers, SessionInfo,
+        DiskStatus, MemberChange, MemberInfo, MemberList, NodeStatus, Operation, Outcome, ResourceUsage,
+        RoleName, SecurityStatus, SeenMembers, SessionInfo,
     },
-    wire::entry::{Goal, Member, MemberRole, MemberRow, SnapshotId},
+    wire::entry::{Goal, Member, MemberRecord, MemberRole, SnapshotId},
     wire::hello::MemberAddress,
     wire::{MAX_KEY_BYTES, MAX_MEMBERS, MAX_VALUE_BYTES},
 };
@@ -62,6 +62,6 @@ pub use crate::{
 // For `kv_client bench` and the simulator, which drive sessions from their own event loops.
 #[doc(hidden)]
 pub use self::{
-    core::session::{self, Action, Answer, LinkId, Session},
+    core::session::{self, Action, Completion, LinkId, Session},
     driver::connection,
 };

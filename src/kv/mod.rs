@@ -37,14 +37,14 @@ use std::fmt;
 
 use bytes::Bytes;
 
-pub use sessions::{Limits, Quota, Recorded};
+pub use sessions::{Quota, Recorded, SessionLimits};
 pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
-pub use store::Page;
+pub use store::StorePage;
 
 use crate::types::account::Account;
 use crate::types::{ClientId, ClusterTime, Revision, Sequence};
 use crate::wire::client::{
-    Bound, Command, MAX_MISMATCH_BYTES, Operation, Outcome, Refused, SessionInfo, Write,
+    Command, MAX_MISMATCH_BYTES, Operation, Outcome, RequestError, ResourceUsage, SessionInfo, Write,
 };
 use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use sessions::{SessionCheck, Sessions};
@@ -68,7 +68,7 @@ pub enum Applied {
         cached: bool,
     },
     /// The write was not applied.
-    Refused(Refused),
+    Rejected(RequestError),
     /// Library sessions were forgotten.
     Expired {
         /// How many.
@@ -99,7 +99,7 @@ impl StateMachine {
     /// # Panics
     /// If `limits` has an empty window.
     #[must_use]
-    pub fn new(limits: Limits) -> Self {
+    pub fn new(limits: SessionLimits) -> Self {
         let (revision, cluster_time) = (Revision(0), ClusterTime::ZERO);
         let sessions = Sessions::new(limits, ClusterTime::ZERO);
         Self { revision, cluster_time, store: Store::default(), sessions, expired: 0 }
@@ -110,15 +110,15 @@ impl StateMachine {
     /// Applies the next entry, a command.
     ///
     /// # Panics
-    /// If `revision` is not the next one, or if `stamp` lies before the stamp of the last entry:
+    /// If `revision` is not the next one, or if `timestamp` lies before the stamp of the last entry:
     /// then the log is not the one that this state came from.
-    pub fn apply(&mut self, revision: Revision, stamp: ClusterTime, command: Command) -> Applied {
-        self.advance(revision, stamp);
+    pub fn apply(&mut self, revision: Revision, timestamp: ClusterTime, command: Command) -> Applied {
+        self.advance(revision, timestamp);
         match command {
             Command::Write(write) => self.apply_write(Account::ANONYMOUS, &write),
             Command::AuthenticatedWrite(account, write) => self.apply_write(account, &write),
             Command::ExpireSessions => {
-                let count = self.sessions.expire(stamp);
+                let count = self.sessions.expire(timestamp);
                 self.expired += count as u64;
                 Applied::Expired { count }
             }
@@ -129,11 +129,11 @@ impl StateMachine {
     ///
     /// # Panics
     /// As [`StateMachine::apply`].
-    pub fn advance(&mut self, revision: Revision, stamp: ClusterTime) {
+    pub fn advance(&mut self, revision: Revision, timestamp: ClusterTime) {
         assert_eq!(revision.0, self.revision.0 + 1, "entries are applied one after the other");
-        assert!(stamp >= self.cluster_time, "stamp {stamp} lies before {}", self.cluster_time);
+        assert!(timestamp >= self.cluster_time, "stamp {timestamp} lies before {}", self.cluster_time);
         self.revision = revision;
-        self.cluster_time = stamp;
+        self.cluster_time = timestamp;
     }
 
     // Getters.
@@ -160,14 +160,14 @@ impl StateMachine {
     /// The value of a key.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<Bytes> {
-        self.store.answer(key)
+        self.store.get_shared(key)
     }
 
     /// One page of the rows whose keys begin with `prefix` and lie above `after`. It has at most
     /// `limit` rows, and no more rows and bytes than [`crate::wire::client`] allows in an answer,
     /// but for a single larger row. It is empty only if nothing is left or `limit` is 0.
     #[must_use]
-    pub fn scan(&self, prefix: &[u8], after: Option<&[u8]>, limit: u32) -> Page {
+    pub fn scan(&self, prefix: &[u8], after: Option<&[u8]>, limit: u32) -> StorePage {
         self.store.scan(prefix, after, limit)
     }
 
@@ -186,14 +186,14 @@ impl StateMachine {
     /// About how large a snapshot of this state is, and rather more than less.
     #[must_use]
     pub fn snapshot_bytes(&self) -> u64 {
-        const ROW_OVERHEAD_BYTES: u64 = 7;
+        const PAIR_OVERHEAD_BYTES: u64 = 7;
         const SESSION_OVERHEAD_BYTES: u64 = 169;
         const CLOSED_ID_BYTES: u64 = 30;
         const FILE_OVERHEAD_BYTES: u64 = 8 << 10;
-        let rows = self.store.bytes() + ROW_OVERHEAD_BYTES * self.store.len() as u64;
+        let pairs = self.store.bytes() + PAIR_OVERHEAD_BYTES * self.store.len() as u64;
         let sessions = self.sessions.kept_bytes() + SESSION_OVERHEAD_BYTES * self.sessions.count() as u64;
         let closed = CLOSED_ID_BYTES * self.sessions.ended().len() as u64;
-        FILE_OVERHEAD_BYTES + rows + sessions + closed
+        FILE_OVERHEAD_BYTES + pairs + sessions + closed
     }
 
     /// The result of a write that was applied, if it is kept: the answer to a resend of it, which
@@ -226,8 +226,8 @@ impl StateMachine {
 
     /// What is used of each cap, for `status`.
     #[must_use]
-    pub fn bounds(&self) -> Vec<Bound> {
-        self.sessions.bounds()
+    pub fn resources(&self) -> Vec<ResourceUsage> {
+        self.sessions.resources()
     }
 
     /// When, in cluster time, the leader should propose [`Command::ExpireSessions`]: as soon as it
@@ -236,7 +236,7 @@ impl StateMachine {
     ///
     /// The idle ones keep the stamps of the log, on which every node and every later leader builds,
     /// close to the time that a leader tells its clients. Otherwise an id made by the time of a
-    /// leader that died would be too far ahead (see `Sessions::refusal_to_open`).
+    /// leader that died would be too far ahead (see `Sessions::rejection_to_open`).
     #[must_use]
     pub fn next_expiry(&self) -> ClusterTime {
         let idle = self.cluster_time.plus(self.sessions.lifetime() / 4);
@@ -258,15 +258,15 @@ impl StateMachine {
     // Applying a write.
 
     fn apply_write(&mut self, account: Account, write: &Write) -> Applied {
-        if let Err(refused) = check_write(write) {
-            return Applied::Refused(refused);
+        if let Err(error) = check_write(write) {
+            return Applied::Rejected(error);
         }
         let recorded = Recorded { revision: self.revision, outcome: self.outcome(write) };
         match self.sessions.record(account, write, &recorded, self.cluster_time) {
             SessionCheck::Recorded(Recorded { revision, outcome }) => {
                 Applied::Written { revision, outcome, cached: true }
             }
-            SessionCheck::Refused(refused) => Applied::Refused(refused),
+            SessionCheck::Rejected(error) => Applied::Rejected(error),
             SessionCheck::New => {
                 if recorded.outcome == Outcome::Done {
                     self.perform(&write.operation);
@@ -328,11 +328,11 @@ impl fmt::Debug for StateMachine {
 /// so that nonsense does not fill the log; applying asks again, since entries may be of any leader.
 ///
 /// # Errors
-/// [`Refused::Malformed`] for a number 0, an acknowledgement above the write's own number (its
+/// [`RequestError::Malformed`] for a number 0, an acknowledgement above the write's own number (its
 /// sender would claim to have the answer to what it asks), an empty key, or a name that ends its own
-/// session (a resend would open it anew); [`Refused::TooLarge`] for a key or value above its limit.
-pub fn check_write(write: &Write) -> Result<(), Refused> {
-    let malformed = |message: &str| Err(Refused::Malformed(message.into()));
+/// session (a resend would open it anew); [`RequestError::TooLarge`] for a key or value above its limit.
+pub fn check_write(write: &Write) -> Result<(), RequestError> {
+    let malformed = |message: &str| Err(RequestError::Malformed(message.into()));
     if write.sequence == Sequence(0) {
         return malformed("sequence 0: a client's writes are numbered from 1");
     }
@@ -343,12 +343,12 @@ pub fn check_write(write: &Write) -> Result<(), Refused> {
         Some(0) => return malformed("empty key: it has 1 byte to 4 KiB"),
         Some(bytes) if bytes > MAX_KEY_BYTES => {
             let message = format!("key of {bytes} bytes, at most {MAX_KEY_BYTES} are allowed");
-            return Err(Refused::TooLarge(message));
+            return Err(RequestError::TooLarge(message));
         }
         _ => {}
     }
     let values = match &write.operation {
-        Operation::CloseSession { client: own @ ClientId::Named(_) } if *own == write.client => {
+        Operation::CloseSession { client: local @ ClientId::Named(_) } if *local == write.client => {
             return malformed("a name cannot end its own session: end it under another client id");
         }
         Operation::Put { value, .. } => [Some(value), None],
@@ -358,7 +358,7 @@ pub fn check_write(write: &Write) -> Result<(), Refused> {
     match values.into_iter().flatten().map(Bytes::len).max() {
         Some(bytes) if bytes > MAX_VALUE_BYTES => {
             let message = format!("value of {bytes} bytes, at most {MAX_VALUE_BYTES} are allowed");
-            Err(Refused::TooLarge(message))
+            Err(RequestError::TooLarge(message))
         }
         _ => Ok(()),
     }

@@ -22,8 +22,8 @@
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::sessions::{Limits, Session, SessionLeaves, Sessions};
-use super::store::{Leaf, Leaves, Rows};
+use super::sessions::{SessionLeaves, SessionLimits, SessionState, Sessions};
+use super::store::{KeyValues, Leaf, Leaves};
 use super::{ClusterTime, Revision, StateMachine};
 use crate::wire::layout::{put, take};
 use crate::wire::{DecodeError, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer};
@@ -34,17 +34,17 @@ const VERSION: u32 = 3;
 const MAX_ITEM_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES + (64 << 10);
 
 const HEADER: u8 = 1;
-const ROW: u8 = 2;
+const PAIR: u8 = 2;
 const SESSION: u8 = 3;
 const END: u8 = 4;
 const CLOSED: u8 = 5;
 
 /// Writes a state, a clone at a point in time, in slices of a bounded size.
 pub struct SnapshotWriter {
-    rows: Leaves<Rows>,
+    pairs: Leaves<KeyValues>,
     /// What is left of the sessions, the next part last.
     sessions: Vec<SessionLeaves>,
-    written: Written,
+    written: SnapshotTrailer,
     /// Encoded, and not given out yet.
     pending: Writer,
     is_ended: bool,
@@ -52,8 +52,8 @@ pub struct SnapshotWriter {
 
 /// What the end of a snapshot says of all before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Written {
-    rows: u64,
+struct SnapshotTrailer {
+    pairs: u64,
     sessions: u64,
     digest: u64,
 }
@@ -62,7 +62,7 @@ impl SnapshotWriter {
     /// Begins to write `state`, and to take it apart.
     #[must_use]
     pub fn new(state: StateMachine) -> Self {
-        let written = Written { digest: state.digest(), ..Written::default() };
+        let written = SnapshotTrailer { digest: state.digest(), ..SnapshotTrailer::default() };
         let mut pending = Writer::new();
         put_item(&mut pending, HEADER, |out| {
             out.u32(VERSION);
@@ -72,7 +72,7 @@ impl SnapshotWriter {
         });
         let mut sessions: Vec<SessionLeaves> = state.sessions.into_leaves().into();
         sessions.reverse();
-        Self { rows: state.store.into_leaves(), sessions, written, pending, is_ended: false }
+        Self { pairs: state.store.into_leaves(), sessions, written, pending, is_ended: false }
     }
 
     /// The next bytes: exactly `slice_bytes` of them, fewer at the end, and `None` after it.
@@ -94,11 +94,11 @@ impl SnapshotWriter {
     }
 
     fn encode_leaf(&mut self) {
-        if let Some(leaf) = self.rows.next() {
-            for row in leaf.encoded() {
-                put_item(&mut self.pending, ROW, |out| out.put(row));
+        if let Some(leaf) = self.pairs.next() {
+            for pair in leaf.encoded() {
+                put_item(&mut self.pending, PAIR, |out| out.put(pair));
             }
-            self.written.rows += leaf.len() as u64;
+            self.written.pairs += leaf.len() as u64;
             return;
         }
         match self.sessions.last_mut() {
@@ -117,8 +117,8 @@ impl SnapshotWriter {
                 self.written.sessions += leaf.len() as u64;
             }
             None => {
-                let Written { rows, sessions, digest } = self.written;
-                put_item(&mut self.pending, END, |out| [rows, sessions, digest].map(|n| out.u64(n)));
+                let SnapshotTrailer { pairs, sessions, digest } = self.written;
+                put_item(&mut self.pending, END, |out| [pairs, sessions, digest].map(|n| out.u64(n)));
                 self.is_ended = true;
             }
         }
@@ -151,7 +151,7 @@ pub enum SnapshotError {
 /// Builds a state of the bytes that a [`SnapshotWriter`] made, as they come.
 pub struct SnapshotReader {
     state: StateMachine,
-    read: Written,
+    read: SnapshotTrailer,
     /// The beginning of an item whose end has not come yet.
     partial: Vec<u8>,
     is_begun: bool,
@@ -164,9 +164,15 @@ impl SnapshotReader {
     /// # Panics
     /// As [`StateMachine::new`].
     #[must_use]
-    pub fn new(limits: Limits) -> Self {
+    pub fn new(limits: SessionLimits) -> Self {
         let state = StateMachine::new(limits);
-        Self { state, read: Written::default(), partial: Vec::new(), is_begun: false, is_ended: false }
+        Self {
+            state,
+            read: SnapshotTrailer::default(),
+            partial: Vec::new(),
+            is_begun: false,
+            is_ended: false,
+        }
     }
 
     /// Takes the next bytes, cut anywhere.
@@ -180,7 +186,7 @@ impl SnapshotReader {
         while let Some(item) = next_item(&mut rest)? {
             match item.split_first() {
                 // There are many of them: nothing is copied but into the store.
-                Some((&ROW, row)) => self.take_row(row)?,
+                Some((&PAIR, pair)) => self.take_pair(pair)?,
                 _ => self.take_item(&mut Reader::new(Bytes::copy_from_slice(item)))?,
             }
         }
@@ -205,7 +211,7 @@ impl SnapshotReader {
         match kind {
             HEADER => return self.take_header(item),
             SESSION => {
-                if !self.state.sessions.restore(Session::decode(item)?) {
+                if !self.state.sessions.restore(SessionState::decode(item)?) {
                     return Err(SnapshotError::Contradiction("a session comes twice"));
                 }
                 self.read.sessions += 1;
@@ -229,16 +235,16 @@ impl SnapshotReader {
         }
     }
 
-    fn take_row(&mut self, row: &[u8]) -> Result<(), SnapshotError> {
-        self.check_place(ROW)?;
-        let truncated = |needed| DecodeError::Truncated { needed, left: row.len() };
-        let (key_bytes, rest) = row.split_first_chunk().ok_or(truncated(2))?;
+    fn take_pair(&mut self, pair: &[u8]) -> Result<(), SnapshotError> {
+        self.check_place(PAIR)?;
+        let truncated = |needed| DecodeError::Truncated { needed, left: pair.len() };
+        let (key_bytes, rest) = pair.split_first_chunk().ok_or(truncated(2))?;
         let key_bytes = usize::from(u16::from_le_bytes(*key_bytes));
         let (key, value) = rest.split_at_checked(key_bytes).ok_or(truncated(2 + key_bytes))?;
         if !self.state.store.push(key, value) {
             return Err(SnapshotError::Contradiction("its keys do not ascend"));
         }
-        self.read.rows += 1;
+        self.read.pairs += 1;
         Ok(())
     }
 
@@ -255,9 +261,11 @@ impl SnapshotReader {
     }
 
     fn take_end(&mut self, item: &mut Reader) -> Result<(), SnapshotError> {
-        let expected = Written { rows: item.u64()?, sessions: item.u64()?, digest: item.u64()? };
+        let expected = SnapshotTrailer { pairs: item.u64()?, sessions: item.u64()?, digest: item.u64()? };
         let digest = self.state.digest();
-        if (Written { digest, ..self.read }) != expected || self.state.key_count() as u64 != expected.rows {
+        if (SnapshotTrailer { digest, ..self.read }) != expected
+            || self.state.key_count() as u64 != expected.pairs
+        {
             return Err(SnapshotError::Contradiction("its digest does not match"));
         }
         self.is_ended = true;

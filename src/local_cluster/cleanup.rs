@@ -29,7 +29,7 @@ pub fn prepare(
 }
 
 /// The same, where nodes reach each other over the cables of a mesh.
-pub fn prepare_with_cables(
+pub fn prepare_with_links(
     program: &Path,
     nodes: usize,
     more: impl Fn() -> Vec<String>,

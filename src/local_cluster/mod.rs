@@ -27,7 +27,7 @@ use crate::types::{LogIndex, NodeId};
 use crate::wire::client::{NodeStatus, RoleName};
 
 /// How long anything may take before it is given up, on however slow a machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What the names of the directories begin with.
 pub const DIRECTORY_PREFIX: &str = "kvstore-demo-";
@@ -170,7 +170,7 @@ impl Cluster {
         if let Some(line) = self.log.iter().find(|line| is_it(line)) {
             return Ok(line.clone());
         }
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             match self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
                 Ok(line) => {
@@ -179,7 +179,7 @@ impl Cluster {
                         return Ok(line);
                     }
                 }
-                Err(RecvTimeoutError::Timeout) => bail!("nothing was logged as expected within {PATIENCE:?}"),
+                Err(RecvTimeoutError::Timeout) => bail!("nothing was logged as expected within {TIMEOUT:?}"),
                 Err(RecvTimeoutError::Disconnected) => unreachable!("the cluster holds a sender itself"),
             }
         }
@@ -201,7 +201,7 @@ impl Cluster {
     }
 
     /// What each node said of itself when it was asked, and in its log.
-    fn told(&self, views: &[NodeStatus]) -> String {
+    fn describe(&self, views: &[NodeStatus]) -> String {
         let unread: Vec<LogLine> = self.lines.try_iter().collect();
         let lines = || self.log.iter().chain(&unread);
         let of_node = |node: usize| {
@@ -229,7 +229,7 @@ impl Cluster {
 
     /// Waits until a node's process has ended.
     pub fn wait_for_exit(&mut self, node: usize) -> Result<ExitStatus> {
-        ensure!(has_ended(self.pid(node)?, PATIENCE)?, "node {} still runs after {PATIENCE:?}", node + 1);
+        ensure!(has_ended(self.pid(node)?, TIMEOUT)?, "node {} still runs after {TIMEOUT:?}", node + 1);
         let mut child = self.nodes[node].child.take().context("the node does not run")?;
         Ok(child.wait()?)
     }
@@ -237,7 +237,7 @@ impl Cluster {
     /// A client that knows all nodes.
     pub fn client(&self) -> Result<Client> {
         let endpoints: Vec<String> = (0..self.nodes.len()).map(|node| self.endpoint(node)).collect();
-        Ok(Client::connect(Options::new(endpoints).with_timeout(PATIENCE))?)
+        Ok(Client::connect(Options::new(endpoints).with_timeout(TIMEOUT))?)
     }
 
     /// A client that asks this node alone.
@@ -253,7 +253,7 @@ impl Cluster {
     /// Waits until, of all nodes that run, one leads, the others follow it, and all have applied the
     /// same. Gives the leader.
     pub fn wait_until_whole(&self) -> Result<usize> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let running = || (0..self.nodes.len()).filter(|node| self.nodes[*node].child.is_some());
         loop {
             let views: Vec<NodeStatus> = running().filter_map(|node| self.status(node).ok()).collect();
@@ -266,7 +266,7 @@ impl Cluster {
             {
                 return place_of(leader.id);
             }
-            ensure!(Instant::now() < deadline, "the cluster did not become whole: {}", self.told(&views));
+            ensure!(Instant::now() < deadline, "the cluster did not become whole: {}", self.describe(&views));
             // Nothing tells when a follower has applied all; asking again soon is the only way.
             thread::sleep(Duration::from_millis(2));
         }
@@ -284,13 +284,13 @@ impl Drop for Cluster {
 }
 
 /// Waits until a process has ended, whoever started it, and no longer than this; whether it has.
-pub fn has_ended(process: Pid, patience: Duration) -> io::Result<bool> {
+pub fn has_ended(process: Pid, timeout: Duration) -> io::Result<bool> {
     let process = match pidfd_open(process, PidfdFlags::empty()) {
         Err(Errno::SRCH) => return Ok(true),
         process => process?,
     };
-    let patience = Timespec::try_from(patience).map_err(io::Error::other)?;
-    let ended = retry_on_intr(|| poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&patience)))?;
+    let timeout = Timespec::try_from(timeout).map_err(io::Error::other)?;
+    let ended = retry_on_intr(|| poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&timeout)))?;
     Ok(ended > 0)
 }
 
@@ -336,16 +336,16 @@ pub fn list_of_others(node: usize, ports: &[u16]) -> Vec<String> {
 /// Ports that are free, below the range from which outgoing connections take theirs.
 pub fn free_ports(count: usize) -> Result<Vec<Port>> {
     let start = 15_000 + u16::try_from(std::process::id() % 14_000)?;
-    let (mut ports, mut last_refusal) = (Vec::new(), None);
+    let (mut ports, mut last_rejection) = (Vec::new(), None);
     for number in (start..30_000).chain(15_000..start) {
         match Port::claim(number) {
             Ok(port) => ports.push(port),
-            Err(refusal) => last_refusal = Some(refusal),
+            Err(rejection) => last_rejection = Some(rejection),
         }
         if ports.len() == count {
             return Ok(ports);
         }
     }
-    let why = last_refusal.map(|refusal| refusal.to_string()).unwrap_or_default();
+    let why = last_rejection.map(|rejection| rejection.to_string()).unwrap_or_default();
     bail!("127.0.0.1 has no {count} free ports between 15000 and 30000: {why}")
 }

@@ -20,7 +20,7 @@ use rand::RngExt;
 use super::{Port, free_ports};
 use crate::types::NodeId;
 use crate::wire::frame::{self, FrameKind};
-use crate::wire::hello::{Inquiry, PeerHello};
+use crate::wire::hello::{DialBack, PeerHello};
 use crate::wire::{MAX_HELLO_BYTES, Reader};
 
 /// Bytes that are read at once.
@@ -32,7 +32,7 @@ const PIECES_UNDER_WAY: usize = 64;
 
 /// What becomes of bytes that go one way.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Weather {
+pub struct LinkConditions {
     /// Nothing passes and nobody is told. What waits arrives when this is over.
     pub cut: bool,
     /// Connections are reset, and new ones as soon as they are made.
@@ -49,7 +49,7 @@ pub struct Weather {
     pub stall: Duration,
 }
 
-impl Weather {
+impl LinkConditions {
     /// Nothing passes.
     pub fn cut() -> Self {
         Self { cut: true, ..Self::default() }
@@ -65,48 +65,48 @@ impl Weather {
 
 /// The two ways of a cable, as its dialler sees them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum Direction {
     /// From the one who dials to the one who is dialled.
-    Forth,
+    Forward,
     /// The answers.
-    Back,
+    Backward,
 }
 
 /// One cable: all connections that one node dials to another.
 #[derive(Debug, Default)]
-struct Cable {
-    state: Mutex<CableState>,
+struct ProxyLink {
+    state: Mutex<ProxyLinkState>,
     changed: Condvar,
     /// Pieces that were held up, slowed down or dropped, and connections that were reset.
     disturbed: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-struct CableState {
-    forth: Weather,
-    back: Weather,
+struct ProxyLinkState {
+    forth: LinkConditions,
+    back: LinkConditions,
     /// Both ends of the connections that are open.
     connections: Vec<[Arc<TcpStream>; 2]>,
 }
 
-impl CableState {
-    fn weather(&mut self, way: Way) -> &mut Weather {
+impl ProxyLinkState {
+    fn conditions(&mut self, way: Direction) -> &mut LinkConditions {
         match way {
-            Way::Forth => &mut self.forth,
-            Way::Back => &mut self.back,
+            Direction::Forward => &mut self.forth,
+            Direction::Backward => &mut self.back,
         }
     }
 }
 
-impl Cable {
-    fn lock(&self) -> MutexGuard<'_, CableState> {
+impl ProxyLink {
+    fn lock(&self) -> MutexGuard<'_, ProxyLinkState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn set(&self, way: Way, weather: Weather) {
+    fn set(&self, way: Direction, conditions: LinkConditions) {
         let mut state = self.lock();
-        *state.weather(way) = weather;
-        if weather.resets {
+        *state.conditions(way) = conditions;
+        if conditions.resets {
             let connections = std::mem::take(&mut state.connections);
             self.disturbed.fetch_add(connections.len() as u64, Ordering::Relaxed);
             connections.iter().flatten().for_each(|stream| reset(stream));
@@ -119,15 +119,15 @@ impl Cable {
     }
 
     /// Waits while this way is cut. Gives how it is then.
-    fn wait_until_whole(&self, way: Way) -> Weather {
+    fn wait_until_whole(&self, way: Direction) -> LinkConditions {
         let mut state = self.lock();
-        if state.weather(way).cut {
+        if state.conditions(way).cut {
             self.disturb();
         }
-        while state.weather(way).cut {
+        while state.conditions(way).cut {
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
-        *state.weather(way)
+        *state.conditions(way)
     }
 }
 
@@ -141,19 +141,19 @@ fn reset(stream: &TcpStream) {
 
 /// Where others reach a node.
 #[derive(Debug, Default)]
-struct Door {
-    state: Mutex<DoorState>,
+struct ProxyListener {
+    state: Mutex<ListenerState>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct DoorState {
+struct ListenerState {
     listener: Option<TcpListener>,
     refuses: bool,
 }
 
-impl Door {
-    fn lock(&self) -> MutexGuard<'_, DoorState> {
+impl ProxyListener {
+    fn lock(&self) -> MutexGuard<'_, ListenerState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -181,81 +181,86 @@ impl Door {
 /// Each door is a proxy that listens for as long as the process runs.
 pub struct Mesh {
     ports: Vec<Port>,
-    doors: Vec<Arc<Door>>,
-    cables: Cables,
+    listeners: Vec<Arc<ProxyListener>>,
+    links: ProxyLinks,
 }
 
 /// By who dials, and who is dialled.
-type Cables = Vec<Vec<Arc<Cable>>>;
+type ProxyLinks = Vec<Vec<Arc<ProxyLink>>>;
 
 impl Mesh {
     /// Cables between so many nodes, on free ports. They carry nothing before [`Mesh::connect`].
     pub fn new(nodes: usize) -> Result<Self> {
-        let cables = (0..nodes).map(|_| (0..nodes).map(|_| Arc::default()).collect()).collect();
-        let doors = (0..nodes).map(|_| Arc::default()).collect();
-        Ok(Self { ports: free_ports(nodes)?, doors, cables })
+        let links = (0..nodes).map(|_| (0..nodes).map(|_| Arc::default()).collect()).collect();
+        let listeners = (0..nodes).map(|_| Arc::default()).collect();
+        Ok(Self { ports: free_ports(nodes)?, listeners, links })
     }
 
     /// The address at which others reach a node.
-    pub fn door(&self, node: usize) -> String {
+    pub fn listener(&self, node: usize) -> String {
         format!("127.0.0.1:{}", self.ports[node].number())
     }
 
     /// The options by which a node finds the others, and they find it, through the doors.
     pub fn options(&self, node: usize) -> Vec<String> {
-        let others = (0..self.ports.len()).filter(|other| *other != node).map(|other| self.door(other));
+        let others = (0..self.ports.len()).filter(|other| *other != node).map(|other| self.listener(other));
         let others = others.collect::<Vec<_>>().join(",");
-        vec!["--peers".to_owned(), others, "--advertise".to_owned(), self.door(node)]
+        vec!["--peers".to_owned(), others, "--advertise".to_owned(), self.listener(node)]
     }
 
     /// Lets the cables lead to where the nodes listen.
     pub fn connect(&self, endpoint: impl Fn(usize) -> String) -> Result<()> {
-        for (node, door) in self.doors.iter().enumerate() {
-            let listener = TcpListener::bind(self.door(node)).context("cannot listen on a free port")?;
-            door.lock().listener = Some(listener.try_clone()?);
-            let to_here = self.cables.iter().map(|cables| Arc::clone(&cables[node])).collect();
-            relay(listener, endpoint(node), Arc::clone(door), to_here);
+        for (node, listener_kind) in self.listeners.iter().enumerate() {
+            let listener = TcpListener::bind(self.listener(node)).context("cannot listen on a free port")?;
+            listener_kind.lock().listener = Some(listener.try_clone()?);
+            let to_here = self.links.iter().map(|links| Arc::clone(&links[node])).collect();
+            relay(listener, endpoint(node), Arc::clone(listener_kind), to_here);
         }
         Ok(())
     }
 
     /// Sets what becomes of all that `from` sends to `to`, whoever dialled.
-    pub fn set(&self, from: usize, to: usize, weather: Weather) {
-        self.cables[from][to].set(Way::Forth, weather);
-        self.cables[to][from].set(Way::Back, weather);
+    pub fn set(&self, from: usize, to: usize, conditions: LinkConditions) {
+        self.links[from][to].set(Direction::Forward, conditions);
+        self.links[to][from].set(Direction::Backward, conditions);
         let mut others = (0..self.ports.len()).filter(|other| *other != to);
-        self.doors[to].set(others.all(|other| self.cables[other][to].lock().forth.refuses));
+        self.listeners[to].set(others.all(|other| self.links[other][to].lock().forth.refuses));
     }
 
     /// Sets what becomes of all that a node sends and is sent.
-    pub fn set_around(&self, node: usize, weather: Weather) {
+    pub fn set_around(&self, node: usize, conditions: LinkConditions) {
         for other in (0..self.ports.len()).filter(|other| *other != node) {
-            self.set(node, other, weather);
-            self.set(other, node, weather);
+            self.set(node, other, conditions);
+            self.set(other, node, conditions);
         }
     }
 
     /// How many pieces and connections were disturbed so far.
     pub fn disturbed(&self) -> u64 {
-        self.cables.iter().flatten().map(|cable| cable.disturbed.load(Ordering::Relaxed)).sum()
+        self.links.iter().flatten().map(|link| link.disturbed.load(Ordering::Relaxed)).sum()
     }
 }
 
 /// Relays every connection to `listener` to `target` over the cable of the one who dialled, until the process ends.
-fn relay(listener: TcpListener, target: String, door: Arc<Door>, cables: Vec<Arc<Cable>>) {
+fn relay(
+    listener: TcpListener,
+    target: String,
+    listener_kind: Arc<ProxyListener>,
+    links: Vec<Arc<ProxyLink>>,
+) {
     thread::spawn(move || {
         for inbound in listener.incoming() {
             let Ok(inbound) = inbound else {
-                door.wait_until_open();
+                listener_kind.wait_until_open();
                 continue;
             };
-            let (target, cables) = (target.clone(), cables.clone());
+            let (target, links) = (target.clone(), links.clone());
             thread::spawn(move || {
                 let (dialler, first) = introduction(&inbound);
                 let place = dialler.and_then(|NodeId(id)| usize::try_from(id).ok()?.checked_sub(1));
-                let cable = place.and_then(|place| cables.get(place)).cloned().unwrap_or_default();
+                let link = place.and_then(|place| links.get(place)).cloned().unwrap_or_default();
                 // If the target refuses, so does the proxy, by closing.
-                let _ = join(inbound, first, &target, &cable);
+                let _ = join(inbound, first, &target, &link);
             });
         }
     });
@@ -272,7 +277,9 @@ fn introduction(mut inbound: &TcpStream) -> (Option<NodeId>, Vec<u8>) {
                 let mut payload = Reader::new(frame.payload);
                 let node = match frame.kind {
                     FrameKind::PeerHello => PeerHello::decode(&mut payload).ok().map(|hello| hello.node),
-                    FrameKind::Inquiry => Inquiry::decode(&mut payload).ok().map(|inquiry| inquiry.node),
+                    FrameKind::DialBack => {
+                        DialBack::decode(&mut payload).ok().map(|dial_back| dial_back.node)
+                    }
                     _ => None,
                 };
                 return (node, read);
@@ -286,15 +293,15 @@ fn introduction(mut inbound: &TcpStream) -> (Option<NodeId>, Vec<u8>) {
 }
 
 /// `first` was read of `inbound` already.
-fn join(inbound: TcpStream, first: Vec<u8>, target: &str, cable: &Arc<Cable>) -> Result<()> {
-    cable.wait_until_whole(Way::Forth);
+fn join(inbound: TcpStream, first: Vec<u8>, target: &str, link: &Arc<ProxyLink>) -> Result<()> {
+    link.wait_until_whole(Direction::Forward);
     let outbound = TcpStream::connect(target)?;
     inbound.set_nodelay(true)?;
     outbound.set_nodelay(true)?;
     let ends = [Arc::new(inbound), Arc::new(outbound)];
-    let mut state = cable.lock();
+    let mut state = link.lock();
     if state.forth.resets || state.back.resets {
-        cable.disturb();
+        link.disturb();
         ends.iter().for_each(|end| reset(end));
         return Ok(());
     }
@@ -302,11 +309,10 @@ fn join(inbound: TcpStream, first: Vec<u8>, target: &str, cable: &Arc<Cable>) ->
     drop(state);
     let [inbound, outbound] = &ends;
     for (from, to, way, read) in
-        [(inbound, outbound, Way::Forth, first), (outbound, inbound, Way::Back, Vec::new())]
+        [(inbound, outbound, Direction::Forward, first), (outbound, inbound, Direction::Backward, Vec::new())]
     {
         let (sender, receiver) = sync_channel(PIECES_UNDER_WAY);
-        let (from, to, forth, back) =
-            (Arc::clone(from), Arc::clone(to), Arc::clone(cable), Arc::clone(cable));
+        let (from, to, forth, back) = (Arc::clone(from), Arc::clone(to), Arc::clone(link), Arc::clone(link));
         thread::spawn(move || take_in(&from, read, &sender, way, &forth));
         thread::spawn(move || give_out(&to, &receiver, way, &back));
     }
@@ -314,17 +320,17 @@ fn join(inbound: TcpStream, first: Vec<u8>, target: &str, cable: &Arc<Cable>) ->
 }
 
 /// A piece, and when it arrives.
-type Piece = (Instant, Vec<u8>);
+type Chunk = (Instant, Vec<u8>);
 
 /// Reads what one end sends until it closes, after what was `read` of it already.
-fn take_in(from: &TcpStream, read: Vec<u8>, pieces: &SyncSender<Piece>, way: Way, cable: &Cable) {
+fn take_in(from: &TcpStream, read: Vec<u8>, pieces: &SyncSender<Chunk>, way: Direction, link: &ProxyLink) {
     let mut buffer = vec![0; PIECE_BYTES];
     let mut last = Instant::now();
     let mut from = read.as_slice().chain(from);
     while let Ok(count @ 1..) = from.read(&mut buffer) {
-        let delay = cable.wait_until_whole(way).draw_delay();
+        let delay = link.wait_until_whole(way).draw_delay();
         if !delay.is_zero() {
-            cable.disturb();
+            link.disturb();
         }
         // Nothing overtakes what was sent before it.
         last = last.max(Instant::now() + delay);
@@ -335,17 +341,17 @@ fn take_in(from: &TcpStream, read: Vec<u8>, pieces: &SyncSender<Piece>, way: Way
 }
 
 /// Writes what is under way to the other end when its time has come, and passes the end on.
-fn give_out(mut to: &TcpStream, pieces: &Receiver<Piece>, way: Way, cable: &Cable) {
+fn give_out(mut to: &TcpStream, pieces: &Receiver<Chunk>, way: Direction, link: &ProxyLink) {
     for (arrival, piece) in pieces {
         // The delay is what this proxy is there for.
         thread::sleep(arrival.saturating_duration_since(Instant::now()));
-        cable.wait_until_whole(way);
+        link.wait_until_whole(way);
         if to.write_all(&piece).is_err() {
             break;
         }
     }
-    cable.wait_until_whole(way);
-    let mut state = cable.lock();
+    link.wait_until_whole(way);
+    let mut state = link.lock();
     let is_this = |ends: &[Arc<TcpStream>; 2]| ends.iter().any(|end| std::ptr::eq(&**end, to));
     // A connection that was reset is no longer there, and must not end with a farewell.
     if let Some(at) = state.connections.iter().position(is_this) {

@@ -32,7 +32,7 @@ pub fn stand_by(report: impl Fn(&str) -> Result<()>) -> Result<()> {
 }
 
 /// The process, seen from the one that started it. Dropping it ends it.
-pub struct Bystander {
+pub struct StallDetector {
     process: Child,
     reports: Receiver<Gap>,
     gaps: Vec<Gap>,
@@ -45,7 +45,7 @@ struct Gap {
     length: Duration,
 }
 
-impl Bystander {
+impl StallDetector {
     /// Starts it from `program`, the `kvstore` binary.
     pub fn start(program: &Path) -> Result<Self> {
         let mut command = Command::new(program);
@@ -72,7 +72,7 @@ impl Bystander {
     }
 }
 
-impl Drop for Bystander {
+impl Drop for StallDetector {
     fn drop(&mut self) {
         // It may have ended by itself, which is as good.
         let _ = self.process.kill();

@@ -6,20 +6,20 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use super::{ConnectionId, Door, Readiness, Socket};
+use super::{ConnectionId, ListenerKind, Readiness, Socket};
 
 /// Bytes that one direction of a connection holds.
 const CAPACITY: usize = 256 << 10;
 
 #[derive(Debug, Default)]
-struct State {
+struct NetworkState {
     listeners: BTreeMap<SocketAddr, Listener>,
     pipes: Vec<[End; 2]>,
-    events: Vec<Event>,
+    events: Vec<SocketEvent>,
 }
 
 #[derive(Debug)]
-struct Event {
+struct SocketEvent {
     host: SocketAddr,
     id: ConnectionId,
     readiness: Readiness,
@@ -47,7 +47,7 @@ struct End {
 
 /// The network, shared by all who take part.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Network(Rc<RefCell<State>>);
+pub(crate) struct Network(Rc<RefCell<NetworkState>>);
 
 /// One host of it.
 #[derive(Debug)]
@@ -116,11 +116,11 @@ impl Network {
     /// The events of a host since the last call, and whether somebody waits at its door.
     pub(crate) fn take_events(&self, host: SocketAddr) -> (Vec<(ConnectionId, Readiness)>, bool) {
         let mut state = self.0.borrow_mut();
-        let (own, others) = std::mem::take(&mut state.events).into_iter().partition(|e| e.host == host);
+        let (local, others) = std::mem::take(&mut state.events).into_iter().partition(|e| e.host == host);
         state.events = others;
-        let own: Vec<Event> = own;
+        let local: Vec<SocketEvent> = local;
         let is_ready = state.listeners.get_mut(&host).is_some_and(|l| std::mem::take(&mut l.is_ready));
-        (own.into_iter().map(|event| (event.id, event.readiness)).collect(), is_ready)
+        (local.into_iter().map(|event| (event.id, event.readiness)).collect(), is_ready)
     }
 
     /// A connection without a host of its own at the other end: a test's client.
@@ -149,10 +149,10 @@ impl MemorySocket {
     }
 }
 
-impl State {
+impl NetworkState {
     fn notify(&mut self, pipe: usize, side: usize, readiness: Readiness) {
         if let Some((host, id)) = self.pipes[pipe][side].owner {
-            self.events.push(Event { host, id, readiness });
+            self.events.push(SocketEvent { host, id, readiness });
         }
     }
 }
@@ -174,7 +174,7 @@ impl Socket for MemorySocket {
         Ok(socket)
     }
 
-    fn accept(host: &mut Host, _: Door, id: ConnectionId) -> io::Result<Self> {
+    fn accept(host: &mut Host, _: ListenerKind, id: ConnectionId) -> io::Result<Self> {
         let mut state = host.network.0.borrow_mut();
         let Some(listener) = state.listeners.get_mut(&host.address) else { return would_block() };
         if let Some(error) = listener.errors.pop_front() {
@@ -228,9 +228,9 @@ impl Socket for MemorySocket {
 impl Drop for MemorySocket {
     fn drop(&mut self) {
         let mut state = self.network.0.borrow_mut();
-        let own = &mut state.pipes[self.pipe][self.side];
-        own.is_gone = true;
-        let had_unread = !own.arrived.is_empty();
+        let local = &mut state.pipes[self.pipe][self.side];
+        local.is_gone = true;
+        let had_unread = !local.arrived.is_empty();
         let other = &mut state.pipes[self.pipe][1 - self.side];
         other.is_other_gone = true;
         other.is_reset |= had_unread;

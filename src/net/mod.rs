@@ -30,10 +30,10 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::time::Duration;
 
-pub use names::{Names, resolve};
+pub use names::{Resolver, resolve};
 pub use stream::{Stream, tls_error};
 pub use tcp::{
-    LISTENER, Port, SIDE_LISTENER, TcpDriver, TcpSocket, above_connections, finish_connect, readiness,
+    HTTP_LISTENER, LISTENER, Port, TcpDriver, TcpSocket, above_connections, finish_connect, readiness,
 };
 
 // The token of a connection's events holds all of its name.
@@ -67,11 +67,11 @@ impl ConnectionId {
 
 /// Where somebody comes in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Door {
+pub enum ListenerKind {
     /// The node's port.
     Main,
     /// A second address, if the node has one.
-    Side,
+    Http,
 }
 
 /// What an event says about a socket. Each of them is a hint: the read or write decides.
@@ -102,7 +102,7 @@ pub trait Socket: Sized {
     ///
     /// # Errors
     /// `WouldBlock` if none waits. For the rest see [`is_exhausted`].
-    fn accept(driver: &mut Self::Driver, door: Door, id: ConnectionId) -> io::Result<Self>;
+    fn accept(driver: &mut Self::Driver, listener: ListenerKind, id: ConnectionId) -> io::Result<Self>;
 
     /// Whether a dialled socket is connected by now.
     ///

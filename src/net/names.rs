@@ -29,14 +29,14 @@ pub fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
 }
 
 /// What the name service says of an entry.
-type Found = Result<Vec<SocketAddr>, String>;
+type LookupResult = Result<Vec<SocketAddr>, String>;
 
 /// The names that are being looked up, each by a thread of its own, so that one for which nobody answers holds up
 /// no other.
 #[derive(Debug, Default)]
-pub struct Names(BTreeMap<String, Worker<(), Found>>);
+pub struct Resolver(BTreeMap<String, Worker<(), LookupResult>>);
 
-impl Names {
+impl Resolver {
     /// Looks up a `HOST:PORT`, unless that is under way. `wake` is called when there is an answer.
     ///
     /// # Errors
@@ -54,9 +54,9 @@ impl Names {
     }
 
     /// The answers that have come.
-    pub fn take_found(&mut self) -> Vec<(String, Found)> {
+    pub fn take_found(&mut self) -> Vec<(String, LookupResult)> {
         let found = self.0.iter().filter_map(|(name, worker)| Some((name.clone(), worker.next_done()?)));
-        let found: Vec<(String, Found)> = found.collect();
+        let found: Vec<(String, LookupResult)> = found.collect();
         self.0.retain(|name, _| found.iter().all(|(other, _)| other != name));
         found
     }
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn names_are_looked_up_beside_the_caller_and_each_once() {
         let (woken, wakes) = mpsc::sync_channel(8);
-        let mut names = Names::default();
+        let mut names = Resolver::default();
         for name in ["localhost:9002", "localhost:9002", "no-such-name.invalid:9003"] {
             let woken = woken.clone();
             names.look_up(name.to_owned(), move || woken.send(()).unwrap()).unwrap();

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
-use super::{ConnectionId, Door, Socket};
+use super::{ConnectionId, ListenerKind, Socket};
 
 /// Plays its scripts from the front; where one has ended, the socket would block.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ impl Socket for ScriptedSocket {
         Ok(Self::default())
     }
 
-    fn accept(_: &mut (), _: Door, _: ConnectionId) -> io::Result<Self> {
+    fn accept(_: &mut (), _: ListenerKind, _: ConnectionId) -> io::Result<Self> {
         Err(would_block())
     }
 

@@ -13,13 +13,13 @@ use mio::net::{TcpListener, TcpStream};
 use mio::{Interest, Registry, Token};
 use socket2::{Domain, SockRef, TcpKeepalive, Type};
 
-use super::{ConnectionId, Door, Readiness, Socket};
+use super::{ConnectionId, ListenerKind, Readiness, Socket};
 use crate::time::Duration;
 
 /// The token of the listener's events. No connection is ever named so: slots are counted from 0.
 pub const LISTENER: Token = Token(usize::MAX);
 /// The same of the listener at the side door.
-pub const SIDE_LISTENER: Token = Token(usize::MAX - 3);
+pub const HTTP_LISTENER: Token = Token(usize::MAX - 3);
 
 // Events carry a connection's whole name, with its generation.
 const _: () = assert!(usize::BITS >= u64::BITS);
@@ -104,9 +104,9 @@ impl TcpDriver {
     ///
     /// # Errors
     /// As [`TcpDriver::listen`].
-    pub fn listen_at_side(&mut self, Port(socket): Port) -> io::Result<()> {
+    pub fn listen_for_http(&mut self, Port(socket): Port) -> io::Result<()> {
         let mut listener = TcpListener::from_std(socket.into());
-        self.registry.register(&mut listener, SIDE_LISTENER, Interest::READABLE)?;
+        self.registry.register(&mut listener, HTTP_LISTENER, Interest::READABLE)?;
         self.side = Some(listener);
         Ok(())
     }
@@ -171,10 +171,10 @@ impl Socket for TcpSocket {
         Self::connect(&driver.registry, token(id), address)
     }
 
-    fn accept(driver: &mut TcpDriver, door: Door, id: ConnectionId) -> io::Result<Self> {
-        let listener = match door {
-            Door::Main => &driver.listener,
-            Door::Side => driver.side.as_ref().ok_or(io::ErrorKind::WouldBlock)?,
+    fn accept(driver: &mut TcpDriver, listener_kind: ListenerKind, id: ConnectionId) -> io::Result<Self> {
+        let listener = match listener_kind {
+            ListenerKind::Main => &driver.listener,
+            ListenerKind::Http => driver.side.as_ref().ok_or(io::ErrorKind::WouldBlock)?,
         };
         let (stream, _) = listener.accept()?;
         Self::register(&driver.registry, token(id), stream)
@@ -257,7 +257,7 @@ mod tests {
     use super::super::Stream;
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
 
     fn address_where(is_free: impl Fn(&SocketAddr) -> bool) -> SocketAddr {
         let first = 15_000 + u16::try_from(std::process::id() % 10_000).unwrap();
@@ -307,7 +307,7 @@ mod tests {
         fn wait(&mut self, mut done: impl FnMut(&mut Self) -> bool) {
             let mut events = Events::with_capacity(16);
             while !done(self) {
-                self.poll.poll(&mut events, Some(PATIENCE)).unwrap();
+                self.poll.poll(&mut events, Some(TIMEOUT)).unwrap();
                 assert!(!events.is_empty(), "nothing happened");
                 for event in events.iter().filter(|event| event.token() != LISTENER) {
                     let id = ConnectionId::from_u64(event.token().0 as u64);
@@ -323,7 +323,7 @@ mod tests {
             let mut place = None;
             self.wait(|this| {
                 let id = this.next_id();
-                let socket = TcpSocket::accept(&mut this.driver, Door::Main, id);
+                let socket = TcpSocket::accept(&mut this.driver, ListenerKind::Main, id);
                 place = socket.ok().map(|socket| this.streams.insert(Stream::connected(socket)));
                 place.is_some()
             });
@@ -417,7 +417,7 @@ mod tests {
     fn accept_with_nobody_waiting_would_block() {
         let mut this = Loop::new();
         let id = this.next_id();
-        let error = TcpSocket::accept(&mut this.driver, Door::Main, id).unwrap_err();
+        let error = TcpSocket::accept(&mut this.driver, ListenerKind::Main, id).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::WouldBlock);
     }
 

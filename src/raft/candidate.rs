@@ -53,7 +53,7 @@ pub(super) struct Campaign {
 impl Campaign {
     /// Each try in vain doubles the patience, three times at most: where votes take longer than it
     /// lasts (slow disks), rivals would split the votes of each term anew.
-    fn patience(&self, core: &mut Core) -> Duration {
+    fn timeout(&self, core: &mut Core) -> Duration {
         core.candidate_timeout() * (1 << self.tries.saturating_sub(1).min(3))
     }
 }
@@ -76,9 +76,9 @@ impl Candidate {
     /// election timer, send RequestVote RPCs to all other servers" (Figure 2). The requests are
     /// promises too: this node's own vote must be durable before anybody can count on it.
     ///
-    /// `is_hand_over`: the leader of the term that ends here asked for it. The mark that says so to
+    /// `is_transfer`: the leader of the term that ends here asked for it. The mark that says so to
     /// the voters is for this term only, not for later tries.
-    pub(super) fn vote(core: &mut Core, now: Instant, mut campaign: Campaign, is_hand_over: bool) -> Self {
+    pub(super) fn vote(core: &mut Core, now: Instant, mut campaign: Campaign, is_transfer: bool) -> Self {
         campaign.tries += 1;
         core.begin_term(core.term().next());
         core.hard_state.voted_for = Some(core.config.member);
@@ -87,7 +87,7 @@ impl Candidate {
             term: core.term(),
             last_log_index: index,
             last_log_term: term,
-            leadership_transfer: is_hand_over,
+            leadership_transfer: is_transfer,
         });
         for peer in core.other_voters() {
             core.outbox.promise(peer, message.clone());
@@ -98,7 +98,7 @@ impl Candidate {
     }
 
     fn new(core: &mut Core, now: Instant, phase: Phase, campaign: Campaign) -> Self {
-        let retry_deadline = now + campaign.patience(core);
+        let retry_deadline = now + campaign.timeout(core);
         Self { phase, pre_votes: Tally::default(), votes: None, campaign, retry_deadline }
     }
 
@@ -145,11 +145,11 @@ impl Candidate {
     }
 
     /// This node's own vote became durable: its requests leave now, so its patience begins now.
-    pub(super) fn on_own_vote_durable(&mut self, core: &mut Core, now: Instant) -> Transition {
+    pub(super) fn on_local_vote_durable(&mut self, core: &mut Core, now: Instant) -> Transition {
         if let Some(votes) = &mut self.votes
             && votes.record(core.config.member, true)
         {
-            self.retry_deadline = now + self.campaign.patience(core);
+            self.retry_deadline = now + self.campaign.timeout(core);
         }
         self.count(core)
     }

@@ -9,7 +9,7 @@ use thiserror::Error;
 use super::config::Config;
 use super::log::{Log, Position};
 use super::membership::Voters;
-use super::ready::{Event, Mark, Outbox, ReadState};
+use super::ready::{Mark, Outbox, RaftEvent, ReadState};
 use crate::time::Duration;
 use crate::types::{LogIndex, Term};
 use crate::wire::entry::{Entry, HardState, Member, Payload, Snapshot, SnapshotId};
@@ -27,15 +27,15 @@ pub(super) struct Core {
     /// The peers to which there is a link.
     pub(super) links: BTreeSet<Member>,
     pub(super) reads: Vec<ReadState>,
-    pub(super) events: Vec<Event>,
-    pub(super) numbers: Numbers,
+    pub(super) events: Vec<RaftEvent>,
+    pub(super) numbers: UniqueCounter,
 }
 
 /// What is known to be on disk, and what is being written.
 #[derive(Debug)]
 pub(super) struct Durable {
     pub(super) hard_state: HardState,
-    pub(super) under_way: Option<Mark>,
+    pub(super) in_flight: Option<Mark>,
     pub(super) batches: u64,
     /// The last snapshot: the log is held from its index on, or from before.
     pub(super) snapshot: Option<Snapshot>,
@@ -45,7 +45,7 @@ pub(super) struct Durable {
 
 /// Numbers that are never used twice by this node: they start at random and rise.
 #[derive(Debug)]
-pub(super) struct Numbers {
+pub(super) struct UniqueCounter {
     pub(super) pre_vote_round: u64,
     pub(super) read_request: u64,
 }
@@ -78,7 +78,7 @@ pub enum TransferError {
     NoLink,
     /// One at a time.
     #[error("leadership is being handed over to node {0} already")]
-    UnderWay(Member),
+    InProgress(Member),
 }
 
 impl Core {
@@ -92,20 +92,20 @@ impl Core {
         let mut rng = StdRng::seed_from_u64(config.seed);
         // Below 2^63, so that they can rise for ever.
         let mut start = || rng.random::<u64>() >> 1;
-        let numbers = Numbers { pre_vote_round: start(), read_request: start() };
+        let numbers = UniqueCounter { pre_vote_round: start(), read_request: start() };
         let led_before = term_led(config.member, &entries);
         let log = match &snapshot {
             None => Log::recover(entries),
-            Some(Snapshot { index, term, stamp, configuration }) => {
+            Some(Snapshot { index, term, timestamp, configuration }) => {
                 let base = Position { index: *index, term: *term };
-                Log::recover_after(base, *stamp, Some(configuration.clone()), entries)
+                Log::recover_after(base, *timestamp, Some(configuration.clone()), entries)
             }
         };
         Self {
             config,
             rng,
             hard_state,
-            durable: Durable { hard_state, under_way: None, batches: 0, snapshot, led_before },
+            durable: Durable { hard_state, in_flight: None, batches: 0, snapshot, led_before },
             log,
             outbox: Outbox::default(),
             links: BTreeSet::new(),
@@ -135,14 +135,17 @@ impl Core {
 
     /// Whether this member is on its way out: if it led, it would have to hand over again.
     pub(super) fn is_to_leave(&self, member: Member) -> bool {
-        self.log.configuration().and_then(|all| all.row(member.id)).is_some_and(|row| row.goal.is_some())
+        self.log
+            .configuration()
+            .and_then(|all| all.record(member.id))
+            .is_some_and(|record| record.goal.is_some())
     }
 
     /// This node's place among the voters if `dead` is not counted. Who is to leave comes last.
     pub(super) fn rank_without(&self, dead: Member) -> u32 {
         let place = |voter: Member| (self.is_to_leave(voter), voter);
-        let own = place(self.config.member);
-        let before = self.voters().iter().filter(|voter| place(*voter) < own && *voter != dead);
+        let local = place(self.config.member);
+        let before = self.voters().iter().filter(|voter| place(*voter) < local && *voter != dead);
         u32::try_from(before.count()).expect("members are few")
     }
 
@@ -179,7 +182,7 @@ impl Core {
     pub(super) fn end_old_leadership(&mut self) {
         let to = self.term();
         if let Some(from) = self.durable.led_before.take_if(|led| *led < to) {
-            self.events.push(Event::SteppingDown { from, to });
+            self.events.push(RaftEvent::SteppingDown { from, to });
         }
     }
 
@@ -216,7 +219,7 @@ impl Core {
     }
 
     pub(super) fn violation(&mut self, from: Member, what: &'static str) {
-        self.events.push(Event::ProtocolViolation { from, what });
+        self.events.push(RaftEvent::ProtocolViolation { from, what });
     }
 
     /// "If votedFor is null or candidateId, and candidate's log is at least as up-to-date as
@@ -228,22 +231,22 @@ impl Core {
     }
 
     /// This node does not lead: whoever asked for a read index must ask somebody else.
-    pub(super) fn refuse_read(&mut self, from: Member, message: ReadIndex) {
+    pub(super) fn reject_read(&mut self, from: Member, message: ReadIndex) {
         let (term, request) = (self.term(), message.request);
-        let refusal = ReadIndexResponse { term, request, read_index: None };
-        self.speak(from, Message::ReadIndexResponse(refusal));
+        let rejection = ReadIndexResponse { term, request, read_index: None };
+        self.speak(from, Message::ReadIndexResponse(rejection));
     }
 
-    pub(super) fn refuse_vote(&mut self, from: Member) {
-        let refusal = RequestVoteResponse { term: self.term(), vote_granted: false };
-        self.speak(from, Message::RequestVoteResponse(refusal));
+    pub(super) fn reject_vote(&mut self, from: Member) {
+        let rejection = RequestVoteResponse { term: self.term(), vote_granted: false };
+        self.speak(from, Message::RequestVoteResponse(rejection));
     }
 }
 
 /// The term that this node led when it stopped, as far as its log knows: that of the last no-op, if
 /// the no-op is its own.
-fn term_led(own: Member, entries: &[Entry]) -> Option<Term> {
+fn term_led(local: Member, entries: &[Entry]) -> Option<Term> {
     let is_no_op = |entry: &&Entry| matches!(entry.payload, Payload::NoOp { .. });
     let last = entries.iter().rev().find(is_no_op)?;
-    (last.payload == Payload::NoOp { leader: own.id }).then_some(last.term)
+    (last.payload == Payload::NoOp { leader: local.id }).then_some(last.term)
 }

@@ -5,7 +5,7 @@ use super::core::Core;
 use super::log::{Mismatch, Position};
 use super::node::Transition;
 use super::read_index::ForwardedReads;
-use super::ready::{Cause, Event, ReadState};
+use super::ready::{Cause, RaftEvent, ReadState};
 use super::snapshots::SnapshotInput;
 use crate::time::Instant;
 use crate::wire::entry::Member;
@@ -81,7 +81,7 @@ impl Follower {
     }
 
     /// Whether this follower heard its leader so recently that it helps nobody to depose it.
-    pub(super) fn is_loyal(&self, now: Instant, config: &Config) -> bool {
+    pub(super) fn is_sticky(&self, now: Instant, config: &Config) -> bool {
         self.leader.is_some() && now.since(self.heard_at) < config.election_min
     }
 
@@ -185,7 +185,7 @@ impl Follower {
             None => {
                 self.leader = Some(from);
                 self.reads.begin(core.numbers.read_request);
-                core.events.push(Event::NewLeader { leader: from, term: core.term() });
+                core.events.push(RaftEvent::NewLeader { leader: from, term: core.term() });
             }
         }
         self.heard_at = now;
@@ -231,8 +231,8 @@ impl Follower {
         core.commit_to(message.snapshot.index);
         let (term, snapshot) = (core.term(), message.snapshot);
         let result = InstallResult::Installed;
-        let answer = InstallSnapshotResponse { term, snapshot, result };
-        core.outbox.promise(from, Message::InstallSnapshotResponse(answer));
+        let response = InstallSnapshotResponse { term, snapshot, result };
+        core.outbox.promise(from, Message::InstallSnapshotResponse(response));
     }
 
     /// A heartbeat is answered at once and says nothing about the log.
@@ -244,8 +244,8 @@ impl Follower {
         }
         core.commit_to(message.commit);
         if message.round > 0 {
-            let answer = HeartbeatResponse { term: core.term(), round: message.round };
-            core.speak(from, Message::HeartbeatResponse(answer));
+            let response = HeartbeatResponse { term: core.term(), round: message.round };
+            core.speak(from, Message::HeartbeatResponse(response));
         }
     }
 
@@ -260,7 +260,7 @@ impl Follower {
     ) {
         let is_open = self.leader.is_none() || core.hard_state.voted_for == Some(from);
         if !is_open || !core.would_grant(from, message) {
-            return core.refuse_vote(from);
+            return core.reject_vote(from);
         }
         core.hard_state.voted_for = Some(from);
         self.election_deadline = now + core.election_timeout();
@@ -295,7 +295,7 @@ impl Follower {
         }
         self.order = None;
         match message.vote_granted {
-            true => Transition::Candidate { cause: Cause::HandOver },
+            true => Transition::Candidate { cause: Cause::LeadershipTransfer },
             false => Transition::Stay,
         }
     }

@@ -1,7 +1,7 @@
 //! What must hold of one node in every state, and from each state to the next, in one place.
 //!
 //! [`check`] is cheap and runs after every turn, in release builds too. [`check_step`] compares two
-//! [`View`]s of the same node; every test and the simulator run it around every step.
+//! [`InvariantState`]s of the same node; every test and the simulator run it around every step.
 
 use super::node::{Raft, Role};
 use crate::types::{LogIndex, Term};
@@ -10,7 +10,7 @@ use crate::wire::entry::Member;
 
 /// What of a node's state is compared over a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct View {
+pub struct InvariantState {
     /// The role.
     pub role: RoleName,
     /// The term.
@@ -27,7 +27,7 @@ pub struct View {
     pub committed_term: Option<Term>,
 }
 
-impl View {
+impl InvariantState {
     /// Takes a view of a node.
     #[must_use]
     pub fn of(raft: &Raft) -> Self {
@@ -75,8 +75,8 @@ pub fn check(raft: &Raft) {
         follower.check();
     }
     if let Role::Leader(_) = &raft.role {
-        let own = Some(raft.config().member);
-        assert_eq!(raft.hard_state().voted_for, own, "a leader voted for itself");
+        let local = Some(raft.config().member);
+        assert_eq!(raft.hard_state().voted_for, local, "a leader voted for itself");
         assert!(log.voters().contains(raft.config().member), "a leader has a vote, and never removes itself");
         assert_eq!(durable, raft.hard_state(), "a leader's term and vote are durable");
         assert_eq!(last.term, raft.term(), "a leader's log ends in its own term");
@@ -87,7 +87,7 @@ pub fn check(raft: &Raft) {
 ///
 /// # Panics
 /// If it does not.
-pub fn check_step(before: &View, after: &View) {
+pub fn check_step(before: &InvariantState, after: &InvariantState) {
     assert!(before.term <= after.term, "the term falls from {} to {}", before.term, after.term);
     assert!(before.committed <= after.committed, "the commit index falls");
     assert!(before.applied <= after.applied, "the applied index falls");

@@ -9,8 +9,8 @@ use super::log::Position;
 use super::node::Transition;
 use super::progress::{Progress, ProgressState};
 use super::quorum;
-use super::read_index::{Reader, Rounds};
-use super::ready::{Event, ReadState, Timeline};
+use super::read_index::{ReadOrigin, Rounds};
+use super::ready::{RaftEvent, ReadState, Timeline};
 use super::snapshots::{SnapshotInput, SnapshotReceiver};
 use super::transfer::Transfer;
 use crate::time::{Duration, Instant};
@@ -60,8 +60,8 @@ impl Leader {
             transfer: None,
         };
         leader.follow_configuration(core, now);
-        let own = core.config.member.id;
-        leader.append(core, core.log.last_stamp(), Payload::NoOp { leader: own });
+        let local = core.config.member.id;
+        leader.append(core, core.log.last_timestamp(), Payload::NoOp { leader: local });
         leader
     }
 
@@ -70,10 +70,10 @@ impl Leader {
         self.progress.values().filter(|progress| progress.is_voter)
     }
 
-    pub(super) fn append(&mut self, core: &mut Core, stamp: ClusterTime, payload: Payload) -> LogIndex {
+    pub(super) fn append(&mut self, core: &mut Core, timestamp: ClusterTime, payload: Payload) -> LogIndex {
         let index = core.log.last_index().next();
-        let stamp = stamp.max(core.log.last_stamp());
-        core.log.append(Entry::new(index, core.term(), stamp, payload));
+        let timestamp = timestamp.max(core.log.last_timestamp());
+        core.log.append(Entry::new(index, core.term(), timestamp, payload));
         index
     }
 
@@ -82,7 +82,7 @@ impl Leader {
     pub(super) fn propose(
         &mut self,
         core: &mut Core,
-        stamp: ClusterTime,
+        timestamp: ClusterTime,
         command: Bytes,
     ) -> Result<LogIndex, ProposeError> {
         if self.transfer.is_some() {
@@ -91,7 +91,7 @@ impl Leader {
         if core.log.uncommitted_bytes() >= core.config.max_uncommitted_bytes {
             return Err(ProposeError::Full);
         }
-        Ok(self.append(core, stamp, Payload::Command(command)))
+        Ok(self.append(core, timestamp, Payload::Command(command)))
     }
 
     pub(super) fn next_deadline(&self, core: &Core) -> Instant {
@@ -125,9 +125,9 @@ impl Leader {
     /// a slow disk many entries lie ahead of a heartbeat, and its answer may take longer than this
     /// leader is patient, though others come all the time. That they came says enough here, where only
     /// patience depends on it; what a read is told depends on rounds alone.
-    pub(super) fn on_answer(&mut self, now: Instant, from: Member) {
+    pub(super) fn note_response(&mut self, now: Instant, from: Member) {
         if let Some(progress) = self.progress.get_mut(&from) {
-            progress.on_answer(now);
+            progress.note_response(now);
         }
     }
 
@@ -139,7 +139,7 @@ impl Leader {
         }
         self.renew_snapshots(core, now);
         self.fill_appends(core);
-        self.tell_commit(core, now);
+        self.send_commit(core, now);
     }
 
     /// Whether `fill_messages` would send anything.
@@ -176,7 +176,7 @@ impl Leader {
         self.heartbeat_deadline = now + core.config.heartbeat;
         for (id, progress) in &mut self.progress {
             let commit = committed.min(progress.match_index());
-            progress.told_commit = progress.told_commit.max(commit);
+            progress.sent_commit = progress.sent_commit.max(commit);
             progress.on_heartbeat(&core.config, now, round);
             let heartbeat = Heartbeat { term: core.term(), commit, round };
             core.outbox.send(*id, Message::Heartbeat(heartbeat));
@@ -205,7 +205,7 @@ impl Leader {
                 continue;
             };
             let mut entries = match may_send(core, progress) {
-                true => core.log.entries_from(progress.next_index(), progress.window.room(&core.config)),
+                true => core.log.entries_from(progress.next_index(), progress.window.available(&core.config)),
                 false => Vec::new(), // only to find out whether the full window was lost
             };
             if !progress.is_voter {
@@ -216,7 +216,7 @@ impl Leader {
             let leader_commit = core.log.committed();
             let term = core.term();
             progress.on_sent(last_index, bytes);
-            progress.told_commit = progress.told_commit.max(leader_commit.min(last_index));
+            progress.sent_commit = progress.sent_commit.max(leader_commit.min(last_index));
             let append = AppendEntries { term, prev_log_index, prev_log_term, entries, leader_commit };
             core.outbox.send(*id, Message::AppendEntries(append));
         }
@@ -277,7 +277,7 @@ impl Leader {
         let Some(progress) = self.progress.get_mut(&from) else { return };
         match message.result {
             InstallResult::Received { .. } => {
-                core.outbox.pass_to_caller(SnapshotInput::Answer(from, message))
+                core.outbox.pass_to_caller(SnapshotInput::Response(from, message))
             }
             InstallResult::Installed if message.snapshot.index <= core.log.committed() => {
                 if progress.on_match(message.snapshot.index) {
@@ -354,17 +354,17 @@ impl Leader {
         let acked = self.voters().map(|progress| progress.acked_round);
         let reached = quorum::reached(acked.chain([self.rounds.current()]));
         for (read_index, reader) in self.rounds.confirm(reached) {
-            self.answer_read(core, read_index, reader);
+            self.respond_to_read(core, read_index, reader);
         }
     }
 
-    fn answer_read(&mut self, core: &mut Core, read_index: LogIndex, reader: Reader) {
+    fn respond_to_read(&mut self, core: &mut Core, read_index: LogIndex, reader: ReadOrigin) {
         match reader {
-            Reader::Local { batch } => core.reads.push(ReadState { batch, read_index: Some(read_index) }),
-            Reader::Remote { follower, request } => {
+            ReadOrigin::Local { batch } => core.reads.push(ReadState { batch, read_index: Some(read_index) }),
+            ReadOrigin::Remote { follower, request } => {
                 let term = core.term();
-                let answer = ReadIndexResponse { term, request, read_index: Some(read_index) };
-                core.outbox.send(follower, Message::ReadIndexResponse(answer));
+                let response = ReadIndexResponse { term, request, read_index: Some(read_index) };
+                core.outbox.send(follower, Message::ReadIndexResponse(response));
                 if let Some(progress) = self.progress.get_mut(&follower) {
                     progress.read_index = read_index;
                 }
@@ -374,12 +374,12 @@ impl Leader {
 
     /// A follower's reads (thesis 6.4, last paragraph).
     pub(super) fn on_read_index(&mut self, from: Member, message: ReadIndex) {
-        self.rounds.register(Reader::Remote { follower: from, request: message.request });
+        self.rounds.register(ReadOrigin::Remote { follower: from, request: message.request });
     }
 
     /// This node's own reads.
     pub(super) fn read_index(&mut self, batch: u64) {
-        self.rounds.register(Reader::Local { batch });
+        self.rounds.register(ReadOrigin::Local { batch });
     }
 
     /// "If there exists an N such that N > commitIndex, a majority of matchIndex[i] ≥ N, and
@@ -398,17 +398,17 @@ impl Leader {
         }
         self.commit_deadline = now + core.config.commit_delay();
         if let Some(timeline) = self.timeline.take() {
-            core.events.push(Event::Elected { term: core.term(), timeline, committed: now });
+            core.events.push(RaftEvent::Elected { term: core.term(), timeline, committed: now });
         }
     }
 
     /// Tells followers what they would not [hear soon](owed_commit) otherwise. The heartbeats are of no
     /// round: they ask for no answer.
-    pub(super) fn tell_commit(&mut self, core: &mut Core, now: Instant) {
+    pub(super) fn send_commit(&mut self, core: &mut Core, now: Instant) {
         let is_due = now >= self.commit_deadline;
         for (id, progress) in &mut self.progress {
             if let Some(commit) = owed_commit(core, progress, is_due) {
-                progress.told_commit = commit;
+                progress.sent_commit = commit;
                 let heartbeat = Heartbeat { term: core.term(), commit, round: 0 };
                 core.outbox.send(*id, Message::Heartbeat(heartbeat));
             }
@@ -458,13 +458,13 @@ impl Leader {
     /// Leadership is over: whoever waits for a read index must ask again.
     pub(super) fn give_way(self, core: &mut Core) {
         let term = core.term();
-        core.events.push(Event::SteppingDown { from: self.term, to: term });
+        core.events.push(RaftEvent::SteppingDown { from: self.term, to: term });
         for reader in self.rounds.abandon() {
             match reader {
-                Reader::Local { batch } => core.reads.push(ReadState { batch, read_index: None }),
-                Reader::Remote { follower, request } => {
-                    let answer = ReadIndexResponse { term, request, read_index: None };
-                    core.speak(follower, Message::ReadIndexResponse(answer));
+                ReadOrigin::Local { batch } => core.reads.push(ReadState { batch, read_index: None }),
+                ReadOrigin::Remote { follower, request } => {
+                    let response = ReadIndexResponse { term, request, read_index: None };
+                    core.speak(follower, Message::ReadIndexResponse(response));
                 }
             }
         }
@@ -492,7 +492,7 @@ fn may_send(core: &Core, progress: &Progress) -> bool {
 /// the next tell what became of the last, and each costs the leader and its followers a message less.
 fn owed_commit(core: &Core, progress: &Progress, is_due: bool) -> Option<LogIndex> {
     let commit = core.log.committed().min(progress.match_index());
-    let has_waiting_reads = progress.told_commit < progress.read_index;
+    let has_waiting_reads = progress.sent_commit < progress.read_index;
     let is_owed = has_waiting_reads || (is_due && progress.window.is_empty());
-    (is_owed && commit > progress.told_commit).then_some(commit)
+    (is_owed && commit > progress.sent_commit).then_some(commit)
 }

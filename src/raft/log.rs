@@ -20,7 +20,7 @@ use crate::wire::entry::{Configuration, Entry, Member, Payload};
 pub struct Log {
     entries: VecDeque<Entry>,
     base: Position,
-    base_stamp: ClusterTime,
+    base_timestamp: ClusterTime,
     committed: LogIndex,
     applied: LogIndex,
     stable: LogIndex,
@@ -77,14 +77,14 @@ impl Log {
     #[must_use]
     pub fn recover_after(
         base: Position,
-        base_stamp: ClusterTime,
+        base_timestamp: ClusterTime,
         base_configuration: Option<Configuration>,
         entries: Vec<Entry>,
     ) -> Self {
         let mut log = Self {
             entries: VecDeque::with_capacity(entries.len()),
             base,
-            base_stamp,
+            base_timestamp,
             committed: base.index,
             applied: base.index,
             stable: base.index,
@@ -117,7 +117,8 @@ impl Log {
         let entry = self.entries.pop_front_if(|entry| entry.index <= upto)?;
         let bytes = entry.encoded().len();
         self.held_bytes -= bytes;
-        (self.base, self.base_stamp) = (Position { index: entry.index, term: entry.term }, entry.stamp);
+        (self.base, self.base_timestamp) =
+            (Position { index: entry.index, term: entry.term }, entry.timestamp);
         if let Payload::Configuration(configuration) = entry.payload {
             self.base_configuration = Some(configuration);
             self.base_configured_at = self.configured_at.remove(0);
@@ -130,10 +131,10 @@ impl Log {
     ///
     /// # Panics
     /// If that entry is committed here already: then nothing needs to be replaced.
-    pub fn reset(&mut self, base: Position, base_stamp: ClusterTime, configuration: Configuration) {
+    pub fn reset(&mut self, base: Position, base_timestamp: ClusterTime, configuration: Configuration) {
         assert!(base.index > self.committed, "snapshot {}, {} committed", base.index, self.committed);
         let discarded = std::mem::take(&mut self.entries);
-        let recovered = Self::recover_after(base, base_stamp, Some(configuration), Vec::new());
+        let recovered = Self::recover_after(base, base_timestamp, Some(configuration), Vec::new());
         let before = std::mem::replace(self, recovered);
         self.configuration_version = before.configuration_version + 1;
         // There may be millions: the fewer ones move.
@@ -248,11 +249,11 @@ impl Log {
 
     /// The stamp of the entry at `index`; `None` where [`Log::term_at`] gives none.
     #[must_use]
-    pub fn stamp_at(&self, index: LogIndex) -> Option<ClusterTime> {
+    pub fn timestamp_at(&self, index: LogIndex) -> Option<ClusterTime> {
         if index == self.base.index {
-            return Some(self.base_stamp);
+            return Some(self.base_timestamp);
         }
-        self.entry(index).map(|entry| entry.stamp)
+        self.entry(index).map(|entry| entry.timestamp)
     }
 
     /// Position of the last entry.
@@ -276,8 +277,8 @@ impl Log {
 
     /// Stamp of the last entry.
     #[must_use]
-    pub fn last_stamp(&self) -> ClusterTime {
-        self.entries.back().map_or(self.base_stamp, |entry| entry.stamp)
+    pub fn last_timestamp(&self) -> ClusterTime {
+        self.entries.back().map_or(self.base_timestamp, |entry| entry.timestamp)
     }
 
     /// Highest index known to be committed.
@@ -325,8 +326,8 @@ impl Log {
     /// later last term wins, then the longer log.
     #[must_use]
     pub fn is_up_to_date(&self, candidate: Position) -> bool {
-        let own = self.last();
-        (candidate.term, candidate.index) >= (own.term, own.index)
+        let local = self.last();
+        (candidate.term, candidate.index) >= (local.term, local.index)
     }
 
     /// Appends one entry after the last.
@@ -337,7 +338,7 @@ impl Log {
         let last = self.last();
         assert_eq!(entry.index, last.index.next(), "entry {} after entry {}", entry.index, last.index);
         assert!(entry.term >= last.term, "entry of term {} after term {}", entry.term, last.term);
-        assert!(entry.stamp >= self.last_stamp(), "the stamp of entry {} falls", entry.index);
+        assert!(entry.timestamp >= self.last_timestamp(), "the stamp of entry {} falls", entry.index);
         self.held_bytes += entry.encoded().len();
         self.uncommitted_bytes += entry.encoded().len();
         let is_configuration = matches!(entry.payload, Payload::Configuration(_));
@@ -381,10 +382,10 @@ impl Log {
     fn may_replace_from(&self, new: &[Entry]) -> bool {
         let first = &new[0];
         let before = first.index.prev();
-        let mut stamp = self.stamp_at(before).unwrap_or(ClusterTime::ZERO);
-        let stamps_rise = new.iter().all(|entry| {
-            let rises = entry.stamp >= stamp;
-            stamp = entry.stamp;
+        let mut timestamp = self.timestamp_at(before).unwrap_or(ClusterTime::ZERO);
+        let timestamps_rise = new.iter().all(|entry| {
+            let rises = entry.timestamp >= timestamp;
+            timestamp = entry.timestamp;
             rises
         });
         let mut configuration = self.configuration_at(before);
@@ -396,7 +397,7 @@ impl Log {
             _ => entry.index != LogIndex(1),
         });
         let term_rises = self.term_at(before).is_some_and(|term| first.term >= term);
-        first.index > self.committed && term_rises && stamps_rise && members_change_by_steps
+        first.index > self.committed && term_rises && timestamps_rise && members_change_by_steps
     }
 
     fn truncate_from(&mut self, index: LogIndex) {
@@ -561,30 +562,30 @@ mod tests {
 
     #[test]
     fn splice_of_what_no_leader_appends_is_a_contradiction() {
-        let stamped =
-            |index, stamp, payload| Entry::new(LogIndex(index), Term(2), ClusterTime(stamp), payload);
+        let timestamped =
+            |index, timestamp, payload| Entry::new(LogIndex(index), Term(2), ClusterTime(timestamp), payload);
         let command = || Payload::Command(Bytes::from_static(b"x"));
         let of_cluster = |cluster, ids: &[u64]| {
             let voter = |id: &u64| (Member { id: NodeId(*id), incarnation: Incarnation(1) }, String::new());
-            Configuration::founding(ClusterId(cluster), 1, ids.iter().map(voter)).unwrap()
+            Configuration::bootstrap(ClusterId(cluster), 1, ids.iter().map(voter)).unwrap()
         };
         let members = Payload::Configuration(of_cluster(1, &[1, 2]));
-        let founding = Entry::new(LogIndex(1), Term(0), ClusterTime::ZERO, members);
-        let mut log = Log::recover(vec![founding, stamped(2, 7, command())]);
-        let refused = [
-            vec![stamped(3, 6, command())],
-            vec![stamped(3, 8, command()), stamped(4, 7, command())],
-            vec![stamped(3, 7, Payload::Configuration(of_cluster(2, &[1, 2])))],
-            vec![stamped(3, 7, Payload::Configuration(of_cluster(1, &[1, 3])))],
+        let bootstrap = Entry::new(LogIndex(1), Term(0), ClusterTime::ZERO, members);
+        let mut log = Log::recover(vec![bootstrap, timestamped(2, 7, command())]);
+        let rejected = [
+            vec![timestamped(3, 6, command())],
+            vec![timestamped(3, 8, command()), timestamped(4, 7, command())],
+            vec![timestamped(3, 7, Payload::Configuration(of_cluster(2, &[1, 2])))],
+            vec![timestamped(3, 7, Payload::Configuration(of_cluster(1, &[1, 3])))],
         ];
-        for entries in refused {
+        for entries in rejected {
             assert_eq!(
                 log.splice(position(2, 2), entries.clone()),
                 Err(Mismatch::Contradiction),
                 "{entries:?}"
             );
         }
-        assert_eq!(log.splice(position(2, 2), vec![stamped(3, 7, command())]), Ok(LogIndex(3)));
+        assert_eq!(log.splice(position(2, 2), vec![timestamped(3, 7, command())]), Ok(LogIndex(3)));
     }
 
     /// Terms 0, 1, 1, 2 with all committed and applied, compacted up to entry 3.
@@ -626,11 +627,11 @@ mod tests {
     #[test]
     fn reset_leaves_nothing_of_a_divergent_tail() {
         let mut log = log(&[0, 1, 1, 1, 1, 1]);
-        let founding = Configuration::founding(ClusterId(1), 1, [(Member::default(), String::new())]);
-        log.reset(position(4, 3), ClusterTime(7), founding.unwrap());
+        let bootstrap = Configuration::bootstrap(ClusterId(1), 1, [(Member::default(), String::new())]);
+        log.reset(position(4, 3), ClusterTime(7), bootstrap.unwrap());
         assert_eq!((log.last(), log.base()), (position(4, 3), position(4, 3)));
         assert_eq!((log.stable(), log.committed(), log.applied()), (LogIndex(4), LogIndex(4), LogIndex(4)));
-        assert_eq!((log.held_bytes(), log.uncommitted_bytes(), log.last_stamp()), (0, 0, ClusterTime(7)));
+        assert_eq!((log.held_bytes(), log.uncommitted_bytes(), log.last_timestamp()), (0, 0, ClusterTime(7)));
         assert!(log.next_to_apply().is_none(), "its last entry is not applied again");
         let freed = (0..).find(|_| log.compact_one(LogIndex(4)).is_none()).unwrap();
         assert_eq!(freed, 6);

@@ -95,8 +95,8 @@ impl Leader {
     /// Keeps progress of exactly those members to whom something is sent: all that have come by the last committed
     /// configuration or by a later one. Who is about to leave gets heartbeats until that is committed.
     pub(super) fn follow_configuration(&mut self, core: &Core, now: Instant) {
-        let own = core.config.member;
-        let members: Vec<Member> = core.log.members().into_iter().filter(|member| *member != own).collect();
+        let local = core.config.member;
+        let members: Vec<Member> = core.log.members().into_iter().filter(|member| *member != local).collect();
         self.progress.retain(|member, _| members.contains(member));
         for member in members {
             let is_voter = core.log.voters().contains(member);
@@ -135,8 +135,8 @@ impl Raft {
         if !is_voter || !may_follow(before, &configuration) {
             return Err(ChangeError::NoStep);
         }
-        let stamp = core.log.last_stamp();
-        let index = leader.append(core, stamp, Payload::Configuration(configuration));
+        let timestamp = core.log.last_timestamp();
+        let index = leader.append(core, timestamp, Payload::Configuration(configuration));
         leader.follow_configuration(core, now);
         Ok(index)
     }

@@ -82,8 +82,8 @@ pub use core::{ProposeError, TransferError};
 pub use log::{Log, Position};
 pub use membership::{ChangeError, MemberProgress, Voters};
 pub use node::Raft;
-pub use ready::{Cause, Envelope, Event, Mark, ReadState, Ready, Timeline};
-pub use snapshots::{LogBounds, SnapshotInput, SnapshotReceiver};
+pub use ready::{Cause, Envelope, Mark, RaftEvent, ReadState, Ready, Timeline};
+pub use snapshots::{LogLimits, SnapshotInput, SnapshotReceiver};
 
 #[cfg(test)]
 mod tests;

@@ -8,7 +8,7 @@ use super::core::{Core, ProposeError};
 use super::follower::Follower;
 use super::leader::Leader;
 use super::log::{Log, Position};
-use super::ready::{Cause, Event, ReadState, Timeline};
+use super::ready::{Cause, RaftEvent, ReadState, Timeline};
 use crate::time::Instant;
 use crate::types::{ClusterTime, LogIndex, Term};
 use crate::wire::client::RoleName;
@@ -26,7 +26,7 @@ const MAX_TERM_JUMP: u64 = 1 << 32;
 /// what shall be done comes out.
 ///
 /// **Inputs**: [`step`](Raft::step), [`tick`](Raft::tick), and the `on_link_…` and `on_peer_…`
-/// calls. **Commands**: [`found`](Raft::found), [`propose`](Raft::propose),
+/// calls. **Commands**: [`bootstrap`](Raft::bootstrap), [`propose`](Raft::propose),
 /// [`read_index`](Raft::read_index), [`transfer_leadership`](Raft::transfer_leadership).
 /// **Outputs**, once a turn: [`ready`](Raft::ready), then, when that is durable,
 /// [`advance`](Raft::advance); [`next_to_apply`](Raft::next_to_apply), `take_reads` and
@@ -90,26 +90,26 @@ impl Raft {
     ///
     /// # Panics
     /// If this node belongs to a cluster already.
-    pub fn found(&mut self, now: Instant, configuration: Configuration) {
+    pub fn bootstrap(&mut self, now: Instant, configuration: Configuration) {
         assert_eq!(self.core.log.last_index(), LogIndex::ZERO, "a cluster is founded once");
         let payload = Payload::Configuration(configuration);
         self.core.log.append(Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, payload));
         if let Role::Follower(follower) = &mut self.role {
             follower.begin_to_wait(&mut self.core, now);
         }
-        self.transition(now, Transition::PreCandidate(Cause::Founding));
+        self.transition(now, Transition::PreCandidate(Cause::Bootstrap));
     }
 
     /// A message of `from` arrived on its link. To be called only once this node belongs to the cluster of `from`.
     pub fn step(&mut self, now: Instant, from: Member, message: Message) {
         // Whoever is linked is heard, also one of whom this log does not know yet: only term and log decide.
-        if from == self.core.config.member || self.is_absurd(from, &message) {
+        if from == self.core.config.member || self.is_implausible(from, &message) {
             return;
         }
         match &message {
             Message::PreVote(pre_vote) => return self.on_pre_vote(now, from, *pre_vote),
-            Message::RequestVote(request) if !request.leadership_transfer && self.is_loyal(now) => {
-                return self.core.refuse_vote(from);
+            Message::RequestVote(request) if !request.leadership_transfer && self.is_sticky(now) => {
+                return self.core.reject_vote(from);
             }
             _ => {}
         }
@@ -117,24 +117,25 @@ impl Raft {
             if term > self.core.term() {
                 self.adopt_term(now, term);
             } else if term < self.core.term() {
-                return self.answer_stale(from, &message);
+                return self.respond_to_stale(from, &message);
             }
         }
         let transition = self.dispatch(now, from, message);
         self.transition(now, transition);
-        self.answer_held(now);
+        self.respond_to_held(now);
     }
 
-    fn is_absurd(&mut self, from: Member, message: &Message) -> bool {
+    fn is_implausible(&mut self, from: Member, message: &Message) -> bool {
         let claimed = match message {
             Message::PreVote(pre_vote) => Some(pre_vote.term),
             other => other.term(),
         };
-        let is_absurd = claimed.is_some_and(|term| term.0 > self.core.term().0.saturating_add(MAX_TERM_JUMP));
-        if is_absurd {
+        let is_implausible =
+            claimed.is_some_and(|term| term.0 > self.core.term().0.saturating_add(MAX_TERM_JUMP));
+        if is_implausible {
             self.core.violation(from, "a term far beyond all others");
         }
-        is_absurd
+        is_implausible
     }
 
     /// "If RPC request or response contains term T > currentTerm: set currentTerm = T, convert to
@@ -159,9 +160,9 @@ impl Raft {
 
     /// "Reply false if term < currentTerm" (Figure 2): the answer's term tells the sender that it
     /// is behind. Answers of older terms are dropped.
-    fn answer_stale(&mut self, from: Member, message: &Message) {
+    fn respond_to_stale(&mut self, from: Member, message: &Message) {
         let term = self.core.term();
-        let answer = match message {
+        let response = match message {
             Message::RequestVote(_) => {
                 Message::RequestVoteResponse(RequestVoteResponse { term, vote_granted: false })
             }
@@ -184,7 +185,7 @@ impl Raft {
             }),
             _ => return,
         };
-        self.core.speak(from, answer);
+        self.core.speak(from, response);
     }
 
     /// A message of the current term, to the role that it is for.
@@ -218,11 +219,11 @@ impl Raft {
             }
             (Role::Leader(leader), message) => Self::to_leader(leader, core, now, from, message),
             (Role::Candidate(_), Message::RequestVote(_)) => {
-                core.refuse_vote(from);
+                core.reject_vote(from);
                 Transition::Stay
             }
             (Role::Candidate(_), Message::ReadIndex(m)) => {
-                core.refuse_read(from, m);
+                core.reject_read(from, m);
                 Transition::Stay
             }
             (Role::Candidate(_), _) => Transition::Stay,
@@ -244,7 +245,7 @@ impl Raft {
             Message::ReadIndexResponse(m) => follower.on_read_index_response(core, from, m),
             Message::TimeoutNow(_) => follower.on_timeout_now(core, from),
             Message::PreVoteResponse(m) => return follower.on_pre_vote_response(from, m),
-            Message::ReadIndex(m) => core.refuse_read(from, m),
+            Message::ReadIndex(m) => core.reject_read(from, m),
             _ => {} // answers to what this node asked in a role that is over
         }
         Transition::Stay
@@ -258,7 +259,7 @@ impl Raft {
         message: Message,
     ) -> Transition {
         if let Message::AppendEntriesResponse(_) | Message::InstallSnapshotResponse(_) = message {
-            leader.on_answer(now, from);
+            leader.note_response(now, from);
         }
         match message {
             Message::AppendEntriesResponse(m) => leader.on_append_entries_response(core, now, from, m),
@@ -266,7 +267,7 @@ impl Raft {
             Message::InstallSnapshotResponse(m) => leader.on_install_snapshot_response(core, now, from, m),
             Message::ReadIndex(m) => leader.on_read_index(from, m),
             // A leader voted for itself.
-            Message::RequestVote(_) => core.refuse_vote(from),
+            Message::RequestVote(_) => core.reject_vote(from),
             _ => {} // answers to what this node asked in a role that is over
         }
         Transition::Stay
@@ -287,7 +288,7 @@ impl Raft {
 
     /// Fires what is due by `now`.
     pub fn tick(&mut self, now: Instant) {
-        self.answer_held(now);
+        self.respond_to_held(now);
         let transition = match &mut self.role {
             Role::Follower(follower) => follower.tick(&mut self.core, now),
             // A snapshot may have taken its vote away.
@@ -308,10 +309,10 @@ impl Raft {
         }
     }
 
-    /// Appends a command to the log and gives the entry's index. `stamp` is the cluster time.
-    pub fn propose(&mut self, stamp: ClusterTime, command: Bytes) -> Result<LogIndex, ProposeError> {
+    /// Appends a command to the log and gives the entry's index. `timestamp` is the cluster time.
+    pub fn propose(&mut self, timestamp: ClusterTime, command: Bytes) -> Result<LogIndex, ProposeError> {
         match &mut self.role {
-            Role::Leader(leader) => leader.propose(&mut self.core, stamp, command),
+            Role::Leader(leader) => leader.propose(&mut self.core, timestamp, command),
             _ => Err(ProposeError::NotLeader),
         }
     }
@@ -366,16 +367,20 @@ impl Raft {
     }
 
     fn become_candidate(&mut self, now: Instant, cause: Cause) -> Transition {
-        let (campaign, is_hand_over) = match &mut self.role {
+        let (campaign, is_transfer) = match &mut self.role {
             Role::Follower(_) => {
-                assert_eq!(cause, Cause::HandOver, "only for a hand-over the leader's word is enough");
+                assert_eq!(
+                    cause,
+                    Cause::LeadershipTransfer,
+                    "only for a hand-over the leader's word is enough"
+                );
                 (self.end_following(now, cause), true)
             }
             Role::Candidate(candidate) => (candidate.campaign(), false),
             Role::Leader(_) => unreachable!("a leader does not campaign"),
         };
-        self.role = Role::Candidate(Candidate::vote(&mut self.core, now, campaign, is_hand_over));
-        self.core.events.push(Event::ElectionStarted { term: self.core.term(), cause });
+        self.role = Role::Candidate(Candidate::vote(&mut self.core, now, campaign, is_transfer));
+        self.core.events.push(RaftEvent::ElectionStarted { term: self.core.term(), cause });
         Transition::Stay
     }
 
@@ -386,7 +391,7 @@ impl Raft {
         };
         follower.forget_leader(&mut self.core);
         let last_heard = follower.heard_at();
-        self.answer_held(now);
+        self.respond_to_held(now);
         Campaign { cause, last_heard, noticed: now, tries: 0 }
     }
 
@@ -401,7 +406,7 @@ impl Raft {
             "a leader voted for itself"
         );
         self.core.durable.led_before = None;
-        self.core.events.push(Event::Won { term: self.core.term() });
+        self.core.events.push(RaftEvent::Won { term: self.core.term() });
         let Campaign { cause, last_heard, noticed, .. } = candidate.campaign();
         let timeline = Timeline { cause, last_heard, noticed, won: now };
         self.role = Role::Leader(Leader::new(&mut self.core, now, timeline));

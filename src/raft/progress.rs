@@ -21,7 +21,7 @@ pub(super) enum ProgressState {
         /// The last index that the snapshot stands for.
         index: LogIndex,
         /// Bytes of it that are under way.
-        under_way: usize,
+        in_flight: usize,
     },
 }
 
@@ -49,9 +49,9 @@ pub(super) struct Progress {
     /// When its last answer came, however old that was.
     pub(super) seen_at: Instant,
     /// When it last answered entries or chunks of a snapshot, or could have begun to; none if it is dead.
-    answered_at: Option<Instant>,
+    responded_at: Option<Instant>,
     /// The highest commit index that it was told.
-    pub(super) told_commit: LogIndex,
+    pub(super) sent_commit: LogIndex,
     /// What its last reads must see: they wait until it is told so much.
     pub(super) read_index: LogIndex,
     /// What is under way to it may be lost: an empty message shall find out.
@@ -76,8 +76,8 @@ impl Progress {
             acked_round: 0,
             heard_at: now,
             seen_at: now,
-            answered_at: Some(now),
-            told_commit: LogIndex::ZERO,
+            responded_at: Some(now),
+            sent_commit: LogIndex::ZERO,
             read_index: LogIndex::ZERO,
             may_have_lost: false,
             may_win: false,
@@ -119,7 +119,7 @@ impl Progress {
     pub(super) fn may_send(&self, config: &Config, entry_bytes: usize) -> bool {
         match self.state {
             ProgressState::Probe { paused } => !paused,
-            ProgressState::Replicate => self.window.has_room(config, entry_bytes),
+            ProgressState::Replicate => self.window.has_capacity(config, entry_bytes),
             ProgressState::Snapshot { .. } => false,
         }
     }
@@ -161,16 +161,16 @@ impl Progress {
 
     /// "If AppendEntries fails because of log inconsistency: decrement nextIndex and retry"
     /// (Figure 2), with the follower's hint for how far. Late refusals of messages sent before the
-    /// current ones are told by `refused`, the `prev_log_index` they answer, and ignored.
-    pub(super) fn on_conflict(&mut self, refused: LogIndex, next_index: LogIndex) {
+    /// current ones are told by `rejected`, the `prev_log_index` they answer, and ignored.
+    pub(super) fn on_conflict(&mut self, rejected: LogIndex, next_index: LogIndex) {
         let is_late = match self.state {
-            ProgressState::Probe { .. } => refused.next() != self.next_index,
-            ProgressState::Replicate => refused <= self.match_index,
+            ProgressState::Probe { .. } => rejected.next() != self.next_index,
+            ProgressState::Replicate => rejected <= self.match_index,
             ProgressState::Snapshot { .. } => true,
         };
         if !is_late {
             self.probe(false);
-            self.next_index = next_index.min(refused).max(self.match_index.next());
+            self.next_index = next_index.min(rejected).max(self.match_index.next());
         }
         self.check();
     }
@@ -178,14 +178,14 @@ impl Progress {
     /// The log does not reach back to `next_index`: a snapshot up to `index` is sent instead.
     pub(super) fn begin_snapshot(&mut self, index: LogIndex) {
         self.probe(false);
-        self.state = ProgressState::Snapshot { index, under_way: 0 };
+        self.state = ProgressState::Snapshot { index, in_flight: 0 };
         self.may_have_lost = false;
     }
 
     /// So many bytes of its snapshot are under way.
     pub(super) fn on_chunks(&mut self, bytes: usize) {
-        if let ProgressState::Snapshot { under_way, .. } = &mut self.state {
-            *under_way = bytes;
+        if let ProgressState::Snapshot { in_flight, .. } = &mut self.state {
+            *in_flight = bytes;
         }
     }
 
@@ -193,7 +193,7 @@ impl Progress {
     pub(super) fn on_link_up(&mut self, config: &Config, now: Instant) {
         self.on_link_changed(false);
         self.window = Window::new(config);
-        self.answered_at = Some(now);
+        self.responded_at = Some(now);
     }
 
     /// The link to it is lost.
@@ -209,27 +209,27 @@ impl Progress {
     }
 
     /// It answered what it was sent, and not only a heartbeat.
-    pub(super) fn on_answer(&mut self, now: Instant) {
+    pub(super) fn note_response(&mut self, now: Instant) {
         self.heard_at = self.heard_at.max(now);
         self.seen_at = now;
-        self.answered_at = Some(now);
+        self.responded_at = Some(now);
     }
 
     /// Its process is dead: what it lacks need not be kept for it.
     pub(super) fn on_dead(&mut self) {
-        self.answered_at = None;
+        self.responded_at = None;
     }
 
     /// Whether it takes what it is sent, as far as is known.
     #[must_use]
     pub(super) fn is_moving(&self, config: &Config, now: Instant) -> bool {
-        self.answered_at.is_some_and(|then| now.since(then) < config.stall())
+        self.responded_at.is_some_and(|then| now.since(then) < config.stall())
     }
 
     /// A heartbeat leaves for it.
     pub(super) fn on_heartbeat(&mut self, config: &Config, now: Instant, round: u64) {
         let behind = match self.state {
-            ProgressState::Snapshot { under_way, .. } => under_way,
+            ProgressState::Snapshot { in_flight, .. } => in_flight,
             _ => self.window.in_flight_bytes(),
         };
         self.window.on_heartbeat(config, now, round, behind);

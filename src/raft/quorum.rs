@@ -59,11 +59,11 @@ impl Tally {
     /// What came of it among `voters`, so far; answers of anybody else do not count.
     #[must_use]
     pub(super) fn result(&self, voters: &Voters) -> VoteResult {
-        let count = |answer| voters.iter().filter(|voter| self.votes.get(voter) == Some(&answer)).count();
-        let (granted, refused) = (count(true), count(false));
+        let count = |response| voters.iter().filter(|voter| self.votes.get(voter) == Some(&response)).count();
+        let (granted, rejected) = (count(true), count(false));
         if granted >= voters.majority() {
             VoteResult::Won
-        } else if voters.len() - refused < voters.majority() {
+        } else if voters.len() - rejected < voters.majority() {
             VoteResult::Lost
         } else {
             VoteResult::Pending
@@ -83,7 +83,7 @@ mod tests {
 
     fn of(voters: &[Member]) -> Voters {
         let voters = voters.iter().map(|voter| (*voter, String::new()));
-        Voters::of(Configuration::founding(ClusterId(1), 1, voters).as_ref())
+        Voters::of(Configuration::bootstrap(ClusterId(1), 1, voters).as_ref())
     }
 
     #[test]
@@ -108,11 +108,11 @@ mod tests {
             let ids: Vec<Member> = (1..=voters).map(member).collect();
             for code in 0..3_u64.pow(voters as u32) {
                 let mut tally = Tally::default();
-                let answers: Vec<u64> = (0..voters).map(|v| code / 3_u64.pow(v as u32) % 3).collect();
-                for (id, answer) in ids.iter().zip(&answers).filter(|(_, answer)| **answer < 2) {
-                    tally.record(*id, *answer == 1);
+                let responses: Vec<u64> = (0..voters).map(|v| code / 3_u64.pow(v as u32) % 3).collect();
+                for (id, response) in ids.iter().zip(&responses).filter(|(_, response)| **response < 2) {
+                    tally.record(*id, *response == 1);
                 }
-                let count = |wanted| answers.iter().filter(|answer| **answer == wanted).count() as u64;
+                let count = |wanted| responses.iter().filter(|response| **response == wanted).count() as u64;
                 let expected = if count(1) * 2 > voters {
                     VoteResult::Won
                 } else if (voters - count(0)) * 2 <= voters {
@@ -120,7 +120,7 @@ mod tests {
                 } else {
                     VoteResult::Pending
                 };
-                assert_eq!(tally.result(&of(&ids)), expected, "{answers:?}");
+                assert_eq!(tally.result(&of(&ids)), expected, "{responses:?}");
             }
         }
     }

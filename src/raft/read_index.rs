@@ -15,7 +15,7 @@ use crate::wire::entry::Member;
 
 /// Who waits for a read index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reader {
+pub(super) enum ReadOrigin {
     /// This node, for a batch of its own reads.
     Local {
         /// The caller's number for the batch.
@@ -42,8 +42,8 @@ pub(super) struct Rounds {
     confirmed_at: Instant,
     /// When each round above it began.
     open: VecDeque<Instant>,
-    waiting: Vec<Reader>,
-    under_way: VecDeque<(u64, LogIndex, Reader)>,
+    waiting: Vec<ReadOrigin>,
+    in_flight: VecDeque<(u64, LogIndex, ReadOrigin)>,
 }
 
 impl Rounds {
@@ -55,7 +55,7 @@ impl Rounds {
             confirmed_at: now,
             open: VecDeque::new(),
             waiting: Vec::new(),
-            under_way: VecDeque::new(),
+            in_flight: VecDeque::new(),
         }
     }
 
@@ -73,7 +73,7 @@ impl Rounds {
     }
 
     /// A read that the next round shall confirm.
-    pub(super) fn register(&mut self, reader: Reader) {
+    pub(super) fn register(&mut self, reader: ReadOrigin) {
         self.waiting.push(reader);
     }
 
@@ -89,14 +89,14 @@ impl Rounds {
         self.open.push_back(now);
         if let Some(index) = read_index {
             let round = self.current;
-            self.under_way.extend(self.waiting.drain(..).map(|reader| (round, index, reader)));
+            self.in_flight.extend(self.waiting.drain(..).map(|reader| (round, index, reader)));
         }
         self.current
     }
 
     /// A majority answered `round` or a later one: gives the reads that this confirms, each with
     /// its read index.
-    pub(super) fn confirm(&mut self, round: u64) -> Vec<(LogIndex, Reader)> {
+    pub(super) fn confirm(&mut self, round: u64) -> Vec<(LogIndex, ReadOrigin)> {
         assert!(round <= self.current, "round {round} confirmed, {} begun", self.current);
         while self.confirmed < round {
             self.confirmed += 1;
@@ -104,14 +104,14 @@ impl Rounds {
         }
         let open = self.open.len() as u64;
         assert_eq!(self.confirmed + open, self.current, "{open} rounds are open");
-        let count = self.under_way.iter().take_while(|(needed, ..)| *needed <= round).count();
-        self.under_way.drain(..count).map(|(_, index, reader)| (index, reader)).collect()
+        let count = self.in_flight.iter().take_while(|(needed, ..)| *needed <= round).count();
+        self.in_flight.drain(..count).map(|(_, index, reader)| (index, reader)).collect()
     }
 
     /// Leadership is over: everyone who still waits must ask again.
-    pub(super) fn abandon(self) -> impl Iterator<Item = Reader> {
-        let under_way = self.under_way.into_iter().map(|(_, _, reader)| reader);
-        under_way.chain(self.waiting)
+    pub(super) fn abandon(self) -> impl Iterator<Item = ReadOrigin> {
+        let in_flight = self.in_flight.into_iter().map(|(_, _, reader)| reader);
+        in_flight.chain(self.waiting)
     }
 }
 
@@ -188,7 +188,7 @@ impl ForwardedReads {
 mod tests {
     use super::*;
 
-    const LOCAL: Reader = Reader::Local { batch: 7 };
+    const LOCAL: ReadOrigin = ReadOrigin::Local { batch: 7 };
 
     #[test]
     fn round_begun_before_a_read_does_not_confirm_it() {

@@ -58,9 +58,9 @@ pub enum Cause {
     /// The leader's process is dead: its link is gone and a redial proved it.
     LostConnection,
     /// The leader handed over (thesis 3.10).
-    HandOver,
+    LeadershipTransfer,
     /// The cluster was just founded.
-    Founding,
+    Bootstrap,
 }
 
 impl Cause {
@@ -70,8 +70,8 @@ impl Cause {
         match self {
             Cause::Timeout => "timeout",
             Cause::LostConnection => "lost connection",
-            Cause::HandOver => "hand-over",
-            Cause::Founding => "founding",
+            Cause::LeadershipTransfer => "hand-over",
+            Cause::Bootstrap => "founding",
         }
     }
 }
@@ -99,7 +99,7 @@ impl Timeline {
 
 /// A change that people follow in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Event {
+pub enum RaftEvent {
     /// This node asks for votes.
     ElectionStarted {
         /// The term it campaigns in.
@@ -232,7 +232,7 @@ impl Raft {
     /// If the last mark was not given back.
     #[must_use]
     pub fn ready(&mut self, now: Instant) -> Ready {
-        assert_eq!(self.core.durable.under_way, None, "advance() comes before the next ready()");
+        assert_eq!(self.core.durable.in_flight, None, "advance() comes before the next ready()");
         match &mut self.role {
             Role::Leader(leader) => leader.fill_messages(&mut self.core, now),
             Role::Follower(follower) => follower.send_read_index(&mut self.core, now),
@@ -242,7 +242,7 @@ impl Raft {
         core.durable.batches += 1;
         core.outbox.begin_batch();
         let mark = Mark { number: core.durable.batches, hard_state: core.hard_state, last: core.log.last() };
-        core.durable.under_way = Some(mark);
+        core.durable.in_flight = Some(mark);
         let is_changed = core.hard_state != core.durable.hard_state;
         Ready {
             messages: core.outbox.take_messages(),
@@ -260,13 +260,13 @@ impl Raft {
     /// If `mark` is not the one of the last `ready`.
     #[must_use]
     pub fn advance(&mut self, now: Instant, mark: Mark) -> Vec<Envelope> {
-        assert_eq!(self.core.durable.under_way.take(), Some(mark), "the mark of another turn");
+        assert_eq!(self.core.durable.in_flight.take(), Some(mark), "the mark of another turn");
         let before = std::mem::replace(&mut self.core.durable.hard_state, mark.hard_state);
         self.core.log.stable_to(mark.last);
         self.core.outbox.release();
         let transition = match &mut self.role {
             Role::Candidate(candidate) if self.core.durable.hard_state == self.core.hard_state => {
-                candidate.on_own_vote_durable(&mut self.core, now)
+                candidate.on_local_vote_durable(&mut self.core, now)
             }
             Role::Follower(follower) if before != mark.hard_state && mark.hard_state.voted_for.is_some() => {
                 follower.on_vote_durable(&mut self.core, now);
@@ -277,7 +277,7 @@ impl Raft {
         self.transition(now, transition);
         if let Role::Leader(leader) = &mut self.role {
             leader.advance_commit(&mut self.core, now);
-            leader.tell_commit(&mut self.core, now);
+            leader.send_commit(&mut self.core, now);
         }
         invariants::check(self);
         self.core.outbox.take_messages()
@@ -323,7 +323,7 @@ impl Raft {
     }
 
     /// What people should be told since the last call.
-    pub fn take_events(&mut self) -> Vec<Event> {
+    pub fn take_events(&mut self) -> Vec<RaftEvent> {
         std::mem::take(&mut self.core.events)
     }
 }

@@ -20,13 +20,13 @@ pub enum SnapshotInput {
     /// The leader sent a chunk of a snapshot that this node needs.
     Chunk(Member, InstallSnapshot),
     /// A follower says how far it is with what this leader sends.
-    Answer(Member, InstallSnapshotResponse),
+    Response(Member, InstallSnapshotResponse),
 }
 
 /// How much of the log is held in memory although a snapshot stands for it, so that followers a
 /// little behind need no snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogBounds {
+pub struct LogLimits {
     /// So many bytes of entries are held, whether anybody wants them or not.
     pub trailing_bytes: usize,
     /// Up to so many bytes, entries are held as long as a follower lacks them that takes what it is sent: above
@@ -66,7 +66,12 @@ impl Raft {
         }
         // That of this very entry: a later one may still be undone.
         let configuration = log.configuration_at(index)?.clone();
-        Some(Snapshot { index, term: log.term_at(index)?, stamp: log.stamp_at(index)?, configuration })
+        Some(Snapshot {
+            index,
+            term: log.term_at(index)?,
+            timestamp: log.timestamp_at(index)?,
+            configuration,
+        })
     }
 
     /// A snapshot of this node's own is durable.
@@ -82,25 +87,25 @@ impl Raft {
 
     /// Removes from memory at most `max_entries` of those that the snapshot stands for and nobody
     /// wants. Whether any may be left to remove.
-    pub fn compact(&mut self, now: Instant, max_entries: usize, bounds: LogBounds) -> bool {
+    pub fn compact(&mut self, now: Instant, max_entries: usize, limits: LogLimits) -> bool {
         let mut freed_bytes = 0;
         for _ in 0..max_entries {
-            let Some(upto) = self.compactable(now, bounds) else { return false };
+            let Some(upto) = self.compactable(now, limits) else { return false };
             freed_bytes += self.core.log.compact_one(upto).unwrap_or(0);
             if freed_bytes >= MAX_FREED_BYTES {
                 break;
             }
         }
-        self.compactable(now, bounds).is_some()
+        self.compactable(now, limits).is_some()
     }
 
     /// Whether [`Raft::compact`] would remove anything.
     #[must_use]
-    pub fn has_compactable(&self, now: Instant, bounds: LogBounds) -> bool {
-        self.compactable(now, bounds).is_some()
+    pub fn has_compactable(&self, now: Instant, limits: LogLimits) -> bool {
+        self.compactable(now, limits).is_some()
     }
 
-    fn compactable(&self, now: Instant, bounds: LogBounds) -> Option<LogIndex> {
+    fn compactable(&self, now: Instant, limits: LogLimits) -> Option<LogIndex> {
         let log = &self.core.log;
         if log.has_discarded() {
             return Some(log.base().index);
@@ -108,8 +113,8 @@ impl Raft {
         let upto = self.core.durable.snapshot.as_ref()?.index;
         let wanted_after = self.leading().map_or(upto, |leader| leader.wanted_after(&self.core, now));
         let first = log.first_index();
-        let is_wanted = first > wanted_after && log.held_bytes() <= bounds.max_bytes;
-        let is_compactable = first <= upto && log.held_bytes() > bounds.trailing_bytes && !is_wanted;
+        let is_wanted = first > wanted_after && log.held_bytes() <= limits.max_bytes;
+        let is_compactable = first <= upto && log.held_bytes() > limits.trailing_bytes && !is_wanted;
         is_compactable.then_some(upto)
     }
 
@@ -141,17 +146,17 @@ impl Raft {
     /// # Panics
     /// If this node did not need it (see [`Raft::needs_snapshot`]), or while a batch is written.
     pub fn on_snapshot_installed(&mut self, snapshot: Snapshot) {
-        assert_eq!(self.core.durable.under_way, None, "a batch of the log before is being written");
+        assert_eq!(self.core.durable.in_flight, None, "a batch of the log before is being written");
         assert!(!matches!(self.role, Role::Leader(_)), "a leader has all that is committed");
-        let Snapshot { index, term, stamp, .. } = snapshot;
-        self.core.log.reset(Position { index, term }, stamp, snapshot.configuration.clone());
+        let Snapshot { index, term, timestamp, .. } = snapshot;
+        self.core.log.reset(Position { index, term }, timestamp, snapshot.configuration.clone());
         self.core.durable.snapshot = Some(snapshot);
     }
 
     /// Answers a chunk. [`InstallResult::Installed`] may be said only of what is durable.
-    pub fn answer_chunk(&mut self, to: Member, snapshot: SnapshotId, result: InstallResult) {
+    pub fn respond_to_chunk(&mut self, to: Member, snapshot: SnapshotId, result: InstallResult) {
         let term = self.core.term();
-        let answer = InstallSnapshotResponse { term, snapshot, result };
-        self.core.speak(to, Message::InstallSnapshotResponse(answer));
+        let response = InstallSnapshotResponse { term, snapshot, result };
+        self.core.speak(to, Message::InstallSnapshotResponse(response));
     }
 }

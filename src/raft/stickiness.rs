@@ -20,7 +20,7 @@ impl Raft {
         match &mut self.role {
             Role::Follower(follower) => {
                 follower.on_link_up(now, peer, &self.core.config);
-                self.answer_held(now);
+                self.respond_to_held(now);
             }
             Role::Candidate(_) => {}
             Role::Leader(leader) => leader.on_link_up(&mut self.core, now, peer),
@@ -42,7 +42,7 @@ impl Raft {
         match &mut self.role {
             Role::Follower(follower) => {
                 follower.on_peer_dead(&mut self.core, now, peer);
-                self.answer_held(now);
+                self.respond_to_held(now);
             }
             Role::Candidate(_) => {}
             Role::Leader(leader) => leader.on_peer_dead(peer),
@@ -50,7 +50,7 @@ impl Raft {
     }
 
     /// Answers the pre-votes that were held, once it is decided whether the leader is dead.
-    pub(super) fn answer_held(&mut self, now: Instant) {
+    pub(super) fn respond_to_held(&mut self, now: Instant) {
         if let Role::Follower(follower) = &mut self.role {
             for (from, pre_vote) in follower.take_decided(now) {
                 self.on_pre_vote(now, from, pre_vote);
@@ -81,9 +81,9 @@ impl Raft {
     /// are the mark of a hand-over, and a follower's own evidence, by which it forgot the leader; and
     /// a leader grants the pre-vote of whom it ordered to campaign.
     #[must_use]
-    pub fn is_loyal(&self, now: Instant) -> bool {
+    pub fn is_sticky(&self, now: Instant) -> bool {
         match &self.role {
-            Role::Follower(follower) => follower.is_loyal(now, &self.core.config),
+            Role::Follower(follower) => follower.is_sticky(now, &self.core.config),
             Role::Candidate(_) => false,
             Role::Leader(leader) => leader.has_fresh_quorum(now, self.core.config.election_min),
         }
@@ -92,9 +92,9 @@ impl Raft {
     /// Thesis 9.6: would this node vote for the sender? Nothing changes by the answer, timers
     /// included.
     pub(super) fn on_pre_vote(&mut self, now: Instant, from: Member, message: PreVote) {
-        let is_loyal = self.is_loyal(now);
+        let is_sticky = self.is_sticky(now);
         if let Role::Follower(follower) = &mut self.role
-            && is_loyal
+            && is_sticky
             && follower.is_undecided()
         {
             follower.hold(from, message);
@@ -106,10 +106,10 @@ impl Raft {
             Role::Leader(leader) if leader.has_ordered(from) => {
                 leader.on_order_questioned(&self.core, now, would_win)
             }
-            _ => !is_loyal && would_win,
+            _ => !is_sticky && would_win,
         };
         let term = if vote_granted { message.term } else { self.core.term() };
-        let answer = PreVoteResponse { term, round: message.round, vote_granted };
-        self.core.speak(from, Message::PreVoteResponse(answer));
+        let response = PreVoteResponse { term, round: message.round, vote_granted };
+        self.core.speak(from, Message::PreVoteResponse(response));
     }
 }

@@ -21,13 +21,13 @@ pub(super) struct Transfer {
     to: Member,
     deadline: Instant,
     /// When the target is told to campaign though it has not caught up.
-    patience: Instant,
-    stage: Stage,
+    stage_deadline: Instant,
+    stage: TransferStage,
 }
 
 /// How far a hand-over is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum TransferStage {
     /// The target is behind.
     CatchingUp,
     /// It was told to campaign, and will ask whether that still holds when it reads it.
@@ -44,8 +44,8 @@ impl Transfer {
     /// When a leader must look at it again.
     pub(super) fn next_deadline(&self) -> Instant {
         match self.stage {
-            Stage::CatchingUp => self.deadline.min(self.patience),
-            Stage::Ordered | Stage::Confirmed => self.deadline,
+            TransferStage::CatchingUp => self.deadline.min(self.stage_deadline),
+            TransferStage::Ordered | TransferStage::Confirmed => self.deadline,
         }
     }
 }
@@ -81,7 +81,7 @@ impl Leader {
     ) -> Result<(), TransferError> {
         match self.transfer {
             Some(transfer) if transfer.to == to => return Ok(()),
-            Some(transfer) => return Err(TransferError::UnderWay(transfer.to)),
+            Some(transfer) => return Err(TransferError::InProgress(transfer.to)),
             None if to == core.config.member || !core.voters().contains(to) => {
                 return Err(TransferError::NotAVoter);
             }
@@ -89,7 +89,8 @@ impl Leader {
             None => {}
         }
         let deadline = now + core.config.election_max;
-        self.transfer = Some(Transfer { to, deadline, patience: Instant::MAX, stage: Stage::CatchingUp });
+        self.transfer =
+            Some(Transfer { to, deadline, stage_deadline: Instant::MAX, stage: TransferStage::CatchingUp });
         self.continue_transfer(core, now);
         Ok(())
     }
@@ -99,16 +100,21 @@ impl Leader {
     /// its link. One that has not asked whether the order holds another heartbeat later may be stopped,
     /// and another one's turn comes. Gives the target; `None` if no other voter is linked.
     fn resign(&mut self, core: &mut Core, now: Instant) -> Option<Member> {
-        let (patience, deadline) = (now + core.config.heartbeat, now + core.config.heartbeat * 2);
+        let (timeout, deadline) = (now + core.config.heartbeat, now + core.config.heartbeat * 2);
         match &mut self.transfer {
-            Some(Transfer { stage: Stage::Confirmed, .. }) => {}
+            Some(Transfer { stage: TransferStage::Confirmed, .. }) => {}
             Some(transfer) => {
-                transfer.patience = transfer.patience.min(patience);
+                transfer.stage_deadline = transfer.stage_deadline.min(timeout);
                 transfer.deadline = transfer.deadline.min(deadline);
             }
             None => {
                 let to = self.successor(core, |_| true)?;
-                self.transfer = Some(Transfer { to, deadline, patience, stage: Stage::CatchingUp });
+                self.transfer = Some(Transfer {
+                    to,
+                    deadline,
+                    stage_deadline: timeout,
+                    stage: TransferStage::CatchingUp,
+                });
             }
         }
         self.continue_transfer(core, now);
@@ -118,15 +124,16 @@ impl Leader {
     pub(super) fn continue_transfer(&mut self, core: &mut Core, now: Instant) {
         let Some(transfer) = &mut self.transfer else { return };
         let caught_up = self.progress[&transfer.to].match_index() == core.log.last_index();
-        if transfer.stage == Stage::CatchingUp && (caught_up || now >= transfer.patience) {
-            transfer.stage = Stage::Ordered;
+        if transfer.stage == TransferStage::CatchingUp && (caught_up || now >= transfer.stage_deadline) {
+            transfer.stage = TransferStage::Ordered;
             core.outbox.send(transfer.to, Message::TimeoutNow(TimeoutNow { term: core.term() }));
         }
     }
 
     /// Whether `peer` was told to campaign.
     pub(super) fn has_ordered(&self, peer: Member) -> bool {
-        self.transfer.is_some_and(|transfer| transfer.to == peer && transfer.stage != Stage::CatchingUp)
+        self.transfer
+            .is_some_and(|transfer| transfer.to == peer && transfer.stage != TransferStage::CatchingUp)
     }
 
     /// The target of the hand-over read the order, and asks whether it still holds: it does, if the
@@ -135,14 +142,14 @@ impl Leader {
     pub(super) fn on_order_questioned(&mut self, core: &Core, now: Instant, would_win: bool) -> bool {
         let Some(transfer) = &mut self.transfer else { return false };
         match (would_win, transfer.stage) {
-            (true, Stage::Ordered) => {
-                transfer.stage = Stage::Confirmed;
+            (true, TransferStage::Ordered) => {
+                transfer.stage = TransferStage::Confirmed;
                 transfer.deadline = now + core.config.election_max;
                 self.progress.get_mut(&transfer.to).expect("a target is a follower").may_win = true;
             }
-            (false, Stage::Ordered) => {
-                transfer.stage = Stage::CatchingUp;
-                transfer.patience = Instant::MAX;
+            (false, TransferStage::Ordered) => {
+                transfer.stage = TransferStage::CatchingUp;
+                transfer.stage_deadline = Instant::MAX;
             }
             _ => {}
         }

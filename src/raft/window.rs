@@ -29,13 +29,13 @@ pub(super) struct Window {
     /// Bytes that may be under way.
     width: usize,
     /// The heartbeat whose time is taken: one after the other.
-    timed: Option<Timed>,
+    timed: Option<TimedHeartbeat>,
     /// What the way there and back takes: the shortest time of a heartbeat with nothing before it.
     round_trip: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Timed {
+struct TimedHeartbeat {
     round: u64,
     left_at: Instant,
     /// Bytes that were under way before it.
@@ -66,13 +66,13 @@ impl Window {
     }
 
     /// Whether an AppendEntries may leave that begins with an entry of so many bytes.
-    pub(super) fn has_room(&self, config: &Config, entry_bytes: usize) -> bool {
+    pub(super) fn has_capacity(&self, config: &Config, entry_bytes: usize) -> bool {
         let fits = self.in_flight_bytes.saturating_add(entry_bytes) <= self.width;
         self.is_empty() || (fits && self.in_flight.len() < config.window_messages)
     }
 
     /// Bytes of entries in the next AppendEntries, at most, but for a single larger entry.
-    pub(super) fn room(&self, config: &Config) -> usize {
+    pub(super) fn available(&self, config: &Config) -> usize {
         self.width.saturating_sub(self.in_flight_bytes).min(config.max_append_bytes)
     }
 
@@ -103,8 +103,8 @@ impl Window {
     /// A heartbeat leaves, behind so many bytes. If an earlier one has no answer by now, too much was under way
     /// before it.
     pub(super) fn on_heartbeat(&mut self, config: &Config, now: Instant, round: u64, behind: usize) {
-        let timed = self.timed.get_or_insert(Timed { round, left_at: now, behind });
-        if now.since(timed.left_at) >= patience(config) + self.round_trip.unwrap_or_default() {
+        let timed = self.timed.get_or_insert(TimedHeartbeat { round, left_at: now, behind });
+        if now.since(timed.left_at) >= timeout(config) + self.round_trip.unwrap_or_default() {
             self.width = narrowest(config);
         }
     }
@@ -120,7 +120,7 @@ impl Window {
         let waited = took.saturating_sub(self.round_trip.unwrap_or_default()).as_nanos();
         let twice = self.width.saturating_mul(2);
         // It may have left an interval later than what it waited for, when some of that had arrived.
-        let most = (patience(config) - config.heartbeat).as_nanos();
+        let most = (timeout(config) - config.heartbeat).as_nanos();
         if waited * (twice as u128) < most * (timed.behind as u128) {
             self.width = twice.min(config.window_bytes);
         }
@@ -128,7 +128,7 @@ impl Window {
 }
 
 /// How long a heartbeat may wait behind what left before it: less than the shortest election timeout.
-fn patience(config: &Config) -> Duration {
+fn timeout(config: &Config) -> Duration {
     config.heartbeat * 3
 }
 
@@ -153,13 +153,13 @@ mod tests {
         window.on_sent(LogIndex(1), full);
         window.on_heartbeat(&config, at(0), 1, full);
         window.on_heartbeat_answered(&config, at(1), 1);
-        assert!(window.has_room(&config, 1), "twice as much");
+        assert!(window.has_capacity(&config, 1), "twice as much");
         window.on_heartbeat(&config, at(10), 2, full);
         window.on_heartbeat_answered(&config, at(12), 3);
         window.on_heartbeat(&config, at(110), 4, full);
-        assert!(window.has_room(&config, 1), "the answer that was lost says nothing any more");
+        assert!(window.has_capacity(&config, 1), "the answer that was lost says nothing any more");
         window.on_heartbeat(&config, at(200), 5, full);
-        assert!(!window.has_room(&config, 1), "one that has no answer for three intervals does");
+        assert!(!window.has_capacity(&config, 1), "one that has no answer for three intervals does");
     }
 
     #[test]
@@ -171,7 +171,7 @@ mod tests {
             window.on_heartbeat(&config, at(round), round, config.window_bytes);
             window.on_heartbeat_answered(&config, at(round), round);
         }
-        assert!(!window.has_room(&config, 1));
+        assert!(!window.has_capacity(&config, 1));
     }
 
     /// Answers to heartbeats that left at these times: 100 ms are the way, and longer than patience lasts.
@@ -179,14 +179,14 @@ mod tests {
     fn width_on_a_long_way_is_that_of_what_waits_and_not_of_the_way() {
         let config = Config::new(Member::default(), 0);
         let mut window = Window::new(&config);
-        let mut answer = |round, behind, took| {
+        let mut response = |round, behind, took| {
             window.on_heartbeat(&config, at(round * 1_000), round, behind);
             window.on_heartbeat_answered(&config, at(round * 1_000 + took), round);
             window.width / config.max_append_bytes
         };
-        assert_eq!(answer(1, 0, 100), 1, "nothing was under way: that tells how long the way is");
-        assert_eq!(answer(2, config.max_append_bytes, 110), 2);
-        assert_eq!(answer(3, 2 * config.max_append_bytes, 120), 4);
-        assert_eq!(answer(4, 4 * config.max_append_bytes, 150), 4, "behind twice as much it would be late");
+        assert_eq!(response(1, 0, 100), 1, "nothing was under way: that tells how long the way is");
+        assert_eq!(response(2, config.max_append_bytes, 110), 2);
+        assert_eq!(response(3, 2 * config.max_append_bytes, 120), 4);
+        assert_eq!(response(4, 4 * config.max_append_bytes, 150), 4, "behind twice as much it would be late");
     }
 }

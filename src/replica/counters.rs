@@ -39,7 +39,7 @@ struct Proposed {
 
 impl Default for Counters {
     fn default() -> Self {
-        let causes = [Cause::Timeout, Cause::LostConnection, Cause::HandOver, Cause::Founding];
+        let causes = [Cause::Timeout, Cause::LostConnection, Cause::LeadershipTransfer, Cause::Bootstrap];
         Self {
             elections: causes.map(|cause| (cause.as_str(), 0)).into(),
             leader_changes: 0,

@@ -5,7 +5,7 @@
 
 use super::Replica;
 use super::membership::is_joining;
-use super::requests::Arrival;
+use super::requests::PendingRequest;
 use super::transport::{Transport, Waiter, busy};
 use crate::kv::{self, Recorded};
 use crate::raft::ProposeError;
@@ -13,7 +13,7 @@ use crate::storage::Disk;
 use crate::time::Instant;
 use crate::timer_wheel::TimerKey;
 use crate::types::{ClientId, LogIndex};
-use crate::wire::client::{Command, Refused, RequestBody, ResponseBody, SilentLeader, Write};
+use crate::wire::client::{Command, RequestBody, RequestError, ResponseBody, UnresponsiveLeader, Write};
 
 /// Reads answered in one step of a turn; the rest follows. Many more may be confirmed at once.
 const MAX_ANSWERED_READS: usize = 4096;
@@ -22,7 +22,7 @@ const MAX_ANSWERED_READS: usize = 4096;
 const MAX_READ_BYTES: usize = 4 << 20;
 
 /// Whether a request is answered from what this node has itself, however old that is.
-fn is_of_own_data(body: &RequestBody) -> bool {
+fn is_local_read(body: &RequestBody) -> bool {
     match body {
         RequestBody::Get { stale, .. } | RequestBody::Scan { stale, .. } => *stale,
         RequestBody::Snapshot | RequestBody::Backup { .. } => true,
@@ -32,26 +32,26 @@ fn is_of_own_data(body: &RequestBody) -> bool {
 
 impl<D: Disk> Replica<D> {
     /// Serves a request that has just arrived, or was parked and is looked at again.
-    pub(super) fn serve(&mut self, now: Instant, arrival: Arrival) {
-        let waiter = arrival.waiter();
-        if let Err(error) = self.route(now, waiter, arrival) {
+    pub(super) fn serve(&mut self, now: Instant, pending: PendingRequest) {
+        let waiter = pending.waiter();
+        if let Err(error) = self.route(now, waiter, pending) {
             self.reject(waiter, error);
         }
     }
 
     /// Picks the handler for a request. Each guard applies to all arms below it.
-    fn route(&mut self, now: Instant, waiter: Waiter, arrival: Arrival) -> Result<(), Refused> {
-        match &arrival.request.body {
+    fn route(&mut self, now: Instant, waiter: Waiter, pending: PendingRequest) -> Result<(), RequestError> {
+        match &pending.request.body {
             RequestBody::Status => {
                 self.respond(waiter, ResponseBody::Status(Box::new(self.status())));
                 Ok(())
             }
             // It has nothing to answer from, and others may have: nobody shall wait for it.
-            body if self.admission().is_none() || is_of_own_data(body) && self.configuration().is_none() => {
-                Err(Refused::NoCluster(String::new()))
+            body if self.join_record().is_none() || is_local_read(body) && self.configuration().is_none() => {
+                Err(RequestError::NoCluster(String::new()))
             }
             RequestBody::Get { stale: true, .. } | RequestBody::Scan { stale: true, .. } => {
-                self.requests.push_stale_read(arrival, self.raft.log().applied())
+                self.requests.push_stale_read(pending, self.raft.log().applied())
             }
             RequestBody::Snapshot => self.snapshots.request_snapshot(waiter, self.raft.log().applied()),
             &RequestBody::Backup { snapshot: Some(snapshot), offset }
@@ -60,15 +60,15 @@ impl<D: Disk> Replica<D> {
                 self.snapshots.resume_backup(now, waiter, snapshot, offset)
             }
 
-            _ if self.leader().is_none() => self.requests.park(now, arrival, &mut self.timers),
+            _ if self.leader().is_none() => self.requests.park(now, pending, &mut self.timers),
             // A new backup begins with a linearizable read.
             RequestBody::Get { .. }
             | RequestBody::Scan { .. }
             | RequestBody::ListSessions
-            | RequestBody::Backup { .. } => self.on_read(arrival),
+            | RequestBody::Backup { .. } => self.on_read(pending),
 
-            _ if !self.has_news(now, arrival.request.silent_leader) => {
-                self.requests.park(now, arrival, &mut self.timers)
+            _ if !self.has_news(now, pending.request.unresponsive_leader) => {
+                self.requests.park(now, pending, &mut self.timers)
             }
             _ if !self.raft.is_leader() => Err(self.not_leader()),
             RequestBody::Members => {
@@ -89,11 +89,11 @@ impl<D: Disk> Replica<D> {
                 Ok(())
             }
             RequestBody::Transfer { to } => {
-                self.hand_over.request(now, waiter, *to, &mut self.raft, &self.membership)
+                self.leadership_transfer.request(now, waiter, *to, &mut self.raft, &self.membership)
             }
             RequestBody::Write(write) => {
                 let write = write.clone();
-                self.on_write(now, waiter, arrival, write)
+                self.on_write(now, waiter, pending, write)
             }
         }
     }
@@ -101,20 +101,21 @@ impl<D: Disk> Replica<D> {
     /// Whether the leader is news to a client that found one silent: this node itself, or one of a later
     /// term. A client may not know in which term the leader that it found silent was elected last, so the
     /// same node is news only if it is heard here.
-    fn has_news(&self, now: Instant, silent: Option<SilentLeader>) -> bool {
-        let is_news = |silent: SilentLeader| {
-            silent.term < self.raft.term()
-                && (self.leader().is_none_or(|leader| leader.id != silent.id) || self.raft.hears_leader(now))
+    fn has_news(&self, now: Instant, unresponsive: Option<UnresponsiveLeader>) -> bool {
+        let is_news = |unresponsive: UnresponsiveLeader| {
+            unresponsive.term < self.raft.term()
+                && (self.leader().is_none_or(|leader| leader.id != unresponsive.id)
+                    || self.raft.hears_leader(now))
         };
-        self.raft.is_leader() || silent.is_none_or(is_news)
+        self.raft.is_leader() || unresponsive.is_none_or(is_news)
     }
 
     /// Starts a linearizable read.
-    fn on_read(&mut self, arrival: Arrival) -> Result<(), Refused> {
+    fn on_read(&mut self, pending: PendingRequest) -> Result<(), RequestError> {
         if is_joining(&self.raft) {
             return Err(self.not_leader());
         }
-        self.requests.push_read(arrival)
+        self.requests.push_read(pending)
     }
 
     /// A write at the leader. Only a recorded result may be answered at once, since that is
@@ -128,15 +129,15 @@ impl<D: Disk> Replica<D> {
         &mut self,
         now: Instant,
         waiter: Waiter,
-        arrival: Arrival,
+        pending: PendingRequest,
         write: Write,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), RequestError> {
         kv::check_write(&write)?;
         if let Some(recorded) = self.state.recorded(&write) {
             if let ClientId::Named(_) = write.client {
-                return self.on_read(arrival);
+                return self.on_read(pending);
             }
-            self.answer_recorded(waiter, recorded);
+            self.respond_with_recorded(waiter, recorded);
             return Ok(());
         }
         self.requests.check_write_limit(waiter.account)?;
@@ -155,7 +156,7 @@ impl<D: Disk> Replica<D> {
                 Ok(())
             }
             Err(ProposeError::NotLeader) => Err(self.not_leader()),
-            Err(ProposeError::Transferring) => self.requests.park(now, arrival, &mut self.timers),
+            Err(ProposeError::Transferring) => self.requests.park(now, pending, &mut self.timers),
             Err(ProposeError::Full) => Err(busy("the log waits for a majority of disks")),
         }
     }
@@ -164,11 +165,14 @@ impl<D: Disk> Replica<D> {
     /// the client shall know: what is broken is its own way there. One of an earlier term is another matter: it is
     /// about to be deposed.
     pub(super) fn on_parking_over(&mut self, now: Instant, slot: usize, timer: TimerKey) {
-        let Some(arrival) = self.requests.take_timed_out(slot, timer) else { return };
-        let is_outdated = arrival.request.silent_leader.is_some_and(|silent| silent.term > self.raft.term());
+        let Some(pending) = self.requests.take_timed_out(slot, timer) else { return };
+        let is_outdated = pending
+            .request
+            .unresponsive_leader
+            .is_some_and(|unresponsive| unresponsive.term > self.raft.term());
         match self.raft.hears_leader(now) && !is_outdated {
-            true => self.reject(arrival.waiter(), self.not_leader()),
-            false => self.reject(arrival.waiter(), Refused::NoLeader),
+            true => self.reject(pending.waiter(), self.not_leader()),
+            false => self.reject(pending.waiter(), RequestError::NoLeader),
         }
     }
 
@@ -182,26 +186,26 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Answers a bounded number of the reads that the state answers by now.
-    pub(super) fn answer_reads(&mut self, now: Instant) {
+    pub(super) fn respond_to_reads(&mut self, now: Instant) {
         let applied = self.raft.log().applied();
         let mut bytes = 0;
         for _ in 0..MAX_ANSWERED_READS {
             let Some(read) = self.requests.next_read(applied) else { break };
-            bytes += self.answer_read(now, read);
+            bytes += self.respond_to_read(now, read);
             if bytes >= MAX_READ_BYTES {
                 break;
             }
         }
         // However many others there are.
         if let Some(scan) = self.requests.next_scan(applied) {
-            self.answer_read(now, scan);
+            self.respond_to_read(now, scan);
         }
     }
 
     /// Answers a read from the state as it is, which suffices by now. Gives the bytes of the answer.
-    fn answer_read(&mut self, now: Instant, arrival: Arrival) -> usize {
-        let waiter = arrival.waiter();
-        let body = match arrival.request.body {
+    fn respond_to_read(&mut self, now: Instant, pending: PendingRequest) -> usize {
+        let waiter = pending.waiter();
+        let body = match pending.request.body {
             RequestBody::Backup { .. } => {
                 if let Err(error) = self.snapshots.begin_backup(waiter, self.raft.log().applied()) {
                     self.reject(waiter, error);
@@ -210,13 +214,13 @@ impl<D: Disk> Replica<D> {
             }
             RequestBody::Write(ref write) => {
                 let write = write.clone();
-                self.on_write_looked_up(now, arrival, write);
+                self.on_write_looked_up(now, pending, write);
                 return 0;
             }
             RequestBody::Get { key, .. } => ResponseBody::Value(self.state.get(&key)),
             RequestBody::Scan { prefix, after, limit, .. } => {
                 let page = self.state.scan(&prefix, after.as_deref(), limit);
-                ResponseBody::Rows { rows: page.rows, more: page.more }
+                ResponseBody::Pairs { pairs: page.pairs, more: page.more }
             }
             RequestBody::ListSessions => ResponseBody::Sessions(self.state.sessions()),
             _ => unreachable!("only reads come here"),
@@ -227,14 +231,14 @@ impl<D: Disk> Replica<D> {
     }
 
     /// A read round has confirmed what is recorded, unless the name was closed meanwhile.
-    fn on_write_looked_up(&mut self, now: Instant, arrival: Arrival, write: Write) {
+    fn on_write_looked_up(&mut self, now: Instant, pending: PendingRequest, write: Write) {
         match self.state.recorded(&write) {
-            Some(recorded) => self.answer_recorded(arrival.waiter(), recorded),
-            None => self.serve(now, arrival),
+            Some(recorded) => self.respond_with_recorded(pending.waiter(), recorded),
+            None => self.serve(now, pending),
         }
     }
 
-    fn answer_recorded(&mut self, waiter: Waiter, Recorded { revision, outcome }: Recorded) {
+    fn respond_with_recorded(&mut self, waiter: Waiter, Recorded { revision, outcome }: Recorded) {
         self.responses.at(revision).respond(waiter, ResponseBody::Written { outcome, cached: true });
     }
 
@@ -243,8 +247,8 @@ impl<D: Disk> Replica<D> {
         let writes = self.requests.take_overwritten(LogIndex(u64::MAX));
         self.reject_lost(writes);
         let parked = self.requests.take_parked(&mut self.timers);
-        for arrival in parked.into_iter().chain(self.requests.take_reads()) {
-            self.reject(arrival.waiter(), self.not_leader());
+        for pending in parked.into_iter().chain(self.requests.take_reads()) {
+            self.reject(pending.waiter(), self.not_leader());
         }
         self.responses.send(transport);
     }
@@ -253,7 +257,7 @@ impl<D: Disk> Replica<D> {
     pub(super) fn reject_lost(&mut self, waiters: Vec<Waiter>) {
         for waiter in waiters {
             self.membership.finish_change(waiter);
-            self.reject(waiter, Refused::LeadershipLost);
+            self.reject(waiter, RequestError::LeadershipLost);
         }
     }
 
@@ -262,11 +266,11 @@ impl<D: Disk> Replica<D> {
         self.responses.at(self.state.revision()).respond(waiter, body);
     }
 
-    fn reject(&mut self, waiter: Waiter, error: Refused) {
+    fn reject(&mut self, waiter: Waiter, error: RequestError) {
         self.responses.at(self.state.revision()).reject(waiter, error);
     }
 
-    fn not_leader(&self) -> Refused {
+    fn not_leader(&self) -> RequestError {
         self.membership.not_leader(&self.raft)
     }
 }

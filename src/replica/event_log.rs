@@ -2,7 +2,7 @@
 
 use super::counters::Counters;
 use super::membership::Membership;
-use crate::raft::{Cause, Event, Raft, Timeline};
+use crate::raft::{Cause, Raft, RaftEvent, Timeline};
 use crate::time::{Duration, Instant};
 use crate::types::Term;
 use crate::wire::entry::Member;
@@ -18,7 +18,7 @@ pub(super) struct EventLog {
     /// A broken protocol is not told of again before this.
     no_warning_before: Instant,
     /// What changed in the last turn, as it was logged.
-    events: Vec<Event>,
+    events: Vec<RaftEvent>,
 }
 
 impl EventLog {
@@ -27,7 +27,7 @@ impl EventLog {
     }
 
     /// Returns the events of the last turn.
-    pub(super) fn events(&self) -> &[Event] {
+    pub(super) fn events(&self) -> &[RaftEvent] {
         &self.events
     }
 
@@ -43,29 +43,29 @@ impl EventLog {
         self.events = raft.take_events();
         for event in self.events.clone() {
             match event {
-                Event::ElectionStarted { term, cause } => {
+                RaftEvent::ElectionStarted { term, cause } => {
                     let cause = cause.as_str();
                     *counters.elections.entry(cause).or_default() += 1;
                     let port = membership.port(id, raft);
                     log::info!("election started id={id} port={port} term={term} cause=\"{cause}\"");
                 }
-                Event::Won { .. } => {}
-                Event::Elected { term, timeline, committed } => {
+                RaftEvent::Won { .. } => {}
+                RaftEvent::Elected { term, timeline, committed } => {
                     counters.leader_changes += 1;
                     self.announce_elected(id, membership.port(id, raft), term, timeline, committed, counters);
                 }
-                Event::NewLeader { leader, term } => {
+                RaftEvent::NewLeader { leader, term } => {
                     counters.leader_changes += 1;
                     let port = membership.port(leader, raft);
                     log::info!("new leader id={leader} port={port} term={term}");
                 }
-                Event::SteppingDown { from, to } => {
+                RaftEvent::SteppingDown { from, to } => {
                     let port = membership.port(id, raft);
                     log::info!("stepping down id={id} port={port} term={from} new_term={to}");
                 }
                 // Who breaks it once may do so in every message.
-                Event::ProtocolViolation { .. } if now < self.no_warning_before => {}
-                Event::ProtocolViolation { from, what } => {
+                RaftEvent::ProtocolViolation { .. } if now < self.no_warning_before => {}
+                RaftEvent::ProtocolViolation { from, what } => {
                     self.no_warning_before = now + WARNING_PERIOD;
                     log::error!("node {from} broke the protocol, its message was dropped: {what}");
                 }
@@ -86,7 +86,7 @@ impl EventLog {
         let steps = timeline.steps(committed);
         let [noticed, won, committed] = steps.map(millis);
         let since = match timeline.cause {
-            Cause::Founding => "founding",
+            Cause::Bootstrap => "founding",
             _ if timeline.last_heard == self.started => "start",
             _ => {
                 counters.on_failover(steps);

@@ -1,7 +1,7 @@
 //! One node of the cluster, without its sockets: introduces consensus, the state machine and the
 //! durable log to each other.
 //!
-//! Inputs are the `on_…` calls, [`Replica::found`], [`Replica::begin_hand_over`] and
+//! Inputs are the `on_…` calls, [`Replica::bootstrap`], [`Replica::begin_leadership_transfer`] and
 //! [`Replica::tick`]. All effects leave once a turn, by [`Replica::process_ready`], in an order that
 //! is written there and nowhere else. The server and the simulator run this very code.
 //!
@@ -39,35 +39,35 @@ pub use recovered::{StateError, check_commands, state_of, whole_state};
 pub use snapshots::SnapshotOptions;
 pub use transport::{ClientConnection, Transport};
 
-use crate::kv::{Applied, Limits, StateMachine};
+use crate::kv::{Applied, SessionLimits, StateMachine};
 use crate::raft::{self, Envelope, Raft};
 use crate::storage::{self, Batch, Disk, Recovered, Storage, WriteError};
 use crate::time::{Duration, Instant};
 use crate::types::account::Account;
 use crate::types::{BootNumber, LogIndex, Revision};
 use crate::wire::client::{Command, Request, ResponseBody};
-use crate::wire::cluster_version::Levels;
-use crate::wire::entry::{Configuration, Entry, Member, Payload, Reached};
-use crate::wire::peer::{Knock, Message};
+use crate::wire::cluster_version::VersionRange;
+use crate::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload};
+use crate::wire::peer::{JoinRequest, Message};
 use event_log::EventLog;
-use membership::{HandOver, LocalNode, Membership, Removal};
+use membership::{LeadershipTransfers, LocalNode, Membership, Removal};
 use requests::Requests;
 use snapshots::Snapshots;
 use space::Space;
-use time::{ClusterClock, Deadlines, SessionExpiry, Timer, Timers};
+use time::{ClusterClock, Deadlines, ReplicaTimer, SessionExpiry, Timers};
 use transport::Responses;
 
 /// What a replica is told at its start.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct ReplicaOptions {
     /// The `HOST:PORT` at which clients reach this node.
     pub address: String,
     /// Timing and caps of consensus. (Its member is the one whose directory this is.)
     pub raft: raft::Config,
     /// The caps of sessions. They are a part of the format: equal on all nodes.
-    pub sessions: Limits,
+    pub sessions: SessionLimits,
     /// The levels that this program supports.
-    pub levels: Levels,
+    pub versions: VersionRange,
     /// How long all members must have run a new release before the cluster uses what it brings.
     pub upgrade_after: Duration,
     /// Whether acknowledged writes are on disk (not with `--unsafe-no-fsync`).
@@ -88,7 +88,7 @@ pub struct Replica<D: Disk> {
     requests: Requests,
     responses: Responses,
     membership: Membership,
-    hand_over: HandOver,
+    leadership_transfer: LeadershipTransfers,
     snapshots: Snapshots<D>,
     space: Space,
 
@@ -113,19 +113,23 @@ impl<D: Disk> Replica<D> {
     /// # Errors
     /// If the state in its snapshot, or a command in its log, is of another format.
     pub fn new(
-        options: Options,
+        options: ReplicaOptions,
         storage: Storage<D>,
         recovered: Recovered,
         clock: impl FnOnce() -> Instant,
     ) -> Result<Self, StateError> {
-        let own = Member { id: recovered.node, incarnation: recovered.incarnation };
-        let config = raft::Config { member: own, ..options.raft };
+        let this_node = Member { id: recovered.node, incarnation: recovered.incarnation };
+        let config = raft::Config { member: this_node, ..options.raft };
         let snapshots = Snapshots::new(options.snapshots, options.sessions, storage.snapshot_id());
         let (state, snapshot) = recovered::state_and_snapshot(recovered.snapshot, options.sessions)?;
         check_commands(&recovered.entries)?;
         let now = clock();
-        let local =
-            LocalNode { member: own, address: options.address, boot: recovered.boot, levels: options.levels };
+        let local = LocalNode {
+            member: this_node,
+            address: options.address,
+            boot: recovered.boot,
+            versions: options.versions,
+        };
         let space = Space::new(options.fsync, storage.segment_bytes());
         Ok(Self {
             raft: Raft::recover(config, recovered.hard_state, snapshot, recovered.entries, now),
@@ -136,11 +140,11 @@ impl<D: Disk> Replica<D> {
             membership: Membership::new(
                 now,
                 local,
-                recovered.admission,
+                recovered.join_record,
                 recovered.peers,
                 options.upgrade_after,
             ),
-            hand_over: HandOver::default(),
+            leadership_transfer: LeadershipTransfers::default(),
             snapshots,
             space,
             timers: Timers::new(now),
@@ -155,17 +159,19 @@ impl<D: Disk> Replica<D> {
     ///
     /// # Panics
     /// If this node has entries already.
-    pub fn found(&mut self, now: Instant, configuration: Configuration) {
+    pub fn bootstrap(&mut self, now: Instant, configuration: Configuration) {
         self.membership.bootstrap(now, configuration, &mut self.raft);
     }
 
     /// A message of a member arrived on its link.
     pub fn on_message(&mut self, now: Instant, from: Member, message: Message) {
         match message {
-            Message::Admit(admit) => self.membership.on_admit(from, admit, &self.raft),
+            Message::JoinAccept(join_accept) => self.membership.on_join_accept(from, join_accept, &self.raft),
             _ if !self.membership.accepts_messages_from(from, &self.raft) => {}
-            Message::Knock(knock) if self.raft.is_leader() => self.on_knock(now, knock),
-            Message::Knock(_) => {}
+            Message::JoinRequest(join_request) if self.raft.is_leader() => {
+                self.on_join_request(now, join_request)
+            }
+            Message::JoinRequest(_) => {}
             Message::PeerStatus(status) => {
                 self.membership.on_peer_status(from, &status, &self.raft, &mut self.space)
             }
@@ -191,7 +197,7 @@ impl<D: Disk> Replica<D> {
     /// A client's connection is closed: what waits for a leader, or for its word, dies with it.
     pub fn on_client_gone(&mut self, client: ClientConnection) {
         self.requests.on_client_gone(client, &mut self.timers);
-        self.hand_over.on_client_gone(client);
+        self.leadership_transfer.on_client_gone(client);
         self.snapshots.on_client_gone(client);
         self.membership.on_client_gone(client);
     }
@@ -203,13 +209,13 @@ impl<D: Disk> Replica<D> {
         peer: Member,
         boot: BootNumber,
         address: &str,
-        levels: Levels,
+        versions: VersionRange,
     ) {
-        self.membership.on_link_up(now, peer, boot, address, levels);
+        self.membership.on_link_up(now, peer, boot, address, versions);
         self.space.on_link_up(peer);
         self.raft.on_link_up(now, peer);
         self.snapshots.on_link_up(now, peer);
-        self.hand_over.resign_again(now, &mut self.raft, &self.membership);
+        self.leadership_transfer.resign_again(now, &mut self.raft, &self.membership);
     }
 
     /// The link to this member was lost; a redial will tell whether the member is dead.
@@ -226,8 +232,8 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Somebody who was invited asks this node to be let in. The leader learns of it in this turn.
-    pub fn on_knock(&mut self, now: Instant, knock: Knock) {
-        self.membership.on_knock(now, knock);
+    pub fn on_join_request(&mut self, now: Instant, join_request: JoinRequest) {
+        self.membership.on_join_request(now, join_request);
     }
 
     /// The configuration at this index lacks this node. If it was let in before, that is final: the process must end, and
@@ -248,19 +254,21 @@ impl<D: Disk> Replica<D> {
     }
 
     /// SIGTERM: hands leadership over if this node leads, so that nobody waits for an election.
-    pub fn begin_hand_over(&mut self, now: Instant) {
-        self.hand_over.begin_shutdown(now, &mut self.raft, &self.membership);
+    pub fn begin_leadership_transfer(&mut self, now: Instant) {
+        self.leadership_transfer.begin_shutdown(now, &mut self.raft, &self.membership);
     }
 
     /// Fires what is due.
     pub fn tick(&mut self, now: Instant) {
         for (key, timer) in self.timers.advance(now) {
             match timer {
-                Timer::Raft => self.raft.tick(now),
-                Timer::Parked { slot } => self.on_parking_over(now, slot, key),
-                Timer::Expiry => self.session_expiry.propose(now, &self.clock, &mut self.raft, &self.state),
+                ReplicaTimer::Raft => self.raft.tick(now),
+                ReplicaTimer::Parked { slot } => self.on_parking_over(now, slot, key),
+                ReplicaTimer::Expiry => {
+                    self.session_expiry.propose(now, &self.clock, &mut self.raft, &self.state)
+                }
                 // Only to wake: whether there is news is looked at in every turn.
-                Timer::Announcements | Timer::Snapshot => {}
+                ReplicaTimer::Announcements | ReplicaTimer::Snapshot => {}
             }
         }
     }
@@ -316,13 +324,13 @@ impl<D: Disk> Replica<D> {
         if ready.hard_state.is_some() || !ready.entries.is_empty() {
             let peers = self.membership.take_unstored_progress();
             let has_entries = !ready.entries.is_empty();
-            let admission = self.membership.unstored_admission().filter(|_| has_entries);
+            let join_record = self.membership.unstored_join_record().filter(|_| has_entries);
             let batch =
-                Batch { hard_state: ready.hard_state, admission, entries: &ready.entries, peers: &peers };
+                Batch { hard_state: ready.hard_state, join_record, entries: &ready.entries, peers: &peers };
             let began = clock();
             self.storage.persist(&batch)?;
             if has_entries {
-                self.membership.on_admission_stored();
+                self.membership.on_join_record_stored();
             }
             // Before anything is said of it: what was promised must not pass for a torn write.
             self.storage.mark_synced()?;
@@ -343,8 +351,8 @@ impl<D: Disk> Replica<D> {
         self.look_at_space(now);
         self.space.prepare_segment(now, &self.raft, &mut self.storage);
         self.membership.note_acknowledged(&self.raft);
-        self.membership.forward_knocks(&self.raft, transport);
-        self.membership.send_status(now, self.space.room(), &self.raft, transport);
+        self.membership.forward_join_requests(&self.raft, transport);
+        self.membership.send_status(now, self.space.disk_space(), &self.raft, transport);
         self.work_on_snapshots(now, &mut clock, transport)?;
         self.storage.mark_synced()?;
         self.event_log.record(now, &mut self.raft, &self.membership, &mut self.counters);
@@ -356,7 +364,7 @@ impl<D: Disk> Replica<D> {
 
     /// Which members were seen to have come further since the last call: by this, links to them are
     /// to be judged.
-    pub fn take_reached(&mut self) -> Vec<(Member, Reached)> {
+    pub fn take_high_water_marks(&mut self) -> Vec<(Member, HighWaterMark)> {
         self.membership.take_unjudged_progress()
     }
 
@@ -373,7 +381,7 @@ impl<D: Disk> Replica<D> {
         }
         self.counters.on_applied(now, self.raft.log().applied());
         self.take_read_indexes(now);
-        self.answer_reads(now);
+        self.respond_to_reads(now);
     }
 
     fn apply(&mut self, now: Instant, entry: Entry) {
@@ -381,14 +389,14 @@ impl<D: Disk> Replica<D> {
         self.snapshots.on_applied(&entry);
         match entry.payload {
             Payload::NoOp { .. } => {
-                self.state.advance(revision, entry.stamp);
+                self.state.advance(revision, entry.timestamp);
                 // Not if this node gave way between the entry's commitment and now.
                 if self.raft.is_leader() && entry.term == self.raft.term() {
-                    self.clock.start(entry.stamp, now);
+                    self.clock.start(entry.timestamp, now);
                 }
             }
             Payload::Configuration(configuration) => {
-                self.state.advance(revision, entry.stamp);
+                self.state.advance(revision, entry.timestamp);
                 self.membership.forget_removed(index, &configuration, &self.raft, &mut self.storage);
                 for waiter in self.requests.take_waiters(index, entry.term) {
                     let description = self.membership.finish_change(waiter).unwrap_or_default();
@@ -398,7 +406,7 @@ impl<D: Disk> Replica<D> {
             Payload::Command(command) => {
                 let command = Command::decode(command).expect("it is looked at before it is stored");
                 self.requests.on_applying(&command);
-                let applied = self.state.apply(revision, entry.stamp, command);
+                let applied = self.state.apply(revision, entry.timestamp, command);
                 if let Applied::Expired { .. } = applied {
                     self.session_expiry.on_applied();
                 }
@@ -424,14 +432,15 @@ impl<D: Disk> Replica<D> {
             let truncated = self.requests.take_truncated(self.raft.log());
             self.reject_lost(truncated);
         }
-        let was_transferring = self.hand_over.note_transfer(self.raft.transferring_to());
-        self.hand_over.answer_transfers(&self.raft, &mut self.responses.at(self.state.revision()));
+        let was_transferring = self.leadership_transfer.note_transfer(self.raft.transferring_to());
+        self.leadership_transfer
+            .respond_to_transfers(&self.raft, &mut self.responses.at(self.state.revision()));
         if was_transferring {
-            self.hand_over.resign_again(now, &mut self.raft, &self.membership);
+            self.leadership_transfer.resign_again(now, &mut self.raft, &self.membership);
         }
         if (is_new || was_transferring) && self.leader().is_some() && self.raft.transferring_to().is_none() {
-            for arrival in self.requests.take_parked(&mut self.timers) {
-                self.serve(now, arrival);
+            for pending in self.requests.take_parked(&mut self.timers) {
+                self.serve(now, pending);
             }
         }
     }
@@ -471,19 +480,21 @@ impl<D: Disk> Replica<D> {
         Ok(())
     }
 
-    fn on_storage_event(&mut self, now: Instant, event: storage::Event) -> Result<(), WriteError> {
+    fn on_storage_event(&mut self, now: Instant, event: storage::StorageEvent) -> Result<(), WriteError> {
         match event {
-            storage::Event::SnapshotWritten if self.snapshots.being_written().is_some() => {
+            storage::StorageEvent::SnapshotWritten if self.snapshots.being_written().is_some() => {
                 self.snapshots.save(&mut self.raft, &mut self.storage)?;
             }
-            storage::Event::SnapshotWritten => {
+            storage::StorageEvent::SnapshotWritten => {
                 if let Some(received) = self.snapshots.take_received(&self.raft, &mut self.storage) {
-                    self.membership.store_admission(&mut self.storage)?;
+                    self.membership.store_join_record(&mut self.storage)?;
                     self.snapshots.install(received, &mut self.raft, &mut self.storage, &mut self.state)?;
                 }
             }
-            storage::Event::NoRoomForSegment => self.space.on_no_room_for_segment(now, self.raft.member().id),
-            storage::Event::NoRoomForSnapshot => {
+            storage::StorageEvent::NoSpaceForSegment => {
+                self.space.on_no_space_for_segment(now, self.raft.member().id)
+            }
+            storage::StorageEvent::NoSpaceForSnapshot => {
                 let responder = &mut self.responses.at(self.state.revision());
                 self.snapshots.on_disk_full(now, &self.raft, &mut self.storage, responder);
             }
@@ -495,7 +506,7 @@ impl<D: Disk> Replica<D> {
         self.timers.arm(Deadlines {
             raft: Some(self.raft.next_deadline()).filter(|deadline| *deadline < Instant::MAX),
             expiry: self.session_expiry.deadline(&self.clock, &self.state),
-            announcements: self.membership.status_deadline(self.space.room(), &self.raft),
+            announcements: self.membership.status_deadline(self.space.disk_space(), &self.raft),
             snapshot: self.snapshots.deadline(now),
         });
     }

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::membership::seen_members;
 use super::{Counters, Replica};
 use crate::kv::StateMachine;
-use crate::raft::{Event, Raft};
+use crate::raft::{Raft, RaftEvent};
 use crate::storage::Disk;
 use crate::time::Instant;
 use crate::types::LogIndex;
-use crate::wire::client::{Bound, NodeStatus, SecurityStatus, SeenMembers};
-use crate::wire::entry::{Admission, Configuration, Member, Reached};
-use crate::wire::hello::Welcome;
+use crate::wire::client::{NodeStatus, ResourceUsage, SecurityStatus, SeenMembers};
+use crate::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member};
+use crate::wire::hello::ServerHello;
 
 impl<D: Disk> Replica<D> {
     /// The consensus state, to look at.
@@ -62,25 +62,29 @@ impl<D: Disk> Replica<D> {
         self.requests.takes_requests(now)
     }
 
-    /// After `begin_hand_over`: whether the process may exit now. A leader waits until it has given
+    /// After `begin_leadership_transfer`: whether the process may exit now. A leader waits until it has given
     /// way (links that are lost at this moment may be back at the next) and whoever waits here is
     /// answered or referred to its successor, for one maximum election timeout at most; what is
     /// unanswered then stays so, since nobody knows what becomes of it.
     #[must_use]
     pub fn may_exit(&self, now: Instant) -> bool {
-        self.hand_over.may_exit(now, self.requests.is_empty() && self.responses.is_empty(), &self.raft)
+        self.leadership_transfer.may_exit(
+            now,
+            self.requests.is_empty() && self.responses.is_empty(),
+            &self.raft,
+        )
     }
 
     /// When a leaving process must look at `may_exit` again, at the latest.
     #[must_use]
     pub fn exit_at(&self) -> Option<Instant> {
-        self.hand_over.exit_at()
+        self.leadership_transfer.exit_at()
     }
 
     /// To which cluster this node belongs; none before it is admitted.
     #[must_use]
-    pub fn admission(&self) -> Option<Admission> {
-        self.membership.admission()
+    pub fn join_record(&self) -> Option<JoinRecord> {
+        self.membership.join_record()
     }
 
     /// The configurations by which links are kept: the last that is known to be committed, and all later ones; among
@@ -116,13 +120,13 @@ impl<D: Disk> Replica<D> {
 
     /// How far this node itself has come.
     #[must_use]
-    pub fn reached(&self) -> Reached {
-        self.membership.reached(&self.raft)
+    pub fn high_water_mark(&self) -> HighWaterMark {
+        self.membership.high_water_mark(&self.raft)
     }
 
     /// How far a member was seen to come.
     #[must_use]
-    pub fn seen(&self, member: Member) -> Reached {
+    pub fn seen(&self, member: Member) -> HighWaterMark {
         self.membership.seen(member)
     }
 
@@ -134,13 +138,13 @@ impl<D: Disk> Replica<D> {
 
     /// What a client is told first.
     #[must_use]
-    pub fn welcome(&self, now: Instant) -> Welcome {
+    pub fn server_hello(&self, now: Instant) -> ServerHello {
         // After a start all entries are still to be applied, and an id of the time before them would be too old at once.
-        let stamp = self.raft.log().last_stamp().max(self.state.cluster_time());
-        Welcome {
+        let timestamp = self.raft.log().last_timestamp().max(self.state.cluster_time());
+        ServerHello {
             cluster: self.configuration().map(|configuration| configuration.cluster),
             node: self.raft.member().id,
-            cluster_time: self.clock.read(now, stamp),
+            cluster_time: self.clock.read(now, timestamp),
             revision: self.state.revision(),
             term: self.raft.term(),
             leader: self.raft.leader().map(|leader| leader.id),
@@ -155,7 +159,7 @@ impl<D: Disk> Replica<D> {
         NodeStatus {
             id: self.raft.member().id,
             // The transport knows why there is none.
-            cluster: self.admission().map(|admission| admission.cluster).ok_or_else(String::new),
+            cluster: self.join_record().map(|join_record| join_record.cluster).ok_or_else(String::new),
             role: self.raft.role_name(),
             term: self.raft.term(),
             leader: self.raft.leader().map(|leader| leader.id),
@@ -167,12 +171,12 @@ impl<D: Disk> Replica<D> {
             security: SecurityStatus::default(), // the transport knows
             version: env!("CARGO_PKG_VERSION").to_owned(),
             members: self.membership.addresses(&self.raft),
-            bounds: self.bounds(),
+            resources: self.resources(),
         }
     }
 
     /// What is bounded here, its present use, and its cap.
-    fn bounds(&self) -> Vec<Bound> {
+    fn resources(&self) -> Vec<ResourceUsage> {
         let config = self.raft.config();
         let raft = [
             ("uncommitted_bytes", self.raft.log().uncommitted_bytes(), config.max_uncommitted_bytes),
@@ -180,8 +184,12 @@ impl<D: Disk> Replica<D> {
         ];
         let limits = raft.into_iter().chain(self.requests.limits()).chain([self.snapshots.backup_limit()]);
         limits
-            .map(|(name, used, cap)| Bound { name: name.to_owned(), used: used as u64, cap: cap as u64 })
-            .chain(self.state.bounds())
+            .map(|(name, used, limit)| ResourceUsage {
+                name: name.to_owned(),
+                used: used as u64,
+                limit: limit as u64,
+            })
+            .chain(self.state.resources())
             .collect()
     }
 
@@ -193,7 +201,7 @@ impl<D: Disk> Replica<D> {
 
     /// What changed in the last turn.
     #[must_use]
-    pub fn events(&self) -> &[Event] {
+    pub fn events(&self) -> &[RaftEvent] {
         self.event_log.events()
     }
 

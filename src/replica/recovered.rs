@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use thiserror::Error;
 
-use crate::kv::{Limits, SnapshotError, SnapshotReader, StateMachine};
+use crate::kv::{SessionLimits, SnapshotError, SnapshotReader, StateMachine};
 use crate::storage::RecoveredSnapshot;
 use crate::types::LogIndex;
 use crate::wire::DecodeError;
@@ -53,7 +53,7 @@ pub fn check_commands(entries: &[Entry]) -> Result<(), StateError> {
 /// The state at the start of a node: that of its snapshot.
 pub(super) fn state_and_snapshot(
     recovered: Option<RecoveredSnapshot>,
-    limits: Limits,
+    limits: SessionLimits,
 ) -> Result<(StateMachine, Option<Snapshot>), StateError> {
     let Some(RecoveredSnapshot { snapshot, state }) = recovered else {
         return Ok((StateMachine::new(limits), None));
@@ -66,12 +66,16 @@ pub(super) fn state_and_snapshot(
 ///
 /// # Errors
 /// If its bytes, which are intact, are of another format, or not the state at its index.
-pub fn state_of(snapshot: &Snapshot, state: Vec<Bytes>, limits: Limits) -> Result<StateMachine, StateError> {
+pub fn state_of(
+    snapshot: &Snapshot,
+    state: Vec<Bytes>,
+    limits: SessionLimits,
+) -> Result<StateMachine, StateError> {
     let mut reader = SnapshotReader::new(limits);
     let fed = state.into_iter().try_for_each(|slice| reader.feed(&slice));
     let state = fed.and_then(|()| reader.finish()).and_then(|state| {
-        let is_right = state.revision() == snapshot.index.into();
-        is_right
+        let is_correct = state.revision() == snapshot.index.into();
+        is_correct
             .then_some(state)
             .ok_or(SnapshotError::Contradiction("the state has another revision than the header"))
     });
@@ -86,28 +90,28 @@ pub fn state_of(snapshot: &Snapshot, state: Vec<Bytes>, limits: Limits) -> Resul
 pub fn whole_state(
     snapshot: Option<RecoveredSnapshot>,
     entries: Vec<Entry>,
-    limits: Limits,
+    limits: SessionLimits,
 ) -> Result<Option<(Snapshot, StateMachine)>, StateError> {
     check_commands(&entries)?;
     let (mut state, mut whole) = state_and_snapshot(snapshot, limits)?;
-    for Entry { index, term, stamp, payload, .. } in entries {
+    for Entry { index, term, timestamp, payload, .. } in entries {
         let configuration = whole.take().map(|whole| whole.configuration);
         let configuration = match payload {
             Payload::Configuration(next) => {
-                state.advance(index.into(), stamp);
+                state.advance(index.into(), timestamp);
                 Some(next)
             }
             Payload::NoOp { .. } => {
-                state.advance(index.into(), stamp);
+                state.advance(index.into(), timestamp);
                 configuration
             }
             Payload::Command(command) => {
                 let command = Command::decode(command).expect("it was checked");
-                state.apply(index.into(), stamp, command);
+                state.apply(index.into(), timestamp, command);
                 configuration
             }
         };
-        whole = configuration.map(|configuration| Snapshot { index, term, stamp, configuration });
+        whole = configuration.map(|configuration| Snapshot { index, term, timestamp, configuration });
     }
     Ok(whole.map(|whole| (whole, state)))
 }

@@ -55,20 +55,20 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use signal_hook_mio::v1_0::Signals;
 
-use self::config::Config;
+use self::config::ServerConfig;
 use self::conn::Limits;
 use self::message_bus::MessageBus;
-use self::metrics::Steps;
+use self::metrics::ElectionSteps;
 use self::node::Node;
-use self::peers::{Identity, Peers};
+use self::peers::{LocalIdentity, Peers};
 pub use self::startup::{Ports, RunError, StartError, config, prepare_process, take_ports};
 use self::tls::Renewal;
-use crate::net::{self, ConnectionId, Door, Names, TcpDriver, TcpSocket};
+use crate::net::{self, ConnectionId, ListenerKind, Resolver, TcpDriver, TcpSocket};
 use crate::raft;
 use crate::replica::{self, Replica};
 use crate::storage::{Disk, Recovered, Storage};
 use crate::time::{Clock, Duration, Instant};
-use crate::wire::cluster_version::Levels;
+use crate::wire::cluster_version::VersionRange;
 use crate::worker::Wake;
 
 /// The token of signals; connections and the listener never have it.
@@ -94,7 +94,7 @@ struct World {
     signals: Signals,
     /// Ends the poll that waits, or the next one.
     wake: Wake,
-    names: Names,
+    names: Resolver,
     /// With TLS.
     renewal: Option<Renewal>,
     /// The node was told to leave.
@@ -107,7 +107,7 @@ impl<D: Disk> Server<D> {
     /// # Errors
     /// See [`StartError`].
     pub fn open(
-        config: &Config,
+        config: &ServerConfig,
         ports: Ports,
         mut storage: Storage<D>,
         recovered: Recovered,
@@ -116,7 +116,7 @@ impl<D: Disk> Server<D> {
         let mut random = StdRng::from_seed(seed);
         let clock = Clock::start();
         let now = clock.now();
-        let reached = recovered.peers.clone();
+        let high_water_mark = recovered.peers.clone();
         let (node, incarnation, boot) = (recovered.node, recovered.incarnation, recovered.boot);
         if let Some(removed) = StartError::of_removed(&recovered, &config.data_dir) {
             return Err(removed);
@@ -136,24 +136,31 @@ impl<D: Disk> Server<D> {
         let registry = world.poll.registry().try_clone()?;
         let mut driver = TcpDriver::listen(registry, ports.main)?;
         if let Some(side) = ports.side {
-            driver.listen_at_side(side)?;
+            driver.listen_for_http(side)?;
         }
         let limits = Limits::for_descriptors(descriptors, entries.len());
         let last_index = replica.durable_index();
         let advertise = config.advertise.clone();
-        let identity = Identity { node, incarnation, boot, last_index, advertise, levels: Levels::OWN };
+        let identity = LocalIdentity {
+            node,
+            incarnation,
+            boot,
+            last_index,
+            advertise,
+            versions: VersionRange::SUPPORTED,
+        };
         let mut peers = Peers::new(
             identity,
             config.timing.heartbeat,
             entries,
             node::membership(&replica),
-            &reached,
+            &high_water_mark,
             random.random(),
         );
         if config.join {
             peers.forbid_bootstrap();
         }
-        let steps = Steps::new(boot, clock.unix_origin());
+        let steps = ElectionSteps::new(boot, clock.unix_origin());
         let bus = MessageBus::new(driver, peers, limits, ports.encryption, now).with_steps(steps);
         let node = Node::new(bus, replica, config.timing.heartbeat, now);
         Ok(Self { clock, world, directory: config.data_dir.display().to_string(), node })
@@ -188,8 +195,8 @@ impl<D: Disk> Server<D> {
                 warn!("removed from the cluster at revision {index}; its data stay in {directory}");
                 return Ok(());
             }
-            if let Some(cure) = node.take_unfit() {
-                return Err(RunError::Unfit(cure));
+            if let Some(hint) = node.take_unfit() {
+                return Err(RunError::Unfit(hint));
             }
             if world.is_leaving && node.may_exit(now) {
                 return Ok(());
@@ -206,7 +213,7 @@ impl World {
         let events = Events::with_capacity(EVENTS_PER_POLL);
         let waker = Waker::new(poll.registry(), WAKER)?;
         let wake: Wake = Arc::new(move || waker.wake().expect("the loop can be woken"));
-        Ok(Self { poll, events, signals, wake, names: Names::default(), renewal: None, is_leaving: false })
+        Ok(Self { poll, events, signals, wake, names: Resolver::default(), renewal: None, is_leaving: false })
     }
 
     /// The only call that waits. Tells connections what their events say; nothing is read yet.
@@ -230,12 +237,12 @@ impl World {
         let now = clock.now();
         for event in &self.events {
             match event.token() {
-                net::LISTENER => node.bus_mut().on_listener_ready(Door::Main),
-                net::SIDE_LISTENER => node.bus_mut().on_listener_ready(Door::Side),
+                net::LISTENER => node.bus_mut().on_listener_ready(ListenerKind::Main),
+                net::HTTP_LISTENER => node.bus_mut().on_listener_ready(ListenerKind::Http),
                 SIGNALS if self.signals.pending().count() > 0 && !self.is_leaving => {
                     info!("told to end; a second signal ends this process at once");
                     self.is_leaving = true;
-                    node.begin_hand_over(now);
+                    node.begin_leadership_transfer(now);
                 }
                 SIGNALS => {}
                 // What the disk has done is looked at in every turn.
@@ -247,7 +254,7 @@ impl World {
                         if let Some(credential) = renewal.take_changed(now) {
                             node.bus_mut().renew(credential);
                         }
-                        node.bus_mut().set_renewal_error(renewal.trouble());
+                        node.bus_mut().set_renewal_error(renewal.last_error());
                     }
                 }
                 Token(bits) => {
@@ -265,8 +272,8 @@ fn unix_seconds(clock: &Clock, now: Instant) -> i64 {
     0_i64.saturating_add_unsigned((clock.unix_origin() + now.since(Instant::ZERO)).as_secs())
 }
 
-fn replica_options(config: &Config, seed: u64) -> replica::Options {
-    replica::Options {
+fn replica_options(config: &ServerConfig, seed: u64) -> replica::ReplicaOptions {
+    replica::ReplicaOptions {
         snapshots: replica::SnapshotOptions::for_log(config.snapshot_log_bytes),
         address: config.advertise.clone(),
         raft: raft::Config {
@@ -275,8 +282,8 @@ fn replica_options(config: &Config, seed: u64) -> replica::Options {
             election_max: config.timing.election_max,
             ..raft::Config::new(crate::wire::entry::Member::default(), seed)
         },
-        sessions: crate::kv::Limits::STANDARD,
-        levels: Levels::OWN,
+        sessions: crate::kv::SessionLimits::STANDARD,
+        versions: VersionRange::SUPPORTED,
         upgrade_after: config.upgrade_after,
         fsync: config.fsync,
     }

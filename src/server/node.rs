@@ -5,8 +5,8 @@
 
 use super::http::Pages;
 use super::message_bus::{Inbound, MessageBus, ReadBudget};
-use super::metrics::{NetworkMetrics, View, What};
-use super::peers::Membership;
+use super::metrics::{NetworkMetrics, NodeRef, StepKind};
+use super::peers::MembershipView;
 use super::turns::Turns;
 use crate::net::Socket;
 use crate::replica::{Replica, Transport};
@@ -135,7 +135,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
         let leader = self.replica.leader();
         let is_awaited = match leader {
             Some(leader) => self.bus.has_unread(leader),
-            None => self.bus.may_be_copy(now),
+            None => self.bus.may_be_clone(now),
         };
         if is_awaited {
             self.replica.on_unread(now, leader);
@@ -151,28 +151,28 @@ impl<D: Disk, S: Socket> Node<D, S> {
         self.replica.process_ready(now, clock, &mut self.bus)?;
         let committed = self.replica.raft().log().committed();
         let has_leader = self.replica.leader().is_some();
-        let reached = self.replica.take_reached();
-        self.bus.set_peer_status(self.replica.durable_index(), committed, has_leader, reached);
+        let high_water_mark = self.replica.take_high_water_marks();
+        self.bus.set_peer_status(self.replica.durable_index(), committed, has_leader, high_water_mark);
         self.follow_membership();
-        self.tell_viewers(now);
+        self.update_viewers(now);
         self.bus.flush();
         Ok(())
     }
 
     /// Notes the steps of this turn, and tells those who watch.
-    fn tell_viewers(&mut self, now: Instant) {
+    fn update_viewers(&mut self, now: Instant) {
         // Later than `now` if the disk has taken some time.
         let (at, steps) = (self.bus.now(), self.bus.steps_mut());
         for event in self.replica.events() {
             steps.on_role_event(at, self.replica.raft().config().member.id, *event);
         }
         if self.pages.has_new_snapshot(self.replica.snapshot_index()) {
-            steps.note(at, What::Snapshot, None, self.replica.raft().term());
+            steps.note(at, StepKind::Snapshot, None, self.replica.raft().term());
         }
         if self.bus.has_viewers() {
             let node = view(&self.replica, &self.bus, &self.turns);
             let news = self.pages.news(now, &node);
-            self.bus.tell_viewers(news.as_deref());
+            self.bus.update_viewers(news.as_deref());
         }
     }
 
@@ -186,8 +186,8 @@ impl<D: Disk, S: Socket> Node<D, S> {
     }
 
     /// Begins to leave: a leader hands over.
-    pub fn begin_hand_over(&mut self, now: Instant) {
-        self.replica.begin_hand_over(now);
+    pub fn begin_leadership_transfer(&mut self, now: Instant) {
+        self.replica.begin_leadership_transfer(now);
     }
 
     /// The index of the configuration by which the cluster has removed this node, if it has. From then on its directory
@@ -229,25 +229,25 @@ impl<D: Disk, S: Socket> Node<D, S> {
                 Inbound::Request(client, request) => self.replica.on_request(now, client, request),
                 Inbound::ClientHello(client, account) => {
                     self.replica.on_client_hello(client, account);
-                    self.bus.welcome(client, &self.replica.welcome(now));
+                    self.bus.server_hello(client, &self.replica.server_hello(now));
                 }
                 Inbound::ClientGone(client) => self.replica.on_client_gone(client),
                 Inbound::Http(id, page) => {
                     let node = view(&self.replica, &self.bus, &self.turns);
-                    let answer = self.pages.show(now, page, &node, || self.bus.may_watch(id));
-                    self.bus.respond_http(id, &answer);
+                    let response = self.pages.show(now, page, &node, || self.bus.may_watch(id));
+                    self.bus.respond_http(id, &response);
                 }
-                Inbound::LinkUp(node, boot, address, levels) => {
-                    self.replica.on_link_up(now, node, boot, &address, levels);
+                Inbound::LinkUp(node, boot, address, versions) => {
+                    self.replica.on_link_up(now, node, boot, &address, versions);
                 }
                 Inbound::LinkDown(node) => self.replica.on_link_down(now, node),
                 Inbound::PeerDead(node) => self.replica.on_peer_dead(now, node),
-                Inbound::Knock(knock) => self.replica.on_knock(now, knock),
+                Inbound::JoinRequest(join_request) => self.replica.on_join_request(now, join_request),
                 Inbound::Removed(index) => self.removed_at = self.removed_at.max(Some(index)),
-                Inbound::Unfit(cure) => self.unfit = Some(cure),
-                Inbound::Found(configuration) => {
-                    if self.replica.admission().is_none() {
-                        self.replica.found(now, configuration);
+                Inbound::Unfit(hint) => self.unfit = Some(hint),
+                Inbound::Bootstrap(configuration) => {
+                    if self.replica.join_record().is_none() {
+                        self.replica.bootstrap(now, configuration);
                         // The others are admitted before they are asked for their votes.
                         self.follow_membership();
                     }
@@ -262,16 +262,16 @@ fn view<'a, D: Disk, S: Socket>(
     replica: &'a Replica<D>,
     bus: &'a MessageBus<S>,
     turns: &'a Turns,
-) -> View<'a, D> {
-    View { replica, network: bus, turn_durations: turns.durations(), long_turns: turns.long() }
+) -> NodeRef<'a, D> {
+    NodeRef { replica, network: bus, turn_durations: turns.durations(), long_turns: turns.long() }
 }
 
 /// What a replica's log says of the members, for its links.
-pub fn membership<D: Disk>(replica: &Replica<D>) -> Membership {
+pub fn membership<D: Disk>(replica: &Replica<D>) -> MembershipView {
     let log = replica.raft().log();
-    Membership {
+    MembershipView {
         // Without an entry it may yet come into another cluster.
-        admission: replica.admission().filter(|_| log.last_index() > LogIndex::ZERO),
+        join_record: replica.join_record().filter(|_| log.last_index() > LogIndex::ZERO),
         configurations: replica.configurations(),
         committed: log.committed(),
         since: log.configured_by(log.committed()),

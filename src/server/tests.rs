@@ -6,7 +6,7 @@ use tempfile::TempDir;
 use super::config::Flags;
 use super::*;
 use crate::replica::Transport;
-use crate::storage::{FileDisk, Options};
+use crate::storage::{FileDisk, StorageOptions};
 use crate::types::{Incarnation, NodeId};
 use crate::wire::Writer;
 use crate::wire::client::{Request, RequestBody};
@@ -35,11 +35,11 @@ fn open() -> (Server<FileDisk>, String, TempDir) {
         unsafe_no_fsync: true,
     };
     let start = |port| {
-        let config = Config::check(flags(port)).unwrap();
+        let config = ServerConfig::check(flags(port)).unwrap();
         let ports = take_ports(&config).ok()?;
         let directory = TempDir::new().unwrap();
         let disk = FileDisk::open(directory.path()).unwrap();
-        let options = Options { sync: false, ..Options::default() };
+        let options = StorageOptions { sync: false, ..StorageOptions::default() };
         let (storage, recovered) = Storage::open(disk, NodeId(1), options, Incarnation(1)).unwrap();
         let server = Server::open(&config, ports, storage, recovered, [7; 32]).ok()?;
         Some((server, config.listen, directory))
@@ -58,8 +58,8 @@ impl Server<FileDisk> {
     }
 
     fn used(&self, name: &str) -> usize {
-        let bounds = self.node.bus().bounds();
-        bounds.iter().find(|bound| bound.name == name).unwrap().used as usize
+        let resources = self.node.bus().resources();
+        resources.iter().find(|resource| resource.name == name).unwrap().used as usize
     }
 }
 
@@ -72,11 +72,11 @@ fn connect(server: &mut Server<FileDisk>, address: &str, count: usize) -> Vec<Tc
     while clients.len() < count {
         clients.push(TcpStream::connect(address).unwrap());
         clients.last_mut().unwrap().write_all(&hello).unwrap();
-        let is_admitted = (0..1_000).any(|_| {
+        let is_joined = (0..1_000).any(|_| {
             server.turn();
             server.used("client_connections") == clients.len()
         });
-        assert!(is_admitted, "no more than {} clients are admitted", clients.len() - 1);
+        assert!(is_joined, "no more than {} clients are admitted", clients.len() - 1);
     }
     clients
 }
@@ -137,13 +137,13 @@ fn one_poll_tells_of_all_who_are_ready_however_many_they_are() {
     let Some((mut server, mut clients, _directory)) = crowded() else { return };
     let mut request = Writer::new();
     let body = RequestBody::Get { key: "key".into(), stale: true };
-    let get = Request { id: 1, time_left_ms: 1_000, silent_leader: None, body };
+    let get = Request { id: 1, time_left_ms: 1_000, unresponsive_leader: None, body };
     frame::encode(FrameKind::Request, &mut request, |out| get.encode(out));
     let request = request.into_bytes();
     // The system may deliver some of it a moment later: then the next time.
-    let is_told_of_all = (0..100).any(|_| {
+    let has_sent_all = (0..100).any(|_| {
         clients.iter_mut().for_each(|client| client.write_all(&request).unwrap());
         server.turn() == CLIENTS
     });
-    assert!(is_told_of_all);
+    assert!(has_sent_all);
 }

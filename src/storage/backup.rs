@@ -16,7 +16,7 @@ use bytes::Bytes;
 use thiserror::Error;
 
 use super::disk::{self, Disk};
-use super::error::cure;
+use super::error::io_error_hint;
 use super::snapshot_file::{SnapshotCheck, SnapshotFileError};
 use crate::wire::entry::{Snapshot, SnapshotId};
 
@@ -80,16 +80,16 @@ fn describe(cause: &SnapshotFileError) -> String {
 }
 
 fn hint(cause: &io::Error) -> String {
-    let cure = match cause.kind() {
+    let hint = match cause.kind() {
         io::ErrorKind::IsADirectory => Some("name a backup, or a snapshot's file in it"),
         io::ErrorKind::InvalidFilename => Some("rename it: a backup's name must be UTF-8"),
         io::ErrorKind::UnexpectedEof => Some(
             "it became shorter while it was read, as a snapshot does that a running node has replaced: make a hard link \
              first (`ln`), or use `kv_client backup`",
         ),
-        _ => cure(cause),
+        _ => io_error_hint(cause),
     };
-    cure.map(|cure| format!("; {cure}")).unwrap_or_default()
+    hint.map(|hint| format!("; {hint}")).unwrap_or_default()
 }
 
 /// A backup that is being written.
@@ -212,9 +212,9 @@ impl<D: Disk> BackupWriter<D> {
 }
 
 /// Removes unfinished backups of other names whose writers were killed. What cannot be removed stays.
-fn remove_leftovers<D: Disk>(disk: &mut D, own: &str) {
+fn remove_leftovers<D: Disk>(disk: &mut D, local: &str) {
     let names = disk.list().unwrap_or_default();
-    for name in names.iter().filter(|name| finished(name).is_some() && *name != own) {
+    for name in names.iter().filter(|name| finished(name).is_some() && *name != local) {
         if let Ok(Some(_locked)) = disk.claim(name) {
             _ = disk.remove(name);
         }

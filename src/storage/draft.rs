@@ -6,15 +6,15 @@ use std::sync::Arc;
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
 
-use super::jobs::{Outcome, free};
-use super::{Disk, Options, WriteError, wal};
+use super::jobs::{JobOutcome, free};
+use super::{Disk, StorageOptions, WriteError, wal};
 use crate::wire::entry::{Snapshot, SnapshotId};
 
 /// The name of a snapshot's file until all of it is written and synced.
 pub(super) const UNFINISHED_SNAPSHOT: &str = "snapshot.tmp";
 
 /// What a snapshot's file is made of, piece by piece.
-pub(super) type Source = Box<dyn Iterator<Item = Bytes> + Send>;
+pub(super) type DraftSource = Box<dyn Iterator<Item = Bytes> + Send>;
 
 /// A snapshot's file that no record names.
 pub(super) struct Draft<F> {
@@ -24,7 +24,7 @@ pub(super) struct Draft<F> {
     /// The last four bytes of the last piece: at the end of this node's own snapshot, the checksum of all of it.
     checksum: u32,
     /// What is still to be written.
-    source: Option<Source>,
+    source: Option<DraftSource>,
     /// The name that it gets once that is written.
     name: Option<String>,
 }
@@ -36,7 +36,7 @@ impl<F> Draft<F> {
     }
 
     /// Gives it more to write; with a name, the rest.
-    pub(super) fn give(&mut self, source: Source, name: Option<String>) {
+    pub(super) fn give(&mut self, source: DraftSource, name: Option<String>) {
         assert!(self.source.is_none() && self.name.is_none(), "what was given before is written first");
         (self.source, self.name) = (Some(source), name);
     }
@@ -73,27 +73,31 @@ impl<F> Draft<F> {
     pub(super) fn write<D: Disk<File = F>>(
         mut self,
         disk: &mut D,
-        options: Options,
+        options: StorageOptions,
         needed_bytes: u64,
-    ) -> Result<Outcome<F>, WriteError> {
+    ) -> Result<JobOutcome<F>, WriteError> {
         // A disk that does not say is believed to have room.
-        let has_room = disk.free_space().map_or(true, |free| free >= needed_bytes);
-        let written = if has_room { self.write_part(disk, options) } else { Ok(false) };
+        let has_space = disk.free_space().map_or(true, |free| free >= needed_bytes);
+        let written = if has_space { self.write_part(disk, options) } else { Ok(false) };
         match written {
             Ok(true) => {}
             Err(error) if !error.is_full => return Err(error),
             Ok(false) | Err(_) => {
                 wal::remove(disk, UNFINISHED_SNAPSHOT)?;
-                return Ok(Outcome::NoRoomForSnapshot);
+                return Ok(JobOutcome::NoSpaceForSnapshot);
             }
         }
         if let (None, Some(name)) = (&self.source, &self.name) {
             wal::rename(disk, options, UNFINISHED_SNAPSHOT, name)?;
         }
-        Ok(Outcome::Written(self))
+        Ok(JobOutcome::Written(self))
     }
 
-    fn write_part<D: Disk<File = F>>(&mut self, disk: &mut D, options: Options) -> Result<bool, WriteError> {
+    fn write_part<D: Disk<File = F>>(
+        &mut self,
+        disk: &mut D,
+        options: StorageOptions,
+    ) -> Result<bool, WriteError> {
         let file = match &mut self.file {
             Some(file) => file,
             none => none.insert(Arc::new(wal::create(disk, UNFINISHED_SNAPSHOT)?)),
@@ -115,7 +119,11 @@ impl<F> Draft<F> {
     }
 
     /// Removes the file, and drops what it was made of.
-    pub(super) fn discard<D: Disk<File = F>>(self, disk: &mut D, options: Options) -> Result<(), WriteError> {
+    pub(super) fn discard<D: Disk<File = F>>(
+        self,
+        disk: &mut D,
+        options: StorageOptions,
+    ) -> Result<(), WriteError> {
         let name = self.name.as_deref().filter(|_| self.is_named()).unwrap_or(UNFINISHED_SNAPSHOT);
         let Some(file) = &self.file else { return Ok(()) };
         wal::remove(disk, name)?;

@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use crate::types::NodeId;
 use crate::wire::DecodeError;
-use crate::wire::cluster_version::LevelError;
+use crate::wire::cluster_version::ClusterVersionError;
 
 /// A write or sync that failed. It is never retried: the process must end, and start again once
 /// the operator has seen to the cause.
@@ -36,14 +36,14 @@ pub enum OpenError {
         pid: Option<u32>,
     },
     /// The path is no directory, or not ours to read and write.
-    #[error("cannot use the directory {path}: {cause}; {cure}, or choose another directory (--data-dir)")]
+    #[error("cannot use the directory {path}: {cause}; {hint}, or choose another directory (--data-dir)")]
     Directory {
         /// The directory.
         path: String,
         /// What the system said.
         cause: String,
         /// What helps.
-        cure: &'static str,
+        hint: &'static str,
     },
     /// What has the name of one of a node's files is none.
     #[error(
@@ -87,11 +87,11 @@ pub enum OpenError {
     },
     /// The cluster has gone on to what newer programs understand.
     #[error("cannot start from {path}: {cause}")]
-    Level {
+    ClusterVersion {
         /// The file that says so.
         path: String,
         /// What to install.
-        cause: LevelError,
+        cause: ClusterVersionError,
     },
     /// A record is intact, but holds what this program does not know.
     #[error(
@@ -122,7 +122,7 @@ pub enum OpenError {
         what: String,
     },
     /// A file cannot be read.
-    #[error("cannot use {path}: {cause}; {}", cure(cause).unwrap_or("check the disk"))]
+    #[error("cannot use {path}: {cause}; {}", io_error_hint(cause).unwrap_or("check the disk"))]
     Read {
         /// The file.
         path: String,
@@ -138,14 +138,14 @@ impl OpenError {
     /// What stands at `offset` is intact, and this program does not read it.
     pub(super) fn not_understood(path: String, offset: u64, cause: DecodeError) -> Self {
         match cause {
-            DecodeError::Level(cause) => Self::Level { path, cause },
+            DecodeError::ClusterVersion(cause) => Self::ClusterVersion { path, cause },
             cause => Self::NotUnderstood { path, offset, cause },
         }
     }
 }
 
 /// What helps against an error of the system, where that is plain.
-pub(super) fn cure(cause: &io::Error) -> Option<&'static str> {
+pub(super) fn io_error_hint(cause: &io::Error) -> Option<&'static str> {
     match cause.kind() {
         io::ErrorKind::PermissionDenied => Some("run as the user who owns it"),
         io::ErrorKind::NotFound => Some("correct the path"),

@@ -13,7 +13,7 @@ use super::snapshot_file::is_snapshot_name;
 use super::spares::{SPARE, is_recycled_name};
 use super::state::StoredBatch;
 use super::wal;
-use super::{OpenError, Options, Recovered, recovered};
+use super::{OpenError, Recovered, StorageOptions, recovered};
 use crate::types::{ClusterId, Incarnation, LogIndex, NodeId, Term};
 use crate::wire::entry::SnapshotId;
 
@@ -123,21 +123,24 @@ pub fn inspect<D: Disk>(disk: &mut D) -> Inspection {
 
 /// The options of the last start, as far as a directory shows them: it removed all spares of another size.
 /// (Segments may be larger than usual, for one large batch each.)
-fn last_options<D: Disk>(disk: &mut D) -> Options {
+fn last_options<D: Disk>(disk: &mut D) -> StorageOptions {
     let mut names = disk.list().unwrap_or_default();
     names.retain(|name| name == SPARE || is_recycled_name(name));
     let sizes = names.iter().filter_map(|name| disk.open(name).and_then(|file| disk.size(&file)).ok());
-    sizes.max().map_or_else(Options::default, |segment_bytes| Options { segment_bytes, ..Options::default() })
+    sizes.max().map_or_else(StorageOptions::default, |segment_bytes| StorageOptions {
+        segment_bytes,
+        ..StorageOptions::default()
+    })
 }
 
 /// What a start does before it writes anything.
 fn begin_start<D: Disk>(
     disk: &mut D,
-    options: Options,
+    options: StorageOptions,
     survey: &mut Option<Survey<D::File>>,
 ) -> Result<Start, OpenError> {
     recovery::check_restored(disk)?;
-    recovery::survey(disk, None, options.levels, survey)?;
+    recovery::survey(disk, None, options.versions, survey)?;
     let snapshot = survey.as_ref().and_then(Survey::snapshot_id);
     recovery::sort_files(disk, options, snapshot)?;
     let torn = survey.as_ref().and_then(|survey| {
@@ -182,7 +185,7 @@ fn widen<T: Ord + Copy>(range: &mut Option<(T, T)>, value: T) {
 /// All files but the segments.
 fn files<D: Disk>(
     disk: &mut D,
-    options: Options,
+    options: StorageOptions,
     snapshot: Option<SnapshotId>,
     would_start: bool,
 ) -> Vec<FileReport> {

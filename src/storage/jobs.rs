@@ -12,9 +12,9 @@ use std::sync::mpsc::Sender;
 use bytes::Bytes;
 
 use super::draft::Draft;
-use super::reading::Extract;
+use super::reading::SnapshotRead;
 use super::wal::{self, Obsolete};
-use super::{Disk, Options, WriteError, spares};
+use super::{Disk, StorageOptions, WriteError, spares};
 
 /// What is freed of a large file at once. Where the file system tells the device of each freed block, syncs of the log
 /// wait for that: up to 70 ms for a whole GiB, and 5 ms in such parts.
@@ -23,13 +23,13 @@ const FREED_BYTES: u64 = 4 << 20;
 /// A piece of work, for [`Disk::begin`].
 #[derive(Debug)]
 pub struct Job<F> {
-    pub(super) options: Options,
-    pub(super) work: Work<F>,
+    pub(super) options: StorageOptions,
+    pub(super) work: JobWork<F>,
 }
 
 /// Jobs of one kind are done one after the other, and wait for none of another kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum JobKind {
     /// Writing snapshots.
     Snapshots,
     /// Making segments for the log, and removing files on which it builds no more.
@@ -40,9 +40,9 @@ pub enum Kind {
 
 /// What came of a [`Job`].
 #[derive(Debug)]
-pub struct Done<F>(pub(super) Result<Outcome<F>, WriteError>);
+pub struct FinishedJob<F>(pub(super) Result<JobOutcome<F>, WriteError>);
 
-pub(super) enum Work<F> {
+pub(super) enum JobWork<F> {
     /// Makes a spare segment, and syncs it each time that so many bytes are written.
     MakeSpare { part_bytes: u64 },
     /// Removes files, or makes spares of them.
@@ -52,7 +52,7 @@ pub(super) enum Work<F> {
     /// Removes what was written of a snapshot that is not wanted any more.
     Discard(Draft<F>),
     /// Reads a part of a snapshot.
-    Read(Extract<F>),
+    Read(SnapshotRead<F>),
     /// Takes the name from a snapshot that was replaced. It stays open, so the system frees nothing yet.
     Unlink(String, Arc<F>),
     /// Frees and closes a snapshot that has lost its name.
@@ -62,13 +62,13 @@ pub(super) enum Work<F> {
 }
 
 #[derive(Debug)]
-pub(super) enum Outcome<F> {
+pub(super) enum JobOutcome<F> {
     /// Of so many spares that were to be made there are these: where some are missing, the disk is full.
     Spares { expected: usize, made: Vec<String> },
     /// A part of a snapshot is durable.
     Written(Draft<F>),
     /// There is no room for the rest of a snapshot, and it is removed.
-    NoRoomForSnapshot,
+    NoSpaceForSnapshot,
     /// Bytes of a snapshot, and who waits for them.
     Read(Sender<Bytes>, Bytes),
     /// Nothing that anybody waits for.
@@ -78,40 +78,41 @@ pub(super) enum Outcome<F> {
 impl<F> Job<F> {
     /// Which jobs it waits for.
     #[must_use]
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> JobKind {
         match self.work {
-            Work::Write { .. } | Work::Discard(_) | Work::Close(_) | Work::Drop(_) => Kind::Snapshots,
-            Work::MakeSpare { .. } | Work::Clear(_) | Work::Unlink(..) => Kind::Files,
-            Work::Read(_) => Kind::Reads,
+            JobWork::Write { .. } | JobWork::Discard(_) | JobWork::Close(_) | JobWork::Drop(_) => {
+                JobKind::Snapshots
+            }
+            JobWork::MakeSpare { .. } | JobWork::Clear(_) | JobWork::Unlink(..) => JobKind::Files,
+            JobWork::Read(_) => JobKind::Reads,
         }
     }
 
     /// Does the work.
-    pub fn run<D: Disk<File = F>>(self, disk: &mut D) -> Done<F> {
+    pub fn run<D: Disk<File = F>>(self, disk: &mut D) -> FinishedJob<F> {
         let options = self.options;
-        Done(match self.work {
-            Work::MakeSpare { part_bytes } => spares::make(disk, options, part_bytes)
-                .map(|made| Outcome::Spares { expected: 1, made: made.into_iter().collect() }),
-            Work::Clear(obsolete) => {
-                wal::clear(disk, options, obsolete).map(|made| Outcome::Spares { expected: made.len(), made })
+        FinishedJob(match self.work {
+            JobWork::MakeSpare { part_bytes } => spares::make(disk, options, part_bytes)
+                .map(|made| JobOutcome::Spares { expected: 1, made: made.into_iter().collect() }),
+            JobWork::Clear(obsolete) => wal::clear(disk, options, obsolete)
+                .map(|made| JobOutcome::Spares { expected: made.len(), made }),
+            JobWork::Write { draft, needed_bytes } => draft.write(disk, options, needed_bytes),
+            JobWork::Discard(draft) => draft.discard(disk, options).map(|()| JobOutcome::Nothing),
+            JobWork::Read(extract) => extract.read(disk),
+            JobWork::Unlink(name, _open) => {
+                wal::clear(disk, options, vec![Obsolete::File(name)]).map(|_| JobOutcome::Nothing)
             }
-            Work::Write { draft, needed_bytes } => draft.write(disk, options, needed_bytes),
-            Work::Discard(draft) => draft.discard(disk, options).map(|()| Outcome::Nothing),
-            Work::Read(extract) => extract.read(disk),
-            Work::Unlink(name, _open) => {
-                wal::clear(disk, options, vec![Obsolete::File(name)]).map(|_| Outcome::Nothing)
-            }
-            Work::Close(file) => free(disk, options, &file).map(|()| Outcome::Nothing),
-            Work::Drop(unwanted) => {
+            JobWork::Close(file) => free(disk, options, &file).map(|()| JobOutcome::Nothing),
+            JobWork::Drop(unwanted) => {
                 drop(unwanted);
-                Ok(Outcome::Nothing)
+                Ok(JobOutcome::Nothing)
             }
         })
     }
 }
 
 /// Gives back what a snapshot takes that has lost its name, part by part.
-pub(super) fn free<D: Disk>(disk: &mut D, options: Options, file: &D::File) -> Result<(), WriteError> {
+pub(super) fn free<D: Disk>(disk: &mut D, options: StorageOptions, file: &D::File) -> Result<(), WriteError> {
     while disk.shorten(file, FREED_BYTES) {
         match wal::sync(disk, options, "", file) {
             Err(error) if !error.is_full => return Err(error),
@@ -121,7 +122,7 @@ pub(super) fn free<D: Disk>(disk: &mut D, options: Options, file: &D::File) -> R
     Ok(())
 }
 
-impl<F> fmt::Debug for Work<F> {
+impl<F> fmt::Debug for JobWork<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::MakeSpare { .. } => "MakeSpare",

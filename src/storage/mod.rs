@@ -55,7 +55,7 @@ pub use backup::{BackupError, BackupWriter, read_backup};
 pub use disk::{Disk, FileDisk};
 pub use error::{OpenError, WriteError};
 pub use inspect::{FileReport, FileUse, Inspection, SegmentReport, Start, TornTail, inspect};
-pub use jobs::{Done, Job, Kind};
+pub use jobs::{FinishedJob, Job, JobKind};
 pub use reading::OpenSnapshot;
 pub use restore::{RestoreError, restore};
 pub use salvage::{Damage, Loss, Salvaged, salvage};
@@ -63,17 +63,17 @@ pub use snapshot_file::{SnapshotCheck, SnapshotFileError};
 
 use bytes::Bytes;
 
-use jobs::{Outcome, Work};
-use recovery::Sorted;
+use jobs::{JobOutcome, JobWork};
+use recovery::ClassifiedFiles;
 use segment::{PAGE_BYTES, RecordKind};
 use snapshot_file::is_snapshot_name;
-use snapshots::Writing;
-use state::{LogSummary, State};
+use snapshots::SnapshotInProgress;
+use state::{DurableState, LogSummary};
 use wal::{Obsolete, Wal};
 
 use crate::types::{BootNumber, Incarnation, LogIndex, NodeId};
-use crate::wire::cluster_version::Levels;
-use crate::wire::entry::{Admission, Entry, HardState, Member, Reached, Snapshot};
+use crate::wire::cluster_version::VersionRange;
+use crate::wire::entry::{Entry, HardState, HighWaterMark, JoinRecord, Member, Snapshot};
 use crate::worker::Wake;
 
 /// The size of segments, unless the whole log is to be small.
@@ -81,23 +81,23 @@ const MAX_SEGMENT_BYTES: u64 = 16 << 20;
 
 /// What an operator may choose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct StorageOptions {
     /// The size of new segments, rounded up to whole pages, at least four of them.
     pub segment_bytes: u64,
     /// Whether anything is synced at all: false for `--unsafe-no-fsync` alone. A crash of the
     /// machine may then leave a directory that is refused as damaged, or that lost its end.
     pub sync: bool,
     /// The levels that this program supports: a log of another one is refused.
-    pub levels: Levels,
+    pub versions: VersionRange,
 }
 
-impl Default for Options {
+impl Default for StorageOptions {
     fn default() -> Self {
-        Self { segment_bytes: MAX_SEGMENT_BYTES, sync: true, levels: Levels::OWN }
+        Self { segment_bytes: MAX_SEGMENT_BYTES, sync: true, versions: VersionRange::SUPPORTED }
     }
 }
 
-impl Options {
+impl StorageOptions {
     /// For a log that is released once it has so many bytes: in segments of a quarter of it, so that there
     /// are whole ones to release.
     #[must_use]
@@ -133,9 +133,9 @@ pub struct Recovered {
     /// The log, contiguous from the entry after the snapshot on, or from entry 1.
     pub entries: Vec<Entry>,
     /// How far each peer was seen to come, ids ascending.
-    pub peers: Vec<(Member, Reached)>,
+    pub peers: Vec<(Member, HighWaterMark)>,
     /// The cluster to which the directory belongs.
-    pub admission: Option<Admission>,
+    pub join_record: Option<JoinRecord>,
 }
 
 /// A snapshot that was found, whole and intact.
@@ -149,14 +149,14 @@ pub struct RecoveredSnapshot {
 
 /// What came of work on the disk for which nobody has waited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Event {
+pub enum StorageEvent {
     /// The snapshot that was begun is durable, all of it. It counts once it is recorded, by
     /// [`Storage::save_snapshot`] or [`Storage::install_snapshot`].
     SnapshotWritten,
     /// The disk has no room for the snapshot that was begun: it is given up.
-    NoRoomForSnapshot,
+    NoSpaceForSnapshot,
     /// The disk has no room for the log's next segment.
-    NoRoomForSegment,
+    NoSpaceForSegment,
 }
 
 /// What one turn makes durable.
@@ -165,24 +165,24 @@ pub struct Batch<'a> {
     /// The hard state, if it changed.
     pub hard_state: Option<HardState>,
     /// The cluster to which the directory belongs, if that is news.
-    pub admission: Option<Admission>,
+    pub join_record: Option<JoinRecord>,
     /// New entries; the first of them replaces the log from its index on.
     pub entries: &'a [Entry],
     /// Peers that were seen to have come further.
-    pub peers: &'a [(Member, Reached)],
+    pub peers: &'a [(Member, HighWaterMark)],
 }
 
 impl Batch<'_> {
     /// Whether there is nothing to store.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        let has_state = self.hard_state.is_some() || self.admission.is_some();
+        let has_state = self.hard_state.is_some() || self.join_record.is_some();
         !has_state && self.entries.is_empty() && self.peers.is_empty()
     }
 }
 
 /// Whether a node gives this name to a file of its own.
-fn is_own_name(name: &str) -> bool {
+fn is_node_file_name(name: &str) -> bool {
     recovery::UNFINISHED.contains(&name)
         || name == spares::SPARE
         || spares::is_recycled_name(name)
@@ -200,11 +200,11 @@ pub struct Storage<D: Disk> {
     wal: Wal<D::File>,
     summary: LogSummary,
     /// The snapshot that is being written or received.
-    writing: Option<Writing<D::File>>,
+    writing: Option<SnapshotInProgress<D::File>>,
     /// The disk is at a part of a snapshot, perhaps of one that was given up since.
     is_disk_writing: bool,
     /// Jobs that the disk has done at once.
-    done: VecDeque<Done<D::File>>,
+    done: VecDeque<FinishedJob<D::File>>,
     /// Files of snapshots that somebody reads or has read, by index.
     opened: Vec<(LogIndex, Arc<D::File>)>,
     /// Parts of them that the disk is to read.
@@ -227,7 +227,7 @@ impl<D: Disk> Storage<D> {
     pub fn open(
         mut disk: D,
         node: NodeId,
-        options: Options,
+        options: StorageOptions,
         incarnation: Incarnation,
     ) -> Result<(Self, Recovered), OpenError> {
         recovery::check_restored(&mut disk)?;
@@ -238,14 +238,14 @@ impl<D: Disk> Storage<D> {
     fn open_any(
         mut disk: D,
         node: NodeId,
-        options: Options,
+        options: StorageOptions,
         incarnation: Incarnation,
     ) -> Result<(Self, Recovered), OpenError> {
         let options = options.rounded();
         let mut survey = None;
-        recovery::survey(&mut disk, Some(node), options.levels, &mut survey)?;
+        recovery::survey(&mut disk, Some(node), options.versions, &mut survey)?;
         let snapshot = survey.as_ref().and_then(recovery::Survey::snapshot_id);
-        let Sorted { spares, useless } = recovery::sort_files(&mut disk, options, snapshot)?;
+        let ClassifiedFiles { spares, useless } = recovery::sort_files(&mut disk, options, snapshot)?;
         // A snapshot that the log no longer names is removed last: the record that names its successor could be
         // read, but `resume` makes sure that it is on the disk.
         let is_last = |name: &String| is_snapshot_name(name);
@@ -257,9 +257,9 @@ impl<D: Disk> Storage<D> {
         let (wal, summary) = match survey {
             Some(survey) => recovery::resume(&mut disk, options, survey, spares, incarnation.0)?,
             None => {
-                let mut summary = LogSummary::new(State::new(node, incarnation));
+                let mut summary = LogSummary::new(DurableState::new(node, incarnation));
                 summary.state.boot = summary.state.boot.next(0);
-                (Wal::found(&mut disk, options, &summary, spares)?, summary)
+                (Wal::bootstrap(&mut disk, options, &summary, spares)?, summary)
             }
         };
         recovery::remove(&mut disk, &replaced)?;
@@ -319,12 +319,12 @@ impl<D: Disk> Storage<D> {
     }
 
     /// Has the disk make the log's next segment, unless one is ready or being made, or the log has hardly grown since
-    /// the start. To be called in every turn; an [`Event`] tells if there is no room for it.
+    /// the start. To be called in every turn; an [`StorageEvent`] tells if there is no room for it.
     pub fn prepare_segment(&mut self) {
         if self.wal.wants_spare() {
             self.wal.spares().expect_one();
             let part_bytes = self.wal.spares().part_bytes();
-            self.begin(Work::MakeSpare { part_bytes });
+            self.begin(JobWork::MakeSpare { part_bytes });
         }
     }
 
@@ -332,7 +332,7 @@ impl<D: Disk> Storage<D> {
     pub fn give_back(&mut self) {
         let surplus = self.wal.spares().take_surplus();
         if !surplus.is_empty() {
-            self.begin(Work::Clear(surplus.into_iter().map(Obsolete::File).collect()));
+            self.begin(JobWork::Clear(surplus.into_iter().map(Obsolete::File).collect()));
         }
     }
 
@@ -355,26 +355,26 @@ impl<D: Disk> Storage<D> {
     ///
     /// # Errors
     /// As [`Storage::persist`].
-    pub fn next_event(&mut self) -> Result<Option<Event>, WriteError> {
+    pub fn next_event(&mut self) -> Result<Option<StorageEvent>, WriteError> {
         self.usable()?;
         self.close_replaced();
-        while let Some(Done(outcome)) = self.done.pop_front().or_else(|| self.disk.next_done()) {
+        while let Some(FinishedJob(outcome)) = self.done.pop_front().or_else(|| self.disk.next_done()) {
             self.failed = outcome.as_ref().err().cloned();
             let event = match outcome? {
-                Outcome::Written(draft) => self.on_part_written(Some(draft)),
-                Outcome::NoRoomForSnapshot => self.on_part_written(None),
-                Outcome::Spares { expected, made } => {
+                JobOutcome::Written(draft) => self.on_part_written(Some(draft)),
+                JobOutcome::NoSpaceForSnapshot => self.on_part_written(None),
+                JobOutcome::Spares { expected, made } => {
                     let is_full = made.len() < expected;
                     self.wal.spares().on_made(expected, made);
-                    is_full.then_some(Event::NoRoomForSegment)
+                    is_full.then_some(StorageEvent::NoSpaceForSegment)
                 }
-                Outcome::Read(to, bytes) => {
+                JobOutcome::Read(to, bytes) => {
                     self.reads -= 1;
                     // Unless nobody wants them any more.
                     _ = to.send(bytes);
                     None
                 }
-                Outcome::Nothing => None,
+                JobOutcome::Nothing => None,
             };
             if event.is_some() {
                 return Ok(event);
@@ -384,7 +384,7 @@ impl<D: Disk> Storage<D> {
     }
 
     /// Hands work to the disk. After a failure nothing more is done.
-    fn begin(&mut self, work: Work<D::File>) {
+    fn begin(&mut self, work: JobWork<D::File>) {
         if self.failed.is_none() {
             let job = Job { options: self.wal.options(), work };
             self.done.extend(self.disk.begin(job));
@@ -412,8 +412,8 @@ impl<D: Disk> Storage<D> {
     }
 }
 
-fn recovered(state: &State, snapshot: Option<RecoveredSnapshot>, entries: Vec<Entry>) -> Recovered {
-    let State { node, incarnation, boot, hard_state, admission, .. } = *state;
-    let peers = state.peers.iter().map(|(id, reached)| (*id, *reached)).collect();
-    Recovered { node, incarnation, boot, hard_state, snapshot, entries, peers, admission }
+fn recovered(state: &DurableState, snapshot: Option<RecoveredSnapshot>, entries: Vec<Entry>) -> Recovered {
+    let DurableState { node, incarnation, boot, hard_state, join_record, .. } = *state;
+    let peers = state.peers.iter().map(|(id, high_water_mark)| (*id, *high_water_mark)).collect();
+    Recovered { node, incarnation, boot, hard_state, snapshot, entries, peers, join_record }
 }

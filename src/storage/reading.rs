@@ -7,7 +7,7 @@ use std::sync::mpsc::{self, Receiver, Sender, TryRecvError};
 use bytes::Bytes;
 
 use super::disk::{self, Disk};
-use super::jobs::{Outcome, Work};
+use super::jobs::{JobOutcome, JobWork};
 use super::snapshot_file::{SnapshotCheck, SnapshotFileError, snapshot_name};
 use super::{Storage, WriteError, wal};
 use crate::types::LogIndex;
@@ -30,7 +30,7 @@ pub struct OpenSnapshot<F> {
 }
 
 /// What the disk is to read of a snapshot.
-pub(super) struct Extract<F> {
+pub(super) struct SnapshotRead<F> {
     file: Arc<F>,
     index: LogIndex,
     offset: u64,
@@ -38,12 +38,12 @@ pub(super) struct Extract<F> {
     to: Sender<Bytes>,
 }
 
-impl<F> Extract<F> {
-    pub(super) fn read<D: Disk<File = F>>(self, disk: &mut D) -> Result<Outcome<F>, WriteError> {
+impl<F> SnapshotRead<F> {
+    pub(super) fn read<D: Disk<File = F>>(self, disk: &mut D) -> Result<JobOutcome<F>, WriteError> {
         let mut bytes = vec![0; self.bytes];
         let read = disk::read_exact(disk, &self.file, self.offset, &mut bytes);
         read.map_err(|cause| wal::failed(disk, "read", &snapshot_name(self.index), &cause))?;
-        Ok(Outcome::Read(self.to, bytes.into()))
+        Ok(JobOutcome::Read(self.to, bytes.into()))
     }
 }
 
@@ -131,7 +131,7 @@ impl<D: Disk> Storage<D> {
                 let (file, index) = (Arc::clone(&snapshot.file), snapshot.id.index);
                 if self.reads < MAX_READS {
                     self.reads += 1;
-                    self.begin(Work::Read(Extract { file, index, offset, bytes, to }));
+                    self.begin(JobWork::Read(SnapshotRead { file, index, offset, bytes, to }));
                 }
                 snapshot.awaited = Some((offset, coming));
                 return Ok(None);
@@ -140,9 +140,9 @@ impl<D: Disk> Storage<D> {
         let checked = snapshot.check(offset, &bytes);
         self.write(|_, disk, _| {
             checked.map_err(|damage| {
-                let cure = "start the node again: it says whether its disk has it so, and what to do";
+                let hint = "start the node again: it says whether its disk has it so, and what to do";
                 let name = snapshot_name(snapshot.id.index);
-                wal::failed(disk, "send", &name, &io::Error::other(format!("{damage} ({cure})")))
+                wal::failed(disk, "send", &name, &io::Error::other(format!("{damage} ({hint})")))
             })
         })?;
         Ok(Some(bytes))
@@ -158,7 +158,7 @@ impl<D: Disk> Storage<D> {
         if let Some(unread) = self.opened.iter().position(is_unread) {
             let (_, file) = self.opened.swap_remove(unread);
             self.note_freeing(&file);
-            self.begin(Work::Close(file));
+            self.begin(JobWork::Close(file));
         }
     }
 }

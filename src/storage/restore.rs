@@ -11,9 +11,9 @@ use thiserror::Error;
 
 use super::backup::{self, BackupError};
 use super::disk::Disk;
-use super::{Batch, Event, OpenError, Options, Storage, WriteError, is_own_name};
+use super::{Batch, OpenError, Storage, StorageEvent, StorageOptions, WriteError, is_node_file_name};
 use crate::types::{Incarnation, NodeId};
-use crate::wire::entry::{Admission, HardState, Snapshot};
+use crate::wire::entry::{HardState, JoinRecord, Snapshot};
 
 /// The mark of a restore that is not done.
 pub(super) const UNFINISHED_RESTORE: &str = "restore.part";
@@ -45,20 +45,20 @@ pub enum RestoreError {
 pub fn restore<D: Disk>(
     mut disk: D,
     node: NodeId,
-    options: Options,
+    options: StorageOptions,
     incarnation: Incarnation,
     snapshot: Snapshot,
     state: impl Iterator<Item = Bytes> + Send + 'static,
 ) -> Result<(), RestoreError> {
     clear(&mut disk)?;
     let (mut storage, _) = Storage::open_any(disk, node, options, incarnation)?;
-    let admission =
-        Admission { cluster: snapshot.configuration.cluster, index: snapshot.index, removed: None };
+    let join_record =
+        JoinRecord { cluster: snapshot.configuration.cluster, index: snapshot.index, removed: None };
     let hard_state = HardState { term: snapshot.term, voted_for: None };
-    let batch = Batch { hard_state: Some(hard_state), admission: Some(admission), ..Batch::default() };
+    let batch = Batch { hard_state: Some(hard_state), join_record: Some(join_record), ..Batch::default() };
     storage.persist(&batch)?;
     storage.write_snapshot(snapshot, 0, state);
-    while storage.next_event()? != Some(Event::SnapshotWritten) {
+    while storage.next_event()? != Some(StorageEvent::SnapshotWritten) {
         if !storage.has_news() {
             return Err(RestoreError::Full(storage.disk.path_of("")));
         }
@@ -77,7 +77,7 @@ pub fn restore<D: Disk>(
 fn clear<D: Disk>(disk: &mut D) -> Result<(), BackupError> {
     let names = disk.list().map_err(|cause| backup::failed(disk, "list", "", cause))?;
     let is_begun = names.iter().any(|name| name == UNFINISHED_RESTORE);
-    let is_nothing = |name: &&String| NOTHING.contains(&name.as_str()) || is_begun && is_own_name(name);
+    let is_nothing = |name: &&String| NOTHING.contains(&name.as_str()) || is_begun && is_node_file_name(name);
     if let Some(name) = names.iter().find(|name| !is_nothing(name)) {
         return Err(BackupError::NotEmpty { path: disk.path_of(""), holds: name.clone() });
     }
@@ -86,7 +86,7 @@ fn clear<D: Disk>(disk: &mut D) -> Result<(), BackupError> {
             disk.create(UNFINISHED_RESTORE)?;
             disk.sync_dir()?;
         }
-        let left = names.iter().filter(|name| is_own_name(name) && *name != UNFINISHED_RESTORE);
+        let left = names.iter().filter(|name| is_node_file_name(name) && *name != UNFINISHED_RESTORE);
         left.into_iter().try_for_each(|name| disk.remove(name))
     };
     let begun = begin();

@@ -14,7 +14,7 @@ use super::disk::{self, Disk};
 use super::recovery::{list, read, read_snapshot, segment_numbers};
 use super::segment::{PAGE_BYTES, RecordKind, Salt, SegmentHeader, guess_salt, scan_past_damage};
 use super::snapshot_file::snapshot_index;
-use super::state::{State, StoredBatch};
+use super::state::{DurableState, StoredBatch};
 use super::wal::segment_name;
 use super::{OpenError, RecoveredSnapshot};
 use crate::types::{LogIndex, Term};
@@ -66,7 +66,7 @@ enum Change {
 
 /// The readable part of the log.
 #[derive(Debug, Default)]
-struct Remains {
+struct ReadableLog {
     /// The changes in the order written, each with the place to report if the replay cannot continue there.
     changes: Vec<(Change, Damage)>,
     /// The snapshots that records name.
@@ -84,7 +84,7 @@ struct Remains {
 /// # Errors
 /// Fails if the operating system cannot read a file, or an intact file has a format that this program does not know.
 pub fn salvage<D: Disk>(disk: &mut D) -> Result<Salvaged, OpenError> {
-    let mut remains = Remains::default();
+    let mut remains = ReadableLog::default();
     for number in segment_numbers(disk)? {
         remains.read_segment(disk, number)?;
     }
@@ -147,7 +147,7 @@ impl Salvaged {
     }
 }
 
-impl Remains {
+impl ReadableLog {
     fn read_segment<D: Disk>(&mut self, disk: &mut D, number: u64) -> Result<(), OpenError> {
         let name = segment_name(number);
         let file = read(disk, &name, |disk| disk.open(&name))?;
@@ -201,7 +201,7 @@ impl Remains {
     fn decode(&mut self, kind: RecordKind, payload: Bytes) -> Result<Option<Change>, DecodeError> {
         Ok(match kind {
             RecordKind::State => {
-                let State { last: (index, term), snapshot, .. } = State::decode(payload)?;
+                let DurableState { last: (index, term), snapshot, .. } = DurableState::decode(payload)?;
                 self.named.extend(snapshot);
                 Some(Change::EndsAt(index, term))
             }

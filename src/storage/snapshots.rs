@@ -8,7 +8,7 @@
 //! releases.
 //!
 //! The loop waits for the record alone. The first two steps are jobs of the disk ([`super::jobs`]), and
-//! [`Event::SnapshotWritten`] tells of their end.
+//! [`StorageEvent::SnapshotWritten`] tells of their end.
 
 use std::sync::{Arc, Weak};
 
@@ -16,11 +16,11 @@ use bytes::Bytes;
 
 use super::disk::Disk;
 use super::draft::Draft;
-use super::jobs::Work;
+use super::jobs::JobWork;
 use super::segment::RecordKind;
 use super::snapshot_file::{self, SnapshotCheck, SnapshotFileError, snapshot_name};
 use super::wal::Obsolete;
-use super::{Event, Storage, WriteError};
+use super::{Storage, StorageEvent, WriteError};
 use crate::types::LogIndex;
 use crate::wire::entry::{Snapshot, SnapshotId};
 use crate::wire::layout::to_bytes;
@@ -32,7 +32,7 @@ const MAX_WAITING_BYTES: usize = 4 << 20;
 ///
 /// Invariant: the draft is missing exactly while the disk is at it.
 #[derive(Debug)]
-pub(super) struct Writing<F> {
+pub(super) struct SnapshotInProgress<F> {
     content: Content,
     /// How large the file will be, at least about.
     expected_bytes: u64,
@@ -46,14 +46,14 @@ pub(super) struct Writing<F> {
 #[derive(Debug)]
 enum Content {
     /// This node's own state.
-    Own(Snapshot),
+    Local(Snapshot),
     /// The bytes of another node's file, which are checked as they come.
     Partial(SnapshotId, SnapshotCheck),
     /// All of them have come.
     Whole(SnapshotId, Snapshot),
 }
 
-impl<F> Writing<F> {
+impl<F> SnapshotInProgress<F> {
     fn new(content: Content, expected_bytes: u64, draft: Draft<F>) -> Self {
         Self { content, expected_bytes, taken_bytes: 0, waiting: Vec::new(), draft: Some(draft) }
     }
@@ -76,7 +76,7 @@ impl<F> Writing<F> {
         if !draft.has_more() && !draft.is_named() && !self.waiting.is_empty() {
             let name = match &self.content {
                 Content::Whole(id, _) => Some(snapshot_name(id.index)),
-                Content::Own(_) | Content::Partial(..) => None,
+                Content::Local(_) | Content::Partial(..) => None,
             };
             draft.give(Box::new(std::mem::take(&mut self.waiting).into_iter()), name);
         }
@@ -93,7 +93,7 @@ impl<D: Disk> Storage<D> {
 
     /// Begins to write a snapshot of this node's own, of entries that are all durable here. `state` gives
     /// its slices, and is dropped, where the disk does its jobs; together they have about `expected_bytes`.
-    /// An [`Event`] tells how it ends. What was begun before and not recorded is given up.
+    /// An [`StorageEvent`] tells how it ends. What was begun before and not recorded is given up.
     pub fn write_snapshot(
         &mut self,
         snapshot: Snapshot,
@@ -104,33 +104,33 @@ impl<D: Disk> Storage<D> {
         let mut draft = Draft::new();
         let name = snapshot_name(snapshot.index);
         draft.give(Box::new(snapshot_file::encode(&snapshot, state)), Some(name));
-        self.writing = Some(Writing::new(Content::Own(snapshot), expected_bytes, draft));
+        self.writing = Some(SnapshotInProgress::new(Content::Local(snapshot), expected_bytes, draft));
         self.go_on_writing();
     }
 
     /// Begins to receive another node's snapshot. What was begun before and not recorded is given up.
-    pub fn begin_copy(&mut self, id: SnapshotId) {
+    pub fn begin_receive(&mut self, id: SnapshotId) {
         self.abandon_snapshot();
         let content = Content::Partial(id, SnapshotCheck::begin(Some(id)));
-        self.writing = Some(Writing::new(content, id.bytes, Draft::new()));
+        self.writing = Some(SnapshotInProgress::new(content, id.bytes, Draft::new()));
     }
 
     /// Whether more bytes of a copy may be handed over: not while too many wait for the disk.
     #[must_use]
-    pub fn takes_copy(&self) -> bool {
+    pub fn can_receive(&self) -> bool {
         let waiting = self.writing.iter().flat_map(|writing| &writing.waiting);
         waiting.map(Bytes::len).sum::<usize>() < MAX_WAITING_BYTES
     }
 
     /// Hands over the next bytes of a copy, and waits for nothing. Gives the parts of the state that they
-    /// complete, each found intact. An [`Event`] tells when the last bytes are durable, or that there is no room.
+    /// complete, each found intact. An [`StorageEvent`] tells when the last bytes are durable, or that there is no room.
     ///
     /// # Errors
     /// If these bytes can be no part of the snapshot that was announced: then it is given up.
     ///
     /// # Panics
     /// If no copy was begun, or if all of it was handed over.
-    pub fn write_copy(&mut self, bytes: Bytes) -> Result<Vec<Bytes>, SnapshotFileError> {
+    pub fn write_received(&mut self, bytes: Bytes) -> Result<Vec<Bytes>, SnapshotFileError> {
         let received = self.writing.as_mut().expect("a copy was begun").receive(bytes);
         match received {
             Ok(_) => self.go_on_writing(),
@@ -141,9 +141,9 @@ impl<D: Disk> Storage<D> {
 
     /// What the copy says of itself, once its header page was handed over.
     #[must_use]
-    pub fn copied_snapshot(&self) -> Option<&Snapshot> {
+    pub fn received_snapshot(&self) -> Option<&Snapshot> {
         match &self.writing.as_ref()?.content {
-            Content::Own(_) => None,
+            Content::Local(_) => None,
             Content::Partial(_, check) => check.snapshot(),
             Content::Whole(_, snapshot) => Some(snapshot),
         }
@@ -155,7 +155,7 @@ impl<D: Disk> Storage<D> {
     /// As [`Storage::persist`].
     ///
     /// # Panics
-    /// If no [`Event::SnapshotWritten`] told of it, or if it is not of this log.
+    /// If no [`StorageEvent::SnapshotWritten`] told of it, or if it is not of this log.
     pub fn save_snapshot(&mut self) -> Result<(SnapshotId, Snapshot), WriteError> {
         let (id, snapshot) = self.take_written();
         self.record_snapshot(id, false)?;
@@ -169,7 +169,7 @@ impl<D: Disk> Storage<D> {
     /// As [`Storage::persist`].
     ///
     /// # Panics
-    /// If no [`Event::SnapshotWritten`] told of it, if it lies before the snapshot that is recorded, or if its
+    /// If no [`StorageEvent::SnapshotWritten`] told of it, if it lies before the snapshot that is recorded, or if its
     /// term is above the hard state's.
     pub fn install_snapshot(&mut self) -> Result<(SnapshotId, Snapshot), WriteError> {
         let (id, snapshot) = self.take_written();
@@ -178,12 +178,12 @@ impl<D: Disk> Storage<D> {
     }
 
     fn take_written(&mut self) -> (SnapshotId, Snapshot) {
-        let Some(Writing { content, draft: Some(draft), .. }) = self.writing.take() else {
+        let Some(SnapshotInProgress { content, draft: Some(draft), .. }) = self.writing.take() else {
             panic!("a snapshot was begun");
         };
         assert!(draft.is_named(), "a snapshot was written");
         match content {
-            Content::Own(snapshot) => (draft.id(&snapshot), snapshot),
+            Content::Local(snapshot) => (draft.id(&snapshot), snapshot),
             Content::Whole(id, snapshot) => (id, snapshot),
             Content::Partial(..) => unreachable!("only what is whole has a name"),
         }
@@ -201,7 +201,7 @@ impl<D: Disk> Storage<D> {
         if let Some(file) = draft.file() {
             self.note_freeing(file);
         }
-        self.begin(Work::Discard(draft));
+        self.begin(JobWork::Discard(draft));
     }
 
     /// Has the disk write what there is, unless it is at a part.
@@ -214,21 +214,21 @@ impl<D: Disk> Storage<D> {
             writing.taken_bytes += self.wal.options().part_bytes();
         }
         self.is_disk_writing = true;
-        self.begin(Work::Write { draft, needed_bytes });
+        self.begin(JobWork::Write { draft, needed_bytes });
     }
 
     /// The disk has written a part, or has no room for it.
-    pub(super) fn on_part_written(&mut self, draft: Option<Draft<D::File>>) -> Option<Event> {
+    pub(super) fn on_part_written(&mut self, draft: Option<Draft<D::File>>) -> Option<StorageEvent> {
         self.is_disk_writing = false;
         let event = match (self.writing.as_mut().filter(|writing| writing.draft.is_none()), draft) {
             (Some(writing), Some(draft)) => {
                 writing.taken_bytes = draft.written_bytes();
                 let draft = writing.draft.insert(draft);
-                draft.is_named().then_some(Event::SnapshotWritten)
+                draft.is_named().then_some(StorageEvent::SnapshotWritten)
             }
             (Some(_), None) => {
                 self.writing = None;
-                Some(Event::NoRoomForSnapshot)
+                Some(StorageEvent::NoSpaceForSnapshot)
             }
             // It was given up meanwhile.
             (None, Some(draft)) => {
@@ -243,12 +243,12 @@ impl<D: Disk> Storage<D> {
 
     /// Drops something large where the disk does its jobs.
     pub fn drop_aside(&mut self, unwanted: impl Send + 'static) {
-        self.begin(Work::Drop(Box::new(unwanted)));
+        self.begin(JobWork::Drop(Box::new(unwanted)));
     }
 
     /// Whether a snapshot of about so many bytes fits on the disk, and one more segment of the log. A
     /// disk that does not say is believed to have room.
-    pub fn has_room_for(&mut self, bytes: u64) -> bool {
+    pub fn has_space_for(&mut self, bytes: u64) -> bool {
         let needed_bytes = self.reserve_bytes(bytes, 1);
         self.free_bytes().is_none_or(|free| free >= needed_bytes)
     }
@@ -304,9 +304,9 @@ impl<D: Disk> Storage<D> {
                     if !has_readers {
                         self.note_freeing(&file);
                     }
-                    Work::Unlink(name, file)
+                    JobWork::Unlink(name, file)
                 }
-                Err(_) => Work::Clear(vec![Obsolete::File(name)]), // then it is freed all at once
+                Err(_) => JobWork::Clear(vec![Obsolete::File(name)]), // then it is freed all at once
             };
             self.begin(work);
         }
@@ -319,7 +319,7 @@ impl<D: Disk> Storage<D> {
         let Some(SnapshotId { index, .. }) = self.summary.state.snapshot else { return };
         let released = self.wal.release(index);
         if !released.is_empty() {
-            self.begin(Work::Clear(released));
+            self.begin(JobWork::Clear(released));
         }
     }
 }

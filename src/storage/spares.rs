@@ -3,7 +3,7 @@
 //! The next segment is made ready beside the loop, long before the log needs it ([`super::jobs`]).
 
 use super::wal::{create, remove, rename, sync, write};
-use super::{Disk, Options, WriteError};
+use super::{Disk, StorageOptions, WriteError};
 
 /// A blank spare.
 pub(super) const SPARE: &str = "spare.wal";
@@ -93,7 +93,7 @@ impl Spares {
 /// nothing if the disk is full.
 pub(super) fn make<D: Disk>(
     disk: &mut D,
-    options: Options,
+    options: StorageOptions,
     part_bytes: u64,
 ) -> Result<Option<String>, WriteError> {
     match fill(disk, options, part_bytes) {
@@ -107,7 +107,7 @@ pub(super) fn make<D: Disk>(
     }
 }
 
-fn fill<D: Disk>(disk: &mut D, options: Options, part_bytes: u64) -> Result<(), WriteError> {
+fn fill<D: Disk>(disk: &mut D, options: StorageOptions, part_bytes: u64) -> Result<(), WriteError> {
     let file = create(disk, UNFINISHED_SPARE)?;
     let mut written_bytes = 0;
     while written_bytes < options.segment_bytes {

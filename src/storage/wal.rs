@@ -15,14 +15,14 @@ use std::collections::VecDeque;
 use std::io;
 
 use super::disk::{self, Disk};
-use super::error::cure;
+use super::error::io_error_hint;
 use super::segment::{
-    Link, PAGE_BYTES, RecordKind, Salt, SegmentHeader, header_checksum, page_ceil, page_floor, put_record,
-    record_bytes,
+    PAGE_BYTES, RecordKind, RecordLink, Salt, SegmentHeader, header_checksum, page_ceil, page_floor,
+    put_record, record_bytes,
 };
 use super::spares::{SPARE, Spares, ZEROES, recycled_name};
 use super::state::LogSummary;
-use super::{Options, WriteError};
+use super::{StorageOptions, WriteError};
 use crate::types::LogIndex;
 use crate::wire::Writer;
 
@@ -47,7 +47,7 @@ pub(super) fn segment_number(name: &str) -> Option<u64> {
 
 /// The end of the records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Chain {
+pub(super) struct RecordChain {
     /// The checksum of the last record.
     pub(super) checksum: u32,
     /// Its number.
@@ -75,7 +75,7 @@ pub(super) struct Active<F> {
 
 /// A segment of the log, as its release needs to know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Held {
+pub(super) struct RetainedSegment {
     /// Its number.
     pub(super) segment: u64,
     /// The size of its file.
@@ -84,7 +84,7 @@ pub(super) struct Held {
     pub(super) first_index: LogIndex,
 }
 
-impl Held {
+impl RetainedSegment {
     /// The segment with this header.
     pub(super) fn of(header: &SegmentHeader) -> Self {
         let SegmentHeader { segment, size_bytes, first_index, .. } = *header;
@@ -105,7 +105,7 @@ pub(super) enum Obsolete {
 /// spares that became of some.
 pub(super) fn clear<D: Disk>(
     disk: &mut D,
-    options: Options,
+    options: StorageOptions,
     obsolete: Vec<Obsolete>,
 ) -> Result<Vec<String>, WriteError> {
     let mut spares = Vec::new();
@@ -133,9 +133,9 @@ pub(super) fn clear<D: Disk>(
 /// - A page for a marker is left at the end of every segment.
 #[derive(Debug)]
 pub(super) struct Wal<F> {
-    options: Options,
+    options: StorageOptions,
     active: Active<F>,
-    chain: Chain,
+    chain: RecordChain,
     /// All records up to this number are durable.
     synced: u64,
     /// The highest number that the log itself says is durable.
@@ -146,31 +146,31 @@ pub(super) struct Wal<F> {
     /// The offset in the active segment from which on a spare is wanted.
     spare_wanted_from: usize,
     /// All segments, the active one last.
-    held: VecDeque<Held>,
+    held: VecDeque<RetainedSegment>,
 }
 
 impl<F> Wal<F> {
     /// Begins the log of a new directory with its first segment.
-    pub(super) fn found<D: Disk<File = F>>(
+    pub(super) fn bootstrap<D: Disk<File = F>>(
         disk: &mut D,
-        options: Options,
+        options: StorageOptions,
         summary: &LogSummary,
         mut spares: Spares,
     ) -> Result<Self, WriteError> {
-        let opening = Opening { options, segment: 1, chain: Chain { checksum: 0, last: 0 }, synced: 0 };
+        let opening = Opening { options, segment: 1, chain: RecordChain { checksum: 0, last: 0 }, synced: 0 };
         let (active, chain) = opening.begin(disk, &mut spares, summary, None)?;
         let synced = if options.sync { chain.last } else { 0 };
-        let held = VecDeque::from([Held::of(&active.header)]);
+        let held = VecDeque::from([RetainedSegment::of(&active.header)]);
         Ok(Self::resume(options, active, chain, synced, (spares, held)))
     }
 
     /// Goes on with a log that was read; `synced` is what it proves, `held` its segments.
     pub(super) fn resume(
-        options: Options,
+        options: StorageOptions,
         active: Active<F>,
-        chain: Chain,
+        chain: RecordChain,
         synced: u64,
-        (spares, held): (Spares, VecDeque<Held>),
+        (spares, held): (Spares, VecDeque<RetainedSegment>),
     ) -> Self {
         assert!(synced <= chain.last, "record {synced} is durable, but the last is {}", chain.last);
         let marker_page = vec![0; PAGE_BYTES];
@@ -180,7 +180,7 @@ impl<F> Wal<F> {
     }
 
     /// What the operator chose.
-    pub(super) fn options(&self) -> Options {
+    pub(super) fn options(&self) -> StorageOptions {
         self.options
     }
 
@@ -218,7 +218,7 @@ impl<F> Wal<F> {
     pub(super) fn release(&mut self, upto: LogIndex) -> Vec<Obsolete> {
         let mut released = Vec::new();
         while self.held.get(1).is_some_and(|next| next.first_index <= upto.next()) {
-            let Held { segment, size_bytes, .. } = self.held.pop_front().expect("there are two");
+            let RetainedSegment { segment, size_bytes, .. } = self.held.pop_front().expect("there are two");
             let is_kept = size_bytes == self.options.segment_bytes && self.spares.has_place();
             released.push(match is_kept {
                 true => Obsolete::Segment(segment),
@@ -261,8 +261,11 @@ impl<F> Wal<F> {
         let mut out = Writer::with_capacity(page_ceil(end) - start);
         out.put(&self.active.tail);
         let place = (self.active.header.salt(), self.active.offset);
-        let link =
-            Link { previous: self.chain.checksum, number: self.chain.last + 1, synced_upto: self.synced };
+        let link = RecordLink {
+            previous: self.chain.checksum,
+            number: self.chain.last + 1,
+            synced_upto: self.synced,
+        };
         let checksum = put_record(&mut out, place, link, kind, payload);
         let bytes = padded_to_page(out);
         write(disk, &self.active.name, &self.active.file, start, &bytes)?;
@@ -270,7 +273,7 @@ impl<F> Wal<F> {
         self.active.offset = end;
         self.active.tail.clear();
         self.active.tail.extend_from_slice(&bytes[page_floor(end) - start..end - start]);
-        self.chain = Chain { checksum, last: link.number };
+        self.chain = RecordChain { checksum, last: link.number };
         self.marked = self.synced;
         self.sync_active(disk)
     }
@@ -282,7 +285,8 @@ impl<F> Wal<F> {
         }
         let offset = page_ceil(self.active.offset);
         let mut out = Writer::with_capacity(record_bytes(0));
-        let link = Link { previous: self.chain.checksum, number: self.chain.last, synced_upto: self.synced };
+        let link =
+            RecordLink { previous: self.chain.checksum, number: self.chain.last, synced_upto: self.synced };
         put_record(&mut out, (self.active.header.salt(), offset), link, RecordKind::Marker, &[]);
         self.marker_page[..out.len()].copy_from_slice(out.as_slice());
         write(disk, &self.active.name, &self.active.file, offset, &self.marker_page)?;
@@ -304,7 +308,7 @@ impl<F> Wal<F> {
         if self.options.sync {
             (self.synced, self.marked) = (chain.last, chain.last);
         }
-        self.held.push_back(Held::of(&active.header));
+        self.held.push_back(RetainedSegment::of(&active.header));
         (self.active, self.chain) = (active, chain);
         Ok(())
     }
@@ -320,9 +324,9 @@ impl<F> Wal<F> {
 
 /// The beginning of a segment: where the log stands, and the file to be made of.
 struct Opening {
-    options: Options,
+    options: StorageOptions,
     segment: u64,
-    chain: Chain,
+    chain: RecordChain,
     synced: u64,
 }
 
@@ -335,7 +339,7 @@ impl Opening {
         spares: &mut Spares,
         summary: &LogSummary,
         record: Option<(RecordKind, &[u8])>,
-    ) -> Result<(Active<D::File>, Chain), WriteError> {
+    ) -> Result<(Active<D::File>, RecordChain), WriteError> {
         let state = summary.state.encode();
         let records: Vec<(RecordKind, &[u8])> =
             [(RecordKind::State, &state[..])].into_iter().chain(record).collect();
@@ -379,19 +383,23 @@ impl Opening {
             first_record: self.chain.last + 1,
             synced_upto: if self.options.sync { last } else { self.synced },
             previous: self.chain.checksum,
-            cluster: summary.state.admission.map(|admission| admission.cluster),
+            cluster: summary.state.join_record.map(|join_record| join_record.cluster),
         }
     }
 
-    fn encode(&self, header: &SegmentHeader, records: &[(RecordKind, &[u8])]) -> (Vec<u8>, Chain) {
+    fn encode(&self, header: &SegmentHeader, records: &[(RecordKind, &[u8])]) -> (Vec<u8>, RecordChain) {
         let page = header.encode();
-        let mut chain = Chain { checksum: header_checksum(&page), last: self.chain.last };
+        let mut chain = RecordChain { checksum: header_checksum(&page), last: self.chain.last };
         let mut out = Writer::new();
         out.put(&page);
         for (kind, payload) in records {
             let place: (Salt, usize) = (header.salt(), out.len());
-            let link = Link { previous: chain.checksum, number: chain.last + 1, synced_upto: self.synced };
-            chain = Chain { checksum: put_record(&mut out, place, link, *kind, payload), last: link.number };
+            let link =
+                RecordLink { previous: chain.checksum, number: chain.last + 1, synced_upto: self.synced };
+            chain = RecordChain {
+                checksum: put_record(&mut out, place, link, *kind, payload),
+                last: link.number,
+            };
         }
         (padded_to_page(out), chain)
     }
@@ -421,7 +429,7 @@ pub(super) fn write<D: Disk>(
 
 pub(super) fn sync<D: Disk>(
     disk: &mut D,
-    options: Options,
+    options: StorageOptions,
     name: &str,
     file: &D::File,
 ) -> Result<(), WriteError> {
@@ -438,14 +446,14 @@ pub(super) fn remove<D: Disk>(disk: &mut D, name: &str) -> Result<(), WriteError
 }
 
 /// Makes all names durable.
-pub(super) fn sync_names<D: Disk>(disk: &mut D, options: Options) -> Result<(), WriteError> {
+pub(super) fn sync_names<D: Disk>(disk: &mut D, options: StorageOptions) -> Result<(), WriteError> {
     let synced = if options.sync { disk.sync_dir() } else { Ok(()) };
     synced.map_err(|cause| failed(disk, "sync the directory of", SPARE, &cause))
 }
 
 pub(super) fn rename<D: Disk>(
     disk: &mut D,
-    options: Options,
+    options: StorageOptions,
     from: &str,
     to: &str,
 ) -> Result<(), WriteError> {
@@ -457,6 +465,6 @@ pub(super) fn rename<D: Disk>(
 /// The error that ends the process.
 pub(super) fn failed<D: Disk>(disk: &D, action: &'static str, name: &str, cause: &io::Error) -> WriteError {
     let is_full = matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
-    let cure = cure(cause).map(|cure| format!(" ({cure} first)")).unwrap_or_default();
-    WriteError { action, path: disk.path_of(name), cause: format!("{cause}{cure}"), is_full }
+    let hint = io_error_hint(cause).map(|hint| format!(" ({hint} first)")).unwrap_or_default();
+    WriteError { action, path: disk.path_of(name), cause: format!("{cause}{hint}"), is_full }
 }

@@ -13,7 +13,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use signal_hook::consts::SIGXFSZ;
 use signal_hook::flag;
 
-pub use progress::Progress;
+pub use progress::ProgressReporter;
 pub use streams::{stderr, stdin, stdout};
 
 /// From now on a write that would make a file larger than is allowed fails, and the error names the file. Else a signal
@@ -24,7 +24,7 @@ pub fn take_limit_as_error() {
 
 /// One line on stderr. If nobody reads that any more the line is lost, and nothing else: the exit status
 /// tells what came of it, and `eprintln` would panic.
-pub fn complain(line: impl Display) {
+pub fn print_error(line: impl Display) {
     _ = stderr().write_all(format!("{line}\n").as_bytes());
 }
 

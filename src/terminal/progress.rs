@@ -11,15 +11,15 @@ use super::stderr;
 const PACE: Duration = Duration::from_secs(1);
 
 /// Tells on stderr, once a second after the first two, how far it is, until it is dropped.
-pub struct Progress {
+pub struct ProgressReporter {
     /// Dropped first: the thread ends with it.
     end: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Progress {
+impl ProgressReporter {
     /// What takes less than this is not worth a word.
-    pub const PATIENCE: Duration = Duration::from_secs(2);
+    pub const TIMEOUT: Duration = Duration::from_secs(2);
 
     /// `program` begins what takes long; `words` say how far it has come, or what it waits for.
     #[expect(clippy::disallowed_methods, reason = "progress is reported in real time")]
@@ -27,7 +27,7 @@ impl Progress {
         let (end, ended) = mpsc::channel();
         let thread = thread::spawn(move || {
             let (began, is_terminal) = (Instant::now(), io::stderr().is_terminal());
-            let mut pause = Self::PATIENCE;
+            let mut pause = Self::TIMEOUT;
             while ended.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
                 pause = PACE;
                 // On a terminal one line that changes; in a file a line each.
@@ -43,7 +43,7 @@ impl Progress {
     }
 }
 
-impl Drop for Progress {
+impl Drop for ProgressReporter {
     fn drop(&mut self) {
         drop(self.end.take());
         if let Some(thread) = self.thread.take() {

@@ -8,31 +8,31 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{OFlags, fcntl_getfl, fstat, stat};
 
 /// A stream that waits until it can go on.
-pub struct Patient<S>(S);
+pub struct BlockingStream<S>(S);
 
 /// Returns standard input, which blocks even if its descriptor is non-blocking.
-pub fn stdin() -> Patient<Stdin> {
-    Patient(io::stdin())
+pub fn stdin() -> BlockingStream<Stdin> {
+    BlockingStream(io::stdin())
 }
 
 /// Returns standard output, which blocks even if its descriptor is non-blocking.
-pub fn stdout() -> Patient<Stdout> {
-    Patient(io::stdout())
+pub fn stdout() -> BlockingStream<Stdout> {
+    BlockingStream(io::stdout())
 }
 
 /// Returns standard error, which blocks even if its descriptor is non-blocking.
-pub fn stderr() -> Patient<Stderr> {
-    Patient(io::stderr())
+pub fn stderr() -> BlockingStream<Stderr> {
+    BlockingStream(io::stderr())
 }
 
-impl<S: AsFd> Patient<S> {
+impl<S: AsFd> BlockingStream<S> {
     /// Whether the program was started with this stream closed. Rust's runtime then opens `/dev/null` in its place, for
     /// reading and writing; a shell's `</dev/null` or `>/dev/null` opens it for one of the two. Some programs, such as
     /// Python, hand down `/dev/null` as the runtime does: that cannot be told apart, so messages name both.
     pub fn was_closed(&self) -> bool {
         let is_both = fcntl_getfl(&self.0).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
-        let devices = fstat(&self.0).and_then(|own| Ok((own.st_rdev, stat("/dev/null")?.st_rdev)));
-        is_both && devices.is_ok_and(|(own, null)| own == null)
+        let devices = fstat(&self.0).and_then(|local| Ok((local.st_rdev, stat("/dev/null")?.st_rdev)));
+        is_both && devices.is_ok_and(|(local, null)| local == null)
     }
 
     fn when<T>(&mut self, ready: PollFlags, mut act: impl FnMut(&mut S) -> io::Result<T>) -> io::Result<T> {
@@ -47,13 +47,13 @@ impl<S: AsFd> Patient<S> {
     }
 }
 
-impl<S: AsFd + Read> Read for Patient<S> {
+impl<S: AsFd + Read> Read for BlockingStream<S> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.when(PollFlags::IN, |stream| stream.read(buffer))
     }
 }
 
-impl<S: AsFd + Write> Write for Patient<S> {
+impl<S: AsFd + Write> Write for BlockingStream<S> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.when(PollFlags::OUT, |stream| stream.write(bytes))
     }

@@ -85,7 +85,7 @@ pub struct TimerWheel<T> {
     occupied: [u64; LEVELS],
     /// The first timer of each list. The order within a list means nothing.
     heads: [Option<u32>; LISTS],
-    timers: Slab<Timer<T>>,
+    timers: Slab<TimerEntry<T>>,
     /// Counts insertions and reschedulings; it gives generations as well as the order of timers
     /// with one deadline. At one a nanosecond it lasts for 584 years.
     sequence: u64,
@@ -94,7 +94,7 @@ pub struct TimerWheel<T> {
 }
 
 #[derive(Debug)]
-struct Timer<T> {
+struct TimerEntry<T> {
     deadline: Instant,
     /// Orders timers of one deadline: when it was set.
     sequence: u64,
@@ -142,7 +142,7 @@ impl<T> TimerWheel<T> {
         let sequence = self.next_sequence();
         let list = self.list_of(deadline);
         let timer =
-            Timer { deadline, sequence, generation: sequence, value, list, previous: None, next: None };
+            TimerEntry { deadline, sequence, generation: sequence, value, list, previous: None, next: None };
         let slot = u32::try_from(self.timers.insert(timer)).expect("fewer than 2^32 timers");
         self.link(slot, list);
         TimerKey { slot, generation: sequence }
@@ -291,7 +291,7 @@ impl<T> TimerWheel<T> {
         self.timers.get(key.slot as usize).is_some_and(|timer| timer.generation == key.generation)
     }
 
-    fn timer_mut(&mut self, slot: u32) -> &mut Timer<T> {
+    fn timer_mut(&mut self, slot: u32) -> &mut TimerEntry<T> {
         &mut self.timers[slot as usize]
     }
 

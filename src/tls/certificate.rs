@@ -13,7 +13,7 @@ use crate::types::identity::{Identity, IdentityError};
 const SCHEME: &str = "kvstore://";
 /// Certificates of authorities that may be shown behind one's own. Those with the same name may each have signed any other, and
 /// the search for the right path tries all orders: with two it checks five signatures, with three sixteen, with five a hundred.
-const MAX_BETWEEN: usize = 2;
+const MAX_INTERMEDIATES: usize = 2;
 
 /// A certificate, as far as it matters once its signature was found good.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,9 +39,9 @@ pub enum CertificateError {
     Names(usize),
     /// So many certificates of authorities stand behind it, and nobody looks at them.
     #[error(
-        "{0} certificates of authorities stand behind it, and {MAX_BETWEEN} may: leave out those that others know"
+        "{0} certificates of authorities stand behind it, and {MAX_INTERMEDIATES} may: leave out those that others know"
     )]
-    Between(usize),
+    Intermediate(usize),
     /// One of these was revoked.
     #[error("{0} in its chain was revoked: get a certificate from another CA")]
     Revoked(String),
@@ -76,19 +76,24 @@ impl Certificate {
 
 /// The certificates of authorities behind a certificate, if they are few enough to look for a path through them, and none was
 /// revoked. Some programs show the root, too, which must be known anyway.
-pub(super) fn check_between<'a>(
+pub(super) fn check_intermediate<'a>(
     shown: &'a [CertificateDer<'a>],
     revoked: &Revoked,
 ) -> Result<&'a [CertificateDer<'a>], CertificateError> {
     let between = match shown {
-        [between @ .., last] if between.len() == MAX_BETWEEN && Kind::of(last)?.0 == Kind::Root => between,
-        all if all.len() <= MAX_BETWEEN => all,
-        all => return Err(CertificateError::Between(all.len())),
+        [between @ .., last]
+            if between.len() == MAX_INTERMEDIATES
+                && CertificateKind::of(last)?.0 == CertificateKind::Root =>
+        {
+            between
+        }
+        all if all.len() <= MAX_INTERMEDIATES => all,
+        all => return Err(CertificateError::Intermediate(all.len())),
     };
-    for authority in between {
-        let (_, serial) = Kind::of(authority)?;
+    for ca in between {
+        let (_, serial) = CertificateKind::of(ca)?;
         if revoked.has(&serial) {
-            return Err(CertificateError::Revoked(ChainCertificate::read(authority)?.to_string()));
+            return Err(CertificateError::Revoked(ChainCertificate::read(ca)?.to_string()));
         }
     }
     Ok(between)
@@ -100,16 +105,16 @@ fn serial(certificate: &X509Certificate<'_>) -> String {
 
 /// Whose certificate it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum CertificateKind {
     /// It names somebody.
     Owner,
     /// An authority's, which another one has signed.
-    Between,
+    Intermediate,
     /// An authority's that has signed itself.
     Root,
 }
 
-impl Kind {
+impl CertificateKind {
     /// Returns the kind and the serial number of a certificate.
     pub(super) fn of(der: &[u8]) -> Result<(Self, String), CertificateError> {
         let certificate = parse(der)?;
@@ -118,7 +123,7 @@ impl Kind {
         let kind = if may_be_root && certificate.subject() == certificate.issuer() {
             Self::Root
         } else if certificate.is_ca() {
-            Self::Between
+            Self::Intermediate
         } else {
             Self::Owner
         };

@@ -7,8 +7,8 @@ use std::fmt;
 use rustls::pki_types::CertificateDer;
 use x509_parser::error::X509Error;
 
-use super::certificate::{Certificate, CertificateError, Kind, day, parse};
-use crate::types::identity::Who;
+use super::certificate::{Certificate, CertificateError, CertificateKind, day, parse};
+use crate::types::identity::Principal;
 
 /// The longest subject or issuer name that a message quotes, in characters. An unauthenticated peer chooses these names.
 const MAX_NAME_CHARS: usize = 120;
@@ -17,9 +17,9 @@ const MAX_NAME_CHARS: usize = 120;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ChainCertificate {
     pub(super) der: CertificateDer<'static>,
-    pub(super) kind: Kind,
+    pub(super) kind: CertificateKind,
     /// The node or user that it names, if any.
-    pub(super) owner: Option<Who>,
+    pub(super) owner: Option<Principal>,
     pub(super) subject: String,
     pub(super) issuer: String,
     pub(super) serial: String,
@@ -30,7 +30,7 @@ pub(super) struct ChainCertificate {
 
 impl ChainCertificate {
     pub(super) fn read(der: &CertificateDer<'_>) -> Result<Self, CertificateError> {
-        let (parsed, (kind, serial)) = (parse(der)?, Kind::of(der)?);
+        let (parsed, (kind, serial)) = (parse(der)?, CertificateKind::of(der)?);
         let shorten = |name: String| name.chars().take(MAX_NAME_CHARS).collect();
         Ok(Self {
             der: der.clone().into_owned(),
@@ -62,8 +62,12 @@ impl ChainCertificate {
 
     pub(super) fn renewal_hint(&self) -> String {
         match (self.kind, &self.owner) {
-            (Kind::Owner, Some(Who::Node(id))) => format!("\"kvstore certs renew node-{id}\""),
-            (Kind::Owner, Some(Who::User { name, .. })) => format!("\"kvstore certs renew {name}\""),
+            (CertificateKind::Owner, Some(Principal::Node(id))) => {
+                format!("\"kvstore certs renew node-{id}\"")
+            }
+            (CertificateKind::Owner, Some(Principal::User { name, .. })) => {
+                format!("\"kvstore certs renew {name}\"")
+            }
             _ => "replace it with a renewed one".to_owned(),
         }
     }
@@ -73,11 +77,15 @@ impl fmt::Display for ChainCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { subject, serial, .. } = self;
         match (self.kind, &self.owner) {
-            (Kind::Owner, Some(Who::Node(id))) => write!(f, "the certificate of node {id}"),
-            (Kind::Owner, Some(Who::User { name, .. })) => write!(f, "the certificate of {name:?}"),
-            (Kind::Owner, None) => write!(f, "the certificate {subject:?} (serial {serial})"),
-            (Kind::Between, _) => write!(f, "the intermediate CA {subject:?} (serial {serial})"),
-            (Kind::Root, _) => write!(f, "the CA {subject:?} (serial {serial})"),
+            (CertificateKind::Owner, Some(Principal::Node(id))) => write!(f, "the certificate of node {id}"),
+            (CertificateKind::Owner, Some(Principal::User { name, .. })) => {
+                write!(f, "the certificate of {name:?}")
+            }
+            (CertificateKind::Owner, None) => write!(f, "the certificate {subject:?} (serial {serial})"),
+            (CertificateKind::Intermediate, _) => {
+                write!(f, "the intermediate CA {subject:?} (serial {serial})")
+            }
+            (CertificateKind::Root, _) => write!(f, "the CA {subject:?} (serial {serial})"),
         }
     }
 }
@@ -111,20 +119,21 @@ impl Chain {
         let (mut found, mut next) = (vec![&leaf], 0);
         while let Some(&child) = found.get(next) {
             for ca in untrusted.iter().chain(trusted) {
-                if child.kind != Kind::Root && !found.contains(&ca) && child.is_issued_by(ca) {
+                if child.kind != CertificateKind::Root && !found.contains(&ca) && child.is_issued_by(ca) {
                     found.push(ca);
                 }
             }
             next += 1;
         }
         let mut path = vec![leaf.clone()];
-        while let Some(child) = path.last().filter(|child| child.kind != Kind::Root) {
+        while let Some(child) = path.last().filter(|child| child.kind != CertificateKind::Root) {
             let issuers = found[1..].iter().filter(|ca| !path.contains(ca) && child.is_issued_by(ca));
             let Some(&issuer) = issuers.max_by_key(|ca| (trusted.contains(ca), ca.expires)) else { break };
             path.push(issuer.clone());
         }
         let verified = path.iter().position(|ca| trusted.contains(ca)).unwrap_or(path.len());
-        let intermediates = found.iter().filter(|ca| ca.kind == Kind::Between).map(|ca| ca.der.clone());
+        let intermediates =
+            found.iter().filter(|ca| ca.kind == CertificateKind::Intermediate).map(|ca| ca.der.clone());
         Self { path, verified, intermediates: intermediates.collect() }
     }
 
@@ -154,7 +163,7 @@ impl Chain {
     /// Explains a peer's "certificate expired" alert, which names no certificate and also means "not valid yet".
     pub(super) fn explain_expiry_alert(&self, now: i64) -> String {
         // The peer may trust only the root, so it may have checked an intermediate CA that is trusted here.
-        let checked = || self.path.iter().filter(|certificate| certificate.kind != Kind::Root);
+        let checked = || self.path.iter().filter(|certificate| certificate.kind != CertificateKind::Root);
         checked().find_map(|certificate| self.explain_validity(certificate, now)).unwrap_or_else(|| {
             let first = checked().min_by_key(|certificate| certificate.expires).unwrap_or(self.leaf());
             let (name, until) = (name_in_chain(first, self.leaf()), day(first.expires));

@@ -20,13 +20,13 @@ use rustls::{
 use thiserror::Error;
 
 pub use self::files::CredentialFiles;
-use super::certificate::{Certificate, CertificateError, Kind, check_between, day};
+use super::certificate::{Certificate, CertificateError, CertificateKind, check_intermediate, day};
 use super::chain::{Chain, ChainCertificate};
 use super::pem::{self, PemError};
 use super::rejection::{self, seconds};
-use super::verifier::{self, Rules};
+use super::verifier::{self, PolicyVerifier};
 use super::{Local, NODE_PROTOCOL, Revoked, Tls};
-use crate::types::identity::Who;
+use crate::types::identity::Principal;
 
 /// What Kubernetes calls the parts, in a directory.
 const PARTS: [&str; 3] = ["tls.key", "tls.crt", CA_FILE];
@@ -51,7 +51,7 @@ pub struct Credential {
     dialling: Arc<ClientConfig>,
     accepting: Arc<ServerConfig>,
     /// Set by [`Credential::read`]. A node uses [`CredentialFiles`] instead, which keeps disk reads off its event loop.
-    source: Option<Arc<Mutex<Source>>>,
+    source: Option<Arc<Mutex<CredentialSource>>>,
 }
 
 /// The first certificate in a chain to expire.
@@ -97,7 +97,7 @@ pub enum CredentialError {
     Key,
     /// Other nodes and clients would refuse it.
     #[error("others would refuse it: {0}")]
-    Refused(String),
+    Rejected(String),
     /// It is somebody else's.
     #[error("it is the file of {0}: each node needs its own, such as `kvstore certs init` makes")]
     Owner(String),
@@ -106,18 +106,18 @@ pub enum CredentialError {
     Revoked(String),
     /// The authority is no such thing.
     #[error("its authority cannot be used: {0}")]
-    Authority(String),
+    Ca(String),
     /// No authority is left to believe.
     #[error(
         "its authority is in the list of revoked certificates beside it: put a file of another authority in its place"
     )]
-    AuthorityRevoked,
+    CaRevoked,
     /// A running node would lose all its links and clients by it.
     #[error(
         "it has none of the authorities that are believed so far: change the authority in the four steps of \
          docs/operations.md or, if all nodes and users change at once, restart the nodes"
     )]
-    OtherAuthority,
+    OtherCa,
 }
 
 impl Credential {
@@ -130,11 +130,12 @@ impl Credential {
     /// # Errors
     /// See [`CredentialError`].
     pub fn read(path: &Path) -> Result<Self, CredentialError> {
-        let texts = Texts::read(path)?;
+        let texts = FileContents::read(path)?;
         let credential = texts.parse()?;
         // A pipe can be read only once.
         let path = std::path::absolute(path).ok().filter(|path| path.is_file() || path.is_dir());
-        let source = path.map(|path| Source { path, texts, credential: credential.clone(), error: None });
+        let source =
+            path.map(|path| CredentialSource { path, texts, credential: credential.clone(), error: None });
         Ok(Self { source: source.map(|source| Arc::new(Mutex::new(source))), ..credential })
     }
 
@@ -155,19 +156,19 @@ impl Credential {
             return Err(CredentialError::Missing("certificate of the authority"));
         }
         let chain = Chain::build(leaf, &trusted, &untrusted);
-        check_between(&chain.intermediates, &Revoked::default())?; // peers apply their own lists
+        check_intermediate(&chain.intermediates, &Revoked::default())?; // peers apply their own lists
         // A user's certificate may come from a CA that only the nodes trust.
-        if let Who::Node(_) = certificate.identity.who() {
+        if let Principal::Node(_) = certificate.identity.who() {
             check_node_chain(&chain, &trusted)?;
         }
         let (revoked_cas, trusted): (Vec<_>, Vec<_>) =
             trusted.into_iter().partition(|ca| revoked.has(&ca.serial));
         if trusted.is_empty() {
-            return Err(CredentialError::AuthorityRevoked);
+            return Err(CredentialError::CaRevoked);
         }
         let summary = summarize_trust(&trusted, &revoked_cas, &untrusted);
         let cluster = certificate.identity.cluster().to_owned();
-        let rules = Arc::new(Rules { cluster, revoked: Arc::new(revoked), revoked_cas });
+        let rules = Arc::new(PolicyVerifier { cluster, revoked: Arc::new(revoked), revoked_cas });
         Self::new(certificate, chain, &key, trusted, &summary, &rules)
     }
 
@@ -177,11 +178,10 @@ impl Credential {
         key: &PrivateKeyDer<'static>,
         trusted_cas: Vec<ChainCertificate>,
         trust_summary: &str,
-        rules: &Arc<Rules>,
+        rules: &Arc<PolicyVerifier>,
     ) -> Result<Self, CredentialError> {
         let (provider, trusted) = (provider(), root_store(&trusted_cas)?);
-        let unfit =
-            |error: rustls::server::VerifierBuilderError| CredentialError::Authority(error.to_string());
+        let unfit = |error: rustls::server::VerifierBuilderError| CredentialError::Ca(error.to_string());
         let nodes = verifier::of_nodes(trusted.clone(), rules.clone(), &provider).map_err(unfit)?;
         let clients = verifier::of_clients(trusted.clone(), rules.clone(), &provider).map_err(unfit)?;
         let mut dialling = versions(ClientConfig::builder_with_provider(provider.clone()))
@@ -222,7 +222,7 @@ impl Credential {
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn expiry(&self) -> Expiry {
         let first = self.chain.first_to_expire();
-        Expiry { at: first.expires, ca: (first.kind != Kind::Owner).then(|| first.to_string()) }
+        Expiry { at: first.expires, ca: (first.kind != CertificateKind::Owner).then(|| first.to_string()) }
     }
 
     /// Returns the name and expiry time of each trusted CA, unless it is in the owner's chain or a renewed certificate
@@ -253,7 +253,7 @@ impl Credential {
     /// Whether all authorities are still believed that another one believes. A renewed one has the same key.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
-    pub fn believes_all_of(&self, other: &Self) -> bool {
+    pub fn trusts_all_of(&self, other: &Self) -> bool {
         other.trusted.roots.iter().all(|root| self.trusted.roots.contains(root))
     }
 
@@ -267,7 +267,7 @@ impl Credential {
         };
         let mut source = source.lock().unwrap_or_else(PoisonError::into_inner);
         source.refresh();
-        let Source { credential, error, .. } = &*source;
+        let CredentialSource { credential, error, .. } = &*source;
         Tls::dial(&credential.dialling, Vec::new()).presenting(credential.local(error.clone()))
     }
 
@@ -291,7 +291,7 @@ impl Credential {
 
     /// Fails if peers would reject the dates in the chain at `now`, in seconds since 1970.
     fn check_time(&self, now: i64) -> Result<(), CredentialError> {
-        self.chain.validity_error(now).map_or(Ok(()), |why| Err(CredentialError::Refused(why)))
+        self.chain.validity_error(now).map_or(Ok(()), |why| Err(CredentialError::Rejected(why)))
     }
 }
 
@@ -299,23 +299,23 @@ impl Credential {
 ///
 /// Invariant: `credential` was parsed from `texts`, the last usable contents of the files.
 #[derive(Debug)]
-struct Source {
+struct CredentialSource {
     path: PathBuf,
-    texts: Texts,
+    texts: FileContents,
     credential: Credential,
     /// Why the current contents are not in use, if they are not.
     error: Option<Arc<str>>,
 }
 
-impl Source {
+impl CredentialSource {
     /// Reads the files again. A damaged certificate file does not delay a new revocation list, or the reverse.
     fn refresh(&mut self) {
-        let pem = Texts::read_pem(&self.path)
-            .and_then(|pem| self.replace(Texts { pem, revoked: self.texts.revoked.clone() }));
-        let list = Texts::read_list(&self.path).and_then(|list| {
+        let pem = FileContents::read_pem(&self.path)
+            .and_then(|pem| self.replace(FileContents { pem, revoked: self.texts.revoked.clone() }));
+        let list = FileContents::read_list(&self.path).and_then(|list| {
             // Deleting the list must not make a revoked node trusted again.
             let revoked = list.or_else(|| self.texts.revoked.clone());
-            self.replace(Texts { pem: self.texts.pem.clone(), revoked })
+            self.replace(FileContents { pem: self.texts.pem.clone(), revoked })
         });
         let error =
             pem.and(list).err().map(|error| format!("cannot reload {}: {error}", self.path.display()));
@@ -325,7 +325,7 @@ impl Source {
         self.error = error.map(Arc::from);
     }
 
-    fn replace(&mut self, texts: Texts) -> Result<(), CredentialError> {
+    fn replace(&mut self, texts: FileContents) -> Result<(), CredentialError> {
         if texts != self.texts {
             let credential = texts.parse()?;
             if texts.pem != self.texts.pem {
@@ -372,7 +372,7 @@ impl Parts {
     }
 
     fn add(&mut self, file: &str, certificate: ChainCertificate) -> Result<(), String> {
-        if certificate.kind != Kind::Owner {
+        if certificate.kind != CertificateKind::Owner {
             let is_trusted = [CA_FILE, SINGLE_FILE].contains(&file);
             let cas = if is_trusted { &mut self.trusted } else { &mut self.untrusted };
             if !cas.contains(&certificate) {
@@ -403,7 +403,7 @@ fn presented(chain: &Chain) -> Vec<CertificateDer<'static>> {
 fn root_store(cas: &[ChainCertificate]) -> Result<Arc<RootCertStore>, CredentialError> {
     let mut store = RootCertStore::empty();
     for ca in cas {
-        store.add(ca.der.clone()).map_err(|error| CredentialError::Authority(format!("{ca}: {error}")))?;
+        store.add(ca.der.clone()).map_err(|error| CredentialError::Ca(format!("{ca}: {error}")))?;
     }
     Ok(Arc::new(store))
 }
@@ -435,9 +435,9 @@ fn of_key(error: rustls::Error) -> CredentialError {
 /// Fails if nodes that trust the same CAs would reject a node's chain, whatever the time.
 fn check_node_chain(chain: &Chain, trusted: &[ChainCertificate]) -> Result<(), CredentialError> {
     let checked =
-        verifier::check_own(chain.accepted_until(), &presented(chain), &root_store(trusted)?, &provider());
+        verifier::check_local(chain.accepted_until(), &presented(chain), &root_store(trusted)?, &provider());
     checked.map_err(|error| {
-        CredentialError::Refused(match error {
+        CredentialError::Rejected(match error {
             rustls::Error::InvalidCertificate(error) => {
                 rejection::explain(&error, &chain.leaf().der, &chain.intermediates, &[])
             }
@@ -451,7 +451,7 @@ type PemFile = (&'static str, Vec<u8>);
 
 /// What the files of a credential say.
 #[derive(Clone, PartialEq, Eq)]
-struct Texts {
+struct FileContents {
     /// All parts, whether they are one file or three.
     pem: Vec<PemFile>,
     /// Nothing, if there is no such file.
@@ -459,15 +459,15 @@ struct Texts {
 }
 
 /// Omits the contents, which include the private key.
-impl fmt::Debug for Texts {
+impl fmt::Debug for FileContents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Texts").finish_non_exhaustive()
     }
 }
 
-impl Texts {
+impl FileContents {
     /// Returns whether the revocation list ends with a complete line, and adds to that of `other` without dropping a line.
-    fn extends_list_of(&self, other: &Texts) -> bool {
+    fn extends_list_of(&self, other: &FileContents) -> bool {
         let [ours, theirs]: [&[u8]; 2] =
             [self, other].map(|texts| texts.revoked.as_ref().map_or(&[][..], AsRef::as_ref));
         let lines: BTreeSet<&[u8]> = ours.split(|byte| *byte == b'\n').collect();

@@ -46,7 +46,7 @@ pub enum TlsError {
     Certificate(String),
     /// The other end does not accept this one's.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// What arrives is no TLS.
     #[error(
         "it does not speak TLS there: start the node with --tls, or use neither --tls nor KVSTORE_TLS here"
@@ -63,7 +63,7 @@ pub enum TlsError {
 impl From<rustls::Error> for TlsError {
     fn from(error: rustls::Error) -> Self {
         match error {
-            rustls::Error::AlertReceived(alert) => Self::Refused(in_words(alert).to_owned()),
+            rustls::Error::AlertReceived(alert) => Self::Rejected(in_words(alert).to_owned()),
             rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => Self::Plain,
             rustls::Error::InvalidCertificate(error) => Self::Certificate(verifier::take_reason(&error)),
             rustls::Error::PeerIncompatible(why) => Self::Incompatible(why),
@@ -142,7 +142,7 @@ impl Local {
 /// One end of a connection.
 #[derive(Debug)]
 pub struct Tls {
-    state: State,
+    state: HandshakeState,
     /// Whose certificate the other end has shown, once the handshake is over.
     peer: Option<Result<Certificate, CertificateError>>,
     has_ended: bool,
@@ -151,10 +151,10 @@ pub struct Tls {
     local: Option<Local>,
 }
 
-enum State {
+enum HandshakeState {
     /// Whoever has dialled says hello. To read that takes no arithmetic.
     Greeting(Acceptor, Arc<ServerConfig>),
-    /// It has said hello, and perhaps more: see [`Tls::answer`].
+    /// It has said hello, and perhaps more: see [`Tls::respond`].
     Greeted(Box<Accepted>, Arc<ServerConfig>, Vec<u8>),
     /// The handshake goes on, or is over.
     Open(Connection),
@@ -163,7 +163,7 @@ enum State {
 }
 
 impl Tls {
-    fn new(state: State) -> Self {
+    fn new(state: HandshakeState) -> Self {
         Self {
             state,
             peer: None,
@@ -184,16 +184,18 @@ impl Tls {
             (rustls::Error::AlertReceived(alert), Some(local)) => local.explain(*alert),
             _ => None,
         };
-        explained.map_or_else(|| error.into(), TlsError::Refused)
+        explained.map_or_else(|| error.into(), TlsError::Rejected)
     }
 
     fn dial(config: &Arc<ClientConfig>, protocols: Vec<Vec<u8>>) -> Self {
         let connection = ClientConnection::new_with_alpn(config.clone(), node_name(), protocols);
-        Self::new(State::open(connection.expect("a configuration that was checked when it was made").into()))
+        Self::new(HandshakeState::open(
+            connection.expect("a configuration that was checked when it was made").into(),
+        ))
     }
 
     fn accept(config: &Arc<ServerConfig>) -> Self {
-        Self::new(State::Greeting(Acceptor::default(), config.clone()))
+        Self::new(HandshakeState::Greeting(Acceptor::default(), config.clone()))
     }
 
     /// Takes in all of `cipher`, and appends what it says to `plain`. Nothing that can be read is left inside.
@@ -203,19 +205,19 @@ impl Tls {
     pub fn open(&mut self, mut cipher: &[u8], plain: &mut BytesMut) -> Result<(), TlsError> {
         while !cipher.is_empty() && !self.has_ended {
             match &mut self.state {
-                State::Failed(_) => break,
-                State::Greeted(_, _, early) => {
+                HandshakeState::Failed(_) => break,
+                HandshakeState::Greeted(_, _, early) => {
                     early.extend_from_slice(cipher);
                     break;
                 }
-                State::Greeting(acceptor, config) => {
+                HandshakeState::Greeting(acceptor, config) => {
                     let mut record = self.records.next(&mut cipher);
                     let mut read = Ok(0);
                     while read.is_ok() && !record.is_empty() {
                         read = acceptor.read_tls(&mut record);
                     }
                     let accepted = read
-                        .map_err(too_much)
+                        .map_err(oversized_handshake)
                         .and_then(|_| acceptor.accept().map_err(|(error, alert)| (error, Some(alert))));
                     match accepted {
                         Ok(None) => {}
@@ -223,12 +225,13 @@ impl Tls {
                             let protocols = accepted.client_hello().alpn();
                             self.says_it_is_a_node =
                                 protocols.is_some_and(|mut names| names.any(|name| name == NODE_PROTOCOL));
-                            self.state = State::Greeted(Box::new(accepted), config.clone(), Vec::new());
+                            self.state =
+                                HandshakeState::Greeted(Box::new(accepted), config.clone(), Vec::new());
                         }
                         Err((error, alert)) => return Err(self.fail(error, alert)),
                     }
                 }
-                State::Open(connection) => {
+                HandshakeState::Open(connection) => {
                     let (before, is_handshaking) = (plain.len(), connection.is_handshaking());
                     let result = open(connection, self.records.next(&mut cipher), plain);
                     let said = (!is_handshaking).then_some(plain.len() - before);
@@ -237,20 +240,20 @@ impl Tls {
                         Err(error) => {
                             let mut alert = Vec::new();
                             write(connection, &mut alert);
-                            self.state = State::Failed(alert);
+                            self.state = HandshakeState::Failed(alert);
                             return Err(self.explain(error));
                         }
                     }
                 }
             }
         }
-        if let State::Open(connection) = &mut self.state
+        if let HandshakeState::Open(connection) = &mut self.state
             && self.records.arrived == 0
         {
             // Only when it reads does rustls give back the room that a large record took.
             let _ = connection.read_tls(&mut io::empty());
         }
-        if let State::Open(connection) = &self.state
+        if let HandshakeState::Open(connection) = &self.state
             && self.peer.is_none()
             && !connection.is_handshaking()
         {
@@ -264,11 +267,11 @@ impl Tls {
     ///
     /// # Errors
     /// As [`Tls::open`].
-    pub fn answer(&mut self, plain: &mut BytesMut) -> Result<(), TlsError> {
-        match std::mem::replace(&mut self.state, State::Failed(Vec::new())) {
-            State::Greeted(accepted, config, early) => match accepted.into_connection(config) {
+    pub fn respond(&mut self, plain: &mut BytesMut) -> Result<(), TlsError> {
+        match std::mem::replace(&mut self.state, HandshakeState::Failed(Vec::new())) {
+            HandshakeState::Greeted(accepted, config, early) => match accepted.into_connection(config) {
                 Ok(connection) => {
-                    self.state = State::open(connection.into());
+                    self.state = HandshakeState::open(connection.into());
                     self.open(&early, plain)
                 }
                 Err((error, alert)) => Err(self.fail(error, Some(alert))),
@@ -285,22 +288,22 @@ impl Tls {
         if let Some(mut alert) = alert {
             alert.write_all(&mut output).expect("memory takes all");
         }
-        self.state = State::Failed(output);
+        self.state = HandshakeState::Failed(output);
         error.into()
     }
 
-    /// Whether the other end's hello waits for [`Tls::answer`].
+    /// Whether the other end's hello waits for [`Tls::respond`].
     #[must_use]
     pub fn is_greeted(&self) -> bool {
-        matches!(self.state, State::Greeted(..))
+        matches!(self.state, HandshakeState::Greeted(..))
     }
 
     /// Whether the next step of a handshake that the other end has begun takes arithmetic, and so a part of a millisecond.
     #[must_use]
     pub fn is_costly(&self) -> bool {
         match &self.state {
-            State::Greeted(..) => true,
-            State::Open(Connection::Server(connection)) => connection.is_handshaking(),
+            HandshakeState::Greeted(..) => true,
+            HandshakeState::Open(Connection::Server(connection)) => connection.is_handshaking(),
             _ => false,
         }
     }
@@ -314,12 +317,14 @@ impl Tls {
     /// Appends `plain` to `cipher` as records, behind what the handshake and the like have to send.
     pub fn seal(&mut self, plain: &[u8], cipher: &mut impl Write) {
         match &mut self.state {
-            State::Open(connection) => {
+            HandshakeState::Open(connection) => {
                 connection.writer().write_all(plain).expect("there is no limit");
                 write(connection, cipher);
             }
-            State::Failed(alert) => cipher.write_all(&std::mem::take(alert)).expect("memory takes all"),
-            State::Greeting(..) | State::Greeted(..) => {}
+            HandshakeState::Failed(alert) => {
+                cipher.write_all(&std::mem::take(alert)).expect("memory takes all")
+            }
+            HandshakeState::Greeting(..) | HandshakeState::Greeted(..) => {}
         }
     }
 
@@ -327,16 +332,16 @@ impl Tls {
     #[must_use]
     pub fn has_output(&self) -> bool {
         match &self.state {
-            State::Open(connection) => connection.wants_write(),
-            State::Failed(alert) => !alert.is_empty(),
-            State::Greeting(..) | State::Greeted(..) => false,
+            HandshakeState::Open(connection) => connection.wants_write(),
+            HandshakeState::Failed(alert) => !alert.is_empty(),
+            HandshakeState::Greeting(..) | HandshakeState::Greeted(..) => false,
         }
     }
 
     /// Whether plaintext may be sealed: not before the handshake is over.
     #[must_use]
     pub fn may_seal(&self) -> bool {
-        matches!(&self.state, State::Open(connection) if !connection.is_handshaking())
+        matches!(&self.state, HandshakeState::Open(connection) if !connection.is_handshaking())
     }
 
     /// How many bytes there are of a record whose rest is still to come: nobody can read them before.
@@ -360,7 +365,7 @@ impl Tls {
 
     /// Says that nothing follows.
     pub fn end(&mut self) {
-        if let State::Open(connection) = &mut self.state {
+        if let HandshakeState::Open(connection) = &mut self.state {
             connection.send_close_notify();
         }
     }
@@ -372,7 +377,7 @@ impl Tls {
     }
 }
 
-impl fmt::Debug for State {
+impl fmt::Debug for HandshakeState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Greeting(..) => "Greeting",
@@ -383,7 +388,7 @@ impl fmt::Debug for State {
     }
 }
 
-impl State {
+impl HandshakeState {
     fn open(mut connection: Connection) -> Self {
         connection.set_buffer_limit(None); // it holds nothing for longer than a call
         Self::Open(connection)
@@ -397,7 +402,7 @@ fn open(
     plain: &mut BytesMut,
 ) -> Result<IoState, rustls::Error> {
     while !record.is_empty() {
-        connection.read_tls(&mut record).map_err(|error| too_much(error).0)?;
+        connection.read_tls(&mut record).map_err(|error| oversized_handshake(error).0)?;
     }
     let result = connection.process_new_packets();
     let mut reader = connection.reader();
@@ -417,7 +422,7 @@ fn write(connection: &mut Connection, cipher: &mut impl Write) {
 }
 
 /// A message of a handshake is longer than any.
-fn too_much(error: io::Error) -> (rustls::Error, Option<AcceptedAlert>) {
+fn oversized_handshake(error: io::Error) -> (rustls::Error, Option<AcceptedAlert>) {
     (rustls::Error::General(error.to_string()), None)
 }
 

@@ -9,12 +9,12 @@ pub const MAX_RECORD_BYTES: usize = HEADER_BYTES + (16 << 10) + 256;
 /// The least that a record counts as, in bytes.
 const LEAST_WORK: usize = 512;
 /// What one counts as that says nothing: it changes keys.
-const SILENT_WORK: usize = 4 << 10;
+const EMPTY_RECORD_WORK: usize = 4 << 10;
 /// How much may come that says nothing, in bytes; for plaintext as much more may. Honest ends change their keys once in
 /// millions of records.
-const MAX_SILENCE: usize = 4 << 10;
+const MAX_EMPTY_BYTES: usize = 4 << 10;
 /// The least that a record counts as there.
-const LEAST_SILENCE: usize = 1 << 10;
+const MIN_EMPTY_BYTES: usize = 1 << 10;
 
 /// The records that arrive at one end.
 #[derive(Debug, Default)]
@@ -25,7 +25,7 @@ pub(super) struct Records {
     pub(super) arrived: usize,
     /// What all before it took, as so many bytes in large records.
     pub(super) work: usize,
-    silence: usize,
+    empty_bytes: usize,
 }
 
 impl Records {
@@ -58,12 +58,12 @@ impl Records {
     pub(super) fn on_opened(&mut self, said: Option<usize>) -> Result<(), Error> {
         match said.filter(|_| self.arrived == 0) {
             Some(0) => {
-                self.work += SILENT_WORK;
-                self.silence += self.length().max(LEAST_SILENCE);
+                self.work += EMPTY_RECORD_WORK;
+                self.empty_bytes += self.length().max(MIN_EMPTY_BYTES);
             }
-            said => self.silence = self.silence.saturating_sub(said.unwrap_or(0)),
+            said => self.empty_bytes = self.empty_bytes.saturating_sub(said.unwrap_or(0)),
         }
-        let is_too_much = self.silence > MAX_SILENCE;
+        let is_too_much = self.empty_bytes > MAX_EMPTY_BYTES;
         if is_too_much { Err(PeerMisbehaved::TooManyKeyUpdateRequests.into()) } else { Ok(()) }
     }
 }

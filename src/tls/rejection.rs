@@ -5,9 +5,9 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ExtendedKeyPurpose, OtherError};
 
 use super::NODE_NAME;
-use super::certificate::{Certificate, Kind, parse};
+use super::certificate::{Certificate, CertificateKind, parse};
 use super::chain::{ChainCertificate, name_in_chain};
-use crate::types::identity::Who;
+use crate::types::identity::Principal;
 
 /// The number of presented CAs that are examined. The verifier rejects a longer chain for its length alone.
 const MAX_EXAMINED: usize = 3;
@@ -64,14 +64,16 @@ fn culprit<'a>(error: &CertificateError, chain: &'a [ChainCertificate]) -> Optio
         // The untrusted issuer is that of the topmost presented certificate.
         CertificateError::UnknownIssuer => {
             let issuer = |child: &&ChainCertificate| {
-                chain.iter().find(|ca| ca.kind == Kind::Between && ca.subject == child.issuer)
+                chain.iter().find(|ca| ca.kind == CertificateKind::Intermediate && ca.subject == child.issuer)
             };
             std::iter::successors(chain.first(), issuer).take(chain.len()).last()
         }
         error => match cause(error).as_str() {
-            "EndEntityUsedAsCa" => all.skip(1).find(|one| one.kind == Kind::Owner),
+            "EndEntityUsedAsCa" => all.skip(1).find(|one| one.kind == CertificateKind::Owner),
             "PathLenConstraintViolated" => all.skip(2).find(|one| limits_path_length(one)),
-            _ => all.find(|one| one.kind != Kind::Root && ParsedCertificate::try_from(&one.der).is_err()),
+            _ => all.find(|one| {
+                one.kind != CertificateKind::Root && ParsedCertificate::try_from(&one.der).is_err()
+            }),
         },
     }
 }
@@ -125,7 +127,7 @@ fn reason(error: &CertificateError, culprit: &ChainCertificate, revoked_cas: &[C
         | CertificateError::NotValidForNameContext { .. }
         | CertificateError::InvalidPurpose
         | CertificateError::InvalidPurposeContext { .. } => match (&culprit.owner, error) {
-            (Some(Who::User { .. }), _) => "is a user's, and was shown where a node is expected".to_owned(),
+            (Some(Principal::User { .. }), _) => "is a user's, and was shown where a node is expected".to_owned(),
             (_, CertificateError::InvalidPurposeContext { .. }) => {
                 "cannot be used by a node: its extended key usage lacks serverAuth".to_owned()
             }

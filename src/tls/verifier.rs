@@ -16,10 +16,10 @@ use rustls::{
     SignatureScheme,
 };
 
-use super::certificate::{Certificate, check_between};
+use super::certificate::{Certificate, check_intermediate};
 use super::chain::ChainCertificate;
 use super::{Revoked, node_name, rejection};
-use crate::types::identity::Who;
+use crate::types::identity::Principal;
 
 thread_local! {
     /// Explains the last rejection on this thread. It cannot travel in the error, whose variant selects the alert.
@@ -45,16 +45,16 @@ fn record<T>(
 /// Remembers whose certificate an inner verifier refuses. All else is handed on to that one; rustls has a trait for each
 /// end, so that is written twice.
 #[derive(Debug)]
-struct Remembering<V: ?Sized> {
+struct RecordingVerifier<V: ?Sized> {
     inner: Arc<V>,
     /// What is asked besides.
-    rules: Arc<Rules>,
+    rules: Arc<PolicyVerifier>,
 }
 
 /// What rustls does not know of those who are dialled. Those who come in are held to the same, but later, where there is room to
 /// tell them why.
 #[derive(Debug)]
-pub(super) struct Rules {
+pub(super) struct PolicyVerifier {
     /// The only one whose nodes are talked to: its authority may serve others, too.
     pub(super) cluster: String,
     pub(super) revoked: Arc<Revoked>,
@@ -62,14 +62,14 @@ pub(super) struct Rules {
     pub(super) revoked_cas: Vec<ChainCertificate>,
 }
 
-impl Rules {
+impl PolicyVerifier {
     fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), CertificateError> {
-        let Certificate { identity, serial, .. } = Certificate::read(certificate).map_err(refusal)?;
+        let Certificate { identity, serial, .. } = Certificate::read(certificate).map_err(rejection)?;
         match identity.who() {
             _ if self.revoked.has(&serial) => Err(CertificateError::Revoked),
             _ if identity.cluster() != self.cluster => Err(CertificateError::ApplicationVerificationFailure),
-            Who::Node(_) => Ok(()),
-            Who::User { .. } => Err(CertificateError::InvalidPurpose),
+            Principal::Node(_) => Ok(()),
+            Principal::User { .. } => Err(CertificateError::InvalidPurpose),
         }
     }
 }
@@ -78,56 +78,57 @@ impl Rules {
 fn check<'a, T>(
     certificate: &CertificateDer<'_>,
     shown: &'a [CertificateDer<'a>],
-    rules: &Rules,
+    rules: &PolicyVerifier,
     inner: impl FnOnce(&'a [CertificateDer<'a>]) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let result = check_between(shown, &rules.revoked).map_err(|error| refusal(error).into()).and_then(inner);
+    let result =
+        check_intermediate(shown, &rules.revoked).map_err(|error| rejection(error).into()).and_then(inner);
     record(result, |error| rejection::explain(error, certificate, shown, &rules.revoked_cas))
 }
 
-fn refusal(error: super::CertificateError) -> CertificateError {
+fn rejection(error: super::CertificateError) -> CertificateError {
     CertificateError::Other(OtherError(Arc::new(error)))
 }
 
 /// Looks at a node's own certificate, with those of authorities that are shown behind it, as others will who believe these:
 /// when it dials, and when it is dialled. The check is for the time `at`, in seconds since 1970, because the clock may be wrong.
-pub(super) fn check_own(
+pub(super) fn check_local(
     at: i64,
     shown: &[CertificateDer<'_>],
-    believed: &Arc<RootCertStore>,
+    trusted: &Arc<RootCertStore>,
     provider: &Arc<CryptoProvider>,
 ) -> Result<(), Error> {
     let unfit = |error: VerifierBuilderError| Error::General(error.to_string());
-    let [own, between @ ..] = shown else { return Err(Error::NoCertificatesPresented) };
+    let [local, between @ ..] = shown else { return Err(Error::NoCertificatesPresented) };
     let now = UnixTime::since_unix_epoch(Duration::from_secs(at.unsigned_abs()));
-    let clients = WebPkiClientVerifier::builder_with_provider(believed.clone(), provider.clone());
-    clients.build().map_err(unfit)?.verify_client_cert(own, between, now)?;
-    let nodes = WebPkiServerVerifier::builder_with_provider(believed.clone(), provider.clone());
-    nodes.build().map_err(unfit)?.verify_server_cert(own, between, &node_name(), &[], now).map(drop)
+    let clients = WebPkiClientVerifier::builder_with_provider(trusted.clone(), provider.clone());
+    clients.build().map_err(unfit)?.verify_client_cert(local, between, now)?;
+    let nodes = WebPkiServerVerifier::builder_with_provider(trusted.clone(), provider.clone());
+    nodes.build().map_err(unfit)?.verify_server_cert(local, between, &node_name(), &[], now).map(drop)
 }
 
 /// Who is dialled must be a node.
 pub(super) fn of_nodes(
-    believed: Arc<RootCertStore>,
-    rules: Arc<Rules>,
+    trusted: Arc<RootCertStore>,
+    rules: Arc<PolicyVerifier>,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, VerifierBuilderError> {
-    let verifier = WebPkiServerVerifier::builder_with_provider(believed, provider.clone()).build()?;
-    Ok(Arc::new(Remembering { inner: verifier, rules }))
+    let verifier = WebPkiServerVerifier::builder_with_provider(trusted, provider.clone()).build()?;
+    Ok(Arc::new(RecordingVerifier { inner: verifier, rules }))
 }
 
 /// Who comes in may have no certificate at all; what that one may see is decided elsewhere.
 pub(super) fn of_clients(
-    believed: Arc<RootCertStore>,
-    rules: Arc<Rules>,
+    trusted: Arc<RootCertStore>,
+    rules: Arc<PolicyVerifier>,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>, VerifierBuilderError> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(believed, provider.clone());
+    let verifier = WebPkiClientVerifier::builder_with_provider(trusted, provider.clone());
     let inner = verifier.allow_unauthenticated().build()?;
-    Ok(Arc::new(Remembering { inner, rules }))
+    Ok(Arc::new(RecordingVerifier { inner, rules }))
 }
 
-impl ServerCertVerifier for Remembering<WebPkiServerVerifier> {
+impl ServerCertVerifier for RecordingVerifier<WebPkiServerVerifier> {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -167,7 +168,7 @@ impl ServerCertVerifier for Remembering<WebPkiServerVerifier> {
     }
 }
 
-impl ClientCertVerifier for Remembering<dyn ClientCertVerifier> {
+impl ClientCertVerifier for RecordingVerifier<dyn ClientCertVerifier> {
     fn offer_client_auth(&self) -> bool {
         self.inner.offer_client_auth()
     }

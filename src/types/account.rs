@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::identity::{Identity, Who};
+use super::identity::{Identity, Principal};
 
 /// How many units of a limit an identity may hold for each unit that it leaves free. Sessions are replicated, so this
 /// is part of the log format.
@@ -32,8 +32,8 @@ impl Account {
         const PRIME: u64 = 0x0100_0000_01B3;
         let name = match identity.map(Identity::who) {
             None => return Self::ANONYMOUS,
-            Some(Who::Node(id)) => format!("node/{id}"),
-            Some(Who::User { name, .. }) => format!("user/{name}"),
+            Some(Principal::Node(id)) => format!("node/{id}"),
+            Some(Principal::User { name, .. }) => format!("user/{name}"),
         };
         let hash = name.bytes().fold(OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME));
         Self(hash.max(1))

@@ -21,35 +21,35 @@ const SCHEME: &str = "kvstore://";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     cluster: String,
-    who: Who,
+    who: Principal,
 }
 
 /// Whose certificate it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Who {
+pub enum Principal {
     /// A node. It may do everything: its key lies beside the data.
     Node(NodeId),
     /// A person, or a program that uses the store.
     User {
         /// Unique within the cluster, as far as its authority takes care.
         name: String,
-        /// What it may do, beyond [`Right::Observe`], which everybody has.
-        rights: Vec<Right<'static>>,
+        /// What it may do, beyond [`Permission::Observe`], which everybody has.
+        permissions: Vec<Permission<'static>>,
     },
 }
 
-impl fmt::Display for Who {
+impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Who::Node(id) => write!(f, "node {id}"),
-            Who::User { name, .. } => f.write_str(name),
+            Principal::Node(id) => write!(f, "node {id}"),
+            Principal::User { name, .. } => f.write_str(name),
         }
     }
 }
 
 /// Something that one may do, and what a request needs. Each has those above it, as far as the prefix goes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Right<'a> {
+pub enum Permission<'a> {
     /// See how the cluster is: no key and no value.
     Observe,
     /// Read what begins with this prefix.
@@ -82,10 +82,10 @@ pub enum IdentityError {
         "{0:?} is no right: take observe, read, write or admin; read:PREFIX and write:PREFIX hold for keys that begin \
          so, where anything but letters, digits and - . _ ~ / : @ is written as %HH"
     )]
-    Right(String),
+    Permission(String),
     /// More than a node reads.
-    #[error("{0} rights are too many: {max} at most", max = Identity::MAX_RIGHTS)]
-    TooManyRights(usize),
+    #[error("{0} rights are too many: {max} at most", max = Identity::MAX_PERMISSIONS)]
+    TooManyPermissions(usize),
     /// More than a node reads.
     #[error("cluster, name and rights are too long together: {0} bytes, {max} at most", max = Identity::MAX_BYTES)]
     TooLong(usize),
@@ -93,25 +93,27 @@ pub enum IdentityError {
 
 impl Identity {
     /// The most rights of one user.
-    pub const MAX_RIGHTS: usize = 16;
+    pub const MAX_PERMISSIONS: usize = 16;
     /// The longest name, in bytes.
     pub const MAX_BYTES: usize = 1024;
 
     /// Whoever this is, of this cluster; refused if it cannot be written down.
-    pub fn new(cluster: &str, who: Who) -> Result<Self, IdentityError> {
+    pub fn new(cluster: &str, who: Principal) -> Result<Self, IdentityError> {
         let is_word = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         // It stands where a URI has its host, and others who read certificates insist on one that could be.
         if !(1..=63).contains(&cluster.len()) || !cluster.bytes().all(is_word) {
             return Err(IdentityError::Cluster(cluster.to_owned()));
         }
         match &who {
-            Who::Node(id) if *id < NodeId::MIN => return Err(IdentityError::Node(id.to_string())),
-            Who::Node(_) => {}
-            Who::User { name, .. } if !is_user_name(name) => return Err(IdentityError::User(name.clone())),
-            Who::User { rights, .. } if rights.len() > Self::MAX_RIGHTS => {
-                return Err(IdentityError::TooManyRights(rights.len()));
+            Principal::Node(id) if *id < NodeId::MIN => return Err(IdentityError::Node(id.to_string())),
+            Principal::Node(_) => {}
+            Principal::User { name, .. } if !is_user_name(name) => {
+                return Err(IdentityError::User(name.clone()));
             }
-            Who::User { .. } => {}
+            Principal::User { permissions, .. } if permissions.len() > Self::MAX_PERMISSIONS => {
+                return Err(IdentityError::TooManyPermissions(permissions.len()));
+            }
+            Principal::User { .. } => {}
         }
         let identity = Self { cluster: cluster.to_owned(), who };
         match identity.to_string().len() {
@@ -128,17 +130,18 @@ impl Identity {
 
     /// Who it is there.
     #[must_use]
-    pub fn who(&self) -> &Who {
+    pub fn who(&self) -> &Principal {
         &self.who
     }
 
     /// Whether it has a right that includes `needed`.
     #[must_use]
-    pub fn may(&self, needed: &Right<'_>) -> bool {
+    pub fn may(&self, needed: &Permission<'_>) -> bool {
         match &self.who {
-            Who::Node(_) => true,
-            Who::User { rights, .. } => {
-                *needed == Right::Observe || rights.iter().any(|right| right.includes(needed))
+            Principal::Node(_) => true,
+            Principal::User { permissions, .. } => {
+                *needed == Permission::Observe
+                    || permissions.iter().any(|permission| permission.includes(needed))
             }
         }
     }
@@ -164,14 +167,14 @@ impl FromStr for Identity {
         let (cluster, rest) = rest.split_once('/').ok_or_else(form)?;
         let (kind, rest) = rest.split_once('/').ok_or_else(form)?;
         let who = match kind {
-            "node" => Who::Node(node_id(rest)?),
+            "node" => Principal::Node(node_id(rest)?),
             "user" => {
-                let (user, rights) = match rest.split_once('?') {
+                let (user, permissions) = match rest.split_once('?') {
                     Some((user, query)) => (user, query.strip_prefix("can=").ok_or_else(form)?),
                     None => (rest, ""),
                 };
-                let rights = rights.split(',').filter(|_| !rights.is_empty()).map(str::parse);
-                Who::User { name: user.to_owned(), rights: rights.collect::<Result<_, _>>()? }
+                let permissions = permissions.split(',').filter(|_| !permissions.is_empty()).map(str::parse);
+                Principal::User { name: user.to_owned(), permissions: permissions.collect::<Result<_, _>>()? }
             }
             _ => return Err(form()),
         };
@@ -189,11 +192,11 @@ impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{SCHEME}{}/", self.cluster)?;
         match &self.who {
-            Who::Node(id) => write!(f, "node/{id}"),
-            Who::User { name, rights } => {
+            Principal::Node(id) => write!(f, "node/{id}"),
+            Principal::User { name, permissions } => {
                 write!(f, "user/{name}")?;
-                for (number, right) in rights.iter().enumerate() {
-                    write!(f, "{}{right}", if number == 0 { "?can=" } else { "," })?;
+                for (number, permission) in permissions.iter().enumerate() {
+                    write!(f, "{}{permission}", if number == 0 { "?can=" } else { "," })?;
                 }
                 Ok(())
             }
@@ -201,47 +204,49 @@ impl fmt::Display for Identity {
     }
 }
 
-impl Right<'_> {
+impl Permission<'_> {
     /// Whether whoever has this right may do what needs the other.
     #[must_use]
-    pub fn includes(&self, needed: &Right<'_>) -> bool {
+    pub fn includes(&self, needed: &Permission<'_>) -> bool {
         match (self, needed) {
-            (Right::Admin, _) | (_, Right::Observe) => true,
-            (Right::Read(own), Right::Read(prefix))
-            | (Right::Write(own), Right::Read(prefix) | Right::Write(prefix)) => prefix.starts_with(own),
-            (Right::Observe | Right::Read(_) | Right::Write(_), _) => false,
+            (Permission::Admin, _) | (_, Permission::Observe) => true,
+            (Permission::Read(own), Permission::Read(prefix))
+            | (Permission::Write(own), Permission::Read(prefix) | Permission::Write(prefix)) => {
+                prefix.starts_with(own)
+            }
+            (Permission::Observe | Permission::Read(_) | Permission::Write(_), _) => false,
         }
     }
 }
 
-impl FromStr for Right<'static> {
+impl FromStr for Permission<'static> {
     type Err = IdentityError;
 
     fn from_str(text: &str) -> Result<Self, IdentityError> {
-        let refused = || IdentityError::Right(text.to_owned());
+        let rejected = || IdentityError::Permission(text.to_owned());
         let (kind, prefix) = match text.split_once(':') {
             // Who forgot the prefix must not be given everything.
-            Some((_, "")) => return Err(refused()),
-            Some((kind, prefix)) => (kind, Some(unescape(prefix).ok_or_else(refused)?)),
+            Some((_, "")) => return Err(rejected()),
+            Some((kind, prefix)) => (kind, Some(unescape(prefix).ok_or_else(rejected)?)),
             None => (text, None),
         };
         match (kind, prefix) {
-            ("observe", None) => Ok(Right::Observe),
-            ("read", prefix) => Ok(Right::Read(prefix.unwrap_or_default().into())),
-            ("write", prefix) => Ok(Right::Write(prefix.unwrap_or_default().into())),
-            ("admin", None) => Ok(Right::Admin),
-            _ => Err(refused()),
+            ("observe", None) => Ok(Permission::Observe),
+            ("read", prefix) => Ok(Permission::Read(prefix.unwrap_or_default().into())),
+            ("write", prefix) => Ok(Permission::Write(prefix.unwrap_or_default().into())),
+            ("admin", None) => Ok(Permission::Admin),
+            _ => Err(rejected()),
         }
     }
 }
 
-impl fmt::Display for Right<'_> {
+impl fmt::Display for Permission<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (kind, prefix) = match self {
-            Right::Observe => return f.write_str("observe"),
-            Right::Admin => return f.write_str("admin"),
-            Right::Read(prefix) => ("read", prefix),
-            Right::Write(prefix) => ("write", prefix),
+            Permission::Observe => return f.write_str("observe"),
+            Permission::Admin => return f.write_str("admin"),
+            Permission::Read(prefix) => ("read", prefix),
+            Permission::Write(prefix) => ("write", prefix),
         };
         f.write_str(kind)?;
         if !prefix.is_empty() {
@@ -280,26 +285,27 @@ mod tests {
 
     use super::*;
 
-    fn user(rights: &[Right<'static>]) -> Identity {
-        Identity::new("prod", Who::User { name: "alice".to_owned(), rights: rights.to_vec() }).unwrap()
+    fn user(permissions: &[Permission<'static>]) -> Identity {
+        Identity::new("prod", Principal::User { name: "alice".to_owned(), permissions: permissions.to_vec() })
+            .unwrap()
     }
 
-    fn read(prefix: &[u8]) -> Right<'static> {
-        Right::Read(prefix.to_vec().into())
+    fn read(prefix: &[u8]) -> Permission<'static> {
+        Permission::Read(prefix.to_vec().into())
     }
 
-    fn write(prefix: &[u8]) -> Right<'static> {
-        Right::Write(prefix.to_vec().into())
+    fn write(prefix: &[u8]) -> Permission<'static> {
+        Permission::Write(prefix.to_vec().into())
     }
 
     #[test]
     fn identity_is_written_as_designed() {
         let cases = [
-            ("kvstore://prod/node/2", Identity::new("prod", Who::Node(NodeId(2))).unwrap()),
+            ("kvstore://prod/node/2", Identity::new("prod", Principal::Node(NodeId(2))).unwrap()),
             ("kvstore://prod/user/alice", user(&[])),
             ("kvstore://prod/user/alice?can=write:app/,read:conf/", user(&[write(b"app/"), read(b"conf/")])),
             ("kvstore://prod/user/alice?can=admin,observe,read,write", {
-                user(&[Right::Admin, Right::Observe, read(b""), write(b"")])
+                user(&[Permission::Admin, Permission::Observe, read(b""), write(b"")])
             }),
             ("kvstore://prod/user/alice?can=read:a%2Cb%25%00%FF", user(&[read(b"a,b%\0\xff")])),
         ];
@@ -366,7 +372,8 @@ mod tests {
 
     #[test]
     fn right_includes_what_is_below_it() {
-        let all = [Right::Observe, read(b"app/"), read(b""), write(b"app/"), write(b""), Right::Admin];
+        let all =
+            [Permission::Observe, read(b"app/"), read(b""), write(b"app/"), write(b""), Permission::Admin];
         // A row for who has the right, a column for what is needed.
         let table = ["100000", "110000", "111000", "110100", "111110", "111111"];
         for (own, row) in all.iter().zip(table) {
@@ -381,18 +388,18 @@ mod tests {
 
     #[test]
     fn identity_of_a_user_without_rights_may_observe() {
-        assert!(user(&[]).may(&Right::Observe));
+        assert!(user(&[]).may(&Permission::Observe));
         assert!(!user(&[]).may(&read(b"x")));
         assert!(user(&[read(b"a"), write(b"b")]).may(&write(b"bc")));
         assert!(!user(&[read(b"a"), write(b"b")]).may(&write(b"a")));
-        assert!(Identity::new("prod", Who::Node(NodeId(1))).unwrap().may(&Right::Admin));
+        assert!(Identity::new("prod", Principal::Node(NodeId(1))).unwrap().may(&Permission::Admin));
     }
 
     #[test]
     fn prefix_has_any_byte() {
         for byte in 0..=u8::MAX {
-            let right = write(&[b'a', byte]);
-            assert_eq!(right.to_string().parse(), Ok(right));
+            let permission = write(&[b'a', byte]);
+            assert_eq!(permission.to_string().parse(), Ok(permission));
         }
     }
 
@@ -408,9 +415,9 @@ mod tests {
 
         #[test]
         fn identity_of_random_text_does_not_panic(text in any::<String>()) {
-            let (identity, right) = (text.parse::<Identity>(), text.parse::<Right<'static>>());
+            let (identity, permission) = (text.parse::<Identity>(), text.parse::<Permission<'static>>());
             prop_assert!(identity.is_err());
-            prop_assert!(right.is_err() || text.is_ascii());
+            prop_assert!(permission.is_err() || text.is_ascii());
         }
     }
 }

@@ -189,7 +189,7 @@ impl fmt::Display for ClusterId {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ClientId {
     /// Made by a client library for itself. Such a session expires.
-    Library {
+    Ephemeral {
         /// The cluster time at which the id was made. Only a young id opens a session, so one whose
         /// session was forgotten is always recognised as old.
         born: ClusterTime,
@@ -203,7 +203,7 @@ pub enum ClientId {
 impl fmt::Display for ClientId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ClientId::Library { born, nonce } => write!(f, "library:{:016x}{nonce:016x}", born.0),
+            ClientId::Ephemeral { born, nonce } => write!(f, "library:{:016x}{nonce:016x}", born.0),
             ClientId::Named(name) => name.fmt(f),
         }
     }

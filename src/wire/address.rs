@@ -9,14 +9,14 @@ pub fn split_list(list: &str) -> impl Iterator<Item = &str> {
     list.split(|sign: char| sign == ',' || sign.is_whitespace()).filter(|part| !part.is_empty())
 }
 
-/// `HOST:PORT`, or a `PORT` of `own_host`, in the canonical form. `None` if it is neither.
+/// `HOST:PORT`, or a `PORT` of `local_host`, in the canonical form. `None` if it is neither.
 #[must_use]
-pub fn parse(text: &str, own_host: &str) -> Option<String> {
+pub fn parse(text: &str, local_host: &str) -> Option<String> {
     match text.rsplit_once(':') {
         // Of `::1:9001` nobody can tell whether its end is a port.
         Some((host, _)) if host.contains(':') && !host.starts_with('[') => None,
         Some((host, port)) => join(host, port.parse().ok()?),
-        None => join(own_host, text.parse().ok()?),
+        None => join(local_host, text.parse().ok()?),
     }
 }
 

@@ -24,42 +24,42 @@ use super::layout::layout;
 
 /// The levels that this program supports, ascending, and what each brings. The last two releases' at least, so that nobody
 /// must upgrade to each.
-const LEVELS: [u32; 1] = [
+const VERSIONS: [u32; 1] = [
     // 0.1: all of the first release.
     1,
 ];
 
 /// The levels that a program supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Levels {
+pub struct VersionRange {
     /// The lowest.
     pub lowest: u32,
     /// The highest.
     pub highest: u32,
 }
 
-impl Levels {
+impl VersionRange {
     /// Those of this program.
-    pub const OWN: Self = Self { lowest: LEVELS[0], highest: LEVELS[LEVELS.len() - 1] };
+    pub const SUPPORTED: Self = Self { lowest: VERSIONS[0], highest: VERSIONS[VERSIONS.len() - 1] };
 
-    /// Whether a program with these levels can take part in a cluster at `level`.
+    /// Whether a program with these levels can take part in a cluster at `cluster_version`.
     ///
     /// # Errors
     /// If not: what to install.
-    pub fn check(self, level: u32) -> Result<(), LevelError> {
-        match (self.lowest..=self.highest).contains(&level) {
+    pub fn check(self, cluster_version: u32) -> Result<(), ClusterVersionError> {
+        match (self.lowest..=self.highest).contains(&cluster_version) {
             true => Ok(()),
-            false => Err(LevelError { level, levels: self }),
+            false => Err(ClusterVersionError { cluster_version, versions: self }),
         }
     }
 }
 
-layout! { struct Levels { lowest, highest } }
+layout! { struct VersionRange { lowest, highest } }
 
 /// The level to which a cluster can go from this one, as far as this program knows.
 #[must_use]
-pub fn after(level: u32) -> Option<u32> {
-    LEVELS.into_iter().find(|next| *next > level)
+pub fn after(cluster_version: u32) -> Option<u32> {
+    VERSIONS.into_iter().find(|next| *next > cluster_version)
 }
 
 /// The release that brought a level.
@@ -74,18 +74,20 @@ impl fmt::Display for Release {
 
 /// A program cannot take part in a cluster of this level. Whoever installs programs can act on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("the cluster is at level {}, {}", Release(*.level), cure(*.level, *.levels))]
-pub struct LevelError {
+#[error("the cluster is at level {}, {}", Release(*.cluster_version), hint(*.cluster_version, *.versions))]
+pub struct ClusterVersionError {
     /// That of the cluster.
-    pub level: u32,
+    pub cluster_version: u32,
     /// Those of the program.
-    pub levels: Levels,
+    pub versions: VersionRange,
 }
 
-fn cure(level: u32, Levels { lowest, highest }: Levels) -> String {
-    let (level, lowest, highest) = (Release(level), Release(lowest), Release(highest));
-    match level.0 > highest.0 {
-        true => format!("and the program supports {highest} at most: install kvstore {level} or later"),
+fn hint(cluster_version: u32, VersionRange { lowest, highest }: VersionRange) -> String {
+    let (cluster_version, lowest, highest) = (Release(cluster_version), Release(lowest), Release(highest));
+    match cluster_version.0 > highest.0 {
+        true => {
+            format!("and the program supports {highest} at most: install kvstore {cluster_version} or later")
+        }
         false => format!(
             "and the program supports {lowest} at least: install kvstore {lowest} on every node first, and wait until \
              `kv_client member list` shows level {lowest}"
@@ -99,15 +101,15 @@ mod tests {
 
     #[test]
     fn program_that_is_too_old_or_too_new_is_told_what_to_install() {
-        let levels = Levels { lowest: 3, highest: 0x1_0000 };
-        assert_eq!([3, 4, 0x1_0000].map(|level| levels.check(level)), [Ok(()); 3]);
-        let told = |level| levels.check(level).unwrap_err().to_string();
+        let versions = VersionRange { lowest: 3, highest: 0x1_0000 };
+        assert_eq!([3, 4, 0x1_0000].map(|cluster_version| versions.check(cluster_version)), [Ok(()); 3]);
+        let reported = |cluster_version| versions.check(cluster_version).unwrap_err().to_string();
         assert_eq!(
-            told(0x1_0002),
+            reported(0x1_0002),
             "the cluster is at level 1.2, and the program supports 1.0 at most: install kvstore 1.2 or later"
         );
         assert_eq!(
-            told(2),
+            reported(2),
             "the cluster is at level 0.2, and the program supports 0.3 at least: install kvstore 0.3 on every node \
              first, and wait until `kv_client member list` shows level 0.3"
         );
@@ -115,18 +117,18 @@ mod tests {
 
     #[test]
     fn own_levels_ascend_and_each_leads_to_the_next() {
-        assert!(LEVELS.is_sorted_by(|one, next| one < next));
-        let mut at = Levels::OWN.lowest;
+        assert!(VERSIONS.is_sorted_by(|one, next| one < next));
+        let mut at = VersionRange::SUPPORTED.lowest;
         while let Some(next) = after(at) {
             at = next;
         }
-        assert_eq!(at, Levels::OWN.highest);
+        assert_eq!(at, VersionRange::SUPPORTED.highest);
     }
 
     #[test]
     fn highest_level_is_that_of_this_release_or_an_earlier_one() {
         let number = |text: &str| text.parse::<u32>().unwrap();
-        let own = (number(env!("CARGO_PKG_VERSION_MAJOR")) << 16) + number(env!("CARGO_PKG_VERSION_MINOR"));
-        assert!(Levels::OWN.highest <= own);
+        let local = (number(env!("CARGO_PKG_VERSION_MAJOR")) << 16) + number(env!("CARGO_PKG_VERSION_MINOR"));
+        assert!(VersionRange::SUPPORTED.highest <= local);
     }
 }

@@ -7,7 +7,7 @@ use byteorder::{ByteOrder, LittleEndian};
 use bytes::{Buf, Bytes};
 use thiserror::Error;
 
-use super::cluster_version::LevelError;
+use super::cluster_version::ClusterVersionError;
 
 /// Why bytes are not a value. Whoever sent or stored them is at fault; the reader never panics.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -46,7 +46,7 @@ pub enum DecodeError {
     Invalid(&'static str),
     /// What follows is written for newer programs.
     #[error(transparent)]
-    Level(#[from] LevelError),
+    ClusterVersion(#[from] ClusterVersionError),
 }
 
 /// Takes values off the front of some bytes. Byte strings are slices of them, not copies.
@@ -334,8 +334,8 @@ mod tests {
     #[test]
     fn length_beyond_the_limit_is_refused_before_anything_is_taken() {
         let mut reader = Reader::new(Bytes::from_static(&[255, 255, 255, 255, 1]));
-        let refused = DecodeError::TooLong { what: "key", length: u32::MAX as usize, limit: 4 };
-        assert_eq!(reader.byte_string("key", 4), Err(refused));
+        let rejected = DecodeError::TooLong { what: "key", length: u32::MAX as usize, limit: 4 };
+        assert_eq!(reader.byte_string("key", 4), Err(rejected));
     }
 
     #[test]

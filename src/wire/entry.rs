@@ -16,9 +16,9 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::cluster_version::{LevelError, Levels};
+use super::cluster_version::{ClusterVersionError, VersionRange};
 use super::codec::{DecodeError, Reader, Writer};
-pub use super::high_water_mark::{Forgotten, Reached};
+pub use super::high_water_mark::{HighWaterMark, RollbackEvidence};
 use super::layout::{Field, formats, layout, put, take};
 use super::{MAX_CLIENT_FRAME_BYTES, MAX_MEMBERS};
 use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
@@ -113,7 +113,7 @@ impl Field<Option<Goal>> for Goal {
 
 /// One node in a [`Configuration`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberRow {
+pub struct MemberRecord {
     /// The node's id.
     pub id: NodeId,
     /// The incarnation of its directory. `None`: it is invited, and the first directory of this id is taken.
@@ -125,10 +125,10 @@ pub struct MemberRow {
     /// What shall become of it.
     pub goal: Option<Goal>,
     /// The highest level of the cluster that its program supports; 0 until it has come.
-    pub level: u32,
+    pub cluster_version: u32,
 }
 
-impl MemberRow {
+impl MemberRecord {
     /// The node with its directory; `None` until it has come.
     #[must_use]
     pub fn member(&self) -> Option<Member> {
@@ -142,7 +142,7 @@ impl MemberRow {
     }
 }
 
-layout! { struct MemberRow { id, directory, address, role, goal: Goal, level } }
+layout! { struct MemberRecord { id, directory, address, role, goal: Goal, cluster_version } }
 
 /// Who belongs to the cluster. Entry 1 of every log is one.
 ///
@@ -153,100 +153,100 @@ pub struct Configuration {
     /// The cluster that these members form.
     pub cluster: ClusterId,
     /// What the programs of all members understand (see [`super::cluster_version`]).
-    pub level: u32,
-    rows: Vec<MemberRow>,
+    pub cluster_version: u32,
+    records: Vec<MemberRecord>,
 }
 
 impl Configuration {
     /// Takes the rows in any order; `None` if an invariant would not hold.
     #[must_use]
-    pub fn new(cluster: ClusterId, level: u32, mut rows: Vec<MemberRow>) -> Option<Self> {
-        rows.sort_unstable_by_key(|row| row.id);
-        let is_distinct = rows.windows(2).all(|pair| pair[0].id < pair[1].id);
-        let is_voter = |row: &&MemberRow| row.role == MemberRole::Voter;
-        let has_voters = rows.iter().any(|row| is_voter(&row));
-        let have_come = rows.iter().filter(is_voter).all(|row| row.directory.is_some());
-        (is_distinct && has_voters && have_come && rows.len() <= MAX_MEMBERS).then_some(Self {
+    pub fn new(cluster: ClusterId, cluster_version: u32, mut records: Vec<MemberRecord>) -> Option<Self> {
+        records.sort_unstable_by_key(|record| record.id);
+        let is_distinct = records.windows(2).all(|pair| pair[0].id < pair[1].id);
+        let is_voter = |record: &&MemberRecord| record.role == MemberRole::Voter;
+        let has_voters = records.iter().any(|record| is_voter(&record));
+        let have_come = records.iter().filter(is_voter).all(|record| record.directory.is_some());
+        (is_distinct && has_voters && have_come && records.len() <= MAX_MEMBERS).then_some(Self {
             cluster,
-            level,
-            rows,
+            cluster_version,
+            records,
         })
     }
 
     /// The first configuration of a cluster: all are voters, each at its address. `None` as for
     /// [`Configuration::new`].
     #[must_use]
-    pub fn founding(
+    pub fn bootstrap(
         cluster: ClusterId,
-        level: u32,
+        cluster_version: u32,
         voters: impl IntoIterator<Item = (Member, String)>,
     ) -> Option<Self> {
-        let row = |(Member { id, incarnation }, address)| MemberRow {
+        let record = |(Member { id, incarnation }, address)| MemberRecord {
             id,
             directory: Some(incarnation),
             address,
             role: MemberRole::Voter,
             goal: None,
-            level,
+            cluster_version,
         };
-        Self::new(cluster, level, voters.into_iter().map(row).collect())
+        Self::new(cluster, cluster_version, voters.into_iter().map(record).collect())
     }
 
     /// All rows, ids ascending.
     #[must_use]
-    pub fn rows(&self) -> &[MemberRow] {
-        &self.rows
+    pub fn records(&self) -> &[MemberRecord] {
+        &self.records
     }
 
     /// The row of this id.
     #[must_use]
-    pub fn row(&self, id: NodeId) -> Option<&MemberRow> {
-        self.rows.iter().find(|row| row.id == id)
+    pub fn record(&self, id: NodeId) -> Option<&MemberRecord> {
+        self.records.iter().find(|record| record.id == id)
     }
 
     /// The members that have come, ids ascending.
     pub fn members(&self) -> impl Iterator<Item = Member> {
-        self.rows.iter().filter_map(MemberRow::member)
+        self.records.iter().filter_map(MemberRecord::member)
     }
 
     /// The member with this id, if it has come.
     #[must_use]
     pub fn member(&self, id: NodeId) -> Option<Member> {
-        self.row(id).and_then(MemberRow::member)
+        self.record(id).and_then(MemberRecord::member)
     }
 
     /// Those that vote, ids ascending.
     pub fn voters(&self) -> impl Iterator<Item = Member> {
-        self.rows.iter().filter(|row| row.role == MemberRole::Voter).filter_map(MemberRow::member)
+        self.records.iter().filter(|record| record.role == MemberRole::Voter).filter_map(MemberRecord::member)
     }
 }
 
 formats! { part Configuration }
 
 impl Field for Configuration {
-    fn put(Self { cluster, level, rows }: &Self, out: &mut Writer) {
+    fn put(Self { cluster, cluster_version, records }: &Self, out: &mut Writer) {
         put(cluster, out);
-        put(level, out);
-        put(rows, out);
+        put(cluster_version, out);
+        put(records, out);
     }
 
     /// Behind a configuration of a higher level than this program supports may stand anything, and so nothing of it is
     /// read.
     fn take(bytes: &mut Reader, _: &'static str) -> Result<Self, DecodeError> {
-        let (cluster, level) = (take(bytes, "cluster")?, bytes.u32()?);
-        if level > Levels::OWN.highest {
-            return Err(LevelError { level, levels: Levels::OWN }.into());
+        let (cluster, cluster_version) = (take(bytes, "cluster")?, bytes.u32()?);
+        if cluster_version > VersionRange::SUPPORTED.highest {
+            return Err(ClusterVersionError { cluster_version, versions: VersionRange::SUPPORTED }.into());
         }
-        let rows: Vec<MemberRow> = take(bytes, "members")?;
-        let is_ascending = rows.windows(2).all(|pair| pair[0].id < pair[1].id);
-        let configuration = is_ascending.then(|| Self::new(cluster, level, rows)).flatten();
+        let records: Vec<MemberRecord> = take(bytes, "members")?;
+        let is_ascending = records.windows(2).all(|pair| pair[0].id < pair[1].id);
+        let configuration = is_ascending.then(|| Self::new(cluster, cluster_version, records)).flatten();
         configuration.ok_or(DecodeError::Invalid("configuration"))
     }
 }
 
 /// How a directory came to belong to a cluster. It never belongs to another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Admission {
+pub struct JoinRecord {
     /// The cluster.
     pub cluster: ClusterId,
     /// At this index the directory was a member. Older configurations that lack it say nothing of it.
@@ -255,7 +255,7 @@ pub struct Admission {
     pub removed: Option<LogIndex>,
 }
 
-layout! { struct Admission { cluster, index, removed } }
+layout! { struct JoinRecord { cluster, index, removed } }
 
 /// What a snapshot stands for: the log up to one committed entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -265,7 +265,7 @@ pub struct Snapshot {
     /// Term of that entry.
     pub term: Term,
     /// Stamp of that entry.
-    pub stamp: ClusterTime,
+    pub timestamp: ClusterTime,
     /// The members as of that entry.
     pub configuration: Configuration,
 }
@@ -321,7 +321,7 @@ pub struct Entry {
     /// The term in which a leader proposed it.
     pub term: Term,
     /// The leader's cluster time when it did; never less than the stamp of the entry before.
-    pub stamp: ClusterTime,
+    pub timestamp: ClusterTime,
     /// What it holds.
     pub payload: Payload,
     encoded: Bytes,
@@ -330,12 +330,12 @@ pub struct Entry {
 impl Entry {
     /// Makes and encodes an entry.
     #[must_use]
-    pub fn new(index: LogIndex, term: Term, stamp: ClusterTime, payload: Payload) -> Self {
+    pub fn new(index: LogIndex, term: Term, timestamp: ClusterTime, payload: Payload) -> Self {
         let payload_bytes = if let Payload::Command(command) = &payload { command.len() } else { 64 };
         let mut out = Writer::with_capacity(ENTRY_HEADER_BYTES + payload_bytes);
         out.u64(index.0);
         out.u64(term.0);
-        out.u64(stamp.0);
+        out.u64(timestamp.0);
         match &payload {
             Payload::NoOp { leader } => {
                 out.u8(0);
@@ -356,7 +356,7 @@ impl Entry {
             Payload::Command(_) => Payload::Command(encoded.slice(ENTRY_HEADER_BYTES..)),
             other => other,
         };
-        Self { index, term, stamp, payload, encoded }
+        Self { index, term, timestamp, payload, encoded }
     }
 
     /// The encoding.
@@ -369,7 +369,7 @@ impl Entry {
     pub fn decode(encoded: Bytes) -> Result<Self, DecodeError> {
         let mut bytes = Reader::new(encoded.clone());
         let (index, term) = (LogIndex(bytes.u64()?), Term(bytes.u64()?));
-        let stamp = ClusterTime(bytes.u64()?);
+        let timestamp = ClusterTime(bytes.u64()?);
         let payload = match bytes.u8()? {
             0 => Payload::NoOp { leader: NodeId(bytes.u64()?) },
             1 => Payload::Configuration(Configuration::decode(&mut bytes)?),
@@ -377,7 +377,7 @@ impl Entry {
             tag => return Err(DecodeError::UnknownTag { what: "entry type", tag }),
         };
         bytes.finish()?;
-        Ok(Self { index, term, stamp, payload, encoded })
+        Ok(Self { index, term, timestamp, payload, encoded })
     }
 }
 
@@ -405,17 +405,17 @@ mod tests {
 
     #[test]
     fn entry_of_each_type_decodes_to_itself() {
-        let invited = MemberRow {
+        let invited = MemberRecord {
             id: NodeId(3),
             directory: None,
             address: String::new(),
             role: MemberRole::Joining,
             goal: Some(Goal::ReplacedBy(NodeId(1))),
-            level: 2,
+            cluster_version: 2,
         };
-        let founding = Configuration::founding(ClusterId(9), 1, [2, 1].map(voter)).unwrap();
-        let rows = founding.rows().iter().cloned().chain([invited]).collect();
-        let configuration = Configuration::new(ClusterId(9), 1, rows).unwrap();
+        let bootstrap = Configuration::bootstrap(ClusterId(9), 1, [2, 1].map(voter)).unwrap();
+        let records = bootstrap.records().iter().cloned().chain([invited]).collect();
+        let configuration = Configuration::new(ClusterId(9), 1, records).unwrap();
         let command = Payload::Command(Bytes::from_static(b"command"));
         for payload in [Payload::NoOp { leader: NodeId(1) }, Payload::Configuration(configuration), command] {
             let entry = Entry::new(LogIndex(3), Term(2), ClusterTime(1), payload);
@@ -425,16 +425,16 @@ mod tests {
 
     #[test]
     fn configuration_with_a_repeated_id_or_without_voters_does_not_exist() {
-        assert!(Configuration::founding(ClusterId(9), 1, [1, 1].map(voter)).is_none());
-        assert!(Configuration::founding(ClusterId(9), 1, []).is_none());
-        let founding = Configuration::founding(ClusterId(9), 1, [1, 2].map(voter)).unwrap();
-        let with = |change: fn(&mut MemberRow)| {
-            let mut rows = founding.rows().to_vec();
-            rows.iter_mut().for_each(change);
-            Configuration::new(ClusterId(9), 1, rows)
+        assert!(Configuration::bootstrap(ClusterId(9), 1, [1, 1].map(voter)).is_none());
+        assert!(Configuration::bootstrap(ClusterId(9), 1, []).is_none());
+        let bootstrap = Configuration::bootstrap(ClusterId(9), 1, [1, 2].map(voter)).unwrap();
+        let with = |change: fn(&mut MemberRecord)| {
+            let mut records = bootstrap.records().to_vec();
+            records.iter_mut().for_each(change);
+            Configuration::new(ClusterId(9), 1, records)
         };
-        assert!(with(|row| row.role = MemberRole::Reader).is_none(), "nobody votes");
-        assert!(with(|row| row.directory = None).is_none(), "a voter that never came");
+        assert!(with(|record| record.role = MemberRole::Reader).is_none(), "nobody votes");
+        assert!(with(|record| record.directory = None).is_none(), "a voter that never came");
     }
 
     #[test]

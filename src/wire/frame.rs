@@ -37,18 +37,18 @@ pub enum FrameKind {
     PeerHello = 1,
     /// A [`super::hello::ClientHello`], a client's first.
     ClientHello = 2,
-    /// A [`super::hello::Welcome`], the answer to it.
-    Welcome = 3,
-    /// A [`super::hello::Refusal`]: the sender closes next.
-    Refusal = 4,
+    /// A [`super::hello::ServerHello`], the answer to it.
+    ServerHello = 3,
+    /// A [`super::hello::Reject`]: the sender closes next.
+    Reject = 4,
     /// A [`super::peer::Message`].
     Message = 5,
     /// A [`super::client::Request`].
     Request = 6,
     /// A [`super::client::Response`].
     Response = 7,
-    /// A [`super::hello::Inquiry`]: the first and only word on its connection.
-    Inquiry = 8,
+    /// A [`super::hello::DialBack`]: the first and only word on its connection.
+    DialBack = 8,
     /// A [`super::hello::Confirmation`]: the answer to it. The sender closes next.
     Confirmation = 9,
 }
@@ -56,10 +56,10 @@ pub enum FrameKind {
 impl FrameKind {
     fn from_byte(byte: u8) -> Option<Self> {
         use FrameKind::{
-            ClientHello, Confirmation, Inquiry, Message, PeerHello, Refusal, Request, Response, Welcome,
+            ClientHello, Confirmation, DialBack, Message, PeerHello, Reject, Request, Response, ServerHello,
         };
         let kinds =
-            [PeerHello, ClientHello, Welcome, Refusal, Message, Request, Response, Inquiry, Confirmation];
+            [PeerHello, ClientHello, ServerHello, Reject, Message, Request, Response, DialBack, Confirmation];
         kinds.into_iter().find(|kind| *kind as u8 == byte)
     }
 }
@@ -100,7 +100,7 @@ pub enum FrameError {
 }
 
 impl FrameError {
-    /// Whether the header was sound, so that the other end will understand a [`FrameKind::Refusal`].
+    /// Whether the header was sound, so that the other end will understand a [`FrameKind::Reject`].
     #[must_use]
     pub fn header_was_sound(&self) -> bool {
         matches!(self, FrameError::TooLarge { .. } | FrameError::Kind(_) | FrameError::Checksum)
@@ -228,9 +228,9 @@ mod tests {
         let mut header = two_frames().to_vec();
         header.truncate(HEADER_BYTES);
         LittleEndian::write_u32(&mut header[4..8], 17);
-        let refused = FrameError::TooLarge { length: 17, limit: 16 };
-        assert_eq!(decode_all(&[&header]), Err(refused));
-        assert!(refused.header_was_sound());
+        let rejected = FrameError::TooLarge { length: 17, limit: 16 };
+        assert_eq!(decode_all(&[&header]), Err(rejected));
+        assert!(rejected.header_was_sound());
     }
 
     #[test]

@@ -18,7 +18,7 @@
 use thiserror::Error;
 
 use super::MAX_MEMBERS;
-use super::cluster_version::Levels;
+use super::cluster_version::VersionRange;
 use super::codec::{DecodeError, Reader, Writer};
 use super::entry::Member;
 use super::layout::{UpTo, formats, layout};
@@ -64,13 +64,13 @@ pub struct PeerHello {
     /// Before the founding: every node met so far, ids ascending; the sender too, once all of its list have answered.
     pub met: Vec<Member>,
     /// At this index of its cluster's log the sender was a member; zero before it is one.
-    pub admitted: LogIndex,
+    pub joined: LogIndex,
     /// The sender is a member, and its own log does not have it at `advertise`: it has moved, or it is a copy.
     pub has_moved: bool,
     /// The latest voters that the sender can prove committed. The receiver compares them with its own log.
     pub committed_voters: Option<VotersAt>,
     /// What the sender's program supports.
-    pub levels: Levels,
+    pub versions: VersionRange,
 }
 
 impl PeerHello {
@@ -87,8 +87,8 @@ impl PeerHello {
 
 layout! {
     struct PeerHello {
-        cluster, node, incarnation, boot, last_index, dial, advertise, met: UpTo<MAX_MEMBERS>, admitted, has_moved,
-        committed_voters, levels
+        cluster, node, incarnation, boot, last_index, dial, advertise, met: UpTo<MAX_MEMBERS>, joined, has_moved,
+        committed_voters, versions
     }
     if PeerHello::has_id, "node id"
 }
@@ -97,7 +97,7 @@ formats! { part PeerHello }
 /// A node asks at another one's known address which of these dials are its own, and were meant for
 /// the node that asks. Anybody may ask: a number that nobody knows gives nothing away.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Inquiry {
+pub struct DialBack {
     /// The node that asks.
     pub node: NodeId,
     /// The `HOST:PORT` at which others reach it.
@@ -106,15 +106,15 @@ pub struct Inquiry {
     pub dials: Vec<DialNumber>,
 }
 
-impl Inquiry {
+impl DialBack {
     /// The most numbers in one inquiry.
     pub const MAX_DIALS: usize = 256;
 }
 
-layout! { struct Inquiry { node, advertise, dials: UpTo<{ Inquiry::MAX_DIALS }> } }
-formats! { part Inquiry }
+layout! { struct DialBack { node, advertise, dials: UpTo<{ DialBack::MAX_DIALS }> } }
+formats! { part DialBack }
 
-/// The answer to an [`Inquiry`], after which the connection ends.
+/// The answer to an [`DialBack`], after which the connection ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Confirmation {
     /// The node that was asked.
@@ -128,7 +128,7 @@ pub struct Confirmation {
     pub dials: Vec<DialNumber>,
 }
 
-layout! { struct Confirmation { node, incarnation, boot, dials: UpTo<{ Inquiry::MAX_DIALS }> } }
+layout! { struct Confirmation { node, incarnation, boot, dials: UpTo<{ DialBack::MAX_DIALS }> } }
 formats! { part Confirmation }
 
 /// A client introduces itself. It has nothing to say: its writes carry their client id.
@@ -155,7 +155,7 @@ layout! { struct MemberAddress { id, address } }
 
 /// What a node tells a client first.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Welcome {
+pub struct ServerHello {
     /// The cluster; none before its founding.
     pub cluster: Option<ClusterId>,
     /// The node that answers.
@@ -172,13 +172,13 @@ pub struct Welcome {
     pub members: Vec<MemberAddress>,
 }
 
-layout! { struct Welcome { cluster, node, cluster_time, revision, term, leader, members } }
-formats! { part Welcome }
+layout! { struct ServerHello { cluster, node, cluster_time, revision, term, leader, members } }
+formats! { part ServerHello }
 
 /// Why the sender closes the connection next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum RefusalReason {
+pub enum RejectReason {
     /// The bytes were no valid frame, or a frame that has no place here.
     Malformed = 1,
     /// A frame above the limit.
@@ -194,7 +194,7 @@ pub enum RefusalReason {
     /// The lists of the two nodes contradict each other.
     Contradiction = 8,
     /// The other end's log ends before what its disk had: a copy put back.
-    OldCopy = 9,
+    StaleDirectory = 9,
     /// The node that the other end says it is does not know of its dial.
     NotConfirmed = 10,
     /// The other end is not in the configuration: the cluster has removed it, or never let it in.
@@ -202,14 +202,14 @@ pub enum RefusalReason {
     /// The other end comes a moment too early: what lets it in is on its way.
     Early = 12,
     /// The other end's program does not support the level of the cluster.
-    Level = 13,
+    ClusterVersion = 13,
     /// The other end has no certificate, or not the right one.
     Certificate = 14,
     /// The sender is loading its data directory, and has processed nothing from this connection.
     Loading = 15,
 }
 
-impl RefusalReason {
+impl RejectReason {
     /// All of them.
     pub const ALL: [Self; 14] = [
         Self::Malformed,
@@ -219,11 +219,11 @@ impl RefusalReason {
         Self::OldBoot,
         Self::Busy,
         Self::Contradiction,
-        Self::OldCopy,
+        Self::StaleDirectory,
         Self::NotConfirmed,
         Self::Removed,
         Self::Early,
-        Self::Level,
+        Self::ClusterVersion,
         Self::Certificate,
         Self::Loading,
     ];
@@ -232,32 +232,32 @@ impl RefusalReason {
 /// The last frame before a close, for the log on the other side.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{}", self.line())]
-pub struct Refusal {
+pub struct Reject {
     /// For programs.
-    pub reason: RefusalReason,
+    pub reason: RejectReason,
     /// For people: cause and cure in one line.
     pub message: String,
-    /// For [`RefusalReason::Removed`]: the index of the configuration that removed the receiver, or zero if the sender
+    /// For [`RejectReason::Removed`]: the index of the configuration that removed the receiver, or zero if the sender
     /// has no record of a removal. It does not apply to a node that joined after that index.
     pub removed: Option<LogIndex>,
     /// The sender's hello, if the receiver is to act on this rejection and so must verify its sender.
     pub sender: Option<Box<PeerHello>>,
 }
 
-impl Refusal {
+impl Reject {
     /// The longest message, in bytes.
     pub const MAX_MESSAGE_BYTES: usize = 1024;
 
     /// A refusal for any reason but a removal.
     #[must_use]
-    pub fn new(reason: RefusalReason, message: impl Into<String>) -> Self {
+    pub fn new(reason: RejectReason, message: impl Into<String>) -> Self {
         Self { reason, message: message.into(), removed: None, sender: None }
     }
 
     /// The other end is not in the configuration at `index`.
     #[must_use]
     pub fn of_removal(index: LogIndex, message: impl Into<String>) -> Self {
-        Self { removed: Some(index), ..Self::new(RefusalReason::Removed, message) }
+        Self { removed: Some(index), ..Self::new(RejectReason::Removed, message) }
     }
 
     /// The message as one line, whatever the other end has put into it.
@@ -281,12 +281,12 @@ impl Refusal {
     /// Takes the encoding.
     pub fn decode(bytes: &mut Reader) -> Result<Self, DecodeError> {
         let tag = bytes.u8()?;
-        let reason = RefusalReason::ALL.into_iter().find(|reason| *reason as u8 == tag);
+        let reason = RejectReason::ALL.into_iter().find(|reason| *reason as u8 == tag);
         let reason = reason.ok_or(DecodeError::UnknownTag { what: "refusal reason", tag })?;
         Ok(Self {
             reason,
             message: bytes.string("refusal message", Self::MAX_MESSAGE_BYTES)?,
-            removed: if reason == RefusalReason::Removed { Some(LogIndex(bytes.u64()?)) } else { None },
+            removed: if reason == RejectReason::Removed { Some(LogIndex(bytes.u64()?)) } else { None },
             sender: if bytes.remaining() > 0 { Some(Box::new(PeerHello::decode(bytes)?)) } else { None },
         })
     }

@@ -9,7 +9,7 @@ use crate::types::{BootNumber, LogIndex};
 ///
 /// Invariant: `before` <= `index`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Reached {
+pub struct HighWaterMark {
     /// The highest boot of its directory.
     pub boot: BootNumber,
     /// Up to here the boots **before** `boot` had the log on disk, as far as it was committed.
@@ -20,16 +20,16 @@ pub struct Reached {
 
 /// What shows that a directory was put back from an old copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Forgotten {
+pub enum RollbackEvidence {
     /// A later boot was seen.
     Boot(BootNumber),
     /// An earlier boot had the log up to this index.
     Index(LogIndex),
 }
 
-impl Reached {
+impl HighWaterMark {
     /// Takes over what `other` has seen, of the same node. Whether any of it is news.
-    pub fn raise_to(&mut self, other: Reached) -> bool {
+    pub fn raise_to(&mut self, other: HighWaterMark) -> bool {
         let old = *self;
         self.boot = old.boot.max(other.boot);
         self.before = [old, other].map(|seen| seen.floor(self.boot)).into_iter().max().unwrap_or_default();
@@ -41,11 +41,11 @@ impl Reached {
     /// last index of its log on disk. What that very boot has reached is not held against it: its log
     /// has grown since it said so.
     #[must_use]
-    pub fn forgotten_by(&self, boot: BootNumber, last_index: LogIndex) -> Option<Forgotten> {
+    pub fn forgotten_by(&self, boot: BootNumber, last_index: LogIndex) -> Option<RollbackEvidence> {
         let floor = self.floor(boot);
         match boot < self.boot {
-            true => Some(Forgotten::Boot(self.boot)),
-            false => (last_index < floor).then_some(Forgotten::Index(floor)),
+            true => Some(RollbackEvidence::Boot(self.boot)),
+            false => (last_index < floor).then_some(RollbackEvidence::Index(floor)),
         }
     }
 
@@ -60,6 +60,6 @@ impl Reached {
 }
 
 layout! {
-    struct Reached { boot, before, index } if Reached::is_sound, "index that was reached"
+    struct HighWaterMark { boot, before, index } if HighWaterMark::is_sound, "index that was reached"
 }
-formats! { part Reached }
+formats! { part HighWaterMark }

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::codec::{DecodeError, Reader, Writer};
-use super::hello::{DialNumber, Refusal};
+use super::hello::{DialNumber, Reject};
 use super::{MAX_ADDRESS_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crate::types::account::Account;
 use crate::types::{
@@ -338,11 +338,11 @@ pub(super) struct Line;
 impl Field<String> for Line {
     #[inline]
     fn put(line: &String, out: &mut Writer) {
-        out.byte_string(&line.as_bytes()[..line.floor_char_boundary(Refusal::MAX_MESSAGE_BYTES)]);
+        out.byte_string(&line.as_bytes()[..line.floor_char_boundary(Reject::MAX_MESSAGE_BYTES)]);
     }
 
     #[inline]
     fn take(bytes: &mut Reader, _: &'static str) -> Result<String, DecodeError> {
-        bytes.string("message", Refusal::MAX_MESSAGE_BYTES)
+        bytes.string("message", Reject::MAX_MESSAGE_BYTES)
     }
 }

@@ -20,15 +20,15 @@ fn new_serial() -> SerialNumber {
 }
 
 /// Signs certificates.
-pub struct Authority(pub CertifiedIssuer<'static, KeyPair>);
+pub struct TestCa(pub CertifiedIssuer<'static, KeyPair>);
 
-impl Default for Authority {
+impl Default for TestCa {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Authority {
+impl TestCa {
     pub fn new() -> Self {
         Self::until(2099)
     }

@@ -11,7 +11,7 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Options};
-use kvstore::local_cluster::{Cluster, PATIENCE, list_of_others};
+use kvstore::local_cluster::{Cluster, TIMEOUT, list_of_others};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
@@ -45,18 +45,18 @@ pub fn with_options(mut arguments: Vec<String>, options: &[&str]) -> Vec<String>
 }
 
 /// So many nodes that run and agree, with timings that are [`CALM`]; node 1, at place 0, leads.
-pub fn founded(nodes: usize) -> Result<Cluster> {
-    founded_with(nodes, &CALM)
+pub fn bootstrapped(nodes: usize) -> Result<Cluster> {
+    bootstrapped_with(nodes, &CALM)
 }
 
 /// The same with other options. Where timings are as short as users have them, who leads then may be
 /// chance on a machine that pauses; see [`running`].
-pub fn founded_with(nodes: usize, options: &[&str]) -> Result<Cluster> {
-    founded_in(nodes, options, &[])
+pub fn bootstrapped_with(nodes: usize, options: &[&str]) -> Result<Cluster> {
+    bootstrapped_in(nodes, options, &[])
 }
 
 /// The same with these variables in the nodes' environment.
-pub fn founded_in(nodes: usize, options: &[&str], variables: &[(&str, &str)]) -> Result<Cluster> {
+pub fn bootstrapped_in(nodes: usize, options: &[&str], variables: &[(&str, &str)]) -> Result<Cluster> {
     let (cluster, leader) = run_all(prepared_with(nodes, options)?, nodes, variables)?;
     ensure!(leader == 0, "the lowest id founds and leads first, not node {}", leader + 1);
     Ok(cluster)
@@ -101,12 +101,12 @@ pub fn stop(cluster: &Cluster, node: usize) -> Result<()> {
 
 /// Looks again and again until there is something to see.
 pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> Result<T> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(seen) = look() {
             return Ok(seen);
         }
-        ensure!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
+        ensure!(Instant::now() < deadline, "not within {TIMEOUT:?}: {what}");
         // For what a node neither logs nor says by itself: it must be asked again.
         thread::sleep(Duration::from_millis(5));
     }
@@ -114,13 +114,13 @@ pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> Result<
 
 /// What a program came to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ended {
+pub struct ProcessOutput {
     pub status: i32,
     pub stdout: Vec<u8>,
     pub stderr: String,
 }
 
-impl Ended {
+impl ProcessOutput {
     /// What it printed.
     pub fn text(&self) -> &str {
         std::str::from_utf8(&self.stdout).expect("text on stdout")
@@ -133,7 +133,7 @@ impl Ended {
 }
 
 /// `kv_client` with the port of a node.
-pub fn kv_client<A: AsRef<OsStr>>(cluster: &Cluster, node: usize, arguments: &[A]) -> Result<Ended> {
+pub fn kv_client<A: AsRef<OsStr>>(cluster: &Cluster, node: usize, arguments: &[A]) -> Result<ProcessOutput> {
     let mut command = Command::new(binary("kv_client"));
     command.args(["--port", &cluster.port(node).to_string()]).args(arguments);
     if arguments.iter().all(|argument| argument.as_ref() != "--timeout-ms") {
@@ -143,7 +143,7 @@ pub fn kv_client<A: AsRef<OsStr>>(cluster: &Cluster, node: usize, arguments: &[A
 }
 
 /// The same, for a line of words.
-pub fn kv(cluster: &Cluster, node: usize, words: &str) -> Result<Ended> {
+pub fn kv(cluster: &Cluster, node: usize, words: &str) -> Result<ProcessOutput> {
     kv_client(cluster, node, &words.split(' ').collect::<Vec<_>>())
 }
 
@@ -163,8 +163,8 @@ pub fn voters(cluster: &Cluster, node: usize) -> Result<Vec<u64>> {
     let members = listed.json()["members"].as_array().context("no list")?.clone();
     Ok(members
         .iter()
-        .filter(|row| row["role"] == "voter" && row["goal"].is_null())
-        .filter_map(|row| row["id"].as_u64())
+        .filter(|member| member["role"] == "voter" && member["goal"].is_null())
+        .filter_map(|member| member["id"].as_u64())
         .collect())
 }
 
@@ -180,7 +180,7 @@ pub fn certify(directory: &Path, name: &str) -> Result<PathBuf> {
 
 /// Runs a program that is expected to end, and ends it if it does not. Its pipes do not block, as event loops hand
 /// them down: it must wait for them.
-pub fn run(mut command: Command, stdin: &[u8]) -> Result<Ended> {
+pub fn run(mut command: Command, stdin: &[u8]) -> Result<ProcessOutput> {
     let ((its_input, mut input), (output, its_output)) = (std::io::pipe()?, std::io::pipe()?);
     for pipe in [its_input.as_fd(), its_output.as_fd()] {
         fcntl_setfl(pipe, fcntl_getfl(pipe)? | OFlags::NONBLOCK)?;
@@ -188,7 +188,7 @@ pub fn run(mut command: Command, stdin: &[u8]) -> Result<Ended> {
     let child = command.stdin(its_input).stdout(its_output).stderr(Stdio::piped()).spawn()?;
     let line = format!("{command:?}");
     drop(command); // and with it the pipes' other ends
-    let mut child = Ending(child);
+    let mut child = ChildGuard(child);
     let stdout = gather(output);
     let stderr = gather(child.0.stderr.take().context("no stderr")?);
     // A program may refuse without having read its input.
@@ -197,7 +197,7 @@ pub fn run(mut command: Command, stdin: &[u8]) -> Result<Ended> {
     let status = eventually(&format!("the end of {line}"), || child.0.try_wait().ok().flatten())?;
     let stdout = stdout.join().expect("reading does not panic");
     let stderr = String::from_utf8_lossy(&stderr.join().expect("reading does not panic")).into_owned();
-    Ok(Ended { status: status.code().context("ended by a signal")?, stdout, stderr })
+    Ok(ProcessOutput { status: status.code().context("ended by a signal")?, stdout, stderr })
 }
 
 /// Raises this process' limit on open files, as nodes do with theirs. What it is then.
@@ -208,9 +208,9 @@ pub fn raise_descriptor_limit() -> Result<u64> {
 }
 
 /// A process that does not outlive this value.
-pub struct Ending(pub Child);
+pub struct ChildGuard(pub Child);
 
-impl Drop for Ending {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -231,7 +231,7 @@ fn gather(mut stream: impl Read + Send + 'static) -> thread::JoinHandle<Vec<u8>>
 pub fn as_another<A: AsRef<OsStr>>(
     directory: &Path,
     arguments: impl IntoIterator<Item = A>,
-) -> Result<Ended> {
+) -> Result<ProcessOutput> {
     let copy = directory.join("program");
     if !copy.exists() {
         // By another process: a file that a fork of this one still has open for writing cannot be run.

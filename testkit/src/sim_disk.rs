@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::rc::Rc;
 
-use kvstore::storage::{Disk, Done, Job, Kind};
+use kvstore::storage::{Disk, FinishedJob, Job, JobKind};
 use kvstore::worker::Wake;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
@@ -63,9 +63,9 @@ struct Jobs {
     /// Else each is done at once, as by a disk without workers.
     is_aside: bool,
     /// Those begun since it was last asked, and how many syncs each took.
-    begun: Vec<(Kind, u64)>,
-    under_way: VecDeque<(Kind, Done<SimFile>)>,
-    done: VecDeque<Done<SimFile>>,
+    begun: Vec<(JobKind, u64)>,
+    in_flight: VecDeque<(JobKind, FinishedJob<SimFile>)>,
+    done: VecDeque<FinishedJob<SimFile>>,
 }
 
 /// An open file, until the process that opened it has ended.
@@ -191,15 +191,15 @@ impl SimDisk {
     }
 
     /// Jobs that were begun beside the process since this was last asked, and how many syncs each took.
-    pub fn take_begun(&self) -> Vec<(Kind, u64)> {
+    pub fn take_begun(&self) -> Vec<(JobKind, u64)> {
         std::mem::take(&mut self.jobs.borrow_mut().begun)
     }
 
     /// The first job of this kind that is under way has come to its end.
-    pub fn end_job(&self, kind: Kind) {
+    pub fn end_job(&self, kind: JobKind) {
         let jobs = &mut *self.jobs.borrow_mut();
-        let first = jobs.under_way.iter().position(|(other, _)| *other == kind);
-        let job = first.and_then(|first| jobs.under_way.remove(first));
+        let first = jobs.in_flight.iter().position(|(other, _)| *other == kind);
+        let job = first.and_then(|first| jobs.in_flight.remove(first));
         jobs.done.extend(job.map(|(_, done)| done));
     }
 
@@ -372,8 +372,8 @@ impl Disk for SimDisk {
         let (done, result) = machine.begin();
         let mut count = machine.count(bytes.len())?;
         let free = machine.free_bytes();
-        let room = machine.inode(file)?.cache.len() as u64 + free;
-        count = count.min(room.saturating_sub(offset) as usize);
+        let available = machine.inode(file)?.cache.len() as u64 + free;
+        count = count.min(available.saturating_sub(offset) as usize);
         if count == 0 && !bytes.is_empty() {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -462,7 +462,7 @@ impl Disk for SimDisk {
         Ok(())
     }
 
-    fn begin(&mut self, job: Job<SimFile>) -> Option<Done<SimFile>> {
+    fn begin(&mut self, job: Job<SimFile>) -> Option<FinishedJob<SimFile>> {
         if !self.jobs.borrow().is_aside {
             return Some(job.run(self));
         }
@@ -472,11 +472,11 @@ impl Disk for SimDisk {
         let syncs = self.machine.borrow_mut().aside_syncs.take().unwrap_or_default();
         let jobs = &mut *self.jobs.borrow_mut();
         jobs.begun.push((kind, syncs));
-        jobs.under_way.push_back((kind, done));
+        jobs.in_flight.push_back((kind, done));
         None
     }
 
-    fn next_done(&mut self) -> Option<Done<SimFile>> {
+    fn next_done(&mut self) -> Option<FinishedJob<SimFile>> {
         self.jobs.borrow_mut().done.pop_front()
     }
 }

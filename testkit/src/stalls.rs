@@ -25,8 +25,8 @@ struct Stall {
 
 impl StallWatch {
     pub fn start() -> Self {
-        let ((stop, stopped), (tell, found)) = (channel(), channel());
-        thread::spawn(move || watch(&stopped, &tell));
+        let ((stop, stopped), (report, found)) = (channel(), channel());
+        thread::spawn(move || watch(&stopped, &report));
         Self { stop, found, stalls: Vec::new() }
     }
 
@@ -46,13 +46,13 @@ impl StallWatch {
     }
 }
 
-fn watch(stopped: &Receiver<()>, tell: &Sender<Stall>) {
+fn watch(stopped: &Receiver<()>, report: &Sender<Stall>) {
     loop {
         let before = Instant::now();
         let is_over = stopped.recv_timeout(NAP) == Err(RecvTimeoutError::Disconnected);
         let (ended, length) = (Instant::now(), before.elapsed());
         // Nobody may listen any more.
-        if length > NOTICED && tell.send(Stall { ended, length }).is_err() || is_over {
+        if length > NOTICED && report.send(Stall { ended, length }).is_err() || is_over {
             return;
         }
     }

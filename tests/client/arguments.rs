@@ -11,7 +11,7 @@ fn scan_after_the_empty_string_starts_at_the_first_key() {
     let node = Store::node();
     let mut client = Client::connect(Options::new([&node.address])).unwrap();
     client.put("key", "value").unwrap();
-    assert_eq!(client.scan("", Some(b""), 10).unwrap().value.rows, [("key".into(), "value".into())]);
+    assert_eq!(client.scan("", Some(b""), 10).unwrap().value.pairs, [("key".into(), "value".into())]);
 }
 
 #[test]

@@ -17,10 +17,10 @@ fn slow_node() -> FakeNode {
     FakeNode::alone(Box::new(move |_| {
         requests += 1;
         if requests % 2 == 0 {
-            return Reaction::Silence;
+            return Reaction::Ignore;
         }
         let snapshot = SnapshotId { index: LogIndex(7), term: Term(1), bytes: 5_000, checksum: 7 };
-        Reaction::Answer(7, ResponseBody::BackupChunk { snapshot, offset: 0, chunk: vec![0; 9].into() })
+        Reaction::Respond(7, ResponseBody::BackupChunk { snapshot, offset: 0, chunk: vec![0; 9].into() })
     }))
 }
 
@@ -83,7 +83,7 @@ fn backup_that_was_begun_on_standard_output_is_not_begun_anew() {
     let restless = FakeNode::alone(Box::new(move |_| {
         index += 1;
         let snapshot = SnapshotId { index: LogIndex(index), term: Term(1), bytes: 5_000, checksum: 7 };
-        Reaction::Answer(index, ResponseBody::BackupChunk { snapshot, offset: 0, chunk: vec![0; 9].into() })
+        Reaction::Respond(index, ResponseBody::BackupChunk { snapshot, offset: 0, chunk: vec![0; 9].into() })
     }));
     let (status, stdout, stderr) = line(&restless.address, "backup -");
     assert_eq!((status, stdout.len()), (4, 9), "{stderr}");

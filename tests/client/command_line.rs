@@ -6,10 +6,10 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::process::{Command, Output, Stdio};
 
 use kvstore::types::{LogIndex, Term};
-use kvstore::wire::client::{Refused, ResponseBody};
+use kvstore::wire::client::{RequestError, ResponseBody};
 use kvstore::wire::entry::SnapshotId;
 
-use crate::fake_node::{FakeNode, Reaction, Store, address_of, bound, refuse, written};
+use crate::fake_node::{FakeNode, Reaction, Store, address_of, bound, reject, written};
 
 pub(crate) fn command(address: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
@@ -76,15 +76,15 @@ fn commands_print_their_words_and_exit_as_promised() {
 #[test]
 fn snapshots_of_several_nodes_are_each_told_of_whatever_becomes_of_the_others() {
     let id = SnapshotId { index: LogIndex(7), term: Term(1), bytes: 5_000, checksum: 7 };
-    let node = FakeNode::alone(Box::new(move |_| Reaction::Answer(7, ResponseBody::SnapshotSaved(id))));
+    let node = FakeNode::alone(Box::new(move |_| Reaction::Respond(7, ResponseBody::SnapshotSaved(id))));
     let (dead, full) = (bound(), Store::node());
     let endpoints = format!("{},{},{}", address_of(&dead), full.address, node.address);
     let (status, stdout, stderr) = line(&endpoints, "snapshot --timeout-ms 500");
     assert_eq!((status, stdout.as_str()), (4, "OK node=1 index=7 bytes=5000\n"));
-    let refused = format!("kv_client: no node reachable ({}: connection refused)", address_of(&dead));
+    let rejected = format!("kv_client: no node reachable ({}: connection refused)", address_of(&dead));
     let busy = format!("kv_client: {}: busy: no snapshots here", full.address);
     let said: Vec<&str> = stderr.lines().collect();
-    assert!(said.len() == 2 && said[0].starts_with(&refused) && said[1] == busy, "{stderr}");
+    assert!(said.len() == 2 && said[0].starts_with(&rejected) && said[1] == busy, "{stderr}");
 
     let names = format!("{},{}", node.address, node.address.replace("127.0.0.1", "localhost"));
     assert_eq!(line(&names, "snapshot"), (0, "OK node=1 index=7 bytes=5000\n".into(), String::new()));
@@ -291,11 +291,12 @@ fn refusals_that_are_definite_exit_4_with_one_line() {
     let (status, _, stderr) = line(&store.address, "--client-id c --seq 1 put a 2");
     assert!(status == 4 && stderr.contains("seq reused"), "{stderr}");
     assert_eq!(line(&store.address, "transfer 7").0, 4);
-    let busy = FakeNode::alone(Box::new(|_| refuse(Refused::Busy("too many sessions: close some".into()))));
+    let busy =
+        FakeNode::alone(Box::new(|_| reject(RequestError::Busy("too many sessions: close some".into()))));
     let (status, _, stderr) = line(&busy.address, "--timeout-ms 3000 put k v");
     assert_eq!((status, stderr.as_str()), (4, "kv_client: busy: too many sessions: close some\n"));
-    let nobody = bound();
-    let dead = address_of(&nobody);
+    let unused = bound();
+    let dead = address_of(&unused);
     let (status, stdout, stderr) = line(&dead, "--timeout-ms 300 --json put k v");
     assert!(status == 4 && stdout.contains(r#""error":"unreachable""#), "{stdout}");
     assert_eq!(stderr.lines().count(), 1);
@@ -310,7 +311,7 @@ fn backup_whose_snapshot_is_replaced_again_and_again_is_given_up() {
     let restless = FakeNode::alone(Box::new(move |_| {
         index += 1;
         let snapshot = SnapshotId { index: LogIndex(index), term: Term(1), bytes: 5_000, checksum: 7 };
-        Reaction::Answer(index, ResponseBody::BackupChunk { snapshot, offset: 0, chunk: vec![0; 9].into() })
+        Reaction::Respond(index, ResponseBody::BackupChunk { snapshot, offset: 0, chunk: vec![0; 9].into() })
     }));
     let place = tempfile::tempdir().unwrap();
     let file = place.path().join("backup");
@@ -344,14 +345,14 @@ fn mismatch_whose_value_is_cut_says_so() {
 
 #[test]
 fn unknown_outcome_exits_3_and_can_be_asked_about_as_the_message_says() {
-    let mut answers = 0;
+    let mut responses = 0;
     let mut store = Store::default();
     // Applies the first write but never says so. The client has time to send it on any machine, and none to
     // give the silent connection up and ask on another.
     let node = FakeNode::alone(Box::new(move |request| {
-        answers += 1;
+        responses += 1;
         let reaction = store.react(&request.body);
-        if answers == 1 { Reaction::Silence } else { reaction }
+        if responses == 1 { Reaction::Ignore } else { reaction }
     }));
     let (status, _, stderr) = line(&node.address, "--timeout-ms 900 put k v");
     assert_eq!((status, stderr.lines().count()), (3, 1), "{stderr}");
@@ -362,12 +363,12 @@ fn unknown_outcome_exits_3_and_can_be_asked_about_as_the_message_says() {
 
 #[test]
 fn close_whose_answer_was_lost_tells_when_asked_again_that_there_was_a_session() {
-    let mut answers = 0;
+    let mut responses = 0;
     let mut store = Store::default();
     let node = FakeNode::alone(Box::new(move |request| {
-        answers += 1;
+        responses += 1;
         let reaction = store.react(&request.body);
-        if answers == 2 { Reaction::Silence } else { reaction }
+        if responses == 2 { Reaction::Ignore } else { reaction }
     }));
     assert_eq!(line(&node.address, "--client-id shop --seq 1 put k v").1, "OK\n");
     let (status, _, stderr) = line(&node.address, "--timeout-ms 900 session close shop");
@@ -394,20 +395,20 @@ fn bench_prints_its_summary_on_stdout_and_its_progress_on_stderr() {
 
 #[test]
 fn bench_counts_errors_and_exits_1_and_without_a_node_exits_4() {
-    let mut answers = 0;
+    let mut responses = 0;
     let mut store = Store::default();
     // The first request, which is not counted, is answered, and of the others every second.
     let node = FakeNode::alone(Box::new(move |request| {
-        answers += 1;
-        let refused = answers % 2 == 0;
-        if refused { refuse(Refused::TooLarge("no".into())) } else { store.react(&request.body) }
+        responses += 1;
+        let rejected = responses % 2 == 0;
+        if rejected { reject(RequestError::TooLarge("no".into())) } else { store.react(&request.body) }
     }));
     let (status, stdout, stderr) = line(&node.address, "--json bench --count 10");
     let summary: serde_json::Value = serde_json::from_str(&stdout).unwrap();
     assert_eq!((status, &summary["answers"], &summary["errors"]), (1, &5.into(), &5.into()), "{stderr}");
     assert_eq!((&summary["ok"], &summary["errors_by_word"]["too_large"]), (&false.into(), &5.into()));
-    let nobody = bound();
-    let dead = address_of(&nobody);
+    let unused = bound();
+    let dead = address_of(&unused);
     let (status, stdout, stderr) = line(&dead, "--timeout-ms 300 bench --count 10");
     assert_eq!((status, stdout.as_str(), stderr.lines().count()), (4, "", 1), "{stderr}");
 }
@@ -418,7 +419,7 @@ fn bench_whose_cluster_is_gone_for_good_ends_before_its_count() {
     let mut is_first = true;
     let node = FakeNode::alone(Box::new(move |request| {
         let is_answered = std::mem::take(&mut is_first);
-        if is_answered { store.react(&request.body) } else { refuse(Refused::TooLarge("no".into())) }
+        if is_answered { store.react(&request.body) } else { reject(RequestError::TooLarge("no".into())) }
     }));
     let (status, stdout, stderr) =
         line(&node.address, "--json --timeout-ms 100 bench --interval-ms 50 --count 1000000000000");

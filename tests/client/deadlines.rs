@@ -80,7 +80,7 @@ fn deadline_with_all_nodes_stopped_or_unreachable_is_kept_and_definite() {
 
 #[test]
 fn deadline_with_a_node_that_never_answers_is_kept_and_unknown() {
-    let node = FakeNode::alone(Box::new(|_| Reaction::Silence));
+    let node = FakeNode::alone(Box::new(|_| Reaction::Ignore));
     let hole = black_hole();
     let error = error_in_time(&[node.address, hole.2]);
     assert!(!error.is_definite(), "{error}");
@@ -102,7 +102,7 @@ fn deadline_with_a_node_that_stops_reading_is_kept_though_its_socket_fills() {
 
 #[test]
 fn read_from_a_silent_node_is_definite_at_its_deadline() {
-    let node = FakeNode::alone(Box::new(|_| Reaction::Silence));
+    let node = FakeNode::alone(Box::new(|_| Reaction::Ignore));
     let options = Options::new([node.address]).with_timeout(TIMEOUT);
     let mut client = Client::connect(options).unwrap();
     assert_eq!(in_time(TIMEOUT, || client.get("k")), Err(Error::TimedOut));
@@ -112,7 +112,7 @@ fn read_from_a_silent_node_is_definite_at_its_deadline() {
 fn answers_that_nobody_asked_for_fill_no_memory_and_hold_up_no_call() {
     let value = ResponseBody::Value(Some(Bytes::from(vec![7; 10_000])));
     let body = value.clone();
-    let node = FakeNode::alone(Box::new(move |_| Reaction::Babble(body.clone())));
+    let node = FakeNode::alone(Box::new(move |_| Reaction::SendGarbage(body.clone())));
     let mut client = Client::connect(Options::new([node.address]).with_timeout(TIMEOUT)).unwrap();
     assert_eq!(client.get("k").unwrap().value.map(|value| value.len()), Some(10_000));
     // While nobody calls, the node can say no more than the socket's buffers and a few answers hold.

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use kvstore::client::{Client, Error, Options};
 use kvstore::types::{ClientId, NodeId, Sequence, Term};
-use kvstore::wire::client::{Operation, Refused, Request, RequestBody, SilentLeader, Write};
+use kvstore::wire::client::{Operation, Request, RequestBody, RequestError, UnresponsiveLeader, Write};
 use kvstore::wire::hello::MemberAddress;
 use testkit::stalls::StallWatch;
 
-use crate::fake_node::{FakeNode, Reaction, refuse, written};
+use crate::fake_node::{FakeNode, Reaction, reject, written};
 
 const PATIENT: Duration = Duration::from_secs(30);
 
@@ -25,7 +25,7 @@ fn leader_that_dies_in_mid_request_costs_an_attempt_and_the_write_keeps_its_name
     let nodes = FakeNode::cluster(vec![
         Box::new(|_| Reaction::Die),
         Box::new(|_| written(11)),
-        Box::new(|_| Reaction::Silence),
+        Box::new(|_| Reaction::Ignore),
     ]);
     let mut client = Client::connect(Options::new([nodes[2].address.clone()]).with_timeout(PATIENT)).unwrap();
     let reply = client.put("k", "v").unwrap();
@@ -33,14 +33,14 @@ fn leader_that_dies_in_mid_request_costs_an_attempt_and_the_write_keeps_its_name
     assert!(2 <= reply.attempts);
     let at_leader = nodes[0].requests.recv().unwrap();
     let at_other = nodes[1].requests.recv().unwrap();
-    assert_eq!(at_leader.silent_leader, None);
-    assert_eq!(at_other.silent_leader, Some(SilentLeader { id: NodeId(1), term: Term(5) }));
+    assert_eq!(at_leader.unresponsive_leader, None);
+    assert_eq!(at_other.unresponsive_leader, Some(UnresponsiveLeader { id: NodeId(1), term: Term(5) }));
     assert_eq!(write_of(at_leader), write_of(at_other));
 }
 
 #[test]
 fn silent_leader_is_passed_over_and_the_next_write_goes_to_the_new_one() {
-    let nodes = FakeNode::cluster(vec![Box::new(|_| Reaction::Silence), Box::new(|_| written(11))]);
+    let nodes = FakeNode::cluster(vec![Box::new(|_| Reaction::Ignore), Box::new(|_| written(11))]);
     let options = Options::new([nodes[0].address.clone()]).with_timeout(PATIENT);
     let mut client = Client::connect(options).unwrap();
     assert_eq!(client.put("k", "v").unwrap().node, NodeId(2));
@@ -57,7 +57,7 @@ fn redirect_leads_to_an_address_that_nobody_told_before() {
     let leader = FakeNode::alone(Box::new(|_| written(11)));
     let hint = MemberAddress { id: NodeId(9), address: leader.address.clone() };
     let follower = FakeNode::alone(Box::new(move |_| {
-        refuse(Refused::NotLeader { term: Term(6), leader: Some(hint.clone()) })
+        reject(RequestError::NotLeader { term: Term(6), leader: Some(hint.clone()) })
     }));
     let options = Options::new([follower.address.clone()]).with_timeout(PATIENT);
     let reply = Client::connect(options).unwrap().put("k", "v").unwrap();
@@ -74,7 +74,7 @@ fn client_that_leaves_closes_its_session_and_its_connection() {
     client.put("k", "w").unwrap();
     drop(client);
     let (first, second) = (write_of(node.requests.recv().unwrap()), write_of(node.requests.recv().unwrap()));
-    assert!(matches!(first.client, ClientId::Library { .. }));
+    assert!(matches!(first.client, ClientId::Ephemeral { .. }));
     assert_eq!((first.sequence, first.acknowledged), (Sequence(1), Sequence(1)));
     assert_eq!((second.sequence, second.acknowledged), (Sequence(2), Sequence(2)));
     let last = write_of(node.requests.recv().unwrap());
@@ -85,7 +85,7 @@ fn client_that_leaves_closes_its_session_and_its_connection() {
 
 #[test]
 fn client_dropped_in_doubt_leaves_its_session_open() {
-    let node = FakeNode::alone(Box::new(|_| Reaction::Silence));
+    let node = FakeNode::alone(Box::new(|_| Reaction::Ignore));
     // Long enough to say hello and send the write, too short to give the silent connection up and send it again.
     let options = Options::new([node.address.clone()]).with_timeout(Duration::from_millis(900));
     let mut client = Client::connect(options).unwrap();

@@ -11,39 +11,39 @@ use std::thread;
 use bytes::{Bytes, BytesMut};
 use kvstore::types::{ClientId, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term};
 use kvstore::wire::client::{
-    DiskStatus, MAX_MISMATCH_BYTES, NodeStatus, Operation, Outcome, Refused, Request, RequestBody, Response,
-    ResponseBody, RoleName, SecurityStatus, SessionInfo, Write,
+    DiskStatus, MAX_MISMATCH_BYTES, NodeStatus, Operation, Outcome, Request, RequestBody, RequestError,
+    Response, ResponseBody, RoleName, SecurityStatus, SessionInfo, Write,
 };
 use kvstore::wire::frame::{self, Frame, FrameKind};
-use kvstore::wire::hello::{MemberAddress, Welcome};
+use kvstore::wire::hello::{MemberAddress, ServerHello};
 use kvstore::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
 use socket2::{Domain, Socket, Type};
 
 /// What a node does with a request.
 pub(crate) enum Reaction {
     /// Answers, at this revision.
-    Answer(u64, ResponseBody),
+    Respond(u64, ResponseBody),
     /// Says nothing.
-    Silence,
+    Ignore,
     /// Closes the connection, and from then on every other without a word, as a dying process.
     Die,
     /// Reads nothing more from this connection, and keeps it open.
     StopReading,
     /// Answers, and from then on gives answers that nobody asked for, as many as the client takes.
-    Babble(ResponseBody),
+    SendGarbage(ResponseBody),
 }
 
 /// What a node does with each request.
 pub(crate) type Script = Box<dyn FnMut(&Request) -> Reaction + Send>;
 
 /// A refusal as a reaction.
-pub(crate) fn refuse(refused: Refused) -> Reaction {
-    Reaction::Answer(10, ResponseBody::Refused(refused))
+pub(crate) fn reject(rejected: RequestError) -> Reaction {
+    Reaction::Respond(10, ResponseBody::Error(rejected))
 }
 
 /// A write that was just applied.
 pub(crate) fn written(revision: u64) -> Reaction {
-    Reaction::Answer(revision, ResponseBody::Written { outcome: Outcome::Done, cached: false })
+    Reaction::Respond(revision, ResponseBody::Written { outcome: Outcome::Done, cached: false })
 }
 
 /// A socket that has a port between 15000 and 30000 to itself. As long as it does not listen, dials to it
@@ -118,8 +118,8 @@ impl FakeNode {
     /// A leader of a cluster of one that answers, on each connection and before it is asked anything,
     /// a request of this number.
     pub(crate) fn hasty(request: u64, script: Script) -> FakeNode {
-        let answer = response_frame(request, 10, ResponseBody::Value(None));
-        FakeNode::cluster_that_says(&answer, vec![script]).remove(0)
+        let response = response_frame(request, 10, ResponseBody::Value(None));
+        FakeNode::cluster_that_says(&response, vec![script]).remove(0)
     }
 
     fn start(
@@ -135,7 +135,7 @@ impl FakeNode {
         let behavior =
             Behavior { script: Mutex::new(script), more, is_dead: false.into(), babbled: babbled.clone() };
         let behavior = Arc::new(behavior);
-        let welcome = Welcome {
+        let server_hello = ServerHello {
             cluster: Some(ClusterId(7)),
             node: id,
             cluster_time: ClusterTime(1_000_000),
@@ -146,10 +146,10 @@ impl FakeNode {
         };
         thread::spawn(move || {
             for stream in listener.incoming() {
-                let (welcome, log, ended) = (welcome.clone(), log.clone(), ended.clone());
+                let (server_hello, log, ended) = (server_hello.clone(), log.clone(), ended.clone());
                 let behavior = Arc::clone(&behavior);
                 thread::spawn(move || {
-                    serve(stream.unwrap(), &welcome, &behavior, &log);
+                    serve(stream.unwrap(), &server_hello, &behavior, &log);
                     let _ = ended.send(());
                 });
             }
@@ -168,7 +168,7 @@ struct Behavior {
 }
 
 /// One connection, until one of its ends closes it.
-fn serve(mut stream: TcpStream, welcome: &Welcome, behavior: &Behavior, log: &Sender<Request>) {
+fn serve(mut stream: TcpStream, server_hello: &ServerHello, behavior: &Behavior, log: &Sender<Request>) {
     let Behavior { script, more, is_dead, babbled } = behavior;
     let mut received = BytesMut::new();
     while let Some(frame) = next_frame(&mut stream, &mut received) {
@@ -178,7 +178,7 @@ fn serve(mut stream: TcpStream, welcome: &Welcome, behavior: &Behavior, log: &Se
         let mut out = Writer::new();
         match frame.kind {
             FrameKind::ClientHello => {
-                frame::encode(FrameKind::Welcome, &mut out, |out| welcome.encode(out));
+                frame::encode(FrameKind::ServerHello, &mut out, |out| server_hello.encode(out));
                 out.put(more);
             }
             FrameKind::Request => {
@@ -187,15 +187,15 @@ fn serve(mut stream: TcpStream, welcome: &Welcome, behavior: &Behavior, log: &Se
                 let id = request.id;
                 let _ = log.send(request);
                 match reaction {
-                    Reaction::Answer(revision, body) => out.put(&response_frame(id, revision, body)),
-                    Reaction::Silence => continue,
+                    Reaction::Respond(revision, body) => out.put(&response_frame(id, revision, body)),
+                    Reaction::Ignore => continue,
                     Reaction::StopReading => loop {
                         thread::park();
                     },
-                    Reaction::Babble(body) => {
-                        let answer = |id| response_frame(id, 10, body.clone());
-                        let babble = answer(0).repeat(100);
-                        let mut answered = stream.write_all(&answer(id));
+                    Reaction::SendGarbage(body) => {
+                        let response = |id| response_frame(id, 10, body.clone());
+                        let babble = response(0).repeat(100);
+                        let mut answered = stream.write_all(&response(id));
                         while answered.is_ok() {
                             answered = stream.write_all(&babble);
                             babbled.fetch_add(babble.len(), Ordering::Relaxed);
@@ -242,7 +242,7 @@ fn next_frame(stream: &mut TcpStream, received: &mut BytesMut) -> Option<Frame> 
 /// A store without a log, for the words and numbers of the command line.
 #[derive(Default)]
 pub(crate) struct Store {
-    rows: BTreeMap<Bytes, Bytes>,
+    pairs: BTreeMap<Bytes, Bytes>,
     results: BTreeMap<(ClientId, Sequence), (u64, Operation, Outcome)>,
     revision: u64,
     members: Vec<MemberAddress>,
@@ -268,10 +268,10 @@ impl Store {
                 let identity = (write.client.clone(), write.sequence);
                 if let Some((revision, operation, outcome)) = self.results.get(&identity) {
                     if *operation != write.operation {
-                        return refuse(Refused::SequenceReused);
+                        return reject(RequestError::SequenceReused);
                     }
                     let body = ResponseBody::Written { outcome: outcome.clone(), cached: true };
-                    return Reaction::Answer(*revision, body);
+                    return Reaction::Respond(*revision, body);
                 }
                 self.revision += 1;
                 let outcome = self.apply(&write.operation);
@@ -279,37 +279,37 @@ impl Store {
                 self.results.insert(identity, result);
                 ResponseBody::Written { outcome, cached: false }
             }
-            RequestBody::Get { key, .. } => ResponseBody::Value(self.rows.get(key).cloned()),
+            RequestBody::Get { key, .. } => ResponseBody::Value(self.pairs.get(key).cloned()),
             RequestBody::Scan { prefix, after, limit, .. } => self.scan(prefix, after.as_ref(), *limit),
             RequestBody::Status => ResponseBody::Status(Box::new(self.status())),
             RequestBody::Members | RequestBody::ChangeMembers { .. } => {
-                return refuse(Refused::Members("this node has no cluster to change".to_owned()));
+                return reject(RequestError::Members("this node has no cluster to change".to_owned()));
             }
             RequestBody::Transfer { to: NodeId(1) } => ResponseBody::Transferred,
             RequestBody::Transfer { to } => {
-                return refuse(Refused::TransferFailed(format!("node {to} is no member")));
+                return reject(RequestError::TransferFailed(format!("node {to} is no member")));
             }
             RequestBody::ListSessions => ResponseBody::Sessions(self.sessions()),
             RequestBody::Snapshot | RequestBody::Backup { .. } => {
-                return refuse(Refused::Busy("no snapshots here".into()));
+                return reject(RequestError::Busy("no snapshots here".into()));
             }
         };
-        Reaction::Answer(self.revision, body)
+        Reaction::Respond(self.revision, body)
     }
 
     fn apply(&mut self, operation: &Operation) -> Outcome {
         match operation {
             Operation::Put { key, value } => {
-                self.rows.insert(key.clone(), value.clone());
+                self.pairs.insert(key.clone(), value.clone());
                 Outcome::Done
             }
-            Operation::Delete { key } => match self.rows.remove(key) {
+            Operation::Delete { key } => match self.pairs.remove(key) {
                 Some(_) => Outcome::Done,
                 None => Outcome::NotFound,
             },
-            Operation::CompareAndSet { key, expected, new } => match self.rows.get(key) {
+            Operation::CompareAndSet { key, expected, new } => match self.pairs.get(key) {
                 current if current == expected.as_ref() => {
-                    self.rows.insert(key.clone(), new.clone());
+                    self.pairs.insert(key.clone(), new.clone());
                     Outcome::Done
                 }
                 current => {
@@ -329,10 +329,10 @@ impl Store {
     fn scan(&mut self, prefix: &Bytes, after: Option<&Bytes>, limit: u32) -> ResponseBody {
         self.revision += 1;
         let is_wanted = |key: &Bytes| key.starts_with(prefix) && after.is_none_or(|after| after < key);
-        let mut rows = self.rows.iter().filter(|(key, _)| is_wanted(key));
-        let page = rows.by_ref().take(limit.min(2) as usize);
+        let mut pairs = self.pairs.iter().filter(|(key, _)| is_wanted(key));
+        let page = pairs.by_ref().take(limit.min(2) as usize);
         let page = page.map(|(key, value)| (key.clone(), value.clone())).collect();
-        ResponseBody::Rows { rows: page, more: rows.next().is_some() }
+        ResponseBody::Pairs { pairs: page, more: pairs.next().is_some() }
     }
 
     fn sessions(&self) -> Vec<SessionInfo> {
@@ -344,7 +344,7 @@ impl Store {
                 kept_results: 1,
                 last_write: Revision(*revision),
             }),
-            ClientId::Library { .. } => None,
+            ClientId::Ephemeral { .. } => None,
         };
         self.results.iter().filter_map(named).collect()
     }
@@ -364,7 +364,7 @@ impl Store {
             security: SecurityStatus::default(),
             version: "0.1.0".into(),
             members: self.members.clone(),
-            bounds: Vec::new(),
+            resources: Vec::new(),
         }
     }
 }

@@ -109,24 +109,24 @@ fn pipes_that_do_not_block_are_waited_for() {
     feed.write_all(&value).unwrap();
     drop(feed);
     assert!(put.wait().unwrap().success());
-    let (mut told, output) = std::io::pipe().unwrap();
+    let (mut reported, output) = std::io::pipe().unwrap();
     never_block(&output);
     let mut get = command(&node.address).args(["get", "k", "--raw"]).stdout(output).spawn().unwrap();
     let mut read = Vec::new();
-    told.read_to_end(&mut read).unwrap();
+    reported.read_to_end(&mut read).unwrap();
     assert!(get.wait().unwrap().success() && read == value, "{} bytes", read.len());
 }
 
 #[test]
 fn stderr_that_nobody_reads_changes_no_exit_status() {
     let node = Store::node();
-    let nobody = bound();
-    let nobody = address_of(&nobody);
+    let unused = bound();
+    let unused = address_of(&unused);
     let unread = || std::io::pipe().unwrap().1;
     let cases = [
         (node.address.as_str(), &["get", "nothing"][..], 1),
         (node.address.as_str(), &["put"], 2),
-        (nobody.as_str(), &["put", "key", "value", "--timeout-ms", "1"], 4),
+        (unused.as_str(), &["put", "key", "value", "--timeout-ms", "1"], 4),
     ];
     for (address, words, expected) in cases {
         let status = command(address).args(words).stdout(Stdio::null()).stderr(unread()).status().unwrap();

@@ -3,22 +3,22 @@
 use std::time::{Duration, Instant};
 
 use kvstore::types::{ClusterId, LogIndex, NodeId, Term};
-use kvstore::wire::client::{NodeStatus, Refused, RequestBody, ResponseBody, RoleName};
+use kvstore::wire::client::{NodeStatus, RequestBody, RequestError, ResponseBody, RoleName};
 use kvstore::wire::hello::MemberAddress;
 use testkit::stalls::StallWatch;
 
 use crate::command_line::line;
-use crate::fake_node::{FakeNode, Reaction, Store, address_of, bound, refuse};
+use crate::fake_node::{FakeNode, Reaction, Store, address_of, bound, reject};
 
 /// A node whose status is that of a leader, but for this. It knows no leader who could list the members.
 fn node(change: impl Fn(&mut NodeStatus) + Send + 'static) -> FakeNode {
     let mut store = Store::default();
     FakeNode::alone(Box::new(move |request| match store.react(&request.body) {
-        Reaction::Answer(revision, ResponseBody::Status(mut status)) => {
+        Reaction::Respond(revision, ResponseBody::Status(mut status)) => {
             change(&mut status);
-            Reaction::Answer(revision, ResponseBody::Status(status))
+            Reaction::Respond(revision, ResponseBody::Status(status))
         }
-        _ if request.body == RequestBody::Members => refuse(Refused::NoLeader),
+        _ if request.body == RequestBody::Members => reject(RequestError::NoLeader),
         other => other,
     }))
 }
@@ -47,8 +47,8 @@ fn status_asks_a_member_whose_address_only_another_node_knows() {
         let role = if id == 1 { RoleName::Leader } else { RoleName::Follower };
         node(move |status| (status.id, status.role, status.members) = (NodeId(id), role, members.clone()))
     };
-    let nobody = bound();
-    let gone = address_of(&nobody);
+    let unused = bound();
+    let gone = address_of(&unused);
     let fourth = with(4, Vec::new());
     let second = with(2, members(&[(1, ""), (3, &gone), (4, &fourth.address)]));
     let first = with(1, members(&[(1, ""), (2, &second.address), (3, ""), (4, "")]));
@@ -62,8 +62,8 @@ fn status_asks_a_member_whose_address_only_another_node_knows() {
 
 #[test]
 fn status_does_not_wait_for_a_node_that_refuses_the_connection() {
-    let nobody = bound();
-    let gone = address_of(&nobody);
+    let unused = bound();
+    let gone = address_of(&unused);
     let first = node(move |status| status.members = members(&[(1, ""), (2, &gone)]));
     let (stalls, began) = (StallWatch::start(), Instant::now());
     let (status, stdout, _) = line(&first.address, "status");
@@ -112,14 +112,14 @@ fn status_names_a_member_that_follows_nobody() {
 
 #[test]
 fn node_that_answers_where_it_was_named_is_reachable_though_its_advertised_address_is_not() {
-    let nobody = bound();
-    let told = address_of(&nobody);
-    let advertised = told.clone();
+    let unused = bound();
+    let reported = address_of(&unused);
+    let advertised = reported.clone();
     let forwarded = node(move |status| status.members = members(&[(1, &advertised)]));
     let (status, stdout, _) = line(&forwarded.address, "status");
     assert!(status == 0 && !stdout.contains("unreachable"), "{stdout}");
     let sentence = format!(
-        "node 1 leads; node 1 answers at {}, but clients are sent to {told}, where it cannot be reached from here \
+        "node 1 leads; node 1 answers at {}, but clients are sent to {reported}, where it cannot be reached from here \
          (connection refused): correct its --advertise\n",
         forwarded.address
     );
@@ -132,8 +132,8 @@ fn member_whose_address_another_cluster_has_is_said_to_be_elsewhere() {
     let there = theirs.address.clone();
     let ours = node(move |status| status.members = members(&[(1, ""), (3, &there)]));
     let (status, _, stderr) = line(&ours.address, "status");
-    let told = "node 3 is unreachable (node 3 of another cluster answers there)";
-    assert!(status == 1 && stderr.contains(told), "{status}: {stderr}");
+    let reported = "node 3 is unreachable (node 3 of another cluster answers there)";
+    assert!(status == 1 && stderr.contains(reported), "{status}: {stderr}");
 }
 
 #[test]
@@ -153,11 +153,11 @@ fn status_of_two_clusters_names_the_leader_of_each_and_counts_lag_within_each() 
 #[test]
 fn majority_that_does_not_answer_is_named_without_those_who_are_no_members() {
     let survivor = node(|status| status.members = members(&[(1, ""), (2, ""), (3, "")]));
-    let stranger = node(|status| (status.id, status.cluster) = (NodeId(9), Err("not invited".into())));
-    let both = format!("{},{}", survivor.address, stranger.address);
+    let outsider = node(|status| (status.id, status.cluster) = (NodeId(9), Err("not invited".into())));
+    let both = format!("{},{}", survivor.address, outsider.address);
     let (status, _, stderr) = line(&both, "member list --timeout-ms 1000");
-    let told = "no majority of the members answers: nodes 2 and 3 cannot be reached. Start";
-    assert!(status == 4 && stderr.contains(told), "{status}: {stderr}");
+    let reported = "no majority of the members answers: nodes 2 and 3 cannot be reached. Start";
+    assert!(status == 4 && stderr.contains(reported), "{status}: {stderr}");
 }
 
 #[test]

@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use kvstore::local_cluster::Cluster;
 use rustix::process::Signal;
 use socket2::{Domain, Socket, Type};
-use testkit::setup::{eventually, founded, founded_with, kv, prepared_with, program, voters};
+use testkit::setup::{bootstrapped, bootstrapped_with, eventually, kv, prepared_with, program, voters};
 
 /// Elections that are soon over, also where no redial proves a death.
 const SOON: [&str; 4] = ["--heartbeat-ms", "100", "--election-ms", "1000-2000"];
@@ -41,8 +41,8 @@ fn wait_until_listed(cluster: &Cluster, ask: usize, places: &[(usize, usize)]) -
     eventually("a list with the new addresses", || {
         let list = kv(cluster, ask, "--json member list").ok().filter(|list| list.status == 0)?.json();
         let is_listed = |(node, place): &(usize, usize)| {
-            let mut rows = list["members"].as_array()?.iter();
-            rows.find(|row| row["id"] == node + 1 && row["addr"] == cluster.endpoint(*place))
+            let mut members = list["members"].as_array()?.iter();
+            members.find(|member| member["id"] == node + 1 && member["addr"] == cluster.endpoint(*place))
         };
         places.iter().all(|at| is_listed(at).is_some()).then_some(())
     })
@@ -50,7 +50,7 @@ fn wait_until_listed(cluster: &Cluster, ask: usize, places: &[(usize, usize)]) -
 
 #[test]
 fn nodes_that_come_back_with_their_addresses_rotated_find_each_other() -> Result<()> {
-    let mut cluster = founded_with(3, &SOON)?;
+    let mut cluster = bootstrapped_with(3, &SOON)?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
     for shift in [1, 2] {
         (0..3).try_for_each(|node| kill(&mut cluster, node))?;
@@ -68,7 +68,7 @@ fn nodes_that_come_back_with_their_addresses_rotated_find_each_other() -> Result
 
 #[test]
 fn nodes_that_stay_and_get_names_in_place_of_addresses_are_noted_by_these() -> Result<()> {
-    let mut cluster = founded_with(3, &SOON)?;
+    let mut cluster = bootstrapped_with(3, &SOON)?;
     let names = [0, 1, 2].map(|node| format!("localhost:{}", cluster.port(node)));
     (0..3).try_for_each(|node| kill(&mut cluster, node))?;
     for node in 0..3 {
@@ -86,7 +86,7 @@ fn nodes_that_stay_and_get_names_in_place_of_addresses_are_noted_by_these() -> R
 
 #[test]
 fn two_nodes_that_swap_their_addresses_are_found_by_the_one_that_stays() -> Result<()> {
-    let mut cluster = founded_with(3, &SOON)?;
+    let mut cluster = bootstrapped_with(3, &SOON)?;
     [0, 1].into_iter().try_for_each(|node| kill(&mut cluster, node))?;
     for (node, place) in [(0, 1), (1, 0)] {
         let command = at_place(&cluster, node, place, 3);
@@ -115,7 +115,7 @@ fn address_of_a_dead_member_is_free_for_its_successor() -> Result<()> {
 
 #[test]
 fn newcomer_that_gives_the_address_of_a_member_is_told_so_and_costs_nobody_a_link() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     kill(&mut cluster, 0)?;
     fs::remove_dir_all(cluster.data(0))?;
     change(&cluster, 1, "replace 1")?;
@@ -123,8 +123,8 @@ fn newcomer_that_gives_the_address_of_a_member_is_told_so_and_costs_nobody_a_lin
     let mut wrong = cluster.command(0);
     wrong.args(["--advertise", &cluster.endpoint(2)]);
     cluster.start_as(0, wrong)?;
-    let told = format!("both say that they are at {}", cluster.endpoint(2));
-    cluster.wait_for_line(0, since, |line| line.contains(&told) && line.contains("--advertise"))?;
+    let reported = format!("both say that they are at {}", cluster.endpoint(2));
+    cluster.wait_for_line(0, since, |line| line.contains(&reported) && line.contains("--advertise"))?;
     // The others lose and find each other again.
     kill(&mut cluster, 2)?;
     cluster.start(2)?;
@@ -168,7 +168,7 @@ fn node_that_was_away_while_the_leader_moved_learns_its_address_from_another_mem
     cluster.start_as(1, command)?;
     wait_until_listed(&cluster, 2, &[(1, 3)])?;
     ensure!(kv(&cluster, 2, "transfer 2")?.status == 0);
-    let _silent = silenced(&cluster.endpoint(1))?;
+    let _unresponsive = silenced(&cluster.endpoint(1))?;
     let since = Instant::now();
     let command = at_place(&cluster, 0, 0, 3);
     cluster.start_as(0, command)?;

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Options};
-use kvstore::local_cluster::{Cluster, PATIENCE};
+use kvstore::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
-use testkit::setup::{Ended, eventually, founded, kv, kv_client, run};
+use testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, run};
 
 use crate::inspect::inspect;
 use crate::writers::Writers;
 
 /// Makes a backup by way of a node.
-pub(crate) fn backup(cluster: &Cluster, node: usize, file: &Path, options: &[&str]) -> Result<Ended> {
+pub(crate) fn backup(cluster: &Cluster, node: usize, file: &Path, options: &[&str]) -> Result<ProcessOutput> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     command.args(["--port", &cluster.port(node).to_string(), "--json", "backup"]).arg(file).args(options);
     run(command, b"")
@@ -33,7 +33,7 @@ pub(crate) fn fill(cluster: &Cluster, keys: usize, value_bytes: usize) -> Result
 
 #[test]
 fn snapshot_on_demand_is_durable_on_each_named_node() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     fill(&cluster, 20, 100)?;
     let ports = format!("{},{}", cluster.port(0), cluster.port(2));
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
@@ -52,7 +52,7 @@ fn snapshot_on_demand_is_durable_on_each_named_node() -> Result<()> {
 
 #[test]
 fn snapshot_asked_for_again_is_the_one_that_is_there() -> Result<()> {
-    let cluster = founded(1)?;
+    let cluster = bootstrapped(1)?;
     kv(&cluster, 0, "put k v")?;
     // Not before the clients' sessions are closed, which is a write too.
     let first = eventually("a snapshot of all there is", || {
@@ -67,12 +67,12 @@ fn snapshot_asked_for_again_is_the_one_that_is_there() -> Result<()> {
 
 #[test]
 fn snapshots_asked_for_by_many_at_once_are_few() -> Result<()> {
-    let mut cluster = founded(1)?;
+    let mut cluster = bootstrapped(1)?;
     fill(&cluster, 300, 20_000)?;
     let since = std::time::Instant::now();
     let endpoint = cluster.endpoint(0);
     let ask = || -> Result<u64> {
-        let mut client = Client::connect(Options::new([endpoint.clone()]).with_timeout(PATIENCE))?;
+        let mut client = Client::connect(Options::new([endpoint.clone()]).with_timeout(TIMEOUT))?;
         Ok(client.take_snapshot()?.value.index.0)
     };
     let taken: BTreeSet<u64> = std::thread::scope(|scope| {
@@ -87,7 +87,7 @@ fn snapshots_asked_for_by_many_at_once_are_few() -> Result<()> {
 
 #[test]
 fn backup_from_a_follower_under_writes_has_all_that_was_acknowledged_before() -> Result<()> {
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     fill(&cluster, 50, 30_000)?;
     let writers = Writers::start(&cluster, 3, 2, "under", Duration::from_secs(5));
     writers.wait_for(50)?;
@@ -110,17 +110,17 @@ fn backup_from_a_follower_under_writes_has_all_that_was_acknowledged_before() ->
 
 #[test]
 fn backup_on_a_file_that_exists_is_refused_without_force() -> Result<()> {
-    let cluster = founded(1)?;
+    let cluster = bootstrapped(1)?;
     let file = cluster.directory().join("mine");
     fs::write(&file, "precious")?;
-    let refused = backup(&cluster, 0, &file, &[])?;
-    ensure!(refused.status == 4 && refused.stderr.contains("--force"), "{refused:?}");
+    let rejected = backup(&cluster, 0, &file, &[])?;
+    ensure!(rejected.status == 4 && rejected.stderr.contains("--force"), "{rejected:?}");
     ensure!(fs::read(&file)? == b"precious");
     ensure!(inspect(&file, &[])?.status == 1, "that is no backup");
     ensure!(backup(&cluster, 0, &file, &["--force"])?.status == 0);
     let directory = tempfile::tempdir()?;
-    let refused = backup(&cluster, 0, directory.path(), &["--force"])?;
-    ensure!(refused.status == 2 && refused.stderr.contains("no ordinary file"), "{refused:?}");
+    let rejected = backup(&cluster, 0, directory.path(), &["--force"])?;
+    ensure!(rejected.status == 2 && rejected.stderr.contains("no ordinary file"), "{rejected:?}");
     ensure!(directory.path().is_dir());
     ensure!(inspect(&file, &[])?.status == 0);
     let nowhere = backup(&cluster, 0, &cluster.directory().join("no/where"), &[])?;
@@ -130,7 +130,7 @@ fn backup_on_a_file_that_exists_is_refused_without_force() -> Result<()> {
 
 #[test]
 fn backup_with_a_flipped_bit_is_found_out() -> Result<()> {
-    let cluster = founded(1)?;
+    let cluster = bootstrapped(1)?;
     fill(&cluster, 20, 100)?;
     let file = cluster.directory().join("all.backup");
     ensure!(backup(&cluster, 0, &file, &[])?.status == 0);
@@ -149,9 +149,9 @@ fn backup_with_a_flipped_bit_is_found_out() -> Result<()> {
 
 #[test]
 fn backups_beyond_the_cap_are_busy_and_a_place_is_free_when_one_is_gone() -> Result<()> {
-    let cluster = founded(1)?;
+    let cluster = bootstrapped(1)?;
     fill(&cluster, 30, 30_000)?;
-    let connect = || Client::connect(Options::new([cluster.endpoint(0)]).with_timeout(PATIENCE));
+    let connect = || Client::connect(Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT));
     let mut clients = Vec::new();
     for _ in 0..4 {
         let mut client = connect()?;
@@ -169,33 +169,33 @@ fn backups_beyond_the_cap_are_busy_and_a_place_is_free_when_one_is_gone() -> Res
     let next = client.backup(Some(first.snapshot), first.chunk.len() as u64)?.value;
     ensure!(next.snapshot == first.snapshot && next.offset == first.chunk.len() as u64);
     drop(clients);
-    late.set_timeout(PATIENCE);
+    late.set_timeout(TIMEOUT);
     ensure!(late.backup(None, 0)?.value.offset == 0);
     Ok(())
 }
 
 #[test]
 fn backup_whose_snapshot_is_gone_begins_anew_with_a_younger_one() -> Result<()> {
-    let cluster = founded(1)?;
+    let cluster = bootstrapped(1)?;
     fill(&cluster, 30, 30_000)?;
-    let connect = || Client::connect(Options::new([cluster.endpoint(0)]).with_timeout(PATIENCE));
+    let connect = || Client::connect(Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT));
     let first = connect()?.backup(None, 0)?.value;
     kv(&cluster, 0, "put newer yes")?;
     ensure!(kv(&cluster, 0, "snapshot")?.status == 0);
     // On a connection that does not hold the old file.
-    let anew = connect()?.backup(Some(first.snapshot), first.chunk.len() as u64)?.value;
-    ensure!(anew.snapshot.index > first.snapshot.index && anew.offset == 0, "{anew:?}");
+    let fresh = connect()?.backup(Some(first.snapshot), first.chunk.len() as u64)?.value;
+    ensure!(fresh.snapshot.index > first.snapshot.index && fresh.offset == 0, "{fresh:?}");
     // One that is still there is gone on with, on any connection.
-    let next = connect()?.backup(Some(anew.snapshot), 1000)?.value;
-    ensure!(next.snapshot == anew.snapshot && next.offset == 1000);
-    let beyond = connect()?.backup(Some(anew.snapshot), anew.snapshot.bytes + 1);
+    let next = connect()?.backup(Some(fresh.snapshot), 1000)?.value;
+    ensure!(next.snapshot == fresh.snapshot && next.offset == 1000);
+    let beyond = connect()?.backup(Some(fresh.snapshot), fresh.snapshot.bytes + 1);
     ensure!(beyond.is_err_and(|error| error.word() == "malformed"));
     Ok(())
 }
 
 #[test]
 fn backup_whose_node_is_killed_in_the_middle_is_made_by_another() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     fill(&cluster, 60, 500_000)?;
     let file = cluster.directory().join("all.backup");
     let part = cluster.directory().join("all.backup.kvstore.part");

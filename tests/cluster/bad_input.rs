@@ -10,10 +10,12 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::{Cluster, Port, free_ports, list_of_others};
 use rustix::process::Signal;
-use testkit::setup::{CALM, Ended, founded, kv, prepared, prepared_with, program, run, with_options};
+use testkit::setup::{
+    CALM, ProcessOutput, bootstrapped, kv, prepared, prepared_with, program, run, with_options,
+};
 
 /// A start that is refused: exactly one line, which holds these words.
-fn refused(command: Command, status: i32, words: &[&str]) -> Result<Ended> {
+fn rejected(command: Command, status: i32, words: &[&str]) -> Result<ProcessOutput> {
     let ended = run(command, b"")?;
     ensure!(ended.status == status, "exit {status} was expected: {ended:?}");
     ensure!(ended.stderr.lines().count() == 1 && ended.stdout.is_empty(), "one line: {ended:?}");
@@ -64,7 +66,7 @@ fn wrong_usage_is_one_line_and_exit_2() -> Result<()> {
         (&["--advertise", "9001"], ["--advertise", "HOST:PORT"]),
         (&["--nonsense"], ["--nonsense", "--help"]),
     ] {
-        refused(with(&cluster, 0, options), 2, &words)?;
+        rejected(with(&cluster, 0, options), 2, &words)?;
     }
     let data = cluster.data(0);
     let port = &free_ports(1)?[0];
@@ -77,33 +79,33 @@ fn wrong_usage_is_one_line_and_exit_2() -> Result<()> {
         ("1", "1=elsewhere:9002", ["own id", "elsewhere"]),
         ("1", &twice, ["--peers", "2=g"]),
     ] {
-        refused(another(id, port, peers, data.clone()), 2, &words)?;
+        rejected(another(id, port, peers, data.clone()), 2, &words)?;
     }
     let mut nothing = Command::new(program());
     nothing.args(["--id", "1"]);
-    refused(nothing, 2, &["--port"])?;
+    rejected(nothing, 2, &["--port"])?;
     ensure!(!data.exists(), "a wrong command line left a directory behind");
     Ok(())
 }
 
 #[test]
 fn directory_in_use_is_refused_and_names_the_process() -> Result<()> {
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     let pid = cluster.pid(1)?.as_raw_nonzero().to_string();
     let port = &free_ports(1)?[0];
     let second = another("2", port, &all_ports(&cluster), cluster.data(1));
-    refused(second, 1, &[&pid, "in use", "--data-dir"])?;
+    rejected(second, 1, &[&pid, "in use", "--data-dir"])?;
     check_unharmed(&cluster)
 }
 
 #[test]
 fn directory_of_another_node_is_refused() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     cluster.signal(2, Signal::KILL)?;
     cluster.wait_for_exit(2)?;
     let port = &free_ports(1)?[0];
     let wrong = another("4", port, &all_ports(&cluster), cluster.data(2));
-    refused(wrong, 1, &["belongs to node 3", "not to node 4", "--data-dir"])?;
+    rejected(wrong, 1, &["belongs to node 3", "not to node 4", "--data-dir"])?;
     cluster.start(2)?;
     check_unharmed(&cluster)
 }
@@ -113,7 +115,7 @@ fn port_in_use_is_refused() -> Result<()> {
     let cluster = prepared(3)?;
     let _taken = TcpListener::bind(cluster.endpoint(0))?;
     let port = cluster.port(0).to_string();
-    refused(cluster.command(0), 1, &["port taken", &port, "--port"])?;
+    rejected(cluster.command(0), 1, &["port taken", &port, "--port"])?;
     ensure!(!cluster.data(0).exists(), "a start that failed left a directory behind");
     Ok(())
 }
@@ -125,7 +127,7 @@ fn process_that_may_open_too_few_files_is_refused() -> Result<()> {
     let own = cluster.command(0);
     let mut limited = Command::new("sh");
     limited.args(["-c", "ulimit -n 30; exec \"$@\"", "sh"]).arg(own.get_program()).args(own.get_args());
-    refused(limited, 1, &["may open 30 files", "needs 50", "ulimit -n"])?;
+    rejected(limited, 1, &["may open 30 files", "needs 50", "ulimit -n"])?;
     ensure!(!cluster.data(0).exists(), "a start that failed left a directory behind");
     Ok(())
 }
@@ -136,7 +138,7 @@ fn file_that_may_not_grow_is_named() -> Result<()> {
     let own = cluster.command(0);
     let mut limited = Command::new("sh");
     limited.args(["-c", "ulimit -f 64; exec \"$@\"", "sh"]).arg(own.get_program()).args(own.get_args());
-    refused(limited, 1, &["large.tmp", "File too large", "ulimit -f"])?;
+    rejected(limited, 1, &["large.tmp", "File too large", "ulimit -f"])?;
     Ok(())
 }
 
@@ -161,13 +163,13 @@ fn data_directory_that_is_a_file_is_refused() -> Result<()> {
     let cluster = prepared(1)?;
     fs::write(cluster.data(0), "no directory")?;
     let name = cluster.data(0).display().to_string();
-    refused(cluster.command(0), 1, &[&name, "--data-dir"])?;
+    rejected(cluster.command(0), 1, &[&name, "--data-dir"])?;
     Ok(())
 }
 
 #[test]
 fn peers_list_that_contradicts_the_log_is_told_of_and_keeps_no_member_away() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     cluster.signal(2, Signal::KILL)?;
     cluster.wait_for_exit(2)?;
     let peers = format!("9={}", cluster.endpoint(0));
@@ -184,7 +186,7 @@ fn peers_list_that_contradicts_the_log_is_told_of_and_keeps_no_member_away() -> 
 
 #[test]
 fn damaged_log_is_refused_with_file_and_offset_and_left_as_it_is() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     for number in 0..20 {
         kv(&cluster, 0, &format!("put key{number} value-to-damage-{number}-"))?;
     }
@@ -198,7 +200,7 @@ fn damaged_log_is_refused_with_file_and_offset_and_left_as_it_is() -> Result<()>
     damaged[offset] ^= 1;
     fs::write(&file, &damaged)?;
     let name = file.display().to_string();
-    refused(cluster.command(2), 1, &[&name, "damaged at offset", "must not start", "Keep the directory"])?;
+    rejected(cluster.command(2), 1, &[&name, "damaged at offset", "must not start", "Keep the directory"])?;
     ensure!(fs::read(&file)? == damaged, "the damaged file was changed");
     check_unharmed(&cluster)?;
 
@@ -245,10 +247,10 @@ fn three_and_a_place() -> Result<Cluster> {
 #[test]
 fn stranger_is_refused_with_a_line_on_both_sides() -> Result<()> {
     let mut cluster = three_and_a_place()?;
-    let stranger = cluster.command(3);
+    let outsider = cluster.command(3);
     check_intruder(
         &mut cluster,
-        stranger,
+        outsider,
         &["refuses this node", "node 4 is not invited", "member add 4"],
         &["refused", "node 4"],
     )
@@ -264,7 +266,7 @@ fn duplicate_id_is_refused_with_a_line_on_both_sides() -> Result<()> {
 
 #[test]
 fn emptied_directory_under_its_old_id_is_refused() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     cluster.signal(2, Signal::KILL)?;
     cluster.wait_for_exit(2)?;
     let kept = cluster.directory().join("kept");
@@ -286,7 +288,7 @@ fn emptied_directory_under_its_old_id_is_refused() -> Result<()> {
 #[test]
 fn directory_of_another_cluster_is_refused_on_both_sides() -> Result<()> {
     let mut cluster = three_and_a_place()?;
-    let mut other = founded(3)?;
+    let mut other = bootstrapped(3)?;
     other.signal(2, Signal::KILL)?;
     other.wait_for_exit(2)?;
     let port = &free_ports(1)?[0];

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::Cluster;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use testkit::setup::{founded, kv, run, stop};
+use testkit::setup::{bootstrapped, kv, run, stop};
 
 /// A load that runs beside the test.
 struct Running {
@@ -63,7 +63,7 @@ fn revision(cluster: &Cluster) -> Result<u64> {
 
 #[test]
 fn bench_counts_as_many_writes_as_the_log_has() -> Result<()> {
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     let before = revision(&cluster)?;
     let words = "--count 500 --clients 4 --pipeline 5 --idle 30 --keys 400 --distribution latest";
     let (status, summary) = Running::start(&cluster, &format!("{words} --interval-ms 1"))?.end()?;
@@ -83,7 +83,7 @@ fn bench_counts_as_many_writes_as_the_log_has() -> Result<()> {
 
 #[test]
 fn bench_of_every_operation_finds_what_it_filled_in() -> Result<()> {
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     for operation in ["get", "stale-get", "mixed", "cas"] {
         let words = format!("--op {operation} --fill --keys 50 --count 300 --clients 3 --interval-ms 1");
         let (status, summary) = Running::start(&cluster, &words)?.end()?;
@@ -99,7 +99,7 @@ fn bench_of_every_operation_finds_what_it_filled_in() -> Result<()> {
 
 #[test]
 fn bench_across_a_fail_over_shows_a_gap_and_no_error() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     let words = "--seconds 3 --clients 8 --pipeline 2 --op mixed --interval-ms 50";
     let load = Running::start(&cluster, words)?;
     cluster.signal(0, Signal::KILL)?;
@@ -115,7 +115,7 @@ fn bench_across_a_fail_over_shows_a_gap_and_no_error() -> Result<()> {
 
 #[test]
 fn bench_that_is_interrupted_says_what_it_came_to() -> Result<()> {
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     let load = Running::start(&cluster, "--seconds 86400 --clients 3 --interval-ms 50")?;
     kill_process(Pid::from_child(&load.process), Signal::INT)?;
     let (status, summary) = load.end()?;
@@ -127,7 +127,7 @@ fn bench_that_is_interrupted_says_what_it_came_to() -> Result<()> {
 #[test]
 fn bench_in_an_open_loop_counts_the_wait_for_a_stopped_leader() -> Result<()> {
     const STALL: Duration = Duration::from_secs(1);
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     // One client: whatever is due during the stall waits for it.
     let load = Running::start(&cluster, "--rate 200 --seconds 3 --interval-ms 100")?;
     stop(&cluster, 0)?;
@@ -144,7 +144,7 @@ fn bench_in_an_open_loop_counts_the_wait_for_a_stopped_leader() -> Result<()> {
 
 #[test]
 fn bench_that_is_given_nodes_of_two_clusters_writes_to_neither() -> Result<()> {
-    let clusters = [founded(1)?, founded(1)?];
+    let clusters = [bootstrapped(1)?, bootstrapped(1)?];
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     command.args(["--port", &format!("{},{}", clusters[0].port(0), clusters[1].port(0))]);
     command.args("--timeout-ms 20000 bench --clients 4 --count 40".split(' '));

@@ -5,15 +5,15 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::{PATIENCE, free_ports};
+use kvstore::local_cluster::{TIMEOUT, free_ports};
 use rustix::process::{Signal, geteuid};
 use serde_json::{Value, json};
 use testkit::is_installed;
-use testkit::setup::{Ending, eventually, founded, stop};
+use testkit::setup::{ChildGuard, bootstrapped, eventually, stop};
 
 use crate::config_examples::start_nginx;
-use crate::http::read_answer;
-use crate::permissions::{door, secured};
+use crate::http::read_response;
+use crate::permissions::{secured, view_proxy};
 
 /// Nothing but the page is fetched: a browser looks for news of its own else.
 const QUIET: [&str; 7] = [
@@ -29,22 +29,22 @@ const QUIET: [&str; 7] = [
 struct Browser {
     port: u16,
     session: String,
-    _driver: Ending,
+    _driver: ChildGuard,
 }
 
 /// One command, and the value that it gives.
 fn command(port: u16, method: &str, path: &str, body: &Value) -> Result<Value> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let body = if body.is_null() { String::new() } else { body.to_string() };
     let length = body.len();
     write!(
         stream,
         "{method} {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nContent-Length: {length}\r\n\r\n{body}"
     )?;
-    let mut answer: Value = serde_json::from_slice(&read_answer(&mut BufReader::new(stream))?)?;
-    ensure!(answer["value"]["error"].is_null(), "{path}: {answer}");
-    Ok(answer["value"].take())
+    let mut response: Value = serde_json::from_slice(&read_response(&mut BufReader::new(stream))?)?;
+    ensure!(response["value"]["error"].is_null(), "{path}: {response}");
+    Ok(response["value"].take())
 }
 
 impl Browser {
@@ -57,7 +57,7 @@ impl Browser {
         let port = claimed[0].number();
         let driver =
             Command::new("chromedriver").arg(format!("--port={port}")).stdout(Stdio::null()).spawn()?;
-        let driver = Ending(driver);
+        let driver = ChildGuard(driver);
         eventually("a driver that listens", || command(port, "GET", "/status", &Value::Null).ok())?;
         // A browser refuses to start as root, unless it may do without its protection.
         let sandbox = geteuid().is_root().then_some("--no-sandbox");
@@ -125,7 +125,7 @@ impl Drop for Browser {
 #[test]
 fn view_outlives_the_node_that_served_it_and_tells_an_election() -> Result<()> {
     let Some(browser) = Browser::open()? else { return Ok(()) };
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     browser.visit(&format!("http://{}/", cluster.endpoint(2)))?;
     browser.wait_for("Node 1 leads term 1. 3 of 3 nodes are connected; one may fail.")?;
     cluster.signal(2, Signal::KILL)?;
@@ -140,12 +140,12 @@ fn view_outlives_the_node_that_served_it_and_tells_an_election() -> Result<()> {
     let leader = cluster.wait_until_whole()? + 1;
     browser.wait_for(&format!("Node {leader} leads term 2. 2 of 3 nodes are connected;"))?;
     let steps = "return document.getElementById('steps').textContent";
-    for told in [
+    for reported in [
         format!("Node {leader} knows that node 1 is dead"),
         format!("votes for node {leader}."),
         format!("Node {leader} has most votes: it leads term 2."),
     ] {
-        eventually(&told, || browser.run(steps).ok()?.as_str()?.contains(&told).then_some(()))?;
+        eventually(&reported, || browser.run(steps).ok()?.as_str()?.contains(&reported).then_some(()))?;
     }
     browser.ensure_legible()?;
     browser.run("document.querySelector('button.play').click()")?;
@@ -160,18 +160,18 @@ fn view_outlives_the_node_that_served_it_and_tells_an_election() -> Result<()> {
 #[test]
 fn view_says_what_is_so_of_nodes_that_are_stopped_cut_off_or_without_a_vote() -> Result<()> {
     let Some(browser) = Browser::open()? else { return Ok(()) };
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     browser.visit(&format!("http://{}/", cluster.endpoint(0)))?;
     browser.wait_for("Node 1 leads term 1. 3 of 3 nodes are connected; one may fail.")?;
     stop(&cluster, 1)?;
     stop(&cluster, 2)?;
     browser.wait_for("No majority: writes wait for node 2 or 3.")?;
     // Once the leader has given up, too.
-    let told = eventually("the leader gives up", || {
-        let told = browser.run("return [stateOf(1)?.role ?? 'leader', overview()[1]]").ok()?;
-        (told[0] != "leader").then_some(told)
+    let reported = eventually("the leader gives up", || {
+        let reported = browser.run("return [stateOf(1)?.role ?? 'leader', overview()[1]]").ok()?;
+        (reported[0] != "leader").then_some(reported)
     })?;
-    ensure!(told[1] == "No majority: writes wait for node 2 or 3.", "{told}");
+    ensure!(reported[1] == "No majority: writes wait for node 2 or 3.", "{reported}");
     let wrong = browser.run(include_str!("sentences.js"))?;
     ensure!(wrong == json!([]), "{wrong:#}");
     Ok(())
@@ -180,7 +180,7 @@ fn view_says_what_is_so_of_nodes_that_are_stopped_cut_off_or_without_a_vote() ->
 #[test]
 fn view_has_room_for_one_to_five_nodes() -> Result<()> {
     let Some(browser) = Browser::open()? else { return Ok(()) };
-    let cluster = founded(5)?;
+    let cluster = bootstrapped(5)?;
     browser.visit(&format!("http://{}/", cluster.endpoint(0)))?;
     browser.wait_for("Node 1 leads term 1. 5 of 5 nodes are connected; two may fail.")?;
     browser.ensure_legible()?;
@@ -197,7 +197,7 @@ fn view_has_room_for_one_to_five_nodes() -> Result<()> {
 fn view_through_a_door_hears_every_node_of_a_cluster_that_speaks_tls() -> Result<()> {
     let Some(browser) = Browser::open()? else { return Ok(()) };
     let (cluster, files) = secured(3)?;
-    let (_view, port) = door(&cluster, files.path())?;
+    let (_view, port) = view_proxy(&cluster, files.path())?;
     browser.visit(&format!("http://127.0.0.1:{port}/?door"))?;
     browser.wait_for("Node 1 leads term 1. 3 of 3 nodes are connected; one may fail.")?;
     let heard = "return [...feeds.values()].filter((feed) => feed.isFresh).length";

@@ -10,18 +10,18 @@ use std::thread;
 use anyhow::{Context, Result, ensure};
 use kvstore::tls::{Credential, Revoked};
 use tempfile::TempDir;
-use testkit::setup::{Ended, as_another, program, run};
+use testkit::setup::{ProcessOutput, as_another, program, run};
 use testkit::{is_installed, skip};
 
 use crate::tls::later;
 
 /// `kvstore certs` in a directory.
-fn certs(directory: &Path, words: &str) -> Result<Ended> {
+fn certs(directory: &Path, words: &str) -> Result<ProcessOutput> {
     certs_at(&[], directory, words)
 }
 
 /// The same at another time; see [`later`].
-fn certs_at(time: &[(&str, String)], directory: &Path, words: &str) -> Result<Ended> {
+fn certs_at(time: &[(&str, String)], directory: &Path, words: &str) -> Result<ProcessOutput> {
     let mut command = Command::new(program());
     command.envs(time.iter().map(|(name, value)| (name, value)));
     command.arg("certs").args(words.split(' ')).arg("--dir").arg(directory.join("certs"));
@@ -66,8 +66,8 @@ fn file_by_the_authority_of_a_company_is_good_unless_others_could_not_read_its_s
         [("P-521", "P-256", "its CA must have a P-256"), ("P-256", "P-521", "make a key for P-256")]
     {
         let read = Credential::read(&company_file(directory.path(), curve, own_curve)?);
-        let refused = read.err().context("nobody would talk to it")?;
-        ensure!(refused.to_string().contains(why), "{refused}");
+        let rejected = read.err().context("nobody would talk to it")?;
+        ensure!(rejected.to_string().contains(why), "{rejected}");
     }
     Ok(())
 }
@@ -154,11 +154,11 @@ fn certificate_that_exists_is_replaced_by_renewal_alone() -> Result<()> {
     }
     ensure!(files(directory)? == before, "what was refused has changed nothing");
 
-    let told = made(directory, "renew alice")?;
+    let reported = made(directory, "renew alice")?;
     let rows = listed(directory, "alice")?;
     let [old, new] = &rows[..] else { anyhow::bail!("{rows:?}") };
     ensure!(old[..3] == new[..3] && old[3] != new[3], "the same rights for as long: {rows:?}");
-    ensure!(told.contains(&format!("kvstore certs revoke {}", old[3])), "{told}");
+    ensure!(reported.contains(&format!("kvstore certs revoke {}", old[3])), "{reported}");
     let after = files(directory)?;
     ensure!(after["alice.pem"] != before["alice.pem"] && after["node-1.pem"] == before["node-1.pem"]);
     Ok(())

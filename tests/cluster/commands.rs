@@ -9,7 +9,8 @@ use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::{Cluster, free_ports};
 use rustix::process::Signal;
 use testkit::setup::{
-    Ended, PATIENT, answered_by, eventually, founded, founded_with, kv, kv_client, run, stop,
+    PATIENT, ProcessOutput, answered_by, bootstrapped, bootstrapped_with, eventually, kv, kv_client, run,
+    stop,
 };
 
 /// Checks a script: `arguments => status stdout`, where `$` is a newline and `^` a tab. Every line
@@ -35,7 +36,7 @@ fn words(words: &[&str], last: &[u8]) -> Vec<OsString> {
     words.chain([bytes(last)]).collect()
 }
 
-fn with_input(cluster: &Cluster, node: usize, arguments: &str, stdin: &[u8]) -> Result<Ended> {
+fn with_input(cluster: &Cluster, node: usize, arguments: &str, stdin: &[u8]) -> Result<ProcessOutput> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     command.args(["--port", &cluster.port(node).to_string()]).args(arguments.split(' '));
     run(command, stdin)
@@ -43,7 +44,7 @@ fn with_input(cluster: &Cluster, node: usize, arguments: &str, stdin: &[u8]) -> 
 
 #[test]
 fn commands_print_their_words_whichever_node_is_asked() -> Result<()> {
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     check(
         &cluster,
         r"
@@ -92,7 +93,7 @@ fn commands_print_their_words_whichever_node_is_asked() -> Result<()> {
 
 #[test]
 fn json_has_the_promised_fields() -> Result<()> {
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     let put = kv(&cluster, 1, "--json put k v")?.json();
     ensure!(put["ok"] == true && put["cached"] == false && put["attempts"].is_u64(), "{put}");
     for node in 0..3 {
@@ -125,7 +126,7 @@ fn json_has_the_promised_fields() -> Result<()> {
 
 #[test]
 fn status_table_shows_every_node_and_who_cannot_be_reached() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     let table = kv(&cluster, 1, "status")?;
     ensure!(table.status == 0 && table.text().lines().count() == 5, "{table:?}");
     ensure!(table.text().starts_with("node 1 leads\n"), "{table:?}");
@@ -164,7 +165,7 @@ fn status_table_shows_every_node_and_who_cannot_be_reached() -> Result<()> {
 
 #[test]
 fn keys_and_values_of_any_bytes_and_of_the_largest_sizes_come_back() -> Result<()> {
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     let odd = bytes(b"\xff\xfe\n\t= ");
     let put = kv_client(&cluster, 0, &[OsStr::new("put"), &odd, &odd])?;
     ensure!(put.status == 0, "{put:?}");
@@ -189,7 +190,7 @@ fn keys_and_values_of_any_bytes_and_of_the_largest_sizes_come_back() -> Result<(
 
 #[test]
 fn too_large_is_definite_and_empty_keys_are_wrong_usage() -> Result<()> {
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     let before = cluster.status(0)?.commit;
     let mut too_large = vec![with_input(&cluster, 0, "put k -", &vec![0; (1 << 20) + 1])?];
     let mut put = words(&["put"], &vec![b'k'; (4 << 10) + 1]);
@@ -209,7 +210,7 @@ fn too_large_is_definite_and_empty_keys_are_wrong_usage() -> Result<()> {
 
 #[test]
 fn scan_of_many_pages_is_whole_and_in_order_on_every_node() -> Result<()> {
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     let mut client = cluster.client()?;
     let value = vec![b'v'; 300 << 10];
     for number in 0..12 {
@@ -229,7 +230,7 @@ fn scan_of_many_pages_is_whole_and_in_order_on_every_node() -> Result<()> {
 
 #[test]
 fn stale_read_is_answered_by_a_node_without_a_leader_and_others_are_not() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     kv(&cluster, 0, "put k v")?;
     cluster.wait_until_whole()?;
     for node in [0, 1] {
@@ -251,7 +252,7 @@ fn stale_read_is_answered_by_a_node_without_a_leader_and_others_are_not() -> Res
 #[test]
 fn outcome_is_unknown_only_if_a_log_may_have_taken_the_write() -> Result<()> {
     // The leader leads on for a while, and takes writes that it cannot commit.
-    let cluster = founded_with(3, &PATIENT)?;
+    let cluster = bootstrapped_with(3, &PATIENT)?;
     for node in [1, 2] {
         stop(&cluster, node)?;
     }
@@ -267,41 +268,41 @@ fn outcome_is_unknown_only_if_a_log_may_have_taken_the_write() -> Result<()> {
     ensure!(asked_again.status == 0, "{asked_again:?}");
 
     let free = free_ports(1)?; // held to the end: another test's node may not listen there meanwhile
-    let nobody = free[0].number().to_string();
+    let unused = free[0].number().to_string();
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
-    command.args(["--port", &nobody, "--timeout-ms", "200", "put", "k", "v"]);
-    let refused = run(command, b"")?;
-    ensure!(refused.status == 4 && refused.stderr.contains("no node reachable"), "{refused:?}");
+    command.args(["--port", &unused, "--timeout-ms", "200", "put", "k", "v"]);
+    let rejected = run(command, b"")?;
+    ensure!(rejected.status == 4 && rejected.stderr.contains("no node reachable"), "{rejected:?}");
     Ok(())
 }
 
 /// What the table of docs/bounds.md gives: each bound with its cap, where that is a number.
-fn documented_bounds() -> BTreeMap<&'static str, Option<u64>> {
+fn documented_limits() -> BTreeMap<&'static str, Option<u64>> {
     let page = include_str!("../../docs/bounds.md");
     let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
     rows.map(|(name, rest)| {
-        let cap = rest.split(" |").next().unwrap_or_default();
-        (name, cap.replace(',', "").parse().ok())
+        let limit = rest.split(" |").next().unwrap_or_default();
+        (name, limit.replace(',', "").parse().ok())
     })
     .collect()
 }
 
 #[test]
 fn status_shows_each_bound_of_the_table() -> Result<()> {
-    let cluster = founded(1)?;
+    let cluster = bootstrapped(1)?;
     kv(&cluster, 0, "put k v")?;
     let status = kv(&cluster, 0, "--json status")?.json();
     let shown = status["nodes"][0]["bounds"].as_object().context("no bounds")?.clone();
-    let documented = documented_bounds();
+    let documented = documented_limits();
     ensure!(documented.len() > 20, "{documented:?}");
     let names: Vec<&str> = documented.keys().copied().collect();
     let mut seen: Vec<&str> = shown.keys().map(String::as_str).collect();
     seen.sort_unstable();
     ensure!(seen == names, "the status has {seen:?}, the table {names:?}");
-    for (name, cap) in documented {
+    for (name, limit) in documented {
         let (used, shown) = (shown[name]["used"].as_u64(), shown[name]["cap"].as_u64());
         ensure!(used.is_some() && used <= shown, "{name}: {used:?} of {shown:?}");
-        ensure!(cap.is_none() || cap == shown, "{name}: {shown:?}, the table says {cap:?}");
+        ensure!(limit.is_none() || limit == shown, "{name}: {shown:?}, the table says {limit:?}");
     }
     Ok(())
 }

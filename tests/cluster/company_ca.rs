@@ -6,12 +6,12 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use kvstore::client::{Client, Options};
-use kvstore::local_cluster::{Cluster, PATIENCE, list_of_others};
+use kvstore::local_cluster::{Cluster, TIMEOUT, list_of_others};
 use kvstore::tls::Credential;
 use rustix::process::Signal;
 use tempfile::TempDir;
 use testkit::is_installed;
-use testkit::setup::{CALM, Ended, eventually, program, run};
+use testkit::setup::{CALM, ProcessOutput, eventually, program, run};
 
 /// Creates the CAs and one directory per identity. The keys are SEC 1 after `EC PARAMETERS`, PKCS #1 and PKCS #8, and each
 /// certificate follows openssl's description of it. Only `ours` is in the node's `ca.crt`, without a final newline.
@@ -56,7 +56,7 @@ fn start() -> Result<(Cluster, TempDir)> {
     Ok((cluster, files))
 }
 
-fn kv_as(cluster: &Cluster, files: &TempDir, user: &str, words: &str) -> Result<Ended> {
+fn kv_as(cluster: &Cluster, files: &TempDir, user: &str, words: &str) -> Result<ProcessOutput> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     command.args(["--port", &cluster.port(0).to_string(), "--timeout-ms", "20000"]);
     command.args(words.split(' ')).env("KVSTORE_TLS", files.path().join(user));
@@ -108,7 +108,7 @@ fn running_client_presents_its_new_certificate_when_it_reconnects() -> Result<()
     }
     let (mut cluster, files) = start()?;
     let file = |name: &str| files.path().join(name);
-    let options = Options::new([cluster.endpoint(0)]).with_timeout(PATIENCE);
+    let options = Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT);
     let mut client = Client::connect(options.with_tls(Credential::read(&file("alice"))?))?;
     client.put("key", "before")?;
     cluster.signal(0, Signal::KILL)?;

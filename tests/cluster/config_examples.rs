@@ -8,11 +8,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::{Cluster, PATIENCE, Port, free_ports};
+use kvstore::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
 use kvstore::tls::Credential;
 use tempfile::TempDir;
 use testkit::is_installed;
-use testkit::setup::{Ending, eventually, founded, prepared, program, run};
+use testkit::setup::{ChildGuard, bootstrapped, eventually, prepared, program, run};
 
 use crate::certs::made;
 use crate::http::page;
@@ -37,12 +37,12 @@ fn adapted(marker: &str, cluster: &Cluster, files: &Path) -> Result<String> {
 }
 
 /// Writes `config` to a file in `directory`, and starts `tool` there with that file as its last argument.
-fn start(tool: &str, arguments: &[&str], directory: &Path, config: &str) -> Result<Ending> {
+fn start(tool: &str, arguments: &[&str], directory: &Path, config: &str) -> Result<ChildGuard> {
     let file = directory.join(format!("{tool}.conf"));
     fs::write(&file, config)?;
     let mut command = Command::new(tool);
     command.args(arguments).arg(file).current_dir(directory).stdout(Stdio::null());
-    Ok(Ending(command.spawn()?))
+    Ok(ChildGuard(command.spawn()?))
 }
 
 fn claim_port() -> Result<Port> {
@@ -50,7 +50,7 @@ fn claim_port() -> Result<Port> {
 }
 
 /// Starts nginx with the documented configuration. Returns `None` if nginx is not installed.
-pub(crate) fn start_nginx(cluster: &Cluster, files: &Path) -> Result<Option<(Ending, Port)>> {
+pub(crate) fn start_nginx(cluster: &Cluster, files: &Path) -> Result<Option<(ChildGuard, Port)>> {
     if !is_installed("nginx") {
         return Ok(None);
     }
@@ -76,7 +76,7 @@ fn nginx_passes_on_the_events_of_each_node_without_buffering_them() -> Result<()
     let Some((_nginx, port)) = start_nginx(&cluster, files.path())? else { return Ok(()) };
     for node in 0..3 {
         let mut stream = TcpStream::connect(("127.0.0.1", port.number()))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         write!(stream, "GET /kvstore/node/{}/events HTTP/1.0\r\n\r\n", node + 1)?;
         let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
         let state = lines.find(|line| line.contains("\"state\":")).context("no state event")?;
@@ -112,7 +112,7 @@ fn haproxy_finds_the_leader_with_and_without_tls() -> Result<()> {
     }
     let (cluster, files) = secured(3)?;
     check_haproxy_finds_the_leader(&adapted("httpchk", &cluster, files.path())?, files.path())?;
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     let proxy = adapted("httpchk", &cluster, files.path())?;
     let plain: String = proxy.split_inclusive('\n').filter(|line| !line.contains("check-ssl")).collect();
     check_haproxy_finds_the_leader(&plain, cluster.directory())
@@ -177,7 +177,7 @@ fn command_line_of_the_systemd_unit_starts_a_node() -> Result<()> {
 /// A kubelet cannot run here, so this test requests the paths itself.
 #[test]
 fn paths_of_the_kubernetes_probes_respond_with_200() -> Result<()> {
-    let cluster = founded(1)?;
+    let cluster = bootstrapped(1)?;
     for probe in example("livenessProbe")?.lines() {
         let path =
             probe.split_once("path: ").and_then(|(_, rest)| rest.split(',').next()).context("no path")?;

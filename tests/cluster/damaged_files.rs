@@ -9,7 +9,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::Cluster;
 use rustix::process::Signal;
-use testkit::setup::{Ended, founded, kv, kv_client, run};
+use testkit::setup::{ProcessOutput, bootstrapped, kv, kv_client, run};
 
 /// Places in a file at which a bit is flipped, one after the other.
 const PLACES: usize = 12;
@@ -24,13 +24,13 @@ fn file_of(cluster: &Cluster, node: usize, ending: &str) -> Result<PathBuf> {
 }
 
 /// A start of the node that is expected to be refused.
-fn start(cluster: &Cluster, node: usize) -> Result<Ended> {
+fn start(cluster: &Cluster, node: usize) -> Result<ProcessOutput> {
     run(cluster.command(node), b"")
 }
 
 #[test]
 fn bits_flipped_in_snapshot_or_log_are_refused_and_the_others_go_on() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     for number in 0..40 {
         ensure!(kv(&cluster, 0, &format!("put key{number} value{number}"))?.status == 0);
     }
@@ -52,12 +52,12 @@ fn bits_flipped_in_snapshot_or_log_are_refused_and_the_others_go_on() -> Result<
             let mut damaged = sound.clone();
             damaged[at] ^= 0x10;
             fs::write(&path, &damaged)?;
-            let refused = start(&cluster, 2)?;
+            let rejected = start(&cluster, 2)?;
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             let words = [&*name, " at offset ", "Keep the directory"];
-            let is_told = words.iter().all(|word| refused.stderr.contains(word));
-            let is_version = (8..12).contains(&at) && refused.stderr.contains("has format version");
-            ensure!(refused.status == 1 && (is_told || is_version), "byte {at} of {name}: {refused:?}");
+            let is_reported = words.iter().all(|word| rejected.stderr.contains(word));
+            let is_version = (8..12).contains(&at) && rejected.stderr.contains("has format version");
+            ensure!(rejected.status == 1 && (is_reported || is_version), "byte {at} of {name}: {rejected:?}");
             ensure!(fs::read(&path)? == damaged, "what is refused is left as it is");
         }
         fs::write(&path, &sound)?;
@@ -72,7 +72,7 @@ fn bits_flipped_in_snapshot_or_log_are_refused_and_the_others_go_on() -> Result<
 /// Damage under a node that runs: whoever gets the snapshot could do nothing about it.
 #[test]
 fn node_whose_snapshot_is_damaged_while_it_runs_ends_when_it_sends_it_and_says_what_to_do() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     // Under a name, as no session ends then: the snapshot has all there is, and is what a backup begins with.
     ensure!(kv(&cluster, 0, "--client-id shop --seq 1 put key value")?.status == 0);
     cluster.wait_until_whole()?;
@@ -88,11 +88,11 @@ fn node_whose_snapshot_is_damaged_while_it_runs_ends_when_it_sends_it_and_says_w
     let backup = cluster.directory().join("b");
     let asked = kv_client(&cluster, 2, &[OsStr::new("backup"), backup.as_os_str()])?;
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let told = [&*name, "damaged at offset 4096", "start the node again"];
-    cluster.wait_for_line(2, since, |line| told.iter().all(|words| line.contains(words)))?;
+    let reported = [&*name, "damaged at offset 4096", "start the node again"];
+    cluster.wait_for_line(2, since, |line| reported.iter().all(|words| line.contains(words)))?;
     ensure!(cluster.wait_for_exit(2)?.code() == Some(1));
-    let refused = start(&cluster, 2)?;
-    ensure!(refused.status == 1 && refused.stderr.contains("Keep the directory"), "{refused:?}");
+    let rejected = start(&cluster, 2)?;
+    ensure!(rejected.status == 1 && rejected.stderr.contains("Keep the directory"), "{rejected:?}");
     // The client has learned of the others from node 3, and one of them made the backup.
     ensure!(asked.status == 0 && backup.exists(), "{asked:?}");
     ensure!(kv(&cluster, 0, "put another value")?.status == 0, "the others go on");

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::{PATIENCE, has_ended};
+use kvstore::local_cluster::{TIMEOUT, has_ended};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use testkit::setup::{Ended, Ending, eventually, program, run};
+use testkit::setup::{ChildGuard, ProcessOutput, eventually, program, run};
 
 use crate::full_disk::SmallDisk;
 use crate::http::page;
@@ -25,8 +25,8 @@ fn demo(place: &Path) -> Command {
 fn running(place: &Path) -> Result<(Child, PathBuf, Pid)> {
     let mut demo = demo(place).stdout(Stdio::piped()).spawn()?;
     // The pipe stays open: a demo ends when its reader has gone.
-    let mut told = BufReader::new(demo.stdout.as_mut().context("a demo without stdout")?).lines();
-    told.next().context("the demo says nothing")??;
+    let mut reported = BufReader::new(demo.stdout.as_mut().context("a demo without stdout")?).lines();
+    reported.next().context("the demo says nothing")??;
     let directory = fs::read_dir(place)?.next().context("no directory")??.path();
     let pid = fs::read_to_string(directory.join("node-1/lock"))?.parse().ok().and_then(Pid::from_raw);
     Ok((demo, directory, pid.context("no process in the lock")?))
@@ -45,7 +45,7 @@ fn demo_that_is_killed_takes_its_nodes_and_its_directory_with_it_and_nothing_els
     kill_process(node, Signal::STOP)?;
     demo.kill()?;
     demo.wait()?;
-    ensure!(has_ended(node, PATIENCE)?, "node 1 still runs");
+    ensure!(has_ended(node, TIMEOUT)?, "node 1 still runs");
     eventually("the end of its directory", || (!directory.exists()).then_some(()))?;
     let went_on = reader.try_wait()?.is_none();
     reader.kill()?;
@@ -55,7 +55,7 @@ fn demo_that_is_killed_takes_its_nodes_and_its_directory_with_it_and_nothing_els
 }
 
 /// One line, status 1, and nothing is left.
-fn refused(demo: Command, place: &Path, words: &[&str]) -> Result<Ended> {
+fn rejected(demo: Command, place: &Path, words: &[&str]) -> Result<ProcessOutput> {
     let ended = run(demo, b"")?;
     ensure!(ended.status == 1 && ended.stderr.lines().count() == 1, "{ended:?}");
     ensure!(words.iter().all(|word| ended.stderr.contains(word)), "{words:?}: {ended:?}");
@@ -94,9 +94,13 @@ fn demo_whose_output_finds_no_room_says_so_and_leaves_nothing_behind() -> Result
 #[test]
 fn demo_without_a_place_for_its_nodes_says_why_at_once() -> Result<()> {
     let place = TempDir::new()?;
-    refused(demo(&place.path().join("nowhere")), place.path(), &["TMPDIR", "No such file or directory"])?;
+    rejected(demo(&place.path().join("nowhere")), place.path(), &["TMPDIR", "No such file or directory"])?;
     let Some(disk) = SmallDisk::mount(place.path(), "size=1m")? else { return Ok(()) };
-    refused(demo(place.path()), place.path(), &["node 1 did not start", "No space left", "free some space"])?;
+    rejected(
+        demo(place.path()),
+        place.path(),
+        &["node 1 did not start", "No space left", "free some space"],
+    )?;
     drop(disk);
     Ok(())
 }
@@ -106,11 +110,12 @@ fn demo_to_play_with_does_as_it_is_told_and_its_nodes_can_be_watched() -> Result
     let place = TempDir::new()?;
     let mut demo = Command::new(program());
     demo.args(["demo", "--view", "--slow", "2"]).env("TMPDIR", place.path());
-    let mut demo = Ending(demo.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
-    let mut told = BufReader::new(demo.0.stdout.take().context("a demo without stdout")?).lines();
+    let mut demo = ChildGuard(demo.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
+    let mut reported = BufReader::new(demo.0.stdout.take().context("a demo without stdout")?).lines();
     let mut orders = demo.0.stdin.take().context("a demo without stdin")?;
     let mut wait_for = |expected: &str| -> Result<String> {
-        told.find(|line| line.as_ref().is_ok_and(|line| line.contains(expected)))
+        reported
+            .find(|line| line.as_ref().is_ok_and(|line| line.contains(expected)))
             .context("it has ended")?
             .map_err(Into::into)
     };
@@ -118,7 +123,7 @@ fn demo_to_play_with_does_as_it_is_told_and_its_nodes_can_be_watched() -> Result
     let port = address.trim().trim_end_matches('/').rsplit(':').next().context("no port")?.parse()?;
     let is_leader = || Ok::<_, anyhow::Error>(page(port, "/readyz?leader")?.0 == 200);
     eventually("node 1 leads", || is_leader().ok()?.then_some(()))?;
-    for (order, answer) in [
+    for (order, response) in [
         ("cut 1", "done: cut 1"),
         ("start 2", "node 2 runs; if it stands still or is cut off: continue 2"),
         ("kill 3", "done: kill 3"),
@@ -128,7 +133,7 @@ fn demo_to_play_with_does_as_it_is_told_and_its_nodes_can_be_watched() -> Result
         ("dance 1", "dance is none of these"),
     ] {
         writeln!(orders, "{order}")?;
-        wait_for(answer)?;
+        wait_for(response)?;
     }
     eventually("node 1 hears nobody", || (!is_leader().ok()?).then_some(()))?;
     for order in ["kill 1", "start 1"] {

@@ -6,10 +6,10 @@ use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
 use bytes::BytesMut;
-use kvstore::local_cluster::{Cluster, PATIENCE};
+use kvstore::local_cluster::{Cluster, TIMEOUT};
 use kvstore::tls::{Credential, Tls};
 use kvstore::types::{ClientId, ClientName, ClusterTime, Sequence};
-use kvstore::wire::client::{Operation, Refused, RequestBody, Response, ResponseBody, Write};
+use kvstore::wire::client::{Operation, RequestBody, RequestError, Response, ResponseBody, Write};
 use kvstore::wire::frame::{self, Frame};
 use kvstore::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
 use rustix::process::Signal;
@@ -27,7 +27,7 @@ struct Attacker {
 impl Attacker {
     fn connect(cluster: &Cluster, files: &Path) -> Result<Self> {
         let socket = TcpStream::connect(("127.0.0.1", cluster.port(0)))?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
         let tls = Credential::read(&files.join("certs/writer.pem"))?.dial();
         let mut this = Self { socket, tls, received: BytesMut::new() };
         while !this.tls.may_seal() {
@@ -79,7 +79,7 @@ impl Attacker {
             for _ in 0..BATCH {
                 match Response::decode(self.next_frame()?.payload)?.body {
                     ResponseBody::Written { .. } => applied += 1,
-                    ResponseBody::Refused(Refused::Busy(_)) => {}
+                    ResponseBody::Error(RequestError::Busy(_)) => {}
                     body => bail!("unexpected response: {body:?}"),
                 }
             }
@@ -95,7 +95,7 @@ fn user_who_floods_the_session_tables_does_not_block_an_admin_before_or_after_a_
     ensure!(kv_as(&cluster, files, "writer", &format!("put app/large {}", "x".repeat(1024)))?.status == 0);
     let name = |number| ClientId::Named(ClientName::new(format!("app/{number}").as_bytes()).expect("short"));
     let mut attacker = Attacker::connect(&cluster, files)?;
-    let postdated = attacker.flood(|nonce| ClientId::Library { born: ClusterTime(590_000), nonce })?;
+    let postdated = attacker.flood(|nonce| ClientId::Ephemeral { born: ClusterTime(590_000), nonce })?;
     ensure!(postdated == (32 << 20) / (1024 + 64), "{postdated} postdated ids");
     let named = attacker.flood(name)?;
     ensure!(named == 16_384 * 15 / 16, "{named} named sessions");

@@ -28,8 +28,8 @@ impl SmallDisk {
         command.args(["-t", "tmpfs", "-o", size, "tmpfs"]).arg(path);
         match run(command, b"") {
             Ok(ended) if ended.status == 0 => Ok(Some(Self(path.to_owned()))),
-            refused => {
-                skip(&format!("no small file system can be mounted here: {refused:?}"));
+            rejected => {
+                skip(&format!("no small file system can be mounted here: {rejected:?}"));
                 Ok(None)
             }
         }
@@ -47,8 +47,8 @@ impl SmallDisk {
             ensure!(made.status == 0, "{made:?}");
             disk.mount_again(file)
         });
-        if let Err(refused) = is_mounted {
-            skip(&format!("no file system can be made in a file here: {refused}"));
+        if let Err(rejected) = is_mounted {
+            skip(&format!("no file system can be made in a file here: {rejected}"));
             return Ok(None);
         }
         Ok(Some(disk))
@@ -138,12 +138,12 @@ fn nodes_on_full_disks_refuse_writes_say_so_and_heal_by_themselves() -> Result<(
     for node in [0, 1] {
         cluster.wait_for_line(node, since, |line| line.contains("the disk is nearly full"))?;
     }
-    let refused = eventually("writes are refused", || {
+    let rejected = eventually("writes are refused", || {
         // A leader that was silent for a moment may have taken an earlier copy: then nobody knows.
         let ended = kv(&cluster, 2, "put key new").ok()?;
         (ended.status == 4).then_some(ended)
     })?;
-    ensure!(refused.stderr.contains("no space: node "), "{refused:?}");
+    ensure!(rejected.stderr.contains("no space: node "), "{rejected:?}");
     ensure!(kv(&cluster, 2, "get key")?.status == 0, "reads go on");
     eventually("a definite no to programs", || {
         let json = kv_client(&cluster, 2, &["put", "key", "new", "--json"]).ok()?.json();

@@ -7,25 +7,25 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::{Cluster, PATIENCE, free_ports};
+use kvstore::local_cluster::{Cluster, TIMEOUT, free_ports};
 use rustix::process::Signal;
 use testkit::is_installed;
-use testkit::setup::{PATIENT, eventually, founded, kv, prepared, prepared_with, run, stop};
+use testkit::setup::{PATIENT, bootstrapped, eventually, kv, prepared, prepared_with, run, stop};
 
 const ALERTS: &str = include_str!("../../docs/alerts.yml");
 
 /// Sends bytes, and reads until the node closes.
 pub(crate) fn exchange(port: u16, request: &str) -> Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(request.as_bytes())?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
 }
 
 /// Reads one answer; its body.
-pub(crate) fn read_answer(stream: &mut impl BufRead) -> Result<Vec<u8>> {
+pub(crate) fn read_response(stream: &mut impl BufRead) -> Result<Vec<u8>> {
     let (mut line, mut length) = (String::new(), None);
     while stream.read_line(&mut line)? > 2 {
         length = line.strip_prefix("Content-Length:").map(|length| length.trim().parse()).or(length);
@@ -38,8 +38,8 @@ pub(crate) fn read_answer(stream: &mut impl BufRead) -> Result<Vec<u8>> {
 
 /// The status and the body of a page.
 pub(crate) fn page(port: u16, path: &str) -> Result<(u16, String)> {
-    let answer = exchange(port, &format!("GET {path} HTTP/1.0\r\n\r\n"))?;
-    let (head, body) = answer.split_once("\r\n\r\n").with_context(|| format!("no head: {answer:?}"))?;
+    let response = exchange(port, &format!("GET {path} HTTP/1.0\r\n\r\n"))?;
+    let (head, body) = response.split_once("\r\n\r\n").with_context(|| format!("no head: {response:?}"))?;
     let status = head.split(' ').nth(1).context("no status")?.parse()?;
     Ok((status, body.trim_end().to_owned()))
 }
@@ -80,7 +80,7 @@ fn node_is_ready_while_it_has_a_leader_and_alive_all_the_time() -> Result<()> {
 #[test]
 fn leader_without_a_majority_is_told_from_one_and_a_node_that_leaves_is_not_ready() -> Result<()> {
     // It goes on to lead for some seconds, and waits as long for a successor.
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     wait_for(&cluster, 0, "/readyz?leader", (200, "ok"))?;
     stop(&cluster, 1)?;
     stop(&cluster, 2)?;
@@ -92,7 +92,7 @@ fn leader_without_a_majority_is_told_from_one_and_a_node_that_leaves_is_not_read
 
 #[test]
 fn node_that_hangs_is_silent_even_when_it_is_asked_whether_it_lives() -> Result<()> {
-    let cluster = founded(1)?;
+    let cluster = bootstrapped(1)?;
     stop(&cluster, 0)?;
     // The system takes the connection, and nobody behind it the question.
     let mut probe = TcpStream::connect(("127.0.0.1", cluster.port(0)))?;
@@ -101,10 +101,10 @@ fn node_that_hangs_is_silent_even_when_it_is_asked_whether_it_lives() -> Result<
     let silence = probe.read(&mut [0]).map_err(|error| error.kind());
     ensure!(silence == Err(ErrorKind::WouldBlock), "{silence:?}");
     cluster.signal(0, Signal::CONT)?;
-    probe.set_read_timeout(Some(PATIENCE))?;
-    let mut answer = String::new();
-    probe.read_to_string(&mut answer)?;
-    ensure!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
+    probe.set_read_timeout(Some(TIMEOUT))?;
+    let mut response = String::new();
+    probe.read_to_string(&mut response)?;
+    ensure!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
     Ok(())
 }
 
@@ -157,7 +157,7 @@ fn promtool(arguments: &[&str], input: &str) -> Result<()> {
 
 #[test]
 fn metrics_are_those_of_the_table_and_counters_never_fall() -> Result<()> {
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     kv(&cluster, 0, "put k v")?;
     let first = Scrape::of(&cluster, 0)?;
     let table = include_str!("../../docs/metrics.md");
@@ -240,15 +240,15 @@ fn each_alert_fires_when_what_it_watches_goes_wrong() -> Result<()> {
 
 #[test]
 fn page_of_a_node_is_its_element_of_the_clusters_status() -> Result<()> {
-    let cluster = founded(1)?;
+    let cluster = bootstrapped(1)?;
     let (status, body) = page(cluster.port(0), "/status")?;
     let shown: serde_json::Value = serde_json::from_str(&body)?;
-    let mut told = kv(&cluster, 0, "--json status")?.json()["nodes"][0].clone();
+    let mut reported = kv(&cluster, 0, "--json status")?.json()["nodes"][0].clone();
     // One of them asked over HTTP, the other as a client; and the disk is shared with others.
     for changing in ["bounds", "free_bytes"] {
-        told[changing] = shown[changing].clone();
+        reported[changing] = shown[changing].clone();
     }
-    ensure!(status == 200 && shown == told, "{shown} is not {told}");
+    ensure!(status == 200 && shown == reported, "{shown} is not {reported}");
     Ok(())
 }
 
@@ -265,15 +265,15 @@ fn second_door_shows_probes_and_figures_only() -> Result<()> {
         ["/livez", "/readyz", "/metrics", "/status"].map(|path| page(port, path).map(|page| page.0));
     ensure!(matches!(statuses, [Ok(200), Ok(200), Ok(200), Ok(404)]), "{statuses:?}");
     // Nothing else is spoken there.
-    let answer = exchange(port, "KV\u{1}\u{1}\0\0\0\0\r\n\r\n")?;
-    ensure!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
+    let response = exchange(port, "KV\u{1}\u{1}\0\0\0\0\r\n\r\n")?;
+    ensure!(response.starts_with("HTTP/1.1 400 "), "{response}");
     Ok(())
 }
 
 /// The steps of a node so far, and its state: whoever comes gets all that is kept.
 fn watch(cluster: &Cluster, node: usize) -> Result<(Vec<serde_json::Value>, serde_json::Value)> {
     let stream = TcpStream::connect(("127.0.0.1", cluster.port(node)))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     (&stream).write_all(b"GET /events HTTP/1.1\r\nHost: localhost\r\n\r\n")?;
     let mut steps = Vec::new();
     let mut event = String::new();
@@ -295,7 +295,7 @@ fn watch(cluster: &Cluster, node: usize) -> Result<(Vec<serde_json::Value>, serd
 
 #[test]
 fn node_that_stands_still_is_heard_by_nobody_though_its_connections_stay() -> Result<()> {
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     let hears_node_1 = |node| Some(watch(&cluster, node).ok()?.1["members"][0]["link"] == true);
     ensure!((0..3).all(|node| hears_node_1(node) == Some(true)));
     stop(&cluster, 0)?;
@@ -312,7 +312,7 @@ fn node_that_stands_still_is_heard_by_nobody_though_its_connections_stay() -> Re
 
 #[test]
 fn view_is_one_small_file_that_asks_nobody_else_and_knows_what_it_is_told() -> Result<()> {
-    let cluster = founded(1)?;
+    let cluster = bootstrapped(1)?;
     let (status, view) = page(cluster.port(0), "/")?;
     ensure!(status == 200 && view.len() <= 48 << 10, "status {status}, {} bytes", view.len());
     let is_name_of_svg = |rest: &str| rest.starts_with("www.w3.org/2000/svg\"");
@@ -334,23 +334,23 @@ fn view_is_one_small_file_that_asks_nobody_else_and_knows_what_it_is_told() -> R
 
 #[test]
 fn steps_of_the_survivors_tell_an_election_in_order() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     cluster.signal(0, Signal::KILL)?;
     cluster.wait_for_exit(0)?;
     let leader = cluster.wait_until_whole()?;
     let follower = 3 - leader;
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for (node, by) in [(leader, "winner"), (follower, "voter")] {
         for step in watch(&cluster, node)?.0 {
             let what = step["what"].as_str().context("no name")?;
             let way = step["way"].as_str().map(|way| format!(" {way}")).unwrap_or_default();
-            told.push((step["at_us"].as_u64().context("no time")?, format!("{by}: {what}{way}")));
+            reported.push((step["at_us"].as_u64().context("no time")?, format!("{by}: {what}{way}")));
         }
     }
-    told.sort_by_key(|(at, _)| *at); // each node has told its own in order
-    let told: Vec<&str> = told.iter().map(|(_, step)| step.as_str()).collect();
+    reported.sort_by_key(|(at, _)| *at); // each node has told its own in order
+    let reported: Vec<&str> = reported.iter().map(|(_, step)| step.as_str()).collect();
     // Beyond the founding. Both clocks are those of one machine.
-    let mut rest = told.iter();
+    let mut rest = reported.iter();
     for expected in [
         "winner: known dead",
         "winner: pre-vote asked out",
@@ -363,31 +363,31 @@ fn steps_of_the_survivors_tell_an_election_in_order() -> Result<()> {
         "winner: vote answered in",
         "winner: first commit",
     ] {
-        ensure!(rest.any(|step| *step == expected), "no {expected} in its place: {told:#?}");
+        ensure!(rest.any(|step| *step == expected), "no {expected} in its place: {reported:#?}");
     }
     Ok(())
 }
 
 #[test]
 fn seventeenth_viewer_and_the_page_of_a_stranger_see_nothing() -> Result<()> {
-    let cluster = founded(1)?;
+    let cluster = bootstrapped(1)?;
     let request = |origin: &str| {
         format!("GET /events HTTP/1.1\r\nHost: localhost\r\nOrigin: {origin}\r\nConnection: close\r\n\r\n")
     };
-    let answer = exchange(cluster.port(0), &request("http://evil.example"))?;
-    ensure!(answer.starts_with("HTTP/1.1 403 "), "{answer}");
+    let response = exchange(cluster.port(0), &request("http://evil.example"))?;
+    ensure!(response.starts_with("HTTP/1.1 403 "), "{response}");
     let own = format!("http://{}", cluster.endpoint(0));
     let mut viewers = Vec::new();
     for _ in 0..16 {
         let mut viewer = TcpStream::connect(("127.0.0.1", cluster.port(0)))?;
-        viewer.set_read_timeout(Some(PATIENCE))?;
+        viewer.set_read_timeout(Some(TIMEOUT))?;
         viewer.write_all(request(&own).as_bytes())?;
         let mut begin = [0; 15];
         viewer.read_exact(&mut begin)?;
         ensure!(begin == *b"HTTP/1.1 200 OK");
         viewers.push(viewer);
     }
-    let answer = exchange(cluster.port(0), &request(&own))?;
-    ensure!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
+    let response = exchange(cluster.port(0), &request(&own))?;
+    ensure!(response.starts_with("HTTP/1.1 503 "), "{response}");
     Ok(())
 }

@@ -11,15 +11,15 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kvstore::local_cluster::Cluster;
-use kvstore::storage::{Batch, Event, FileDisk, Options, Storage};
+use kvstore::storage::{Batch, FileDisk, Storage, StorageEvent, StorageOptions};
 use kvstore::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use kvstore::wire::entry::{Configuration, Entry, Member, Payload, Snapshot};
 use rustix::process::Signal;
-use testkit::setup::{Ended, as_another, eventually, founded, kv, prepared, program, run};
+use testkit::setup::{ProcessOutput, as_another, bootstrapped, eventually, kv, prepared, program, run};
 
 const SEGMENT: &str = "0000000001.wal";
 
-pub(crate) fn inspect(directory: &Path, options: &[&str]) -> Result<Ended> {
+pub(crate) fn inspect(directory: &Path, options: &[&str]) -> Result<ProcessOutput> {
     let mut command = Command::new(program());
     command.arg("inspect").arg(directory).args(options);
     run(command, b"")
@@ -27,7 +27,7 @@ pub(crate) fn inspect(directory: &Path, options: &[&str]) -> Result<Ended> {
 
 /// A cluster of one that was killed after some writes.
 fn killed() -> Result<Cluster> {
-    let mut cluster = founded(1)?;
+    let mut cluster = bootstrapped(1)?;
     for number in 1..=9 {
         let put = kv(&cluster, 0, &format!("put key{number} value{number} --client-id job --seq {number}"))?;
         ensure!(put.status == 0, "{put:?}");
@@ -117,10 +117,10 @@ fn inspect_of_damaged_directories_says_what_a_start_does_and_changes_nothing() -
                 cluster.wait_for_exit(0)?;
             }
             1 => {
-                let refusal = verdict.strip_prefix("would refuse: ").context("a refusal")?;
+                let rejection = verdict.strip_prefix("would refuse: ").context("a refusal")?;
                 let start = run(cluster.command(0), b"")?;
                 ensure!(
-                    start.status == 1 && start.stderr.contains(refusal),
+                    start.status == 1 && start.stderr.contains(rejection),
                     "{damage}: {verdict}: {start:?}"
                 );
                 ensure!(content(&data)?.len() == before.len(), "{damage}: what is refused is left alone");
@@ -160,10 +160,10 @@ fn inspect_shows_entries_sessions_and_where_the_log_ends() -> Result<()> {
 
 #[test]
 fn inspect_of_a_running_nodes_directory_is_refused_and_harms_nobody() -> Result<()> {
-    let cluster = founded(1)?;
-    let refused = inspect(&cluster.data(0), &[])?;
+    let cluster = bootstrapped(1)?;
+    let rejected = inspect(&cluster.data(0), &[])?;
     let pid = cluster.pid(0)?.as_raw_nonzero().to_string();
-    ensure!(refused.status == 1 && refused.stderr.contains(&format!("process {pid}")), "{refused:?}");
+    ensure!(rejected.status == 1 && rejected.stderr.contains(&format!("process {pid}")), "{rejected:?}");
     ensure!(kv(&cluster, 0, "put k v")?.status == 0, "the node goes on");
     Ok(())
 }
@@ -191,10 +191,10 @@ fn inspect_and_start_of_what_may_not_be_written_refuse_in_the_same_words() -> Re
         let (said, started) =
             (as_another(cluster.directory(), &inspect)?, as_another(cluster.directory(), &start)?);
         fs::set_permissions(&data, fs::Permissions::from_mode(0o755))?;
-        let refusal = said.text().lines().last().and_then(|line| line.strip_prefix("would refuse: "));
-        let refusal = refusal.with_context(|| format!("a refusal: {said:?}"))?;
-        ensure!(said.status == 1 && refusal.contains(words), "{said:?}");
-        ensure!(started.status == 1 && started.stderr.contains(refusal), "{refusal}: {started:?}");
+        let rejection = said.text().lines().last().and_then(|line| line.strip_prefix("would refuse: "));
+        let rejection = rejection.with_context(|| format!("a refusal: {said:?}"))?;
+        ensure!(said.status == 1 && rejection.contains(words), "{said:?}");
+        ensure!(started.status == 1 && started.stderr.contains(rejection), "{rejection}: {started:?}");
     }
     Ok(())
 }
@@ -202,19 +202,19 @@ fn inspect_and_start_of_what_may_not_be_written_refuse_in_the_same_words() -> Re
 /// A directory of node 1, founded alone, whose log has this entry 2 and, where there is one, a snapshot of it.
 fn written(directory: &Path, entry: Payload, state: Option<&[u8]>) -> Result<()> {
     let disk = FileDisk::open(directory)?;
-    let (mut storage, found) = Storage::open(disk, NodeId(1), Options::default(), Incarnation(5))?;
+    let (mut storage, found) = Storage::open(disk, NodeId(1), StorageOptions::default(), Incarnation(5))?;
     let member = Member { id: NodeId(1), incarnation: found.incarnation };
-    let configuration = Configuration::founding(ClusterId(1), 1, [(member, "127.0.0.1:9001".to_owned())])
+    let configuration = Configuration::bootstrap(ClusterId(1), 1, [(member, "127.0.0.1:9001".to_owned())])
         .context("a member")?;
     let payloads = [Payload::Configuration(configuration.clone()), entry];
     let entry = |(index, payload)| Entry::new(LogIndex(index), Term(0), ClusterTime(0), payload);
     let entries: Vec<Entry> = (1..).zip(payloads).map(entry).collect();
     storage.persist(&Batch { entries: &entries, ..Batch::default() })?;
     if let Some(state) = state {
-        let (index, term, stamp) = (LogIndex(2), Term(0), ClusterTime(0));
+        let (index, term, timestamp) = (LogIndex(2), Term(0), ClusterTime(0));
         let (bytes, state) = (state.len() as u64, std::iter::once(Bytes::copy_from_slice(state)));
-        storage.write_snapshot(Snapshot { index, term, stamp, configuration }, bytes, state);
-        ensure!(storage.next_event()? == Some(Event::SnapshotWritten), "it is not written");
+        storage.write_snapshot(Snapshot { index, term, timestamp, configuration }, bytes, state);
+        ensure!(storage.next_event()? == Some(StorageEvent::SnapshotWritten), "it is not written");
         storage.save_snapshot()?;
     }
     Ok(())
@@ -238,11 +238,11 @@ fn inspect_and_start_refuse_what_is_intact_and_not_understood_in_the_same_words(
         let said = eventually("a directory that nobody uses", || {
             inspect(&cluster.data(0), &[]).ok().filter(|said| !said.stderr.contains("is in use"))
         })?;
-        let refusal = said.text().lines().last().and_then(|line| line.strip_prefix("would refuse: "));
-        let refusal = refusal.with_context(|| format!("a refusal: {said:?}"))?;
-        ensure!(said.status == 1 && refusal.contains(words), "{said:?}");
+        let rejection = said.text().lines().last().and_then(|line| line.strip_prefix("would refuse: "));
+        let rejection = rejection.with_context(|| format!("a refusal: {said:?}"))?;
+        ensure!(said.status == 1 && rejection.contains(words), "{said:?}");
         let start = run(cluster.command(0), b"")?;
-        ensure!(start.status == 1 && start.stderr.contains(refusal), "{refusal}: {start:?}");
+        ensure!(start.status == 1 && start.stderr.contains(rejection), "{rejection}: {start:?}");
     }
     Ok(())
 }

@@ -5,16 +5,16 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::{Cluster, PATIENCE, free_ports};
+use kvstore::local_cluster::{Cluster, TIMEOUT, free_ports};
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::is_installed;
-use testkit::setup::{Ending, client_of, eventually, founded, kv, run, stop};
+use testkit::setup::{ChildGuard, bootstrapped, client_of, eventually, kv, run, stop};
 
 use crate::http::page;
 use crate::permissions::secured;
 
 /// A node that `strace` holds in the system call that locks its data directory.
-struct LoadingNode(Ending);
+struct LoadingNode(ChildGuard);
 
 impl LoadingNode {
     /// Restarts a node that has exited, with further `options`, and waits until it listens.
@@ -24,7 +24,7 @@ impl LoadingNode {
         // With -D the node, not strace, is the child process.
         command.args(["-D", "-e", "trace=flock", "-e", "inject=flock:delay_enter=600s:when=1"]);
         command.arg(plain.get_program()).args(plain.get_args()).args(options);
-        let this = Self(Ending(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?));
+        let this = Self(ChildGuard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?));
         eventually("a response from the loading node", || page(cluster.port(node), "/livez").ok())?;
         Ok(this)
     }
@@ -70,7 +70,7 @@ fn loading_node_is_alive_but_not_ready_and_delays_neither_clients_nor_failover()
     if !is_installed("strace") {
         return Ok(());
     }
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     cluster.wait_until_whole()?;
     let loading = replace_leader_with_loading_node(&mut cluster, &[])?;
     let port = cluster.port(0);
@@ -82,7 +82,7 @@ fn loading_node_is_alive_but_not_ready_and_delays_neither_clients_nor_failover()
     let output = format!("{}{}", status.text(), status.stderr);
     ensure!(status.status != 0 && output.contains("loading its data directory"), "{status:?}");
 
-    client_of(&cluster, &[0, 1], PATIENCE)?.put("key", "value")?;
+    client_of(&cluster, &[0, 1], TIMEOUT)?.put("key", "value")?;
     loading.resume()?;
     eventually("the node is ready", || (page(port, "/readyz").ok()?.0 == 200).then_some(()))
 }

@@ -7,13 +7,13 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::setup::{Ending, eventually, founded, kv, prepared, program};
+use testkit::setup::{ChildGuard, bootstrapped, eventually, kv, prepared, program};
 
 use crate::backups::backup;
 
 #[test]
 fn reader_that_has_gone_changes_no_status_and_lost_output_is_an_error() -> Result<()> {
-    let mut cluster = founded(1)?;
+    let mut cluster = bootstrapped(1)?;
     let (data, file) = (cluster.data(0), cluster.directory().join("all.backup"));
     ensure!(backup(&cluster, 0, &file, &[])?.status == 0);
     cluster.signal(0, Signal::TERM)?;
@@ -64,12 +64,12 @@ fn full_pipe() -> Result<(PipeReader, PipeWriter)> {
 fn node_starts_fails_and_exits_although_its_output_is_a_full_pipe() -> Result<()> {
     let cluster = prepared(1)?;
     let (_reader, pipe) = full_pipe()?;
-    let start = |options: &[&str]| -> Result<Ending> {
+    let start = |options: &[&str]| -> Result<ChildGuard> {
         let mut command = cluster.command(0);
         command.env("RUST_LOG", "kvstore=malformed");
-        Ok(Ending(command.args(options).stdout(pipe.try_clone()?).stderr(pipe.try_clone()?).spawn()?))
+        Ok(ChildGuard(command.args(options).stdout(pipe.try_clone()?).stderr(pipe.try_clone()?).spawn()?))
     };
-    let exit_code = |mut node: Ending| -> Result<Option<i32>> {
+    let exit_code = |mut node: ChildGuard| -> Result<Option<i32>> {
         Ok(eventually("the node exits", || node.0.try_wait().ok().flatten())?.code())
     };
     let node = start(&[])?;

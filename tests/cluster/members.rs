@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::{Cluster, free_ports, list_of_others};
 use kvstore::wire::client::RoleName;
 use rustix::process::Signal;
-use testkit::setup::{CALM, Ended, eventually, kv, program, run, stop, voters, with_options};
+use testkit::setup::{CALM, ProcessOutput, eventually, kv, program, run, stop, voters, with_options};
 
 use crate::full_disk::SmallDisk;
 use crate::http::page;
@@ -16,21 +16,21 @@ use crate::inspect::inspect;
 use crate::writers::{Writers, check_nothing_is_lost};
 
 /// Some nodes at so many places that are founded among themselves; those at the other places know the first.
-fn founded_of(founders: usize, places: usize) -> Result<Cluster> {
-    founded_with(founders, places, &[])
+fn bootstrapped_of(initial_members: usize, places: usize) -> Result<Cluster> {
+    bootstrapped_with(initial_members, places, &[])
 }
 
-fn founded_with(founders: usize, places: usize, options: &[&str]) -> Result<Cluster> {
+fn bootstrapped_with(initial_members: usize, places: usize, options: &[&str]) -> Result<Cluster> {
     let options = [&CALM[..], options].concat();
     let mut cluster = Cluster::new(program(), places, |node, ports| {
-        let listed = if node < founders {
-            list_of_others(node, &ports[..founders])
+        let listed = if node < initial_members {
+            list_of_others(node, &ports[..initial_members])
         } else {
             list_of_others(node, &ports[..1])
         };
         with_options(listed, &options)
     })?;
-    (0..founders).try_for_each(|node| cluster.start(node))?;
+    (0..initial_members).try_for_each(|node| cluster.start(node))?;
     ensure!(cluster.wait_until_whole()? == 0);
     Ok(cluster)
 }
@@ -42,27 +42,27 @@ fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
 }
 
 /// A change that must succeed.
-fn change(cluster: &Cluster, node: usize, words: &str) -> Result<Ended> {
+fn change(cluster: &Cluster, node: usize, words: &str) -> Result<ProcessOutput> {
     let done = kv(cluster, node, &format!("member {words}"))?;
     ensure!(done.status == 0, "member {words}: {done:?}");
     Ok(done)
 }
 
-fn check_refused(cluster: &Cluster, words: &str, cure: &str) -> Result<()> {
-    let refused = kv(cluster, 0, &format!("member {words}"))?;
-    ensure!(refused.status == 4 && refused.stderr.contains(cure), "member {words}: {refused:?}");
+fn check_rejected(cluster: &Cluster, words: &str, hint: &str) -> Result<()> {
+    let rejected = kv(cluster, 0, &format!("member {words}"))?;
+    ensure!(rejected.status == 4 && rejected.stderr.contains(hint), "member {words}: {rejected:?}");
     Ok(())
 }
 
 #[test]
 fn node_that_waits_for_its_invitation_gets_all_data_and_its_vote_under_load() -> Result<()> {
-    let mut cluster = founded_of(3, 4)?;
+    let mut cluster = bootstrapped_of(3, 4)?;
     let load = Writers::start(&cluster, 3, 2, "load", Duration::from_secs(5));
     load.wait_for(50)?;
     let since = Instant::now();
     cluster.start(3)?;
-    let told = cluster.wait_for_line(3, since, |line| line.contains("member add 4"))?;
-    ensure!(told.text.contains(&format!("--port {}", cluster.port(0))), "{}", told.text);
+    let reported = cluster.wait_for_line(3, since, |line| line.contains("member add 4"))?;
+    ensure!(reported.text.contains(&format!("--port {}", cluster.port(0))), "{}", reported.text);
     change(&cluster, 1, "add 4 --wait")?;
     ensure!(voters(&cluster, 2)? == [1, 2, 3, 4]);
     let written = load.stop();
@@ -75,7 +75,7 @@ fn node_that_waits_for_its_invitation_gets_all_data_and_its_vote_under_load() ->
 
 #[test]
 fn rollout_may_stop_the_next_node_once_a_replacement_is_ready() -> Result<()> {
-    let mut cluster = founded_of(3, 4)?;
+    let mut cluster = bootstrapped_of(3, 4)?;
     kill(&mut cluster, 2)?;
     change(&cluster, 0, "replace 3 4")?;
     cluster.start(3)?;
@@ -90,13 +90,14 @@ fn rollout_may_stop_the_next_node_once_a_replacement_is_ready() -> Result<()> {
 
 #[test]
 fn lost_machine_is_replaced_by_one_command_and_one_start_line() -> Result<()> {
-    let mut cluster = founded_of(3, 3)?;
+    let mut cluster = bootstrapped_of(3, 3)?;
     let load = Writers::start(&cluster, 2, 2, "load", Duration::from_secs(5));
     load.wait_for(50)?;
-    let answers = kv(&cluster, 0, "member replace 3")?;
+    let responses = kv(&cluster, 0, "member replace 3")?;
     ensure!(
-        answers.status == 4 && answers.stderr.contains("node 3 answers: if it is the new one, all is done"),
-        "{answers:?}"
+        responses.status == 4
+            && responses.stderr.contains("node 3 answers: if it is the new one, all is done"),
+        "{responses:?}"
     );
     kill(&mut cluster, 2)?;
     fs::remove_dir_all(cluster.data(2))?;
@@ -116,7 +117,7 @@ fn lost_machine_is_replaced_by_one_command_and_one_start_line() -> Result<()> {
 
 #[test]
 fn successor_of_another_id_votes_and_the_old_member_leaves_for_good() -> Result<()> {
-    let mut cluster = founded_of(3, 4)?;
+    let mut cluster = bootstrapped_of(3, 4)?;
     let since = Instant::now();
     change(&cluster, 0, "replace 2 4")?;
     cluster.start(3)?;
@@ -127,9 +128,9 @@ fn successor_of_another_id_votes_and_the_old_member_leaves_for_good() -> Result<
     let again = run(cluster.command(1), b"")?;
     ensure!(again.status == 1 && again.stderr.contains("member add 2"), "{again:?}");
     let said = inspect(&cluster.data(1), &["--json"])?;
-    let (json, refusal) = (said.json(), again.stderr.trim_start_matches("kvstore: ").trim_end());
+    let (json, rejection) = (said.json(), again.stderr.trim_start_matches("kvstore: ").trim_end());
     ensure!(said.status == 1 && json["would_start"] == false, "{json}");
-    ensure!(json["verdict"] == format!("would refuse: {refusal}"), "{json}: {refusal}");
+    ensure!(json["verdict"] == format!("would refuse: {rejection}"), "{json}: {rejection}");
     ensure!(json["members"][3]["id"] == 4, "the last members that it knew, not the first: {json}");
     // With an empty directory it may come back.
     fs::remove_dir_all(cluster.data(1))?;
@@ -141,7 +142,7 @@ fn successor_of_another_id_votes_and_the_old_member_leaves_for_good() -> Result<
 
 #[test]
 fn member_that_was_away_when_it_was_removed_learns_it_from_the_first_that_it_reaches() -> Result<()> {
-    let mut cluster = founded_of(3, 3)?;
+    let mut cluster = bootstrapped_of(3, 3)?;
     kill(&mut cluster, 2)?;
     change(&cluster, 0, "remove 3 --force --wait")?;
     // Node 2 knows that it is committed.
@@ -158,7 +159,7 @@ fn member_that_was_away_when_it_was_removed_learns_it_from_the_first_that_it_rea
 
 #[test]
 fn cluster_grows_from_one_to_three_and_shrinks_to_one_without_its_first_leader() -> Result<()> {
-    let mut cluster = founded_of(1, 3)?;
+    let mut cluster = bootstrapped_of(1, 3)?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
     cluster.start(1)?;
     cluster.start(2)?;
@@ -180,7 +181,7 @@ fn cluster_grows_from_one_to_three_and_shrinks_to_one_without_its_first_leader()
 
 #[test]
 fn reader_is_waited_for_until_it_has_the_data_and_votes_once_it_is_promoted() -> Result<()> {
-    let mut cluster = founded_of(1, 2)?;
+    let mut cluster = bootstrapped_of(1, 2)?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
     cluster.start(1)?;
     change(&cluster, 0, "add 2 --read-only --wait")?;
@@ -195,7 +196,7 @@ fn reader_is_waited_for_until_it_has_the_data_and_votes_once_it_is_promoted() ->
 
 #[test]
 fn member_that_comes_back_at_another_address_is_found_and_listed_there() -> Result<()> {
-    let mut cluster = founded_of(3, 3)?;
+    let mut cluster = bootstrapped_of(3, 3)?;
     kill(&mut cluster, 2)?;
     let port = &free_ports(1)?[0];
     let place = cluster.command(2).get_args().position(|argument| argument == "--port").context("a port")?;
@@ -216,7 +217,7 @@ fn member_that_comes_back_at_another_address_is_found_and_listed_there() -> Resu
 
 #[test]
 fn command_whose_goal_is_met_succeeds_and_a_mistyped_replacement_does_not() -> Result<()> {
-    let mut cluster = founded_of(2, 4)?;
+    let mut cluster = bootstrapped_of(2, 4)?;
     cluster.start(2)?;
     cluster.start(3)?;
     let commands = [
@@ -234,8 +235,8 @@ fn command_whose_goal_is_met_succeeds_and_a_mistyped_replacement_does_not() -> R
             ensure!(ended.status == 0, "{command}, attempt {attempt}: {ended:?}");
         }
     }
-    check_refused(&cluster, "replace 20 3", "there is no node 20")?;
-    check_refused(&cluster, "replace 2 30", "there is no node 2")?;
+    check_rejected(&cluster, "replace 20 3", "there is no node 20")?;
+    check_rejected(&cluster, "replace 2 30", "there is no node 2")?;
 
     // After a restart from a snapshot, the log no longer shows that node 2 was a member.
     for node in [0, 2] {
@@ -252,11 +253,11 @@ fn command_whose_goal_is_met_succeeds_and_a_mistyped_replacement_does_not() -> R
 
 #[test]
 fn changes_that_would_stop_the_cluster_are_refused_with_the_cure() -> Result<()> {
-    let mut cluster = founded_of(3, 3)?;
-    check_refused(&cluster, "remove 3", "add --force if you mean it")?;
-    check_refused(&cluster, "move 2 127.0.0.1:1", "node 2 answers at")?;
-    check_refused(&cluster, "promote 9", "9")?;
-    check_refused(&cluster, "replace 30 2", "there is no node 30")?;
+    let mut cluster = bootstrapped_of(3, 3)?;
+    check_rejected(&cluster, "remove 3", "add --force if you mean it")?;
+    check_rejected(&cluster, "move 2 127.0.0.1:1", "node 2 answers at")?;
+    check_rejected(&cluster, "promote 9", "9")?;
+    check_rejected(&cluster, "replace 30 2", "there is no node 30")?;
     let absent = change(&cluster, 0, "remove 9")?;
     ensure!(absent.text().contains("it is so already. Not among the members: node"), "{absent:?}");
     let waited = kv(&cluster, 0, "--json --timeout-ms 3000 member add 4 --wait")?;
@@ -269,21 +270,21 @@ fn changes_that_would_stop_the_cluster_are_refused_with_the_cure() -> Result<()>
         let listed = kv(&cluster, 0, "member list").ok()?;
         listed.text().contains("node 3 is silent").then_some(())
     })?;
-    check_refused(&cluster, "remove 2 --force", "Remove node 3 first")?;
+    check_rejected(&cluster, "remove 2 --force", "Remove node 3 first")?;
     ensure!(voters(&cluster, 0)? == [1, 2, 3]);
     Ok(())
 }
 
 #[test]
 fn command_that_waits_ends_once_its_change_is_given_up() -> Result<()> {
-    let mut cluster = founded_of(3, 3)?;
+    let mut cluster = bootstrapped_of(3, 3)?;
     let port = cluster.port(0).to_string();
     let wait_for = |words: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
         command.args(["--port", &port, "--json", "member"]).args(words.split(' ')).arg("--wait");
         thread::spawn(move || run(command, b""))
     };
-    let check = |waiting: thread::JoinHandle<Result<Ended>>| {
+    let check = |waiting: thread::JoinHandle<Result<ProcessOutput>>| {
         let ended = waiting.join().expect("asking does not panic")?;
         ensure!(ended.status == 1 && ended.json()["error"] == "given_up", "{ended:?}");
         Ok(())
@@ -310,7 +311,7 @@ fn wait_until_listed(cluster: &Cluster, what: &str) -> Result<String> {
 #[test]
 fn newcomer_without_room_for_the_data_is_named_and_votes_once_it_has_room() -> Result<()> {
     // Files of the log are small then, and the first entries soon gone.
-    let mut cluster = founded_with(1, 2, &["--snapshot-log-kib", "64"])?;
+    let mut cluster = bootstrapped_with(1, 2, &["--snapshot-log-kib", "64"])?;
     let Some(disk) = SmallDisk::mount(&cluster.data(1), "size=1m")? else { return Ok(()) };
     let value = "v".repeat(100_000);
     for key in 0..20 {
@@ -335,10 +336,10 @@ fn newcomer_without_room_for_the_data_is_named_and_votes_once_it_has_room() -> R
 
 #[test]
 fn newcomer_that_gives_a_wrong_address_is_named_and_votes_once_it_gives_the_right_one() -> Result<()> {
-    let nobody = free_ports(1)?;
-    let mut cluster = founded_of(1, 2)?;
+    let unused = free_ports(1)?;
+    let mut cluster = bootstrapped_of(1, 2)?;
     change(&cluster, 0, "add 2")?;
-    let wrong = format!("127.0.0.1:{}", nobody[0].number());
+    let wrong = format!("127.0.0.1:{}", unused[0].number());
     let mut lost = cluster.command(1);
     lost.args(["--advertise", &wrong]);
     let since = Instant::now();
@@ -356,15 +357,15 @@ fn newcomer_that_gives_a_wrong_address_is_named_and_votes_once_it_gives_the_righ
 
 #[test]
 fn newcomer_that_nobody_reaches_does_not_take_the_place_of_a_directory_that_comes_back() -> Result<()> {
-    let nobody = free_ports(1)?;
-    let mut cluster = founded_of(3, 3)?;
+    let unused = free_ports(1)?;
+    let mut cluster = bootstrapped_of(3, 3)?;
     kill(&mut cluster, 2)?;
     wait_until_listed(&cluster, "node 3 is silent")?;
     change(&cluster, 0, "replace 3")?;
     let (data, kept) = (cluster.data(2), cluster.directory().join("kept"));
     fs::rename(&data, &kept)?;
     let (mut lost, since) = (cluster.command(2), Instant::now());
-    lost.args(["--advertise", &format!("127.0.0.1:{}", nobody[0].number())]);
+    lost.args(["--advertise", &format!("127.0.0.1:{}", unused[0].number())]);
     cluster.start_as(2, lost)?;
     cluster.wait_for_line(2, since, |line| line.contains("does not find it at"))?;
     kill(&mut cluster, 2)?;
@@ -377,7 +378,7 @@ fn newcomer_that_nobody_reaches_does_not_take_the_place_of_a_directory_that_come
 
 #[test]
 fn removal_that_comes_just_after_another_voter_froze_waits_for_that_one() -> Result<()> {
-    let cluster = founded_of(3, 3)?;
+    let cluster = bootstrapped_of(3, 3)?;
     // A new leader takes no step at first.
     change(&cluster, 0, "add 4")?;
     change(&cluster, 0, "remove 4 --wait")?;
@@ -395,7 +396,7 @@ fn removal_that_comes_just_after_another_voter_froze_waits_for_that_one() -> Res
 
 #[test]
 fn change_that_only_the_leader_has_is_never_said_to_be_made() -> Result<()> {
-    let cluster = founded_of(3, 3)?;
+    let cluster = bootstrapped_of(3, 3)?;
     ensure!(cluster.status(0)?.role == RoleName::Leader);
     [1, 2].into_iter().try_for_each(|node| cluster.signal(node, Signal::STOP))?;
     for _ in 0..2 {
@@ -409,22 +410,22 @@ fn change_that_only_the_leader_has_is_never_said_to_be_made() -> Result<()> {
 
 #[test]
 fn lone_survivor_beside_empty_directories_is_known_as_such() -> Result<()> {
-    let mut cluster = founded_of(3, 3)?;
+    let mut cluster = bootstrapped_of(3, 3)?;
     for lost in [1, 2] {
         kill(&mut cluster, lost)?;
         fs::remove_dir_all(cluster.data(lost))?;
     }
     cluster.start(1)?;
-    let refused = eventually("a refusal", || {
+    let rejected = eventually("a refusal", || {
         let ended = kv(&cluster, 0, "--timeout-ms 6000 member replace 2").ok()?;
         (ended.status == 4).then_some(ended)
     })?;
-    for told in [
+    for reported in [
         "node 3 cannot be reached",
         "node 2 came with an empty directory",
         "stop node 1, and `kvstore restore`",
     ] {
-        ensure!(refused.stderr.contains(told), "{refused:?}");
+        ensure!(rejected.stderr.contains(reported), "{rejected:?}");
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::Cluster;
 use rustix::process::Signal;
-use testkit::setup::{Ended, Ending, founded, prepared, program, run};
+use testkit::setup::{ChildGuard, ProcessOutput, bootstrapped, prepared, program, run};
 use testkit::skip;
 
 /// What programs find in `/etc/hosts`.
@@ -60,7 +60,7 @@ impl Hosts {
     }
 
     /// Asks one node, by its name.
-    fn ask(&self, cluster: &Cluster, node: usize, words: &str) -> Result<Ended> {
+    fn ask(&self, cluster: &Cluster, node: usize, words: &str) -> Result<ProcessOutput> {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
         command.args(["--endpoints", &endpoint(node, cluster.port(node)), "--timeout-ms", "30000"]);
         command.args(words.split(' '));
@@ -137,7 +137,7 @@ fn load_follows_a_node_to_its_new_address() -> Result<()> {
         "--seconds",
         "3",
     ]);
-    let mut load = Ending(hosts.shown_to(&command).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?);
+    let mut load = ChildGuard(hosts.shown_to(&command).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?);
     // What it is, the head of its table, and the first second.
     let progress = BufReader::new(load.0.stderr.take().context("no stderr")?).lines();
     ensure!(progress.take(3).collect::<Result<Vec<_>, _>>()?.len() == 3);
@@ -174,7 +174,7 @@ fn node_whose_own_address_comes_late_waits_for_it_and_says_so() -> Result<()> {
     let cluster = named()?;
     let Some(mut hosts) = Hosts::of(&cluster)? else { return Ok(()) };
     let mut command = hosts.shown_to(&cluster.command(0));
-    let mut node = Ending(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?);
+    let mut node = ChildGuard(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?);
     let mut log = BufReader::new(node.0.stderr.take().context("no stderr")?).lines();
     let mut first_line_with = |words: &str| loop {
         let line = log.next().context("it has ended")??;
@@ -229,7 +229,7 @@ fn address_that_is_listed_with_the_id_of_another_node_is_named_with_who_answers_
 
 #[test]
 fn cluster_of_one_that_is_given_peers_says_that_it_serves_alone() -> Result<()> {
-    let mut cluster = founded(1)?;
+    let mut cluster = bootstrapped(1)?;
     kill(&mut cluster, 0)?;
     let since = Instant::now();
     let port = cluster.port(0).to_string();

@@ -10,7 +10,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use bytes::{Bytes, BytesMut};
 use kvstore::client::{Client, Error, Options};
-use kvstore::local_cluster::{Cluster, PATIENCE, free_ports, list_of_others};
+use kvstore::local_cluster::{Cluster, TIMEOUT, free_ports, list_of_others};
 use kvstore::tls::Credential;
 use kvstore::types::{ClientId, ClusterTime};
 use kvstore::wire::MAX_CLIENT_FRAME_BYTES;
@@ -19,7 +19,7 @@ use kvstore::wire::frame::{self, FrameKind};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use testkit::is_installed;
-use testkit::setup::{CALM, Ended, Ending, eventually, program, run};
+use testkit::setup::{CALM, ChildGuard, ProcessOutput, eventually, program, run};
 
 use crate::certs::made;
 use crate::http::{exchange, page};
@@ -37,8 +37,8 @@ const USERS: [(&str, &str); 4] = [
 pub(crate) fn secured(nodes: usize) -> Result<(Cluster, TempDir)> {
     let files = TempDir::new()?;
     made(files.path(), &format!("init prod{}", " 127.0.0.1".repeat(nodes)))?;
-    for (name, rights) in USERS {
-        made(files.path(), &format!("user {name}{rights}"))?;
+    for (name, permissions) in USERS {
+        made(files.path(), &format!("user {name}{permissions}"))?;
     }
     let mut cluster = Cluster::new(program(), nodes, |node, ports| {
         let own = files.path().join(format!("certs/node-{}.pem", node + 1)).display().to_string();
@@ -52,12 +52,12 @@ pub(crate) fn secured(nodes: usize) -> Result<(Cluster, TempDir)> {
 }
 
 /// `kv_client view` as somebody who may only observe, and the port at which it lets browsers in.
-pub(crate) fn door(cluster: &Cluster, files: &Path) -> Result<(Ending, u16)> {
+pub(crate) fn view_proxy(cluster: &Cluster, files: &Path) -> Result<(ChildGuard, u16)> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     command
         .args(["view", "--port", &cluster.port(0).to_string(), "--tls"])
         .arg(files.join("certs/observer.pem"));
-    let mut view = Ending(command.stdout(Stdio::piped()).spawn()?);
+    let mut view = ChildGuard(command.stdout(Stdio::piped()).spawn()?);
     let mut line = String::new();
     BufReader::new(view.0.stdout.take().context("no stdout")?).read_line(&mut line)?;
     let port = line.trim_end().strip_suffix("/?door").and_then(|line| line.rsplit_once(':'));
@@ -66,7 +66,7 @@ pub(crate) fn door(cluster: &Cluster, files: &Path) -> Result<(Ending, u16)> {
 }
 
 /// `kv_client` with somebody's certificate.
-pub(crate) fn kv_as(cluster: &Cluster, files: &Path, user: &str, words: &str) -> Result<Ended> {
+pub(crate) fn kv_as(cluster: &Cluster, files: &Path, user: &str, words: &str) -> Result<ProcessOutput> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     command.args(["--port", &cluster.port(0).to_string(), "--timeout-ms", "20000"]);
     command.env("KVSTORE_TLS", files.join(format!("certs/{user}.pem"))).args(words.split(' '));
@@ -114,9 +114,10 @@ fn each_command_is_done_for_those_who_have_the_right_and_forbidden_to_all_others
                 ensure!(ended.status == status, "{user}: {words}: {ended:?}");
                 continue;
             }
-            let told = format!("needs the right {lacking}, and ");
-            let is_refused = ended.status == 4 && ended.stdout.is_empty() && ended.stderr.contains(&told);
-            ensure!(is_refused, "{user}: {words}: {ended:?}");
+            let reported = format!("needs the right {lacking}, and ");
+            let is_rejected =
+                ended.status == 4 && ended.stdout.is_empty() && ended.stderr.contains(&reported);
+            ensure!(is_rejected, "{user}: {words}: {ended:?}");
         }
     }
     Ok(())
@@ -156,8 +157,8 @@ fn who_was_revoked_is_refused_and_a_renewed_node_goes_on_without_a_restart() -> 
         kv_as(&cluster, files.path(), "writer", "get app/a").ok().filter(|get| get.status != 0)
     })?;
     for words in ["put app/a 2", "view"] {
-        let refused = kv_as(&cluster, files.path(), "writer", words)?;
-        ensure!(refused.status == 4 && refused.stderr.contains("of writer was revoked"), "{refused:?}");
+        let rejected = kv_as(&cluster, files.path(), "writer", words)?;
+        ensure!(rejected.status == 4 && rejected.stderr.contains("of writer was revoked"), "{rejected:?}");
     }
     let get = kv_as(&cluster, files.path(), "boss", "get app/a")?;
     ensure!(get.text() == "1\n", "{get:?}");
@@ -190,14 +191,14 @@ fn list_of_revoked_ones_that_a_node_cannot_read_is_told_by_status_until_it_is_me
 fn client_whose_certificate_ends_goes_on_with_another_one() -> Result<()> {
     let (cluster, files) = secured(1)?;
     let file = files.path().join("certs/writer.pem");
-    let options = Options::new([cluster.endpoint(0)]).with_timeout(PATIENCE);
+    let options = Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT);
     let mut client = Client::connect(options.with_tls(Credential::read(&file)?))?;
     client.put("app/a", "1")?;
     made(files.path(), "revoke writer")?;
     // By reads: the outcome of a write that is under way when the node closes the connection is unknown.
     eventually("a refusal", || client.get("app/a").err())?;
-    let refused = client.put("app/a", "2");
-    ensure!(matches!(refused, Err(Error::Barred(_))), "{refused:?}");
+    let rejected = client.put("app/a", "2");
+    ensure!(matches!(rejected, Err(Error::Unauthenticated(_))), "{rejected:?}");
     made(files.path(), "user writer --can write:app/")?;
     client.set_tls(Credential::read(&file)?);
     client.put("app/a", "3")?;
@@ -207,7 +208,7 @@ fn client_whose_certificate_ends_goes_on_with_another_one() -> Result<()> {
 #[test]
 fn browser_without_a_certificate_sees_the_cluster_through_a_door_of_kv_client() -> Result<()> {
     let (cluster, files) = secured(1)?;
-    let (_view, port) = door(&cluster, files.path())?;
+    let (_view, port) = view_proxy(&cluster, files.path())?;
     let ask = |path: &str| exchange(port, &format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n\r\n"));
     let text = ask("/?door")?;
     ensure!(text.starts_with("HTTP/1.1 200 ") && text.contains("/events?of="), "{text}");
@@ -217,15 +218,15 @@ fn browser_without_a_certificate_sees_the_cluster_through_a_door_of_kv_client() 
     let place = text.lines().find_map(|line| line.strip_prefix("Location: http://")?.strip_suffix("/events"));
     let place = place.with_context(|| format!("no place of news: {text}"))?;
     let mut browser = TcpStream::connect(place)?;
-    browser.set_read_timeout(Some(PATIENCE))?;
+    browser.set_read_timeout(Some(TIMEOUT))?;
     write!(browser, "GET /events HTTP/1.1\r\nHost: {place}\r\n\r\n")?;
     let mut lines = BufReader::new(browser).lines();
     let reader = format!("Access-Control-Allow-Origin: http://127.0.0.1:{port}");
     ensure!(lines.any(|line| line.is_ok_and(|line| line == reader)), "others could read it");
     let state = lines.find(|line| line.as_ref().is_ok_and(|line| line.contains("\"role\":\"leader\"")));
     ensure!(state.is_some(), "no state came");
-    let mut answers = (1..100).flat_map(|other| ask(&format!("/events?of=127.0.0.1:{other}")));
-    ensure!(answers.any(|text| text.starts_with("HTTP/1.1 503 ")), "it opens ports without end");
+    let mut responses = (1..100).flat_map(|other| ask(&format!("/events?of=127.0.0.1:{other}")));
+    ensure!(responses.any(|text| text.starts_with("HTTP/1.1 503 ")), "it opens ports without end");
     Ok(())
 }
 
@@ -241,8 +242,8 @@ fn second_door_of_a_node_that_speaks_tls_shows_figures_to_collectors_without_a_c
     cluster.start_as(0, command)?;
     let statuses = ["/livez", "/metrics", "/status", "/"].map(|path| page(port, path).map(|page| page.0));
     ensure!(matches!(statuses, [Ok(200), Ok(200), Ok(404), Ok(404)]), "{statuses:?}");
-    let (status, told) = page(cluster.port(0), "/metrics")?;
-    ensure!(status == 400 && told.contains("https"), "{status} {told}");
+    let (status, reported) = page(cluster.port(0), "/metrics")?;
+    ensure!(status == 400 && reported.contains("https"), "{status} {reported}");
     Ok(())
 }
 
@@ -267,21 +268,22 @@ fn without_a_certificate_nothing_is_reached_but_one_word_for_probes() -> Result<
     for path in ["/livez", "/readyz", "/", "/metrics", "/status", "/events"] {
         let row = table.lines().find(|row| row.contains(&format!("`{path}`"))).context(path)?;
         let status = row.rsplit('`').nth(1).context(path)?;
-        let answer = anonymous(port, format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
-        let answer = String::from_utf8(answer)?;
-        let (head, body) = answer.split_once("\r\n\r\n").with_context(|| format!("{path}: {answer:?}"))?;
-        ensure!(head.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {answer}");
-        ensure!(body.lines().count() == 1, "{path}: {answer}");
+        let response = anonymous(port, format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
+        let response = String::from_utf8(response)?;
+        let (head, body) =
+            response.split_once("\r\n\r\n").with_context(|| format!("{path}: {response:?}"))?;
+        ensure!(head.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {response}");
+        ensure!(body.lines().count() == 1, "{path}: {response}");
     }
-    let nobody = ClientId::Library { born: ClusterTime(0), nonce: 1 };
+    let unused = ClientId::Ephemeral { born: ClusterTime(0), nonce: 1 };
     let all = RequestBody::Scan { prefix: Bytes::new(), after: None, limit: 9, stale: true };
     for asked in
-        [raw::request(1, all), raw::put(1, nobody, "secret", b"stolen"), raw::request(1, RequestBody::Status)]
+        [raw::request(1, all), raw::put(1, unused, "secret", b"stolen"), raw::request(1, RequestBody::Status)]
     {
-        let answer = anonymous(port, &[raw::client_hello(), asked].concat())?;
-        let mut answer = BytesMut::from(&answer[..]);
-        let frame = frame::cut(&mut answer, MAX_CLIENT_FRAME_BYTES)?.context("an answer")?;
-        ensure!(frame.kind == FrameKind::Refusal && answer.is_empty(), "{frame:?}, {answer:?}");
+        let response = anonymous(port, &[raw::client_hello(), asked].concat())?;
+        let mut response = BytesMut::from(&response[..]);
+        let frame = frame::cut(&mut response, MAX_CLIENT_FRAME_BYTES)?.context("an answer")?;
+        ensure!(frame.kind == FrameKind::Reject && response.is_empty(), "{frame:?}, {response:?}");
         ensure!(frame.payload.windows(21).any(|words| words == b"certificate is needed"), "{frame:?}");
     }
     let get = kv_as(&cluster, files.path(), "boss", "get secret")?;

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::Result;
-use kvstore::local_cluster::{Cluster, PATIENCE};
+use kvstore::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{prepared_with, stop};
 
@@ -33,7 +33,7 @@ fn machines_that_lose_power_all_at_once_keep_all_that_was_acknowledged() -> Resu
     (0..3).try_for_each(|node| cluster.start(node))?;
     let mut all = Vec::new();
     for round in 0..4 {
-        let writers = Writers::start(&cluster, 3, 4, &format!("round{round}"), PATIENCE);
+        let writers = Writers::start(&cluster, 3, 4, &format!("round{round}"), TIMEOUT);
         writers.wait_for(200 + round * 37)?;
         cut_power(&mut cluster, &disks)?;
         (0..3).try_for_each(|node| cluster.start(node))?;

@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::Cluster;
 use rustix::process::Signal;
-use testkit::setup::{answered_by, founded, kv, stop};
+use testkit::setup::{answered_by, bootstrapped, kv, stop};
 
 #[test]
 fn quest_with_a_leader_that_is_killed_holds() -> Result<()> {
@@ -18,7 +18,7 @@ fn quest_with_a_leader_that_is_told_to_end_holds() -> Result<()> {
 }
 
 fn play(signal: Signal) -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     put(&cluster, 0, &["key1 value1", "key2 value2", "key3 value3"])?;
     let struck = Instant::now();
     let leader = fail_over(&mut cluster, 0, signal)?;

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::{Bytes, BytesMut};
-use kvstore::local_cluster::PATIENCE;
+use kvstore::local_cluster::TIMEOUT;
 use kvstore::types::{ClientId, Sequence};
 use kvstore::wire::client::{Operation, Request, RequestBody, Response, Write as ClientWrite};
 use kvstore::wire::frame::{self, Frame, FrameKind};
-use kvstore::wire::hello::Welcome;
+use kvstore::wire::hello::ServerHello;
 use kvstore::wire::{MAX_PEER_FRAME_BYTES, Reader, Writer};
 use socket2::SockRef;
 
@@ -28,7 +28,7 @@ pub(super) fn client_hello() -> Vec<u8> {
 
 /// A client's request.
 pub(super) fn request(id: u64, body: RequestBody) -> Vec<u8> {
-    let request = Request { id, time_left_ms: 10_000, silent_leader: None, body };
+    let request = Request { id, time_left_ms: 10_000, unresponsive_leader: None, body };
     frame(FrameKind::Request, |out| request.encode(out))
 }
 
@@ -67,19 +67,19 @@ impl Raw {
     /// One that is there.
     pub(super) fn new(stream: TcpStream) -> Result<Self> {
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
         Ok(Self { stream, received: BytesMut::new() })
     }
 
     /// Connects and is welcomed as a client.
-    pub(super) fn client(port: u16) -> Result<(Self, Welcome)> {
+    pub(super) fn client(port: u16) -> Result<(Self, ServerHello)> {
         let mut raw = Self::connect(port)?;
         raw.send(&client_hello())?;
         let frame = raw.next()?.context("closed instead of a welcome")?;
-        ensure!(frame.kind == FrameKind::Welcome, "{frame:?} instead of a welcome");
-        let welcome = Welcome::decode(&mut Reader::new(frame.payload))?;
-        Ok((raw, welcome))
+        ensure!(frame.kind == FrameKind::ServerHello, "{frame:?} instead of a welcome");
+        let server_hello = ServerHello::decode(&mut Reader::new(frame.payload))?;
+        Ok((raw, server_hello))
     }
 
     /// Sends bytes. A node that has closed takes none; that is seen when its answer is read.

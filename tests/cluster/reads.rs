@@ -5,8 +5,8 @@ use std::thread;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::Client;
-use kvstore::local_cluster::PATIENCE;
-use testkit::setup::{client_of, founded};
+use kvstore::local_cluster::TIMEOUT;
+use testkit::setup::{bootstrapped, client_of};
 
 const WRITES: u64 = 300;
 /// So many reads of each node at least, however fast the writes and however late a reader begins.
@@ -14,14 +14,14 @@ const READS: u64 = 10;
 
 #[test]
 fn read_after_an_acknowledged_write_sees_it_on_every_node() -> Result<()> {
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     let mut writer = cluster.client()?;
     writer.put("counter", "0")?;
     let (acknowledged, is_over) = (&AtomicU64::new(0), &AtomicBool::new(false));
     let reads = [(); 3].map(|()| AtomicU64::new(0));
     thread::scope(|scope| {
         let readers = [0, 1, 2].map(|node| {
-            let (client, reads) = (client_of(&cluster, &[node], PATIENCE), &reads[node]);
+            let (client, reads) = (client_of(&cluster, &[node], TIMEOUT), &reads[node]);
             scope.spawn(move || read_on(client?, acknowledged, is_over, reads))
         });
         let are_read = || reads.iter().all(|reads| reads.load(Ordering::SeqCst) >= READS);

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use kvstore::local_cluster::Cluster;
 use rustix::process::Signal;
-use testkit::setup::{founded, kv};
+use testkit::setup::{bootstrapped, kv};
 
 const WRITE: &str = "--client-id shop --seq 3 put stock 10";
 const COMPARE: &str = "--client-id shop --seq 4 cas stock 10 9";
@@ -11,7 +11,7 @@ const DELETE: &str = "--client-id shop --seq 5 delete nothing";
 
 #[test]
 fn write_sent_again_after_fail_over_and_after_restart_of_all_is_applied_once() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     expect(&cluster, 0, WRITE, 0, "OK\n")?;
     expect(&cluster, 1, COMPARE, 0, "OK\n")?;
     expect(&cluster, 2, DELETE, 1, "")?;
@@ -41,7 +41,7 @@ fn write_sent_again_after_fail_over_and_after_restart_of_all_is_applied_once() -
 
 #[test]
 fn close_sent_again_after_fail_over_is_answered_alike_and_spares_a_session_opened_since() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     expect(&cluster, 0, WRITE, 0, "OK\n")?;
     let close = "--client-id admin --seq 1 session close shop";
     let closed = kv(&cluster, 0, &format!("--json {close}"))?.json();

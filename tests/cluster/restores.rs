@@ -6,9 +6,9 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::{Cluster, PATIENCE};
+use kvstore::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
-use testkit::setup::{Ended, client_of, founded, kv, kv_client, prepared, program, run};
+use testkit::setup::{ProcessOutput, bootstrapped, client_of, kv, kv_client, prepared, program, run};
 
 use crate::backups::{backup, fill};
 use crate::full_disk::SmallDisk;
@@ -16,11 +16,11 @@ use crate::inspect::inspect;
 use crate::writers::{Writers, Written, check_nothing_is_lost};
 
 /// `kvstore restore` with the command line of a node.
-fn restore(cluster: &Cluster, node: usize, file: &Path) -> Result<Ended> {
+fn restore(cluster: &Cluster, node: usize, file: &Path) -> Result<ProcessOutput> {
     restore_with_input(cluster, node, file, b"")
 }
 
-fn restore_with_input(cluster: &Cluster, node: usize, file: &Path, stdin: &[u8]) -> Result<Ended> {
+fn restore_with_input(cluster: &Cluster, node: usize, file: &Path, stdin: &[u8]) -> Result<ProcessOutput> {
     let start = cluster.command(node);
     let mut command = Command::new(program());
     command.arg("restore").arg(file).args(start.get_args());
@@ -30,7 +30,7 @@ fn restore_with_input(cluster: &Cluster, node: usize, file: &Path, stdin: &[u8])
 /// A backup of a cluster with data, taken by way of a follower under writes; the cluster is gone
 /// afterwards. With it: what had been acknowledged when the backup began.
 fn backup_of_a_lost_cluster(bytes: usize) -> Result<(PathBuf, Written, tempfile::TempDir)> {
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     fill(&cluster, 40, bytes)?;
     let named = kv(&cluster, 0, "put named once --client-id job --seq 7")?;
     ensure!(named.status == 0, "{named:?}");
@@ -50,7 +50,7 @@ fn check_all_is_there(cluster: &Cluster, before: &Written) -> Result<()> {
     cluster.wait_until_whole()?;
     for node in 0..3 {
         check_nothing_is_lost(cluster, node, before)?;
-        let mut client = client_of(cluster, &[node], PATIENCE)?;
+        let mut client = client_of(cluster, &[node], TIMEOUT)?;
         for number in [0, 17, 39] {
             let value = client.get(format!("fill-{number:06}"))?.value.context("a value")?;
             ensure!(value.ends_with(number.to_string().as_bytes()));
@@ -104,15 +104,15 @@ fn restored_cluster_has_all_data_and_sessions_whichever_node_was_restored() -> R
 /// All that is left of a cluster: one directory, with writes that no snapshot has.
 #[test]
 fn directory_of_a_survivor_is_restored_with_its_whole_log() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     fill(&cluster, 40, 100)?;
     cluster.wait_until_whole()?;
     (0..3).try_for_each(|node| kill(&mut cluster, node))?;
-    let mut anew = prepared(1)?;
-    let restored = restore(&anew, 0, &cluster.data(2))?;
+    let mut fresh = prepared(1)?;
+    let restored = restore(&fresh, 0, &cluster.data(2))?;
     ensure!(restored.status == 0 && restored.text().contains("term 1"), "{restored:?}");
-    anew.start(0)?;
-    ensure!(kv_client(&anew, 0, &["get", "fill-000039"])?.status == 0);
+    fresh.start(0)?;
+    ensure!(kv_client(&fresh, 0, &["get", "fill-000039"])?.status == 0);
     ensure!(inspect(&cluster.data(2), &[])?.status == 0, "the old directory is as it was");
     fs::write(cluster.data(1).join("0000000001.wal"), [7; 8192])?;
     let damaged = restore(&prepared(1)?, 0, &cluster.data(1))?;
@@ -132,7 +132,7 @@ fn damage(file: &Path, text: &str) -> Result<Vec<u8>> {
 
 #[test]
 fn damaged_log_is_restored_fully_if_possible_and_otherwise_only_with_up_to_damage() -> Result<()> {
-    let mut old = founded(1)?;
+    let mut old = bootstrapped(1)?;
     for command in ["put a covered", "put b two", "snapshot", "put c three", "put d uncovered", "put e five"]
     {
         ensure!(kv(&old, 0, command)?.status == 0);
@@ -173,7 +173,7 @@ fn standard_input_is_inspected_and_other_content_is_not_called_damaged() -> Resu
         command.args(["inspect", "-"]);
         run(command, input)
     };
-    let (old, new) = (founded(1)?, prepared(1)?);
+    let (old, new) = (bootstrapped(1)?, prepared(1)?);
     let backup = kv(&old, 0, "backup -")?.stdout;
     let whole = inspect_input(&backup)?;
     ensure!(whole.status == 0 && whole.text().contains("a whole backup"), "{whole:?}");
@@ -204,16 +204,16 @@ fn restored_cluster_of_one_has_all_data() -> Result<()> {
 
 #[test]
 fn snapshot_out_of_a_lost_nodes_directory_is_restored_like_a_backup() -> Result<()> {
-    let mut cluster = founded(1)?;
+    let mut cluster = bootstrapped(1)?;
     fill(&cluster, 40, 100)?;
     ensure!(kv(&cluster, 0, "snapshot")?.status == 0);
     kill(&mut cluster, 0)?;
     let files = fs::read_dir(cluster.data(0))?.map(|file| Ok(file?.path())).collect::<Result<Vec<_>>>()?;
     let file = files.iter().find(|file| file.extension().is_some_and(|end| end == "snap")).context("one")?;
-    let mut anew = prepared(1)?;
-    ensure!(restore(&anew, 0, file)?.status == 0);
-    anew.start(0)?;
-    ensure!(kv_client(&anew, 0, &["get", "fill-000039"])?.status == 0);
+    let mut fresh = prepared(1)?;
+    ensure!(restore(&fresh, 0, file)?.status == 0);
+    fresh.start(0)?;
+    ensure!(kv_client(&fresh, 0, &["get", "fill-000039"])?.status == 0);
     Ok(())
 }
 
@@ -238,7 +238,7 @@ fn two_nodes_restored_from_one_backup_are_two_clusters_and_refuse_each_other() -
 
 #[test]
 fn backup_passes_through_pipes_on_its_way_to_a_new_cluster() -> Result<()> {
-    let old = founded(1)?;
+    let old = bootstrapped(1)?;
     kv(&old, 0, "put colour blue")?;
     let made = kv(&old, 0, "backup -")?;
     ensure!(made.status == 0 && made.stderr.starts_with("OK revision="), "{}", made.stderr);
@@ -256,7 +256,7 @@ fn backup_passes_through_pipes_on_its_way_to_a_new_cluster() -> Result<()> {
 
 #[test]
 fn restore_into_a_directory_that_holds_something_is_refused() -> Result<()> {
-    let mut cluster = founded(1)?;
+    let mut cluster = bootstrapped(1)?;
     fill(&cluster, 3, 10)?;
     let file = cluster.directory().join("all.backup");
     ensure!(backup(&cluster, 0, &file, &[])?.status == 0);
@@ -269,8 +269,8 @@ fn restore_into_a_directory_that_holds_something_is_refused() -> Result<()> {
     let no_backup = cluster.directory().join("none");
     fs::write(&no_backup, [7; 5000])?;
     let other = prepared(1)?;
-    let refused = restore(&other, 0, &no_backup)?;
-    ensure!(refused.status == 1 && refused.stderr.contains("not a kvstore backup"), "{refused:?}");
+    let rejected = restore(&other, 0, &no_backup)?;
+    ensure!(rejected.status == 1 && rejected.stderr.contains("not a kvstore backup"), "{rejected:?}");
     let missing = restore(&other, 0, &cluster.directory().join("no/where"))?;
     ensure!(missing.status == 1 && missing.stderr.contains("; correct the path"), "{missing:?}");
     ensure!(!missing.stderr.contains("no whole backup"), "{missing:?}");
@@ -288,8 +288,8 @@ fn restore_that_was_interrupted_is_never_started_from_and_can_be_done_again() ->
     ensure!(restore(&cluster, 0, &file)?.status == 0);
     // As an interrupted one leaves it.
     fs::write(cluster.data(0).join("restore.part"), "")?;
-    let refused = run(cluster.command(0), b"")?;
-    ensure!(refused.status == 1 && refused.stderr.contains("unfinished restore"), "{refused:?}");
+    let rejected = run(cluster.command(0), b"")?;
+    ensure!(rejected.status == 1 && rejected.stderr.contains("unfinished restore"), "{rejected:?}");
     let said = inspect(&cluster.data(0), &[])?;
     ensure!(said.status == 1 && said.text().contains("unfinished restore"), "{said:?}");
     ensure!(restore(&cluster, 0, &file)?.status == 0);
@@ -297,15 +297,15 @@ fn restore_that_was_interrupted_is_never_started_from_and_can_be_done_again() ->
     // Another node's command line does not start it.
     let mut other = Command::new(program());
     other.args(["--id", "2", "--port", &cluster.port(0).to_string(), "--data-dir"]).arg(cluster.data(0));
-    let refused = run(other, b"")?;
-    ensure!(refused.status == 1 && refused.stderr.contains("belongs to node 1"), "{refused:?}");
+    let rejected = run(other, b"")?;
+    ensure!(rejected.status == 1 && rejected.stderr.contains("belongs to node 1"), "{rejected:?}");
     cluster.start(0)?;
     check_nothing_is_lost(&cluster, 0, &before)
 }
 
 #[test]
 fn restore_without_room_leaves_nothing_behind() -> Result<()> {
-    let cluster = founded(1)?;
+    let cluster = bootstrapped(1)?;
     fill(&cluster, 3, 10_000)?;
     let file = cluster.directory().join("all.backup");
     ensure!(backup(&cluster, 0, &file, &[])?.status == 0);
@@ -314,8 +314,8 @@ fn restore_without_room_leaves_nothing_behind() -> Result<()> {
     let mut command = Command::new(program());
     command.arg("restore").arg(&file).args(["--id", "1", "--port", "9001", "--data-dir"]);
     command.arg(place.path().join("node-1"));
-    let refused = run(command, b"")?;
-    ensure!(refused.status == 1 && refused.stderr.contains("free some space"), "{refused:?}");
+    let rejected = run(command, b"")?;
+    ensure!(rejected.status == 1 && rejected.stderr.contains("free some space"), "{rejected:?}");
     ensure!(fs::read_dir(place.path())?.next().is_none());
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use kvstore::local_cluster::{Cluster, list_of_others};
 use rustix::process::Signal;
-use testkit::setup::{CALM, Ended, kv, program, run, stop, with_options};
+use testkit::setup::{CALM, ProcessOutput, kv, program, run, stop, with_options};
 
 /// Bootstraps a cluster of the first `initial` nodes, writes `key`, and grows it to `nodes`. The first nodes list only
 /// each other in `--peers`.
@@ -91,7 +91,7 @@ fn node_with_join_does_not_bootstrap_although_no_cluster_dials_it() -> Result<()
 }
 
 /// Runs `kv_client` with all three nodes as its endpoints, node 1 first.
-fn kv_with_all_endpoints(cluster: &Cluster, words: &str) -> Result<Ended> {
+fn kv_with_all_endpoints(cluster: &Cluster, words: &str) -> Result<ProcessOutput> {
     let endpoints = [0, 1, 2].map(|node| cluster.endpoint(node)).join(",");
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     command.args(["--endpoints", &endpoints, "--timeout-ms", "20000"]).args(words.split(' '));
@@ -111,7 +111,7 @@ fn client_names_both_clusters_after_a_node_has_bootstrapped_during_a_partition()
 
     let id_at = |node| anyhow::Ok(cluster.status(node)?.cluster.map_err(anyhow::Error::msg)?.to_string());
     let ids = [id_at(0)?, id_at(1)?];
-    let names_both = |ended: &Ended| ids.iter().all(|id| ended.stderr.contains(id));
+    let names_both = |ended: &ProcessOutput| ids.iter().all(|id| ended.stderr.contains(id));
     let commands =
         ["put key lost", "get key", "get key --stale", "member list", "snapshot", "bench --seconds 1"];
     for words in commands {

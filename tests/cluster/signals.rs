@@ -6,11 +6,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use kvstore::local_cluster::{Cluster, PATIENCE};
+use kvstore::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
 use testkit::setup::{
-    CALM, PATIENT, client_of, eventually, founded, founded_with, kv, prepared_with, running, stop,
+    CALM, PATIENT, bootstrapped, bootstrapped_with, client_of, eventually, kv, prepared_with, running, stop,
 };
 
 use crate::raw::Raw;
@@ -19,7 +19,7 @@ use crate::writers::{Writers, check_nothing_is_lost};
 #[test]
 fn rolling_restart_under_load_loses_no_write_and_shows_clients_no_error() -> Result<()> {
     let (mut cluster, _) = running(3)?;
-    let writers = Writers::start(&cluster, 3, 3, "rolling", PATIENCE);
+    let writers = Writers::start(&cluster, 3, 3, "rolling", TIMEOUT);
     for signal in [Signal::TERM, Signal::KILL] {
         for node in 0..3 {
             writers.wait_for(10)?;
@@ -48,13 +48,13 @@ fn wait_until_caught_up(cluster: &Cluster, node: usize) -> Result<()> {
 #[test]
 fn leader_told_to_end_under_load_hands_over_and_shows_clients_no_error() -> Result<()> {
     // A leader waits for a heartbeat that its successor catches up: a second, however slow the disks.
-    let mut cluster = founded_with(3, &PATIENT)?;
-    let writers = Writers::start(&cluster, 3, 4, "leaving", PATIENCE);
+    let mut cluster = bootstrapped_with(3, &PATIENT)?;
+    let writers = Writers::start(&cluster, 3, 4, "leaving", TIMEOUT);
     writers.wait_for(20)?;
-    let told = Instant::now();
+    let reported = Instant::now();
     cluster.signal(0, Signal::TERM)?;
-    cluster.wait_for_line(0, told, |line| line.contains("handing over"))?;
-    let elected = cluster.wait_for(told, |line| line.text.contains("elected leader"))?;
+    cluster.wait_for_line(0, reported, |line| line.contains("handing over"))?;
+    let elected = cluster.wait_for(reported, |line| line.text.contains("elected leader"))?;
     ensure!(elected.text.contains("cause=\"hand-over\""), "{}", elected.text);
     ensure!(cluster.wait_for_exit(0)?.success(), "the leader did not exit 0");
     writers.wait_for(20)?;
@@ -66,7 +66,7 @@ fn leader_told_to_end_under_load_hands_over_and_shows_clients_no_error() -> Resu
 /// A dial that a dying node takes, or drops, tells nobody that it is dead.
 #[test]
 fn killed_node_refuses_whoever_dials_once_a_connection_to_it_breaks() -> Result<()> {
-    let mut cluster = founded(1)?;
+    let mut cluster = bootstrapped(1)?;
     for _ in 0..20 {
         let (mut connection, _) = Raw::client(cluster.port(0))?;
         cluster.signal(0, Signal::KILL)?;
@@ -81,8 +81,8 @@ fn killed_node_refuses_whoever_dials_once_a_connection_to_it_breaks() -> Result<
 
 #[test]
 fn stopped_leader_is_replaced_and_follows_when_it_goes_on() -> Result<()> {
-    let mut cluster = founded_with(3, &BRISK)?;
-    let writers = Writers::start(&cluster, 3, 2, "stopped", PATIENCE);
+    let mut cluster = bootstrapped_with(3, &BRISK)?;
+    let writers = Writers::start(&cluster, 3, 2, "stopped", TIMEOUT);
     writers.wait_for(20)?;
     let stopped = Instant::now();
     stop(&cluster, 0)?;
@@ -105,9 +105,9 @@ const BRISK: [&str; 4] = ["--heartbeat-ms", "100", "--election-ms", "1500-2000"]
 /// sockets, and it must read that before it doubts its leader.
 #[test]
 fn follower_stopped_for_longer_than_a_timeout_causes_no_election() -> Result<()> {
-    let cluster = founded_with(3, &BRISK)?;
+    let cluster = bootstrapped_with(3, &BRISK)?;
     let before = cluster.status(0)?;
-    let writers = Writers::start(&cluster, 3, 1, "follower", PATIENCE);
+    let writers = Writers::start(&cluster, 3, 1, "follower", TIMEOUT);
     for follower in [1, 2] {
         stop(&cluster, follower)?;
         std::thread::sleep(Duration::from_secs(4)); // how long it is stopped is the point
@@ -124,13 +124,13 @@ fn follower_stopped_for_longer_than_a_timeout_causes_no_election() -> Result<()>
 
 #[test]
 fn second_signal_ends_a_leader_that_waits_for_its_hand_over() -> Result<()> {
-    let mut cluster = founded_with(3, &PATIENT)?;
+    let mut cluster = bootstrapped_with(3, &PATIENT)?;
     // With nobody to hand over to, it would wait for a maximum election timeout.
     stop(&cluster, 1)?;
     stop(&cluster, 2)?;
-    let told = Instant::now();
+    let reported = Instant::now();
     cluster.signal(0, Signal::TERM)?;
-    cluster.wait_for_line(0, told, |line| line.contains("told to end"))?;
+    cluster.wait_for_line(0, reported, |line| line.contains("told to end"))?;
     cluster.signal(0, Signal::INT)?;
     let status = cluster.wait_for_exit(0)?;
     ensure!(status.code() == Some(1), "it left with {status}");
@@ -140,7 +140,7 @@ fn second_signal_ends_a_leader_that_waits_for_its_hand_over() -> Result<()> {
 /// Tools that rotate logs send these to make a daemon open its log again.
 #[test]
 fn leader_that_is_asked_to_open_its_log_again_goes_on_to_lead() -> Result<()> {
-    let cluster = founded(3)?;
+    let cluster = bootstrapped(3)?;
     let term = cluster.status(0)?.term;
     for signal in [Signal::HUP, Signal::USR1, Signal::USR2] {
         cluster.signal(0, signal)?;
@@ -176,7 +176,7 @@ fn leader_whose_terminal_is_closed_hands_over_and_leaves() -> Result<()> {
 
 #[test]
 fn cluster_of_one_serves_and_keeps_what_it_acknowledged() -> Result<()> {
-    let mut cluster = founded(1)?;
+    let mut cluster = bootstrapped(1)?;
     for signal in [Signal::KILL, Signal::TERM] {
         let key = format!("key{}", signal.as_raw());
         ensure!(kv(&cluster, 0, &format!("put {key} kept"))?.status == 0);
@@ -191,8 +191,8 @@ fn cluster_of_one_serves_and_keeps_what_it_acknowledged() -> Result<()> {
 
 #[test]
 fn five_nodes_go_on_without_two_and_stand_still_without_three() -> Result<()> {
-    let mut cluster = founded(5)?;
-    let writers = Writers::start(&cluster, 5, 2, "five", PATIENCE);
+    let mut cluster = bootstrapped(5)?;
+    let writers = Writers::start(&cluster, 5, 2, "five", TIMEOUT);
     writers.wait_for(20)?;
     for node in [0, 3] {
         cluster.signal(node, Signal::KILL)?;
@@ -217,7 +217,7 @@ fn stands_still(cluster: &Cluster) -> Result<()> {
     let mut client = client_of(cluster, &[2, 4], Duration::from_millis(500))?;
     ensure!(client.put("minority", "").is_err(), "a minority took a write");
     ensure!(client.get("five-0-000000").is_err(), "a minority answered a read");
-    client.set_timeout(PATIENCE);
+    client.set_timeout(TIMEOUT);
     ensure!(client.get_stale("five-0-000000")?.value.as_deref() == Some(&b"value 0"[..]));
     eventually("no leader in status", || {
         let ended = kv(cluster, 2, "status").ok()?;

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Options};
-use kvstore::local_cluster::{Cluster, PATIENCE, free_ports, list_of_others};
+use kvstore::local_cluster::{Cluster, TIMEOUT, free_ports, list_of_others};
 use rustix::process::Signal;
 use testkit::setup::{
-    CALM, Ending, client_of, eventually, founded, founded_with, kv, program, run, with_options,
+    CALM, ChildGuard, bootstrapped, bootstrapped_with, client_of, eventually, kv, program, run, with_options,
 };
 
 /// That of [`CALM`].
@@ -52,14 +52,14 @@ fn put_back(cluster: &mut Cluster, node: usize) -> Result<()> {
     ensure!(kv(cluster, node, "put key new")?.status == 0);
     cluster.wait_until_whole()?;
     kill(cluster, node)?;
-    wait_until_told(cluster, node)?;
+    wait_until_rejected(cluster, node)?;
     exchange(cluster, node, &old)
 }
 
 /// Each of the others knows how far the node had come: the leader by its acknowledgements, and whoever the
 /// leader tells, once a heartbeat and in the order of its other messages. A copy that comes before is believed
 /// until then, and the directory that it is a copy of is refused afterwards, for the boot that the copy named.
-fn wait_until_told(cluster: &Cluster, gone: usize) -> Result<()> {
+fn wait_until_rejected(cluster: &Cluster, gone: usize) -> Result<()> {
     let until = Instant::now() + 2 * HEARTBEAT;
     let mut is_over = false;
     while !is_over {
@@ -73,7 +73,7 @@ fn wait_until_told(cluster: &Cluster, gone: usize) -> Result<()> {
 #[test]
 fn old_copy_of_any_node_is_refused_on_both_sides_and_gives_no_majority() -> Result<()> {
     for node in [0, 2] {
-        let mut cluster = founded(3)?;
+        let mut cluster = bootstrapped(3)?;
         ensure!(kv(&cluster, 0, "put key old")?.status == 0);
         put_back(&mut cluster, node)?;
         let since = Instant::now();
@@ -88,8 +88,8 @@ fn old_copy_of_any_node_is_refused_on_both_sides_and_gives_no_majority() -> Resu
         // With the copy one of the others would be a majority.
         kill(&mut cluster, 1)?;
         let left = 2 - node;
-        let refused = client_of(&cluster, &[left], Duration::from_millis(1500))?.put(b"key", b"lost");
-        ensure!(refused.is_err(), "an old copy made a majority: {refused:?}");
+        let rejected = client_of(&cluster, &[left], Duration::from_millis(1500))?.put(b"key", b"lost");
+        ensure!(rejected.is_err(), "an old copy made a majority: {rejected:?}");
         ensure!(cluster.lines_since(since, |line| line.contains("elected leader")).len() <= 1);
 
         kill(&mut cluster, node)?;
@@ -105,7 +105,7 @@ fn old_copy_of_any_node_is_refused_on_both_sides_and_gives_no_majority() -> Resu
 
 #[test]
 fn nodes_killed_under_load_in_any_order_come_back_and_are_never_taken_for_copies() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     let since = Instant::now();
     for round in 0..6 {
         let node = [2, 1, 2, 1, 1, 2][round];
@@ -120,15 +120,16 @@ fn nodes_killed_under_load_in_any_order_come_back_and_are_never_taken_for_copies
     (0..3).try_for_each(|node| kill(&mut cluster, node))?;
     (0..3).try_for_each(|node| cluster.start(node))?;
     cluster.wait_until_whole()?;
-    let is_refusal = |line: &str| line.contains("refused a connection") || line.contains("refuses this node");
-    let refused = cluster.lines_since(since, is_refusal);
-    ensure!(refused.is_empty(), "{refused:?}");
+    let is_rejection =
+        |line: &str| line.contains("refused a connection") || line.contains("refuses this node");
+    let rejected = cluster.lines_since(since, is_rejection);
+    ensure!(rejected.is_empty(), "{rejected:?}");
     Ok(())
 }
 
 #[test]
 fn copy_of_a_node_that_runs_is_refused_beside_it_in_both_logs() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     let place = cluster.directory().join("copy");
     cluster.signal(1, Signal::STOP)?;
     copy(&cluster.data(1), &place)?;
@@ -136,12 +137,12 @@ fn copy_of_a_node_that_runs_is_refused_beside_it_in_both_logs() -> Result<()> {
     let (since, port) = (Instant::now(), free_ports(1)?);
     let mut command = Command::new(program());
     command.args(["--id", "2", "--port", &port[0].number().to_string(), "--peers", &cluster.endpoint(0)]);
-    let mut beside = Ending(command.arg("--data-dir").arg(place).stderr(Stdio::piped()).spawn()?);
+    let mut beside = ChildGuard(command.arg("--data-dir").arg(place).stderr(Stdio::piped()).spawn()?);
     let said = "is a copy: stop it";
     cluster.wait_for_line(0, since, |line| line.contains("refused") && line.contains(said))?;
     let lines = BufReader::new(beside.0.stderr.take().context("no stderr")?).lines();
-    let is_told = |line: &String| line.contains("refuses this node") && line.contains(said);
-    ensure!(lines.map_while(Result::ok).any(|line| is_told(&line)));
+    let is_reported = |line: &String| line.contains("refuses this node") && line.contains(said);
+    ensure!(lines.map_while(Result::ok).any(|line| is_reported(&line)));
     cluster.wait_until_whole()?;
     let mut status = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     status.args(["--port", &format!("{},{}", cluster.port(0), port[0].number()), "status"]);
@@ -152,7 +153,7 @@ fn copy_of_a_node_that_runs_is_refused_beside_it_in_both_logs() -> Result<()> {
 
 #[test]
 fn copy_of_the_only_voter_ends_beside_it_and_serves_once_it_is_gone() -> Result<()> {
-    let mut cluster = founded_with(1, &[])?;
+    let mut cluster = bootstrapped_with(1, &[])?;
     ensure!(kv(&cluster, 0, "put key original")?.status == 0);
     kill(&mut cluster, 0)?;
     let place = cluster.directory().join("copy");
@@ -175,9 +176,9 @@ fn copy_of_the_only_voter_ends_beside_it_and_serves_once_it_is_gone() -> Result<
     }
     ensure!(kv(&cluster, 0, "get key")?.text() == "original\n");
     kill(&mut cluster, 0)?;
-    let _moved = Ending(elsewhere().stderr(Stdio::null()).spawn()?);
+    let _moved = ChildGuard(elsewhere().stderr(Stdio::null()).spawn()?);
     let options = Options::new([format!("127.0.0.1:{}", port[0].number())]);
-    let value = Client::connect(options.with_timeout(PATIENCE))?.get(b"key")?.value;
+    let value = Client::connect(options.with_timeout(TIMEOUT))?.get(b"key")?.value;
     ensure!(value.is_some_and(|value| value.as_ref() == b"original"));
     // What it was copied from lacks what is written from now on.
     let mut left_behind = cluster.command(0);
@@ -189,7 +190,7 @@ fn copy_of_the_only_voter_ends_beside_it_and_serves_once_it_is_gone() -> Result<
 
 #[test]
 fn only_voter_that_is_reached_under_another_name_is_no_copy_of_itself() -> Result<()> {
-    let mut cluster = founded_with(1, &[])?;
+    let mut cluster = bootstrapped_with(1, &[])?;
     kill(&mut cluster, 0)?;
     let mut renamed = cluster.command(0);
     renamed.args(["--advertise", &format!("localhost:{}", cluster.port(0))]);
@@ -211,7 +212,7 @@ fn copy_from_the_time_of_one_voter_does_not_lead_if_it_asks_the_others_and_else_
     for words in ["member add 2 --wait", "member add 3 --wait"] {
         ensure!(kv(&cluster, 0, words)?.status == 0);
     }
-    wait_until_told(&cluster, 0)?;
+    wait_until_rejected(&cluster, 0)?;
     kill(&mut cluster, 0)?;
     exchange(&cluster, 0, &old)?;
 
@@ -276,7 +277,7 @@ fn diverged_copy_of_the_only_voter_neither_overwrites_nor_removes_its_former_lea
             cluster.wait_for_exit(0)?;
         }
         cluster.start(2)?;
-        let value = client_of(&cluster, &[1, 2], PATIENCE)?.get(b"key")?.value;
+        let value = client_of(&cluster, &[1, 2], TIMEOUT)?.get(b"key")?.value;
         ensure!(value.as_deref() == Some(b"real"), "{value:?}");
     }
     Ok(())

@@ -10,11 +10,13 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Error, Options};
-use kvstore::local_cluster::{Cluster, PATIENCE, list_of_others};
+use kvstore::local_cluster::{Cluster, TIMEOUT, list_of_others};
 use kvstore::tls::{Credential, Revoked};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use testkit::setup::{CALM, Ended, Ending, certify, eventually, program, raise_descriptor_limit, run};
+use testkit::setup::{
+    CALM, ChildGuard, ProcessOutput, certify, eventually, program, raise_descriptor_limit, run,
+};
 use testkit::{is_installed, skip};
 
 /// Three nodes with certificates, and files for others.
@@ -37,7 +39,7 @@ impl Secured {
         Ok(Self { cluster, directory })
     }
 
-    pub(crate) fn founded() -> Result<Self> {
+    pub(crate) fn bootstrapped() -> Result<Self> {
         let mut this = Self::prepared()?;
         (0..3).try_for_each(|node| this.cluster.start(node))?;
         let put = this.kv(0, "put key before")?;
@@ -50,27 +52,27 @@ impl Secured {
     }
 
     /// `kv_client` as the administrator, asking a node.
-    pub(crate) fn kv(&self, node: usize, words: &str) -> Result<Ended> {
+    pub(crate) fn kv(&self, node: usize, words: &str) -> Result<ProcessOutput> {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
         command.args(["--port", &self.cluster.port(node).to_string(), "--timeout-ms", "20000"]);
         run_with(command.args(words.split(' ')), Some(&self.file("admin.pem")))
     }
 
     /// What `kv_client` says that is kept out. It does not use up its time.
-    pub(crate) fn refused(&self, file: Option<&Path>) -> Result<String> {
-        let refusal = |words: &[&str]| {
+    pub(crate) fn rejected(&self, file: Option<&Path>) -> Result<String> {
+        let rejection = |words: &[&str]| {
             let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
             command.args(["--port", &self.cluster.port(0).to_string(), "--timeout-ms", "3600000"]);
             let ended = run_with(command.args(words), file)?;
             ensure!(ended.status == 4, "{words:?}: {ended:?}");
             Ok(ended.stderr)
         };
-        refusal(&["status"])?;
-        refusal(&["put", "key", "stolen"])
+        rejection(&["status"])?;
+        rejection(&["put", "key", "stolen"])
     }
 }
 
-fn run_with(command: &mut Command, file: Option<&Path>) -> Result<Ended> {
+fn run_with(command: &mut Command, file: Option<&Path>) -> Result<ProcessOutput> {
     let mut own = Command::new(command.get_program());
     own.args(command.get_args()).envs(file.map(|file| ("KVSTORE_TLS", file)));
     own.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
@@ -79,7 +81,7 @@ fn run_with(command: &mut Command, file: Option<&Path>) -> Result<Ended> {
 
 #[test]
 fn cluster_with_certificates_serves_and_survives_the_death_of_its_leader() -> Result<()> {
-    let mut this = Secured::founded()?;
+    let mut this = Secured::bootstrapped()?;
     let since = Instant::now();
     this.cluster.signal(0, Signal::KILL)?;
     this.cluster.wait_for_exit(0)?;
@@ -102,19 +104,19 @@ fn cluster_with_certificates_serves_and_survives_the_death_of_its_leader() -> Re
 
 #[test]
 fn whoever_has_no_right_certificate_is_kept_out_and_told_why() -> Result<()> {
-    let this = Secured::founded()?;
-    let said = this.refused(None)?;
+    let this = Secured::bootstrapped()?;
+    let said = this.rejected(None)?;
     ensure!(said.contains("this node speaks TLS only: give a certificate with --tls FILE"), "{said}");
     // Another cluster of the same name.
     let other = certify(&this.directory.path().join("other"), "prod")?;
-    let said = this.refused(Some(&other.join("admin.pem")))?;
+    let said = this.rejected(Some(&other.join("admin.pem")))?;
     ensure!(said.contains("node 1 was signed by an authority that is not known here"), "{said}");
     // Whoever believes the node's authority is still not believed.
-    let (stranger, authority) =
+    let (unauthenticated, ca) =
         (fs::read_to_string(other.join("admin.pem"))?, fs::read_to_string(this.file("node-1.pem"))?);
     let mixed = this.file("mixed.pem");
-    fs::write(&mixed, stranger + &authority[authority.rfind("-----BEGIN").context("no CA")?..])?;
-    let said = this.refused(Some(&mixed))?;
+    fs::write(&mixed, unauthenticated + &ca[ca.rfind("-----BEGIN").context("no CA")?..])?;
+    let said = this.rejected(Some(&mixed))?;
     ensure!(said.contains("does not know the authority"), "{said}");
     let get = this.kv(0, "get key")?;
     ensure!(get.text() == "before\n", "{get:?}");
@@ -144,7 +146,7 @@ fn node_with_a_file_that_is_not_its_own_does_not_start_and_names_it() -> Result<
 }
 
 /// A load that goes on until it is told to end.
-struct Load(Ending);
+struct Load(ChildGuard);
 
 impl Load {
     fn begin(cluster: &Cluster, file: &Path) -> Result<Self> {
@@ -168,7 +170,7 @@ impl Load {
         // Some requests of its have been answered by then.
         progress.next().context("it has ended")??;
         thread::spawn(move || progress.for_each(drop));
-        Ok(Self(Ending(load)))
+        Ok(Self(ChildGuard(load)))
     }
 
     /// Whether all its requests were answered.
@@ -182,7 +184,7 @@ impl Load {
 
 #[test]
 fn certificates_that_are_damaged_and_renewed_under_load_fail_no_request() -> Result<()> {
-    let mut this = Secured::founded()?;
+    let mut this = Secured::bootstrapped()?;
     let load = Load::begin(&this.cluster, &this.file("admin.pem"))?;
     let [first, second, third] = [1, 2, 3].map(|id| this.file(&format!("node-{id}.pem")));
     let (one, two) = (fs::read_to_string(&first)?, fs::read_to_string(&second)?);
@@ -213,21 +215,20 @@ fn certificates_that_are_damaged_and_renewed_under_load_fail_no_request() -> Res
 
 #[test]
 fn authority_is_replaced_under_load_and_whom_the_old_one_named_are_put_out() -> Result<()> {
-    let mut this = Secured::founded()?;
+    let mut this = Secured::bootstrapped()?;
     let new = certify(&this.directory.path().join("new"), "prod")?;
     let read = |file: PathBuf| fs::read_to_string(file);
     // In each file the certificate of its authority is the last.
-    let authority = |file: &str| Some(file[file.rfind("-----BEGIN CERTIFICATE")?..].to_owned());
+    let ca = |file: &str| Some(file[file.rfind("-----BEGIN CERTIFICATE")?..].to_owned());
     let (admin, new_admin) = (read(this.file("admin.pem"))?, read(new.join("admin.pem"))?);
-    let old_authority = authority(&admin).context("no certificate")?;
-    let new_authority = authority(&new_admin).context("no certificate")?;
-    let thief = Credential::from_pem((admin + &new_authority).as_bytes(), Revoked::default())?;
-    let thief = Options::new([this.cluster.endpoint(0)]).with_timeout(PATIENCE).with_tls(thief);
+    let old_ca = ca(&admin).context("no certificate")?;
+    let new_ca = ca(&new_admin).context("no certificate")?;
+    let thief = Credential::from_pem((admin + &new_ca).as_bytes(), Revoked::default())?;
+    let thief = Options::new([this.cluster.endpoint(0)]).with_timeout(TIMEOUT).with_tls(thief);
     let mut thief = Client::connect(thief)?;
-    fs::write(this.file("load.pem"), new_admin + &old_authority)?;
+    fs::write(this.file("load.pem"), new_admin + &old_ca)?;
     let mut load = None;
-    for (files, other) in [(this.file(""), &*new_authority), (new.clone(), &old_authority), (new.clone(), "")]
-    {
+    for (files, other) in [(this.file(""), &*new_ca), (new.clone(), &old_ca), (new.clone(), "")] {
         thief.get("key")?;
         let since = Instant::now();
         for id in 1..=3 {
@@ -241,8 +242,8 @@ fn authority_is_replaced_under_load_and_whom_the_old_one_named_are_put_out() -> 
             load = Some(Load::begin(&this.cluster, &this.file("load.pem"))?);
         }
     }
-    let refused = thief.get("key").err().context("who has shown an old certificate is still there")?;
-    ensure!(matches!(refused, Error::Barred(_)), "{refused:?}");
+    let rejected = thief.get("key").err().context("who has shown an old certificate is still there")?;
+    ensure!(matches!(rejected, Error::Unauthenticated(_)), "{rejected:?}");
     load.context("no load")?.end()
 }
 
@@ -251,8 +252,8 @@ pub(crate) fn later(by: &str) -> Result<Option<[(&'static str, String); 3]>> {
     if !is_installed("faketime") {
         return Ok(None);
     }
-    let told = Command::new("faketime").args(["-f", by, "printenv", "LD_PRELOAD"]).output()?;
-    let library = String::from_utf8(told.stdout)?.trim_end().to_owned();
+    let reported = Command::new("faketime").args(["-f", by, "printenv", "LD_PRELOAD"]).output()?;
+    let library = String::from_utf8(reported.stdout)?.trim_end().to_owned();
     let shift = [("FAKETIME", by), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
     let [time, rest] = shift.map(|(name, value)| (name, value.to_owned()));
     Ok(Some([("LD_PRELOAD", library), time, rest]))
@@ -261,7 +262,7 @@ pub(crate) fn later(by: &str) -> Result<Option<[(&'static str, String); 3]>> {
 #[test]
 fn cluster_restarts_with_clocks_two_years_ahead_and_names_the_user_who_must_renew() -> Result<()> {
     let Some(later) = later("+2y")? else { return Ok(()) };
-    let mut this = Secured::founded()?;
+    let mut this = Secured::bootstrapped()?;
     for node in 0..3 {
         this.cluster.signal(node, Signal::TERM)?;
         this.cluster.wait_for_exit(node)?;
@@ -271,7 +272,7 @@ fn cluster_restarts_with_clocks_two_years_ahead_and_names_the_user_who_must_rene
         command.envs(later.clone());
         this.cluster.start_as(node, command)?;
     }
-    let said = this.refused(Some(&this.file("admin.pem")))?;
+    let said = this.rejected(Some(&this.file("admin.pem")))?;
     ensure!(said.contains("has expired") && said.contains("kvstore certs renew"), "{said}");
     let mut renew = Command::new(program());
     renew.args(["certs", "renew", "admin", "--dir"]).arg(this.file("")).envs(later);
@@ -284,15 +285,18 @@ fn cluster_restarts_with_clocks_two_years_ahead_and_names_the_user_who_must_rene
 
 #[test]
 fn status_tells_of_a_nodes_certificate_a_month_before_it_ends() -> Result<()> {
-    let this = Secured::founded()?;
-    for (by, is_told) in [("+3600d", false), ("+3640d", true)] {
+    let this = Secured::bootstrapped()?;
+    for (by, is_reported) in [("+3600d", false), ("+3640d", true)] {
         let Some(later) = later(by)? else { return Ok(()) };
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
         command.args(["--port", &this.cluster.port(0).to_string(), "--timeout-ms", "20000", "status"]);
         let status = run_with(command.envs(later), Some(&this.file("admin.pem")))?;
         let warnings = status.text().lines().filter(|line| line.starts_with("WARNING: ")).count();
         let names = status.text().contains("`kvstore certs renew node-3`");
-        ensure!(status.status == 0 && warnings == 3 * usize::from(is_told) && names == is_told, "{status:?}");
+        ensure!(
+            status.status == 0 && warnings == 3 * usize::from(is_reported) && names == is_reported,
+            "{status:?}"
+        );
     }
     Ok(())
 }
@@ -305,7 +309,7 @@ fn storm_of_handshakes_causes_no_election_and_fails_no_request() -> Result<()> {
         skip(&format!("the limit on open files is {descriptors}"));
         return Ok(());
     }
-    let mut this = Secured::founded()?;
+    let mut this = Secured::bootstrapped()?;
     let load = Load::begin(&this.cluster, &this.file("admin.pem"))?;
     let since = Instant::now();
     let credential = Credential::read(&this.file("admin.pem"))?;

@@ -7,13 +7,13 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use bytes::BytesMut;
 use kvstore::client::{Client, Options};
-use kvstore::local_cluster::{Cluster, PATIENCE, list_of_others};
+use kvstore::local_cluster::{Cluster, TIMEOUT, list_of_others};
 use kvstore::tls::{Credential, Tls};
 use kvstore::types::{BootNumber, LogIndex, NodeId};
 use kvstore::wire::frame::{self, FrameKind};
-use kvstore::wire::hello::{PeerHello, Refusal, RefusalReason};
+use kvstore::wire::hello::{PeerHello, Reject, RejectReason};
 use kvstore::wire::{MAX_HELLO_BYTES, Reader};
-use testkit::setup::{CALM, eventually, founded, kv, program, voters, with_options};
+use testkit::setup::{CALM, bootstrapped, eventually, kv, program, voters, with_options};
 
 use crate::raw::frame;
 use crate::stale_directories::{copy, exchange, kill};
@@ -60,9 +60,9 @@ fn rolled_back_node_with_a_diverged_log_cannot_remove_the_other_members() -> Res
 fn reject_dial(
     mut stream: TcpStream,
     credential: Option<&Credential>,
-    reject: impl Fn(PeerHello) -> Refusal,
+    reject: impl Fn(PeerHello) -> Reject,
 ) -> Option<NodeId> {
-    stream.set_read_timeout(Some(PATIENCE)).ok()?;
+    stream.set_read_timeout(Some(TIMEOUT)).ok()?;
     let mut tls = credential.map(Credential::accept);
     let (mut input, mut buffer) = (BytesMut::new(), [0; 4096]);
     let first = loop {
@@ -73,7 +73,7 @@ fn reject_dial(
         match &mut tls {
             Some(tls) => {
                 tls.open(&buffer[..count], &mut input).ok()?;
-                tls.answer(&mut input).ok()?;
+                tls.respond(&mut input).ok()?;
                 send(&mut stream, Some(tls), &[])?;
             }
             None => input.extend_from_slice(&buffer[..count]),
@@ -82,7 +82,7 @@ fn reject_dial(
     let payload = (first.kind == FrameKind::PeerHello).then_some(first.payload)?;
     let hello = PeerHello::decode(&mut Reader::new(payload)).ok()?;
     let node = hello.node;
-    let response = frame(FrameKind::Refusal, |out| reject(hello).encode(out));
+    let response = frame(FrameKind::Reject, |out| reject(hello).encode(out));
     send(&mut stream, tls.as_mut(), &response)?;
     Some(node)
 }
@@ -99,13 +99,13 @@ fn send(stream: &mut TcpStream, tls: Option<&mut Tls>, plain: &[u8]) -> Option<(
 fn reject_all_dials(cluster: &Cluster) -> Result<()> {
     let listener = TcpListener::bind(cluster.endpoint(2))?;
     listener.set_nonblocking(true)?;
-    let others = [RefusalReason::OldBoot, RefusalReason::OldCopy];
-    let others = others.map(|reason| Refusal::new(reason, "forged"));
-    for rejection in others.into_iter().chain([Refusal::of_removal(LogIndex(1 << 60), "forged")]) {
+    let others = [RejectReason::OldBoot, RejectReason::StaleDirectory];
+    let others = others.map(|reason| Reject::new(reason, "forged"));
+    for rejection in others.into_iter().chain([Reject::of_removal(LogIndex(1 << 60), "forged")]) {
         for names_sender in [false, true] {
             let reject = |hello| {
                 let sender = PeerHello { node: NodeId(3), boot: BootNumber(1 << 60), ..hello };
-                Refusal { sender: names_sender.then(|| Box::new(sender)), ..rejection.clone() }
+                Reject { sender: names_sender.then(|| Box::new(sender)), ..rejection.clone() }
             };
             let mut dials = [0; 2];
             while dials.iter().any(|count| *count < 3) {
@@ -120,7 +120,7 @@ fn reject_all_dials(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn listener_at_the_address_of_a_stopped_member_cannot_stop_the_others() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     kill(&mut cluster, 2)?;
     reject_all_dials(&cluster)?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
@@ -129,13 +129,13 @@ fn listener_at_the_address_of_a_stopped_member_cannot_stop_the_others() -> Resul
 
 #[test]
 fn empty_node_with_an_older_program_cannot_stop_the_members() -> Result<()> {
-    let mut cluster = founded(3)?;
+    let mut cluster = bootstrapped(3)?;
     kill(&mut cluster, 2)?;
     let listener = TcpListener::bind(cluster.endpoint(2))?;
     listener.set_nonblocking(true)?;
     let reject = |hello: PeerHello| {
-        let error = hello.levels.check(0).expect_err("version 0.0 is not supported");
-        Refusal::new(RefusalReason::Level, format!("node {} cannot take part: {error}", hello.node))
+        let error = hello.versions.check(0).expect_err("version 0.0 is not supported");
+        Reject::new(RejectReason::ClusterVersion, format!("node {} cannot take part: {error}", hello.node))
     };
     let since = Instant::now();
     for node in [1, 2, 1, 2] {
@@ -150,10 +150,10 @@ fn empty_node_with_an_older_program_cannot_stop_the_members() -> Result<()> {
 
 #[test]
 fn key_of_a_removed_node_can_neither_stop_members_nor_act_as_a_client() -> Result<()> {
-    let mut this = Secured::founded()?;
+    let mut this = Secured::bootstrapped()?;
     let file = this.file("node-3.pem");
     let credential = Credential::read(&file)?;
-    let mut options = Options::new([this.cluster.endpoint(0)]).with_timeout(PATIENCE);
+    let mut options = Options::new([this.cluster.endpoint(0)]).with_timeout(TIMEOUT);
     options.tls = Some(credential.clone());
     let mut connected = Client::connect(options)?;
     connected.get(b"key")?;
@@ -163,7 +163,7 @@ fn key_of_a_removed_node_can_neither_stop_members_nor_act_as_a_client() -> Resul
     ensure!(this.cluster.wait_for_exit(2)?.success());
     let put = connected.put(b"key", b"stolen");
     ensure!(put.is_err(), "{put:?}");
-    let error = this.refused(Some(&file))?;
+    let error = this.rejected(Some(&file))?;
     ensure!(error.contains("node 3 is not a member"), "{error}");
 
     // Nodes dial a stale entry of `--peers` only while a member is missing, so run one at a time.
@@ -173,9 +173,9 @@ fn key_of_a_removed_node_can_neither_stop_members_nor_act_as_a_client() -> Resul
     for node in 0..2 {
         let since = Instant::now();
         this.cluster.start(node)?;
-        let reject = |hello| Refusal {
+        let reject = |hello| Reject {
             sender: Some(Box::new(PeerHello { node: NodeId(3), ..hello })),
-            ..Refusal::of_removal(LogIndex(1 << 60), "forged")
+            ..Reject::of_removal(LogIndex(1 << 60), "forged")
         };
         for _ in 0..3 {
             eventually("a dial", || reject_dial(listener.accept().ok()?.0, Some(&credential), reject))?;

@@ -12,7 +12,7 @@ use kvstore::local_cluster::Cluster;
 use kvstore::types::{ClientId, ClusterTime};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use testkit::setup::{Ending, founded, kv, run};
+use testkit::setup::{ChildGuard, bootstrapped, kv, run};
 use testkit::{is_installed, skip};
 
 use crate::permissions::{kv_as, secured};
@@ -48,12 +48,12 @@ impl Forger {
     }
 
     /// A file with a key and a certificate that has these names and uses, signed by the `own` or the `other` authority.
-    fn issue(&self, authority: &str, names: &str, uses: &str) -> Result<PathBuf> {
+    fn issue(&self, ca: &str, names: &str, uses: &str) -> Result<PathBuf> {
         let extensions = format!("subjectAltName={names}\nextendedKeyUsage={uses}\n");
         fs::write(self.0.path().join("extensions"), extensions)?;
         self.openssl(&format!("req -new {NEW_KEY} -subj /CN=x -keyout key -out request"))?;
         self.openssl(&format!(
-            "x509 -req -in request -CA {authority} -CAkey {authority} -CAcreateserial -days 9 -extfile extensions -out certificate"
+            "x509 -req -in request -CA {ca} -CAkey {ca} -CAcreateserial -days 9 -extfile extensions -out certificate"
         ))?;
         self.join(&["key", "certificate", "own.crt"], "issued")
     }
@@ -70,16 +70,16 @@ fn certificate_of_a_stranger_opens_no_node() -> Result<()> {
     fs::copy(good, files.path().join("certs/eve.pem"))?;
     let put = kv_as(&cluster, files.path(), "eve", "put key good")?;
     ensure!(put.status == 0, "what is right is taken, whoever has made it: {put:?}");
-    let eve = ClientId::Library { born: ClusterTime(0), nonce: 1 };
+    let eve = ClientId::Ephemeral { born: ClusterTime(0), nonce: 1 };
     let words = [raw::client_hello(), raw::put(1, eve, "key", b"stolen")].concat();
     let admin = "URI:kvstore://prod/user/eve?can=admin";
-    for (authority, names, uses, why) in [
+    for (ca, names, uses, why) in [
         ("own", "URI:kvstore://test/user/eve?can=admin", "clientAuth", "is one of cluster \"test\""),
         ("own", "DNS:node.kvstore", "clientAuth", "has 0 names of the form kvstore://"),
         ("own", admin, "serverAuth", "lacks clientAuth"),
         ("other", admin, "clientAuth", "an authority that is not known here"),
     ] {
-        let file = forger.issue(authority, names, uses)?;
+        let file = forger.issue(ca, names, uses)?;
         let since = Instant::now();
         let mut client = Command::new("openssl");
         client.args(["s_client", "-quiet", "-connect", &cluster.endpoint(0)]);
@@ -100,18 +100,18 @@ fn client_tells_nothing_to_who_only_says_it_is_a_node() -> Result<()> {
     }
     let (_cluster, files) = secured(1)?;
     let forger = Forger::new(files.path())?;
-    for (authority, names, why) in [
+    for (ca, names, why) in [
         ("own", "DNS:node.kvstore,URI:kvstore://test/node/1", "is one of another cluster, \"test\""),
         ("own", "DNS:node.kvstore,URI:kvstore://prod/user/eve", "is a user's"),
         ("own", "DNS:node.kvstore", "has 0 names of the form kvstore://"),
         ("own", "URI:kvstore://prod/node/1", "lacks the DNS name node.kvstore"),
         ("other", "DNS:node.kvstore,URI:kvstore://prod/node/1", "an authority that is not known here"),
     ] {
-        let file = forger.issue(authority, names, "serverAuth,clientAuth")?;
+        let file = forger.issue(ca, names, "serverAuth,clientAuth")?;
         let mut server = Command::new("openssl");
         server.args(["s_server", "-accept", "127.0.0.1:0", "-cert"]).arg(&file);
         server.arg("-key").arg(&file).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut server = Ending(server.spawn()?);
+        let mut server = ChildGuard(server.spawn()?);
         let mut said = BufReader::new(server.0.stdout.take().context("no stdout")?);
         let mut line = String::new();
         while !line.starts_with("ACCEPT ") {
@@ -150,7 +150,7 @@ fn overheard(cluster: &Cluster, node: usize, talk: impl FnOnce() -> Result<()>) 
         .stderr(Stdio::piped())
         .spawn();
     let Ok(tracer) = tracer else { return Ok(None) };
-    let mut tracer = Ending(tracer);
+    let mut tracer = ChildGuard(tracer);
     // It says so once it is attached, or why it cannot be.
     let mut first = String::new();
     BufReader::new(tracer.0.stderr.take().context("no stderr")?).read_line(&mut first)?;
@@ -168,7 +168,7 @@ fn who_listens_on_the_network_hears_no_key_and_no_value() -> Result<()> {
     if !is_installed("strace") {
         return Ok(());
     }
-    let open = founded(3)?;
+    let open = bootstrapped(3)?;
     let put = "put key_of_alice value_of_alice";
     let talk = || {
         let put = kv(&open, 0, put)?;

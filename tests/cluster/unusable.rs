@@ -11,7 +11,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::Cluster;
 use rustix::process::Signal;
-use testkit::setup::{Ended, as_another, founded, kv, kv_client, prepared, program, run};
+use testkit::setup::{ProcessOutput, as_another, bootstrapped, kv, kv_client, prepared, program, run};
 
 use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
@@ -46,7 +46,7 @@ fn stop(cluster: &mut Cluster) -> Result<()> {
 }
 
 /// The one line with which a start is refused, without the program's name.
-fn refusal(ended: &Ended) -> Result<&str> {
+fn rejection(ended: &ProcessOutput) -> Result<&str> {
     ensure!(ended.status == 1 && ended.stdout.is_empty(), "{ended:?}");
     let line = ended.stderr.strip_prefix("kvstore: ").and_then(|line| line.strip_suffix('\n'));
     line.filter(|line| !line.contains('\n')).with_context(|| format!("one line: {ended:?}"))
@@ -54,7 +54,7 @@ fn refusal(ended: &Ended) -> Result<&str> {
 
 #[test]
 fn what_stands_in_the_way_of_a_file_is_named_with_the_cure() -> Result<()> {
-    let mut cluster = founded(1)?;
+    let mut cluster = bootstrapped(1)?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
     stop(&mut cluster)?;
     let data = cluster.data(0);
@@ -69,10 +69,10 @@ fn what_stands_in_the_way_of_a_file_is_named_with_the_cure() -> Result<()> {
             make(&path)?;
             let started = run(cluster.command(0), b"")?;
             let expected = format!("{} is {what}, where a node keeps a file: move it away", path.display());
-            ensure!(refusal(&started)?.contains(&expected), "{expected}: {started:?}");
+            ensure!(rejection(&started)?.contains(&expected), "{expected}: {started:?}");
             ensure!(inspect(&data, &[])?.stderr == started.stderr, "{name}: they do not agree");
             let as_json = inspect(&data, &["--json"])?;
-            ensure!(as_json.json()["message"] == refusal(&started)?, "{as_json:?}");
+            ensure!(as_json.json()["message"] == rejection(&started)?, "{as_json:?}");
             if what == "a directory" {
                 fs::remove_dir(&path)?
             } else {
@@ -103,13 +103,13 @@ fn pipe_is_neither_waited_for_nor_taken_for_a_backup() -> Result<()> {
     restore.arg("restore").arg(&pipe).args(["--id", "1", "--port", "9001", "--data-dir"]);
     restore.arg(place.path().join("node-1"));
     let words = format!("cannot open {}: it is not a regular file", pipe.display());
-    ensure!(refusal(&run(restore, b"")?)?.contains(&words));
+    ensure!(rejection(&run(restore, b"")?)?.contains(&words));
     Ok(())
 }
 
 #[test]
 fn link_to_a_file_is_as_good_as_the_file() -> Result<()> {
-    let mut cluster = founded(1)?;
+    let mut cluster = bootstrapped(1)?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
     stop(&mut cluster)?;
     let (segment, elsewhere) =
@@ -125,7 +125,7 @@ fn link_to_a_file_is_as_good_as_the_file() -> Result<()> {
 
 #[test]
 fn file_that_may_not_be_read_is_named_with_the_cure() -> Result<()> {
-    let mut cluster = founded(1)?;
+    let mut cluster = bootstrapped(1)?;
     stop(&mut cluster)?;
     let data = cluster.data(0);
     fs::set_permissions(cluster.directory(), fs::Permissions::from_mode(0o755))?;
@@ -139,11 +139,11 @@ fn file_that_may_not_be_read_is_named_with_the_cure() -> Result<()> {
         let start = as_another(cluster.directory(), cluster.command(0).get_args())?;
         let words = format!("cannot use {}: Permission denied", data.join(unreadable).display());
         ensure!(
-            refusal(&start)?.contains(&words) && refusal(&start)?.contains("run as the user who owns it"),
+            rejection(&start)?.contains(&words) && rejection(&start)?.contains("run as the user who owns it"),
             "{start:?}"
         );
         let said = as_another(cluster.directory(), [Path::new("inspect"), &data])?;
-        let said_so = said.text().contains(refusal(&start)?) || said.stderr == start.stderr;
+        let said_so = said.text().contains(rejection(&start)?) || said.stderr == start.stderr;
         ensure!(said.status == 1 && said_so, "{said:?}");
     }
     Ok(())
@@ -164,7 +164,7 @@ fn file_system_that_is_read_only_is_named_with_the_cure() -> Result<()> {
     let words = [path.as_str(), "Read-only file system", "mount it for writing"];
     ensure!(words.iter().all(|word| start.stderr.contains(word)), "{start:?}");
     let said = inspect(&data, &[])?;
-    let verdict = format!("would refuse: {}\n", refusal(&start)?);
+    let verdict = format!("would refuse: {}\n", rejection(&start)?);
     ensure!(said.status == 1 && said.text().ends_with(&verdict), "{said:?}");
     // A directory that is to be made there cannot be, either.
     let new = data.join("new").join("node-1");
@@ -186,7 +186,7 @@ fn file_system_that_is_read_only_is_named_with_the_cure() -> Result<()> {
     drop(cluster);
     let start = start?;
     ensure!(
-        refusal(&start)?.contains("mount it for writing") && refusal(&start)?.contains("node-1"),
+        rejection(&start)?.contains("mount it for writing") && rejection(&start)?.contains("node-1"),
         "{start:?}"
     );
     Ok(())
@@ -210,13 +210,14 @@ fn file_system_that_goes_over_to_reading_alone_ends_the_node_which_comes_back_wi
     ensure!(cluster.wait_for_exit(0)?.code() == Some(1));
     cluster.wait_for_line(0, since, |line| {
         // A write is told so; a sync that was under way, that it failed.
-        let is_told = line.contains("Read-only file system") && line.contains("mount it for writing first");
-        (is_told || line.contains("Input/output error")) && line.contains("nothing can be stored safely")
+        let is_reported =
+            line.contains("Read-only file system") && line.contains("mount it for writing first");
+        (is_reported || line.contains("Input/output error")) && line.contains("nothing can be stored safely")
     })?;
     let start = run(cluster.command(0), b"")?;
-    ensure!(refusal(&start)?.contains("mount it for writing"), "{start:?}");
+    ensure!(rejection(&start)?.contains("mount it for writing"), "{start:?}");
     let said = inspect(&place, &[])?;
-    let verdict = format!("would refuse: {}\n", refusal(&start)?);
+    let verdict = format!("would refuse: {}\n", rejection(&start)?);
     ensure!(said.status == 1 && said.text().ends_with(&verdict), "{said:?}, {start:?}");
 
     disk.unmount()?;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvstore::client::{Client, Options};
-use kvstore::local_cluster::{Cluster, PATIENCE};
+use kvstore::local_cluster::{Cluster, TIMEOUT};
 use testkit::setup::eventually;
 
 /// Keys and values that were acknowledged.
@@ -105,14 +105,14 @@ fn write(
 
 /// Checks that a node has every acknowledged write.
 pub(crate) fn check_nothing_is_lost(cluster: &Cluster, node: usize, written: &Written) -> Result<()> {
-    let mut client = testkit::setup::client_of(cluster, &[node], PATIENCE)?;
+    let mut client = testkit::setup::client_of(cluster, &[node], TIMEOUT)?;
     let mut found = Acknowledged::new();
     let mut after: Option<Vec<u8>> = None;
     loop {
         let page = client.scan("", after.as_deref(), u32::MAX)?.value;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        found.extend(page.rows.iter().map(|(key, value)| (text(key), text(value))));
-        after = page.rows.last().map(|(key, _)| key.to_vec());
+        found.extend(page.pairs.iter().map(|(key, value)| (text(key), text(value))));
+        after = page.pairs.last().map(|(key, _)| key.to_vec());
         if !page.more {
             break;
         }

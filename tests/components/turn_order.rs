@@ -8,16 +8,16 @@ use std::io;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use kvstore::kv::Limits;
+use kvstore::kv::SessionLimits;
 use kvstore::raft::Config;
-use kvstore::replica::{ClientConnection, Options, Replica, SnapshotOptions, Transport};
-use kvstore::storage::{self, Disk, Done, FileDisk, Job, Storage, WriteError};
+use kvstore::replica::{ClientConnection, Replica, ReplicaOptions, SnapshotOptions, Transport};
+use kvstore::storage::{self, Disk, FileDisk, FinishedJob, Job, Storage, WriteError};
 use kvstore::time::{Duration, Instant};
 use kvstore::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Sequence, Term,
 };
 use kvstore::wire::client::{Operation, Request, RequestBody, Response, Write};
-use kvstore::wire::cluster_version::Levels;
+use kvstore::wire::cluster_version::VersionRange;
 use kvstore::wire::entry::{Configuration, Entry, Member, Payload};
 use kvstore::wire::peer::*;
 use tempfile::TempDir;
@@ -141,7 +141,7 @@ impl Disk for NotedDisk {
         self.disk.path_of(name)
     }
 
-    fn begin(&mut self, _: Job<File>) -> Option<Done<File>> {
+    fn begin(&mut self, _: Job<File>) -> Option<FinishedJob<File>> {
         None // no turn waits for what comes of it
     }
 }
@@ -159,17 +159,17 @@ struct Node {
 }
 
 impl Node {
-    fn founded(id: u64) -> Self {
+    fn bootstrapped(id: u64) -> Self {
         let directory = TempDir::new().unwrap();
         let journal = Journal::default();
         let disk = NotedDisk { disk: FileDisk::open(directory.path()).unwrap(), journal: journal.clone() };
-        let small = storage::Options { segment_bytes: 64 << 10, ..storage::Options::default() };
+        let small = storage::StorageOptions { segment_bytes: 64 << 10, ..storage::StorageOptions::default() };
         let (storage, recovered) = Storage::open(disk, NodeId(id), small, Incarnation(id * 11)).unwrap();
-        let options = Options {
+        let options = ReplicaOptions {
             address: format!("127.0.0.1:{id}"),
             raft: Config::new(Member::default(), id),
-            sessions: Limits::STANDARD,
-            levels: Levels::OWN,
+            sessions: SessionLimits::STANDARD,
+            versions: VersionRange::SUPPORTED,
             upgrade_after: Duration::ZERO,
             fsync: true,
             snapshots: SnapshotOptions::default(),
@@ -177,17 +177,17 @@ impl Node {
         let replica = Replica::new(options, storage, recovered, || NOW).unwrap();
         let mut node = Self { replica, journal, synced_at: NOW, clock_reads: 0, _directory: directory };
         let voters = (1..=3).map(|id| (member(id), String::new()));
-        let configuration = Configuration::founding(ClusterId(7), 1, voters).unwrap();
+        let configuration = Configuration::bootstrap(ClusterId(7), 1, voters).unwrap();
         for peer in (1..=3).filter(|peer| *peer != id) {
-            node.replica.on_link_up(NOW, member(peer), BootNumber(1), "127.0.0.1:1", Levels::OWN);
+            node.replica.on_link_up(NOW, member(peer), BootNumber(1), "127.0.0.1:1", VersionRange::SUPPORTED);
         }
-        node.replica.found(NOW, configuration);
+        node.replica.bootstrap(NOW, configuration);
         node
     }
 
     /// Node 1, elected for term 1, its no-op committed.
     fn leading() -> Self {
-        let mut node = Self::founded(1);
+        let mut node = Self::bootstrapped(1);
         node.turn();
         let round = node.pre_vote_round();
         let grant = PreVoteResponse { term: Term(1), round, vote_granted: true };
@@ -223,7 +223,7 @@ impl Node {
         let client = ClientId::Named(ClientName::new(b"me").unwrap());
         let write = Write { client, sequence: Sequence(request), acknowledged: Sequence(0), operation };
         let body = RequestBody::Write(write);
-        let request = Request { id: request, time_left_ms: 5_000, silent_leader: None, body };
+        let request = Request { id: request, time_left_ms: 5_000, unresponsive_leader: None, body };
         self.replica.on_request(NOW, ClientConnection(1), request);
     }
 
@@ -272,7 +272,7 @@ fn append_no_op() -> Message {
 
 #[test]
 fn vote_leaves_after_the_disk_has_it() {
-    let mut node = Node::founded(2);
+    let mut node = Node::bootstrapped(2);
     node.turn();
     node.hear(1, request_vote());
     assert_eq!(node.turn(), [Synced, Marked, Sent("RequestVoteResponse")]);
@@ -280,7 +280,7 @@ fn vote_leaves_after_the_disk_has_it() {
 
 #[test]
 fn vote_that_the_disk_did_not_take_never_leaves() {
-    let mut node = Node::founded(2);
+    let mut node = Node::bootstrapped(2);
     node.turn();
     node.hear(1, request_vote());
     *node.journal.is_disk_dead.borrow_mut() = true;
@@ -291,7 +291,7 @@ fn vote_that_the_disk_did_not_take_never_leaves() {
 
 #[test]
 fn heartbeat_is_answered_before_the_disk_and_entries_after_it() {
-    let mut node = Node::founded(2);
+    let mut node = Node::bootstrapped(2);
     node.hear(1, request_vote());
     node.turn();
     node.hear(1, append_no_op());
@@ -301,7 +301,7 @@ fn heartbeat_is_answered_before_the_disk_and_entries_after_it() {
 
 #[test]
 fn candidate_asks_for_votes_after_the_disk_has_its_own() {
-    let mut node = Node::founded(1);
+    let mut node = Node::bootstrapped(1);
     assert_eq!(node.turn(), [Sent("PreVote"), Sent("PreVote"), Synced, Marked]);
     let grant = PreVoteResponse { term: Term(1), round: node.pre_vote_round(), vote_granted: true };
     node.hear(2, Message::PreVoteResponse(grant));
@@ -310,7 +310,7 @@ fn candidate_asks_for_votes_after_the_disk_has_its_own() {
 
 #[test]
 fn time_is_told_again_around_a_sync_only_and_a_candidates_patience_begins_after_it() {
-    let mut node = Node::founded(1);
+    let mut node = Node::bootstrapped(1);
     node.turn();
     let grant = PreVoteResponse { term: Term(1), round: node.pre_vote_round(), vote_granted: true };
     node.hear(2, Message::PreVoteResponse(grant));

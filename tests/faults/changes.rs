@@ -5,16 +5,16 @@ use std::fs;
 use anyhow::{Result, ensure};
 use testkit::setup::{eventually, kv, voters};
 
-use crate::scenario::{Scene, Stage};
+use crate::scenario::{Scenario, ScenarioConfig};
 
 /// A change of members that must succeed, whoever leads meanwhile.
-fn change(stage: &Stage, asked: usize, words: &str) -> Result<()> {
+fn change(stage: &Scenario, asked: usize, words: &str) -> Result<()> {
     stage.note(&format!("member {words}"));
     // A voter that has just started, or waits for its disk, is silent: a removal is rightly refused then.
-    let refusals = ["add --force", "the cluster would stop"];
+    let rejections = ["add --force", "the cluster would stop"];
     let done = eventually("a leader that hears all who stay", || {
         let done = kv(&stage.cluster, asked, &format!("member {words}"));
-        let is_early = done.as_ref().is_ok_and(|done| refusals.iter().any(|why| done.stderr.contains(why)));
+        let is_early = done.as_ref().is_ok_and(|done| rejections.iter().any(|why| done.stderr.contains(why)));
         (!is_early).then_some(done)
     })??;
     ensure!(done.status == 0, "member {words}: {done:?}");
@@ -22,19 +22,19 @@ fn change(stage: &Stage, asked: usize, words: &str) -> Result<()> {
 }
 
 /// Starts a node whose disk is new.
-fn start_empty(stage: &mut Stage, node: usize) -> Result<()> {
+fn start_empty(stage: &mut Scenario, node: usize) -> Result<()> {
     fs::remove_dir_all(stage.cluster.data(node))?;
     stage.start(node)
 }
 
 /// Kills a node at some moment of a change, and starts it again.
-fn kill_and_start(stage: &mut Stage, node: usize) -> Result<()> {
+fn kill_and_start(stage: &mut Scenario, node: usize) -> Result<()> {
     stage.pause(0..100);
     stage.kill(node)?;
     stage.start(node)
 }
 
-fn wait_for_voters(stage: &Stage, expected: &[usize]) -> Result<()> {
+fn wait_for_voters(stage: &Scenario, expected: &[usize]) -> Result<()> {
     let mut expected: Vec<u64> = expected.iter().map(|node| *node as u64 + 1).collect();
     expected.sort_unstable();
     eventually(&format!("the voters {expected:?}"), || {
@@ -45,7 +45,7 @@ fn wait_for_voters(stage: &Stage, expected: &[usize]) -> Result<()> {
 
 #[test]
 fn lost_directories_replaced_under_load_and_kills_lose_and_repeat_nothing() -> Result<()> {
-    Scene::new("members-replaced").play(|stage| {
+    ScenarioConfig::new("members-replaced").play(|stage| {
         loop {
             let lost = stage.shuffled()[0];
             stage.kill(lost)?;
@@ -66,7 +66,7 @@ fn lost_directories_replaced_under_load_and_kills_lose_and_repeat_nothing() -> R
 
 #[test]
 fn members_that_leave_and_come_back_under_load_and_kills_lose_and_repeat_nothing() -> Result<()> {
-    Scene { nodes: 5, ..Scene::new("members-come-and-go") }.play(|stage| {
+    ScenarioConfig { nodes: 5, ..ScenarioConfig::new("members-come-and-go") }.play(|stage| {
         loop {
             let order = stage.shuffled();
             let (leaving, staying) = order.split_at(2);

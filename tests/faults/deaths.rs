@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use kvstore::client::Client;
-use kvstore::local_cluster::proxy::Weather;
+use kvstore::local_cluster::proxy::LinkConditions;
 use rustix::process::Signal;
 use testkit::setup::{eventually, program, run};
 
-use crate::scenario::{Scene, Stage};
+use crate::scenario::{Scenario, ScenarioConfig};
 
 #[test]
 fn leader_killed_again_and_again_loses_and_repeats_nothing() -> Result<()> {
-    Scene::new("leader-killed").play(|stage| {
+    ScenarioConfig::new("leader-killed").play(|stage| {
         while stage.goes_on() {
             stage.pause(100..600);
             let leader = stage.leader()?;
@@ -32,7 +32,7 @@ fn leader_killed_again_and_again_loses_and_repeats_nothing() -> Result<()> {
 
 #[test]
 fn minority_killed_and_then_all_at_once_loses_and_repeats_nothing() -> Result<()> {
-    Scene { nodes: 5, ..Scene::new("minority-then-all-killed") }.play(|stage| {
+    ScenarioConfig { nodes: 5, ..ScenarioConfig::new("minority-then-all-killed") }.play(|stage| {
         while stage.goes_on() {
             let victims = stage.shuffled();
             for victim in &victims[..2] {
@@ -59,7 +59,7 @@ fn minority_killed_and_then_all_at_once_loses_and_repeats_nothing() -> Result<()
 
 #[test]
 fn leader_told_to_leave_again_and_again_drains_and_exits_well() -> Result<()> {
-    Scene::new("leader-told-to-leave").play(|stage| {
+    ScenarioConfig::new("leader-told-to-leave").play(|stage| {
         while stage.goes_on() {
             stage.pause(100..500);
             let leader = stage.leader()?;
@@ -73,7 +73,7 @@ fn leader_told_to_leave_again_and_again_drains_and_exits_well() -> Result<()> {
 
 #[test]
 fn rolling_restart_of_five_loses_and_repeats_nothing() -> Result<()> {
-    Scene { nodes: 5, ..Scene::new("rolling-restart") }.play(|stage| {
+    ScenarioConfig { nodes: 5, ..ScenarioConfig::new("rolling-restart") }.play(|stage| {
         // The first round is completed however little time there is.
         for round in 0.. {
             for node in stage.shuffled() {
@@ -100,33 +100,35 @@ const MARGIN: u64 = 200;
 /// and install them, and what is left on each disk must be sound.
 #[test]
 fn nodes_killed_while_they_compact_and_install_lose_and_repeat_nothing() -> Result<()> {
-    Scene { options: &["--snapshot-log-kib", "64"], ..Scene::new("small-log") }.play(|stage| {
-        let filler = Filler::start(stage.cluster.client()?, 8, 4 << 10);
-        let mut installed = 0;
-        while stage.goes_on() || installed == 0 {
-            let follower = stage.follower()?;
-            let had = stage.cluster.status(follower)?.last_index.0;
-            let died = Instant::now();
-            stage.kill(follower)?;
-            for other in (0..stage.nodes()).filter(|other| *other != follower) {
-                let is_beyond = |line: &str| saved_index(line).is_some_and(|index| index > had + MARGIN);
-                stage.cluster.wait_for_line(other, died, is_beyond)?;
+    ScenarioConfig { options: &["--snapshot-log-kib", "64"], ..ScenarioConfig::new("small-log") }.play(
+        |stage| {
+            let filler = Filler::start(stage.cluster.client()?, 8, 4 << 10);
+            let mut installed = 0;
+            while stage.goes_on() || installed == 0 {
+                let follower = stage.follower()?;
+                let had = stage.cluster.status(follower)?.last_index.0;
+                let died = Instant::now();
+                stage.kill(follower)?;
+                for other in (0..stage.nodes()).filter(|other| *other != follower) {
+                    let is_beyond = |line: &str| saved_index(line).is_some_and(|index| index > had + MARGIN);
+                    stage.cluster.wait_for_line(other, died, is_beyond)?;
+                }
+                let started = Instant::now();
+                stage.start(follower)?;
+                stage.cluster.wait_for_line(follower, started, |line| line.contains("snapshot installed"))?;
+                installed += 1;
+                stage.prove();
+                let victim = stage.shuffled()[0];
+                stage.pause(0..100);
+                stage.kill(victim)?;
+                stage.load.wait_for(20)?;
+                stage.start(victim)?;
+                stage.wait_until_follows(victim)?;
             }
-            let started = Instant::now();
-            stage.start(follower)?;
-            stage.cluster.wait_for_line(follower, started, |line| line.contains("snapshot installed"))?;
-            installed += 1;
-            stage.prove();
-            let victim = stage.shuffled()[0];
-            stage.pause(0..100);
-            stage.kill(victim)?;
-            stage.load.wait_for(20)?;
-            stage.start(victim)?;
-            stage.wait_until_follows(victim)?;
-        }
-        filler.stop()?;
-        kill_and_inspect_all(stage)
-    })
+            filler.stop()?;
+            kill_and_inspect_all(stage)
+        },
+    )
 }
 
 /// The index of the snapshot that a node says it has saved.
@@ -135,7 +137,7 @@ fn saved_index(line: &str) -> Option<u64> {
 }
 
 /// Kills all nodes, and has each directory looked at before it is started from.
-fn kill_and_inspect_all(stage: &mut Stage) -> Result<()> {
+fn kill_and_inspect_all(stage: &mut Scenario) -> Result<()> {
     for node in stage.shuffled() {
         stage.kill(node)?;
     }
@@ -179,7 +181,7 @@ impl Filler {
     }
 }
 
-pub(crate) fn leave(stage: &mut Stage, node: usize) -> Result<()> {
+pub(crate) fn leave(stage: &mut Scenario, node: usize) -> Result<()> {
     stage.note(&format!("SIGTERM to node {}", node + 1));
     stage.cluster.signal(node, Signal::TERM)?;
     let status = stage.cluster.wait_for_exit(node)?;
@@ -193,25 +195,25 @@ pub(crate) fn leave(stage: &mut Stage, node: usize) -> Result<()> {
 /// accepts and closes, which is no evidence of a death. The `failover` bench measures.
 #[test]
 fn failovers_one_after_another_with_resets_and_in_silence_are_all_survived() -> Result<()> {
-    Scene { cables: true, ..Scene::new("failovers") }.play(|stage| {
+    ScenarioConfig { links: true, ..ScenarioConfig::new("failovers") }.play(|stage| {
         let mut waits = [Vec::new(), Vec::new()];
         while stage.goes_on() || waits.iter().any(Vec::is_empty) {
             let leader = stage.leader()?;
-            let is_silent = waits[1].len() < waits[0].len();
+            let is_unresponsive = waits[1].len() < waits[0].len();
             let mut client = stage.cluster.client()?;
             client.put("failover", "before")?;
             let struck = Instant::now();
-            if is_silent {
+            if is_unresponsive {
                 stage.note(&format!("silence around node {}", leader + 1));
-                stage.mesh().set_around(leader, Weather::cut());
+                stage.mesh().set_around(leader, LinkConditions::cut());
             } else {
                 stage.kill(leader)?;
             }
             client.put("failover", "after")?;
-            waits[usize::from(is_silent)].push(struck.elapsed());
+            waits[usize::from(is_unresponsive)].push(struck.elapsed());
             stage.leader_other_than(leader)?;
             stage.prove();
-            if is_silent {
+            if is_unresponsive {
                 stage.mend();
             } else {
                 stage.start(leader)?;

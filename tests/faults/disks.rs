@@ -6,10 +6,10 @@ use anyhow::{Context, Result, ensure};
 use rand::RngExt;
 use testkit::setup::eventually;
 
-use crate::scenario::{Scene, Stage};
+use crate::scenario::{Scenario, ScenarioConfig};
 use crate::syscalls::{Injection, can_inject};
 
-fn inject(stage: &Stage, node: usize, fault: &str) -> Result<Injection> {
+fn inject(stage: &Scenario, node: usize, fault: &str) -> Result<Injection> {
     stage.note(&format!("fdatasync of node {}: {fault}", node + 1));
     let report = stage.cluster.directory().join(format!("syncs-{}", node + 1));
     Injection::attach(stage.cluster.pid(node)?, fault, &report)?.context("attached before, and cannot now")
@@ -22,7 +22,7 @@ fn node_whose_sync_fails_ends_and_comes_back_with_all_it_promised() -> Result<()
     if !can_inject()? {
         return Ok(());
     }
-    Scene::new("sync-fails").play(|stage| {
+    ScenarioConfig::new("sync-fails").play(|stage| {
         for turn in 0.. {
             if turn >= 2 && !stage.goes_on() {
                 break;
@@ -56,7 +56,7 @@ fn leader_whose_syncs_take_long_splits_nothing() -> Result<()> {
     if !can_inject()? {
         return Ok(());
     }
-    Scene::new("sync-slow").play(|stage| {
+    ScenarioConfig::new("sync-slow").play(|stage| {
         while stage.goes_on() {
             let leader = stage.leader()?;
             let milliseconds = stage.rng.random_range(50..600);

@@ -10,10 +10,10 @@ use testkit::setup::certify;
 
 use crate::deaths::leave;
 use crate::load::{Load, REST};
-use crate::scenario::{Scene, Stage};
+use crate::scenario::{Scenario, ScenarioConfig};
 
 /// Restarts every node with these options, one after the other, while clients ask.
-fn restart_all(stage: &mut Stage, options: impl Fn(usize) -> Vec<String>) -> Result<()> {
+fn restart_all(stage: &mut Scenario, options: impl Fn(usize) -> Vec<String>) -> Result<()> {
     for node in stage.shuffled() {
         leave(stage, node)?;
         let options = options(node);
@@ -31,7 +31,7 @@ fn restart_all(stage: &mut Stage, options: impl Fn(usize) -> Vec<String>) -> Res
 }
 
 /// Other clients take over, with this certificate or without any.
-fn change_clients(stage: &mut Stage, tls: Option<Credential>) -> Result<()> {
+fn change_clients(stage: &mut Scenario, tls: Option<Credential>) -> Result<()> {
     let mut next = Load::beside(&stage.load);
     next.tls = tls;
     next.add_clients(6, REST);
@@ -48,7 +48,7 @@ fn move_to_tls_and_back_under_load_fails_no_request_and_loses_nothing() -> Resul
         vec!["--tls".to_owned(), files.join(format!("node-{}.pem", node + 1)).display().to_string()]
     };
     let both = |node: usize| [secured(node), vec!["--insecure".to_owned()]].concat();
-    Scene { answers_all: true, ..Scene::new("to-tls-and-back") }.play(|stage| {
+    ScenarioConfig { all_respond: true, ..ScenarioConfig::new("to-tls-and-back") }.play(|stage| {
         restart_all(stage, both)?;
         change_clients(stage, Some(Credential::read(&files.join("admin.pem"))?))?;
         restart_all(stage, secured)?;

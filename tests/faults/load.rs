@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use kvstore::client::{Client, Error, Identity, Options, Reply};
-use kvstore::local_cluster::PATIENCE;
+use kvstore::client::{Client, Error, Options, Reply, WriteId};
+use kvstore::local_cluster::TIMEOUT;
 use kvstore::tls::Credential;
 use kvstore::types::{ClientId, ClientName, Sequence};
 use kvstore::wire::client::{Operation, Outcome};
@@ -42,7 +42,7 @@ pub(crate) fn is_patient(client: u64) -> bool {
 /// How long a call of this client may take.
 pub(crate) fn deadline_of(client: u64) -> Duration {
     match client {
-        RECORD_KEEPERS.. => PATIENCE,
+        RECORD_KEEPERS.. => TIMEOUT,
         client if client % 3 == 2 => IMPATIENT,
         _ => PATIENT,
     }
@@ -204,7 +204,7 @@ impl Caller {
             Some(sequence) => {
                 let name =
                     ClientName::new(format!("client-{}", self.number).as_bytes()).expect("a short name");
-                let identity = Identity { client: ClientId::Named(name), sequence: Sequence(sequence) };
+                let identity = WriteId { client: ClientId::Named(name), sequence: Sequence(sequence) };
                 self.client.write_as(identity, operation)
             }
             None => self.client.write(operation),

@@ -16,12 +16,12 @@ use testkit::skip;
 const PORT: &str = "9000";
 
 /// A switch, and a machine at each of its ports. Dropping it takes all away.
-struct Lab {
+struct NetworkLab {
     name: String,
     nodes: usize,
 }
 
-impl Lab {
+impl NetworkLab {
     /// So many machines; none where this process may not make them.
     fn build(nodes: usize) -> Option<Self> {
         let lab = Self { name: format!("kvstore-{}", std::process::id()), nodes };
@@ -77,7 +77,7 @@ impl Lab {
     }
 }
 
-impl Drop for Lab {
+impl Drop for NetworkLab {
     fn drop(&mut self) {
         // What was not made cannot be taken away, which is as good.
         (0..self.nodes).for_each(|node| _ = ip(&format!("netns delete {}", self.machine(node))));
@@ -94,7 +94,7 @@ fn ip(words: &str) -> bool {
 }
 
 /// Three nodes, each on its machine, which tell of their links.
-fn founded(lab: &Lab) -> Result<Cluster> {
+fn bootstrapped(lab: &NetworkLab) -> Result<Cluster> {
     let mut cluster = Cluster::new(program(), lab.nodes, list_of_others)?;
     for node in 0..lab.nodes {
         let others = (0..lab.nodes).filter(|other| *other != node);
@@ -122,11 +122,11 @@ fn founded(lab: &Lab) -> Result<Cluster> {
 #[test]
 fn cable_cut_for_seconds_ends_its_links_and_is_found_mended_at_once() -> Result<()> {
     const CUT: Duration = Duration::from_secs(7);
-    let Some(lab) = Lab::build(3) else {
+    let Some(lab) = NetworkLab::build(3) else {
         skip("no network namespaces can be made here");
         return Ok(());
     };
-    let mut cluster = founded(&lab)?;
+    let mut cluster = bootstrapped(&lab)?;
     let (leader, follower) = (0, 2);
     let began = Instant::now();
     ensure!(lab.cut(follower), "the cable cannot be cut");

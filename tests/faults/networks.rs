@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use kvstore::local_cluster::proxy::Weather;
+use kvstore::local_cluster::proxy::LinkConditions;
 use rand::RngExt;
 use testkit::setup::{CALM, eventually};
 
 use crate::deaths::Filler;
-use crate::scenario::{Scene, Stage};
+use crate::scenario::{Scenario, ScenarioConfig};
 
 /// Which node's bytes no longer reach which.
 type Pairs = Vec<(usize, usize)>;
@@ -18,7 +18,7 @@ fn both_ways(pairs: impl IntoIterator<Item = (usize, usize)>) -> Pairs {
 }
 
 /// Each shape with its name, for five nodes of which one leads.
-fn shapes(stage: &mut Stage) -> Result<Vec<(&'static str, Pairs)>> {
+fn shapes(stage: &mut Scenario) -> Result<Vec<(&'static str, Pairs)>> {
     let leader = stage.leader()?;
     let others: Vec<usize> = (0..stage.nodes()).filter(|node| *node != leader).collect();
     let order = stage.shuffled();
@@ -41,7 +41,7 @@ fn shapes(stage: &mut Stage) -> Result<Vec<(&'static str, Pairs)>> {
 }
 
 /// Every shape once at least; then again while there is time.
-fn go_through_shapes(stage: &mut Stage, weather: Weather) -> Result<()> {
+fn go_through_shapes(stage: &mut Scenario, conditions: LinkConditions) -> Result<()> {
     let count = shapes(stage)?.len();
     for turn in 0.. {
         if turn >= count && !stage.goes_on() {
@@ -49,7 +49,7 @@ fn go_through_shapes(stage: &mut Stage, weather: Weather) -> Result<()> {
         }
         // Who has just ceased to lead has nothing to say: then a shape that was drawn around it disturbs nobody.
         eventually("a shape that disturbs something", || {
-            play_shape(stage, turn % count, weather).transpose()
+            play_shape(stage, turn % count, conditions).transpose()
         })??;
         stage.prove();
         stage.load.wait_for(20)?;
@@ -58,11 +58,11 @@ fn go_through_shapes(stage: &mut Stage, weather: Weather) -> Result<()> {
 }
 
 /// Something, if anything was disturbed.
-fn play_shape(stage: &mut Stage, number: usize, weather: Weather) -> Result<Option<()>> {
+fn play_shape(stage: &mut Scenario, number: usize, conditions: LinkConditions) -> Result<Option<()>> {
     let (name, pairs) = shapes(stage)?.swap_remove(number);
     let before = stage.mesh().disturbed();
-    stage.note(&format!("{name}: {weather:?} for {pairs:?}"));
-    pairs.iter().for_each(|(from, to)| stage.mesh().set(*from, *to, weather));
+    stage.note(&format!("{name}: {conditions:?} for {pairs:?}"));
+    pairs.iter().for_each(|(from, to)| stage.mesh().set(*from, *to, conditions));
     stage.pause(200..700);
     stage.mend();
     stage.note("mended");
@@ -71,27 +71,27 @@ fn play_shape(stage: &mut Stage, number: usize, weather: Weather) -> Result<Opti
 
 #[test]
 fn cables_cut_in_every_shape_without_a_word_lose_nothing_and_show_nothing_stale() -> Result<()> {
-    let scene = Scene { nodes: 5, cables: true, ..Scene::new("cut-in-silence") };
-    scene.play(|stage| go_through_shapes(stage, Weather::cut()))
+    let scene = ScenarioConfig { nodes: 5, links: true, ..ScenarioConfig::new("cut-in-silence") };
+    scene.play(|stage| go_through_shapes(stage, LinkConditions::cut()))
 }
 
 #[test]
 fn cables_cut_in_every_shape_with_resets_lose_nothing_and_show_nothing_stale() -> Result<()> {
-    let scene = Scene { nodes: 5, cables: true, ..Scene::new("cut-with-resets") };
-    scene.play(|stage| go_through_shapes(stage, Weather { resets: true, ..Weather::default() }))
+    let scene = ScenarioConfig { nodes: 5, links: true, ..ScenarioConfig::new("cut-with-resets") };
+    scene.play(|stage| go_through_shapes(stage, LinkConditions { resets: true, ..LinkConditions::default() }))
 }
 
 /// A reset is no death: where timeouts are long, nobody doubts the leader.
 #[test]
 fn links_reset_all_the_time_cause_no_election() -> Result<()> {
-    Scene { cables: true, options: &CALM, ..Scene::new("reset-storm") }.play(|stage| {
+    ScenarioConfig { links: true, options: &CALM, ..ScenarioConfig::new("reset-storm") }.play(|stage| {
         let began = Instant::now();
         while stage.goes_on() {
             let nodes = stage.shuffled();
             let before = stage.mesh().disturbed();
-            let torn = Weather { resets: true, ..Weather::default() };
-            for weather in [torn, Weather::default()] {
-                stage.mesh().set(nodes[0], nodes[1], weather);
+            let torn = LinkConditions { resets: true, ..LinkConditions::default() };
+            for conditions in [torn, LinkConditions::default()] {
+                stage.mesh().set(nodes[0], nodes[1], conditions);
             }
             if stage.mesh().disturbed() > before {
                 stage.prove();
@@ -107,14 +107,14 @@ fn links_reset_all_the_time_cause_no_election() -> Result<()> {
 /// before a follower's patience ends. Where the machine or a disk stands still for so long, that is told.
 #[test]
 fn link_of_the_leader_reset_every_50_ms_causes_no_election() -> Result<()> {
-    Scene { cables: true, ..Scene::new("reset-leader") }.play(|stage| {
+    ScenarioConfig { links: true, ..ScenarioConfig::new("reset-leader") }.play(|stage| {
         let began = Instant::now();
         let leader = stage.leader()?;
         let follower = (leader + 1) % stage.nodes();
         while stage.goes_on() {
             let before = stage.mesh().disturbed();
             for resets in [true, false] {
-                stage.mesh().set(leader, follower, Weather { resets, ..Weather::default() });
+                stage.mesh().set(leader, follower, LinkConditions { resets, ..LinkConditions::default() });
             }
             if stage.mesh().disturbed() > before {
                 stage.prove();
@@ -132,7 +132,7 @@ const EXCUSE: Duration = Duration::from_millis(75);
 const EXCUSE_WINDOW: Duration = Duration::from_secs(1);
 
 /// Of each election that began: either the machine stood still just before it, or a node said that its disk did.
-fn check_no_unexcused_election(stage: &mut Stage, since: Instant) -> Result<()> {
+fn check_no_unexcused_election(stage: &mut Scenario, since: Instant) -> Result<()> {
     for line in stage.cluster.lines_since(since, |line| line.contains("election started")) {
         let window = (line.at - EXCUSE_WINDOW, line.at);
         let stall = stage.longest_stall(window.0, window.1);
@@ -148,15 +148,16 @@ fn check_no_unexcused_election(stage: &mut Stage, since: Instant) -> Result<()> 
 /// 25 to 75 ms each way, and one piece in ten waits for 200 ms besides, as TCP does after a loss.
 #[test]
 fn links_with_delays_and_stalls_cause_no_election() -> Result<()> {
-    let slow = Weather {
+    let slow = LinkConditions {
         delay: Duration::from_millis(25),
         jitter: Duration::from_millis(50),
         stall_chance: 0.1,
         stall: Duration::from_millis(200),
-        ..Weather::default()
+        ..LinkConditions::default()
     };
     // Each of them gets few answers.
-    let scene = Scene { clients: 24, cables: true, options: &CALM, ..Scene::new("slow-links") };
+    let scene =
+        ScenarioConfig { clients: 24, links: true, options: &CALM, ..ScenarioConfig::new("slow-links") };
     scene.play(|stage| {
         let began = Instant::now();
         let before = stage.mesh().disturbed();
@@ -175,19 +176,19 @@ fn links_with_delays_and_stalls_cause_no_election() -> Result<()> {
 /// must still be there when the follower has it, or it needs the next one, and the next.
 #[test]
 fn follower_sent_a_snapshot_over_long_links_under_load_catches_up() -> Result<()> {
-    const ROWS: u64 = 64;
-    const ROW_BYTES: usize = 256 << 10;
+    const PAIRS: u64 = 64;
+    const PAIR_BYTES: usize = 256 << 10;
     const OPTIONS: [&str; 6] = ["--snapshot-log-kib", "1024", CALM[0], CALM[1], CALM[2], CALM[3]];
-    let scene = Scene { cables: true, options: &OPTIONS, ..Scene::new("far-behind") };
+    let scene = ScenarioConfig { links: true, options: &OPTIONS, ..ScenarioConfig::new("far-behind") };
     scene.play(|stage| {
         let follower = stage.follower()?;
         stage.kill(follower)?;
         // Once for the state, and more than is kept for somebody who may come back.
         let mut client = stage.cluster.client()?;
-        for number in 0..4 * ROWS {
-            client.put(format!("row/{}", number % ROWS), vec![b'x'; ROW_BYTES])?;
+        for number in 0..4 * PAIRS {
+            client.put(format!("row/{}", number % PAIRS), vec![b'x'; PAIR_BYTES])?;
         }
-        let long = Weather { delay: Duration::from_millis(30), ..Weather::default() };
+        let long = LinkConditions { delay: Duration::from_millis(30), ..LinkConditions::default() };
         (0..stage.nodes()).for_each(|node| stage.mesh().set_around(node, long));
         let fillers = (0..4).map(|_| Ok(Filler::start(stage.cluster.client()?, 8, 64 << 10)));
         let fillers = fillers.collect::<Result<Vec<_>>>()?;
@@ -205,14 +206,14 @@ fn follower_sent_a_snapshot_over_long_links_under_load_catches_up() -> Result<()
         stage.mend();
         fillers.into_iter().try_for_each(Filler::stop)?;
         // What is left is compared row by row at the end.
-        (0..ROWS).try_for_each(|number| {
+        (0..PAIRS).try_for_each(|number| {
             client.delete(format!("row/{number}"))?;
             Ok(())
         })
     })
 }
 
-fn check_no_election(stage: &mut Stage, since: Instant) -> Result<()> {
+fn check_no_election(stage: &mut Scenario, since: Instant) -> Result<()> {
     let elections = stage.cluster.lines_since(since, |line| line.contains("election started"));
     ensure!(elections.is_empty(), "{elections:?}");
     let terms = (0..stage.nodes()).map(|node| stage.term(node)).collect::<Result<Vec<_>>>()?;

@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use kvstore::client::Client;
-use testkit::setup::{eventually, founded};
+use testkit::setup::{bootstrapped, eventually};
 
 use crate::load::Load;
-use crate::scenario::Scene;
+use crate::scenario::ScenarioConfig;
 
 /// Calls of which a typical one is taken.
 const SAMPLE: usize = 31;
@@ -28,8 +28,8 @@ fn typical_call(client: &mut Client) -> Result<Duration> {
 /// five times as long as either is the most.
 #[test]
 fn load_ten_times_as_high_is_borne_and_leaves_nothing_behind() -> Result<()> {
-    Scene::new("overload").play(|stage| {
-        let calm = founded(3)?;
+    ScenarioConfig::new("overload").play(|stage| {
+        let calm = bootstrapped(3)?;
         let (mut client, mut bystander) = (stage.cluster.client()?, calm.client()?);
         let before = typical_call(&mut client)?;
         stage.note("ten times the clients, without a rest");

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use rustix::process::Signal;
 use testkit::setup::{CALM, stop};
 
-use crate::scenario::{Scene, Stage};
+use crate::scenario::{Scenario, ScenarioConfig};
 
 /// From a tenth of the longest default election timeout to five times that.
 const PAUSES_MS: std::ops::Range<u64> = 25..1250;
@@ -15,7 +15,7 @@ const PAUSES_MS: std::ops::Range<u64> = 25..1250;
 /// by clients that prefer it.
 #[test]
 fn leader_stopped_and_continued_answers_nothing_stale() -> Result<()> {
-    Scene::new("leader-stopped").play(|stage| {
+    ScenarioConfig::new("leader-stopped").play(|stage| {
         while stage.goes_on() {
             let leader = stage.leader()?;
             pause(stage, leader)?;
@@ -27,7 +27,7 @@ fn leader_stopped_and_continued_answers_nothing_stale() -> Result<()> {
 
 #[test]
 fn follower_stopped_and_continued_answers_nothing_stale() -> Result<()> {
-    Scene { nodes: 5, ..Scene::new("follower-stopped") }.play(|stage| {
+    ScenarioConfig { nodes: 5, ..ScenarioConfig::new("follower-stopped") }.play(|stage| {
         while stage.goes_on() {
             let follower = stage.follower()?;
             pause(stage, follower)?;
@@ -40,7 +40,7 @@ fn follower_stopped_and_continued_answers_nothing_stale() -> Result<()> {
 /// Where nodes wait for seconds before they doubt their leader, nobody does because of a follower.
 #[test]
 fn follower_stopped_for_less_than_a_timeout_causes_no_election() -> Result<()> {
-    Scene { options: &CALM, ..Scene::new("follower-stopped-calm") }.play(|stage| {
+    ScenarioConfig { options: &CALM, ..ScenarioConfig::new("follower-stopped-calm") }.play(|stage| {
         let began = Instant::now();
         while stage.goes_on() {
             let follower = stage.follower()?;
@@ -53,7 +53,7 @@ fn follower_stopped_for_less_than_a_timeout_causes_no_election() -> Result<()> {
     })
 }
 
-fn pause(stage: &mut Stage, node: usize) -> Result<()> {
+fn pause(stage: &mut Scenario, node: usize) -> Result<()> {
     stage.note(&format!("SIGSTOP to node {}", node + 1));
     stop(&stage.cluster, node)?;
     stage.prove();

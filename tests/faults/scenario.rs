@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use anyhow::{Context, Error, Result, anyhow, ensure};
-use kvstore::local_cluster::proxy::{Mesh, Weather};
-use kvstore::local_cluster::{Cluster, PATIENCE, place_of};
+use kvstore::local_cluster::proxy::{LinkConditions, Mesh};
+use kvstore::local_cluster::{Cluster, TIMEOUT, place_of};
 use kvstore::wire::client::RoleName;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -24,39 +24,39 @@ const HISTORY: &str = "history.jsonl";
 
 /// What a scenario is played on.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Scene {
+pub(crate) struct ScenarioConfig {
     /// Its name, also that of the directory that a failure leaves.
     pub(crate) name: &'static str,
     pub(crate) nodes: usize,
     pub(crate) clients: usize,
     /// Whether the links between nodes lead through cables that can be disturbed.
-    pub(crate) cables: bool,
+    pub(crate) links: bool,
     /// Whether every call must be answered whose client has time for it.
-    pub(crate) answers_all: bool,
+    pub(crate) all_respond: bool,
     /// Further options of all nodes.
     pub(crate) options: &'static [&'static str],
 }
 
-impl Scene {
+impl ScenarioConfig {
     /// Three nodes that are linked directly, and six clients.
     pub(crate) fn new(name: &'static str) -> Self {
-        Self { name, nodes: 3, clients: 6, cables: false, answers_all: false, options: &[] }
+        Self { name, nodes: 3, clients: 6, links: false, all_respond: false, options: &[] }
     }
 
     /// Plays a scenario on it, and judges what came of it.
-    pub(crate) fn play(self, scenario: impl FnOnce(&mut Stage) -> Result<()>) -> Result<()> {
-        let mut stage = Stage::new(self)?;
+    pub(crate) fn play(self, scenario: impl FnOnce(&mut Scenario) -> Result<()>) -> Result<()> {
+        let mut stage = Scenario::new(self)?;
         let outcome = scenario(&mut stage).and_then(|()| stage.end());
         outcome.map_err(|error| stage.keep(error))
     }
 }
 
 /// What a scenario is given.
-pub(crate) struct Stage {
+pub(crate) struct Scenario {
     pub(crate) cluster: Cluster,
     pub(crate) load: Load,
     pub(crate) rng: StdRng,
-    scene: Scene,
+    scene: ScenarioConfig,
     mesh: Option<Mesh>,
     began: Instant,
     until: Instant,
@@ -69,8 +69,8 @@ fn number_from(variable: &str, otherwise: u64) -> Result<u64> {
     text.parse().with_context(|| format!("{variable}={text} is no number"))
 }
 
-impl Stage {
-    fn new(scene: Scene) -> Result<Self> {
+impl Scenario {
+    fn new(scene: ScenarioConfig) -> Result<Self> {
         let (seed, seconds) = (number_from("FAULT_SEED", 1)?, number_from("FAULT_SECONDS", 3)?);
         let began = Instant::now();
         let (mut cluster, mesh) = cluster_of(scene)?;
@@ -169,7 +169,7 @@ impl Stage {
 
     /// All cables as they should be.
     pub(crate) fn mend(&self) {
-        (0..self.nodes()).for_each(|node| self.mesh().set_around(node, Weather::default()));
+        (0..self.nodes()).for_each(|node| self.mesh().set_around(node, LinkConditions::default()));
     }
 
     /// Kills a node, and waits until it is gone.
@@ -208,7 +208,7 @@ impl Stage {
         let stalled = self.stalls.take().map_or(Duration::ZERO, StallWatch::stop);
         let attempts = verdict::read(&path)?;
         let summary = verdict::judge(&attempts, stalled)?;
-        let unanswered = verdict::unanswered(&attempts).filter(|_| self.scene.answers_all);
+        let unanswered = verdict::unanswered(&attempts).filter(|_| self.scene.all_respond);
         ensure!(unanswered.is_none(), "not answered: {unanswered:?}");
         self.check_logs()?;
         ensure!(self.proven > 0, "no fault was seen to have happened");
@@ -225,10 +225,10 @@ impl Stage {
         let mut all = Vec::new();
         for node in 0..self.nodes() {
             read_for_the_record(&self.load, node, keys)?;
-            let mut client = client_of(&self.cluster, &[node], PATIENCE)?;
+            let mut client = client_of(&self.cluster, &[node], TIMEOUT)?;
             let page = client.scan("", None, u32::MAX)?.value;
             ensure!(!page.more, "a run with more rows than a page");
-            all.push(page.rows);
+            all.push(page.pairs);
         }
         ensure!(all.windows(2).all(|pair| pair[0] == pair[1]), "nodes hold different rows");
         Ok(())
@@ -273,8 +273,8 @@ impl Stage {
     }
 }
 
-fn cluster_of(scene: Scene) -> Result<(Cluster, Option<Mesh>)> {
-    if !scene.cables {
+fn cluster_of(scene: ScenarioConfig) -> Result<(Cluster, Option<Mesh>)> {
+    if !scene.links {
         return Ok((prepared_with(scene.nodes, scene.options)?, None));
     }
     let mesh = Mesh::new(scene.nodes)?;

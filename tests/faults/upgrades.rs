@@ -14,21 +14,21 @@ use testkit::setup::{eventually, kv, prepared_with, program, run};
 
 use crate::deaths::leave;
 use crate::next_release::next_program;
-use crate::scenario::{Scene, Stage};
+use crate::scenario::{Scenario, ScenarioConfig};
 
 /// Long enough to look at a cluster before it goes on to the next level.
 const OPTIONS: [&str; 2] = ["--upgrade-after-secs", "2"];
 
 /// The start line of a node with another program.
 fn command_of(cluster: &Cluster, node: usize, program: &Path) -> Command {
-    let own = cluster.command(node);
+    let local = cluster.command(node);
     let mut command = Command::new(program);
-    command.args(own.get_args()).env("RUST_LOG", "info");
+    command.args(local.get_args()).env("RUST_LOG", "info");
     command
 }
 
 /// As an operator does it: SIGTERM, another program, and wait until it has caught up.
-fn change_program(stage: &mut Stage, node: usize, program: &Path) -> Result<()> {
+fn change_program(stage: &mut Scenario, node: usize, program: &Path) -> Result<()> {
     leave(stage, node)?;
     stage.note(&format!("start of node {} as {}", node + 1, program.display()));
     stage.cluster.start_as(node, command_of(&stage.cluster, node, program))?;
@@ -39,7 +39,7 @@ fn change_program(stage: &mut Stage, node: usize, program: &Path) -> Result<()> 
 }
 
 /// What the last line of `member list` says of the level, once it says this.
-fn wait_for_level(cluster: &Cluster, said: &str) -> Result<()> {
+fn wait_for_cluster_version(cluster: &Cluster, said: &str) -> Result<()> {
     eventually(said, || {
         kv(cluster, 0, "member list").ok().filter(|list| list.text().contains(said)).map(drop)
     })
@@ -49,35 +49,37 @@ fn wait_for_level(cluster: &Cluster, said: &str) -> Result<()> {
 fn upgrade_in_every_order_under_load_and_failovers_fails_no_request() -> Result<()> {
     let next = next_program()?;
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
-        Scene { options: &OPTIONS, answers_all: true, ..Scene::new("upgrade") }.play(|stage| {
-            let [first, second, last] = order;
-            wait_for_level(&stage.cluster, "Cluster level 0.1\n")?;
-            change_program(stage, first, &next)?;
-            wait_for_level(&stage.cluster, "for 0.2, install kvstore 0.2 or later on nodes")?;
-            // What the new program writes until the level is raised, the old one reads.
-            ensure!(kv(&stage.cluster, first, "snapshot")?.status == 0);
-            change_program(stage, first, &program())?;
-            change_program(stage, first, &next)?;
-            change_program(stage, second, &next)?;
-            let leader = stage.leader()?;
-            stage.kill(leader)?;
-            stage.leader_other_than(leader)?;
-            stage.load.wait_for(20)?;
-            let again = if leader == last { program() } else { next.clone() };
-            stage.cluster.start_as(leader, command_of(&stage.cluster, leader, &again))?;
-            change_program(stage, last, &next)?;
-            wait_for_level(&stage.cluster, "Cluster level 0.2\n")?;
-            stage.load.wait_for(50)?;
-            let leader = stage.leader()?;
-            change_program(stage, leader, &next)?;
-            stage.load.wait_for(50)
-        })?;
+        ScenarioConfig { options: &OPTIONS, all_respond: true, ..ScenarioConfig::new("upgrade") }.play(
+            |stage| {
+                let [first, second, last] = order;
+                wait_for_cluster_version(&stage.cluster, "Cluster level 0.1\n")?;
+                change_program(stage, first, &next)?;
+                wait_for_cluster_version(&stage.cluster, "for 0.2, install kvstore 0.2 or later on nodes")?;
+                // What the new program writes until the level is raised, the old one reads.
+                ensure!(kv(&stage.cluster, first, "snapshot")?.status == 0);
+                change_program(stage, first, &program())?;
+                change_program(stage, first, &next)?;
+                change_program(stage, second, &next)?;
+                let leader = stage.leader()?;
+                stage.kill(leader)?;
+                stage.leader_other_than(leader)?;
+                stage.load.wait_for(20)?;
+                let again = if leader == last { program() } else { next.clone() };
+                stage.cluster.start_as(leader, command_of(&stage.cluster, leader, &again))?;
+                change_program(stage, last, &next)?;
+                wait_for_cluster_version(&stage.cluster, "Cluster level 0.2\n")?;
+                stage.load.wait_for(50)?;
+                let leader = stage.leader()?;
+                change_program(stage, leader, &next)?;
+                stage.load.wait_for(50)
+            },
+        )?;
     }
     Ok(())
 }
 
 /// A cluster of nodes with these programs.
-fn founded_by(programs: [&Path; 3]) -> Result<Cluster> {
+fn bootstrapped_by(programs: [&Path; 3]) -> Result<Cluster> {
     let mut cluster = prepared_with(3, &OPTIONS)?;
     for (node, program) in programs.into_iter().enumerate() {
         cluster.start_as(node, command_of(&cluster, node, program))?;
@@ -98,15 +100,15 @@ const TOO_OLD: &str =
 #[test]
 fn program_that_is_too_old_for_its_cluster_changes_nothing_and_names_the_one_to_install() -> Result<()> {
     let next = next_program()?;
-    let mut cluster = founded_by([&next; 3])?;
-    wait_for_level(&cluster, "Cluster level 0.2\n")?;
+    let mut cluster = bootstrapped_by([&next; 3])?;
+    wait_for_cluster_version(&cluster, "Cluster level 0.2\n")?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
 
     // By its own log.
     end(&mut cluster, 2)?;
     let before = files_of(&cluster.data(2))?;
-    let refused = run(cluster.command(2), b"")?;
-    ensure!(refused.status == 1 && refused.stderr.contains(TOO_OLD), "{refused:?}");
+    let rejected = run(cluster.command(2), b"")?;
+    ensure!(rejected.status == 1 && rejected.stderr.contains(TOO_OLD), "{rejected:?}");
     ensure!(files_of(&cluster.data(2))? == before, "it has changed the directory");
 
     // By the others, since its new directory knows nothing.
@@ -143,8 +145,8 @@ fn compare_with_a_long_value(cluster: &Cluster, sequence: u64) -> Result<()> {
 #[test]
 fn log_that_is_applied_again_across_the_raise_comes_to_the_same_state() -> Result<()> {
     let next = next_program()?;
-    let mut cluster = founded_by([&program(), &next, &next])?;
-    wait_for_level(&cluster, "Cluster level 0.1; for 0.2, install kvstore 0.2 or later on node 1")?;
+    let mut cluster = bootstrapped_by([&program(), &next, &next])?;
+    wait_for_cluster_version(&cluster, "Cluster level 0.1; for 0.2, install kvstore 0.2 or later on node 1")?;
     ensure!(kv(&cluster, 0, &format!("put long {}", "x".repeat(2000)))?.status == 0);
     compare_with_a_long_value(&cluster, 1)?;
     for node in 0..3 {
@@ -152,7 +154,7 @@ fn log_that_is_applied_again_across_the_raise_comes_to_the_same_state() -> Resul
         cluster.start_as(node, command_of(&cluster, node, &next))?;
         cluster.wait_until_whole()?;
     }
-    wait_for_level(&cluster, "Cluster level 0.2\n")?;
+    wait_for_cluster_version(&cluster, "Cluster level 0.2\n")?;
     compare_with_a_long_value(&cluster, 2)?;
     let leader = cluster.wait_until_whole()?;
     let (again, other) = ((leader + 1) % 3, (leader + 2) % 3);

@@ -18,7 +18,7 @@ use crate::load::{deadline_of, is_patient};
 /// that is no success.
 const STEP_LIMIT: u64 = 2_000_000;
 /// A run with fewer answered reads or writes shows nothing.
-const LEAST_ANSWERS: usize = 50;
+const MIN_RESPONSES: usize = 50;
 /// How far beyond its deadline a call may end on a machine that does not stall.
 const GRACE: Duration = Duration::from_millis(500);
 
@@ -64,7 +64,7 @@ pub(crate) fn judge(attempts: &[Attempt], stalled: Duration) -> Result<Summary> 
 
 /// The first call that has failed, or may have, of a client that had time for it.
 pub(crate) fn unanswered(attempts: &[Attempt]) -> Option<&Attempt> {
-    attempts.iter().find(|attempt| attempt.answer().is_none() && is_patient(attempt.client))
+    attempts.iter().find(|attempt| attempt.response().is_none() && is_patient(attempt.client))
 }
 
 fn holds<V: fmt::Display>(rule: &str, verdict: Verdict<V>) -> Result<()> {
@@ -74,10 +74,10 @@ fn holds<V: fmt::Display>(rule: &str, verdict: Verdict<V>) -> Result<()> {
 
 /// Both kinds of calls were answered, and reads by followers too: by more nodes than lead at a time.
 fn check_coverage(attempts: &[Attempt]) -> Result<()> {
-    let answered = || attempts.iter().filter(|attempt| attempt.answer().is_some());
+    let answered = || attempts.iter().filter(|attempt| attempt.response().is_some());
     let reads = answered().filter(|attempt| attempt.input == Input::Get).count();
     let writes = answered().count() - reads;
-    ensure!(reads >= LEAST_ANSWERS && writes >= LEAST_ANSWERS, "only {reads} reads and {writes} writes");
+    ensure!(reads >= MIN_RESPONSES && writes >= MIN_RESPONSES, "only {reads} reads and {writes} writes");
     let readers: BTreeSet<_> = answered().filter(|a| a.input == Input::Get).map(|a| a.node).collect();
     ensure!(readers.len() > 1, "only {readers:?} answered reads");
     Ok(())

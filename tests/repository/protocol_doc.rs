@@ -9,7 +9,7 @@ use kvstore::types::{
 use kvstore::wire::client::*;
 use kvstore::wire::entry::SnapshotId;
 use kvstore::wire::frame::{self, FrameKind};
-use kvstore::wire::hello::{MemberAddress, Refusal, RefusalReason, Welcome};
+use kvstore::wire::hello::{MemberAddress, Reject, RejectReason, ServerHello};
 use kvstore::wire::{
     MAX_ADDRESS_BYTES, MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_KEY_BYTES, MAX_MEMBERS, MAX_VALUE_BYTES,
     Reader, Writer,
@@ -38,7 +38,7 @@ fn framed(kind: FrameKind, write: impl FnOnce(&mut Writer)) -> Vec<u8> {
 }
 
 fn request(id: u64, time_left_ms: u32, body: RequestBody) -> Vec<u8> {
-    let request = Request { id, time_left_ms, silent_leader: None, body };
+    let request = Request { id, time_left_ms, unresponsive_leader: None, body };
     framed(FrameKind::Request, |out| request.encode(out))
 }
 
@@ -55,8 +55,8 @@ fn member(id: u64, address: &str) -> MemberAddress {
     MemberAddress { id: NodeId(id), address: address.to_owned() }
 }
 
-fn library() -> ClientId {
-    ClientId::Library { born: ClusterTime(73_500), nonce: 0x0123_4567_89AB_CDEF }
+fn ephemeral() -> ClientId {
+    ClientId::Ephemeral { born: ClusterTime(73_500), nonce: 0x0123_4567_89AB_CDEF }
 }
 
 fn billing() -> ClientName {
@@ -74,7 +74,7 @@ fn write(client: ClientId, sequence: u64, acknowledged: u64, operation: Operatio
 }
 
 fn greetings() -> Vec<(&'static str, Vec<u8>)> {
-    let welcome = Welcome {
+    let server_hello = ServerHello {
         cluster: Some(CLUSTER),
         node: NodeId(2),
         cluster_time: ClusterTime(73_500),
@@ -84,11 +84,11 @@ fn greetings() -> Vec<(&'static str, Vec<u8>)> {
         members: vec![member(1, "10.0.0.1:9001"), member(2, "10.0.0.2:9001"), member(3, "")],
     };
     let message = "frame of 3000000 bytes, at most 2105344 are allowed here".to_owned();
-    let refusal = Refusal::new(RefusalReason::FrameTooLarge, message);
+    let rejection = Reject::new(RejectReason::FrameTooLarge, message);
     vec![
         ("client-hello", framed(FrameKind::ClientHello, |_| {})),
-        ("welcome", framed(FrameKind::Welcome, |out| welcome.encode(out))),
-        ("refusal", framed(FrameKind::Refusal, |out| refusal.encode(out))),
+        ("welcome", framed(FrameKind::ServerHello, |out| server_hello.encode(out))),
+        ("refusal", framed(FrameKind::Reject, |out| rejection.encode(out))),
     ]
 }
 
@@ -101,21 +101,21 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
     let compare = Request {
         id: 3,
         time_left_ms: 1200,
-        silent_leader: Some(SilentLeader { id: NodeId(1), term: Term(3) }),
+        unresponsive_leader: Some(UnresponsiveLeader { id: NodeId(1), term: Term(3) }),
         body: write(ClientId::Named(billing()), 7, 0, compare),
     };
     let scan =
         RequestBody::Scan { prefix: bytes("co"), after: Some(bytes("color")), limit: 100, stale: false };
     vec![
-        ("put", request(1, 5000, write(library(), 1, 1, put))),
-        ("delete", request(2, 5000, write(library(), 2, 2, delete))),
+        ("put", request(1, 5000, write(ephemeral(), 1, 1, put))),
+        ("delete", request(2, 5000, write(ephemeral(), 2, 2, delete))),
         ("compare-and-set", framed(FrameKind::Request, |out| compare.encode(out))),
         ("get", request(4, 5000, RequestBody::Get { key: bytes("colour"), stale: false })),
         ("scan", request(6, 5000, scan)),
         ("status", request(7, 1000, RequestBody::Status)),
         ("transfer", request(8, 5000, RequestBody::Transfer { to: NodeId(3) })),
         ("list-sessions", request(9, 5000, RequestBody::ListSessions)),
-        ("close-session", request(10, 5000, write(library(), 3, 3, close))),
+        ("close-session", request(10, 5000, write(ephemeral(), 3, 3, close))),
         ("snapshot", request(11, 60_000, RequestBody::Snapshot)),
         ("backup", request(12, 60_000, RequestBody::Backup { snapshot: None, offset: 0 })),
         (
@@ -125,10 +125,10 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-fn answers() -> Vec<(&'static str, Vec<u8>)> {
+fn responses() -> Vec<(&'static str, Vec<u8>)> {
     let written = |outcome, cached| ResponseBody::Written { outcome, cached };
     let mismatch = Outcome::Mismatch { current: Some(bytes("blue")), truncated: false };
-    let rows = ResponseBody::Rows { rows: vec![(bytes("colour"), bytes("blue"))], more: false };
+    let rows = ResponseBody::Pairs { pairs: vec![(bytes("colour"), bytes("blue"))], more: false };
     let status = NodeStatus {
         id: NodeId(2),
         cluster: Ok(CLUSTER),
@@ -143,7 +143,7 @@ fn answers() -> Vec<(&'static str, Vec<u8>)> {
         security: SecurityStatus::default(),
         version: "0.1.0".to_owned(),
         members: vec![member(2, "h:1")],
-        bounds: vec![Bound { name: "parked_requests".to_owned(), used: 0, cap: 4096 }],
+        resources: vec![ResourceUsage { name: "parked_requests".to_owned(), used: 0, limit: 4096 }],
     };
     let session = SessionInfo {
         name: billing(),
@@ -153,10 +153,10 @@ fn answers() -> Vec<(&'static str, Vec<u8>)> {
     };
     let chunk = Bytes::from_static(&[0x00, 0x10, 0x83, 0xC9, 0xF3]);
     let chunk = ResponseBody::BackupChunk { snapshot: snapshot(), offset: 4112, chunk };
-    let refused = |refused| response(1, 42, ResponseBody::Refused(refused));
+    let rejected = |rejected| response(1, 42, ResponseBody::Error(rejected));
     let busy = "the log waits for a majority of disks; try again in a moment".to_owned();
-    let expired = Refused::SessionExpired { cluster_time: ClusterTime(104_000), unused: true };
-    let not_leader = Refused::NotLeader { term: Term(3), leader: Some(member(1, "10.0.0.1:9001")) };
+    let expired = RequestError::SessionExpired { cluster_time: ClusterTime(104_000), unused: true };
+    let not_leader = RequestError::NotLeader { term: Term(3), leader: Some(member(1, "10.0.0.1:9001")) };
     vec![
         ("written", response(1, 43, written(Outcome::Done, false))),
         ("written-not-found", response(2, 44, written(Outcome::NotFound, false))),
@@ -169,11 +169,11 @@ fn answers() -> Vec<(&'static str, Vec<u8>)> {
         ("sessions", response(9, 46, ResponseBody::Sessions(vec![session]))),
         ("snapshot-saved", response(11, 300, ResponseBody::SnapshotSaved(snapshot()))),
         ("backup-chunk", response(13, 312, chunk)),
-        ("not-leader", refused(not_leader)),
-        ("no-leader", refused(Refused::NoLeader)),
-        ("no-cluster", refused(Refused::NoCluster("no link yet to 10.0.0.2:9001".to_owned()))),
-        ("busy", refused(Refused::Busy(busy))),
-        ("session-expired", refused(expired)),
+        ("not-leader", rejected(not_leader)),
+        ("no-leader", rejected(RequestError::NoLeader)),
+        ("no-cluster", rejected(RequestError::NoCluster("no link yet to 10.0.0.2:9001".to_owned()))),
+        ("busy", rejected(RequestError::Busy(busy))),
+        ("session-expired", rejected(expired)),
     ]
 }
 
@@ -191,7 +191,7 @@ fn grouped(number: usize) -> String {
 
 #[test]
 fn each_hex_listing_is_what_the_code_writes() {
-    let expected: Vec<_> = [greetings(), requests(), answers()].into_iter().flatten().collect();
+    let expected: Vec<_> = [greetings(), requests(), responses()].into_iter().flatten().collect();
     for (name, bytes) in listings() {
         let (_, expected) = expected
             .iter()
@@ -213,8 +213,8 @@ fn each_hex_listing_is_a_frame_that_the_code_reads() {
         match frame.kind {
             FrameKind::Request => drop(Request::decode(frame.payload).expect(name)),
             FrameKind::Response => drop(Response::decode(frame.payload).expect(name)),
-            FrameKind::Welcome => drop(Welcome::decode(&mut Reader::new(frame.payload)).expect(name)),
-            FrameKind::Refusal => drop(Refusal::decode(&mut Reader::new(frame.payload)).expect(name)),
+            FrameKind::ServerHello => drop(ServerHello::decode(&mut Reader::new(frame.payload)).expect(name)),
+            FrameKind::Reject => drop(Reject::decode(&mut Reader::new(frame.payload)).expect(name)),
             FrameKind::ClientHello => assert!(frame.payload.is_empty()),
             kind => panic!("{name:?} is a {kind:?}, which no client sees"),
         }
@@ -234,22 +234,22 @@ fn checksum_examples_are_those_of_the_code() {
 #[test]
 fn each_refusal_code_is_listed_as_definite_or_unknown() {
     let text = || "x".to_owned();
-    let refusals = [
-        Refused::NotLeader { term: Term(1), leader: None },
-        Refused::NoLeader,
-        Refused::Busy(text()),
-        Refused::TooLarge(text()),
-        Refused::Malformed(text()),
-        Refused::SequenceReused,
-        Refused::SessionExpired { cluster_time: ClusterTime(1), unused: true },
-        Refused::OutcomeForgotten,
-        Refused::LeadershipLost,
-        Refused::TransferFailed(text()),
-        Refused::NoSpace(text()),
-        Refused::NoCluster(text()),
-        Refused::Members(text()),
-        Refused::MembersMoved,
-        Refused::Forbidden(text()),
+    let rejections = [
+        RequestError::NotLeader { term: Term(1), leader: None },
+        RequestError::NoLeader,
+        RequestError::Busy(text()),
+        RequestError::TooLarge(text()),
+        RequestError::Malformed(text()),
+        RequestError::SequenceReused,
+        RequestError::SessionExpired { cluster_time: ClusterTime(1), unused: true },
+        RequestError::OutcomeForgotten,
+        RequestError::LeadershipLost,
+        RequestError::TransferFailed(text()),
+        RequestError::NoSpace(text()),
+        RequestError::NoCluster(text()),
+        RequestError::Members(text()),
+        RequestError::MembersMoved,
+        RequestError::Forbidden(text()),
     ];
     let rows: Vec<Vec<&str>> = DOCUMENT
         .lines()
@@ -258,12 +258,12 @@ fn each_refusal_code_is_listed_as_definite_or_unknown() {
         .take_while(|line| line.starts_with('|'))
         .map(|line| line.split('|').map(str::trim).collect())
         .collect();
-    assert_eq!(rows.len(), refusals.len());
-    for (row, refused) in rows.iter().zip(refusals) {
-        let code = response(0, 0, ResponseBody::Refused(refused.clone()))[frame::HEADER_BYTES + 17];
-        let name = format!("{refused:?}");
+    assert_eq!(rows.len(), rejections.len());
+    for (row, rejected) in rows.iter().zip(rejections) {
+        let code = response(0, 0, ResponseBody::Error(rejected.clone()))[frame::HEADER_BYTES + 17];
+        let name = format!("{rejected:?}");
         let name = name.split([' ', '(']).next().expect("a name");
-        let word = if refused.is_definite() { "definite" } else { "unknown" };
+        let word = if rejected.is_definite() { "definite" } else { "unknown" };
         assert_eq!(row[1..3], [code.to_string(), format!("`{name}`")]);
         assert_eq!(row[4], word, "{name}");
     }
@@ -271,7 +271,7 @@ fn each_refusal_code_is_listed_as_definite_or_unknown() {
 
 #[test]
 fn each_limit_is_the_one_of_the_code() {
-    let sessions = kvstore::kv::Limits::STANDARD;
+    let sessions = kvstore::kv::SessionLimits::STANDARD;
     let cluster_time = |duration: kvstore::time::Duration| {
         format!("{} ms of cluster time", grouped(usize::try_from(duration.as_millis()).expect("minutes")))
     };
@@ -287,7 +287,7 @@ fn each_limit_is_the_one_of_the_code() {
             "payload of a frame after it, in both directions",
             format!("{} bytes", grouped(MAX_CLIENT_FRAME_BYTES as usize)),
         ),
-        ("rows in one answer to a scan", grouped(MAX_SCAN_ROWS as usize)),
+        ("rows in one answer to a scan", grouped(MAX_SCAN_PAIRS as usize)),
         (
             "bytes of keys and values in one answer to a scan, but for a single larger row",
             grouped(MAX_SCAN_BYTES),
@@ -296,12 +296,12 @@ fn each_limit_is_the_one_of_the_code() {
         ("results kept for one session", grouped(sessions.window)),
         ("library id, from its birth to its first write", cluster_time(sessions.grace)),
         ("library session, after its last write", cluster_time(sessions.lifetime)),
-        ("library sessions that are remembered", grouped(sessions.library.sessions)),
+        ("library sessions that are remembered", grouped(sessions.ephemeral.sessions)),
         ("library id, ahead of its first write", cluster_time(sessions.lifetime)),
         ("members", grouped(MAX_MEMBERS)),
         ("address of a member", format!("{} bytes", grouped(MAX_ADDRESS_BYTES))),
         ("value carried by a mismatch", format!("{} bytes", grouped(MAX_MISMATCH_BYTES))),
-        ("text of a refused connection", format!("{} bytes", grouped(Refusal::MAX_MESSAGE_BYTES))),
+        ("text of a refused connection", format!("{} bytes", grouped(Reject::MAX_MESSAGE_BYTES))),
     ] {
         assert_document_has(&format!("| {limit} | {value} |"));
     }

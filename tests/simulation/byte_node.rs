@@ -12,11 +12,11 @@ use kvstore::server::conn::Limits;
 use kvstore::server::message_bus::{Encryption, MessageBus};
 use kvstore::server::node::{Node, membership};
 use kvstore::server::peers::PeerEntry;
-use kvstore::server::peers::{Identity, Peers};
+use kvstore::server::peers::{LocalIdentity, Peers};
 use kvstore::storage::{Recovered, WriteError};
 use kvstore::time::{Duration, Instant};
 use kvstore::wire::client::Response;
-use kvstore::wire::cluster_version::Levels;
+use kvstore::wire::cluster_version::VersionRange;
 use kvstore::wire::frame::FrameKind;
 use kvstore::wire::peer::Message;
 use testkit::sim_disk::SimDisk;
@@ -24,7 +24,7 @@ use testkit::sim_disk::SimDisk;
 use super::checker::violated;
 use super::node::{Sent, TurnEffects};
 use super::open_tls;
-use super::pipes::{Left, Pipes};
+use super::pipes::{Pipes, SentFrame};
 use super::rng::Rng;
 use super::sockets::{Driver, SimSocket};
 
@@ -60,11 +60,11 @@ impl Names {
     /// What is answered by now.
     fn take_found(&mut self, now: Instant, pipes: &Pipes) -> Vec<(String, Result<Vec<SocketAddr>, String>)> {
         let due = self.asked.extract_if(.., |(at, _)| *at <= now).collect::<Vec<_>>();
-        let answer = |(_, name): (Instant, String)| {
+        let response = |(_, name): (Instant, String)| {
             let found = pipes.book().resolve(&name).filter(|_| !self.rng.chance(Self::FAILURES_PER_MILLION));
             (name, found.map(|address| vec![address]).ok_or_else(|| "no such name".to_owned()))
         };
-        due.into_iter().map(answer).collect()
+        due.into_iter().map(response).collect()
     }
 }
 
@@ -73,7 +73,7 @@ pub(crate) struct Surroundings<'a> {
     pub(crate) site: usize,
     pub(crate) advertise: String,
     pub(crate) peers: Vec<String>,
-    pub(crate) levels: Levels,
+    pub(crate) versions: VersionRange,
     pub(crate) limits: Limits,
     pub(crate) heartbeat: Duration,
     pub(crate) recovered: &'a Recovered,
@@ -88,15 +88,15 @@ impl ByteNode {
         pipes: Pipes,
         surroundings: Surroundings<'_>,
     ) -> Self {
-        let Surroundings { site, advertise, peers, levels, limits, heartbeat, recovered, seed } =
+        let Surroundings { site, advertise, peers, versions, limits, heartbeat, recovered, seed } =
             surroundings;
-        let identity = Identity {
+        let identity = LocalIdentity {
             node: recovered.node,
             incarnation: recovered.incarnation,
             boot: recovered.boot,
             last_index: replica.durable_index(),
             advertise: advertise.clone(),
-            levels,
+            versions,
         };
         let mut rng = Rng::new(seed, 8);
         // One list may serve all nodes: the own entry is found out by dialling it.
@@ -120,8 +120,8 @@ impl ByteNode {
 
     /// The turn before has ended: when the next must begin at the latest.
     pub(crate) fn end_turn(&mut self, now: Instant) -> Option<Instant> {
-        let answer = self.names.asked.iter().map(|(at, _)| *at).min();
-        [self.node.end_turn(now), answer].into_iter().flatten().min()
+        let response = self.names.asked.iter().map(|(at, _)| *at).min();
+        [self.node.end_turn(now), response].into_iter().flatten().min()
     }
 
     /// One turn.
@@ -131,13 +131,13 @@ impl ByteNode {
         if std::mem::take(&mut self.is_interrupted) {
             self.node.on_interrupted();
         } else {
-            tell(&mut self.node, self.pipes.take_events(self.site));
+            report(&mut self.node, self.pipes.take_events(self.site));
         }
         for (name, found) in self.names.take_found(now, &self.pipes) {
             self.node.bus_mut().on_looked_up(now, &name, &found);
         }
         let poll_again = |node: &mut Node<SimDisk, SimSocket>| {
-            tell(node, self.pipes.take_events(self.site));
+            report(node, self.pipes.take_events(self.site));
             Ok::<(), WriteError>(())
         };
         let result = self.node.turn(now, poll_again, || now);
@@ -150,14 +150,14 @@ impl ByteNode {
         for left in self.pipes.end_turn(self.site) {
             self.note(left, &mut effects);
         }
-        self.check_bounds();
+        self.check_resource_limits();
         effects
     }
 
     /// A frame has left: what it means to the checkers. Of one that waited in front of a full socket
     /// nobody knows any more what the disk had when it was made.
-    fn note(&self, left: Left, effects: &mut TurnEffects) {
-        let Left { pipe, to, frame, syncs, is_late, is_outlived } = left;
+    fn note(&self, left: SentFrame, effects: &mut TurnEffects) {
+        let SentFrame { pipe, to, frame, syncs, is_late, is_outlived } = left;
         let to = || to.expect("who is sent messages has introduced itself");
         let bytes: Bytes = frame.payload;
         match frame.kind {
@@ -187,30 +187,30 @@ impl ByteNode {
     }
 
     /// Nothing that connections take exceeds its cap.
-    fn check_bounds(&self) {
-        for bound in kvstore::replica::Transport::bounds(self.node.bus()) {
-            if bound.used > bound.cap {
+    fn check_resource_limits(&self) {
+        for resource in kvstore::replica::Transport::resources(self.node.bus()) {
+            if resource.used > resource.limit {
                 violated!(
                     "caps",
                     "node {}: {} is {} of {}",
                     self.site + 1,
-                    bound.name,
-                    bound.used,
-                    bound.cap
+                    resource.name,
+                    resource.used,
+                    resource.limit
                 );
             }
         }
     }
 }
 
-fn tell(
+fn report(
     node: &mut Node<SimDisk, SimSocket>,
-    (events, is_door_ready): (Vec<(ConnectionId, Readiness)>, bool),
+    (events, is_listener_ready): (Vec<(ConnectionId, Readiness)>, bool),
 ) {
     for (id, readiness) in events {
         node.bus_mut().on_event(id, readiness);
     }
-    if is_door_ready {
-        node.bus_mut().on_listener_ready(kvstore::net::Door::Main);
+    if is_listener_ready {
+        node.bus_mut().on_listener_ready(kvstore::net::ListenerKind::Main);
     }
 }

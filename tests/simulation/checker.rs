@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use kvstore::raft::Raft;
-use kvstore::raft::invariants::{self, View};
+use kvstore::raft::invariants::{self, InvariantState};
 use kvstore::replica::Replica;
 use kvstore::storage::Recovered;
 use kvstore::types::{BootNumber, LogIndex, Revision, Term};
@@ -57,7 +57,7 @@ pub(crate) struct Checker {
 #[derive(Default)]
 struct NodeBooks {
     mirror: Mirror,
-    view: Option<View>,
+    view: Option<InvariantState>,
     boot: BootNumber,
     /// The last turn failed.
     torn: Option<Torn>,
@@ -93,7 +93,7 @@ impl Checker {
     }
 
     /// How many disks have the founding.
-    pub(crate) fn founded_count(&self) -> usize {
+    pub(crate) fn bootstrapped_count(&self) -> usize {
         self.nodes.values().filter(|books| books.mirror.durable_hash(1).is_some()).count()
     }
 
@@ -146,7 +146,7 @@ impl Checker {
     ) -> bool {
         let raft = replica.raft();
         invariants::check(raft);
-        let view = View::of(raft);
+        let view = InvariantState::of(raft);
         let before = self.books(node).view.replace(view.clone());
         if let Some(before) = &before {
             invariants::check_step(before, &view);
@@ -184,9 +184,9 @@ impl Checker {
         for reply in &effects.replies {
             let (_, response) = &reply.what;
             let is_write = matches!(response.body, ResponseBody::Written { .. });
-            self.check_answer(node, raft, response.revision, is_write);
+            self.check_response(node, raft, response.revision, is_write);
         }
-        check_caps(node, replica);
+        check_limits(node, replica);
         self.note_snapshot(node, raft, is_installed)
     }
 
@@ -260,9 +260,9 @@ impl Checker {
     }
 
     fn note_round(&mut self, node: Member, message: &Message) {
-        if let Message::HeartbeatResponse(answer) = message {
-            let last = self.rounds.entry((node, answer.term)).or_insert(0);
-            *last = (*last).max(answer.round);
+        if let Message::HeartbeatResponse(response) = message {
+            let last = self.rounds.entry((node, response.term)).or_insert(0);
+            *last = (*last).max(response.round);
         }
     }
 
@@ -307,7 +307,7 @@ impl Checker {
             );
         }
         // One that crashed may have lost what it sent before its own disk had it.
-        let is_leader = |view: &View| view.term == term && view.role == RoleName::Leader;
+        let is_leader = |view: &InvariantState| view.term == term && view.role == RoleName::Leader;
         let leads = |books: &&NodeBooks| books.view.as_ref().is_some_and(is_leader);
         if let Some(books) = self.nodes.get(&leader).filter(leads)
             && books.mirror.hash(match_index.0) != mirror.hash(match_index.0)
@@ -324,7 +324,7 @@ impl Checker {
     /// Election Safety: "at most one leader can be elected in a given term". Leader Completeness:
     /// "if a log entry is committed in a given term, then that entry will be present in the logs of
     /// the leaders for all higher-numbered terms".
-    fn check_leader(&mut self, node: Member, raft: &Raft, before: Option<&View>) {
+    fn check_leader(&mut self, node: Member, raft: &Raft, before: Option<&InvariantState>) {
         if raft.role_name() != RoleName::Leader {
             return;
         }
@@ -351,11 +351,11 @@ impl Checker {
     /// What a leader counts of its followers is so: their disks have its log as far as it believes
     /// (until they hear of a later term), and they answered the rounds that it takes for answered.
     fn check_counted(&self, node: Member, raft: &Raft) {
-        let own = &self.nodes[&node].mirror;
+        let local = &self.nodes[&node].mirror;
         for (peer, books) in self.nodes.iter().filter(|(peer, _)| **peer != node) {
             let Some((matched, round)) = invariants::counted_of(raft, *peer) else { continue };
             let is_of_term = books.mirror.hard_state.term <= raft.term();
-            if matched.0 > 0 && is_of_term && books.mirror.durable_hash(matched.0) != own.hash(matched.0) {
+            if matched.0 > 0 && is_of_term && books.mirror.durable_hash(matched.0) != local.hash(matched.0) {
                 violated!(
                     "what a leader counts is so",
                     "node {} counts {matched} on node {}, whose disk has another log",
@@ -377,7 +377,7 @@ impl Checker {
 
     /// "Only log entries from the leader's current term are committed by counting replicas"
     /// (section 5.4.2).
-    fn check_counting(&self, node: Member, before: &View, after: &View) {
+    fn check_counting(&self, node: Member, before: &InvariantState, after: &InvariantState) {
         let led = before.role == RoleName::Leader && after.role == RoleName::Leader;
         let is_counted = led && before.term == after.term && before.committed < after.committed;
         if is_counted && after.committed_term != Some(after.term) {
@@ -442,7 +442,7 @@ impl Checker {
     }
 
     /// What is acknowledged is durable on a majority; nobody speaks of what is not committed.
-    fn check_answer(&self, node: Member, raft: &Raft, revision: Revision, is_write: bool) {
+    fn check_response(&self, node: Member, raft: &Raft, revision: Revision, is_write: bool) {
         if revision.0 > self.committed_index() {
             violated!("answers tell what is committed", "node {} answers at {revision}", node);
         }
@@ -452,7 +452,7 @@ impl Checker {
     }
 }
 
-fn check_caps(node: Member, replica: &Replica<SimDisk>) {
+fn check_limits(node: Member, replica: &Replica<SimDisk>) {
     let raft = replica.raft();
     // One entry may be taken when there is any room at all.
     let slack = kvstore::wire::entry::MAX_ENTRY_BYTES;
@@ -461,9 +461,9 @@ fn check_caps(node: Member, replica: &Replica<SimDisk>) {
     if is_leader && used > raft.config().max_uncommitted_bytes + slack {
         violated!("caps", "node {} holds {used} uncommitted bytes", node);
     }
-    for bound in replica.state().bounds() {
-        if bound.used > bound.cap {
-            violated!("caps", "node {}: {} is {} of {}", node, bound.name, bound.used, bound.cap);
+    for resource in replica.state().resources() {
+        if resource.used > resource.limit {
+            violated!("caps", "node {}: {} is {} of {}", node, resource.name, resource.used, resource.limit);
         }
     }
 }

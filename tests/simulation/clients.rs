@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvstore::client::Identity;
+use kvstore::client::WriteId;
 use kvstore::client::session::{LinkId, Session};
 use kvstore::time::{Duration, Instant};
 use kvstore::types::{ClientId, ClientName, Sequence};
@@ -96,10 +96,10 @@ impl SimClient {
     }
 
     /// A name for a write, if this client writes under one.
-    pub(crate) fn next_identity(&mut self) -> Option<Identity> {
+    pub(crate) fn next_identity(&mut self) -> Option<WriteId> {
         let client = ClientId::Named(self.name.clone()?);
         self.next_sequence += 1;
-        Some(Identity { client, sequence: Sequence(self.next_sequence - 1) })
+        Some(WriteId { client, sequence: Sequence(self.next_sequence - 1) })
     }
 
     /// It saw the value of a key.
@@ -127,13 +127,13 @@ impl Workload {
     }
 
     /// How long a client gives its next request.
-    pub(crate) fn patience(&mut self) -> Duration {
-        self.rng.duration(self.plan.least_patience, self.plan.patience)
+    pub(crate) fn timeout(&mut self) -> Duration {
+        self.rng.duration(self.plan.min_timeout, self.plan.timeout)
     }
 
     /// From now on nobody is in a hurry.
-    pub(crate) fn be_patient(&mut self, patience: Duration) {
-        (self.plan.least_patience, self.plan.patience) = (patience * 2 / 3, patience);
+    pub(crate) fn be_patient(&mut self, timeout: Duration) {
+        (self.plan.min_timeout, self.plan.timeout) = (timeout * 2 / 3, timeout);
         self.plan.mix[7] = 0;
     }
 

@@ -2,9 +2,9 @@
 
 use kvstore::replica::Replica;
 use kvstore::server::node::membership;
-use kvstore::server::peers::Membership;
+use kvstore::server::peers::MembershipView;
 use kvstore::types::{BootNumber, ClusterId, LogIndex};
-use kvstore::wire::entry::{Configuration, Member, MemberRow};
+use kvstore::wire::entry::{Configuration, Member, MemberRecord};
 use testkit::sim_disk::SimDisk;
 
 use super::node::index_of;
@@ -24,17 +24,17 @@ pub(crate) struct Hello {
 pub(crate) enum Verdict {
     Link,
     /// It was invited: the leader learns that it has come.
-    Knock,
+    JoinRequest,
     /// Not yet, or never.
-    Stranger,
+    NotMember,
     /// It was a member up to this index.
     Removed(LogIndex),
 }
 
 impl Hello {
     pub(crate) fn of(member: Member, boot: BootNumber, replica: &Replica<SimDisk>) -> Self {
-        let admission = membership(replica).admission;
-        let cluster = admission.map(|admission| (admission.cluster, admission.index));
+        let join_record = membership(replica).join_record;
+        let cluster = join_record.map(|join_record| (join_record.cluster, join_record.index));
         Self { member, boot, last_index: replica.durable_index(), cluster }
     }
 
@@ -43,28 +43,28 @@ impl Hello {
     }
 
     /// As the server decides it (`server/peers/may_link.rs`). `listed` are the nodes of `--peers`.
-    pub(crate) fn judge(&self, own: &Membership, listed: &[usize]) -> Verdict {
+    pub(crate) fn judge(&self, local: &MembershipView, listed: &[usize]) -> Verdict {
         let has = |all: &Configuration| all.member(self.member.id) == Some(self.member);
-        let is_in = own.configurations.iter().any(has);
+        let is_in = local.configurations.iter().any(has);
         match self.cluster {
-            _ if own.admission.is_none() => Verdict::Link,
-            None if own.configurations.first().is_some_and(has) => Verdict::Link,
+            _ if local.join_record.is_none() => Verdict::Link,
+            None if local.configurations.first().is_some_and(has) => Verdict::Link,
             None => {
-                let row = own.configurations.last().and_then(|all| all.row(self.member.id));
-                if row.is_some_and(MemberRow::is_awaited) && !is_in {
-                    Verdict::Knock
+                let record = local.configurations.last().and_then(|all| all.record(self.member.id));
+                if record.is_some_and(MemberRecord::is_awaited) && !is_in {
+                    Verdict::JoinRequest
                 } else {
-                    Verdict::Stranger
+                    Verdict::NotMember
                 }
             }
             Some(_) if is_in => Verdict::Link,
-            Some((_, admitted)) if admitted > own.committed => {
-                match own.vouched.contains(&self.member) || listed.contains(&index_of(self.member.id)) {
+            Some((_, joined)) if joined > local.committed => {
+                match local.vouched.contains(&self.member) || listed.contains(&index_of(self.member.id)) {
                     true => Verdict::Link,
-                    false => Verdict::Stranger,
+                    false => Verdict::NotMember,
                 }
             }
-            Some(_) => own.removed.get(&self.member).copied().map_or(Verdict::Stranger, Verdict::Removed),
+            Some(_) => local.removed.get(&self.member).copied().map_or(Verdict::NotMember, Verdict::Removed),
         }
     }
 }

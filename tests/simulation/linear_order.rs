@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use kvstore::wire::client::{Operation as Written, Outcome, ResponseBody};
-use testkit::checker::linearizability::{self, Answer, Operation, Verdict};
+use testkit::checker::linearizability::{self, Operation, Return, Verdict};
 use testkit::checker::store_model::{Input, Output, Store, Value};
 
 use super::checker::violated;
@@ -38,16 +38,16 @@ fn of_record(record: &Record) -> Option<(String, Operation<Store>)> {
         Asked::Get { key, stale: false } => (key, Input::Get),
         _ => return None,
     };
-    let answer = match (&record.ending, record.ended) {
+    let response = match (&record.ending, record.ended) {
         (Ending::Answered { body }, Some(ended)) => {
-            Some(Answer { at: ended.as_nanos(), output: output(body)? })
+            Some(Return { at: ended.as_nanos(), output: output(body)? })
         }
-        (Ending::Refused, _) => return None,
+        (Ending::Rejected, _) => return None,
         _ if input == Input::Get => return None,
         _ => None,
     };
     let call = record.began.as_nanos();
-    Some((text(key).to_string(), Operation { client: record.client as u64, input, call, answer }))
+    Some((text(key).to_string(), Operation { client: record.client as u64, input, call, response }))
 }
 
 fn input(operation: &Written) -> Option<Input> {

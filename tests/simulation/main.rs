@@ -39,7 +39,7 @@ use plan::{Fault, Plan};
 use settings::{modes, number};
 use world::behind;
 use world::narrow::{self, Outcome};
-use world::wide::{Figures, Wide};
+use world::wide::{Measurements, Wide};
 
 /// Runs that are made at most to shrink one.
 const SHRINKING_RUNS: u32 = 1_000;
@@ -137,7 +137,7 @@ fn wide_links_cost_little_more_than_their_round_trips() {
         for nodes in [3, 5, 7] {
             let wide = Wide { nodes, round_trip };
             let (timing, least, found) = (wide.timing(), wide.least(), wide.measure(seeds));
-            let Figures { put, killed, silent } = found;
+            let Measurements { put, killed, unresponsive } = found;
             // Disks take a little, and so do turns; and a dying listener lets a redial in for up to 5 ms,
             // which is then tried again every 5 ms.
             let spare = Duration::from_millis(15);
@@ -145,7 +145,10 @@ fn wide_links_cost_little_more_than_their_round_trips() {
             assert!(killed <= least.killed + spare, "{wide:?}: a fail-over takes {killed:?}");
             // Patience is drawn, and votes may split once.
             let drawn = timing.election_max + timing.heartbeat;
-            assert!(silent <= least.silent + drawn + spare, "{wide:?}: after silence it takes {silent:?}");
+            assert!(
+                unresponsive <= least.unresponsive + drawn + spare,
+                "{wide:?}: after silence it takes {unresponsive:?}"
+            );
             println!(
                 "| {nodes} | {} ms | {}, {}-{} ms | {} | {} | {} | {} | {} | {} |",
                 round_trip.as_millis(),
@@ -156,8 +159,8 @@ fn wide_links_cost_little_more_than_their_round_trips() {
                 ms(put),
                 ms(least.killed),
                 ms(killed),
-                ms(least.silent),
-                ms(silent),
+                ms(least.unresponsive),
+                ms(unresponsive),
             );
         }
     }

@@ -19,11 +19,11 @@ pub(crate) struct Membership {
     /// The last configuration in the log of each directory, and its index.
     last: BTreeMap<Member, (u64, Configuration)>,
     /// All directories that ever belonged to the cluster.
-    admitted: BTreeSet<Member>,
+    joined: BTreeSet<Member>,
     /// Their disks were emptied.
     lost: BTreeSet<Member>,
     /// The highest level that any log ever had.
-    level: u32,
+    cluster_version: u32,
     pub(crate) counts: MemberCounts,
 }
 
@@ -56,9 +56,9 @@ pub(crate) struct MemberCounts {
     /// Impostors that were stopped before they did harm that the cluster does not promise to detect.
     pub(crate) undetectable_impostors: u64,
     /// Clusters that went on to the next level.
-    pub(crate) levels_raised: u64,
+    pub(crate) versions_raised: u64,
     /// Programs that ended, or did not start, since they were too old.
-    pub(crate) programs_refused: u64,
+    pub(crate) programs_rejected: u64,
     /// The longest time until all that was asked for had come about, once all was well.
     pub(crate) settled_within: Duration,
     /// How long runs were in which members changed, and that count.
@@ -84,13 +84,13 @@ impl Membership {
     }
 
     /// Whether a directory ever belonged to the cluster.
-    pub(crate) fn was_admitted(&self, member: Member) -> bool {
-        self.admitted.contains(&member)
+    pub(crate) fn was_joined(&self, member: Member) -> bool {
+        self.joined.contains(&member)
     }
 
     /// Whether any log ever had this level.
-    pub(crate) fn has_seen_level(&self, level: u32) -> bool {
-        self.level >= level
+    pub(crate) fn has_seen_cluster_version(&self, cluster_version: u32) -> bool {
+        self.cluster_version >= cluster_version
     }
 
     /// A turn was taken.
@@ -100,7 +100,7 @@ impl Membership {
         if self.last.get(&node).is_none_or(|(known, configuration)| (*known, configuration) != (at, last)) {
             let all: Vec<&Configuration> = log.configurations().collect();
             all.windows(2).for_each(|pair| check_step(pair[0], pair[1]));
-            self.level = self.level.max(last.level);
+            self.cluster_version = self.cluster_version.max(last.cluster_version);
             self.last.insert(node, (at, last.clone()));
         }
     }
@@ -110,12 +110,12 @@ impl Membership {
         if let Some((_, before)) = &self.committed {
             check_step(before, next);
             self.counts.configurations += 1;
-            self.counts.levels_raised += u64::from(next.level > before.level);
+            self.counts.versions_raised += u64::from(next.cluster_version > before.cluster_version);
             let (old, new) = (voters(before), voters(next));
             self.counts.votes_given += new.difference(&old).count() as u64;
             self.counts.votes_taken += old.difference(&new).count() as u64;
         }
-        self.admitted.extend(next.members());
+        self.joined.extend(next.members());
         self.committed = Some((index, next.clone()));
     }
 
@@ -129,7 +129,7 @@ impl Membership {
                 "node {node} has {votes} votes of {voters:?}"
             );
         }
-        let is_removed = self.admitted.contains(&node)
+        let is_removed = self.joined.contains(&node)
             && self.configuration().is_some_and(|now| now.member(node.id) != Some(node));
         if is_removed {
             violated!("who was removed does not lead", "node {node} is elected");
@@ -199,8 +199,8 @@ impl MemberCounts {
         self.bootstraps_prevented += other.bootstraps_prevented;
         self.changes_by_impostors += other.changes_by_impostors;
         self.undetectable_impostors += other.undetectable_impostors;
-        self.levels_raised += other.levels_raised;
-        self.programs_refused += other.programs_refused;
+        self.versions_raised += other.versions_raised;
+        self.programs_rejected += other.programs_rejected;
         self.settled_within = self.settled_within.max(other.settled_within);
         self.counted += other.counted;
     }
@@ -223,7 +223,7 @@ impl MemberCounts {
             (self.rollbacks, "rollback"),
             (self.empty_starts, "empty start"),
             (self.changes_by_impostors, "member change by an impostor"),
-            (self.levels_raised, "level raised"),
+            (self.versions_raised, "level raised"),
         ];
         named
             .into_iter()

@@ -9,18 +9,18 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvstore::replica::{ClientConnection, Replica, Transport};
 use kvstore::server::node::membership;
-use kvstore::server::peers::Membership;
+use kvstore::server::peers::MembershipView;
 use kvstore::storage::WriteError;
 use kvstore::time::{Duration, Instant};
 use kvstore::types::LogIndex;
 use kvstore::wire::client::{Request, Response};
-use kvstore::wire::cluster_version::Levels;
+use kvstore::wire::cluster_version::VersionRange;
 use kvstore::wire::entry::{Configuration, Member};
-use kvstore::wire::peer::{Admit, Knock, Message};
+use kvstore::wire::peer::{JoinAccept, JoinRequest, Message};
 use testkit::sim_disk::SimDisk;
 
 use super::handshake::{Hello, Verdict};
-use super::node::{Connection, Refusal, Sent, TurnEffects, address, encoded, index_of};
+use super::node::{Connection, LinkRejection, Sent, TurnEffects, address, encoded, index_of};
 
 /// Inputs that one turn takes at most; the rest waits for the next.
 const INPUTS_PER_TURN: usize = 256;
@@ -37,9 +37,9 @@ pub(crate) enum Input {
     /// The process at the other end has become a member.
     HelloAgain { hello: Hello, connection: Connection },
     /// The other end does not want the connection.
-    Unwanted(Refusal),
+    Unwanted(LinkRejection),
     /// A dial was refused: the process that it meant is dead.
-    Refused { peer: usize, dial: u64 },
+    Rejected { peer: usize, dial: u64 },
     /// A client has connected.
     ClientHello { connection: Connection },
     /// A client's request.
@@ -47,7 +47,7 @@ pub(crate) enum Input {
     /// A client's connection is gone.
     ClientGone { connection: Connection },
     /// All nodes were met: the cluster can be founded.
-    Found(Configuration),
+    Bootstrap(Configuration),
 }
 
 /// This end of a connection to another node.
@@ -57,7 +57,7 @@ pub(crate) struct LinkEnd {
     /// The process at the other end.
     pub(crate) hello: Hello,
     /// When it was told that it is a member, if it does not know it.
-    told_at: Option<Instant>,
+    sent_at: Option<Instant>,
 }
 
 /// A process in message mode.
@@ -81,7 +81,7 @@ impl MessageNode {
     /// `listed` are the nodes of `--peers`.
     pub(crate) fn new(replica: Replica<SimDisk>, listed: Vec<usize>) -> Self {
         let configured = replica.configuration_version();
-        let is_member = membership(&replica).admission.is_some();
+        let is_member = membership(&replica).join_record.is_some();
         let (links, suspects) = (BTreeMap::new(), BTreeMap::new());
         Self { replica, listed, inbox: Vec::new(), links, suspects, is_member, configured, removed_at: None }
     }
@@ -105,7 +105,7 @@ impl MessageNode {
         effects.syncs = disk.operations().1 - before;
         if effects.failed.is_none() {
             self.follow_membership(now, &mut effects);
-            self.admit_members(now, &mut effects);
+            self.send_join_accepts(now, &mut effects);
         }
         effects
     }
@@ -141,7 +141,7 @@ impl MessageNode {
                     link.hello = hello;
                 }
             }
-            Input::Unwanted(Refusal { peer, connection, removed, .. }) => {
+            Input::Unwanted(LinkRejection { peer, connection, removed, .. }) => {
                 self.removed_at = self.removed_at.or(removed);
                 if self.links.get(&peer).is_some_and(|link| link.connection == connection) {
                     self.drop_link(now, peer);
@@ -155,7 +155,7 @@ impl MessageNode {
                     effects.lost.push(peer);
                 }
             }
-            Input::Refused { peer, dial } => {
+            Input::Rejected { peer, dial } => {
                 // A dial older than the link that was lost says nothing about who was behind that.
                 let lost = self.suspects.get(&peer).filter(|lost| lost.connection.0 < dial);
                 if let Some(member) = lost.map(|lost| lost.hello.member)
@@ -166,16 +166,16 @@ impl MessageNode {
                 }
             }
             Input::ClientHello { connection } => {
-                effects.welcomes.push((connection, self.replica.welcome(now)));
+                effects.welcomes.push((connection, self.replica.server_hello(now)));
             }
             Input::ClientRequest { connection, bytes } => {
                 let request = Request::decode(bytes).expect("what a client sends can be read");
                 self.replica.on_request(now, ClientConnection(connection.0), request);
             }
             Input::ClientGone { connection } => self.replica.on_client_gone(ClientConnection(connection.0)),
-            Input::Found(configuration) => {
-                if self.replica.admission().is_none() {
-                    self.replica.found(now, configuration);
+            Input::Bootstrap(configuration) => {
+                if self.replica.join_record().is_none() {
+                    self.replica.bootstrap(now, configuration);
                 }
             }
         }
@@ -186,13 +186,13 @@ impl MessageNode {
         let peer = index_of(hello.member.id);
         let verdict = hello.judge(&membership(&self.replica), &self.listed);
         if verdict == Verdict::Link {
-            self.assert_admitted(&hello);
-            return self.on_link_up(now, peer, LinkEnd { connection, hello, told_at: None });
+            self.assert_joined(&hello);
+            return self.on_link_up(now, peer, LinkEnd { connection, hello, sent_at: None });
         }
-        if verdict == Verdict::Knock {
-            self.replica.on_knock(now, Knock { member: hello.member, address: address(peer) });
+        if verdict == Verdict::JoinRequest {
+            self.replica.on_join_request(now, JoinRequest { member: hello.member, address: address(peer) });
         }
-        effects.refused.push(refusal(&hello, connection, verdict));
+        effects.rejected.push(rejection(&hello, connection, verdict));
     }
 
     /// As the server does it: a link of an older boot is lost, and its process dead; a second link
@@ -217,7 +217,7 @@ impl MessageNode {
             self.replica.on_peer_dead(now, member);
         }
         self.links.insert(peer, link);
-        self.replica.on_link_up(now, member, boot, &address(peer), Levels::OWN);
+        self.replica.on_link_up(now, member, boot, &address(peer), VersionRange::SUPPORTED);
     }
 
     /// A link ends that is wanted no more: that is no evidence of anything.
@@ -232,20 +232,20 @@ impl MessageNode {
         if std::mem::replace(&mut self.configured, version) == version {
             return;
         }
-        let own = membership(&self.replica);
-        effects.is_admitted = own.admission.is_some() && !std::mem::replace(&mut self.is_member, true);
+        let local = membership(&self.replica);
+        effects.is_joined = local.join_record.is_some() && !std::mem::replace(&mut self.is_member, true);
         for (peer, link) in self.links.clone() {
-            let verdict = link.hello.judge(&own, &self.listed);
+            let verdict = link.hello.judge(&local, &self.listed);
             if verdict != Verdict::Link {
                 self.drop_link(now, peer);
-                effects.refused.push(refusal(&link.hello, link.connection, verdict));
+                effects.rejected.push(rejection(&link.hello, link.connection, verdict));
             }
         }
     }
 
     /// The server judges by this whether a node was put back from an old copy. None ever is here. (Words of
     /// a process whose next boot is known already come too late to matter.)
-    fn assert_admitted(&self, hello: &Hello) {
+    fn assert_joined(&self, hello: &Hello) {
         let Hello { member, boot, last_index, .. } = *hello;
         let seen = self.replica.seen(member);
         if seen.boot <= boot {
@@ -264,18 +264,20 @@ impl MessageNode {
     }
 
     /// The server tells whoever is linked that it is a member, until it knows.
-    fn admit_members(&mut self, now: Instant, effects: &mut TurnEffects) {
-        let Membership { admission: Some(_), configurations, committed, .. } = membership(&self.replica)
+    fn send_join_accepts(&mut self, now: Instant, effects: &mut TurnEffects) {
+        let MembershipView { join_record: Some(_), configurations, committed, .. } =
+            membership(&self.replica)
         else {
             return;
         };
-        let admit = Admit { index: committed.max(LogIndex(1)), configuration: configurations[0].clone() };
+        let join_accept =
+            JoinAccept { index: committed.max(LogIndex(1)), configuration: configurations[0].clone() };
         for link in self.links.values_mut().filter(|link| !link.hello.is_of_cluster()) {
-            if link.told_at.is_some_and(|told_at| now.since(told_at) < Duration::from_millis(100)) {
+            if link.sent_at.is_some_and(|sent_at| now.since(sent_at) < Duration::from_millis(100)) {
                 continue;
             }
-            link.told_at = Some(now);
-            let message = Message::Admit(admit.clone());
+            link.sent_at = Some(now);
+            let message = Message::JoinAccept(join_accept.clone());
             let bytes = encoded(|out| message.encode(out));
             let syncs = effects.syncs;
             effects.sends.push(Sent { what: (link.hello.member, message), syncs, bytes });
@@ -283,9 +285,14 @@ impl MessageNode {
     }
 }
 
-fn refusal(hello: &Hello, connection: Connection, verdict: Verdict) -> Refusal {
+fn rejection(hello: &Hello, connection: Connection, verdict: Verdict) -> LinkRejection {
     let removed = if let Verdict::Removed(index) = verdict { Some(index) } else { None };
-    Refusal { peer: index_of(hello.member.id), process: (hello.member, hello.boot), connection, removed }
+    LinkRejection {
+        peer: index_of(hello.member.id),
+        process: (hello.member, hello.boot),
+        connection,
+        removed,
+    }
 }
 
 impl Input {

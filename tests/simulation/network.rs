@@ -7,13 +7,13 @@ use kvstore::time::{Duration, Instant};
 use kvstore::wire::peer::Message;
 
 use super::pipes::Pipes;
-use super::plan::Weather;
+use super::plan::NetworkConditions;
 use super::rng::Rng;
 use super::trimmed::trimmed;
 
 /// The ways between all sites.
 pub(crate) struct Network {
-    pub(crate) weather: Weather,
+    pub(crate) conditions: NetworkConditions,
     /// In byte mode, the sockets.
     pub(crate) pipes: Pipes,
     /// Pairs of nodes that had no link in common, and will try again.
@@ -31,10 +31,10 @@ pub(crate) struct Network {
 pub(crate) type Arrivals = [Option<Instant>; 2];
 
 impl Network {
-    pub(crate) fn new(sites: usize, weather: Weather, pipes: Pipes, rng: Rng) -> Self {
+    pub(crate) fn new(sites: usize, conditions: NetworkConditions, pipes: Pipes, rng: Rng) -> Self {
         let (blocked, last_arrival) = (vec![0; sites * sites], vec![Instant::ZERO; sites * sites]);
         let lag = vec![(Instant::ZERO, Duration::ZERO); sites * sites];
-        Self { weather, pipes, to_meet: BTreeSet::new(), rng, sites, blocked, last_arrival, lag }
+        Self { conditions, pipes, to_meet: BTreeSet::new(), rng, sites, blocked, last_arrival, lag }
     }
 
     fn way(&self, from: usize, to: usize) -> usize {
@@ -74,18 +74,19 @@ impl Network {
         self.blocked.fill(0);
         self.last_arrival.fill(Instant::ZERO);
         self.lag.fill((Instant::ZERO, Duration::ZERO));
-        let weather = &mut self.weather;
-        weather.latency = (Duration::from_micros(50), Duration::from_micros(500));
-        (weather.loss_per_million, weather.duplicate_per_million, weather.tail_per_million) = (0, 0, 0);
-        (weather.in_order, weather.trimmed_per_million) = (true, 0);
+        let conditions = &mut self.conditions;
+        conditions.latency = (Duration::from_micros(50), Duration::from_micros(500));
+        (conditions.loss_per_million, conditions.duplicate_per_million, conditions.tail_per_million) =
+            (0, 0, 0);
+        (conditions.in_order, conditions.trimmed_per_million) = (true, 0);
     }
 
     /// How long something takes that cannot be lost.
     pub(crate) fn latency(&mut self) -> Duration {
-        let (low, high) = self.weather.latency;
+        let (low, high) = self.conditions.latency;
         let ordinary = self.rng.duration(low, high);
-        if self.weather.tail_per_million > 0 && self.rng.chance(self.weather.tail_per_million) {
-            ordinary + self.rng.duration(Duration::ZERO, self.weather.tail)
+        if self.conditions.tail_per_million > 0 && self.rng.chance(self.conditions.tail_per_million) {
+            ordinary + self.rng.duration(Duration::ZERO, self.conditions.tail)
         } else {
             ordinary
         }
@@ -93,30 +94,30 @@ impl Network {
 
     /// Whether something is lost.
     pub(crate) fn is_lost(&mut self) -> bool {
-        self.weather.loss_per_million > 0 && self.rng.chance(self.weather.loss_per_million)
+        self.conditions.loss_per_million > 0 && self.rng.chance(self.conditions.loss_per_million)
     }
 
     /// What is sent before this message, at times.
     pub(crate) fn trim(&mut self, message: &Message) -> Option<Bytes> {
-        let is_trimmed =
-            matches!(message, Message::AppendEntries(_)) && self.rng.chance(self.weather.trimmed_per_million);
+        let is_trimmed = matches!(message, Message::AppendEntries(_))
+            && self.rng.chance(self.conditions.trimmed_per_million);
         is_trimmed.then(|| trimmed(message, &mut self.rng)).flatten()
     }
 
     /// Sends something at `depart`.
     pub(crate) fn send(&mut self, from: usize, to: usize, depart: Instant) -> Arrivals {
-        if !self.is_open(from, to) || self.rng.chance(self.weather.loss_per_million) {
+        if !self.is_open(from, to) || self.rng.chance(self.conditions.loss_per_million) {
             return [None, None];
         }
         let (until, lag) = self.lag[self.way(from, to)];
         let depart = if depart < until { depart + lag } else { depart };
         let mut first = depart + self.latency();
-        if self.weather.in_order {
+        if self.conditions.in_order {
             let way = self.way(from, to);
             first = first.max(self.last_arrival[way] + Duration::from_nanos(1));
             self.last_arrival[way] = first;
         }
-        let is_doubled = self.rng.chance(self.weather.duplicate_per_million);
+        let is_doubled = self.rng.chance(self.conditions.duplicate_per_million);
         let second = is_doubled.then(|| depart + self.latency() * 4);
         [Some(first), second]
     }

@@ -9,16 +9,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvstore::raft;
-use kvstore::replica::{Options, Replica, SnapshotOptions};
+use kvstore::replica::{Replica, ReplicaOptions, SnapshotOptions};
 use kvstore::server::conn::Limits;
 use kvstore::storage::{self, OpenError, Recovered, Storage, WriteError};
 use kvstore::time::{Duration, Instant};
 use kvstore::types::{BootNumber, Incarnation, LogIndex, NodeId};
 use kvstore::wire::Writer;
 use kvstore::wire::client::Response;
-use kvstore::wire::cluster_version::Levels;
-use kvstore::wire::entry::{Member, Reached};
-use kvstore::wire::hello::Welcome;
+use kvstore::wire::cluster_version::VersionRange;
+use kvstore::wire::entry::{HighWaterMark, Member};
+use kvstore::wire::hello::ServerHello;
 use kvstore::wire::peer::Message;
 use kvstore::worker::Wake;
 use testkit::sim_disk::{End, SimDisk};
@@ -27,7 +27,7 @@ use super::byte_node::{ByteNode, Surroundings};
 use super::clock::LocalClock;
 use super::message_node::MessageNode;
 use super::pipes::Pipes;
-use super::plan::{Caps, Timing};
+use super::plan::{NodeLimits, Timing};
 
 /// A connection between two nodes, or between a client and a node. Never used twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +48,7 @@ pub(crate) struct Process {
     pub(crate) number: u64,
     pub(crate) engine: Engine,
     pub(crate) boot: BootNumber,
-    pub(crate) levels: Levels,
+    pub(crate) versions: VersionRange,
     pub(crate) clock: LocalClock,
     pub(crate) schedule: Schedule,
     pub(crate) leaving: bool,
@@ -73,7 +73,7 @@ pub(crate) struct SimNode {
     /// Its `--peers`: who was meant by each entry, and the entry.
     pub(crate) peers: Vec<(usize, String)>,
     /// The program that the next process runs.
-    pub(crate) installed: Levels,
+    pub(crate) installed: VersionRange,
     pub(crate) process: Option<Process>,
     /// It has power. Without it nothing answers, not even with a refusal.
     pub(crate) is_on: bool,
@@ -100,7 +100,7 @@ pub(crate) struct TurnEffects {
     /// Answers to clients.
     pub(crate) replies: Vec<Sent<(Connection, Response)>>,
     /// First words to clients.
-    pub(crate) welcomes: Vec<(Connection, Welcome)>,
+    pub(crate) welcomes: Vec<(Connection, ServerHello)>,
     /// How many files were synced.
     pub(crate) syncs: u64,
     /// Messages that waited in front of a full socket before they left.
@@ -110,9 +110,9 @@ pub(crate) struct TurnEffects {
     /// Peers whose link was found lost.
     pub(crate) lost: Vec<usize>,
     /// The node has become a member: its peers are told.
-    pub(crate) is_admitted: bool,
+    pub(crate) is_joined: bool,
     /// Peers that were refused a link.
-    pub(crate) refused: Vec<Refusal>,
+    pub(crate) rejected: Vec<LinkRejection>,
     pub(crate) failed: Option<WriteError>,
 }
 
@@ -125,7 +125,7 @@ pub(crate) struct Sent<T> {
 
 /// In message mode: a node does not want a link to another.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Refusal {
+pub(crate) struct LinkRejection {
     pub(crate) peer: usize,
     /// The process that is meant. The directory that takes a lost one's place counts its boots anew.
     pub(crate) process: (Member, BootNumber),
@@ -140,7 +140,7 @@ pub(crate) struct Start {
     pub(crate) site: usize,
     pub(crate) advertise: String,
     pub(crate) timing: Timing,
-    pub(crate) caps: Caps,
+    pub(crate) limits: NodeLimits,
     pub(crate) snapshots: SnapshotOptions,
     pub(crate) segment_bytes: u64,
     pub(crate) seed: u64,
@@ -181,7 +181,7 @@ impl SimNode {
             unmounted: None,
             purpose: Purpose::Node,
             peers: Vec::new(),
-            installed: Levels::OWN,
+            installed: VersionRange::SUPPORTED,
             process: None,
             is_on: true,
             slow_until,
@@ -198,7 +198,7 @@ impl SimNode {
     pub(crate) fn fork(&self, seed: u64) -> Self {
         let disk = self.disk.fork(seed);
         disk.end_process(End::Kill);
-        let installed = self.process.as_ref().map_or(self.installed, |process| process.levels);
+        let installed = self.process.as_ref().map_or(self.installed, |process| process.versions);
         Self {
             directory: self.directory,
             peers: self.peers.clone(),
@@ -220,16 +220,16 @@ impl SimNode {
     }
 
     /// Returns how far `other` had come, according to this node's disk.
-    pub(crate) fn stored_progress_of(&self, other: Member, segment_bytes: u64) -> Option<Reached> {
+    pub(crate) fn stored_progress_of(&self, other: Member, segment_bytes: u64) -> Option<HighWaterMark> {
         let peers = self.fork(0).reopen(segment_bytes).peers;
-        peers.into_iter().find(|(member, _)| *member == other).map(|(_, reached)| reached)
+        peers.into_iter().find(|(member, _)| *member == other).map(|(_, high_water_mark)| high_water_mark)
     }
 
     fn reopen(&self, segment_bytes: u64) -> Recovered {
         assert!(self.process.is_none(), "the disk is in use");
         let Member { id, incarnation } = self.member();
-        let levels = Levels { lowest: 0, ..Levels::OWN };
-        let options = storage::Options { segment_bytes: segment_bytes, sync: true, levels };
+        let versions = VersionRange { lowest: 0, ..VersionRange::SUPPORTED };
+        let options = storage::StorageOptions { segment_bytes: segment_bytes, sync: true, versions };
         self.disk.end_process(End::Kill);
         let (_, recovered) =
             Storage::open(self.disk.clone(), id, options, incarnation).expect("a sound disk");
@@ -257,10 +257,10 @@ impl SimNode {
     /// Starts a process, unless the directory says that the cluster has removed it; gives what storage recovered.
     pub(crate) fn start(&mut self, now: Instant, start: Start) -> Result<Recovered, OpenError> {
         let Member { id, incarnation } = self.member();
-        let levels = self.installed;
-        let options = storage::Options { segment_bytes: start.segment_bytes, sync: true, levels };
+        let versions = self.installed;
+        let options = storage::StorageOptions { segment_bytes: start.segment_bytes, sync: true, versions };
         let (mut storage, recovered) = Storage::open(self.disk.clone(), id, options, incarnation)?;
-        if recovered.admission.is_some_and(|admission| admission.removed.is_some()) {
+        if recovered.join_record.is_some_and(|join_record| join_record.removed.is_some()) {
             drop(storage);
             self.disk.end_process(End::Kill);
             return Ok(recovered);
@@ -268,11 +268,17 @@ impl SimNode {
         let wake: Wake = Arc::new(|| {}); // the world knows when a job is done
         storage.start_workers(&wake).expect("threads are not simulated");
         let Timing { heartbeat, election_min, election_max } = start.timing;
-        let options = Options {
+        let options = ReplicaOptions {
             address: start.advertise.clone(),
-            raft: raft::Config { heartbeat, election_min, election_max, seed: start.seed, ..start.caps.raft },
-            sessions: start.caps.sessions,
-            levels,
+            raft: raft::Config {
+                heartbeat,
+                election_min,
+                election_max,
+                seed: start.seed,
+                ..start.limits.raft
+            },
+            sessions: start.limits.sessions,
+            versions,
             upgrade_after: election_max * 2,
             fsync: true,
             snapshots: start.snapshots,
@@ -288,7 +294,7 @@ impl SimNode {
                     site,
                     advertise,
                     peers,
-                    levels,
+                    versions,
                     limits,
                     heartbeat,
                     recovered: &recovered,
@@ -301,7 +307,7 @@ impl SimNode {
             number: start.number,
             engine,
             boot: recovered.boot,
-            levels,
+            versions,
             clock: start.clock,
             schedule: Schedule { turn_at: None, busy_until: now, paused_until: now },
             leaving: false,
@@ -355,8 +361,8 @@ impl Process {
             return;
         }
         match &mut self.engine {
-            Engine::Messages(messages) => messages.replica.begin_hand_over(now),
-            Engine::Bytes(bytes) => bytes.node.begin_hand_over(now),
+            Engine::Messages(messages) => messages.replica.begin_leadership_transfer(now),
+            Engine::Bytes(bytes) => bytes.node.begin_leadership_transfer(now),
         }
     }
 

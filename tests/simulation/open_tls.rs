@@ -19,7 +19,7 @@ use rustls::{
     CipherSuiteCommon, ConnectionTrafficSecrets, ContentType, Error, ProtocolVersion, SupportedCipherSuite,
     Tls13CipherSuite,
 };
-use testkit::ca::Authority;
+use testkit::ca::TestCa;
 
 /// The most nodes that a simulated cluster ever has.
 const NODES: u64 = 16;
@@ -35,9 +35,9 @@ struct Credentials {
 
 static CREDENTIALS: LazyLock<Credentials> = LazyLock::new(|| {
     open_provider().install_default().expect("nothing else in this process speaks TLS");
-    let authority = Authority::new();
+    let ca = TestCa::new();
     let credential = |name: &str| {
-        let pem = authority.issue(&format!("kvstore://simulated/{name}"));
+        let pem = ca.issue(&format!("kvstore://simulated/{name}"));
         Credential::from_pem(pem.as_bytes(), Revoked::default()).expect("it was just made")
     };
     Credentials {

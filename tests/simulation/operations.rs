@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvstore::client::session::Answer;
-use kvstore::client::{Error, Identity};
+use kvstore::client::session::Completion;
+use kvstore::client::{Error, WriteId};
 use kvstore::time::Instant;
 use kvstore::types::{ClientId, NodeId, Sequence};
 use kvstore::wire::client::{Operation, RequestBody, ResponseBody, Write};
@@ -35,7 +35,7 @@ pub(crate) enum Ending {
         body: ResponseBody,
     },
     /// It had no effect, and never will have one.
-    Refused,
+    Rejected,
     Unknown,
 }
 
@@ -107,9 +107,9 @@ impl Operations {
     }
 
     /// The name of a write that its caller named.
-    pub(crate) fn identity(&self, number: usize) -> Option<Identity> {
+    pub(crate) fn identity(&self, number: usize) -> Option<WriteId> {
         let (client, sequence) = self.records[number].names.first()?.clone();
-        Some(Identity { client, sequence })
+        Some(WriteId { client, sequence })
     }
 
     /// An operation ended, or one attempt at it: an unknown one may be asked again.
@@ -117,21 +117,21 @@ impl Operations {
         &mut self,
         now: Instant,
         number: usize,
-        result: &Result<Answer, Error>,
+        result: &Result<Completion, Error>,
         reference: &Reference,
     ) {
         let record = &mut self.records[number];
         record.ended = Some(now);
         record.ending = match result {
-            Ok(answer) => Ending::Answered { body: answer.value.clone() },
-            Err(error) if error.is_definite() && !record.in_doubt => Ending::Refused,
+            Ok(response) => Ending::Answered { body: response.value.clone() },
+            Err(error) if error.is_definite() && !record.in_doubt => Ending::Rejected,
             Err(_) => Ending::Unknown,
         };
         record.in_doubt |= matches!(result, Err(error) if !error.is_definite());
-        if let Ok(answer) = result {
-            self.check_answer(number, answer, reference);
+        if let Ok(response) = result {
+            self.check_response(number, response, reference);
             self.answered += 1;
-            self.highest_heard = self.highest_heard.max(answer.revision.0);
+            self.highest_heard = self.highest_heard.max(response.revision.0);
         }
     }
 
@@ -140,13 +140,13 @@ impl Operations {
         self.records[number].in_doubt = true;
     }
 
-    fn check_answer(&self, number: usize, answer: &Answer, reference: &Reference) {
+    fn check_response(&self, number: usize, response: &Completion, reference: &Reference) {
         let record = &self.records[number];
-        let revision = answer.revision.0;
+        let revision = response.revision.0;
         if revision > reference.revision() {
-            violated!("answers tell what is committed", "operation {number}: {answer:?}");
+            violated!("answers tell what is committed", "operation {number}: {response:?}");
         }
-        let (is_right, is_stale) = match (&record.asked, &answer.value) {
+        let (is_correct, is_stale) = match (&record.asked, &response.value) {
             (Asked::Write(_), ResponseBody::Written { outcome, .. }) => {
                 let effects = record.names.iter().filter_map(|name| reference.effects().get(name));
                 let mut same =
@@ -156,15 +156,16 @@ impl Operations {
             (Asked::Get { key, stale }, ResponseBody::Value(value)) => {
                 (reference.value_at(key, revision) == value.as_ref(), !stale && revision < record.floor)
             }
-            (Asked::Scan { prefix, limit, stale }, ResponseBody::Rows { rows, more }) => {
-                let expected = reference.rows_at(prefix, *limit, revision);
-                (expected == (rows.clone(), *more), !stale && revision < record.floor)
+            (Asked::Scan { prefix, limit, stale }, ResponseBody::Pairs { pairs, more }) => {
+                let expected = reference.pairs_at(prefix, *limit, revision);
+                (expected == (pairs.clone(), *more), !stale && revision < record.floor)
             }
             (Asked::Transfer { .. }, ResponseBody::Transferred) => (true, false),
             (Asked::Status, ResponseBody::Status(status)) => {
                 // After a restart nobody knows how much of the log is committed.
-                let mut bounds = status.bounds.iter().filter(|bound| bound.name != "uncommitted_bytes");
-                (bounds.all(|bound| bound.used <= bound.cap), false)
+                let mut resources =
+                    status.resources.iter().filter(|resource| resource.name != "uncommitted_bytes");
+                (resources.all(|resource| resource.used <= resource.limit), false)
             }
             (Asked::Backup { snapshot, .. }, ResponseBody::BackupChunk { snapshot: found, .. }) => {
                 let oldest = snapshot.map_or(record.floor, |asked| asked.index.0);
@@ -172,13 +173,13 @@ impl Operations {
             }
             _ => (false, false),
         };
-        if !is_right {
-            violated!("answers are true", "operation {number}: {record:?} was told {answer:?}");
+        if !is_correct {
+            violated!("answers are true", "operation {number}: {record:?} was told {response:?}");
         }
         if is_stale {
             violated!(
                 "linearizable by revision",
-                "operation {number} began when {} was known: {record:?} was told {answer:?}",
+                "operation {number} began when {} was known: {record:?} was told {response:?}",
                 record.floor
             );
         }
@@ -202,12 +203,12 @@ impl Operations {
         for (number, record) in self.records.iter().enumerate() {
             let count = counts.get(&number).copied().unwrap_or(0);
             let is_write = matches!(record.asked, Asked::Write(_));
-            let is_right = match record.ending {
+            let is_correct = match record.ending {
                 Ending::Answered { .. } if is_write => count == 1,
-                Ending::Refused => count == 0,
+                Ending::Rejected => count == 0,
                 _ => count <= 1,
             };
-            if !is_right {
+            if !is_correct {
                 violated!("exactly once", "operation {number} took effect {count} times: {record:?}");
             }
         }

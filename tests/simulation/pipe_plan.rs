@@ -3,7 +3,7 @@
 use kvstore::replica::SnapshotOptions;
 use kvstore::server::conn::Limits;
 
-use super::plan::{Caps, Weather};
+use super::plan::{NetworkConditions, NodeLimits};
 use super::rng::Rng;
 
 /// How processes are connected.
@@ -135,10 +135,10 @@ impl PipePlan {
     }
 
     /// The caps of a node: small, but never so small that a healthy link could not work.
-    pub(crate) fn limits(&self, caps: &Caps, snapshots: &SnapshotOptions) -> Limits {
+    pub(crate) fn limits(&self, limits: &NodeLimits, snapshots: &SnapshotOptions) -> Limits {
         const LARGEST_ENTRY: usize = 4 << 10;
-        let window =
-            caps.raft.window_messages * (caps.raft.max_append_bytes + LARGEST_ENTRY + snapshots.slice_bytes);
+        let window = limits.raft.window_messages
+            * (limits.raft.max_append_bytes + LARGEST_ENTRY + snapshots.slice_bytes);
         Limits {
             http: 1,
             viewers: 1,
@@ -152,12 +152,12 @@ impl PipePlan {
 }
 
 /// A stream keeps its order: what is late holds back all that follows.
-pub(crate) fn for_streams(weather: Weather) -> Weather {
-    Weather {
-        tail_per_million: weather.tail_per_million.min(5_000),
-        loss_per_million: weather.loss_per_million.min(2_000),
+pub(crate) fn for_streams(conditions: NetworkConditions) -> NetworkConditions {
+    NetworkConditions {
+        tail_per_million: conditions.tail_per_million.min(5_000),
+        loss_per_million: conditions.loss_per_million.min(2_000),
         duplicate_per_million: 0,
         in_order: true,
-        ..weather
+        ..conditions
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A pipe is a connection: two ends, and a flow of bytes each way. What a process writes goes into
 //! the flow at once, as far as it has room; the world decides when it arrives ([`Action`], then
-//! [`Flight`]). A process learns of what has changed by edges, one for each change and in any
+//! [`Packet`]). A process learns of what has changed by edges, one for each change and in any
 //! order, and some that mean nothing; what an edge says is looked up when it is taken, as the
 //! kernel does it. An end is gone when its socket is dropped: the other end gets a FIN after all
 //! that was written, or a reset if something was left unread.
@@ -26,9 +26,9 @@ use super::node::Connection;
 use super::pipe_plan::{PipePlan, SocketFault};
 use super::rng::Rng;
 
-pub(crate) use self::flights::{Arrival, Piece};
-pub(crate) use self::watch::Left;
-use self::watch::Watch;
+pub(crate) use self::flights::{Delivery, Piece};
+use self::watch::FrameTap;
+pub(crate) use self::watch::SentFrame;
 
 /// All pipes and doors; clones are handles to the same.
 #[derive(Clone)]
@@ -48,7 +48,7 @@ pub(crate) struct State {
 
 /// Whether a site answers dials.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Door {
+pub(crate) enum ListenerState {
     /// Nobody listens; a machine that is on refuses.
     #[default]
     Closed,
@@ -62,7 +62,7 @@ pub(crate) enum Door {
 pub(super) struct Site {
     is_node: bool,
     pub(super) is_on: bool,
-    pub(super) door: Door,
+    pub(super) listener: ListenerState,
     pub(super) backlog: VecDeque<Connection>,
     pub(super) is_listener_ready: bool,
     /// The process has as many descriptors as it may have.
@@ -70,7 +70,7 @@ pub(super) struct Site {
     /// Ends of which something is to be told, in the order in which that came about.
     edges: Vec<(Connection, usize)>,
     turn: Turn,
-    left: Vec<Left>,
+    left: Vec<SentFrame>,
 }
 
 /// A process' turn under way.
@@ -94,7 +94,7 @@ pub(super) struct Pipe {
 /// What became of a dial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Dial {
-    UnderWay,
+    InProgress,
     Done,
     Refused,
 }
@@ -106,7 +106,7 @@ pub(super) struct End {
     has_edge: bool,
     pub(super) is_gone: bool,
     pub(super) is_reset: bool,
-    watch: Watch,
+    watch: FrameTap,
 }
 
 /// Bytes one way.
@@ -138,16 +138,16 @@ pub(super) struct Action {
     pub(super) side: usize,
     /// After how many of the turn's syncs.
     pub(super) syncs: u64,
-    pub(super) what: Deed,
+    pub(super) what: ActionKind,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Deed {
+pub(super) enum ActionKind {
     Dialled,
     /// Up to here.
     Wrote(u64),
     /// There is room again for the other end.
-    MadeRoom,
+    FreedBuffer,
     Closed {
         reset: bool,
     },
@@ -155,13 +155,13 @@ pub(super) enum Deed {
 
 /// Something on its way along a pipe.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Flight {
+pub(crate) enum Packet {
     /// A dial.
     Syn,
     /// Its answer: somebody listens.
     SynAck,
     /// Its answer: nobody does.
-    Refusal,
+    ConnectionRefused,
     /// All up to `upto` arrives at this end; with `fin` there is no more.
     Segment { to: usize, upto: u64, fin: bool },
     /// This end is told that the other knows nothing of the connection.
@@ -169,7 +169,7 @@ pub(crate) enum Flight {
     /// This end is told so by a box on the way.
     Cut { to: usize },
     /// This end may write again.
-    Room { to: usize },
+    WindowUpdate { to: usize },
 }
 
 impl Pipes {
@@ -227,7 +227,7 @@ impl Pipes {
     }
 
     /// The turn is over: what left the site's sockets in it.
-    pub(crate) fn end_turn(&self, site: usize) -> Vec<Left> {
+    pub(crate) fn end_turn(&self, site: usize) -> Vec<SentFrame> {
         let site = &mut self.state().sites[site];
         site.turn.disk = None;
         std::mem::take(&mut site.left)
@@ -280,10 +280,10 @@ impl Pipes {
     }
 
     /// Who listens at a site from now on. With the door go those who waited before it.
-    pub(crate) fn set_door(&self, site: usize, door: Door) {
+    pub(crate) fn set_listener(&self, site: usize, listener: ListenerState) {
         let state = &mut *self.state();
-        state.sites[site].door = door;
-        if door != Door::Open {
+        state.sites[site].listener = listener;
+        if listener != ListenerState::Open {
             for name in std::mem::take(&mut state.sites[site].backlog) {
                 state.leave(name, 1);
             }
@@ -323,10 +323,10 @@ impl Pipe {
     fn readiness(&self, side: usize, capacity: usize) -> Readiness {
         let (incoming, is_reset) = (&self.flows[1 - side], self.ends[side].is_reset);
         let has_failed = is_reset || self.dial == Dial::Refused;
-        let is_connected = self.dial != Dial::UnderWay;
+        let is_connected = self.dial != Dial::InProgress;
         Readiness {
             readable: incoming.arrived > incoming.read || incoming.has_ended || has_failed,
-            writable: is_connected && self.flows[side].room(capacity) > 0 || has_failed,
+            writable: is_connected && self.flows[side].available(capacity) > 0 || has_failed,
             read_closed: incoming.has_ended || has_failed,
             write_closed: has_failed,
         }
@@ -335,12 +335,12 @@ impl Pipe {
 
 impl End {
     fn new(site: usize, id: Option<ConnectionId>) -> Self {
-        Self { site, id, has_edge: false, is_gone: false, is_reset: false, watch: Watch::new() }
+        Self { site, id, has_edge: false, is_gone: false, is_reset: false, watch: FrameTap::new() }
     }
 }
 
 impl Flow {
-    fn room(&self, capacity: usize) -> usize {
+    fn available(&self, capacity: usize) -> usize {
         capacity.saturating_sub(self.bytes.len())
     }
 

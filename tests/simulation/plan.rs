@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use kvstore::kv::{Limits, Quota};
-use kvstore::raft::{Config, LogBounds};
+use kvstore::kv::{Quota, SessionLimits};
+use kvstore::raft::{Config, LogLimits};
 use kvstore::replica::SnapshotOptions;
 use kvstore::time::{Duration, Instant};
 use kvstore::wire::entry::Member;
@@ -71,7 +71,7 @@ pub(crate) enum Fault {
     /// Byte mode: a process has no descriptors left.
     NoDescriptors,
     /// Byte mode: whoever dials a node is let in and thrown out again.
-    HauntedDoor,
+    FaultyListener,
     /// An operator wants other members.
     MemberCommand,
     /// A machine loses its disk for good, if the cluster can do without.
@@ -91,7 +91,7 @@ pub(crate) enum Fault {
 }
 
 /// Faults of byte streams.
-const OF_STREAMS: &[Fault] = &[Fault::StreamStall, Fault::NoDescriptors, Fault::HauntedDoor];
+const OF_STREAMS: &[Fault] = &[Fault::StreamStall, Fault::NoDescriptors, Fault::FaultyListener];
 
 /// Faults that are switched off together.
 const CLASSES: [&[Fault]; 5] = [
@@ -147,12 +147,12 @@ const RARITY: [(Fault, u32); 27] = [
     (Fault::ClientExit, 4),
     (Fault::StreamStall, 3),
     (Fault::NoDescriptors, 8),
-    (Fault::HauntedDoor, 8),
+    (Fault::FaultyListener, 8),
 ];
 
 /// How the network treats a message.
 #[derive(Clone, Debug)]
-pub(crate) struct Weather {
+pub(crate) struct NetworkConditions {
     /// The shortest way, and the longest of an ordinary one.
     pub(crate) latency: (Duration, Duration),
     /// So many of a million take longer, up to `tail`.
@@ -187,8 +187,8 @@ pub(crate) struct ClientPlan {
     /// Mean time between an answer and the next request.
     pub(crate) think: Duration,
     /// The shortest deadline, and the longest.
-    pub(crate) least_patience: Duration,
-    pub(crate) patience: Duration,
+    pub(crate) min_timeout: Duration,
+    pub(crate) timeout: Duration,
     /// Weights of put, delete, compare-and-set, get, stale get, scan, stale scan, and others.
     pub(crate) mix: [u64; 8],
     /// So many of a million values are large, up to 3 KB.
@@ -227,14 +227,14 @@ pub(crate) struct Timing {
 
 /// What bounds a node: small, so that its caps are reached, or as on real ones.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Caps {
-    pub(crate) sessions: Limits,
+pub(crate) struct NodeLimits {
+    pub(crate) sessions: SessionLimits,
     pub(crate) raft: Config,
 }
 
-impl Default for Caps {
+impl Default for NodeLimits {
     fn default() -> Self {
-        Self { sessions: Limits::STANDARD, raft: Config::new(Member::default(), 0) }
+        Self { sessions: SessionLimits::STANDARD, raft: Config::new(Member::default(), 0) }
     }
 }
 
@@ -248,10 +248,10 @@ pub(crate) struct Plan {
     /// How long things go wrong.
     pub(crate) turmoil: Duration,
     pub(crate) timing: Timing,
-    pub(crate) weather: Weather,
+    pub(crate) conditions: NetworkConditions,
     pub(crate) disk: DiskPlan,
     pub(crate) clients: ClientPlan,
-    pub(crate) caps: Caps,
+    pub(crate) limits: NodeLimits,
     pub(crate) snapshots: SnapshotOptions,
     pub(crate) faults: FaultPlan,
     /// The longest downtime, pause and partition.
@@ -277,10 +277,10 @@ impl Plan {
             spares: 0,
             turmoil: Duration::from_secs(rng.between(10, 30)),
             timing,
-            weather: draw_weather(rng),
+            conditions: draw_weather(rng),
             disk: draw_disk(rng),
             clients: draw_clients(rng),
-            caps: draw_caps(rng),
+            limits: draw_node_limits(rng),
             snapshots: draw_snapshots(rng),
             faults: draw_faults(rng, temper),
             longest_fault: rng.pick(&[ms(300), ms(2_000), ms(6_000)]).max(timing.election_max),
@@ -288,7 +288,7 @@ impl Plan {
             pipes: PipePlan::draw(seed, mode),
         };
         if mode == Mode::Bytes {
-            plan.weather = for_streams(plan.weather);
+            plan.conditions = for_streams(plan.conditions);
         }
         if mode == Mode::Messages || plan.pipes.is_calm {
             plan.faults.means.retain(|fault, _| !OF_STREAMS.contains(fault));
@@ -352,11 +352,11 @@ fn draw_timing(rng: &mut Rng) -> Timing {
     Timing { heartbeat, election_min, election_max }
 }
 
-fn draw_weather(rng: &mut Rng) -> Weather {
+fn draw_weather(rng: &mut Rng) -> NetworkConditions {
     let us = Duration::from_micros;
     let (low, high) = rng.pick(&[(us(50), us(300)), (us(100), us(2_000)), (us(500), us(8_000))]);
     let in_order = rng.chance(500_000);
-    Weather {
+    NetworkConditions {
         latency: (low, high),
         tail_per_million: rng.pick(&[0, 1_000, 20_000, 200_000]),
         tail: rng.pick(&[ms(50), ms(400), ms(2_000)]),
@@ -386,37 +386,37 @@ fn draw_clients(rng: &mut Rng) -> ClientPlan {
         asking: count,
         keys: rng.between(1, 6) as usize,
         think: rng.pick(&[ms(10), ms(40), ms(100)]),
-        least_patience: ms(50),
-        patience: rng.pick(&[ms(500), ms(2_000), ms(5_000)]),
+        min_timeout: ms(50),
+        timeout: rng.pick(&[ms(500), ms(2_000), ms(5_000)]),
         mix: [25, 8, 20, 25, 6, 8, 3, rng.pick(&[0, 1, 3])],
         large_per_million: rng.pick(&[20_000, 20_000, 400_000]),
         named_per_million: rng.pick(&[0, 300_000, 600_000]),
     }
 }
 
-fn draw_limits(rng: &mut Rng) -> Limits {
+fn draw_limits(rng: &mut Rng) -> SessionLimits {
     let quota = |rng: &mut Rng| Quota {
         sessions: rng.pick(&[64, 256, 1 << 14]),
         kept_bytes: rng.pick(&[16 << 10, 1 << 20, 16 << 20]),
     };
     let lifetime = Duration::from_secs(rng.pick(&[5, 20, 600]));
-    Limits {
+    SessionLimits {
         lifetime,
         grace: lifetime / 4,
         window: rng.pick(&[2, 8, 256]),
-        library: quota(rng),
+        ephemeral: quota(rng),
         named: quota(rng),
     }
 }
 
-fn draw_caps(rng: &mut Rng) -> Caps {
-    Caps {
+fn draw_node_limits(rng: &mut Rng) -> NodeLimits {
+    NodeLimits {
         sessions: draw_limits(rng),
         raft: Config {
             max_append_bytes: rng.pick(&[1, 300, 4 << 10, 1 << 20]),
             window_messages: rng.pick(&[1, 4, 64]),
             max_uncommitted_bytes: rng.pick(&[2 << 10, 64 << 10, 16 << 20]),
-            ..Caps::default().raft
+            ..NodeLimits::default().raft
         },
     }
 }
@@ -428,7 +428,7 @@ fn draw_snapshots(rng: &mut Rng) -> SnapshotOptions {
     SnapshotOptions {
         floor_bytes: 200 * rng.pick(&[5, 20, 100, 500]),
         slice_bytes: rng.pick(&[200, 1 << 10, 8 << 10, 256 << 10]),
-        log_bounds: LogBounds {
+        log_limits: LogLimits {
             trailing_bytes,
             max_bytes: trailing_bytes + rng.pick(&[0, 4 << 10, 64 << 10]),
         },

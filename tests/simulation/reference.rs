@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvstore::kv::{Applied, Limits, StateMachine};
+use kvstore::kv::{Applied, SessionLimits, StateMachine};
 use kvstore::types::{ClientId, Revision, Sequence};
 use kvstore::wire::client::{Command, MAX_MISMATCH_BYTES, Operation, Outcome, Write};
 use kvstore::wire::entry::{Entry, Payload};
@@ -30,7 +30,7 @@ pub(crate) struct Reference {
 }
 
 impl Reference {
-    pub(crate) fn new(limits: Limits) -> Self {
+    pub(crate) fn new(limits: SessionLimits) -> Self {
         let state = StateMachine::new(limits);
         let digests = vec![state.digest()];
         Self { state, digests, versions: BTreeMap::new(), effects: BTreeMap::new() }
@@ -42,9 +42,9 @@ impl Reference {
     }
 
     /// Whether a cap of the sessions is reached, or nearly so.
-    pub(crate) fn is_near_caps(&self) -> bool {
+    pub(crate) fn is_near_limits(&self) -> bool {
         let slack = |name: &str| if name.ends_with("_bytes") { 4_096 } else { 8 };
-        self.state.bounds().iter().any(|bound| bound.used + slack(&bound.name) >= bound.cap)
+        self.state.resources().iter().any(|resource| resource.used + slack(&resource.name) >= resource.limit)
     }
 
     /// The last revision.
@@ -103,13 +103,13 @@ impl Reference {
     }
 
     /// The first rows of a prefix after the entry at `revision`, and whether there are more.
-    pub(crate) fn rows_at(&self, prefix: &Bytes, limit: u32, revision: u64) -> (Vec<(Bytes, Bytes)>, bool) {
+    pub(crate) fn pairs_at(&self, prefix: &Bytes, limit: u32, revision: u64) -> (Vec<(Bytes, Bytes)>, bool) {
         let of_prefix = self.versions.keys().filter(|key| key.starts_with(prefix));
-        let row = |key: &Bytes| Some((key.clone(), self.value_at(key, revision)?.clone()));
-        let mut rows: Vec<_> = of_prefix.filter_map(row).collect();
-        let more = rows.len() > limit as usize;
-        rows.truncate(limit as usize);
-        (rows, more)
+        let pair = |key: &Bytes| Some((key.clone(), self.value_at(key, revision)?.clone()));
+        let mut pairs: Vec<_> = of_prefix.filter_map(pair).collect();
+        let more = pairs.len() > limit as usize;
+        pairs.truncate(limit as usize);
+        (pairs, more)
     }
 }
 
@@ -117,11 +117,11 @@ impl Reference {
 pub(crate) fn apply(state: &mut StateMachine, entry: &Entry) -> Option<(Write, Outcome)> {
     let revision = Revision::from(entry.index);
     let Payload::Command(command) = &entry.payload else {
-        state.advance(revision, entry.stamp);
+        state.advance(revision, entry.timestamp);
         return None;
     };
     let command = Command::decode(command.clone()).expect("committed commands can be read");
-    match (command.as_write().cloned(), state.apply(revision, entry.stamp, command)) {
+    match (command.as_write().cloned(), state.apply(revision, entry.timestamp, command)) {
         (Some(write), Applied::Written { outcome, cached: false, .. }) => Some((write, outcome)),
         _ => None,
     }

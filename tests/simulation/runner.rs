@@ -78,12 +78,12 @@ fn play(world: &mut World) {
     stats.faults.at_sockets = sockets;
     (stats.runs, stats.simulated) = (1, simulated);
     stats.secured = u64::from(world.plan.pipes.is_secured);
-    stats.answers = world.operations.answered;
+    stats.responses = world.operations.answered;
     stats.leaders = world.checker.leader_count() as u64;
     stats.events = world.trace.events;
     stats.members = world.checker.membership.counts;
     stats.snapshots = world.checker.transfers.counts;
-    if stats.answers >= 20 * simulated.as_secs() {
+    if stats.responses >= 20 * simulated.as_secs() {
         stats.counted = simulated;
         stats.members.counted = if world.plan.spares > 0 { simulated } else { Duration::ZERO };
     }

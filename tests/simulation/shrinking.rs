@@ -29,7 +29,7 @@ struct Shrinking<'a> {
     /// The numbers of the faults that it keeps.
     kept: Vec<u64>,
     runs_left: u32,
-    told: RealTime,
+    reported: RealTime,
 }
 
 /// The smallest run found that violates the rule that this one violates, in so many runs; nothing
@@ -44,8 +44,8 @@ fn shrink_what_fails(run: Run, case: &Case, most_runs: u32) -> Option<Failure> {
     println!("{failure}\n");
     let kept = failure.faults.iter().map(|due| due.number).collect();
     let mut shrinking =
-        Shrinking { run, faults, smallest: failure, kept, runs_left: most_runs, told: RealTime::now() };
-    shrinking.tell();
+        Shrinking { run, faults, smallest: failure, kept, runs_left: most_runs, reported: RealTime::now() };
+    shrinking.report();
     loop {
         let before = shrinking.smallest.case.reduction.clone();
         shrinking.shrink_faults();
@@ -55,7 +55,7 @@ fn shrink_what_fails(run: Run, case: &Case, most_runs: u32) -> Option<Failure> {
             break;
         }
     }
-    shrinking.tell();
+    shrinking.report();
     if shrinking.runs_left == 0 {
         println!("more than {most_runs} runs might make it smaller");
     }
@@ -69,9 +69,9 @@ impl Shrinking<'_> {
             return false;
         }
         self.runs_left -= 1;
-        if self.told.elapsed() >= TELLING {
-            self.told = RealTime::now();
-            self.tell();
+        if self.reported.elapsed() >= TELLING {
+            self.reported = RealTime::now();
+            self.report();
         }
         match (self.run)(case, &self.faults) {
             Err(failure) if failure.rule == self.smallest.rule => {
@@ -82,7 +82,7 @@ impl Shrinking<'_> {
         }
     }
 
-    fn tell(&self) {
+    fn report(&self) {
         let plan = self.plan();
         println!(
             "shrinking: {} faults, {} clients, {} ms of turmoil; {} runs left",

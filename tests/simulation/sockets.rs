@@ -3,7 +3,7 @@
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
-use kvstore::net::{ConnectionId, Door, Socket};
+use kvstore::net::{ConnectionId, ListenerKind, Socket};
 
 use super::node::Connection;
 use super::pipes::{Dial, Pipes};
@@ -56,7 +56,7 @@ impl Socket for SimSocket {
         Ok(Self { pipes: driver.pipes.clone(), pipe, side: 0 })
     }
 
-    fn accept(driver: &mut Driver, _: Door, id: ConnectionId) -> io::Result<Self> {
+    fn accept(driver: &mut Driver, _: ListenerKind, id: ConnectionId) -> io::Result<Self> {
         let pipe = driver.pipes.state().accept(driver.site, id).map_err(io::Error::from_raw_os_error)?;
         Ok(Self { pipes: driver.pipes.clone(), pipe, side: 1 })
     }
@@ -64,8 +64,8 @@ impl Socket for SimSocket {
     fn finish_connect(&mut self) -> io::Result<bool> {
         let pipe = &self.pipes.state().pipes[&self.pipe];
         match pipe.dial {
-            Dial::UnderWay if pipe.ends[0].is_reset => Err(ErrorKind::ConnectionReset.into()),
-            Dial::UnderWay => Ok(false),
+            Dial::InProgress if pipe.ends[0].is_reset => Err(ErrorKind::ConnectionReset.into()),
+            Dial::InProgress => Ok(false),
             Dial::Done => Ok(true),
             Dial::Refused => Err(ErrorKind::ConnectionRefused.into()),
         }

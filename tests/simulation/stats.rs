@@ -12,7 +12,7 @@ use super::transfers::SnapshotCounts;
 /// How many types of messages there are between nodes.
 const MESSAGE_TYPES: usize = 16;
 /// The type of the one that only newcomers cause.
-const KNOCK: usize = 16;
+const JOIN_REQUEST: usize = 16;
 
 /// In so many runs everything that becomes of snapshots must have happened.
 const RUNS_WITH_ALL_OF_SNAPSHOTS: u64 = 200;
@@ -27,7 +27,7 @@ pub(crate) struct DiskCounts {
     /// Read back as a power cut would leave them.
     pub(crate) read_back: u64,
     /// Refused, with a bit that was another.
-    pub(crate) refused: u64,
+    pub(crate) rejected: u64,
     /// Requests refused since disks were nearly full.
     pub(crate) refusing: u64,
 }
@@ -42,7 +42,7 @@ pub(crate) struct Stats {
     /// Of it, what had at least 20 answers a second on average.
     pub(crate) counted: Duration,
     pub(crate) members: MemberCounts,
-    pub(crate) answers: u64,
+    pub(crate) responses: u64,
     pub(crate) unknown: u64,
     pub(crate) leaders: u64,
     pub(crate) events: u64,
@@ -91,12 +91,12 @@ impl Stats {
         self.simulated += run.simulated;
         self.counted += run.counted;
         self.members.add(&run.members);
-        self.answers += run.answers;
+        self.responses += run.responses;
         self.unknown += run.unknown;
         self.leaders += run.leaders;
         self.events += run.events;
         self.disks.read_back += run.disks.read_back;
-        self.disks.refused += run.disks.refused;
+        self.disks.rejected += run.disks.rejected;
         self.undecided += run.undecided;
         self.snapshots.add(&run.snapshots);
         self.disks.refusing += run.disks.refusing;
@@ -114,7 +114,7 @@ impl Stats {
     pub(crate) fn shortcomings(&self, mode: Mode) -> Vec<String> {
         let mut found = Vec::new();
         let seconds = self.simulated.as_secs();
-        let is_due = |kind: &usize| *kind != KNOCK || self.members.counted >= TIME_WITH_ALL_OF_MEMBERS;
+        let is_due = |kind: &usize| *kind != JOIN_REQUEST || self.members.counted >= TIME_WITH_ALL_OF_MEMBERS;
         let types = (1..=MESSAGE_TYPES).filter(is_due);
         let missing: Vec<usize> = types.filter(|kind| self.messages[*kind] == 0).collect();
         if !missing.is_empty() {
@@ -177,11 +177,11 @@ impl Stats {
             real.as_secs_f64(),
             self.speed(real),
             self.events,
-            self.answers,
+            self.responses,
             self.unknown,
             self.leaders,
             self.disks.read_back,
-            self.disks.refused,
+            self.disks.rejected,
             self.undecided,
             self.snapshots,
             self.disks.refusing,

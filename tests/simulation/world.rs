@@ -27,10 +27,10 @@ use std::collections::{BTreeMap, BinaryHeap};
 
 use bytes::Bytes;
 use kvstore::client::session::LinkId;
-use kvstore::storage::Kind;
+use kvstore::storage::JobKind;
 use kvstore::time::{Duration, Instant};
 use kvstore::wire::client::{Request, Response};
-use kvstore::wire::hello::Welcome;
+use kvstore::wire::hello::ServerHello;
 use testkit::sim_disk::{End, SimDisk};
 
 use super::checker::Checker;
@@ -40,7 +40,7 @@ use super::network::Network;
 use super::node::{Connection, SimNode};
 use super::operations::Operations;
 use super::pipe_plan::Mode;
-use super::pipes::{Flight, Pipes};
+use super::pipes::{Packet, Pipes};
 use super::plan::{DueFault, Fault, Plan};
 use super::reference::Reference;
 use super::rng::Rng;
@@ -82,9 +82,9 @@ struct Clients {
     /// Connections that nodes have accepted.
     ends: BTreeMap<Connection, ClientEnd>,
     /// In byte mode, their ends of connections.
-    lines: BTreeMap<Connection, client_connections::Line>,
+    lines: BTreeMap<Connection, client_connections::ClientStream>,
     /// What an operator was answered last.
-    told_operator: Option<Response>,
+    operator_response: Option<Response>,
 }
 
 /// Where the client's end of a connection is, and the process at the other.
@@ -101,7 +101,7 @@ struct ClientEnd {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Phase {
     /// Things go wrong.
-    Turmoil,
+    Faults,
     /// All is well, and the members become what was asked for.
     Settling,
     /// Some nodes are broken for good, a majority is well.
@@ -112,7 +112,7 @@ enum Phase {
 
 /// Something that is to happen.
 #[derive(Debug)]
-enum Event {
+enum SimEvent {
     /// A process takes its turn, unless that was put off.
     Turn { node: usize },
     /// The impostor at a site takes its turn.
@@ -154,21 +154,21 @@ enum Event {
     /// An operator asks a node for something.
     Operator { node: usize, request: Request },
     /// Something arrives along a pipe.
-    Flight { pipe: Connection, flight: Flight },
+    Flight { pipe: Connection, flight: Packet },
     /// Something is over again.
-    Relief(pipes::Relief),
+    Relief(pipes::FaultEnd),
     /// A process is told to leave.
     Leave { node: usize, process: u64 },
     /// A process' disk has done a job.
-    JobDone { node: usize, process: u64, kind: Kind },
+    JobDone { node: usize, process: u64, kind: JobKind },
     /// A node that is broken for good shows it.
     Limp { node: usize, how: liveness::Defect },
 }
 
 #[derive(Debug)]
 enum ToClient {
-    Welcome(Connection, Box<Welcome>),
-    Answer(Bytes),
+    ServerHello(Connection, Box<ServerHello>),
+    Response(Bytes),
     Lost(&'static str),
 }
 
@@ -182,7 +182,7 @@ struct Queue {
 struct Due {
     at: Instant,
     number: u64,
-    event: Event,
+    event: SimEvent,
 }
 
 impl PartialEq for Due {
@@ -206,12 +206,12 @@ impl Ord for Due {
 }
 
 impl Queue {
-    fn add(&mut self, at: Instant, event: Event) {
+    fn add(&mut self, at: Instant, event: SimEvent) {
         self.added += 1;
         self.heap.push(Reverse(Due { at, number: self.added, event }));
     }
 
-    fn next_until(&mut self, until: Instant) -> Option<(Instant, Event)> {
+    fn next_until(&mut self, until: Instant) -> Option<(Instant, SimEvent)> {
         if self.heap.peek().is_none_or(|Reverse(due)| due.at > until) {
             return None;
         }
@@ -238,8 +238,8 @@ impl World {
         let all = (0..plan.clients.count).map(|index| SimClient::new(index, &mut workload)).collect();
         let sites = plan.nodes + plan.clients.count + 1;
         let pipes = Pipes::new(sites, plan.nodes, plan.pipes.clone(), Rng::new(seed, 9));
-        let network = Network::new(sites, plan.weather.clone(), pipes, Rng::new(seed, 6));
-        let checker = Checker::new(Reference::new(plan.caps.sessions));
+        let network = Network::new(sites, plan.conditions.clone(), pipes, Rng::new(seed, 6));
+        let checker = Checker::new(Reference::new(plan.limits.sessions));
         let mut world = Self {
             now: Instant::ZERO,
             queue: Queue::default(),
@@ -252,13 +252,13 @@ impl World {
                 workload,
                 ends: BTreeMap::new(),
                 lines: BTreeMap::new(),
-                told_operator: None,
+                operator_response: None,
             },
             checker,
             operations: Operations::default(),
             stats: Stats::default(),
             trace: Trace::new(is_printed),
-            phase: Phase::Turmoil,
+            phase: Phase::Faults,
             settled_at: Instant::MAX,
             plan,
         };
@@ -271,7 +271,7 @@ impl World {
         self.install_first_releases();
         for node in 0..self.plan.nodes {
             let at = self.now + self.streams.starts.duration(Duration::ZERO, Duration::from_millis(20));
-            self.queue.add(at, Event::Start { node });
+            self.queue.add(at, SimEvent::Start { node });
         }
         for client in 0..self.plan.clients.count {
             let pause = self.clients.workload.pause();
@@ -293,37 +293,39 @@ impl World {
         self.now = until;
     }
 
-    fn on_event(&mut self, event: Event) {
+    fn on_event(&mut self, event: SimEvent) {
         match event {
-            Event::Turn { node } => self.on_turn_due(node),
-            Event::Arrive { node, process, input, other } => self.on_arrival(node, process, input, other),
-            Event::Dial { one, other } => self.on_dial(one, other),
-            Event::ClientWake { client } => self.on_client_wake(client),
-            Event::ClientDial { client, life, link, node } => self.on_client_dial(client, life, link, node),
-            Event::ToClient { client, life, link, what } => self.on_client_input(client, life, link, what),
-            Event::Fault(fault) => self.on_fault(fault),
-            Event::FixedFault(due) => self.on_fixed_fault(due),
-            Event::PowerCut { node } => self.end_process(node, End::PowerCut),
-            Event::FreeDisk { node } if self.phase == Phase::Turmoil => {
+            SimEvent::Turn { node } => self.on_turn_due(node),
+            SimEvent::Arrive { node, process, input, other } => self.on_arrival(node, process, input, other),
+            SimEvent::Dial { one, other } => self.on_dial(one, other),
+            SimEvent::ClientWake { client } => self.on_client_wake(client),
+            SimEvent::ClientDial { client, life, link, node } => {
+                self.on_client_dial(client, life, link, node)
+            }
+            SimEvent::ToClient { client, life, link, what } => self.on_client_input(client, life, link, what),
+            SimEvent::Fault(fault) => self.on_fault(fault),
+            SimEvent::FixedFault(due) => self.on_fixed_fault(due),
+            SimEvent::PowerCut { node } => self.end_process(node, End::PowerCut),
+            SimEvent::FreeDisk { node } if self.phase == Phase::Faults => {
                 self.nodes[node].disk.set_capacity(u64::MAX);
             }
-            Event::FreeDisk { .. } => {} // it was freed meanwhile, or is full for good
-            Event::Start { node } => self.start(node),
-            Event::DiskLost { node } => self.on_disk_lost(node),
-            Event::DiskBack { node } => self.on_disk_back(node),
-            Event::LookAfterMembers { led_at } => self.look_after_members(led_at),
-            Event::TurnOfImpostor { site } => self.take_turn_of_impostor(site),
-            Event::UseImpostor { site, process } => self.use_impostor(site, process),
-            Event::ImpostorNoticed { site, process } => self.on_impostor_noticed(site, process),
-            Event::Unblock(ways) if self.phase == Phase::Turmoil => self.unblock(&ways),
-            Event::Block(ways) if self.phase == Phase::Turmoil => self.block(&ways),
-            Event::Unblock(_) | Event::Block(_) => {} // all ways were opened meanwhile
-            Event::Operator { node, request } => self.on_operator(node, &request),
-            Event::Flight { pipe, flight } => self.on_flight(pipe, flight),
-            Event::Relief(relief) => self.on_relief(relief),
-            Event::Leave { node, process } => self.on_leave(node, process),
-            Event::JobDone { node, process, kind } => self.on_job_done(node, process, kind),
-            Event::Limp { node, how } => self.limp(node, how),
+            SimEvent::FreeDisk { .. } => {} // it was freed meanwhile, or is full for good
+            SimEvent::Start { node } => self.start(node),
+            SimEvent::DiskLost { node } => self.on_disk_lost(node),
+            SimEvent::DiskBack { node } => self.on_disk_back(node),
+            SimEvent::LookAfterMembers { led_at } => self.look_after_members(led_at),
+            SimEvent::TurnOfImpostor { site } => self.take_turn_of_impostor(site),
+            SimEvent::UseImpostor { site, process } => self.use_impostor(site, process),
+            SimEvent::ImpostorNoticed { site, process } => self.on_impostor_noticed(site, process),
+            SimEvent::Unblock(ways) if self.phase == Phase::Faults => self.unblock(&ways),
+            SimEvent::Block(ways) if self.phase == Phase::Faults => self.block(&ways),
+            SimEvent::Unblock(_) | SimEvent::Block(_) => {} // all ways were opened meanwhile
+            SimEvent::Operator { node, request } => self.on_operator(node, &request),
+            SimEvent::Flight { pipe, flight } => self.on_flight(pipe, flight),
+            SimEvent::Relief(relief) => self.on_relief(relief),
+            SimEvent::Leave { node, process } => self.on_leave(node, process),
+            SimEvent::JobDone { node, process, kind } => self.on_job_done(node, process, kind),
+            SimEvent::Limp { node, how } => self.limp(node, how),
         }
     }
 
@@ -338,8 +340,8 @@ impl World {
     }
 
     /// Whether all founders have the first entry.
-    fn is_founded(&self) -> bool {
-        self.checker.founded_count() >= self.plan.nodes - self.plan.spares
+    fn is_bootstrapped(&self) -> bool {
+        self.checker.bootstrapped_count() >= self.plan.nodes - self.plan.spares
     }
 
     fn is_bytes(&self) -> bool {

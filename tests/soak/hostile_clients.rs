@@ -23,10 +23,10 @@ const LARGE_KEY: &str = "large";
 const LARGE_BYTES: usize = 64 << 10;
 
 /// What a visitor does with its connection.
-type Act = fn(TcpStream) -> io::Result<()>;
+type Attack = fn(TcpStream) -> io::Result<()>;
 
 /// Those who come, say something, and are done: what they do, and the pause before the next comes.
-const VISITORS: [(Duration, Act); 4] = [
+const VISITORS: [(Duration, Attack); 4] = [
     (Duration::from_millis(20), |stream| say(stream, &garbage())),
     (Duration::from_millis(50), |stream| say(stream, b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n")),
     (Duration::from_millis(50), |stream| say(stream, b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")),
@@ -34,13 +34,13 @@ const VISITORS: [(Duration, Act); 4] = [
 ];
 
 /// Those who stay for as long as they are let: how many there are, what they say first, and what in each turn.
-struct Squatters {
+struct IdleConnections {
     count: usize,
     hello: Vec<u8>,
     again: Vec<u8>,
 }
 
-impl Squatters {
+impl IdleConnections {
     fn all() -> [Self; 4] {
         let hello = connection::hello().as_slice().to_vec();
         let greedy: Vec<u8> = (0..100).flat_map(get_large).collect();
@@ -61,7 +61,7 @@ impl Squatters {
 /// All of them at all endpoints until `end`; how many came.
 pub(crate) fn visit(endpoints: &[String], mut host: Client, end: Instant) -> Result<u64> {
     host.put(LARGE_KEY, vec![b'v'; LARGE_BYTES]).context("cannot prepare for the guests")?;
-    let squatters = Squatters::all();
+    let squatters = IdleConnections::all();
     thread::scope(|scope| {
         let visitors =
             VISITORS.map(|(pause, act)| scope.spawn(move || come_and_go(endpoints, pause, act, end)));
@@ -73,7 +73,7 @@ pub(crate) fn visit(endpoints: &[String], mut host: Client, end: Instant) -> Res
     })
 }
 
-fn come_and_go(endpoints: &[String], pause: Duration, act: Act, end: Instant) -> io::Result<u64> {
+fn come_and_go(endpoints: &[String], pause: Duration, act: Attack, end: Instant) -> io::Result<u64> {
     let mut came = 0;
     for endpoint in endpoints.iter().cycle() {
         if Instant::now() >= end {
@@ -98,7 +98,7 @@ fn say(mut stream: TcpStream, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Keeps so many connections; whoever is closed comes again.
-fn squat(endpoints: &[String], kind: &Squatters, end: Instant) -> io::Result<u64> {
+fn squat(endpoints: &[String], kind: &IdleConnections, end: Instant) -> io::Result<u64> {
     let mut came = 0;
     let mut enter = |place: usize| {
         came += 1;
@@ -122,7 +122,7 @@ fn squat(endpoints: &[String], kind: &Squatters, end: Instant) -> io::Result<u64
 }
 
 /// Takes a turn, and tells whether the node has closed.
-fn is_closed(stream: &mut TcpStream, kind: &Squatters) -> bool {
+fn is_closed(stream: &mut TcpStream, kind: &IdleConnections) -> bool {
     let is_broken = |done: io::Result<usize>| done.is_err_and(|error| error.kind() != ErrorKind::WouldBlock);
     if !kind.again.is_empty() && is_broken(stream.write(&kind.again)) {
         return true;
@@ -154,7 +154,7 @@ fn endless_request() -> Vec<u8> {
 
 fn get_large(id: u64) -> Vec<u8> {
     let body = RequestBody::Get { key: Bytes::from_static(LARGE_KEY.as_bytes()), stale: false };
-    let request = Request { id, time_left_ms: 10_000, silent_leader: None, body };
+    let request = Request { id, time_left_ms: 10_000, unresponsive_leader: None, body };
     let mut out = Writer::new();
     frame::encode(FrameKind::Request, &mut out, |out| request.encode(out));
     out.into_bytes().to_vec()

@@ -15,14 +15,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::Cluster;
-use kvstore::local_cluster::cleanup::prepare_with_cables;
+use kvstore::local_cluster::cleanup::prepare_with_links;
 use kvstore::local_cluster::proxy::Mesh;
-use kvstore::local_cluster::stall_detector::Bystander;
+use kvstore::local_cluster::stall_detector::StallDetector;
 use testkit::setup::program;
 use testkit::skip;
 
 use load::{Requests, Shared, keep_busy, probe};
-use phase::{Seen, Stage, Stretch};
+use phase::{PhaseReport, Soak, SoakPhase};
 
 const NODES: usize = 3;
 /// Connections that are kept busy, each with one request after the other.
@@ -46,14 +46,14 @@ fn cluster_under_long_load_fails_no_request_and_holds_no_needless_election() -> 
         seconds >= SHORTEST_SECONDS,
         "SOAK_SECONDS={seconds} is too short; use at least {SHORTEST_SECONDS}"
     );
-    let (cluster, mesh, _cleaner) = prepare_with_cables(&program(), NODES, Vec::new)?;
+    let (cluster, mesh, _cleaner) = prepare_with_links(&program(), NODES, Vec::new)?;
     play(cluster, &mesh, Duration::from_secs(seconds))
 }
 
 fn play(mut cluster: Cluster, mesh: &Mesh, length: Duration) -> Result<()> {
     (0..NODES).try_for_each(|node| cluster.start(node))?;
     cluster.wait_until_whole()?;
-    let mut bystander = Bystander::start(&program())?;
+    let mut bystander = StallDetector::start(&program())?;
     let seconds = length.as_secs();
     println!(
         "{LOADERS} clients for {seconds} s, three nodes whose links lead through proxies of this process"
@@ -71,11 +71,11 @@ fn play(mut cluster: Cluster, mesh: &Mesh, length: Duration) -> Result<()> {
 }
 
 /// Plays all stretches under load.
-fn play_all(cluster: &Cluster, mesh: &Mesh, length: Duration) -> Result<(Vec<Seen>, Vec<Requests>)> {
+fn play_all(cluster: &Cluster, mesh: &Mesh, length: Duration) -> Result<(Vec<PhaseReport>, Vec<Requests>)> {
     let clients = (0..LOADERS).map(|_| cluster.client()).collect::<Result<Vec<_>>>()?;
     let probing = (0..NODES).map(|node| cluster.client_of(node)).collect::<Result<Vec<_>>>()?;
     let shared = Shared::default();
-    let mut stage = Stage { cluster, mesh, shared: &shared, light: cluster.client()? };
+    let mut stage = Soak { cluster, mesh, shared: &shared, light: cluster.client()? };
     thread::scope(|scope| {
         let shared = &shared;
         let loaders = clients.into_iter().enumerate();
@@ -85,7 +85,7 @@ fn play_all(cluster: &Cluster, mesh: &Mesh, length: Duration) -> Result<(Vec<See
         let probes: Vec<_> =
             probes.map(|(node, client)| scope.spawn(move || probe(node, client, shared))).collect();
         let play = |(stretch, tenths)| stage.play(stretch, length * tenths / 10);
-        let seen = Stretch::ALL.into_iter().map(play).collect::<Result<Vec<_>>>();
+        let seen = SoakPhase::ALL.into_iter().map(play).collect::<Result<Vec<_>>>();
         shared.is_over.store(true, Ordering::Relaxed);
         let (mut writes, mut reads) = (Requests::named("put"), Requests::named("linearizable get"));
         for loader in loaders {

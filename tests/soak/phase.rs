@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::Client;
-use kvstore::local_cluster::proxy::{Mesh, Weather};
+use kvstore::local_cluster::proxy::{LinkConditions, Mesh};
 use kvstore::local_cluster::{Cluster, place_of};
 use rustix::process::Signal;
 use testkit::footprint::Footprint;
@@ -24,7 +24,7 @@ const LAST_LOOK: Duration = Duration::from_millis(200);
 
 /// One part of the soak. All of them are under the same load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stretch {
+pub(crate) enum SoakPhase {
     /// Nothing else happens.
     Calm,
     /// A link of the leader is reset again and again.
@@ -34,19 +34,19 @@ pub(crate) enum Stretch {
     /// Nothing again, as long as the guests will be there: what they are compared with.
     Before,
     /// Hostile guests are there.
-    Guests,
+    HostileClients,
     /// They are gone.
     After,
 }
 
-impl Stretch {
+impl SoakPhase {
     /// In their order, with the tenths of the soak that they take.
     pub(crate) const ALL: [(Self, u32); 6] = [
         (Self::Calm, 3),
         (Self::Resets, 1),
         (Self::Stop, 1),
         (Self::Before, 2),
-        (Self::Guests, 2),
+        (Self::HostileClients, 2),
         (Self::After, 1),
     ];
 
@@ -56,15 +56,15 @@ impl Stretch {
             Self::Resets => "a link reset every 50 ms",
             Self::Stop => "a follower stopped for 1 s",
             Self::Before => "calm again",
-            Self::Guests => "hostile guests",
+            Self::HostileClients => "hostile guests",
             Self::After => "guests gone",
         }
     }
 }
 
 /// What was seen of a stretch.
-pub(crate) struct Seen {
-    pub(crate) stretch: Stretch,
+pub(crate) struct PhaseReport {
+    pub(crate) stretch: SoakPhase,
     pub(crate) began: Instant,
     pub(crate) ended: Instant,
     /// Requests of the loaders that were answered.
@@ -80,16 +80,16 @@ pub(crate) struct Seen {
 }
 
 /// What stretches are played with.
-pub(crate) struct Stage<'a> {
+pub(crate) struct Soak<'a> {
     pub(crate) cluster: &'a Cluster,
     pub(crate) mesh: &'a Mesh,
     pub(crate) shared: &'a Shared,
     pub(crate) light: Client,
 }
 
-impl Stage<'_> {
+impl Soak<'_> {
     /// Plays one, for so long.
-    pub(crate) fn play(&mut self, stretch: Stretch, length: Duration) -> Result<Seen> {
+    pub(crate) fn play(&mut self, stretch: SoakPhase, length: Duration) -> Result<PhaseReport> {
         println!("{}: {:.0} s", stretch.as_str(), length.as_secs_f64());
         let (began, before) = (Instant::now(), self.shared.done.load(Ordering::Relaxed));
         let end = began + length;
@@ -105,7 +105,7 @@ impl Stage<'_> {
             let light =
                 scope.spawn(move || pace(stretch.as_str(), LIGHT_PERIOD, || Instant::now() < end, put));
             scope.spawn(|| show_progress(shared, end));
-            let is_visited = stretch == Stretch::Guests;
+            let is_visited = stretch == SoakPhase::HostileClients;
             let guests = is_visited.then(|| scope.spawn(|| hostile_clients::visit(&endpoints, host, end)));
             let happened = disturb(stretch, cluster, mesh, end);
             // A stretch lasts as long as it was given; its end is looked at a moment before.
@@ -116,19 +116,19 @@ impl Stage<'_> {
         });
         let (happened, nodes) = (happened?, nodes?);
         let done = self.shared.done.load(Ordering::Relaxed) - before;
-        Ok(Seen { stretch, began, ended: Instant::now(), done, light, light_began, nodes, happened })
+        Ok(PhaseReport { stretch, began, ended: Instant::now(), done, light, light_began, nodes, happened })
     }
 }
 
 /// Does to the cluster what makes the stretch, until its end at most; how often it happened. Guests come by
 /// themselves.
-fn disturb(stretch: Stretch, cluster: &Cluster, mesh: &Mesh, end: Instant) -> Result<u64> {
+fn disturb(stretch: SoakPhase, cluster: &Cluster, mesh: &Mesh, end: Instant) -> Result<u64> {
     let leader = leader(cluster)?;
     let follower = (leader + 1) % NODES;
     match stretch {
-        Stretch::Calm | Stretch::Before | Stretch::Guests | Stretch::After => Ok(0),
-        Stretch::Resets => reset_link(mesh, leader, follower, end),
-        Stretch::Stop => {
+        SoakPhase::Calm | SoakPhase::Before | SoakPhase::HostileClients | SoakPhase::After => Ok(0),
+        SoakPhase::Resets => reset_link(mesh, leader, follower, end),
+        SoakPhase::Stop => {
             cluster.signal(follower, Signal::STOP)?;
             thread::sleep(STOP);
             cluster.signal(follower, Signal::CONT)?;
@@ -142,7 +142,7 @@ fn reset_link(mesh: &Mesh, leader: usize, follower: usize, end: Instant) -> Resu
     while Instant::now() < end {
         let next = Instant::now() + RESET_PERIOD;
         for resets in [true, false] {
-            mesh.set(leader, follower, Weather { resets, ..Weather::default() });
+            mesh.set(leader, follower, LinkConditions { resets, ..LinkConditions::default() });
         }
         thread::sleep(next.saturating_duration_since(Instant::now()));
     }

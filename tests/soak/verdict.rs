@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::stall_detector::Bystander;
+use kvstore::local_cluster::stall_detector::StallDetector;
 use kvstore::local_cluster::{Cluster, LogLine};
 use kvstore::server::config::DEFAULT_ELECTION_MS;
 
 use super::NODES;
 use super::load::Requests;
-use super::phase::{Seen, Stretch};
+use super::phase::{PhaseReport, SoakPhase};
 
 /// How far before an election its excuse may lie.
 const EXCUSE_WINDOW: Duration = Duration::from_secs(1);
@@ -45,8 +45,8 @@ struct Row {
 /// What did not hold.
 pub(crate) fn judge(
     cluster: &mut Cluster,
-    bystander: &mut Bystander,
-    stretches: &[Seen],
+    bystander: &mut StallDetector,
+    stretches: &[PhaseReport],
     failed: u64,
 ) -> Result<()> {
     println!(
@@ -88,7 +88,7 @@ impl Row {
     }
 }
 
-impl Seen {
+impl PhaseReport {
     fn report(&self, gap: Duration, elections: usize) {
         let seconds = (self.ended - self.began).as_secs_f64();
         let rate = self.done as f64 / seconds;
@@ -102,7 +102,11 @@ impl Seen {
 }
 
 /// Tells of each election that began in a stretch, and counts those that no gap of the bystander excuses.
-fn judge_elections(cluster: &mut Cluster, bystander: &mut Bystander, seen: &Seen) -> Result<Elections> {
+fn judge_elections(
+    cluster: &mut Cluster,
+    bystander: &mut StallDetector,
+    seen: &PhaseReport,
+) -> Result<Elections> {
     let shortest = DEFAULT_ELECTION_MS.split('-').next().context("a shortest election timeout")?;
     let excuse = Duration::from_millis(shortest.parse()?) / 2;
     let lines = cluster.lines_since(seen.began, |line| line.contains("election started"));
@@ -118,8 +122,8 @@ fn judge_elections(cluster: &mut Cluster, bystander: &mut Bystander, seen: &Seen
 }
 
 /// The light client among the guests, against itself before them.
-fn judge_light(bystander: &mut Bystander, stretches: &[Seen]) -> Result<Row> {
-    let (before, with) = (find(stretches, Stretch::Before)?, find(stretches, Stretch::Guests)?);
+fn judge_light(bystander: &mut StallDetector, stretches: &[PhaseReport]) -> Result<Row> {
+    let (before, with) = (find(stretches, SoakPhase::Before)?, find(stretches, SoakPhase::HostileClients)?);
     let most = |requests: &Requests| {
         let [_, most, _] = requests.millis().context("the light client got no answer at all")?;
         Ok::<_, anyhow::Error>(most)
@@ -143,7 +147,7 @@ fn judge_light(bystander: &mut Bystander, stretches: &[Seen]) -> Result<Row> {
 
 /// The light client's puts, each without the pause that touched it, if that was longer than `usual`.
 fn without_pauses(
-    seen: &Seen,
+    seen: &PhaseReport,
     usual: Duration,
     mut longest: impl FnMut(Instant, Instant) -> Duration,
 ) -> Requests {
@@ -158,12 +162,12 @@ fn without_pauses(
 }
 
 /// What each node holds when the guests are gone, against what it held before them.
-fn judge_footprints(stretches: &[Seen]) -> Result<Vec<Row>> {
+fn judge_footprints(stretches: &[PhaseReport]) -> Result<Vec<Row>> {
     let of = |stretch, node: usize| Ok::<_, anyhow::Error>(find(stretches, stretch)?.nodes[node]);
     let mut rows = Vec::new();
     for node in 0..NODES {
-        let (start, before) = (of(Stretch::Stop, node)?, of(Stretch::Before, node)?);
-        let (with, after) = (of(Stretch::Guests, node)?, of(Stretch::After, node)?);
+        let (start, before) = (of(SoakPhase::Stop, node)?, of(SoakPhase::Before, node)?);
+        let (with, after) = (of(SoakPhase::HostileClients, node)?, of(SoakPhase::After, node)?);
         ensure!(with.sockets > before.sockets, "node {} let no guest in", node + 1);
         // The load goes on meanwhile, for one and a half times as long as in the calm stretch before.
         let growth = before.resident_mib().saturating_sub(start.resident_mib()) * 3 / 2;
@@ -188,7 +192,7 @@ fn judge_footprints(stretches: &[Seen]) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-fn find(stretches: &[Seen], stretch: Stretch) -> Result<&Seen> {
+fn find(stretches: &[PhaseReport], stretch: SoakPhase) -> Result<&PhaseReport> {
     stretches.iter().find(|seen| seen.stretch == stretch).context("a stretch was left out")
 }
 
@@ -197,13 +201,13 @@ mod tests {
     use super::*;
 
     /// A hundred puts, 10 ms apart, of which the last five took 50 ms.
-    fn five_slow_puts(began: Instant) -> Seen {
+    fn five_slow_puts(began: Instant) -> PhaseReport {
         let mut light = Requests::named("light");
         light.took_us = [vec![1_000; 95], vec![50_000; 5]].concat();
         let light_began = (0..100).map(|put| began + Duration::from_millis(10 * put)).collect();
         let ended = began + Duration::from_secs(2);
-        let stretch = Stretch::Guests;
-        Seen { stretch, began, ended, done: 0, light, light_began, nodes: Vec::new(), happened: 1 }
+        let stretch = SoakPhase::HostileClients;
+        PhaseReport { stretch, began, ended, done: 0, light, light_began, nodes: Vec::new(), happened: 1 }
     }
 
     fn most_without(pause: Duration, from_ms: u64) -> f64 {

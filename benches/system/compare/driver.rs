@@ -14,7 +14,7 @@ use rand::{RngExt, SeedableRng};
 use super::work::{KEYS, Op, VALUE_BYTES, Work};
 
 /// How long an answer may take before the whole comparison is given up.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How requests and answers look on one connection. Requests are numbered by the caller.
 pub(crate) trait Protocol {
@@ -132,8 +132,8 @@ fn turn_over<P: Protocol>(connections: &mut [Connection<P>], mut source: Source)
         connection.flush()?;
     }
     while connections.iter().any(|connection| !connection.in_flight.is_empty()) {
-        poll.poll(&mut events, Some(PATIENCE))?;
-        ensure!(!events.is_empty(), "no answer within {PATIENCE:?}");
+        poll.poll(&mut events, Some(TIMEOUT))?;
+        ensure!(!events.is_empty(), "no answer within {TIMEOUT:?}");
         for event in &events {
             let connection = &mut connections[event.token().0];
             connection.read(&mut latencies)?;

@@ -11,11 +11,11 @@ use bytes::{Bytes, BytesMut};
 use kvstore::types::{ClientId, ClusterTime, Sequence};
 use kvstore::wire::client::{Operation, Outcome, Request, RequestBody, Response, ResponseBody, Write};
 use kvstore::wire::frame::{self, Frame, FrameKind};
-use kvstore::wire::hello::Welcome;
+use kvstore::wire::hello::ServerHello;
 use kvstore::wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
 use testkit::load::Nodes;
 
-use super::driver::{Measured, PATIENCE, Protocol, fill, run};
+use super::driver::{Measured, Protocol, TIMEOUT, fill, run};
 use super::work::{Op, Work};
 
 /// Does a work on three new nodes: puts go to the leader, reads to all.
@@ -26,7 +26,7 @@ pub(crate) fn measure(work: Work, time: Duration) -> Result<Measured> {
     let (born, next_nonce) = (cluster_time(leader[0])?, Cell::new(0));
     let protocol = || {
         next_nonce.set(next_nonce.get() + 1);
-        Frames::new(ClientId::Library { born, nonce: next_nonce.get() })
+        Frames::new(ClientId::Ephemeral { born, nonce: next_nonce.get() })
     };
     if work.op != Op::Put {
         fill(leader, protocol)?;
@@ -37,7 +37,7 @@ pub(crate) fn measure(work: Work, time: Duration) -> Result<Measured> {
 /// Asks a node what time its cluster has, of which client ids are made.
 fn cluster_time(port: u16) -> Result<ClusterTime> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(&encode(FrameKind::ClientHello, |_| {}))?;
     let (mut received, mut buffer) = (BytesMut::new(), [0; 4096]);
     loop {
@@ -45,7 +45,7 @@ fn cluster_time(port: u16) -> Result<ClusterTime> {
         ensure!(count > 0, "the node closed the connection");
         received.extend_from_slice(&buffer[..count]);
         if let Some(Frame { payload, .. }) = frame::cut(&mut received, MAX_CLIENT_FRAME_BYTES)? {
-            return Ok(Welcome::decode(&mut Reader::new(payload))?.cluster_time);
+            return Ok(ServerHello::decode(&mut Reader::new(payload))?.cluster_time);
         }
     }
 }
@@ -93,15 +93,15 @@ impl Protocol for Frames {
             Op::Put => RequestBody::Write(self.write(number, key, value)),
             Op::Get | Op::StaleGet => RequestBody::Get { key, stale: op == Op::StaleGet },
         };
-        let time_left_ms = PATIENCE.as_millis() as u32;
-        let request = Request { id: number, time_left_ms, silent_leader: None, body };
+        let time_left_ms = TIMEOUT.as_millis() as u32;
+        let request = Request { id: number, time_left_ms, unresponsive_leader: None, body };
         out.extend_from_slice(&encode(FrameKind::Request, |out| request.encode(out)));
     }
 
     fn take(&mut self, input: &[u8], _: &mut Vec<u8>, done: &mut Vec<u64>) -> Result<usize> {
         self.received.extend_from_slice(input);
         while let Some(Frame { kind, payload }) = frame::cut(&mut self.received, MAX_CLIENT_FRAME_BYTES)? {
-            if kind == FrameKind::Welcome {
+            if kind == FrameKind::ServerHello {
                 continue;
             }
             ensure!(kind == FrameKind::Response, "a frame of kind {kind:?}");

@@ -25,7 +25,7 @@ use kvstore::local_cluster::{Cluster, Port, free_ports, list_of_others};
 use kvstore::types::{ClientId, Sequence};
 use kvstore::wire::client::{Operation, Outcome, Request, RequestBody, Response, ResponseBody, Write as Put};
 use kvstore::wire::frame::{self, Frame, FrameKind};
-use kvstore::wire::hello::Welcome;
+use kvstore::wire::hello::ServerHello;
 use kvstore::wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
 use testkit::percentile::percentile;
 
@@ -54,9 +54,9 @@ impl Bare {
         frame::encode(FrameKind::ClientHello, &mut hello, |_| {});
         stream.write_all(&hello.into_bytes())?;
         let mut received = BytesMut::new();
-        let welcome = next_frame(&mut stream, &mut received)?;
-        let welcome = Welcome::decode(&mut Reader::new(welcome.payload))?;
-        let client = ClientId::Library { born: welcome.cluster_time, nonce: 1 };
+        let server_hello = next_frame(&mut stream, &mut received)?;
+        let server_hello = ServerHello::decode(&mut Reader::new(server_hello.payload))?;
+        let client = ClientId::Ephemeral { born: server_hello.cluster_time, nonce: 1 };
         Ok(Self { stream, received, client, sequence: Sequence(0) })
     }
 }
@@ -96,13 +96,13 @@ impl Store for Bare {
         };
         let id = self.sequence.0;
         let body = RequestBody::Write(put);
-        let request = Request { id, time_left_ms: 5000, silent_leader: None, body };
+        let request = Request { id, time_left_ms: 5000, unresponsive_leader: None, body };
         let mut out = Writer::new();
         frame::encode(FrameKind::Request, &mut out, |out| request.encode(out));
         self.stream.write_all(&out.into_bytes())?;
-        let answer = Response::decode(next_frame(&mut self.stream, &mut self.received)?.payload)?;
-        match answer.body {
-            ResponseBody::Written { outcome: Outcome::Done, .. } if answer.id == id => Ok(()),
+        let response = Response::decode(next_frame(&mut self.stream, &mut self.received)?.payload)?;
+        match response.body {
+            ResponseBody::Written { outcome: Outcome::Done, .. } if response.id == id => Ok(()),
             other => bail!("no put: {other:?}"),
         }
     }

@@ -184,24 +184,24 @@ impl Leader {
     fn end_turn(&mut self, batch: &mut Vec<u8>) -> Result<()> {
         if !batch.is_empty() {
             self.followers.iter_mut().try_for_each(|follower| follower.write_all(batch))?;
-            self.answer()?;
+            self.respond()?;
             self.records.store(batch)?;
             self.stored[0] += (batch.len() / RECORD_BYTES) as u64;
             batch.clear();
         }
-        self.answer()
+        self.respond()
     }
 
     /// Answers all whose records two of the three have stored, with one write for each client.
-    fn answer(&mut self) -> Result<()> {
+    fn respond(&mut self) -> Result<()> {
         let mut stored = self.stored;
         stored.sort_unstable();
-        let mut answers: BTreeMap<usize, Vec<u8>> = BTreeMap::new();
+        let mut responses: BTreeMap<usize, Vec<u8>> = BTreeMap::new();
         for (client, number) in self.waiting.drain(..(stored[1] - self.answered) as usize) {
-            answers.entry(client).or_default().extend_from_slice(&number);
+            responses.entry(client).or_default().extend_from_slice(&number);
         }
         self.answered = stored[1];
-        for (client, numbers) in answers {
+        for (client, numbers) in responses {
             if let Some(client) = &mut self.clients[client] {
                 client.write_all(&numbers)?;
             }

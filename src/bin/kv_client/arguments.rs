@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime};
 
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use kvstore::client::{Error, Identity, Options};
-use kvstore::terminal::{Part, complain, part_of_list};
+use kvstore::client::{Error, Options, WriteId};
+use kvstore::terminal::{Part, part_of_list, print_error};
 use kvstore::tls::{Credential, Expiry, NOTICE_SECONDS, day};
 use kvstore::types::{ClientId, ClientName, ClusterTime, Sequence};
 use kvstore::wire::address;
@@ -23,7 +23,7 @@ const ENDPOINTS_VARIABLE: &str = "KVSTORE_ENDPOINTS";
 /// Names the credential where no option does.
 const TLS_VARIABLE: &str = "KVSTORE_TLS";
 /// What stands before the 32 digits of an id that a fresh session made for itself.
-const LIBRARY_PREFIX: &str = "library:";
+const EPHEMERAL_PREFIX: &str = "library:";
 
 const AFTER_HELP: &str = "\
 Exit status:
@@ -87,7 +87,7 @@ pub(crate) struct Arguments {
     #[arg(long, global = true, help_heading = COMMON)]
     pub(crate) json: bool,
     #[command(subcommand)]
-    pub(crate) command: Command,
+    pub(crate) command: ClientCommand,
     /// The nodes that are named, each once, as `HOST:PORT`
     #[arg(skip)]
     nodes: Vec<String>,
@@ -101,7 +101,7 @@ pub(crate) struct Arguments {
 
 /// What to do.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum ClientCommand {
     /// Set a key; prints `OK`, or `OK (cached)` if this client id and number was applied before
     Put {
         /// 1 byte to 4 KiB
@@ -177,11 +177,11 @@ pub(crate) enum Command {
     },
 }
 
-impl Command {
+impl ClientCommand {
     fn default_timeout_ms(&self) -> u64 {
         match self {
             // A snapshot of a large state takes a while.
-            Command::Snapshot | Command::Backup { .. } => 60_000,
+            ClientCommand::Snapshot | ClientCommand::Backup { .. } => 60_000,
             _ => 5_000,
         }
     }
@@ -380,15 +380,15 @@ impl Arguments {
     }
 
     /// The name that the caller gave to the write.
-    pub(crate) fn identity(&self) -> Result<Option<Identity>, Error> {
+    pub(crate) fn identity(&self) -> Result<Option<WriteId>, Error> {
         let (Some(client), Some(sequence)) = (&self.client_id, self.seq) else { return Ok(None) };
         let client = parse_client_id(client.as_bytes())?;
-        Ok(Some(Identity { client, sequence: Sequence(sequence) }))
+        Ok(Some(WriteId { client, sequence: Sequence(sequence) }))
     }
 
     /// Whether standard output takes nothing but a backup.
     pub(crate) fn is_backup_to_stdout(&self) -> bool {
-        matches!(&self.command, Command::Backup { file, .. } if self.is_stream(file))
+        matches!(&self.command, ClientCommand::Backup { file, .. } if self.is_stream(file))
     }
 
     /// The rules that concern several options at once.
@@ -396,12 +396,13 @@ impl Arguments {
         use ErrorKind::{ArgumentConflict, MissingRequiredArgument, WrongNumberOfValues};
         let is_write = matches!(
             self.command,
-            Command::Put { .. }
-                | Command::Delete { .. }
-                | Command::Cas(_)
-                | Command::Session(SessionCommand::Close { .. })
+            ClientCommand::Put { .. }
+                | ClientCommand::Delete { .. }
+                | ClientCommand::Cas(_)
+                | ClientCommand::Session(SessionCommand::Close { .. })
         );
-        let has_name = is_write || matches!(self.command, Command::Get { .. } | Command::Scan { .. });
+        let has_name =
+            is_write || matches!(self.command, ClientCommand::Get { .. } | ClientCommand::Scan { .. });
         let wrong = |kind, message: &str| Err(Self::command().error(kind, message));
         if self.hex && !has_name {
             return wrong(
@@ -419,10 +420,10 @@ impl Arguments {
             );
         }
         match &self.command {
-            Command::Cas(cas) if cas.absent == cas.third.is_some() => {
+            ClientCommand::Cas(cas) if cas.absent == cas.third.is_some() => {
                 wrong(WrongNumberOfValues, "cas takes KEY OLD NEW, or --absent KEY NEW")
             }
-            Command::Bench(load) if load.data.reads.is_some() && load.op != Op::Mixed => {
+            ClientCommand::Bench(load) if load.data.reads.is_some() && load.op != Op::Mixed => {
                 wrong(ArgumentConflict, "--reads belongs to --op mixed")
             }
             _ => Ok(self),
@@ -453,7 +454,7 @@ fn note_expiry(path: &Path, expiry: &Expiry) {
         let (path, day) = (path.display(), day(expiry.at));
         let ends = if left > 0 { "expires" } else { "expired" };
         let name = expiry.ca.as_deref().unwrap_or("your certificate");
-        complain(format_args!("kv_client: note: {name} in {path} {ends} on {day}: ask for a new one"));
+        print_error(format_args!("kv_client: note: {name} in {path} {ends} on {day}: ask for a new one"));
     }
 }
 
@@ -469,8 +470,8 @@ pub(crate) fn bytes(argument: &OsString) -> Vec<u8> {
 
 /// A client id as people write it: a name, or what [`ClientId`] displays for a library's own.
 pub(crate) fn parse_client_id(bytes: &[u8]) -> Result<ClientId, Error> {
-    if let Some(library) = std::str::from_utf8(bytes).ok().and_then(parse_library_id) {
-        return Ok(library);
+    if let Some(ephemeral) = std::str::from_utf8(bytes).ok().and_then(parse_ephemeral_id) {
+        return Ok(ephemeral);
     }
     let name = ClientName::new(bytes).ok_or_else(|| {
         Error::Invalid(format!("a client id has 1 to {} bytes, not {}", ClientName::MAX_BYTES, bytes.len()))
@@ -478,13 +479,13 @@ pub(crate) fn parse_client_id(bytes: &[u8]) -> Result<ClientId, Error> {
     Ok(ClientId::Named(name))
 }
 
-fn parse_library_id(text: &str) -> Option<ClientId> {
-    let digits = text.strip_prefix(LIBRARY_PREFIX)?;
+fn parse_ephemeral_id(text: &str) -> Option<ClientId> {
+    let digits = text.strip_prefix(EPHEMERAL_PREFIX)?;
     if digits.len() != 32 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return None;
     }
     let half = |range| u64::from_str_radix(&digits[range], 16).ok();
-    Some(ClientId::Library { born: ClusterTime(half(0..16)?), nonce: half(16..32)? })
+    Some(ClientId::Ephemeral { born: ClusterTime(half(0..16)?), nonce: half(16..32)? })
 }
 
 #[cfg(test)]
@@ -499,7 +500,7 @@ mod tests {
 
     #[test]
     fn library_id_is_read_as_it_is_printed() {
-        let id = ClientId::Library { born: ClusterTime(1_234_567), nonce: 0xfeed_0000_0000_beef };
+        let id = ClientId::Ephemeral { born: ClusterTime(1_234_567), nonce: 0xfeed_0000_0000_beef };
         assert_eq!(parse_client_id(id.to_string().as_bytes()), Ok(id));
         for name in ["library:", "library:12", "library:0000000000000000000000000000000g"] {
             assert!(matches!(parse_client_id(name.as_bytes()), Ok(ClientId::Named(_))), "{name}");
@@ -557,7 +558,7 @@ mod tests {
             ("put|k|v", false),
         ] {
             let arguments = read(&format!("kv_client|--port|1|{line}"), None).unwrap();
-            let Command::Put { value, .. } = &arguments.command else { panic!("{line}") };
+            let ClientCommand::Put { value, .. } = &arguments.command else { panic!("{line}") };
             assert_eq!(arguments.is_stream(value), expected, "{line}");
         }
     }

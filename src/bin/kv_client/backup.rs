@@ -8,16 +8,16 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use kvstore::client::{BackupChunk, Client, Reply};
 use kvstore::storage::{BackupError, BackupWriter, FileDisk, SnapshotCheck};
-use kvstore::terminal::{Progress, complain, stdout};
+use kvstore::terminal::{ProgressReporter, print_error, stdout};
 use kvstore::types::NodeId;
 use kvstore::wire::entry::{Snapshot, SnapshotId};
 
 use crate::Failure;
-use crate::partial_file::Leftover;
+use crate::partial_file::PartialFile;
 
 /// A backup that has begun so often, and never came to its end, is given up: the nodes take newer
 /// snapshots faster than one can be fetched.
-const MOST_BEGINNINGS: usize = 20;
+const MAX_RESTARTS: usize = 20;
 
 /// Where a backup goes.
 pub(crate) enum Target<'a> {
@@ -29,23 +29,24 @@ pub(crate) enum Target<'a> {
 /// unless standard output has the beginning already; each step may take as long as the client's timeout.
 pub(crate) fn make(client: &mut Client, target: &Target<'_>) -> Result<Reply<(Snapshot, u64)>, Failure> {
     target.check()?;
-    let leftover = Leftover::removed_if_killed().map_err(Failure::Signals)?;
+    let leftover = PartialFile::removed_if_killed().map_err(Failure::Signals)?;
     let mebibytes = Arc::new([AtomicU64::new(0), AtomicU64::new(0)]);
-    let told = Arc::clone(&mebibytes);
-    let _progress =
-        Progress::begin("kv_client", move || match told.each_ref().map(|known| known.load(Relaxed)) {
+    let reported = Arc::clone(&mebibytes);
+    let _progress = ProgressReporter::begin("kv_client", move || {
+        match reported.each_ref().map(|known| known.load(Relaxed)) {
             [_, 0] => "waiting for a snapshot".to_owned(),
             [done, all] => format!("{done} of {all} MiB"),
-        });
-    let mut draft: Option<Draft> = None;
+        }
+    });
+    let mut draft: Option<PartialBackup> = None;
     let mut beginnings = 0;
     loop {
-        let known = draft.as_ref().map(Draft::check);
+        let known = draft.as_ref().map(PartialBackup::check);
         let fetched =
             client.backup(known.and_then(SnapshotCheck::id), known.map_or(0, SnapshotCheck::fed_bytes));
         let written = fetched.map_err(Failure::from).and_then(|reply| {
             beginnings += usize::from(reply.value.offset == 0);
-            if beginnings > MOST_BEGINNINGS {
+            if beginnings > MAX_RESTARTS {
                 return Err(Failure::Overtaken);
             }
             // Before the write, which may wait for a slow reader.
@@ -56,7 +57,7 @@ pub(crate) fn make(client: &mut Client, target: &Target<'_>) -> Result<Reply<(Sn
         let (is_whole, reply) = match written {
             Ok(written) => written,
             Err(failure) => {
-                if let Some(Draft::File(unfinished)) = draft {
+                if let Some(PartialBackup::File(unfinished)) = draft {
                     // Whatever went wrong before is the news.
                     _ = unfinished.abandon();
                 }
@@ -73,21 +74,21 @@ pub(crate) fn make(client: &mut Client, target: &Target<'_>) -> Result<Reply<(Sn
 
 /// Writes a chunk, in a new draft if it begins one. Gives whether it was the last.
 fn write(
-    draft: &mut Option<Draft>,
+    draft: &mut Option<PartialBackup>,
     target: &Target<'_>,
-    leftover: &Leftover,
+    leftover: &PartialFile,
     reply: &Reply<BackupChunk>,
 ) -> Result<bool, Failure> {
     let BackupChunk { snapshot, offset, chunk } = &reply.value;
-    let goes_on = |draft: &Draft| {
+    let goes_on = |draft: &PartialBackup| {
         let check = draft.check();
         check.id() == Some(*snapshot) && check.fed_bytes() == *offset && !chunk.is_empty()
     };
     if !draft.as_ref().is_some_and(goes_on) {
         match draft.take() {
             None => {}
-            Some(Draft::Stdout(_)) => return Err(Failure::Torn),
-            Some(Draft::File(before)) => complain(format_args!(
+            Some(PartialBackup::Stdout(_)) => return Err(Failure::Torn),
+            Some(PartialBackup::File(before)) => print_error(format_args!(
                 "kv_client: note: the snapshot at {} is gone, the backup begins anew with node {}'s at {}",
                 before.check().id().map_or(0, |id| id.index.0),
                 reply.node,
@@ -102,23 +103,23 @@ fn write(
 }
 
 /// A backup of which a part is there.
-enum Draft {
+enum PartialBackup {
     File(BackupWriter<FileDisk>),
     Stdout(SnapshotCheck),
 }
 
-impl Draft {
+impl PartialBackup {
     fn check(&self) -> &SnapshotCheck {
         match self {
-            Draft::File(writer) => writer.check(),
-            Draft::Stdout(check) => check,
+            PartialBackup::File(writer) => writer.check(),
+            PartialBackup::Stdout(check) => check,
         }
     }
 
     fn write(&mut self, chunk: &[u8]) -> Result<(), BackupError> {
         match self {
-            Draft::File(writer) => writer.write(chunk).map(drop),
-            Draft::Stdout(check) => {
+            PartialBackup::File(writer) => writer.write(chunk).map(drop),
+            PartialBackup::Stdout(check) => {
                 check.feed(chunk).map_err(damaged)?;
                 let mut out = stdout();
                 out.write_all(chunk).and_then(|()| out.flush()).map_err(|cause| BackupError::File {
@@ -132,8 +133,8 @@ impl Draft {
 
     fn finish(self) -> Result<(Snapshot, SnapshotId), BackupError> {
         match self {
-            Draft::File(writer) => writer.finish(),
-            Draft::Stdout(check) => check.finish().map_err(damaged),
+            PartialBackup::File(writer) => writer.finish(),
+            PartialBackup::Stdout(check) => check.finish().map_err(damaged),
         }
     }
 }
@@ -163,14 +164,14 @@ impl Target<'_> {
         }
     }
 
-    fn begin(&self, id: SnapshotId, leftover: &Leftover) -> Result<Draft, Failure> {
+    fn begin(&self, id: SnapshotId, leftover: &PartialFile) -> Result<PartialBackup, Failure> {
         match self {
             Target::File { path, may_replace } => {
                 let (disk, name) = place_of(path)?;
                 let begin = || BackupWriter::begin(disk, &name, Some(id), *may_replace);
-                Ok(Draft::File(leftover.begin(begin, |writer| writer.path().into())?))
+                Ok(PartialBackup::File(leftover.begin(begin, |writer| writer.path().into())?))
             }
-            Target::Stdout => Ok(Draft::Stdout(SnapshotCheck::begin(Some(id)))),
+            Target::Stdout => Ok(PartialBackup::Stdout(SnapshotCheck::begin(Some(id)))),
         }
     }
 }

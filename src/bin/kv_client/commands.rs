@@ -10,13 +10,13 @@ use bytes::Bytes;
 use kvstore::client::session::ENDPOINT_CHECK_TIMEOUT;
 use kvstore::client::{Client, Comparison, Error, MemberChange, Options, Reply};
 use kvstore::storage::BackupError;
-use kvstore::terminal::{Progress, complain, reader_may_leave, stdin};
+use kvstore::terminal::{ProgressReporter, print_error, reader_may_leave, stdin};
 use kvstore::types::NodeId;
 use kvstore::wire::MAX_VALUE_BYTES;
-use kvstore::wire::client::{MAX_SCAN_ROWS, Operation, Outcome};
+use kvstore::wire::client::{MAX_SCAN_PAIRS, Operation, Outcome};
 
 use crate::Failure;
-use crate::arguments::{Arguments, Cas, Command, SessionCommand, bytes, parse_client_id};
+use crate::arguments::{Arguments, Cas, ClientCommand, SessionCommand, bytes, parse_client_id};
 use crate::backup::{self, Target};
 use crate::bench;
 use crate::goal;
@@ -32,19 +32,20 @@ const NOT_DONE: u8 = 4;
 
 /// Runs the command that the arguments name.
 pub(crate) fn run(arguments: &Arguments, output: &mut Output) -> Result<u8, Failure> {
-    if matches!(arguments.command, Command::View) {
+    if matches!(arguments.command, ClientCommand::View) {
         let Options { endpoints, tls, .. } = arguments.options();
         // A browser would not show why it is refused. Nodes that do not run yet may be watched for.
         if tls.is_some()
-            && let Err(barred @ Error::Barred(_)) = Client::connect(arguments.options())?.cluster_status()
+            && let Err(unauthenticated @ Error::Unauthenticated(_)) =
+                Client::connect(arguments.options())?.cluster_status()
         {
-            return Err(barred.into());
+            return Err(unauthenticated.into());
         }
         return view::open(tls, endpoints).map(|never| match never {});
     }
     let mut client = Client::connect(arguments.options())?;
     if io::stderr().is_terminal() {
-        client.tell_of_hindrances(|error| complain(format_args!("kv_client: {error}; trying on")));
+        client.on_retryable_error(|error| print_error(format_args!("kv_client: {error}; trying on")));
     }
     Runner { arguments, client, output }.run()
 }
@@ -59,15 +60,15 @@ struct Runner<'a> {
 impl Runner<'_> {
     fn run(&mut self) -> Result<u8, Failure> {
         match &self.arguments.command {
-            Command::Put { key, value } => self.put(key, value),
-            Command::Get { key, stale, raw } => self.get(key, *stale, *raw),
-            Command::Delete { key } => self.delete(key),
-            Command::Cas(cas) => self.compare_and_set(cas),
-            Command::Scan { prefix, limit } => self.scan(prefix, limit.unwrap_or(u64::MAX)),
-            Command::Status => self.status(),
-            Command::Snapshot => self.snapshots(),
-            Command::View => unreachable!("it needs no client"),
-            Command::Backup { file, force } => {
+            ClientCommand::Put { key, value } => self.put(key, value),
+            ClientCommand::Get { key, stale, raw } => self.get(key, *stale, *raw),
+            ClientCommand::Delete { key } => self.delete(key),
+            ClientCommand::Cas(cas) => self.compare_and_set(cas),
+            ClientCommand::Scan { prefix, limit } => self.scan(prefix, limit.unwrap_or(u64::MAX)),
+            ClientCommand::Status => self.status(),
+            ClientCommand::Snapshot => self.snapshots(),
+            ClientCommand::View => unreachable!("it needs no client"),
+            ClientCommand::Backup { file, force } => {
                 let target = match self.arguments.is_stream(file) {
                     true => Target::Stdout,
                     false => Target::File { path: Path::new(file), may_replace: *force },
@@ -82,20 +83,20 @@ impl Runner<'_> {
                     backup => done(self.output.backup(&backup?)),
                 }
             }
-            Command::Transfer { id } => {
+            ClientCommand::Transfer { id } => {
                 let reply = self.client.transfer(NodeId(*id))?;
                 done(self.output.done(&reply))
             }
-            Command::Session(SessionCommand::List) => {
+            ClientCommand::Session(SessionCommand::List) => {
                 let reply = self.client.sessions()?;
                 done(self.output.sessions(&reply))
             }
-            Command::Session(SessionCommand::Close { id }) => {
+            ClientCommand::Session(SessionCommand::Close { id }) => {
                 let client = parse_client_id(&self.arguments.name(id)?)?;
                 let reply = self.write(Operation::CloseSession { client })?;
                 done(self.output.session_closed(&reply))
             }
-            Command::Member(command) => {
+            ClientCommand::Member(command) => {
                 let change = command.change()?;
                 // What is left serves to find out why it failed.
                 let limit = self.arguments.options().timeout;
@@ -106,7 +107,7 @@ impl Runner<'_> {
                 };
                 ended.map_err(|failure| members::explained(&mut self.client, failure, limit / 4))
             }
-            Command::Bench(load) => {
+            ClientCommand::Bench(load) => {
                 self.check_one_cluster()?;
                 let all_answered = bench::run(load, &self.arguments.options(), self.arguments.json)?;
                 Ok(if all_answered { DONE } else { NO })
@@ -122,7 +123,7 @@ impl Runner<'_> {
                 let cluster = ClusterView::of(&nodes);
                 ended(if cluster.has_leader() { DONE } else { NO }, self.output.status(&cluster))
             }
-            Err(error @ (Error::Invalid(_) | Error::Barred(_))) => Err(error.into()),
+            Err(error @ (Error::Invalid(_) | Error::Unauthenticated(_))) => Err(error.into()),
             Err(error) => {
                 self.output.failure(&error.into());
                 Ok(NO)
@@ -217,7 +218,7 @@ impl Runner<'_> {
     fn snapshots(&mut self) -> Result<u8, Failure> {
         self.check_one_cluster()?;
         let options = self.arguments.options();
-        let _progress = Progress::begin("kv_client", || "waiting for a snapshot".to_owned());
+        let _progress = ProgressReporter::begin("kv_client", || "waiting for a snapshot".to_owned());
         let take = |endpoint: &String| {
             let options = Options { endpoints: vec![endpoint.clone()], ..options.clone() };
             Client::connect(options)?.take_snapshot()
@@ -225,17 +226,17 @@ impl Runner<'_> {
         thread::scope(|scope| {
             let begun = |endpoint| (endpoint, scope.spawn(move || take(endpoint)));
             let taken: Vec<_> = options.endpoints.iter().map(begun).collect();
-            let (mut status, mut told) = (DONE, Vec::new());
+            let (mut status, mut reported) = (DONE, Vec::new());
             for (endpoint, snapshot) in taken {
                 match snapshot.join().expect("asking does not panic") {
-                    Ok(reply) if told.contains(&(reply.node, reply.value)) => {} // a node of two names
+                    Ok(reply) if reported.contains(&(reply.node, reply.value)) => {} // a node of two names
                     Ok(reply) => {
-                        told.push((reply.node, reply.value));
+                        reported.push((reply.node, reply.value));
                         reader_may_leave(self.output.snapshot(&reply).and_then(|()| self.output.flush()))?;
                     }
                     Err(error) => {
                         // Some errors name the node already.
-                        let names_it = matches!(error, Error::Unreachable(_) | Error::Barred(_));
+                        let names_it = matches!(error, Error::Unreachable(_) | Error::Unauthenticated(_));
                         let failed = self.output.failure(&match names_it || options.endpoints.len() == 1 {
                             true => Failure::Client(error),
                             false => Failure::Node { endpoint: endpoint.clone(), error },
@@ -254,22 +255,22 @@ impl Runner<'_> {
         let mut after: Option<Bytes> = None;
         let mut revisions = None;
         loop {
-            let rows = u32::try_from(limit).unwrap_or(u32::MAX).min(MAX_SCAN_ROWS);
-            let page = self.client.scan(&prefix, after.as_deref(), rows)?;
-            match self.output.rows(&page) {
+            let pairs = u32::try_from(limit).unwrap_or(u32::MAX).min(MAX_SCAN_PAIRS);
+            let page = self.client.scan(&prefix, after.as_deref(), pairs)?;
+            match self.output.pairs(&page) {
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(DONE), // seen enough
                 printed => printed?,
             }
             let (first, _) = *revisions.get_or_insert((page.revision, page.revision));
             revisions = Some((first, page.revision));
-            limit = limit.saturating_sub(page.value.rows.len() as u64);
-            match page.value.rows.last() {
+            limit = limit.saturating_sub(page.value.pairs.len() as u64);
+            match page.value.pairs.last() {
                 Some((key, _)) if page.value.more && limit != 0 => after = Some(key.clone()),
                 _ => break,
             }
         }
         if let Some((first, last)) = revisions.filter(|(first, last)| first != last) {
-            complain(format_args!(
+            print_error(format_args!(
                 "kv_client: note: the rows come from several pages, between revisions {first} and {last}: \
                  together they are no single moment's state"
             ));
@@ -294,7 +295,9 @@ fn read_value() -> Result<Vec<u8>, Failure> {
         )));
     }
     if io::stdin().is_terminal() {
-        complain("kv_client: reading the value from the terminal; Ctrl-D at the beginning of a line ends it");
+        print_error(
+            "kv_client: reading the value from the terminal; Ctrl-D at the beginning of a line ends it",
+        );
     }
     let mut value = Vec::new();
     let limit = MAX_VALUE_BYTES as u64 + 1;

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 use std::{slice, thread};
 
 use kvstore::client::{Client, MemberChange, MemberList, Reply};
-use kvstore::terminal::{Progress, complain};
+use kvstore::terminal::{ProgressReporter, print_error};
 use kvstore::types::{Incarnation, NodeId, Revision};
 use kvstore::wire::entry::{Goal, MemberRole};
 
@@ -23,25 +23,25 @@ pub(crate) fn wait_for(
     committed: Revision,
     deadline: Option<Instant>,
 ) -> Result<(), Failure> {
-    let mut watched = Watched { change, seen: committed, lost: None, wanted: None };
-    let (began, mut told) = (Instant::now(), String::new());
+    let mut watched = TrackedChange { change, seen: committed, lost: None, wanted: None };
+    let (began, mut reported) = (Instant::now(), String::new());
     loop {
         let left = deadline.map_or(LONGEST_LOOK, |at| at.saturating_duration_since(Instant::now()));
         client.set_timeout(left.min(LONGEST_LOOK));
         let now = match client.members() {
             Ok(reply) => match watched.look(&reply) {
-                Stage::Reached => return Ok(()),
-                Stage::GivenUp => return Err(Failure::GoalGivenUp(reply.value.summary)),
-                Stage::UnderWay => reply.value.summary,
+                GoalStatus::Reached => return Ok(()),
+                GoalStatus::GivenUp => return Err(Failure::GoalGivenUp(reply.value.summary)),
+                GoalStatus::InProgress => reply.value.summary,
             },
             Err(error) => error.to_string(),
         };
         if deadline.is_some_and(|deadline| Instant::now() + LOOK >= deadline) {
             return Err(Failure::GoalNotReached(now));
         }
-        if told != now && began.elapsed() >= Progress::PATIENCE {
-            complain(format_args!("kv_client: waiting: {now}"));
-            told = now;
+        if reported != now && began.elapsed() >= ProgressReporter::TIMEOUT {
+            print_error(format_args!("kv_client: waiting: {now}"));
+            reported = now;
         }
         // Nothing tells when a goal is reached; asking again is the only way.
         thread::sleep(LOOK);
@@ -50,17 +50,17 @@ pub(crate) fn wait_for(
 
 /// How far a change has come: as far as the last of its members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Stage {
+enum GoalStatus {
     /// The members are as wanted.
     Reached,
     /// The leader takes the next steps.
-    UnderWay,
+    InProgress,
     /// It is not wanted any more.
     GivenUp,
 }
 
 /// A committed change, and what was seen of it.
-struct Watched<'a> {
+struct TrackedChange<'a> {
     change: &'a MemberChange,
     /// The revision of the last look.
     seen: Revision,
@@ -70,11 +70,11 @@ struct Watched<'a> {
     wanted: Option<Revision>,
 }
 
-impl Watched<'_> {
-    fn look(&mut self, reply: &Reply<MemberList>) -> Stage {
+impl TrackedChange<'_> {
+    fn look(&mut self, reply: &Reply<MemberList>) -> GoalStatus {
         // One that led before may not know the change, and a leader shows what it has not committed yet.
         if reply.revision < self.seen.max(reply.value.seen.index.into()) {
-            return Stage::UnderWay;
+            return GoalStatus::InProgress;
         }
         self.seen = reply.revision;
         let (comes, leaving, goal) = match self.change {
@@ -87,34 +87,35 @@ impl Watched<'_> {
             }
             MemberChange::Remove { ids, .. } => (None, &ids[..], Goal::Leave),
         };
-        let rows = reply.value.members.iter().map(|member| &member.row);
-        let departures = rows.filter(|row| leaving.contains(&row.id)).map(|row| match row.goal {
-            found if found == Some(goal) => Stage::UnderWay,
-            _ => Stage::GivenUp,
-        });
+        let records = reply.value.members.iter().map(|member| &member.record);
+        let departures =
+            records.filter(|record| leaving.contains(&record.id)).map(|record| match record.goal {
+                found if found == Some(goal) => GoalStatus::InProgress,
+                _ => GoalStatus::GivenUp,
+            });
         let arrival = comes.map(|id| self.arrival(reply, id));
-        departures.chain(arrival).max().unwrap_or(Stage::Reached)
+        departures.chain(arrival).max().unwrap_or(GoalStatus::Reached)
     }
 
     /// How far a member has come that is wanted.
-    fn arrival(&mut self, reply: &Reply<MemberList>, id: NodeId) -> Stage {
-        let Some(member) = reply.value.members.iter().find(|member| member.row.id == id) else {
-            return Stage::GivenUp;
+    fn arrival(&mut self, reply: &Reply<MemberList>, id: NodeId) -> GoalStatus {
+        let Some(member) = reply.value.members.iter().find(|member| member.record.id == id) else {
+            return GoalStatus::GivenUp;
         };
-        let row = &member.row;
-        match row.goal {
+        let record = &member.record;
+        match record.goal {
             Some(Goal::ReplacedBy(new)) if new == id => {
-                self.lost = row.directory;
-                Stage::UnderWay
+                self.lost = record.directory;
+                GoalStatus::InProgress
             }
-            Some(_) => Stage::GivenUp,
-            None if row.directory.is_none() => Stage::UnderWay,
-            None if row.directory == self.lost => Stage::GivenUp,
-            None if row.role == MemberRole::Joining => Stage::UnderWay,
+            Some(_) => GoalStatus::GivenUp,
+            None if record.directory.is_none() => GoalStatus::InProgress,
+            None if record.directory == self.lost => GoalStatus::GivenUp,
+            None if record.role == MemberRole::Joining => GoalStatus::InProgress,
             None => {
                 let wanted = *self.wanted.get_or_insert(reply.revision);
                 let has_it = member.lag.is_some_and(|lag| wanted.0 + lag <= reply.revision.0);
-                if has_it { Stage::Reached } else { Stage::UnderWay }
+                if has_it { GoalStatus::Reached } else { GoalStatus::InProgress }
             }
         }
     }
@@ -125,36 +126,41 @@ mod tests {
     use kvstore::client::MemberInfo;
     use kvstore::types::{LogIndex, Term};
     use kvstore::wire::client::SeenMembers;
-    use kvstore::wire::entry::MemberRow;
+    use kvstore::wire::entry::MemberRecord;
 
     use super::*;
 
     /// What a look shows at revision 100, unless it is told otherwise, after a change that was committed at 50.
-    fn look(watched: &mut Watched<'_>, members: &[MemberInfo]) -> Stage {
+    fn look(watched: &mut TrackedChange<'_>, members: &[MemberInfo]) -> GoalStatus {
         look_at(watched, (100, 50), members)
     }
 
-    fn look_at(watched: &mut Watched<'_>, (revision, index): (u64, u64), members: &[MemberInfo]) -> Stage {
+    fn look_at(
+        watched: &mut TrackedChange<'_>,
+        (revision, index): (u64, u64),
+        members: &[MemberInfo],
+    ) -> GoalStatus {
         let seen = SeenMembers { term: Term(1), index: LogIndex(index) };
         let (summary, upgrade) = (String::new(), String::new());
-        let value = MemberList { seen, members: members.to_vec(), summary, level: 1, upgrade };
+        let value = MemberList { seen, members: members.to_vec(), summary, cluster_version: 1, upgrade };
         let (revision, node) = (Revision(revision), NodeId(1));
         watched.look(&Reply { value, revision, node, attempts: 1, cached: false })
     }
 
-    fn watched(change: &MemberChange) -> Watched<'_> {
-        Watched { change, seen: Revision(50), lost: None, wanted: None }
+    fn watched(change: &MemberChange) -> TrackedChange<'_> {
+        TrackedChange { change, seen: Revision(50), lost: None, wanted: None }
     }
 
     /// A member that has everything.
     fn member(id: u64, directory: Option<u64>, role: MemberRole) -> MemberInfo {
         let (directory, address) = (directory.map(Incarnation), String::new());
-        let row = MemberRow { id: NodeId(id), directory, address, role, goal: None, level: 1 };
-        MemberInfo { row, state: String::new(), lag: Some(0), version: String::new() }
+        let record =
+            MemberRecord { id: NodeId(id), directory, address, role, goal: None, cluster_version: 1 };
+        MemberInfo { record, state: String::new(), lag: Some(0), version: String::new() }
     }
 
     fn with_goal(mut member: MemberInfo, goal: Goal) -> MemberInfo {
-        member.row.goal = Some(goal);
+        member.record.goal = Some(goal);
         member
     }
 
@@ -162,14 +168,14 @@ mod tests {
     fn newcomer_is_there_with_its_role_and_the_data() {
         let add = MemberChange::Add { id: NodeId(4), read_only: true };
         let mut watched = watched(&add);
-        assert_eq!(look(&mut watched, &[member(4, None, MemberRole::Reader)]), Stage::UnderWay);
+        assert_eq!(look(&mut watched, &[member(4, None, MemberRole::Reader)]), GoalStatus::InProgress);
         let lagging = MemberInfo { lag: Some(51), ..member(4, Some(4), MemberRole::Reader) };
-        assert_eq!(look_at(&mut watched, (150, 50), &[lagging]), Stage::UnderWay);
-        let silent = MemberInfo { lag: None, ..member(4, Some(4), MemberRole::Reader) };
-        assert_eq!(look_at(&mut watched, (150, 50), &[silent]), Stage::UnderWay);
-        assert_eq!(look(&mut watched, &[member(4, Some(4), MemberRole::Joining)]), Stage::UnderWay);
+        assert_eq!(look_at(&mut watched, (150, 50), &[lagging]), GoalStatus::InProgress);
+        let unresponsive = MemberInfo { lag: None, ..member(4, Some(4), MemberRole::Reader) };
+        assert_eq!(look_at(&mut watched, (150, 50), &[unresponsive]), GoalStatus::InProgress);
+        assert_eq!(look(&mut watched, &[member(4, Some(4), MemberRole::Joining)]), GoalStatus::InProgress);
         let near = MemberInfo { lag: Some(50), ..member(4, Some(4), MemberRole::Reader) };
-        assert_eq!(look_at(&mut watched, (200, 50), &[near]), Stage::Reached);
+        assert_eq!(look_at(&mut watched, (200, 50), &[near]), GoalStatus::Reached);
     }
 
     #[test]
@@ -177,25 +183,25 @@ mod tests {
         let moved = MemberChange::Move { id: NodeId(3), address: "db9:9001".to_owned() };
         let mut watched = watched(&moved);
         let found = member(3, Some(3), MemberRole::Voter);
-        assert_eq!(look(&mut watched, &[MemberInfo { lag: None, ..found.clone() }]), Stage::UnderWay);
-        assert_eq!(look(&mut watched, &[found]), Stage::Reached);
+        assert_eq!(look(&mut watched, &[MemberInfo { lag: None, ..found.clone() }]), GoalStatus::InProgress);
+        assert_eq!(look(&mut watched, &[found]), GoalStatus::Reached);
     }
 
     #[test]
     fn change_that_another_command_undid_is_given_up() {
         let voter = |id| member(id, Some(id), MemberRole::Voter);
         let add = MemberChange::Add { id: NodeId(4), read_only: false };
-        assert_eq!(look(&mut watched(&add), &[voter(1)]), Stage::GivenUp);
-        assert_eq!(look(&mut watched(&add), &[with_goal(voter(4), Goal::Leave)]), Stage::GivenUp);
+        assert_eq!(look(&mut watched(&add), &[voter(1)]), GoalStatus::GivenUp);
+        assert_eq!(look(&mut watched(&add), &[with_goal(voter(4), Goal::Leave)]), GoalStatus::GivenUp);
         let remove = MemberChange::Remove { ids: vec![NodeId(2), NodeId(3)], force: false };
-        assert_eq!(look(&mut watched(&remove), &[with_goal(voter(2), Goal::Leave)]), Stage::UnderWay);
-        assert_eq!(look(&mut watched(&remove), &[voter(1), voter(3)]), Stage::GivenUp);
-        assert_eq!(look(&mut watched(&remove), &[voter(1)]), Stage::Reached);
+        assert_eq!(look(&mut watched(&remove), &[with_goal(voter(2), Goal::Leave)]), GoalStatus::InProgress);
+        assert_eq!(look(&mut watched(&remove), &[voter(1), voter(3)]), GoalStatus::GivenUp);
+        assert_eq!(look(&mut watched(&remove), &[voter(1)]), GoalStatus::Reached);
         let replace = MemberChange::Replace { old: NodeId(2), new: Some(NodeId(4)) };
         let leaving = with_goal(voter(2), Goal::ReplacedBy(NodeId(4)));
-        assert_eq!(look(&mut watched(&replace), &[leaving, voter(4)]), Stage::UnderWay);
-        assert_eq!(look(&mut watched(&replace), &[voter(2)]), Stage::GivenUp);
-        assert_eq!(look(&mut watched(&replace), &[voter(4)]), Stage::Reached);
+        assert_eq!(look(&mut watched(&replace), &[leaving, voter(4)]), GoalStatus::InProgress);
+        assert_eq!(look(&mut watched(&replace), &[voter(2)]), GoalStatus::GivenUp);
+        assert_eq!(look(&mut watched(&replace), &[voter(4)]), GoalStatus::Reached);
     }
 
     #[test]
@@ -204,17 +210,17 @@ mod tests {
         let old = member(3, Some(3), MemberRole::Voter);
         let awaited = with_goal(old.clone(), Goal::ReplacedBy(NodeId(3)));
         let mut watched = watched(&replace);
-        assert_eq!(look(&mut watched, &[awaited]), Stage::UnderWay);
-        assert_eq!(look(&mut watched, &[old]), Stage::GivenUp);
-        assert_eq!(look(&mut watched, &[member(3, Some(9), MemberRole::Voter)]), Stage::Reached);
+        assert_eq!(look(&mut watched, &[awaited]), GoalStatus::InProgress);
+        assert_eq!(look(&mut watched, &[old]), GoalStatus::GivenUp);
+        assert_eq!(look(&mut watched, &[member(3, Some(9), MemberRole::Voter)]), GoalStatus::Reached);
     }
 
     #[test]
     fn members_of_an_earlier_leader_or_not_yet_committed_prove_nothing() {
         let remove = MemberChange::Remove { ids: vec![NodeId(3)], force: false };
         let left = [member(1, Some(1), MemberRole::Voter)];
-        assert_eq!(look_at(&mut watched(&remove), (49, 40), &left), Stage::UnderWay);
-        assert_eq!(look_at(&mut watched(&remove), (60, 61), &left), Stage::UnderWay);
-        assert_eq!(look_at(&mut watched(&remove), (61, 61), &left), Stage::Reached);
+        assert_eq!(look_at(&mut watched(&remove), (49, 40), &left), GoalStatus::InProgress);
+        assert_eq!(look_at(&mut watched(&remove), (60, 61), &left), GoalStatus::InProgress);
+        assert_eq!(look_at(&mut watched(&remove), (61, 61), &left), GoalStatus::Reached);
     }
 }

@@ -84,11 +84,11 @@ pub(crate) fn explained(client: &mut Client, failure: Failure, limit: Duration) 
         let more = if ids.len() == 1 { "node " } else { "nodes " };
         (!ids.is_empty()).then(|| more.to_owned() + &ids.join(" and "))
     };
-    let (empty, silent): (Vec<&NodeView>, Vec<&NodeView>) =
+    let (empty, unresponsive): (Vec<&NodeView>, Vec<&NodeView>) =
         missing.into_iter().partition(|node| node.status.is_ok());
-    let silent = list(&silent).map(|silent| format!("{silent} cannot be reached"));
+    let unresponsive = list(&unresponsive).map(|unresponsive| format!("{unresponsive} cannot be reached"));
     let empty = list(&empty).map(|empty| format!("{empty} came with an empty directory"));
-    let missing: Vec<String> = silent.into_iter().chain(empty).collect();
+    let missing: Vec<String> = unresponsive.into_iter().chain(empty).collect();
     match list(&answering).filter(|_| !missing.is_empty()) {
         Some(answering) => Failure::NoMajority { answering, missing: missing.join(", and ") },
         None => failure,
@@ -97,22 +97,22 @@ pub(crate) fn explained(client: &mut Client, failure: Failure, limit: Duration) 
 
 /// A table, and one line on what may fail and what is to be done.
 pub(crate) fn print(list: &MemberList, out: &mut impl Write) -> io::Result<()> {
-    let row = |member: &MemberInfo| {
+    let record = |member: &MemberInfo| {
         vec![
-            member.row.id.to_string(),
-            member.row.address.clone(),
+            member.record.id.to_string(),
+            member.record.address.clone(),
             role(member).to_owned(),
             member.state.clone(),
             member.version.clone(),
         ]
     };
-    write_table(out, &["ID", "ADDRESS", "ROLE", "STATE", "VERSION"], list.members.iter().map(row))?;
+    write_table(out, &["ID", "ADDRESS", "ROLE", "STATE", "VERSION"], list.members.iter().map(record))?;
     writeln!(out, "{}", list.summary)?;
     writeln!(out, "{}", list.upgrade)
 }
 
 fn role(member: &MemberInfo) -> &'static str {
-    match (member.row.directory, member.row.role) {
+    match (member.record.directory, member.record.role) {
         (None, _) => "invited",
         (_, MemberRole::Joining) => "joining",
         (_, MemberRole::Reader) => "reader",
@@ -128,10 +128,10 @@ pub(crate) fn json(reply: &Reply<MemberList>) -> Value {
     };
     let member = |member: &MemberInfo| {
         json!({
-            "id": member.row.id.0,
-            "addr": member.row.address,
+            "id": member.record.id.0,
+            "addr": member.record.address,
             "role": role(member),
-            "goal": member.row.goal.map(goal),
+            "goal": member.record.goal.map(goal),
             "state": member.state,
             "lag": member.lag,
             "version": member.version,
@@ -142,7 +142,7 @@ pub(crate) fn json(reply: &Reply<MemberList>) -> Value {
         "node": reply.node.0,
         "members": reply.value.members.iter().map(member).collect::<Vec<_>>(),
         "summary": reply.value.summary,
-        "level": Release(reply.value.level).to_string(),
+        "level": Release(reply.value.cluster_version).to_string(),
         "upgrade": reply.value.upgrade,
     })
 }

@@ -9,8 +9,8 @@ use std::borrow::Cow;
 use std::fmt::Display;
 use std::io::{self, BufWriter, Write};
 
-use kvstore::client::{Error, Identity, MemberList, Page, Reply};
-use kvstore::terminal::{complain, shell_word, stderr, stdout, write_table};
+use kvstore::client::{Error, MemberList, Reply, ScanPage, WriteId};
+use kvstore::terminal::{print_error, shell_word, stderr, stdout, write_table};
 use kvstore::types::ClientId;
 use kvstore::wire::client::{Outcome, SessionInfo};
 use kvstore::wire::entry::{Snapshot, SnapshotId};
@@ -41,23 +41,23 @@ impl Output {
     }
 
     /// Something that was done: in words, or in JSON with `more` fields.
-    fn tell<T>(&mut self, reply: &Reply<T>, more: Value, words: impl Display) -> io::Result<()> {
+    fn print_result<T>(&mut self, reply: &Reply<T>, more: Value, words: impl Display) -> io::Result<()> {
         if !self.json {
             return writeln!(self.out, "{words}");
         }
-        let mut told = fields(reply);
-        told.extend(object(more));
-        self.object(told)
+        let mut reported = fields(reply);
+        reported.extend(object(more));
+        self.object(reported)
     }
 
     /// A put that was applied, now or before.
     pub(crate) fn put<T>(&mut self, reply: &Reply<T>) -> io::Result<()> {
-        self.tell(reply, json!({}), if reply.cached { "OK (cached)" } else { "OK" })
+        self.print_result(reply, json!({}), if reply.cached { "OK (cached)" } else { "OK" })
     }
 
     /// Anything else that was done.
     pub(crate) fn done<T>(&mut self, reply: &Reply<T>) -> io::Result<()> {
-        self.tell(reply, json!({}), "OK")
+        self.print_result(reply, json!({}), "OK")
     }
 
     /// A session is closed, or there was none.
@@ -67,7 +67,7 @@ impl Output {
             true => "OK",
             false => "OK (no such session)",
         };
-        self.tell(reply, json!({ "existed": reply.value == Outcome::Done }), words)
+        self.print_result(reply, json!({ "existed": reply.value == Outcome::Done }), words)
     }
 
     /// The value of a key.
@@ -86,7 +86,7 @@ impl Output {
         match self.json {
             true => self.object(no_fields(fields(reply), "not_found", "key not found")),
             false => {
-                complain("kv_client: key not found");
+                print_error("kv_client: key not found");
                 Ok(())
             }
         }
@@ -115,14 +115,14 @@ impl Output {
             None => writeln!(self.out, "mismatch: {shown}")?,
         }
         if truncated {
-            complain("kv_client: note: the current value is longer, only its beginning is shown");
+            print_error("kv_client: note: the current value is longer, only its beginning is shown");
         }
         Ok(())
     }
 
     /// Rows of a scan.
-    pub(crate) fn rows(&mut self, page: &Reply<Page>) -> io::Result<()> {
-        for (key, value) in &page.value.rows {
+    pub(crate) fn pairs(&mut self, page: &Reply<ScanPage>) -> io::Result<()> {
+        for (key, value) in &page.value.pairs {
             if self.json {
                 let mut object = fields(page);
                 put_bytes(&mut object, "key", key);
@@ -171,14 +171,14 @@ impl Output {
     /// A change of the members is committed, or was needless.
     pub(crate) fn members_changed(&mut self, reply: &Reply<String>) -> io::Result<()> {
         let colon = if reply.value.is_empty() { "" } else { ": " };
-        self.tell(reply, json!({ "message": reply.value }), format_args!("OK{colon}{}", reply.value))
+        self.print_result(reply, json!({ "message": reply.value }), format_args!("OK{colon}{}", reply.value))
     }
 
     /// A snapshot that is durable on the node that was asked.
     pub(crate) fn snapshot(&mut self, reply: &Reply<SnapshotId>) -> io::Result<()> {
         let SnapshotId { index, bytes, .. } = reply.value;
         let words = format_args!("OK node={} index={index} bytes={bytes}", reply.node);
-        self.tell(reply, json!({ "index": index.0, "bytes": bytes }), words)
+        self.print_result(reply, json!({ "index": index.0, "bytes": bytes }), words)
     }
 
     /// A backup that is complete.
@@ -186,7 +186,7 @@ impl Output {
         let (snapshot, bytes) = &reply.value;
         let (revision, cluster) = (snapshot.index, snapshot.configuration.cluster.to_string());
         let words = format_args!("OK revision={revision} bytes={bytes} node={}", reply.node);
-        self.tell(reply, json!({ "revision": revision.0, "bytes": bytes, "cluster": cluster }), words)
+        self.print_result(reply, json!({ "revision": revision.0, "bytes": bytes, "cluster": cluster }), words)
     }
 
     /// Says why there is no result, and returns the exit status.
@@ -214,10 +214,10 @@ impl Output {
         };
         // Some of the words may be a node's: they shall not move a terminal's cursor.
         let message = message(failure, identity).replace(char::is_control, " ");
-        complain(format_args!("kv_client: {message}"));
+        print_error(format_args!("kv_client: {message}"));
         if self.json {
             let mut object = no_fields(Object::new(), word, &message);
-            if let Some(Identity { client, sequence }) = identity {
+            if let Some(WriteId { client, sequence }) = identity {
                 put_bytes(&mut object, "client_id", &client_id_bytes(client));
                 object.insert("seq".into(), json!(sequence.0));
             }
@@ -255,8 +255,8 @@ fn session_row(session: &SessionInfo) -> Vec<String> {
 }
 
 /// The line for stderr. An unknown outcome is told with the options that ask again.
-fn message(failure: &Failure, identity: Option<&Identity>) -> String {
-    let (Failure::Client(Error::Unknown { reason, .. }), Some(Identity { client, sequence })) =
+fn message(failure: &Failure, identity: Option<&WriteId>) -> String {
+    let (Failure::Client(Error::Unknown { reason, .. }), Some(WriteId { client, sequence })) =
         (failure, identity)
     else {
         return failure.to_string();
@@ -271,7 +271,7 @@ fn message(failure: &Failure, identity: Option<&Identity>) -> String {
 fn client_id_bytes(client: &ClientId) -> Vec<u8> {
     match client {
         ClientId::Named(name) => name.as_bytes().to_vec(),
-        ClientId::Library { .. } => client.to_string().into_bytes(),
+        ClientId::Ephemeral { .. } => client.to_string().into_bytes(),
     }
 }
 

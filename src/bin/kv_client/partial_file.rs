@@ -11,9 +11,9 @@ use signal_hook::iterator::Signals;
 use signal_hook::low_level::emulate_default_handler;
 
 /// The unfinished file, once there is one.
-pub(crate) struct Leftover(Arc<Mutex<Option<PathBuf>>>);
+pub(crate) struct PartialFile(Arc<Mutex<Option<PathBuf>>>);
 
-impl Leftover {
+impl PartialFile {
     /// From now on a signal that ends this process removes the file first.
     pub(crate) fn removed_if_killed() -> io::Result<Self> {
         let path = Arc::new(Mutex::new(None::<PathBuf>));

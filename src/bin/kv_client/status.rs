@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::{self, Write};
 
 use kvstore::client::NodeView;
-use kvstore::terminal::{complain, write_table};
+use kvstore::terminal::{print_error, write_table};
 use kvstore::tls::{NOTICE_SECONDS, day};
 use kvstore::types::{ClusterId, LogIndex, NodeId, Term, in_words};
 use kvstore::wire::client::{NodeStatus, RoleName};
@@ -50,7 +50,7 @@ impl<'a> ClusterView<'a> {
     pub(crate) fn print(&self, out: &mut impl Write) -> io::Result<()> {
         match self.has_leader() {
             true => writeln!(out, "{}", self.sentence())?,
-            false => complain(format_args!("kv_client: {}", self.sentence())),
+            false => print_error(format_args!("kv_client: {}", self.sentence())),
         }
         write_table(out, &HEAD, self.nodes.iter().map(|node| self.row(node)))?;
         for NodeStatus { id, disk, security, .. } in self.statuses() {
@@ -64,20 +64,20 @@ impl<'a> ClusterView<'a> {
                 let risk = "whoever reaches it may read and write all";
                 writeln!(out, "WARNING: node {id} runs with --insecure: {risk}")?;
             }
-            if !security.trouble.is_empty() {
-                let trouble = security.trouble.replace(char::is_control, " ");
-                writeln!(out, "WARNING: node {id}: {trouble}")?;
+            if !security.last_error.is_empty() {
+                let last_error = security.last_error.replace(char::is_control, " ");
+                writeln!(out, "WARNING: node {id}: {last_error}")?;
             }
             let expires = security.certificate_expires.and_then(|expires| expires.try_into().ok());
             if let Some(expires) = expires.filter(|expires| seconds_left(*expires) < NOTICE_SECONDS) {
                 let ends = if seconds_left(expires) > 0 { "is good until" } else { "expired on" };
-                let (day, cure) = (day(expires), format!("`kvstore certs renew node-{id}`"));
+                let (day, hint) = (day(expires), format!("`kvstore certs renew node-{id}`"));
                 match security.expiring_ca.replace(char::is_control, " ").as_str() {
-                    "" => writeln!(out, "WARNING: the certificate of node {id} {ends} {day}: {cure}")?,
+                    "" => writeln!(out, "WARNING: the certificate of node {id} {ends} {day}: {hint}")?,
                     ca => writeln!(
                         out,
                         "WARNING: {ca} in the chain of node {id} {ends} {day}: replace it with a renewed one (if \
-                         kvstore made it: `kvstore certs renew authority`, then {cure})"
+                         kvstore made it: `kvstore certs renew authority`, then {hint})"
                     )?,
                 }
             }
@@ -154,9 +154,9 @@ impl<'a> ClusterView<'a> {
             }
             (_, Ok(status)) if misdirected.is_none() => (self.leader.is_some() && status.leader.is_none())
                 .then(|| format!("node {} follows nobody: its log says why", status.id)),
-            (_, Ok(status)) => misdirected.as_ref().map(|(told, why)| {
+            (_, Ok(status)) => misdirected.as_ref().map(|(reported, why)| {
                 format!(
-                    "node {} answers at {address}, but clients are sent to {told}, where it cannot be reached from \
+                    "node {} answers at {address}, but clients are sent to {reported}, where it cannot be reached from \
                      here ({why}): correct its --advertise",
                     status.id
                 )
@@ -218,8 +218,8 @@ fn newest_leader<'a>(statuses: impl Iterator<Item = &'a NodeStatus>) -> Option<N
 
 /// The addresses of two leaders of which neither will give way: they have the same term, or one knows no other member.
 fn rivals(nodes: &[NodeView]) -> Option<[&str; 2]> {
-    let answers = nodes.iter().filter_map(|node| Some((node.address.as_str(), node.status.as_ref().ok()?)));
-    let mut leaders = answers.filter(|(_, status)| status.role == RoleName::Leader);
+    let responses = nodes.iter().filter_map(|node| Some((node.address.as_str(), node.status.as_ref().ok()?)));
+    let mut leaders = responses.filter(|(_, status)| status.role == RoleName::Leader);
     let ((here, one), (there, other)) = (leaders.next()?, leaders.next()?);
     (one.term == other.term || one.members.len() == 1 || other.members.len() == 1).then_some([here, there])
 }

@@ -22,13 +22,13 @@ use kvstore::tls::{Credential, Tls};
 use crate::Failure;
 
 /// Nodes that are watched tell something every second.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_HEAD_BYTES: usize = 8 << 10;
 /// Each address takes a port and a thread, and any program on this machine may name one.
 const MAX_ADDRESSES: usize = 64;
 
 /// What the browser finds at the door.
-struct Door {
+struct ViewProxy {
     credential: Credential,
     /// Where the page is, as the caller named the nodes.
     nodes: Vec<String>,
@@ -45,14 +45,14 @@ pub(crate) fn open(credential: Option<Credential>, nodes: Vec<String>) -> Result
             format!("without --tls there is no need for this: open http://{}/ in a browser", nodes[0]);
         return Err(Failure::Usage(plain));
     };
-    let no_door = |error| Failure::Place(format!("cannot listen on 127.0.0.1: {error}"));
-    let (listener, address) = listen().map_err(no_door)?;
-    let told =
+    let listen_error = |error| Failure::Place(format!("cannot listen on 127.0.0.1: {error}"));
+    let (listener, address) = listen().map_err(listen_error)?;
+    let reported =
         writeln!(stdout(), "http://{address}/?door\nOpen this in a browser on this machine. Ctrl-C ends it.");
-    reader_may_leave(told.and_then(|()| stdout().flush()))?;
+    reader_may_leave(reported.and_then(|()| stdout().flush()))?;
     let origin = format!("http://{address}");
-    let door = Arc::new(Door { credential, nodes, origin, news: Mutex::default() });
-    let_in(&listener, move |browser| door.serve(browser)).map_err(no_door)
+    let proxy = Arc::new(ViewProxy { credential, nodes, origin, news: Mutex::default() });
+    accept_browsers(&listener, move |browser| proxy.serve(browser)).map_err(listen_error)
 }
 
 fn listen() -> io::Result<(TcpListener, SocketAddr)> {
@@ -62,7 +62,7 @@ fn listen() -> io::Result<(TcpListener, SocketAddr)> {
 }
 
 /// Serves each browser that comes in a thread of its own.
-fn let_in(
+fn accept_browsers(
     listener: &TcpListener,
     serve: impl Fn(&mut TcpStream) -> io::Result<()> + Send + Sync + 'static,
 ) -> io::Result<Infallible> {
@@ -71,24 +71,24 @@ fn let_in(
         let (mut browser, _) = listener.accept()?;
         let serve = Arc::clone(&serve);
         thread::spawn(move || {
-            browser.set_read_timeout(Some(PATIENCE))?;
-            browser.set_write_timeout(Some(PATIENCE))?;
+            browser.set_read_timeout(Some(TIMEOUT))?;
+            browser.set_write_timeout(Some(TIMEOUT))?;
             serve(&mut browser) // a browser that leaves is no news
         });
     }
 }
 
-impl Door {
+impl ViewProxy {
     fn serve(self: &Arc<Self>, browser: &mut TcpStream) -> io::Result<()> {
         match read_request(browser)? {
             Some((_, Some(node))) => match self.news_of(node) {
                 Ok(news) => {
-                    answer(browser, &format!("307 Temporary Redirect\r\nLocation: http://{news}/events"), "")
+                    respond(browser, &format!("307 Temporary Redirect\r\nLocation: http://{news}/events"), "")
                 }
-                Err(error) => answer(browser, "503 Service Unavailable", &error.to_string()),
+                Err(error) => respond(browser, "503 Service Unavailable", &error.to_string()),
             },
             Some((request, None)) => self.pass_on(&self.nodes, &request, browser),
-            None => answer(browser, "404 Not Found", "here are / and /events, for browsers on this machine"),
+            None => respond(browser, "404 Not Found", "here are / and /events, for browsers on this machine"),
         }
     }
 
@@ -103,12 +103,12 @@ impl Door {
         }
         let (listener, address) = listen()?;
         news.insert(node.clone(), address);
-        let (door, nodes) = (Arc::clone(self), [node]);
+        let (proxy, nodes) = (Arc::clone(self), [node]);
         let serve = move |browser: &mut TcpStream| match read_request(browser)? {
-            Some((request, _)) => door.pass_on(&nodes, &request, browser),
-            None => answer(browser, "404 Not Found", "here is /events, for browsers on this machine"),
+            Some((request, _)) => proxy.pass_on(&nodes, &request, browser),
+            None => respond(browser, "404 Not Found", "here is /events, for browsers on this machine"),
         };
-        thread::spawn(move || let_in(&listener, serve));
+        thread::spawn(move || accept_browsers(&listener, serve));
         Ok(address)
     }
 
@@ -116,16 +116,16 @@ impl Door {
     fn pass_on(&self, nodes: &[String], request: &str, browser: &mut TcpStream) -> io::Result<()> {
         let mut why = String::new();
         for node in nodes {
-            match Answer::begin(node, &self.credential, request) {
-                Ok(answer) => return answer.pass_on(&self.origin, browser),
+            match NodeResponse::begin(node, &self.credential, request) {
+                Ok(response) => return response.pass_on(&self.origin, browser),
                 Err(error) => why += &format!("{node}: {error}\n"),
             }
         }
-        answer(browser, "502 Bad Gateway", why.trim_end())
+        respond(browser, "502 Bad Gateway", why.trim_end())
     }
 }
 
-fn answer(browser: &mut TcpStream, status: &str, text: &str) -> io::Result<()> {
+fn respond(browser: &mut TcpStream, status: &str, text: &str) -> io::Result<()> {
     let length = text.len() + 1;
     write!(
         browser,
@@ -163,8 +163,8 @@ fn request(head: &[u8]) -> Option<(String, Option<String>)> {
     let (path, query) = request.path?.split_once('?').unwrap_or((request.path?, ""));
     // Only this page may say whom to ask: any other could have all addresses tried that this machine reaches.
     let node = query.strip_prefix("of=").map(str::to_owned);
-    let is_own = field("sec-fetch-site").is_none_or(|site| site == "same-origin");
-    if !["/", "/events"].contains(&path) || node.is_some() && !is_own {
+    let is_same_origin = field("sec-fetch-site").is_none_or(|site| site == "same-origin");
+    if !["/", "/events"].contains(&path) || node.is_some() && !is_same_origin {
         return None;
     }
     let seen = field("last-event-id").map_or_else(String::new, |seen| format!("Last-Event-ID: {seen}\r\n"));
@@ -173,40 +173,40 @@ fn request(head: &[u8]) -> Option<(String, Option<String>)> {
 }
 
 /// What a node answers, as it comes.
-struct Answer {
+struct NodeResponse {
     node: TcpStream,
     tls: Tls,
     plain: BytesMut,
 }
 
-impl Answer {
+impl NodeResponse {
     /// Asks a node, at one of its addresses after the other.
     fn begin(node: &str, credential: &Credential, request: &str) -> io::Result<Self> {
-        let mut answer = Err(io::Error::other("the name has no address"));
+        let mut response = Err(io::Error::other("the name has no address"));
         for address in node.to_socket_addrs()? {
-            answer = Self::from(&address, credential, request);
-            if answer.is_ok() {
+            response = Self::from(&address, credential, request);
+            if response.is_ok() {
                 break;
             }
         }
-        answer
+        response
     }
 
     /// Asks at an address, and waits for the first line: until then another one can be asked.
     fn from(address: &SocketAddr, credential: &Credential, request: &str) -> io::Result<Self> {
-        let node = TcpStream::connect_timeout(address, PATIENCE)?;
-        node.set_read_timeout(Some(PATIENCE))?;
-        let mut answer = Self { node, tls: credential.dial(), plain: BytesMut::new() };
-        answer.send("")?;
-        while !answer.tls.may_seal() {
-            answer.receive()?;
-            answer.send("")?;
+        let node = TcpStream::connect_timeout(address, TIMEOUT)?;
+        node.set_read_timeout(Some(TIMEOUT))?;
+        let mut response = Self { node, tls: credential.dial(), plain: BytesMut::new() };
+        response.send("")?;
+        while !response.tls.may_seal() {
+            response.receive()?;
+            response.send("")?;
         }
-        answer.send(request)?;
-        while !answer.plain.contains(&b'\n') {
-            answer.receive()?;
+        response.send(request)?;
+        while !response.plain.contains(&b'\n') {
+            response.receive()?;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     fn send(&mut self, text: &str) -> io::Result<()> {

@@ -18,11 +18,11 @@ use std::time::{Duration, Instant};
 use clap::error::ErrorKind;
 use clap::{Parser, Subcommand};
 use kvstore::local_cluster::cleanup::end_with;
-use kvstore::server::config::{Config, Flags};
+use kvstore::server::config::{Flags, ServerConfig};
 use kvstore::server::{self, Ports, Server, StartError, prepare_process};
-use kvstore::storage::{FileDisk, Options, Storage, inspect};
+use kvstore::storage::{FileDisk, Storage, StorageOptions, inspect};
 use kvstore::terminal::{
-    complain, one_line, print_help, reader_may_leave, stderr, stdout, take_limit_as_error,
+    one_line, print_error, print_help, reader_may_leave, stderr, stdout, take_limit_as_error,
 };
 use kvstore::types::Incarnation;
 use kvstore::wire::address;
@@ -45,11 +45,11 @@ struct Cli {
     #[arg(long, value_name = "PID", hide = true)]
     ends_with: Option<i32>,
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<ServerCommand>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum ServerCommand {
     /// Runs three nodes, kills and stops leaders, and checks what happens.
     Demo(demo::DemoFlags),
     /// Reads a stopped node's directory, checks all of it, and says what a start would make of it.
@@ -67,10 +67,10 @@ fn main() -> ExitCode {
         Err(error) => return on_usage(&error),
     };
     match cli {
-        Cli { command: Some(Command::Demo(flags)), .. } => demo::run(&flags),
-        Cli { command: Some(Command::Inspect(flags)), .. } => inspect::run(&flags),
-        Cli { command: Some(Command::Restore(flags)), .. } => restore::run(*flags),
-        Cli { command: Some(Command::Certs(flags)), .. } => certs::run(&flags),
+        Cli { command: Some(ServerCommand::Demo(flags)), .. } => demo::run(&flags),
+        Cli { command: Some(ServerCommand::Inspect(flags)), .. } => inspect::run(&flags),
+        Cli { command: Some(ServerCommand::Restore(flags)), .. } => restore::run(*flags),
+        Cli { command: Some(ServerCommand::Certs(flags)), .. } => certs::run(&flags),
         Cli { node: Some(flags), ends_with, .. } => run_node(flags, ends_with),
         Cli { node: None, .. } => wrong_usage("--id and --port are required"),
     }
@@ -89,7 +89,7 @@ fn after_printing(printed: io::Result<()>, status: ExitCode) -> ExitCode {
     match reader_may_leave(printed.and_then(|()| stdout().flush())) {
         Ok(()) => status,
         Err(error) => {
-            complain(format_args!("kvstore: cannot write to standard output: {error}"));
+            print_error(format_args!("kvstore: cannot write to standard output: {error}"));
             ExitCode::FAILURE
         }
     }
@@ -101,7 +101,7 @@ fn wrong_usage(line: &str) -> ExitCode {
 }
 
 fn run_node(flags: Flags, ends_with: Option<i32>) -> ExitCode {
-    let config = match Config::check(flags) {
+    let config = match ServerConfig::check(flags) {
         Ok(config) => config,
         Err(error) => return wrong_usage(&error.to_string()),
     };
@@ -124,11 +124,11 @@ fn run_node(flags: Flags, ends_with: Option<i32>) -> ExitCode {
 /// Whether the node of this directory belongs to a cluster.
 fn has_cluster(directory: &Path) -> bool {
     let found = FileDisk::read_only(directory).ok().and_then(|mut disk| inspect(&mut disk).recovered);
-    found.is_some_and(|found| found.admission.is_some())
+    found.is_some_and(|found| found.join_record.is_some())
 }
 
 /// Takes the ports of this node, and waits for their addresses as long as they may yet appear.
-fn take_ports(config: &Config) -> Result<Ports, StartError> {
+fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
     let mut said: Option<Instant> = None;
     loop {
         match server::take_ports(config) {
@@ -144,7 +144,7 @@ fn take_ports(config: &Config) -> Result<Ports, StartError> {
     }
 }
 
-fn serve(config: &Config) -> anyhow::Result<()> {
+fn serve(config: &ServerConfig) -> anyhow::Result<()> {
     if !config.fsync {
         log::warn!("--unsafe-no-fsync: a crash of the machine may lose acknowledged writes");
     }
@@ -160,7 +160,7 @@ fn serve(config: &Config) -> anyhow::Result<()> {
     }
     let ports = take_ports(config)?;
     let disk = FileDisk::open(&config.data_dir)?;
-    let options = Options { sync: config.fsync, ..Options::for_log(config.snapshot_log_bytes) };
+    let options = StorageOptions { sync: config.fsync, ..StorageOptions::for_log(config.snapshot_log_bytes) };
     let (storage, recovered) = Storage::open(disk, config.node, options, Incarnation(rand::random()))?;
     let server = Server::open(config, ports, storage, recovered, rand::random())?;
     let (node, listen, data) = (config.node, &config.listen, config.data_dir.display());

@@ -9,20 +9,20 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, CommandFactory};
-use kvstore::kv::{Limits, SnapshotWriter, StateMachine};
+use kvstore::kv::{SessionLimits, SnapshotWriter, StateMachine};
 use kvstore::replica::whole_state;
-use kvstore::server::config::{Config, Flags};
+use kvstore::server::config::{Flags, ServerConfig};
 use kvstore::storage::{
-    BackupError, Damage, FileDisk, Loss, OpenError, Options, RestoreError, Salvaged, inspect, restore,
+    BackupError, Damage, FileDisk, Loss, OpenError, RestoreError, Salvaged, StorageOptions, inspect, restore,
     salvage,
 };
-use kvstore::terminal::{complain, reader_may_leave, shell_word, stdout};
+use kvstore::terminal::{print_error, reader_may_leave, shell_word, stdout};
 use kvstore::types::{ClusterId, Incarnation};
 use kvstore::wire::MAX_SNAPSHOT_CHUNK_BYTES;
-use kvstore::wire::cluster_version::Levels;
+use kvstore::wire::cluster_version::VersionRange;
 use kvstore::wire::entry::{Configuration, Member, Snapshot};
 
-use crate::inspect::{Backup, STDIN_PATH, refusal, watch_reading};
+use crate::inspect::{Backup, STDIN_PATH, rejection, watch_reading};
 use crate::{Cli, wrong_usage};
 
 /// What is restored, and which node is made of it.
@@ -41,7 +41,7 @@ pub(crate) struct RestoreFlags {
 }
 
 /// What a state stands for, and the state.
-type Found = (Snapshot, StateMachine);
+type RestoredState = (Snapshot, StateMachine);
 
 /// Damage that prevents a restore.
 #[derive(Debug, thiserror::Error)]
@@ -65,7 +65,7 @@ enum DamageError {
 /// Checks what there is, makes the directory, and says what to type next.
 pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
     let RestoreFlags { file, up_to_damage, node } = flags;
-    let config = match Config::check(node) {
+    let config = match ServerConfig::check(node) {
         Ok(config) => config,
         Err(error) => return wrong_usage(&error.to_string()),
     };
@@ -76,7 +76,7 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
     let typed = Cli::command().get_matches();
     let typed = typed.subcommand_matches("restore").expect("this is `kvstore restore`");
     let made = found.and_then(|(found, notes)| {
-        let report = tell(&found, &notes, &config, &start_command(typed, &config.data_dir));
+        let report = summary(&found, &notes, &config, &start_command(typed, &config.data_dir));
         make(found, &config).map(|()| report)
     });
     match made {
@@ -85,13 +85,13 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
             if let Err(error) =
                 reader_may_leave(writeln!(stdout(), "{report}").and_then(|()| stdout().flush()))
             {
-                complain(format_args!("kvstore: cannot write to standard output: {error}\n{report}"));
+                print_error(format_args!("kvstore: cannot write to standard output: {error}\n{report}"));
             }
             ExitCode::SUCCESS
         }
         Err(error) => {
-            let why = if error.is::<DamageError>() { error.to_string() } else { refusal(&file, &error) };
-            complain(format_args!("kvstore: {why}"));
+            let why = if error.is::<DamageError>() { error.to_string() } else { rejection(&file, &error) };
+            print_error(format_args!("kvstore: {why}"));
             ExitCode::FAILURE
         }
     }
@@ -99,7 +99,7 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
 
 /// Reads a stopped node's snapshot and log, including uncommitted entries. Also returns the lines of the report that say
 /// how complete the data is.
-fn read_directory(directory: &Path, up_to_damage: bool) -> anyhow::Result<(Found, String)> {
+fn read_directory(directory: &Path, up_to_damage: bool) -> anyhow::Result<(RestoredState, String)> {
     let _progress = watch_reading();
     let mut disk = FileDisk::read_only(directory)?;
     let inspection = inspect(&mut disk);
@@ -116,7 +116,7 @@ fn read_directory(directory: &Path, up_to_damage: bool) -> anyhow::Result<(Found
         Err(error) => return Err(error.into()),
     };
     let Salvaged { snapshot, entries, loss } = salvaged;
-    let Some(found) = whole_state(snapshot, entries, Limits::STANDARD)? else {
+    let Some(found) = whole_state(snapshot, entries, SessionLimits::STANDARD)? else {
         let damage = first_damage.context("no cluster's data are in this directory")?;
         return Err(DamageError::NothingLeft(damage).into());
     };
@@ -149,16 +149,17 @@ fn describe_loss(Loss { damage: Damage { path, offset }, last_kept, last_known }
 
 /// Only when all was read and found intact is anything written. A directory that was made for a restore which fails is
 /// removed again, unless another restore was quicker there.
-fn make((snapshot, state): Found, config: &Config) -> anyhow::Result<()> {
-    refuse_directories_in(&config.data_dir)?;
+fn make((snapshot, state): RestoredState, config: &ServerConfig) -> anyhow::Result<()> {
+    reject_directories_in(&config.data_dir)?;
     let member = Member { id: config.node, incarnation: Incarnation(rand::random()) };
     let voter = (member, config.advertise.clone());
-    let configuration = Configuration::founding(ClusterId(rand::random()), Levels::OWN.highest, [voter]);
+    let configuration =
+        Configuration::bootstrap(ClusterId(rand::random()), VersionRange::SUPPORTED.highest, [voter]);
     let configuration = configuration.context("one member is a cluster")?;
     let snapshot = Snapshot { configuration, ..snapshot };
     let is_new = !config.data_dir.exists();
     let disk = FileDisk::open(&config.data_dir)?;
-    let options = Options { sync: config.fsync, ..Options::for_log(config.snapshot_log_bytes) };
+    let options = StorageOptions { sync: config.fsync, ..StorageOptions::for_log(config.snapshot_log_bytes) };
     let mut writer = SnapshotWriter::new(state);
     let slices = std::iter::from_fn(move || writer.next_slice(MAX_SNAPSHOT_CHUNK_BYTES));
     let restored = restore(disk, config.node, options, member.incarnation, snapshot, slices);
@@ -171,7 +172,7 @@ fn make((snapshot, state): Found, config: &Config) -> anyhow::Result<()> {
 
 /// A node would leave a directory in its own alone. But who restores into a place with directories in it
 /// has mistyped the place.
-fn refuse_directories_in(place: &Path) -> Result<(), BackupError> {
+fn reject_directories_in(place: &Path) -> Result<(), BackupError> {
     // A place that cannot be read is refused when it is opened.
     let mut found = fs::read_dir(place).into_iter().flatten().flatten();
     let is_foreign = |entry: &fs::DirEntry| entry.path().is_dir() && entry.file_name() != "lost+found";
@@ -184,7 +185,7 @@ fn refuse_directories_in(place: &Path) -> Result<(), BackupError> {
     }
 }
 
-fn tell((snapshot, state): &Found, notes: &str, config: &Config, start: &str) -> String {
+fn summary((snapshot, state): &RestoredState, notes: &str, config: &ServerConfig, start: &str) -> String {
     let (node, directory) = (config.node, config.data_dir.display());
     let index = snapshot.index;
     let (keys, sessions) = (state.key_count(), state.session_count());
@@ -198,15 +199,15 @@ fn tell((snapshot, state): &Found, notes: &str, config: &Config, start: &str) ->
 
 /// Returns the shell command that starts the node, with the options that `restore` was given. It always
 /// has `--join`, since the cluster now exists.
-fn start_command(told: &ArgMatches, data_dir: &Path) -> String {
+fn start_command(reported: &ArgMatches, data_dir: &Path) -> String {
     let flags = Flags::augment_args(Command::new("kvstore"));
     let is_wanted = |option: &&Arg| {
         let id = option.get_id().as_str();
-        id == "join" || id != "data_dir" && told.value_source(id) == Some(ValueSource::CommandLine)
+        id == "join" || id != "data_dir" && reported.value_source(id) == Some(ValueSource::CommandLine)
     };
     let words = flags.get_arguments().filter(is_wanted).map(|option| {
         let name = format!(" --{}", option.get_long().unwrap_or_default());
-        let values = told.get_raw(option.get_id().as_str()).into_iter().flatten();
+        let values = reported.get_raw(option.get_id().as_str()).into_iter().flatten();
         let values = values.filter(|_| option.get_action().takes_values()).map(|value| value.as_bytes());
         name + &values.map(|value| format!(" {}", shell_word(value))).collect::<String>()
     });
@@ -223,7 +224,10 @@ mod tests {
         let line = "kvstore --id 2 --port 9002 --peers 9001 --host 10.0.0.2 --advertise db2:9002 --heartbeat-ms 50 \
                     --election-ms 500-900 --snapshot-log-kib 64 --http 10.0.0.2:9102 --upgrade-after-secs 86400 \
                     --tls certs --insecure --unsafe-no-fsync --data-dir data/node-2";
-        let told = Cli::command().get_matches_from(line.split(' '));
-        assert_eq!(start_command(&told, Path::new("data/node-2")), line.replace("--host", "--join --host"));
+        let reported = Cli::command().get_matches_from(line.split(' '));
+        assert_eq!(
+            start_command(&reported, Path::new("data/node-2")),
+            line.replace("--host", "--join --host")
+        );
     }
 }

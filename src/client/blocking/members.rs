@@ -58,7 +58,10 @@ impl Client {
                     thread::sleep(PAUSE);
                 }
                 Error::Members(why) if is_open => {
-                    return Err(Error::Unknown { identity: None, reason: UnknownReason::LaterRefusal(why) });
+                    return Err(Error::Unknown {
+                        identity: None,
+                        reason: UnknownReason::LaterRejection(why),
+                    });
                 }
                 Error::Members(_) => return Err(error),
                 // There may have been no time left for another look.
@@ -107,9 +110,9 @@ impl Client {
 
 /// The voters that nobody has asked to leave.
 fn staying(list: &MemberList) -> Vec<NodeId> {
-    let rows = list.members.iter().map(|member| &member.row);
-    let stay = rows.filter(|row| row.role == MemberRole::Voter && row.goal != Some(Goal::Leave));
-    stay.map(|row| row.id).collect()
+    let records = list.members.iter().map(|member| &member.record);
+    let stay = records.filter(|record| record.role == MemberRole::Voter && record.goal != Some(Goal::Leave));
+    stay.map(|record| record.id).collect()
 }
 
 /// The directories that a change is to end the membership of.
@@ -119,6 +122,6 @@ fn leaving(list: &MemberList, change: &MemberChange) -> Vec<Incarnation> {
         MemberChange::Remove { ids, .. } => ids,
         MemberChange::Add { .. } | MemberChange::Promote { .. } | MemberChange::Move { .. } => &[],
     };
-    let rows = list.members.iter().map(|member| &member.row);
-    rows.filter(|row| ids.contains(&row.id)).filter_map(|row| row.directory).collect()
+    let records = list.members.iter().map(|member| &member.record);
+    records.filter(|record| ids.contains(&record.id)).filter_map(|record| record.directory).collect()
 }

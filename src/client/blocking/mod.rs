@@ -2,9 +2,9 @@
 
 /// Takes what an answer is asked for, if it is that answer.
 macro_rules! part {
-    ($answer:pat => $part:expr) => {
+    ($response:pat => $part:expr) => {
         |body| match body {
-            $answer => Some($part),
+            $response => Some($part),
             _ => None,
         }
     };
@@ -22,16 +22,16 @@ use bytes::Bytes;
 pub use self::backups::BackupChunk;
 use self::check::{check_endpoints, check_key, check_operation, check_size};
 pub use self::statuses::NodeView;
-use super::core::session::{Action, Answer, Session};
-use super::core::{Error, Identity, LinkId, Reply};
-use super::driver::connection::Said;
-use super::driver::{News, NodeConnections};
+use super::core::session::{Action, Completion, Session};
+use super::core::{Error, LinkId, Reply, WriteId};
+use super::driver::connection::ServerFrame;
+use super::driver::{ConnectionEvent, NodeConnections};
 use crate::time::{Clock, Duration, Instant};
 use crate::tls::Credential;
 use crate::types::{ClientId, NodeId};
 use crate::wire::MAX_KEY_BYTES;
 use crate::wire::client::{
-    MAX_SCAN_ROWS, Operation, Outcome, Request, RequestBody, ResponseBody, SessionInfo,
+    MAX_SCAN_PAIRS, Operation, Outcome, Request, RequestBody, ResponseBody, SessionInfo,
 };
 
 /// How to reach a cluster.
@@ -82,9 +82,9 @@ pub enum Comparison {
 
 /// Some rows of a scan, all of one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Page {
+pub struct ScanPage {
     /// Keys and values, in byte order of the keys.
-    pub rows: Vec<(Bytes, Bytes)>,
+    pub pairs: Vec<(Bytes, Bytes)>,
     /// Whether there are more after the last of them.
     pub more: bool,
 }
@@ -103,7 +103,7 @@ pub struct Client {
     connections: NodeConnections,
     clock: Clock,
     timeout: Duration,
-    tell: Option<fn(&Error)>,
+    error_callback: Option<fn(&Error)>,
 }
 
 /// The calls.
@@ -123,7 +123,7 @@ impl Client {
             connections: NodeConnections::new(options.tls).map_err(no_poll)?,
             clock: Clock::start(),
             timeout: options.timeout,
-            tell: None,
+            error_callback: None,
         })
     }
 
@@ -140,8 +140,8 @@ impl Client {
 
     /// Has this called once in each call that lasts for more than a second, with what keeps it: people may act on that
     /// before the timeout is over.
-    pub fn tell_of_hindrances(&mut self, tell: fn(&Error)) {
-        self.tell = Some(tell);
+    pub fn on_retryable_error(&mut self, error_callback: fn(&Error)) {
+        self.error_callback = Some(error_callback);
     }
 
     /// Sets a key.
@@ -181,7 +181,7 @@ impl Client {
 
     /// Writes under the caller's own name for the write, which may have been sent before: it is
     /// applied once, and the result is the first one's.
-    pub fn write_as(&mut self, identity: Identity, operation: Operation) -> Result<Reply<Outcome>, Error> {
+    pub fn write_as(&mut self, identity: WriteId, operation: Operation) -> Result<Reply<Outcome>, Error> {
         self.write_under(Some(identity), operation)
     }
 
@@ -202,14 +202,14 @@ impl Client {
         prefix: impl AsRef<[u8]>,
         after: Option<&[u8]>,
         limit: u32,
-    ) -> Result<Reply<Page>, Error> {
+    ) -> Result<Reply<ScanPage>, Error> {
         check_size("prefix", prefix.as_ref(), MAX_KEY_BYTES)?;
         check_size("`after` key", after.unwrap_or_default(), MAX_KEY_BYTES)?;
         // Every key sorts after the empty string, which the protocol does not accept as a key.
         let after = after.filter(|after| !after.is_empty()).map(Bytes::copy_from_slice);
-        let limit = limit.min(MAX_SCAN_ROWS);
+        let limit = limit.min(MAX_SCAN_PAIRS);
         let body = RequestBody::Scan { prefix: copy(prefix), after, limit, stale: false };
-        self.call(body, part!(ResponseBody::Rows { rows, more } => Page { rows, more }))
+        self.call(body, part!(ResponseBody::Pairs { pairs, more } => ScanPage { pairs, more }))
     }
 
     /// Asks the leader to hand over to node `to`; returns once that one leads.
@@ -231,7 +231,7 @@ impl Client {
 
     fn write_under(
         &mut self,
-        identity: Option<Identity>,
+        identity: Option<WriteId>,
         operation: Operation,
     ) -> Result<Reply<Outcome>, Error> {
         check_operation(&operation)?;
@@ -257,24 +257,26 @@ const FIRST_LOOKS: usize = 16;
 /// Driving the session.
 impl Client {
     /// Does what the session says until the request is over.
-    fn drive(&mut self) -> Result<Answer, Error> {
+    fn drive(&mut self) -> Result<Completion, Error> {
         // Takes in what happened since the last call: behind a late answer may stand that its connection ended.
         for _ in 0..FIRST_LOOKS {
             if !self.wait(Instant::ZERO) {
                 break;
             }
         }
-        let mut tell_at = self.tell.map_or(Instant::MAX, |_| self.clock.now() + LONG_WAIT);
+        let mut report_at = self.error_callback.map_or(Instant::MAX, |_| self.clock.now() + LONG_WAIT);
         loop {
             match self.session.pull(self.clock.now()) {
                 Action::Dial { link, address } => self.dial(link, address),
                 Action::Send { link, request } => self.send(link, &request),
                 Action::Close { link } => _ = self.connections.close(link),
                 Action::Wait { until } => {
-                    self.wait(until.min(tell_at));
-                    if tell_at <= self.clock.now() {
-                        tell_at = Instant::MAX;
-                        self.tell.iter().for_each(|tell| self.session.hindrance().iter().for_each(tell));
+                    self.wait(until.min(report_at));
+                    if report_at <= self.clock.now() {
+                        report_at = Instant::MAX;
+                        self.error_callback.iter().for_each(|error_callback| {
+                            self.session.hindrance().iter().for_each(error_callback)
+                        });
                     }
                 }
                 Action::Finished(result) => return result,
@@ -297,29 +299,33 @@ impl Client {
             }
             None => Err(vec![request.id]),
         };
-        self.on_news(link, News::Flushed(flushed));
+        self.on_news(link, ConnectionEvent::Flushed(flushed));
     }
 
     /// Waits for news until then, and says whether there was any.
     fn wait(&mut self, until: Instant) -> bool {
-        let patience = until.since(self.clock.now());
-        let news = self.connections.wait(patience);
+        let timeout = until.since(self.clock.now());
+        let news = self.connections.wait(timeout);
         let is_any = !news.is_empty();
         news.into_iter().for_each(|(link, news)| self.on_news(link, news));
         is_any
     }
 
-    fn on_news(&mut self, link: LinkId, news: News) {
+    fn on_news(&mut self, link: LinkId, news: ConnectionEvent) {
         let (session, now) = (&mut self.session, self.clock.now());
         match news {
-            News::Said(Said::Welcome(welcome)) => session.on_connected(now, link, &welcome),
-            News::Said(Said::Response(response)) => session.on_response(now, link, response),
-            News::Flushed(Ok(true)) | News::Progress => session.on_progress(now, link),
-            News::Flushed(Ok(false)) => {}
-            News::Flushed(Err(not_sent)) => {
+            ConnectionEvent::Frame(ServerFrame::ServerHello(server_hello)) => {
+                session.on_connected(now, link, &server_hello)
+            }
+            ConnectionEvent::Frame(ServerFrame::Response(response)) => {
+                session.on_response(now, link, response)
+            }
+            ConnectionEvent::Flushed(Ok(true)) | ConnectionEvent::Progress => session.on_progress(now, link),
+            ConnectionEvent::Flushed(Ok(false)) => {}
+            ConnectionEvent::Flushed(Err(not_sent)) => {
                 not_sent.into_iter().for_each(|request| session.on_not_sent(now, link, request));
             }
-            News::Lost(why) => {
+            ConnectionEvent::Lost(why) => {
                 let not_sent = self.connections.close(link);
                 not_sent.into_iter().for_each(|request| session.on_not_sent(now, link, request));
                 session.on_lost(now, link, why);
@@ -354,8 +360,8 @@ impl Comparison {
 }
 
 /// Takes the part of an answer that the question calls for; the session let no other pass.
-fn reply<T>(answer: Answer, take: impl FnOnce(ResponseBody) -> Option<T>) -> Reply<T> {
-    answer.map(|body| take(body).expect("the session accepts only answers to the question"))
+fn reply<T>(response: Completion, take: impl FnOnce(ResponseBody) -> Option<T>) -> Reply<T> {
+    response.map(|body| take(body).expect("the session accepts only answers to the question"))
 }
 
 fn copy(bytes: impl AsRef<[u8]>) -> Bytes {

@@ -5,7 +5,7 @@
 //! | copy | it may be in a log |
 //! |---|---|
 //! | it was not written whole | no |
-//! | refused: any [`Refused`] but `LeadershipLost` | no, and never will be |
+//! | refused: any [`RequestError`] but `LeadershipLost` | no, and never will be |
 //! | refused: `LeadershipLost` | yes |
 //! | its connection was lost, or was given up | yes |
 //! | still waits for its answer | yes |
@@ -40,11 +40,11 @@
 //! Requests that leave no trace (reads, status) are never unknown: theirs is the middle column. One that
 //! any node may answer, a backup, ends with `NoSpace` only when every node has said so.
 
-use super::error::{Error, Identity, UnknownReason};
+use super::error::{Error, UnknownReason, WriteId};
 use super::known_nodes::LinkId;
 use crate::time::Instant;
 use crate::types::{ClusterTime, Term};
-use crate::wire::client::Refused;
+use crate::wire::client::RequestError;
 
 /// Who gave a write its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,20 +54,20 @@ pub(super) enum NamedBy {
     /// The caller.
     Caller,
     /// Nobody: it is no write.
-    Nobody,
+    Unnamed,
 }
 
 /// What a refusal of one copy means for the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Meaning {
+pub(super) enum RetryDecision {
     /// Ask another node, or the same one later.
-    AskOn,
+    RetryNow,
     /// Ask again after a pause that gives the nodes time to drain.
-    AskLater,
+    RetryLater,
     /// Ask on under the id of a new session, made of this cluster time.
     Renew(ClusterTime),
     /// That is the end of it.
-    End(Error),
+    Fail(Error),
 }
 
 /// One copy that waits for its answer.
@@ -116,10 +116,10 @@ impl Attempts {
         &mut self,
         request: u64,
         link: LinkId,
-        answer_is_definite: bool,
+        response_is_definite: bool,
     ) -> Option<Attempt> {
         let attempt = self.take(request, link)?;
-        self.perhaps_logged |= !answer_is_definite;
+        self.perhaps_logged |= !response_is_definite;
         Some(attempt)
     }
 
@@ -143,13 +143,14 @@ impl Attempts {
     }
 
     /// Whether some copy waits, and not yet too long.
-    pub(super) fn wait_patiently(&self) -> bool {
+    pub(super) fn is_within_hedge_delay(&self) -> bool {
         self.in_flight.iter().any(|attempt| !attempt.overdue)
     }
 
     /// The first moment at which some copy has waited too long for its next step.
     pub(super) fn next_due(&self) -> Instant {
-        let due = |copy: &Attempt| if copy.overdue { copy.give_up_at } else { copy.patient_until };
+        let due =
+            |attempt: &Attempt| if attempt.overdue { attempt.give_up_at } else { attempt.patient_until };
         self.in_flight.iter().map(due).min().unwrap_or(Instant::MAX)
     }
 
@@ -172,40 +173,41 @@ impl Attempts {
 /// The table of this module's head: what a refusal means for a request, where `doubt` says that
 /// another copy may be in a log.
 pub(super) fn meaning_of(
-    refused: &Refused,
+    rejection: &RequestError,
     named_by: NamedBy,
     doubt: bool,
     renewed: bool,
-    identity: Option<&Identity>,
-) -> Meaning {
-    let unknown = |reason| Meaning::End(Error::Unknown { identity: identity.cloned(), reason });
+    identity: Option<&WriteId>,
+) -> RetryDecision {
+    let unknown = |reason| RetryDecision::Fail(Error::Unknown { identity: identity.cloned(), reason });
     let definite = |error: Error| match doubt {
-        true => unknown(UnknownReason::LaterRefusal(error.to_string())),
-        false => Meaning::End(error),
+        true => unknown(UnknownReason::LaterRejection(error.to_string())),
+        false => RetryDecision::Fail(error),
     };
     let doubt_of_session = doubt || named_by == NamedBy::Caller;
-    match refused {
-        Refused::NotLeader { .. } | Refused::NoLeader | Refused::NoCluster(_) | Refused::LeadershipLost => {
-            Meaning::AskOn
-        }
-        Refused::Busy(_) => Meaning::AskLater,
-        Refused::TooLarge(message) => definite(Error::TooLarge(message.clone())),
-        Refused::Malformed(message) => definite(Error::Malformed(message.clone())),
-        Refused::TransferFailed(message) => definite(Error::TransferFailed(message.clone())),
-        Refused::NoSpace(message) => definite(Error::NoSpace(message.clone())),
-        Refused::Members(message) => definite(Error::Members(message.clone())),
-        Refused::MembersMoved => definite(Error::MembersMoved),
-        Refused::Forbidden(message) => definite(Error::Forbidden(message.clone())),
-        Refused::SequenceReused => Meaning::End(Error::SequenceReused),
-        Refused::SessionExpired { unused: false, .. } if doubt_of_session => {
+    match rejection {
+        RequestError::NotLeader { .. }
+        | RequestError::NoLeader
+        | RequestError::NoCluster(_)
+        | RequestError::LeadershipLost => RetryDecision::RetryNow,
+        RequestError::Busy(_) => RetryDecision::RetryLater,
+        RequestError::TooLarge(message) => definite(Error::TooLarge(message.clone())),
+        RequestError::Malformed(message) => definite(Error::Malformed(message.clone())),
+        RequestError::TransferFailed(message) => definite(Error::TransferFailed(message.clone())),
+        RequestError::NoSpace(message) => definite(Error::NoSpace(message.clone())),
+        RequestError::Members(message) => definite(Error::Members(message.clone())),
+        RequestError::MembersMoved => definite(Error::MembersMoved),
+        RequestError::Forbidden(message) => definite(Error::Forbidden(message.clone())),
+        RequestError::SequenceReused => RetryDecision::Fail(Error::SequenceReused),
+        RequestError::SessionExpired { unused: false, .. } if doubt_of_session => {
             unknown(UnknownReason::SessionExpired)
         }
-        Refused::SessionExpired { cluster_time, .. } if named_by == NamedBy::Session && !renewed => {
-            Meaning::Renew(*cluster_time)
+        RequestError::SessionExpired { cluster_time, .. } if named_by == NamedBy::Session && !renewed => {
+            RetryDecision::Renew(*cluster_time)
         }
-        Refused::SessionExpired { .. } => Meaning::End(Error::SessionExpired),
-        Refused::OutcomeForgotten if doubt_of_session => unknown(UnknownReason::OutcomeForgotten),
-        Refused::OutcomeForgotten => Meaning::End(Error::OutcomeForgotten),
+        RequestError::SessionExpired { .. } => RetryDecision::Fail(Error::SessionExpired),
+        RequestError::OutcomeForgotten if doubt_of_session => unknown(UnknownReason::OutcomeForgotten),
+        RequestError::OutcomeForgotten => RetryDecision::Fail(Error::OutcomeForgotten),
     }
 }
 
@@ -214,13 +216,13 @@ mod tests {
     use super::*;
 
     /// What the table says, in a word.
-    fn row(refused: &Refused, named_by: NamedBy, doubt: bool, renewed: bool) -> &'static str {
-        match meaning_of(refused, named_by, doubt, renewed, None) {
-            Meaning::AskOn => "ask on",
-            Meaning::AskLater => "ask later",
-            Meaning::Renew(_) => "renew",
-            Meaning::End(error) if error.is_definite() => "definite",
-            Meaning::End(_) => "unknown",
+    fn row(rejection: &RequestError, named_by: NamedBy, doubt: bool, renewed: bool) -> &'static str {
+        match meaning_of(rejection, named_by, doubt, renewed, None) {
+            RetryDecision::RetryNow => "ask on",
+            RetryDecision::RetryLater => "ask later",
+            RetryDecision::Renew(_) => "renew",
+            RetryDecision::Fail(error) if error.is_definite() => "definite",
+            RetryDecision::Fail(_) => "unknown",
         }
     }
 
@@ -229,27 +231,27 @@ mod tests {
         use NamedBy::{Caller, Session};
         let message = String::new;
         // own: no doubt, doubt; given: no doubt, doubt
-        let expired = |unused| Refused::SessionExpired { cluster_time: ClusterTime(1), unused };
-        let rows: [(Refused, [&str; 4]); 14] = [
-            (Refused::NotLeader { term: Term(1), leader: None }, ["ask on"; 4]),
-            (Refused::NoLeader, ["ask on"; 4]),
-            (Refused::NoCluster(message()), ["ask on"; 4]),
-            (Refused::LeadershipLost, ["ask on"; 4]),
-            (Refused::Busy(message()), ["ask later"; 4]),
-            (Refused::TooLarge(message()), ["definite", "unknown", "definite", "unknown"]),
-            (Refused::Malformed(message()), ["definite", "unknown", "definite", "unknown"]),
-            (Refused::TransferFailed(message()), ["definite", "unknown", "definite", "unknown"]),
-            (Refused::NoSpace(message()), ["definite", "unknown", "definite", "unknown"]),
-            (Refused::Forbidden(message()), ["definite", "unknown", "definite", "unknown"]),
-            (Refused::SequenceReused, ["definite"; 4]),
+        let expired = |unused| RequestError::SessionExpired { cluster_time: ClusterTime(1), unused };
+        let rows: [(RequestError, [&str; 4]); 14] = [
+            (RequestError::NotLeader { term: Term(1), leader: None }, ["ask on"; 4]),
+            (RequestError::NoLeader, ["ask on"; 4]),
+            (RequestError::NoCluster(message()), ["ask on"; 4]),
+            (RequestError::LeadershipLost, ["ask on"; 4]),
+            (RequestError::Busy(message()), ["ask later"; 4]),
+            (RequestError::TooLarge(message()), ["definite", "unknown", "definite", "unknown"]),
+            (RequestError::Malformed(message()), ["definite", "unknown", "definite", "unknown"]),
+            (RequestError::TransferFailed(message()), ["definite", "unknown", "definite", "unknown"]),
+            (RequestError::NoSpace(message()), ["definite", "unknown", "definite", "unknown"]),
+            (RequestError::Forbidden(message()), ["definite", "unknown", "definite", "unknown"]),
+            (RequestError::SequenceReused, ["definite"; 4]),
             (expired(true), ["renew", "renew", "definite", "definite"]),
             (expired(false), ["renew", "unknown", "unknown", "unknown"]),
-            (Refused::OutcomeForgotten, ["definite", "unknown", "unknown", "unknown"]),
+            (RequestError::OutcomeForgotten, ["definite", "unknown", "unknown", "unknown"]),
         ];
-        for (refused, expected) in rows {
+        for (error, expected) in rows {
             let cases = [(Session, false), (Session, true), (Caller, false), (Caller, true)];
-            let said = cases.map(|(named_by, doubt)| row(&refused, named_by, doubt, false));
-            assert_eq!(said, expected, "{refused:?}");
+            let said = cases.map(|(named_by, doubt)| row(&error, named_by, doubt, false));
+            assert_eq!(said, expected, "{error:?}");
         }
         assert_eq!(row(&expired(false), Session, false, true), "definite");
         assert_eq!(row(&expired(true), Session, true, true), "definite");

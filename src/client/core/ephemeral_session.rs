@@ -3,7 +3,7 @@
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use super::error::{Error, Identity};
+use super::error::{Error, WriteId};
 use super::known_nodes::LinkId;
 use crate::types::{ClientId, ClusterTime, Sequence};
 use crate::wire::client::ResponseBody;
@@ -17,7 +17,7 @@ use crate::wire::client::ResponseBody;
 /// Invariants: numbers are given out once, ascending from 1; every number below the one that was given out
 /// last has its answer.
 #[derive(Debug)]
-pub(super) struct OwnSession {
+pub(super) struct EphemeralSession {
     client: Option<ClientId>,
     next: Sequence,
     /// Copies that may yet arrive somewhere though their write has its answer.
@@ -27,28 +27,28 @@ pub(super) struct OwnSession {
     never_close: bool,
 }
 
-impl OwnSession {
+impl EphemeralSession {
     pub(super) fn new() -> Self {
         Self { client: None, next: Sequence(1), strays: Vec::new(), never_close: false }
     }
 
     /// The name of the next write.
-    pub(super) fn next_identity(&mut self, born: ClusterTime, rng: &mut StdRng) -> Identity {
-        let client = self.client.get_or_insert_with(|| ClientId::Library { born, nonce: rng.next_u64() });
+    pub(super) fn next_identity(&mut self, born: ClusterTime, rng: &mut StdRng) -> WriteId {
+        let client = self.client.get_or_insert_with(|| ClientId::Ephemeral { born, nonce: rng.next_u64() });
         let sequence = self.next;
         self.next = sequence.next();
-        Identity { client: client.clone(), sequence }
+        WriteId { client: client.clone(), sequence }
     }
 
     /// A write is over; these copies of it have no answer yet.
-    pub(super) fn leave_behind(&mut self, copies: impl Iterator<Item = (u64, LinkId)>) {
-        self.strays.extend(copies);
+    pub(super) fn leave_behind(&mut self, attempts: impl Iterator<Item = (u64, LinkId)>) {
+        self.strays.extend(attempts);
     }
 
     /// A copy that was left behind has its answer, if this is one.
-    pub(super) fn on_stray_answered(&mut self, request: u64, link: LinkId, answer: &ResponseBody) {
-        let settles = match answer {
-            ResponseBody::Refused(refused) => refused.is_definite(),
+    pub(super) fn on_stray_response(&mut self, request: u64, link: LinkId, response: &ResponseBody) {
+        let settles = match response {
+            ResponseBody::Error(error) => error.is_definite(),
             other => matches!(other, ResponseBody::Written { .. }),
         };
         self.never_close |= self.take_stray(request, link) && !settles;
@@ -71,7 +71,7 @@ impl OwnSession {
     }
 
     /// A copy was lost sight of: it may arrive at any time.
-    pub(super) fn on_copy_lost(&mut self) {
+    pub(super) fn on_attempt_lost(&mut self) {
         self.never_close = true;
     }
 
@@ -85,9 +85,9 @@ impl OwnSession {
 
     /// The name of the write that closes the session, if there may be one and it can be closed
     /// without harm; the id is not used again.
-    pub(super) fn take_to_close(&mut self) -> Option<Identity> {
+    pub(super) fn take_to_close(&mut self) -> Option<WriteId> {
         let is_safe = !self.never_close && self.strays.is_empty();
         let old = is_safe.then(|| std::mem::replace(self, Self::new()))?;
-        old.client.map(|client| Identity { client, sequence: old.next })
+        old.client.map(|client| WriteId { client, sequence: old.next })
     }
 }

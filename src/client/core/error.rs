@@ -6,7 +6,7 @@ use crate::types::{ClientId, NodeId, Sequence};
 
 /// The name of one write: with it the very same write can be sent again, by anybody.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct WriteId {
     /// Whose write it is.
     pub client: ClientId,
     /// The client's number for it.
@@ -33,7 +33,7 @@ pub enum Error {
     /// No node that was reached lets this client in, or is let in by it: a certificate is missing or not accepted, or
     /// not both ends speak TLS. The text names the cure; more tries are none.
     #[error("refused: {0}")]
-    Barred(String),
+    Unauthenticated(String),
     /// Nodes answered, but none knew a leader. Whoever runs the nodes can help.
     #[error(
         "no leader found: a majority of the nodes must run with their data (`kv_client status` tells who does not); if \
@@ -106,7 +106,7 @@ pub enum Error {
         /// under it gives the result, or applies it if it never was. If it is too late for that, the error
         /// says so. The result under an id that the client made for itself is kept for ten minutes, unless very many
         /// others come.
-        identity: Option<Identity>,
+        identity: Option<WriteId>,
         /// What left the outcome open.
         reason: UnknownReason,
     },
@@ -126,7 +126,7 @@ pub enum UnknownReason {
     OutcomeForgotten,
     /// A later copy was refused for this reason; an earlier one may have been applied.
     #[error("an earlier attempt may have been applied, a later one was refused ({0})")]
-    LaterRefusal(String),
+    LaterRejection(String),
 }
 
 impl Error {
@@ -154,7 +154,7 @@ impl Error {
             Error::Invalid(_) => "invalid",
             Error::TooLarge(_) => "too_large",
             Error::Unreachable(_) => "unreachable",
-            Error::Barred(_) => "barred",
+            Error::Unauthenticated(_) => "barred",
             Error::NoLeader => "no_leader",
             Error::LeaderUnreachable { .. } => "leader_unreachable",
             Error::NoCluster(_) => "no_cluster",
@@ -175,8 +175,8 @@ impl Error {
     }
 }
 
-fn ask_again(identity: Option<&Identity>) -> String {
-    identity.map_or_else(String::new, |Identity { client, sequence }| {
+fn ask_again(identity: Option<&WriteId>) -> String {
+    identity.map_or_else(String::new, |WriteId { client, sequence }| {
         format!("; ask again with the same write as client {client}, sequence {sequence}")
     })
 }
@@ -187,7 +187,7 @@ mod tests {
 
     #[test]
     fn error_unknown_names_the_write_and_is_the_only_indefinite_one() {
-        let identity = Identity {
+        let identity = WriteId {
             client: ClientId::Named(crate::types::ClientName::new(b"billing").unwrap()),
             sequence: Sequence(7),
         };

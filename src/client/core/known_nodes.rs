@@ -1,25 +1,25 @@
 //! The nodes as one client knows them: addresses, links, who seems to lead, who was silent lately.
 //!
-//! Addresses come from the caller first and from every [`Welcome`] after it. The order of the list
+//! Addresses come from the caller first and from every [`ServerHello`] after it. The order of the list
 //! is the order of preference. A node that failed to answer is *demoted* for a while: it is asked
 //! after the others, never left out, so that nothing is ever waited for while it is the last hope.
 
 use super::error::Error;
-use super::last_error::{Trouble, none_reachable};
+use super::last_error::{LastError, none_reachable};
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterId, NodeId, Term};
-use crate::wire::client::SilentLeader;
-use crate::wire::hello::{MemberAddress, Welcome};
+use crate::wire::client::UnresponsiveLeader;
+use crate::wire::hello::{MemberAddress, ServerHello};
 
 /// How long a node that failed to answer stands behind the others, unless it is heard again.
 const DEMOTION: Duration = Duration::from_secs(5);
 /// How long a dial may take before others are dialled beside it.
-pub(super) const DIAL_PATIENCE: Duration = Duration::from_millis(100);
+pub(super) const DIAL_HEDGE_DELAY: Duration = Duration::from_millis(100);
 /// How long a dial, its handshake included, may take at all.
 pub(in crate::client) const DIAL_LIMIT: Duration = Duration::from_secs(1);
 
 /// The trouble with an address of the leader that leads to somebody else.
-pub(super) const ASTRAY: &str = "another node answers there";
+pub(super) const WRONG_NODE: &str = "another node answers there";
 /// The trouble with a node that has an empty directory.
 pub(super) const NO_CLUSTER: &str = "in no cluster";
 
@@ -41,19 +41,19 @@ pub(super) enum Route {
 
 /// The state of the one connection to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Link {
+pub(super) enum LinkState {
     Down,
     Dialling { link: LinkId, since: Instant },
     Up { link: LinkId },
 }
 
 #[derive(Debug)]
-pub(super) struct Node {
+pub(super) struct KnownNode {
     pub(super) address: String,
     /// Whether the caller gave the address; others come and go with the members.
     pub(super) given: bool,
     pub(super) id: Option<NodeId>,
-    pub(super) link: Link,
+    pub(super) link: LinkState,
     /// Whether its last welcome named a cluster.
     named_cluster: bool,
     /// The caller gave the address, the cluster does not list it, and no dial has shown yet which cluster it is in.
@@ -66,7 +66,7 @@ pub(super) struct Node {
     /// A copy of the present request waits for its answer.
     awaited: bool,
     /// Why it could not be asked last time.
-    pub(super) trouble: Option<Trouble>,
+    pub(super) last_error: Option<LastError>,
     /// The leader that it named last.
     follows: Option<NodeId>,
     /// The leader that it said last to be at its own address.
@@ -79,7 +79,7 @@ pub(super) struct Node {
 /// stay; a link id belongs to at most one node.
 #[derive(Debug)]
 pub(super) struct KnownNodes {
-    nodes: Vec<Node>,
+    nodes: Vec<KnownNode>,
     /// The newest leader heard of and its term. Zero and none: nothing heard.
     leader: Option<NodeId>,
     leader_term: Term,
@@ -125,21 +125,23 @@ impl KnownNodes {
         let node = &self.nodes[index];
         let to_leader = route == Route::Leader;
         let is_leader = to_leader && self.is_leader(index);
-        let needs_dial = to_leader && !matches!(node.link, Link::Up { .. });
+        let needs_dial = to_leader && !matches!(node.link, LinkState::Up { .. });
         (node.is_demoted(now), !is_leader, needs_dial, index)
     }
 
     /// What to say if another round would find the same: the leader that others follow bars this client or is barred by it;
     /// or nobody can be asked, since some do. With `if_refused` it is enough that nobody listens there now.
     pub(super) fn lost(&self, route: Route, if_refused: bool) -> Option<Error> {
-        let barred = self.unreachable_leader().filter(|error| matches!(error, Error::Barred(_)));
-        if route == Route::Leader && barred.is_some() {
-            return barred;
+        let unauthenticated =
+            self.unreachable_leader().filter(|error| matches!(error, Error::Unauthenticated(_)));
+        if route == Route::Leader && unauthenticated.is_some() {
+            return unauthenticated;
         }
         let mut nodes = self.nodes.iter().filter(|node| node.takes(route));
-        let is_lost = |trouble: &Trouble| trouble.is_barred || if_refused && trouble.is_refused;
-        let are_lost = nodes.clone().any(|node| node.trouble.as_ref().is_some_and(is_lost))
-            && nodes.all(|node| !matches!(node.link, Link::Up { .. }));
+        let is_lost =
+            |last_error: &LastError| last_error.is_unauthenticated || if_refused && last_error.is_refused;
+        let are_lost = nodes.clone().any(|node| node.last_error.as_ref().is_some_and(is_lost))
+            && nodes.all(|node| !matches!(node.link, LinkState::Up { .. }));
         are_lost.then(|| self.none_reachable())
     }
 
@@ -162,11 +164,11 @@ impl KnownNodes {
         self.nodes.iter_mut().for_each(|node| (node.awaited, node.hides) = (false, None));
     }
 
-    pub(super) fn node(&self, index: usize) -> &Node {
+    pub(super) fn node(&self, index: usize) -> &KnownNode {
         &self.nodes[index]
     }
 
-    pub(super) fn nodes(&self) -> &[Node] {
+    pub(super) fn nodes(&self) -> &[KnownNode] {
         &self.nodes
     }
 
@@ -191,40 +193,45 @@ impl KnownNodes {
 
     /// Whether the newest leader heard of could not be reached lately, under any address of it.
     pub(super) fn leader_is_demoted(&self, now: Instant) -> bool {
-        let leader = |node: &&Node| self.leader.is_some() && node.id == self.leader;
-        let answers = |node: &Node| matches!(node.link, Link::Up { .. }) && !node.is_demoted(now);
+        let leader = |node: &&KnownNode| self.leader.is_some() && node.id == self.leader;
+        let responses = |node: &KnownNode| matches!(node.link, LinkState::Up { .. }) && !node.is_demoted(now);
         self.nodes.iter().filter(leader).any(|node| node.is_demoted(now))
-            && !self.nodes.iter().filter(leader).any(answers)
+            && !self.nodes.iter().filter(leader).any(responses)
     }
 
     /// The leader to name to node `index` as silent, if there is one.
-    pub(super) fn silent_leader_for(&self, index: usize, now: Instant) -> Option<SilentLeader> {
+    pub(super) fn unresponsive_leader_for(&self, index: usize, now: Instant) -> Option<UnresponsiveLeader> {
         let id = self.leader.filter(|_| self.leader_is_demoted(now) && !self.is_leader(index))?;
-        Some(SilentLeader { id, term: self.leader_term })
+        Some(UnresponsiveLeader { id, term: self.leader_term })
     }
 
     /// A node without a connection, under whatever address, of which nothing bad is known.
     pub(super) fn unconnected(&self, now: Instant) -> Option<usize> {
-        let is_up = |node: &Node| matches!(node.link, Link::Up { .. });
+        let is_up = |node: &KnownNode| matches!(node.link, LinkState::Up { .. });
         let is_known =
             |id: Option<NodeId>| id.is_some() && self.nodes.iter().any(|node| node.id == id && is_up(node));
-        let is_sound = |node: &Node| node.link == Link::Down && !node.is_demoted(now);
+        let is_sound = |node: &KnownNode| node.link == LinkState::Down && !node.is_demoted(now);
         self.nodes.iter().position(|node| is_sound(node) && !is_known(node.id))
     }
 
     pub(super) fn dial(&mut self, index: usize, now: Instant) -> LinkId {
         let link = LinkId(self.next_link);
         self.next_link += 1;
-        assert_eq!(self.nodes[index].link, Link::Down, "one connection to a node at a time");
-        self.nodes[index].link = Link::Dialling { link, since: now };
+        assert_eq!(self.nodes[index].link, LinkState::Down, "one connection to a node at a time");
+        self.nodes[index].link = LinkState::Dialling { link, since: now };
         link
     }
 
     /// A handshake was completed; whether it brought news of a leader. `None` if the node is not
     /// in the cluster of those before: the link must be closed.
-    pub(super) fn on_connected(&mut self, link: LinkId, index: usize, welcome: &Welcome) -> Option<bool> {
-        let Node { address, needs_check, .. } = &self.nodes[index];
-        match (&self.cluster, welcome.cluster) {
+    pub(super) fn on_connected(
+        &mut self,
+        link: LinkId,
+        index: usize,
+        server_hello: &ServerHello,
+    ) -> Option<bool> {
+        let KnownNode { address, needs_check, .. } = &self.nodes[index];
+        match (&self.cluster, server_hello.cluster) {
             (Some((ours, first)), Some(theirs)) if *ours != theirs => {
                 if *needs_check {
                     let both = format!("{first} is in cluster {ours}, and {address} is in cluster {theirs}");
@@ -232,7 +239,7 @@ impl KnownNodes {
                 }
                 return None;
             }
-            (Some((_, first)), Some(_)) if *needs_check && self.follows_rival(welcome) => {
+            (Some((_, first)), Some(_)) if *needs_check && self.follows_rival(server_hello) => {
                 let both = format!(
                     "{first} leads alone, and {address} has another leader under the same cluster id"
                 );
@@ -242,43 +249,44 @@ impl KnownNodes {
             (Some(_), None) => return None,
             (None, Some(cluster)) => {
                 self.cluster = Some((cluster, address.clone()));
-                let mut arrived = welcome.members.iter().filter(|member| !member.address.is_empty());
-                let is_alone = arrived.all(|member| member.id == welcome.node);
-                let leads_alone = is_alone && welcome.leader == Some(welcome.node);
-                self.lone_leader = leads_alone.then_some((welcome.node, welcome.term));
-                let is_member =
-                    |node: &Node| welcome.members.iter().any(|member| member.address == node.address);
+                let mut arrived = server_hello.members.iter().filter(|member| !member.address.is_empty());
+                let is_alone = arrived.all(|member| member.id == server_hello.node);
+                let leads_alone = is_alone && server_hello.leader == Some(server_hello.node);
+                self.lone_leader = leads_alone.then_some((server_hello.node, server_hello.term));
+                let is_member = |node: &KnownNode| {
+                    server_hello.members.iter().any(|member| member.address == node.address)
+                };
                 self.nodes.iter_mut().for_each(|node| node.needs_check = node.given && !is_member(node));
             }
             (Some(_), Some(_)) | (None, None) => {}
         }
         let node = &mut self.nodes[index];
         node.needs_check = false;
-        node.link = Link::Up { link };
-        node.id = Some(welcome.node);
-        node.named_cluster = welcome.cluster.is_some();
-        node.follows = welcome.leader;
+        node.link = LinkState::Up { link };
+        node.id = Some(server_hello.node);
+        node.named_cluster = server_hello.cluster.is_some();
+        node.follows = server_hello.leader;
         self.on_heard(index);
-        self.learn(&welcome.members);
-        Some(welcome.leader.is_some_and(|leader| self.on_leader(welcome.term, leader)))
+        self.learn(&server_hello.members);
+        Some(server_hello.leader.is_some_and(|leader| self.on_leader(server_hello.term, leader)))
     }
 
     /// Returns whether a node has another leader than a first responder that leads alone, which is then an old copy. An
     /// earlier term proves nothing: a removed node may still name its last leader.
-    fn follows_rival(&self, hello: &Welcome) -> bool {
+    fn follows_rival(&self, hello: &ServerHello) -> bool {
         let leaders = self.lone_leader.zip(hello.leader);
         leaders.is_some_and(|((lone, term), leader)| leader != lone && hello.term >= term)
     }
 
     /// Returns an endpoint that must be dialled to find out which cluster it is in.
     pub(super) fn next_to_check(&self) -> Option<usize> {
-        self.nodes.iter().position(|node| node.needs_check && node.link == Link::Down)
+        self.nodes.iter().position(|node| node.needs_check && node.link == LinkState::Down)
     }
 
     /// Returns when the newest dial began that is still checking an endpoint.
     pub(super) fn checking_since(&self) -> Option<Instant> {
-        let since = |node: &Node| match node.link {
-            Link::Dialling { since, .. } if node.needs_check => Some(since),
+        let since = |node: &KnownNode| match node.link {
+            LinkState::Dialling { since, .. } if node.needs_check => Some(since),
             _ => None,
         };
         self.nodes.iter().filter_map(since).max()
@@ -292,7 +300,7 @@ impl KnownNodes {
     /// The connections whose welcome named no cluster. Their nodes may have joined any since.
     pub(super) fn links_without_cluster(&self) -> impl Iterator<Item = LinkId> {
         self.nodes.iter().filter_map(|node| match node.link {
-            Link::Up { link } if !node.named_cluster => Some(link),
+            LinkState::Up { link } if !node.named_cluster => Some(link),
             _ => None,
         })
     }
@@ -301,14 +309,15 @@ impl KnownNodes {
     pub(super) fn on_heard(&mut self, index: usize) {
         let node = &mut self.nodes[index];
         node.demoted_until = Instant::ZERO;
-        node.trouble = None;
+        node.last_error = None;
     }
 
     /// The link was lost, or never came to be. A node that broke off while it was `awaited` may be
     /// asked once more in the same round: a live node may close an idle connection.
-    pub(super) fn on_lost(&mut self, index: usize, now: Instant, why: Trouble) {
+    pub(super) fn on_lost(&mut self, index: usize, now: Instant, why: LastError) {
         let node = &mut self.nodes[index];
-        let was_dialled = matches!(std::mem::replace(&mut node.link, Link::Down), Link::Dialling { .. });
+        let was_dialled =
+            matches!(std::mem::replace(&mut node.link, LinkState::Down), LinkState::Dialling { .. });
         if was_dialled {
             node.asked = true;
             node.needs_check = false;
@@ -323,7 +332,7 @@ impl KnownNodes {
     }
 
     /// The node behind this link lets us wait: others first from now on.
-    pub(super) fn on_silent(&mut self, link: LinkId, now: Instant) {
+    pub(super) fn on_unresponsive(&mut self, link: LinkId, now: Instant) {
         self.demote(link, now, "no answer");
     }
 
@@ -344,10 +353,10 @@ impl KnownNodes {
     pub(super) fn note_slow_dials(&mut self, now: Instant, began: Option<Instant>) -> (Vec<LinkId>, bool) {
         let (mut given_up, mut is_slow) = (Vec::new(), false);
         for node in &mut self.nodes {
-            let Link::Dialling { link, since } = node.link else { continue };
-            if since + DIAL_PATIENCE <= now {
+            let LinkState::Dialling { link, since } = node.link else { continue };
+            if since + DIAL_HEDGE_DELAY <= now {
                 // What came of the last one says more than that this one lasts.
-                let why = node.trouble.take().unwrap_or_else(|| "no answer".into());
+                let why = node.last_error.take().unwrap_or_else(|| "no answer".into());
                 node.demote(now, why);
                 // A slow check says nothing about the members, so it is no reason to ask all of them.
                 is_slow |= !node.needs_check && began.is_some_and(|began| began <= since);
@@ -361,25 +370,27 @@ impl KnownNodes {
 
     /// When the next dial will have lasted too long for its next step.
     pub(super) fn next_dial_due(&self, now: Instant) -> Instant {
-        let due = |node: &Node| match node.link {
-            Link::Dialling { since, .. } if now < since + DIAL_PATIENCE => Some(since + DIAL_PATIENCE),
-            Link::Dialling { since, .. } => Some(since + DIAL_LIMIT),
-            Link::Down | Link::Up { .. } => None,
+        let due = |node: &KnownNode| match node.link {
+            LinkState::Dialling { since, .. } if now < since + DIAL_HEDGE_DELAY => {
+                Some(since + DIAL_HEDGE_DELAY)
+            }
+            LinkState::Dialling { since, .. } => Some(since + DIAL_LIMIT),
+            LinkState::Down | LinkState::Up { .. } => None,
         };
         self.nodes.iter().filter_map(due).min().unwrap_or(Instant::MAX)
     }
 
     /// Whether a dial is under way that is still worth waiting for.
     pub(super) fn dial_is_young(&self, route: Route, now: Instant) -> bool {
-        let is_dialling = |node: &&Node| matches!(node.link, Link::Dialling { .. });
+        let is_dialling = |node: &&KnownNode| matches!(node.link, LinkState::Dialling { .. });
         let mut dialling = self.nodes.iter().filter(is_dialling);
         dialling.any(|node| node.takes(route) && !node.is_stuck(now, false))
     }
 
     /// The connection to the leader, if there is one.
     pub(super) fn leader_link(&self) -> Option<LinkId> {
-        let leader = |node: &&Node| self.leader.is_some() && node.id == self.leader;
-        let up = |node: &Node| if let Link::Up { link } = node.link { Some(link) } else { None };
+        let leader = |node: &&KnownNode| self.leader.is_some() && node.id == self.leader;
+        let up = |node: &KnownNode| if let LinkState::Up { link } = node.link { Some(link) } else { None };
         self.nodes.iter().filter(leader).find_map(up)
     }
 
@@ -428,23 +439,25 @@ impl KnownNodes {
     /// What to say if others follow a leader that cannot be reached from here.
     pub(super) fn unreachable_leader(&self) -> Option<Error> {
         let leader = self.leader.filter(|_| self.leader_link().is_none())?;
-        let hides = |node: &&Node| node.hides == Some(leader) && node.follows == Some(leader);
-        if let Some(Node { address, .. }) = self.nodes.iter().find(hides) {
+        let hides = |node: &&KnownNode| node.hides == Some(leader) && node.follows == Some(leader);
+        if let Some(KnownNode { address, .. }) = self.nodes.iter().find(hides) {
             return Some(Error::LeaderUnreachable {
                 leader,
                 address: address.clone(),
-                cause: ASTRAY.to_owned(),
+                cause: WRONG_NODE.to_owned(),
             });
         }
-        let follows = |node: &Node| node.follows == Some(leader) && matches!(node.link, Link::Up { .. });
+        let follows =
+            |node: &KnownNode| node.follows == Some(leader) && matches!(node.link, LinkState::Up { .. });
         let is_followed = self.nodes.iter().any(follows);
         // The last address is the one that clients are told; those that the caller gave stand first.
         let mut places = self.nodes.iter().rev().filter(|node| node.id == Some(leader));
-        let (address, trouble) = places.find_map(|node| Some((&node.address, node.trouble.as_ref()?)))?;
-        is_followed.then(|| match trouble.is_barred {
-            true => none_reachable([(address, trouble)].into_iter()),
+        let (address, last_error) =
+            places.find_map(|node| Some((&node.address, node.last_error.as_ref()?)))?;
+        is_followed.then(|| match last_error.is_unauthenticated {
+            true => none_reachable([(address, last_error)].into_iter()),
             false => {
-                Error::LeaderUnreachable { leader, address: address.clone(), cause: trouble.why.clone() }
+                Error::LeaderUnreachable { leader, address: address.clone(), cause: last_error.why.clone() }
             }
         })
     }
@@ -459,7 +472,7 @@ impl KnownNodes {
         (self.leader, self.leader_term, self.term_is_least) = (Some(leader), term, false);
         if is_news {
             // One that is silent at this very moment stays what it is, whatever others say of it.
-            let is_it = |node: &&mut Node| node.id == Some(leader) && !node.awaited;
+            let is_it = |node: &&mut KnownNode| node.id == Some(leader) && !node.awaited;
             for node in self.nodes.iter_mut().filter(is_it) {
                 node.asked = false;
                 node.demoted_until = Instant::ZERO;
@@ -488,9 +501,9 @@ impl KnownNodes {
 
     /// What to say if no node could be asked.
     pub(super) fn none_reachable(&self) -> Error {
-        let silent = Trouble::from("no answer");
+        let unresponsive = LastError::from("no answer");
         let troubles =
-            self.nodes.iter().map(|node| (&node.address, node.trouble.as_ref().unwrap_or(&silent)));
+            self.nodes.iter().map(|node| (&node.address, node.last_error.as_ref().unwrap_or(&unresponsive)));
         none_reachable(troubles)
     }
 
@@ -499,19 +512,19 @@ impl KnownNodes {
     fn learn(&mut self, members: &[MemberAddress]) {
         members.iter().for_each(|member| self.add_member(member));
         if !members.is_empty() {
-            let is_it = |member: &MemberAddress, node: &Node| match member.address.is_empty() {
+            let is_it = |member: &MemberAddress, node: &KnownNode| match member.address.is_empty() {
                 true => node.id == Some(member.id),
                 false => node.address == member.address,
             };
-            let is_listed = |node: &Node| members.iter().any(|member| is_it(member, node));
-            self.nodes.retain(|node| node.given || node.link != Link::Down || is_listed(node));
+            let is_listed = |node: &KnownNode| members.iter().any(|member| is_it(member, node));
+            self.nodes.retain(|node| node.given || node.link != LinkState::Down || is_listed(node));
         }
     }
 
     fn add_member(&mut self, member: &MemberAddress) {
         self.add(&member.address, false);
         let node = self.nodes.iter_mut().find(|node| node.address == member.address);
-        if let Some(node) = node.filter(|node| !matches!(node.link, Link::Up { .. })) {
+        if let Some(node) = node.filter(|node| !matches!(node.link, LinkState::Up { .. })) {
             node.id = Some(member.id);
         }
     }
@@ -519,18 +532,18 @@ impl KnownNodes {
     fn add(&mut self, address: &str, given: bool) {
         let is_known = self.nodes.iter().any(|node| node.address == address);
         if !address.is_empty() && !is_known {
-            self.nodes.push(Node {
+            self.nodes.push(KnownNode {
                 address: address.to_owned(),
                 given,
                 id: None,
-                link: Link::Down,
+                link: LinkState::Down,
                 named_cluster: false,
                 needs_check: false,
                 demoted_until: Instant::ZERO,
                 asked: false,
                 second_chance: false,
                 awaited: false,
-                trouble: None,
+                last_error: None,
                 follows: None,
                 hides: None,
             });
@@ -538,13 +551,13 @@ impl KnownNodes {
     }
 }
 
-impl Node {
+impl KnownNode {
     /// Whether a dial is under way which has lasted too long to be waited for, or, `at_once`,
     /// which has lasted at all.
     fn is_stuck(&self, now: Instant, at_once: bool) -> bool {
         match self.link {
-            Link::Dialling { since, .. } => at_once || since + DIAL_PATIENCE <= now,
-            Link::Down | Link::Up { .. } => false,
+            LinkState::Dialling { since, .. } => at_once || since + DIAL_HEDGE_DELAY <= now,
+            LinkState::Down | LinkState::Up { .. } => false,
         }
     }
 
@@ -557,9 +570,9 @@ impl Node {
         now < self.demoted_until
     }
 
-    fn demote(&mut self, now: Instant, why: impl Into<Trouble>) {
+    fn demote(&mut self, now: Instant, why: impl Into<LastError>) {
         self.demoted_until = now + DEMOTION;
-        self.trouble = Some(why.into());
+        self.last_error = Some(why.into());
     }
 
     fn takes(&self, route: Route) -> bool {
@@ -567,11 +580,11 @@ impl Node {
     }
 }
 
-impl Link {
+impl LinkState {
     pub(super) fn id(self) -> Option<LinkId> {
         match self {
-            Link::Down => None,
-            Link::Dialling { link, .. } | Link::Up { link } => Some(link),
+            LinkState::Down => None,
+            LinkState::Dialling { link, .. } | LinkState::Up { link } => Some(link),
         }
     }
 }

@@ -12,7 +12,7 @@ mod last_error;
 mod reply;
 pub mod session;
 
-pub use self::error::{Error, Identity, UnknownReason};
+pub use self::error::{Error, UnknownReason, WriteId};
 pub(super) use self::known_nodes::{DIAL_LIMIT, LinkId};
-pub(super) use self::last_error::{Trouble, none_reachable};
+pub(super) use self::last_error::{LastError, none_reachable};
 pub use self::reply::Reply;

@@ -7,7 +7,7 @@ use std::io;
 use crate::net::{Socket, Stream};
 use crate::wire::client::{Request, Response};
 use crate::wire::frame::{self, Frame, FrameKind};
-use crate::wire::hello::{Refusal, Welcome};
+use crate::wire::hello::{Reject, ServerHello};
 use crate::wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
 
 /// The first words on a connection.
@@ -20,28 +20,28 @@ pub fn hello() -> Writer {
 
 /// What a node says.
 #[derive(Clone, Debug)]
-pub enum Said {
+pub enum ServerFrame {
     /// Its first words.
-    Welcome(Welcome),
+    ServerHello(ServerHello),
     /// An answer.
     Response(Response),
 }
 
 /// A stream, and what is said on it.
 #[derive(Debug)]
-pub struct Connection<S> {
+pub struct NodeConnection<S> {
     /// To wait for it, and to read from it.
     pub stream: Stream<S>,
     /// Requests that have not left whole, each behind its end among all bytes that leave.
     unsent: VecDeque<(u64, u64)>,
-    is_welcomed: bool,
+    has_server_hello: bool,
 }
 
-impl<S: Socket> Connection<S> {
+impl<S: Socket> NodeConnection<S> {
     /// Begins to talk: the hello is the first that waits to leave.
     pub fn new(mut stream: Stream<S>) -> Self {
         stream.output().put(hello().as_slice());
-        Self { stream, unsent: VecDeque::new(), is_welcomed: false }
+        Self { stream, unsent: VecDeque::new(), has_server_hello: false }
     }
 
     /// Queues a request behind what has not left yet.
@@ -75,20 +75,22 @@ impl<S: Socket> Connection<S> {
     ///
     /// # Errors
     /// It is nothing that belongs here, or the reason why the node closes the connection.
-    pub fn next_said(&mut self) -> io::Result<Option<Said>> {
-        let Some(frame) = frame::cut(&mut self.stream.input, MAX_CLIENT_FRAME_BYTES).map_err(nonsense)?
+    pub fn next_said(&mut self) -> io::Result<Option<ServerFrame>> {
+        let Some(frame) =
+            frame::cut(&mut self.stream.input, MAX_CLIENT_FRAME_BYTES).map_err(protocol_error)?
         else {
             self.stream.compact();
             return Ok(None);
         };
         match frame.kind {
-            FrameKind::Welcome if !self.is_welcomed => {
-                self.is_welcomed = true;
-                let welcome = Welcome::decode(&mut Reader::new(frame.payload)).map_err(nonsense)?;
-                Ok(Some(Said::Welcome(welcome)))
+            FrameKind::ServerHello if !self.has_server_hello => {
+                self.has_server_hello = true;
+                let server_hello =
+                    ServerHello::decode(&mut Reader::new(frame.payload)).map_err(protocol_error)?;
+                Ok(Some(ServerFrame::ServerHello(server_hello)))
             }
-            FrameKind::Response if self.is_welcomed => {
-                Ok(Some(Said::Response(Response::decode(frame.payload).map_err(nonsense)?)))
+            FrameKind::Response if self.has_server_hello => {
+                Ok(Some(ServerFrame::Response(Response::decode(frame.payload).map_err(protocol_error)?)))
             }
             _ => Err(unexpected(frame)),
         }
@@ -97,16 +99,16 @@ impl<S: Socket> Connection<S> {
 
 /// A frame that is no answer: the node's reason to close, or nothing that belongs here.
 fn unexpected(frame: Frame) -> io::Error {
-    let refusal =
-        (frame.kind == FrameKind::Refusal).then(|| Refusal::decode(&mut Reader::new(frame.payload)));
-    match refusal {
-        Some(Ok(refusal)) => io::Error::other(refusal),
-        Some(Err(error)) => nonsense(error),
+    let rejection =
+        (frame.kind == FrameKind::Reject).then(|| Reject::decode(&mut Reader::new(frame.payload)));
+    match rejection {
+        Some(Ok(rejection)) => io::Error::other(rejection),
+        Some(Err(error)) => protocol_error(error),
         None => io::Error::other(format!("unexpected frame {:?}", frame.kind)),
     }
 }
 
-fn nonsense(error: impl std::fmt::Display) -> io::Error {
+fn protocol_error(error: impl std::fmt::Display) -> io::Error {
     io::Error::other(format!("it is no node of this version: {error}"))
 }
 
@@ -121,14 +123,15 @@ mod tests {
     fn connection(
         reads: impl IntoIterator<Item = io::Result<Vec<u8>>>,
         writes: impl IntoIterator<Item = io::Result<usize>>,
-    ) -> Connection<ScriptedSocket> {
+    ) -> NodeConnection<ScriptedSocket> {
         let (reads, writes) = (reads.into_iter().collect(), writes.into_iter().collect());
-        Connection::new(Stream::connected(ScriptedSocket { reads, writes, ..ScriptedSocket::default() }))
+        NodeConnection::new(Stream::connected(ScriptedSocket { reads, writes, ..ScriptedSocket::default() }))
     }
 
     #[test]
     fn requests_that_were_written_whole_may_have_arrived_and_no_others() {
-        let request = |id| Request { id, time_left_ms: 1, silent_leader: None, body: RequestBody::Status };
+        let request =
+            |id| Request { id, time_left_ms: 1, unresponsive_leader: None, body: RequestBody::Status };
         let hello = hello().len();
         let mut alone = connection([], []);
         alone.queue(&request(1));

@@ -14,9 +14,9 @@ use std::thread;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
-use super::connection::{Connection, Said};
+use super::connection::{NodeConnection, ServerFrame};
 use super::lookups::Lookups;
-use crate::client::core::{DIAL_LIMIT, LinkId, Trouble};
+use crate::client::core::{DIAL_LIMIT, LastError, LinkId};
 use crate::net::{Readiness, Stream, TcpSocket, finish_connect, resolve};
 use crate::time::{Clock, Duration, Instant};
 use crate::tls::Credential;
@@ -33,32 +33,32 @@ static LOOKUPS: Lookups = Lookups::new();
 
 /// What is new on a connection.
 #[derive(Debug)]
-pub(in crate::client) enum News {
-    /// What was unsent was tried again: see [`Connection::flush`].
+pub(in crate::client) enum ConnectionEvent {
+    /// What was unsent was tried again: see [`NodeConnection::flush`].
     Flushed(Result<bool, Vec<u64>>),
     /// The node said something.
-    Said(Said),
+    Frame(ServerFrame),
     /// It is about to: some bytes have arrived.
     Progress,
     /// The dial failed or the connection is over. Always the last, and to be followed
     /// by [`NodeConnections::close`].
-    Lost(Trouble),
+    Lost(LastError),
 }
 
 /// What came of a dial.
-type Dialled = (LinkId, io::Result<Connection<TcpSocket>>);
+type Dialled = (LinkId, io::Result<NodeConnection<TcpSocket>>);
 
 /// Invariant: whoever was dialled stands in `connections` until it is closed, with `None` while the dial
 /// lasts.
 #[derive(Debug)]
 pub(in crate::client) struct NodeConnections {
-    connections: BTreeMap<LinkId, Option<Connection<TcpSocket>>>,
+    connections: BTreeMap<LinkId, Option<NodeConnection<TcpSocket>>>,
     dials: Receiver<Dialled>,
     reports: Sender<Dialled>,
     /// Readable when a dial has ended.
-    bell: UnixStream,
+    wake_receiver: UnixStream,
     /// Where those that dial ring it.
-    rope: UnixStream,
+    wake_sender: UnixStream,
     buffer: Vec<u8>,
     /// Who this client is, where nodes speak TLS.
     pub(in crate::client) tls: Option<Credential>,
@@ -69,11 +69,11 @@ impl NodeConnections {
     /// This process may not open anything more.
     pub(in crate::client) fn new(tls: Option<Credential>) -> io::Result<Self> {
         let (reports, dials) = mpsc::channel();
-        let (bell, rope) = UnixStream::pair()?;
-        bell.set_nonblocking(true)?;
-        rope.set_nonblocking(true)?;
+        let (wake_receiver, wake_sender) = UnixStream::pair()?;
+        wake_receiver.set_nonblocking(true)?;
+        wake_sender.set_nonblocking(true)?;
         let (connections, buffer) = (BTreeMap::new(), vec![0; READ_BYTES]);
-        Ok(Self { connections, dials, reports, bell, rope, buffer, tls })
+        Ok(Self { connections, dials, reports, wake_receiver, wake_sender, buffer, tls })
     }
 
     /// Begins to dial.
@@ -81,11 +81,11 @@ impl NodeConnections {
     /// # Errors
     /// There is nothing to dial with: no thread, or no descriptor.
     pub(in crate::client) fn dial(&mut self, link: LinkId, address: String) -> io::Result<()> {
-        let (mut rope, reports) = (self.rope.try_clone()?, self.reports.clone());
+        let (mut wake_sender, reports) = (self.wake_sender.try_clone()?, self.reports.clone());
         dial(address, self.tls.clone(), move |result| {
             // If the client is gone, nobody wants to know; if the rope takes no more, the bell rings already.
             let _ = reports.send((link, result));
-            let _ = rope.write(&[1]);
+            let _ = wake_sender.write(&[1]);
         })?;
         self.connections.insert(link, None);
         Ok(())
@@ -94,11 +94,11 @@ impl NodeConnections {
     /// Closes a connection, or forgets its dial. Gives the requests that were not written whole.
     pub(in crate::client) fn close(&mut self, link: LinkId) -> Vec<u64> {
         let connection = self.connections.remove(&link).flatten();
-        connection.map_or_else(Vec::new, Connection::into_unsent)
+        connection.map_or_else(Vec::new, NodeConnection::into_unsent)
     }
 
     /// A connection that is not being dialled any more.
-    pub(in crate::client) fn get_mut(&mut self, link: LinkId) -> Option<&mut Connection<TcpSocket>> {
+    pub(in crate::client) fn get_mut(&mut self, link: LinkId) -> Option<&mut NodeConnection<TcpSocket>> {
         self.connections.get_mut(&link)?.as_mut()
     }
 
@@ -106,9 +106,9 @@ impl NodeConnections {
     ///
     /// Not all is read, however much there is: a node that never stops talking must not keep the session
     /// from noticing its deadline.
-    pub(in crate::client) fn wait(&mut self, patience: Duration) -> Vec<(LinkId, News)> {
+    pub(in crate::client) fn wait(&mut self, timeout: Duration) -> Vec<(LinkId, ConnectionEvent)> {
         let mut news = Vec::new();
-        for link in self.ready(patience) {
+        for link in self.ready(timeout) {
             let Some(Some(connection)) = self.connections.get_mut(&link) else { continue };
             take_in(connection, &mut self.buffer, |what| news.push((link, what)));
         }
@@ -116,14 +116,14 @@ impl NodeConnections {
             let Some(connection) = self.connections.get_mut(&link) else { continue };
             match result {
                 Ok(dialled) => *connection = Some(dialled),
-                Err(error) => news.push((link, News::Lost((&error).into()))),
+                Err(error) => news.push((link, ConnectionEvent::Lost((&error).into()))),
             }
         }
         news
     }
 
     /// Waits until connections have something to read, or take what is unsent: which.
-    fn ready(&self, patience: Duration) -> Vec<LinkId> {
+    fn ready(&self, timeout: Duration) -> Vec<LinkId> {
         let open = self.connections.iter().filter_map(|(link, open)| Some((*link, &open.as_ref()?.stream)));
         let (links, open): (Vec<_>, Vec<_>) = open.unzip();
         let wishes = |stream: &Stream<TcpSocket>| match stream.has_output() {
@@ -132,16 +132,16 @@ impl NodeConnections {
         };
         let sockets = open.iter().map(|stream| PollFd::new(stream.socket(), wishes(stream)));
         let mut polled: Vec<PollFd<'_>> = sockets.collect();
-        polled.push(PollFd::new(&self.bell, PollFlags::IN));
+        polled.push(PollFd::new(&self.wake_receiver, PollFlags::IN));
         let is_over = open.iter().any(|stream| stream.is_write_closed());
-        let patience = if is_over { Duration::ZERO } else { patience.min(LONGEST_WAIT) };
-        let patience = Timespec::try_from(patience).expect("an hour is no time");
-        match poll(&mut polled, Some(&patience)) {
+        let timeout = if is_over { Duration::ZERO } else { timeout.min(LONGEST_WAIT) };
+        let timeout = Timespec::try_from(timeout).expect("an hour is no time");
+        match poll(&mut polled, Some(&timeout)) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => panic!("the poll is broken: {error}"),
         }
-        if polled.last().is_some_and(|bell| !bell.revents().is_empty()) {
-            let _ = (&self.bell).read(&mut [0; 16]); // it is silent again, or rings once more
+        if polled.last().is_some_and(|wake_receiver| !wake_receiver.revents().is_empty()) {
+            let _ = (&self.wake_receiver).read(&mut [0; 16]); // it is silent again, or rings once more
         }
         let has_news = |place: usize| !polled[place].revents().is_empty() || open[place].is_write_closed();
         (0..links.len()).filter(|place| has_news(*place)).map(|place| links[place]).collect()
@@ -149,26 +149,30 @@ impl NodeConnections {
 }
 
 /// Writes what is unsent, and reads once.
-fn take_in(connection: &mut Connection<TcpSocket>, buffer: &mut [u8], mut report: impl FnMut(News)) {
+fn take_in(
+    connection: &mut NodeConnection<TcpSocket>,
+    buffer: &mut [u8],
+    mut report: impl FnMut(ConnectionEvent),
+) {
     connection.stream.on_event(Readiness { readable: true, writable: true, ..Readiness::default() });
     if connection.stream.has_output() {
-        report(News::Flushed(connection.flush()));
+        report(ConnectionEvent::Flushed(connection.flush()));
     }
     let read = connection.stream.read(buffer);
     if connection.stream.has_output() {
-        report(News::Flushed(connection.flush())); // the next step of a handshake, and what waited for its end
+        report(ConnectionEvent::Flushed(connection.flush())); // the next step of a handshake, and what waited for its end
     }
     let over = loop {
         match connection.next_said() {
-            Ok(Some(said)) => report(News::Said(said)),
+            Ok(Some(said)) => report(ConnectionEvent::Frame(said)),
             Ok(None) => break read,
             Err(error) => break Err(error),
         }
     };
     match over {
-        Ok(1..) if connection.stream.arriving() > 0 => report(News::Progress),
+        Ok(1..) if connection.stream.arriving() > 0 => report(ConnectionEvent::Progress),
         Ok(_) => {}
-        Err(error) => report(News::Lost((&error).into())),
+        Err(error) => report(ConnectionEvent::Lost((&error).into())),
     }
 }
 
@@ -179,14 +183,14 @@ fn take_in(connection: &mut Connection<TcpSocket>, buffer: &mut [u8], mut report
 fn dial(
     address: String,
     tls: Option<Credential>,
-    hand_on: impl FnOnce(io::Result<Connection<TcpSocket>>) + Send + 'static,
+    deliver: impl FnOnce(io::Result<NodeConnection<TcpSocket>>) + Send + 'static,
 ) -> io::Result<()> {
-    let dial = move || hand_on(connect(&address, tls.as_ref()));
+    let dial = move || deliver(connect(&address, tls.as_ref()));
     thread::Builder::new().name("kv-client-dial".to_owned()).spawn(dial)?;
     Ok(())
 }
 
-fn connect(name: &str, tls: Option<&Credential>) -> io::Result<Connection<TcpSocket>> {
+fn connect(name: &str, tls: Option<&Credential>) -> io::Result<NodeConnection<TcpSocket>> {
     let unresolved =
         |cause: io::Error| io::Error::new(cause.kind(), format!("the name cannot be resolved: {cause}"));
     connect_to_one_of(&LOOKUPS.resolve(name, DIAL_LIMIT, resolve).map_err(unresolved)?, tls)
@@ -197,7 +201,7 @@ fn connect(name: &str, tls: Option<&Credential>) -> io::Result<Connection<TcpSoc
 fn connect_to_one_of(
     addresses: &[SocketAddr],
     tls: Option<&Credential>,
-) -> io::Result<Connection<TcpSocket>> {
+) -> io::Result<NodeConnection<TcpSocket>> {
     let mut connected = Err(io::Error::other("the name has no address"));
     for (address, limit) in addresses.iter().zip(shares(addresses.len())) {
         connected = connect_to(address, limit, tls);
@@ -214,7 +218,7 @@ fn connect_to(
     address: &SocketAddr,
     limit: Duration,
     tls: Option<&Credential>,
-) -> io::Result<Connection<TcpSocket>> {
+) -> io::Result<NodeConnection<TcpSocket>> {
     let clock = Clock::start();
     let stream = TcpStream::connect_timeout(address, limit)?;
     finish_connect(&stream)?;
@@ -222,7 +226,7 @@ fn connect_to(
     stream.set_nonblocking(true)?;
     let mut stream = Stream::connected(stream.into());
     tls.map_or(Ok(()), |tls| stream.secure(tls.dial()))?;
-    let mut connection = Connection::new(stream);
+    let mut connection = NodeConnection::new(stream);
     let _ = connection.flush(); // if the stream has broken already, whoever reads it learns that
     let left = limit.saturating_sub(clock.now().since(Instant::ZERO));
     let left = Timespec::try_from(left).expect("a second is no time");
@@ -292,12 +296,12 @@ mod tests {
         let (hole, stopped, listener) = (black_hole(), bind(TcpListener::bind), bind(TcpListener::bind));
         let (stopped, live) = (stopped.local_addr().unwrap(), listener.local_addr().unwrap());
         thread::spawn(move || {
-            let welcomed = |stream: io::Result<TcpStream>| {
+            let connected = |stream: io::Result<TcpStream>| {
                 let mut stream = stream.unwrap();
                 stream.write_all(b"welcome").unwrap();
                 stream
             };
-            listener.incoming().map(welcomed).collect::<Vec<_>>() // all stay open
+            listener.incoming().map(connected).collect::<Vec<_>>() // all stay open
         });
         for addresses in
             [vec![hole.2, live], vec![stopped, live], vec![hole.2, stopped, hole.2, live], vec![live, hole.2]]
@@ -305,8 +309,8 @@ mod tests {
             let connection = connect_to_one_of(&addresses, None).expect("one of them answers");
             assert_eq!(connection.stream.socket().peer_address(), Some(live));
         }
-        let nobody = connect_to_one_of(&[hole.2, stopped], None).expect_err("nobody answers");
-        assert_eq!(nobody.kind(), ErrorKind::TimedOut);
+        let unused = connect_to_one_of(&[hole.2, stopped], None).expect_err("nobody answers");
+        assert_eq!(unused.kind(), ErrorKind::TimedOut);
     }
 
     #[test]

@@ -7,4 +7,4 @@ pub mod connection;
 mod connections;
 mod lookups;
 
-pub(super) use self::connections::{News, NodeConnections};
+pub(super) use self::connections::{ConnectionEvent, NodeConnections};

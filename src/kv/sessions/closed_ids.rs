@@ -15,7 +15,7 @@ const FORGOTTEN_DOMAIN: u64 = 7;
 
 /// A client's library id. Those that were born first come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct LibraryId {
+pub(crate) struct EphemeralId {
     pub(crate) born: ClusterTime,
     pub(crate) nonce: u64,
 }
@@ -23,7 +23,7 @@ pub(crate) struct LibraryId {
 /// The id of a closed session, and who is charged for remembering it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClosedId {
-    pub(crate) id: LibraryId,
+    pub(crate) id: EphemeralId,
     pub(crate) holder: Holder,
 }
 
@@ -32,13 +32,13 @@ pub(crate) struct ClosedId {
 /// Invariants: `digest` is the sum over `closed`; `forgotten` is the latest birth of all ids that had a session
 /// and are remembered no more.
 #[derive(Clone)]
-pub(crate) struct Ended {
+pub(crate) struct ClosedIds {
     closed: Tree<Vec<ClosedId>>,
     digest: u64,
     forgotten: ClusterTime,
 }
 
-impl Ended {
+impl ClosedIds {
     /// Nothing is remembered, and nothing was forgotten that was born after this moment.
     pub(crate) fn new(forgotten: ClusterTime) -> Self {
         Self { closed: Tree::default(), digest: 0, forgotten }
@@ -59,12 +59,12 @@ impl Ended {
     }
 
     /// The closed id that was born first.
-    pub(crate) fn oldest(&self) -> Option<LibraryId> {
+    pub(crate) fn oldest(&self) -> Option<EphemeralId> {
         self.closed.iter().next().map(|closed| closed.id)
     }
 
     /// This id had a session, and is remembered no more. Returns its holder if it was closed.
-    pub(crate) fn forget(&mut self, id: LibraryId) -> Option<Holder> {
+    pub(crate) fn forget(&mut self, id: EphemeralId) -> Option<Holder> {
         self.forgotten = self.forgotten.max(id.born);
         let closed = self.closed.remove(&id)?;
         self.digest = self.digest.wrapping_sub(closed.hash());
@@ -72,12 +72,12 @@ impl Ended {
     }
 
     /// Whether the session of this id was closed, as far as that is remembered.
-    pub(crate) fn is_closed(&self, id: LibraryId) -> bool {
+    pub(crate) fn is_closed(&self, id: EphemeralId) -> bool {
         self.closed.get(&id).is_some()
     }
 
     /// Whether this id, which has no session, certainly never had one.
-    pub(crate) fn is_unused(&self, id: LibraryId) -> bool {
+    pub(crate) fn is_unused(&self, id: EphemeralId) -> bool {
         self.forgotten < id.born && !self.is_closed(id)
     }
 
@@ -111,11 +111,11 @@ impl Ended {
     }
 }
 
-impl LibraryId {
+impl EphemeralId {
     /// The id, unless it is a name.
     pub(crate) fn of(client: &ClientId) -> Option<Self> {
         match *client {
-            ClientId::Library { born, nonce } => Some(Self { born, nonce }),
+            ClientId::Ephemeral { born, nonce } => Some(Self { born, nonce }),
             ClientId::Named(_) => None,
         }
     }
@@ -127,13 +127,13 @@ impl ClosedId {
     }
 }
 
-layout! { struct LibraryId { born, nonce } }
+layout! { struct EphemeralId { born, nonce } }
 layout! { struct ClosedId { id, holder } }
 
 impl Keyed for ClosedId {
-    type Key = LibraryId;
+    type Key = EphemeralId;
 
-    fn key(&self) -> &LibraryId {
+    fn key(&self) -> &EphemeralId {
         &self.id
     }
 }

@@ -6,7 +6,7 @@ use crate::types::{ClientId, ClusterTime};
 /// What sessions may take. Every node must have the same limits, or their states drift apart; so
 /// they are constants of the format version, not options. The simulator has smaller ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
+pub struct SessionLimits {
     /// How long a library session lives after its last write, in cluster time, if there is room.
     pub lifetime: Duration,
     /// For so long after its birth a library id may open a session, and for so long after its last write a session
@@ -15,7 +15,7 @@ pub struct Limits {
     /// Results that one session keeps, at least 1.
     pub window: usize,
     /// The caps of all library sessions together.
-    pub library: Quota,
+    pub ephemeral: Quota,
     /// The caps of all named sessions together. They have their own: since they never expire, they
     /// could otherwise lock out all others for ever.
     pub named: Quota,
@@ -30,17 +30,17 @@ pub struct Quota {
     pub kept_bytes: u64,
 }
 
-impl Limits {
+impl SessionLimits {
     /// The limits of this format version.
     ///
     /// Library sessions: those of 17,000 new clients a second within the grace, which take 140 MiB of
     /// memory if each wrote once, and 32 MiB if each was closed. Named sessions: few enough that a list of all of
     /// them fits in one answer.
-    pub const STANDARD: Limits = Limits {
+    pub const STANDARD: SessionLimits = SessionLimits {
         lifetime: Duration::from_secs(600),
         grace: Duration::from_secs(30),
         window: 256,
-        library: Quota { sessions: 1 << 19, kept_bytes: 64 << 20 },
+        ephemeral: Quota { sessions: 1 << 19, kept_bytes: 64 << 20 },
         named: Quota { sessions: 1 << 14, kept_bytes: 64 << 20 },
     };
 
@@ -55,7 +55,7 @@ impl Limits {
     /// The caps of this client's kind of sessions.
     pub(super) fn quota(&self, client: &ClientId) -> &Quota {
         match client {
-            ClientId::Library { .. } => &self.library,
+            ClientId::Ephemeral { .. } => &self.ephemeral,
             ClientId::Named(_) => &self.named,
         }
     }

@@ -18,7 +18,7 @@
 //!   born too far ahead         any                          SessionExpired
 //! ```
 //!
-//! **An id that had a session never opens another.** Let `G` be the [grace](Limits::grace). An id opens a
+//! **An id that had a session never opens another.** Let `G` be the [grace](SessionLimits::grace). An id opens a
 //! session only by an entry whose stamp is at most `born + G`. A session is forgotten only by an entry stamped
 //! `s > alive + G`, where `alive` is the later of birth and last write; the id of one that was closed, only if
 //! `s > born + G`. Stamps never fall, so every entry after that one is too late to open a session for this id, and a
@@ -47,21 +47,21 @@ mod session;
 
 use std::sync::Arc;
 
-pub use limits::{Limits, Quota};
+pub use limits::{Quota, SessionLimits};
 pub use session::Recorded;
-pub(super) use session::Session;
+pub(super) use session::SessionState;
 
 use super::store::{Keyed, Leaves, Tree};
 use crate::time::Duration;
 use crate::types::account::Account;
 use crate::types::{ClientId, ClusterTime};
-use crate::wire::client::{Bound, Refused, SessionInfo, Write};
-use closed_ids::{ClosedId, Ended, LibraryId};
+use crate::wire::client::{RequestError, ResourceUsage, SessionInfo, Write};
+use closed_ids::{ClosedId, ClosedIds, EphemeralId};
 use ledger::{Holder, Holding, Ledger, Resource};
-use session::{Known, Totals, kept_bytes};
+use session::{Totals, WriteStatus, kept_bytes};
 
 /// One `ExpireSessions` ends at most this many, so that no turn of the event loop is long; the next
-/// one is due at once if there are more. Part of the format, like [`Limits`].
+/// one is due at once if there are more. Part of the format, like [`SessionLimits`].
 pub(super) const MAX_EXPIRED_PER_ENTRY: usize = 1000;
 
 /// One write ends at most this many idle sessions for the sake of its result, for the same reason. The largest result
@@ -74,9 +74,9 @@ const CLOCK_SLACK_DIVISOR: u32 = 30;
 
 /// A write that is being recorded.
 #[derive(Clone, Copy)]
-struct Claim<'a> {
+struct PendingWrite<'a> {
     write: &'a Write,
-    stamp: ClusterTime,
+    timestamp: ClusterTime,
     holder: Holder,
     /// What the holder held before anything was evicted for this write.
     held_before: Holding,
@@ -96,7 +96,7 @@ enum LimitedBy {
     PostdatedIds,
 }
 
-impl Limits {
+impl SessionLimits {
     /// Returns the limit on a resource for this client's kind of sessions.
     fn limit(&self, client: &ClientId, resource: Resource) -> u64 {
         match resource {
@@ -109,26 +109,26 @@ impl Limits {
     /// The session's results may grow by `headroom` bytes.
     fn check_and_record(
         &self,
-        session: &mut Session,
-        &Claim { write, stamp, holder, .. }: &Claim<'_>,
+        session: &mut SessionState,
+        &PendingWrite { write, timestamp, holder, .. }: &PendingWrite<'_>,
         recorded: &Recorded,
         headroom: Headroom,
     ) -> SessionCheck {
         let kept = session.kept_bytes();
         session.acknowledge(write.acknowledged);
-        let room = headroom.amount + kept - session.kept_bytes() + session.freed_by_next(self.window);
+        let available = headroom.amount + kept - session.kept_bytes() + session.freed_by_next(self.window);
         match session.known(write) {
-            Known::New if kept_bytes(&recorded.outcome) > room => {
+            WriteStatus::New if kept_bytes(&recorded.outcome) > available => {
                 self.busy(&write.client, Resource::KeptBytes, headroom.limited_by)
             }
-            Known::New => {
-                session.record(write, recorded.clone(), stamp, self.window);
+            WriteStatus::New => {
+                session.record(write, recorded.clone(), timestamp, self.window);
                 session.set_holder(holder);
                 SessionCheck::New
             }
-            Known::Recorded(recorded) => SessionCheck::Recorded(recorded.clone()),
-            Known::Reused => SessionCheck::Refused(Refused::SequenceReused),
-            Known::Forgotten => SessionCheck::Refused(Refused::OutcomeForgotten),
+            WriteStatus::Recorded(recorded) => SessionCheck::Recorded(recorded.clone()),
+            WriteStatus::Reused => SessionCheck::Rejected(RequestError::SequenceReused),
+            WriteStatus::Forgotten => SessionCheck::Rejected(RequestError::OutcomeForgotten),
         }
     }
 
@@ -141,14 +141,14 @@ impl Limits {
             (LimitedBy::Quota, Resource::KeptBytes) => format!("kept results fill {limit} bytes"),
             (LimitedBy::Allowance, _) => format!("this identity has used its share of the {limit} {unit}"),
             (LimitedBy::PostdatedIds, _) => {
-                return SessionCheck::Refused(Refused::Busy(format!(
+                return SessionCheck::Rejected(RequestError::Busy(format!(
                     "client ids born in the future hold half of the {limit} {unit}: reconnect, and make a new id from \
                      the leader's cluster time"
                 )));
             }
         };
-        SessionCheck::Refused(Refused::Busy(match client {
-            ClientId::Library { .. } => {
+        SessionCheck::Rejected(RequestError::Busy(match client {
+            ClientId::Ephemeral { .. } => {
                 let seconds = self.grace.as_secs();
                 format!("{cause}; sessions make room {seconds} s after their last write: try again later")
             }
@@ -164,7 +164,7 @@ pub(super) enum SessionCheck {
     /// Nothing: it was done before, and this is what came of it.
     Recorded(Recorded),
     /// Nothing: it must not be done.
-    Refused(Refused),
+    Rejected(RequestError),
     /// Do it: it is new, and recorded now.
     New,
 }
@@ -172,17 +172,17 @@ pub(super) enum SessionCheck {
 /// The sessions. A clone costs a few references and is a point in time.
 ///
 /// Invariants:
-/// - `library` and `named` hold the sessions of their kind of [`ClientId`].
+/// - `ephemeral` and `named` hold the sessions of their kind of [`ClientId`].
 /// - `deadlines` has exactly one item for each library session, counted from its `alive`.
 /// - No id has a session and stands in `ended`.
 /// - No quota is exceeded; closed ids count as sessions.
 #[derive(Clone)]
 pub(super) struct Sessions {
-    pub(super) limits: Limits,
-    library: Table,
+    pub(super) limits: SessionLimits,
+    ephemeral: Table,
     named: Table,
     deadlines: Tree<Vec<Deadline>>,
-    ended: Ended,
+    ended: ClosedIds,
 }
 
 /// The sessions of one kind.
@@ -190,12 +190,12 @@ pub(super) struct Sessions {
 /// Invariants: `totals` is the sum over `sessions`; `ledger` counts `sessions` and the closed ids of their kind.
 #[derive(Clone, Default)]
 struct Table {
-    sessions: Tree<Vec<Arc<Session>>>,
+    sessions: Tree<Vec<Arc<SessionState>>>,
     totals: Totals,
     ledger: Ledger,
 }
 
-/// When a library session was alive for the last time, rounded up by [`Limits::counted_from`].
+/// When a library session was alive for the last time, rounded up by [`SessionLimits::counted_from`].
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Deadline {
     alive: ClusterTime,
@@ -204,7 +204,7 @@ pub(super) struct Deadline {
 
 /// A part of the sessions that is being taken apart.
 pub(super) enum SessionLeaves {
-    Sessions(Leaves<Vec<Arc<Session>>>),
+    Sessions(Leaves<Vec<Arc<SessionState>>>),
     Closed(Leaves<Vec<ClosedId>>),
 }
 
@@ -213,10 +213,10 @@ impl Sessions {
     ///
     /// # Panics
     /// If the window is empty, or the grace longer than a lifetime: some write could not be recognised.
-    pub(super) fn new(limits: Limits, forgotten: ClusterTime) -> Self {
+    pub(super) fn new(limits: SessionLimits, forgotten: ClusterTime) -> Self {
         assert!(limits.window > 0 && limits.grace <= limits.lifetime, "limits that forget too early");
-        let (library, named) = (Table::default(), Table::default());
-        Self { limits, library, named, deadlines: Tree::default(), ended: Ended::new(forgotten) }
+        let (ephemeral, named) = (Table::default(), Table::default());
+        Self { limits, ephemeral, named, deadlines: Tree::default(), ended: ClosedIds::new(forgotten) }
     }
 
     /// Judges a well-formed write in an entry with this stamp, and if it is new keeps `recorded`, what it comes to.
@@ -228,13 +228,14 @@ impl Sessions {
         account: Account,
         write: &Write,
         recorded: &Recorded,
-        stamp: ClusterTime,
+        timestamp: ClusterTime,
     ) -> SessionCheck {
         let limits = self.limits;
-        let is_postdated = LibraryId::of(&write.client)
-            .is_some_and(|id| id.born > stamp && id.born.since(stamp) > limits.grace / CLOCK_SLACK_DIVISOR);
+        let is_postdated = EphemeralId::of(&write.client).is_some_and(|id| {
+            id.born > timestamp && id.born.since(timestamp) > limits.grace / CLOCK_SLACK_DIVISOR
+        });
         let held_before = self.table(&write.client).ledger.holding(account);
-        let claim = Claim { write, stamp, holder: Holder { account, is_postdated }, held_before };
+        let claim = PendingWrite { write, timestamp, holder: Holder { account, is_postdated }, held_before };
         let headroom = self.evict_for(&claim, Resource::KeptBytes, kept_bytes(&recorded.outcome));
         let judged = self.table_mut(&write.client).change(&write.client, |session| {
             let before = session.alive();
@@ -246,16 +247,16 @@ impl Sessions {
     }
 
     /// Judges the first write of a session, and opens that.
-    fn record_first(&mut self, claim: &Claim<'_>, recorded: &Recorded) -> SessionCheck {
-        let Claim { write, stamp, holder, .. } = *claim;
-        if let Some(refused) = self.refusal_to_open(&write.client, stamp) {
-            return SessionCheck::Refused(refused);
+    fn record_first(&mut self, claim: &PendingWrite<'_>, recorded: &Recorded) -> SessionCheck {
+        let PendingWrite { write, timestamp, holder, .. } = *claim;
+        if let Some(error) = self.rejection_to_open(&write.client, timestamp) {
+            return SessionCheck::Rejected(error);
         }
         let slots = self.evict_for(claim, Resource::Sessions, 1);
         if slots.amount == 0 {
             return self.limits.busy(&write.client, Resource::Sessions, slots.limited_by);
         }
-        let mut session = Session::open(holder, write, stamp);
+        let mut session = SessionState::open(holder, write, timestamp);
         let headroom = self.headroom(claim, Resource::KeptBytes);
         let check = self.limits.check_and_record(&mut session, claim, recorded, headroom);
         if matches!(check, SessionCheck::New) {
@@ -271,23 +272,23 @@ impl Sessions {
     /// stamps. Such a client must not be turned away, so its session just lives until its birth has
     /// aged. It cannot be ahead by a lifetime, since a leader lets only a quarter of one pass without
     /// an entry (`StateMachine::next_expiry`); an id that is was made up, and would live for ever.
-    fn refusal_to_open(&self, client: &ClientId, stamp: ClusterTime) -> Option<Refused> {
-        let id = LibraryId::of(client)?;
-        let is_old = stamp.since(id.born) > self.limits.grace;
-        let is_ahead = id.born.since(stamp) > self.limits.lifetime;
+    fn rejection_to_open(&self, client: &ClientId, timestamp: ClusterTime) -> Option<RequestError> {
+        let id = EphemeralId::of(client)?;
+        let is_old = timestamp.since(id.born) > self.limits.grace;
+        let is_ahead = id.born.since(timestamp) > self.limits.lifetime;
         let unused = is_old && self.ended.is_unused(id);
         (is_old || is_ahead || self.ended.is_closed(id))
-            .then_some(Refused::SessionExpired { cluster_time: stamp, unused })
+            .then_some(RequestError::SessionExpired { cluster_time: timestamp, unused })
     }
 
     /// Returns how much of a resource a write may take now.
-    fn headroom(&self, claim: &Claim<'_>, resource: Resource) -> Headroom {
+    fn headroom(&self, claim: &PendingWrite<'_>, resource: Resource) -> Headroom {
         let (client, Holder { account, is_postdated }) = (&claim.write.client, claim.holder);
         let (table, limit) = (self.table(client), self.limits.limit(client, resource));
         let free = limit.saturating_sub(match (resource, client) {
             (Resource::KeptBytes, _) => table.totals.kept_bytes,
             (Resource::Sessions, ClientId::Named(_)) => table.sessions.len() as u64,
-            (Resource::Sessions, ClientId::Library { .. }) => {
+            (Resource::Sessions, ClientId::Ephemeral { .. }) => {
                 (table.sessions.len() + self.ended.len()) as u64
             }
         });
@@ -307,7 +308,7 @@ impl Sessions {
     }
 
     /// Evicts what is past the grace period until a write may take `needed` of a resource. Returns how much it may take.
-    fn evict_for(&mut self, claim: &Claim<'_>, resource: Resource, needed: u64) -> Headroom {
+    fn evict_for(&mut self, claim: &PendingWrite<'_>, resource: Resource, needed: u64) -> Headroom {
         let mut headroom = self.headroom(claim, resource);
         for _ in 0..MAX_ENDED_PER_WRITE {
             if headroom.amount >= needed || !self.evict_one(claim, resource) {
@@ -319,25 +320,29 @@ impl Sessions {
     }
 
     /// Evicts a closed id if that frees the resource, or else an idle session. Returns whether there was one.
-    fn evict_one(&mut self, &Claim { write, stamp, .. }: &Claim<'_>, resource: Resource) -> bool {
+    fn evict_one(
+        &mut self,
+        &PendingWrite { write, timestamp, .. }: &PendingWrite<'_>,
+        resource: Resource,
+    ) -> bool {
         if matches!(write.client, ClientId::Named(_)) {
             return false;
         }
-        let closed = self.ended.oldest().filter(|id| stamp.since(id.born) > self.limits.grace);
+        let closed = self.ended.oldest().filter(|id| timestamp.since(id.born) > self.limits.grace);
         match closed.filter(|_| resource == Resource::Sessions) {
             Some(id) => {
                 self.forget(id);
                 true
             }
-            None => self.end_idlest(&write.client, stamp),
+            None => self.end_idlest(&write.client, timestamp),
         }
     }
 
     /// Ends the library session that was idle for longest, for the sake of this client: not its own, and none within
     /// the grace. Whether there was one.
-    fn end_idlest(&mut self, sake_of: &ClientId, stamp: ClusterTime) -> bool {
+    fn end_idlest(&mut self, sake_of: &ClientId, timestamp: ClusterTime) -> bool {
         let idlest = self.deadlines.iter().find(|deadline| deadline.client != *sake_of);
-        let idlest = idlest.filter(|deadline| stamp.since(deadline.alive) > self.limits.grace).cloned();
+        let idlest = idlest.filter(|deadline| timestamp.since(deadline.alive) > self.limits.grace).cloned();
         idlest.is_some_and(|deadline| {
             self.end(&deadline);
             true
@@ -347,29 +352,29 @@ impl Sessions {
     /// Forgets a library session.
     fn end(&mut self, deadline: &Deadline) {
         self.deadlines.remove(deadline);
-        self.library.remove(&deadline.client).expect("a deadline belongs to a session");
-        LibraryId::of(&deadline.client).into_iter().for_each(|id| self.forget(id));
+        self.ephemeral.remove(&deadline.client).expect("a deadline belongs to a session");
+        EphemeralId::of(&deadline.client).into_iter().for_each(|id| self.forget(id));
     }
 
     /// Forgets an id whose session has ended.
-    fn forget(&mut self, id: LibraryId) {
+    fn forget(&mut self, id: EphemeralId) {
         if let Some(holder) = self.ended.forget(id) {
-            self.library.ledger.remove(holder, 0);
+            self.ephemeral.ledger.remove(holder, 0);
         }
     }
 
     /// A library session that was last alive at `before` was so at `after`.
     fn move_deadline(&mut self, client: &ClientId, before: ClusterTime, after: ClusterTime) {
         let (before, after) = (self.limits.counted_from(before), self.limits.counted_from(after));
-        if before != after && matches!(client, ClientId::Library { .. }) {
+        if before != after && matches!(client, ClientId::Ephemeral { .. }) {
             self.deadlines.remove(&Deadline { alive: before, client: client.clone() });
             self.deadlines.insert(Deadline { alive: after, client: client.clone() });
         }
     }
 
     /// Takes a session in that is not there yet.
-    fn open(&mut self, session: Session) {
-        if let client @ ClientId::Library { .. } = session.client() {
+    fn open(&mut self, session: SessionState) {
+        if let client @ ClientId::Ephemeral { .. } = session.client() {
             let alive = self.limits.counted_from(session.alive());
             self.deadlines.insert(Deadline { alive, client: client.clone() });
         }
@@ -379,7 +384,7 @@ impl Sessions {
     /// The result of a write, if it was applied and its result is kept.
     pub(super) fn recorded(&self, write: &Write) -> Option<&Recorded> {
         match self.table(&write.client).sessions.get(&write.client)?.known(write) {
-            Known::Recorded(recorded) => Some(recorded),
+            WriteStatus::Recorded(recorded) => Some(recorded),
             _ => None,
         }
     }
@@ -391,12 +396,12 @@ impl Sessions {
 
     /// Ends a session because a client says so. A copy of its last write may still lie in some socket, so the id of a
     /// library session is remembered; one that would expire at once is forgotten at once.
-    pub(super) fn close(&mut self, client: &ClientId, stamp: ClusterTime) {
+    pub(super) fn close(&mut self, client: &ClientId, timestamp: ClusterTime) {
         let Some(session) = self.table_mut(client).remove(client) else { return };
-        let Some(id) = LibraryId::of(client) else { return };
+        let Some(id) = EphemeralId::of(client) else { return };
         let alive = self.limits.counted_from(session.alive());
         self.deadlines.remove(&Deadline { alive, client: client.clone() });
-        if stamp.since(id.born) > self.limits.lifetime {
+        if timestamp.since(id.born) > self.limits.lifetime {
             self.forget(id);
         } else {
             self.add_closed(ClosedId { id, holder: session.holder() });
@@ -405,9 +410,9 @@ impl Sessions {
 
     /// Forgets library sessions that were not alive for longer than the lifetime, and closed ids that were born
     /// so long ago, each kind in this order; at most [`MAX_EXPIRED_PER_ENTRY`] of them. Says how many.
-    pub(super) fn expire(&mut self, stamp: ClusterTime) -> usize {
+    pub(super) fn expire(&mut self, timestamp: ClusterTime) -> usize {
         let limits = self.limits;
-        let is_overdue = |alive| stamp.since(alive) > limits.lifetime;
+        let is_overdue = |alive| timestamp.since(alive) > limits.lifetime;
         for count in 0..MAX_EXPIRED_PER_ENTRY {
             let session = self.deadlines.iter().next().filter(|deadline| is_overdue(deadline.alive));
             let closed = self.ended.oldest().filter(|id| is_overdue(limits.counted_from(id.born)));
@@ -440,54 +445,54 @@ impl Sessions {
 
     /// How many sessions there are.
     pub(super) fn count(&self) -> usize {
-        self.library.sessions.len() + self.named.sessions.len()
+        self.ephemeral.sessions.len() + self.named.sessions.len()
     }
 
     /// What is remembered of library ids whose session has ended.
-    pub(super) fn ended(&self) -> &Ended {
+    pub(super) fn ended(&self) -> &ClosedIds {
         &self.ended
     }
 
     /// How many bytes of results are kept.
     pub(super) fn kept_bytes(&self) -> u64 {
-        self.library.totals.kept_bytes + self.named.totals.kept_bytes
+        self.ephemeral.totals.kept_bytes + self.named.totals.kept_bytes
     }
 
     /// What is used of each cap.
-    pub(super) fn bounds(&self) -> Vec<Bound> {
+    pub(super) fn resources(&self) -> Vec<ResourceUsage> {
         let kinds = [
-            ("library", &self.library, self.ended.len(), &self.limits.library),
+            ("library", &self.ephemeral, self.ended.len(), &self.limits.ephemeral),
             ("named", &self.named, 0, &self.limits.named),
         ];
-        let bounds = kinds.into_iter().flat_map(|(kind, table, closed, quota)| {
-            let (sessions, cap) = ((table.sessions.len() + closed) as u64, quota.sessions as u64);
-            let (kept, kept_cap) = (table.totals.kept_bytes, quota.kept_bytes);
+        let resources = kinds.into_iter().flat_map(|(kind, table, closed, quota)| {
+            let (sessions, limit) = ((table.sessions.len() + closed) as u64, quota.sessions as u64);
+            let (kept, kept_limit) = (table.totals.kept_bytes, quota.kept_bytes);
             [
-                Bound { name: format!("{kind}_sessions"), used: sessions, cap },
-                Bound { name: format!("{kind}_kept_bytes"), used: kept, cap: kept_cap },
+                ResourceUsage { name: format!("{kind}_sessions"), used: sessions, limit },
+                ResourceUsage { name: format!("{kind}_kept_bytes"), used: kept, limit: kept_limit },
             ]
         });
-        bounds.collect()
+        resources.collect()
     }
 
     /// Equal for equal sessions.
     pub(super) fn digest(&self) -> u64 {
-        let digests = [self.library.totals.digest, self.named.totals.digest, self.ended.digest()];
+        let digests = [self.ephemeral.totals.digest, self.named.totals.digest, self.ended.digest()];
         digests.into_iter().fold(0, u64::wrapping_add)
     }
 
     /// Takes the sessions apart: the library's, the named ones, and the closed ones.
     pub(super) fn into_leaves(self) -> [SessionLeaves; 3] {
-        let Self { library, named, ended, .. } = self;
+        let Self { ephemeral, named, ended, .. } = self;
         [
-            SessionLeaves::Sessions(library.sessions.into_leaves()),
+            SessionLeaves::Sessions(ephemeral.sessions.into_leaves()),
             SessionLeaves::Sessions(named.sessions.into_leaves()),
             SessionLeaves::Closed(ended.into_leaves()),
         ]
     }
 
     /// Puts a session of a snapshot in; false if there is one of this client already.
-    pub(super) fn restore(&mut self, session: Session) -> bool {
+    pub(super) fn restore(&mut self, session: SessionState) -> bool {
         let is_new = !self.is_open(session.client());
         if is_new {
             self.open(session);
@@ -499,7 +504,7 @@ impl Sessions {
     pub(super) fn add_closed(&mut self, closed: ClosedId) -> bool {
         let is_new = self.ended.on_closed(closed);
         if is_new {
-            self.library.ledger.add(closed.holder, 0);
+            self.ephemeral.ledger.add(closed.holder, 0);
         }
         is_new
     }
@@ -507,53 +512,53 @@ impl Sessions {
     /// The digest computed anew, after asserting the invariants.
     #[cfg(test)]
     pub(super) fn recomputed_digest(&self) -> u64 {
-        for (table, quota) in [(&self.library, &self.limits.library), (&self.named, &self.limits.named)] {
+        for (table, quota) in [(&self.ephemeral, &self.limits.ephemeral), (&self.named, &self.limits.named)] {
             let mut sum = Totals::default();
             table.sessions.iter().for_each(|session| sum.add(session.recomputed_totals(self.limits.window)));
             assert_eq!(sum, table.totals);
             let mut ledger = Ledger::default();
             table.sessions.iter().for_each(|session| ledger.add(session.holder(), session.kept_bytes()));
-            if std::ptr::eq(table, &self.library) {
+            if std::ptr::eq(table, &self.ephemeral) {
                 self.ended.holders().for_each(|holder| ledger.add(holder, 0));
             }
             assert_eq!(ledger.holdings(), table.ledger.holdings());
             assert!(table.sessions.len() <= quota.sessions && sum.kept_bytes <= quota.kept_bytes);
         }
-        assert!(self.library.sessions.len() + self.ended.len() <= self.limits.library.sessions);
+        assert!(self.ephemeral.sessions.len() + self.ended.len() <= self.limits.ephemeral.sessions);
         assert_eq!(self.ended.recomputed_digest(), self.ended.digest());
-        assert_eq!(self.deadlines.len(), self.library.sessions.len());
+        assert_eq!(self.deadlines.len(), self.ephemeral.sessions.len());
         for deadline in self.deadlines.iter() {
-            let alive = self.library.sessions.get(&deadline.client).unwrap().alive();
+            let alive = self.ephemeral.sessions.get(&deadline.client).unwrap().alive();
             assert_eq!(self.limits.counted_from(alive), deadline.alive);
-            assert!(!self.ended.is_closed(LibraryId::of(&deadline.client).unwrap()));
+            assert!(!self.ended.is_closed(EphemeralId::of(&deadline.client).unwrap()));
         }
         self.digest()
     }
 
     fn table(&self, client: &ClientId) -> &Table {
         match client {
-            ClientId::Library { .. } => &self.library,
+            ClientId::Ephemeral { .. } => &self.ephemeral,
             ClientId::Named(_) => &self.named,
         }
     }
 
     fn table_mut(&mut self, client: &ClientId) -> &mut Table {
         match client {
-            ClientId::Library { .. } => &mut self.library,
+            ClientId::Ephemeral { .. } => &mut self.ephemeral,
             ClientId::Named(_) => &mut self.named,
         }
     }
 }
 
 impl Table {
-    fn insert(&mut self, session: Session) {
+    fn insert(&mut self, session: SessionState) {
         self.totals.add(session.totals());
         self.ledger.add(session.holder(), session.kept_bytes());
         let replaced = self.sessions.insert(Arc::new(session));
         assert!(replaced.is_none(), "a session is opened once");
     }
 
-    fn remove(&mut self, client: &ClientId) -> Option<Arc<Session>> {
+    fn remove(&mut self, client: &ClientId) -> Option<Arc<SessionState>> {
         let session = self.sessions.remove(client)?;
         self.totals.subtract(session.totals());
         self.ledger.remove(session.holder(), session.kept_bytes());
@@ -561,7 +566,7 @@ impl Table {
     }
 
     /// Changes a session, if there is one. Every change passes here, so that the sums stay right.
-    fn change<R>(&mut self, client: &ClientId, change: impl FnOnce(&mut Session) -> R) -> Option<R> {
+    fn change<R>(&mut self, client: &ClientId, change: impl FnOnce(&mut SessionState) -> R) -> Option<R> {
         self.sessions.update(client, |session| {
             let session = Arc::make_mut(session);
             self.totals.subtract(session.totals());

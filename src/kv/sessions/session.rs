@@ -31,7 +31,7 @@ pub struct Recorded {
 }
 
 /// What a session knows of a write.
-pub(crate) enum Known<'a> {
+pub(crate) enum WriteStatus<'a> {
     /// Nothing: it was never applied, and may be.
     New,
     /// It was applied.
@@ -58,38 +58,38 @@ pub(crate) struct Totals {
 /// - `floor` never falls, and neither do the `last_*`.
 /// - `records_totals` is the sum over `records`.
 #[derive(Clone)]
-pub(crate) struct Session {
+pub(crate) struct SessionState {
     client: ClientId,
     holder: Holder,
     floor: Sequence,
     last_sequence: Sequence,
     last_revision: Revision,
-    last_stamp: ClusterTime,
-    records: VecDeque<Record>,
+    last_timestamp: ClusterTime,
+    records: VecDeque<WriteRecord>,
     records_totals: Totals,
 }
 
 /// A write that was applied.
 #[derive(Clone)]
-struct Record {
+struct WriteRecord {
     sequence: Sequence,
     fingerprint: u64,
     recorded: Recorded,
 }
 
-layout! { struct Record { sequence, fingerprint, recorded } }
+layout! { struct WriteRecord { sequence, fingerprint, recorded } }
 layout! { struct Recorded { revision, outcome } }
 
-impl Session {
+impl SessionState {
     /// The session that `write` opens in an entry with this stamp, before its result is recorded.
-    pub(crate) fn open(holder: Holder, write: &Write, stamp: ClusterTime) -> Self {
+    pub(crate) fn open(holder: Holder, write: &Write, timestamp: ClusterTime) -> Self {
         Self {
             client: write.client.clone(),
             holder,
             floor: write.acknowledged.max(Sequence(1)),
             last_sequence: Sequence(0),
             last_revision: Revision(0),
-            last_stamp: stamp,
+            last_timestamp: timestamp,
             // Most sessions are of commands that write once; by default there is room for four.
             records: VecDeque::with_capacity(1),
             records_totals: Totals::default(),
@@ -118,7 +118,7 @@ impl Session {
         put(&self.floor, out);
         put(&self.last_sequence, out);
         put(&self.last_revision, out);
-        put(&self.last_stamp, out);
+        put(&self.last_timestamp, out);
         out.list(self.records.iter(), |out, record| put(record, out));
     }
 
@@ -131,8 +131,8 @@ impl Session {
             floor: take(bytes, "floor")?,
             last_sequence: take(bytes, "sequence")?,
             last_revision: take(bytes, "revision")?,
-            last_stamp: take(bytes, "stamp")?,
-            records: bytes.list(|bytes| Ok(take::<Record>(bytes, "record")?.with_own_bytes()))?.into(),
+            last_timestamp: take(bytes, "stamp")?,
+            records: bytes.list(|bytes| Ok(take::<WriteRecord>(bytes, "record")?.with_owned_bytes()))?.into(),
             records_totals: Totals::default(),
         };
         session.records.iter().for_each(|record| session.records_totals.add(record.totals()));
@@ -140,25 +140,25 @@ impl Session {
     }
 
     /// Up to when the session certainly was of use: its last write, or its birth if that lies
-    /// ahead (see `Sessions::refusal_to_open` for how it can). Expiry counts from here.
+    /// ahead (see `Sessions::rejection_to_open` for how it can). Expiry counts from here.
     pub(crate) fn alive(&self) -> ClusterTime {
         match self.client {
-            ClientId::Library { born, .. } => born.max(self.last_stamp),
-            ClientId::Named(_) => self.last_stamp,
+            ClientId::Ephemeral { born, .. } => born.max(self.last_timestamp),
+            ClientId::Named(_) => self.last_timestamp,
         }
     }
 
     /// What is known of a write.
-    pub(crate) fn known(&self, write: &Write) -> Known<'_> {
+    pub(crate) fn known(&self, write: &Write) -> WriteStatus<'_> {
         if write.sequence < self.floor {
-            return Known::Forgotten;
+            return WriteStatus::Forgotten;
         }
         match self.position(write.sequence).map(|at| &self.records[at]) {
-            Err(_) => Known::New,
+            Err(_) => WriteStatus::New,
             Ok(record) if record.fingerprint == fingerprint(&write.operation) => {
-                Known::Recorded(&record.recorded)
+                WriteStatus::Recorded(&record.recorded)
             }
-            Ok(_) => Known::Reused,
+            Ok(_) => WriteStatus::Reused,
         }
     }
 
@@ -176,16 +176,22 @@ impl Session {
         }
     }
 
-    /// Keeps the result of a write that is [`Known::New`]; beyond `window` results the lowest is
+    /// Keeps the result of a write that is [`WriteStatus::New`]; beyond `window` results the lowest is
     /// forgotten. That may be this very one, if it comes after a full window of higher numbers:
     /// then its caller still gets the result, and a copy of it is told that it is forgotten.
-    pub(crate) fn record(&mut self, write: &Write, recorded: Recorded, stamp: ClusterTime, window: usize) {
+    pub(crate) fn record(
+        &mut self,
+        write: &Write,
+        recorded: Recorded,
+        timestamp: ClusterTime,
+        window: usize,
+    ) {
         let at = self.position(write.sequence).expect_err("a write is recorded once");
         self.last_sequence = self.last_sequence.max(write.sequence);
         self.last_revision = recorded.revision;
-        self.last_stamp = stamp;
+        self.last_timestamp = timestamp;
         let record =
-            Record { sequence: write.sequence, fingerprint: fingerprint(&write.operation), recorded };
+            WriteRecord { sequence: write.sequence, fingerprint: fingerprint(&write.operation), recorded };
         self.records_totals.add(record.totals());
         self.records.insert(at, record);
         if self.records.len() > window {
@@ -221,7 +227,7 @@ impl Session {
             .number(self.floor.0)
             .number(self.last_sequence.0)
             .number(self.last_revision.0)
-            .number(self.last_stamp.0)
+            .number(self.last_timestamp.0)
             // Binds the records, whose own hashes do not name it, to this session.
             .number(self.records_totals.digest);
         Totals { kept_bytes: self.records_totals.kept_bytes, digest: hash.finish() }
@@ -251,9 +257,9 @@ impl Session {
     }
 }
 
-impl Record {
+impl WriteRecord {
     /// Copies the value in it, as when it was recorded: a slice would keep the snapshot's bytes alive.
-    fn with_own_bytes(mut self) -> Self {
+    fn with_owned_bytes(mut self) -> Self {
         if let Outcome::Mismatch { current: Some(value), .. } = &mut self.recorded.outcome {
             *value = Bytes::copy_from_slice(value);
         }
@@ -275,7 +281,7 @@ impl Record {
     }
 }
 
-impl Keyed for Arc<Session> {
+impl Keyed for Arc<SessionState> {
     type Key = ClientId;
 
     fn key(&self) -> &ClientId {
@@ -322,7 +328,7 @@ fn fingerprint(operation: &Operation) -> u64 {
 
 fn hash_client(hash: Hash64, client: &ClientId) -> Hash64 {
     match client {
-        ClientId::Library { born, nonce } => hash.number(0).number(born.0).number(*nonce),
+        ClientId::Ephemeral { born, nonce } => hash.number(0).number(born.0).number(*nonce),
         ClientId::Named(name) => hash.number(1).bytes(name.as_bytes()),
     }
 }
@@ -335,13 +341,13 @@ mod tests {
     #[test]
     fn acknowledged_results_release_their_memory() {
         let write = |sequence| Write {
-            client: ClientId::Library { born: ClusterTime::ZERO, nonce: 1 },
+            client: ClientId::Ephemeral { born: ClusterTime::ZERO, nonce: 1 },
             sequence: Sequence(sequence),
             acknowledged: Sequence(0),
             operation: Operation::Delete { key: "key".into() },
         };
         let holder = Holder { account: Account::ANONYMOUS, is_postdated: false };
-        let mut session = Session::open(holder, &write(1), ClusterTime::ZERO);
+        let mut session = SessionState::open(holder, &write(1), ClusterTime::ZERO);
         for sequence in 1..=256 {
             let recorded = Recorded { revision: Revision(sequence), outcome: Outcome::NotFound };
             session.record(&write(sequence), recorded, ClusterTime::ZERO, 256);
@@ -352,6 +358,6 @@ mod tests {
 
     #[test]
     fn record_counts_for_what_it_takes() {
-        assert_eq!(size_of::<Record>() as u64, RECORD_BYTES);
+        assert_eq!(size_of::<WriteRecord>() as u64, RECORD_BYTES);
     }
 }

@@ -12,13 +12,13 @@ fn write(client: &ClientId, sequence: u64, operation: Operation) -> Command {
 }
 
 /// A state with rows of many sizes and sessions of every kind.
-fn example(rows: u64) -> StateMachine {
-    let mut state = StateMachine::new(Limits::STANDARD);
+fn example(pairs: u64) -> StateMachine {
+    let mut state = StateMachine::new(SessionLimits::STANDARD);
     let named = ClientId::Named(ClientName::new(b"somebody").unwrap());
-    for number in 1..=rows {
+    for number in 1..=pairs {
         let born = ClusterTime(number);
-        let library = ClientId::Library { born, nonce: number };
-        let client = if number % 3 == 0 { &library } else { &named };
+        let ephemeral = ClientId::Ephemeral { born, nonce: number };
+        let client = if number % 3 == 0 { &ephemeral } else { &named };
         let value = Bytes::from(vec![7; (number * 37 % 900) as usize]);
         let operation = match number % 5 {
             0 => Operation::CompareAndSet { key: key(number / 2), expected: None, new: value },
@@ -27,11 +27,11 @@ fn example(rows: u64) -> StateMachine {
         };
         state.apply(Revision(number), born, write(client, number, operation));
     }
-    if rows > 5 {
-        let closed = ClientId::Library { born: ClusterTime(3), nonce: 3 };
-        let (revision, stamp) = (Revision(rows + 1), ClusterTime(rows));
+    if pairs > 5 {
+        let closed = ClientId::Ephemeral { born: ClusterTime(3), nonce: 3 };
+        let (revision, timestamp) = (Revision(pairs + 1), ClusterTime(pairs));
         let close = Operation::CloseSession { client: closed.clone() };
-        state.apply(revision, stamp, write(&closed, rows + 1, close));
+        state.apply(revision, timestamp, write(&closed, pairs + 1, close));
     }
     state
 }
@@ -42,15 +42,15 @@ fn encoded(state: &StateMachine, slice_bytes: usize) -> Vec<Bytes> {
 }
 
 fn decoded(slices: &[Bytes]) -> Result<StateMachine, SnapshotError> {
-    let mut reader = SnapshotReader::new(Limits::STANDARD);
+    let mut reader = SnapshotReader::new(SessionLimits::STANDARD);
     slices.iter().try_for_each(|slice| reader.feed(slice))?;
     reader.finish()
 }
 
 #[test]
 fn state_written_and_read_in_slices_of_any_size_has_the_same_digest() {
-    for rows in [0, 1, 700] {
-        let state = example(rows);
+    for pairs in [0, 1, 700] {
+        let state = example(pairs);
         let whole = encoded(&state, usize::MAX).concat();
         for slice_bytes in [1, 7, 1000, 1 << 20] {
             let slices = encoded(&state, slice_bytes);
@@ -70,11 +70,12 @@ fn state_read_answers_and_goes_on_as_the_one_that_was_written() {
     let (mut state, mut read) = (example(400), decoded(&encoded(&example(400), 100)).unwrap());
     let named = ClientId::Named(ClientName::new(b"somebody").unwrap());
     for number in 390..450 {
-        let (revision, stamp) = (Revision(state.revision().0 + 1), ClusterTime(number + 400));
+        let (revision, timestamp) = (Revision(state.revision().0 + 1), ClusterTime(number + 400));
         let put = Operation::Put { key: key(number), value: Bytes::from_static(b"later") };
         let command = write(&named, number, put);
-        let answers = [&mut state, &mut read].map(|state| state.apply(revision, stamp, command.clone()));
-        assert_eq!(answers[0], answers[1], "duplicates are known, new ones are new");
+        let responses =
+            [&mut state, &mut read].map(|state| state.apply(revision, timestamp, command.clone()));
+        assert_eq!(responses[0], responses[1], "duplicates are known, new ones are new");
     }
     assert_eq!(state.digest(), read.digest());
 }
@@ -128,7 +129,7 @@ fn snapshot_of_an_unknown_version_is_refused_by_name() {
 
 #[test]
 fn length_far_beyond_any_item_is_refused_before_it_is_waited_for() {
-    let mut reader = SnapshotReader::new(Limits::STANDARD);
+    let mut reader = SnapshotReader::new(SessionLimits::STANDARD);
     assert!(reader.feed(&[255; 5]).is_err());
 }
 
@@ -139,7 +140,7 @@ fn rows_that_do_not_ascend_are_no_snapshot() {
     while let (before, Some(_)) = (rest, next_item(&mut rest).unwrap()) {
         items.push(&before[..before.len() - rest.len()]);
     }
-    assert_eq!((items[1][4], items[2][4]), (ROW, ROW));
+    assert_eq!((items[1][4], items[2][4]), (PAIR, PAIR));
     let read = |items: &[&[u8]]| decoded(&[Bytes::from(items.concat())]).map(|state| state.key_count());
     assert!(read(&items).is_ok());
     let ascend = Err(SnapshotError::Contradiction("its keys do not ascend"));
@@ -157,7 +158,7 @@ fn id_whose_session_expired_is_not_reported_as_unused_after_a_snapshot() {
     let is_unused = |born| {
         read.sessions
             .ended()
-            .is_unused(crate::kv::sessions::closed_ids::LibraryId { born: ClusterTime(born), nonce: 3 })
+            .is_unused(crate::kv::sessions::closed_ids::EphemeralId { born: ClusterTime(born), nonce: 3 })
     };
     assert_eq!([is_unused(3), is_unused(4)], [false, true]);
 }

@@ -24,12 +24,12 @@ const MIN_BYTES: usize = MAX_BYTES / 4;
 
 /// A key and its value.
 #[derive(Clone, Copy)]
-pub(crate) struct Row<'a> {
+pub(crate) struct KeyValue<'a> {
     pub(crate) key: &'a [u8],
     pub(crate) value: &'a [u8],
 }
 
-impl Row<'_> {
+impl KeyValue<'_> {
     /// Bytes of key and value.
     pub(crate) fn len(&self) -> usize {
         self.key.len() + self.value.len()
@@ -40,17 +40,17 @@ impl Row<'_> {
 ///
 /// Invariants: `ends` ascends and its last is the length of `bytes`; keys ascend strictly.
 #[derive(Clone, Default)]
-pub(crate) struct Rows {
+pub(crate) struct KeyValues {
     bytes: Vec<u8>,
     ends: Vec<u32>,
 }
 
-impl Rows {
+impl KeyValues {
     /// A row.
-    pub(crate) fn row(&self, at: usize) -> Row<'_> {
-        let (length, row) = self.bytes[self.place(at)].split_at(2);
-        let (key, value) = row.split_at(usize::from(u16::from_le_bytes([length[0], length[1]])));
-        Row { key, value }
+    pub(crate) fn pair(&self, at: usize) -> KeyValue<'_> {
+        let (length, pair) = self.bytes[self.place(at)].split_at(2);
+        let (key, value) = pair.split_at(usize::from(u16::from_le_bytes([length[0], length[1]])));
+        KeyValue { key, value }
     }
 
     /// All rows as they lie here, which is how a snapshot has them.
@@ -62,10 +62,10 @@ impl Rows {
     ///
     /// # Panics
     /// If the key is longer than 65,535 bytes.
-    pub(crate) fn insert(&mut self, at: usize, row: Row<'_>) {
+    pub(crate) fn insert(&mut self, at: usize, pair: KeyValue<'_>) {
         let start = self.start(at);
         self.ends.insert(at, to_end(start));
-        self.replace(at, row);
+        self.replace(at, pair);
     }
 
     /// Puts a row behind the others, if its key is above theirs, and says whether it is. More are expected:
@@ -73,12 +73,12 @@ impl Rows {
     /// [split](Leaf::split).
     ///
     /// # Panics
-    /// As [`Rows::insert`].
-    pub(crate) fn push(&mut self, row: Row<'_>) -> bool {
-        let is_above = self.ends.len().checked_sub(1).is_none_or(|last| self.key(last) < row.key);
+    /// As [`KeyValues::insert`].
+    pub(crate) fn push(&mut self, pair: KeyValue<'_>) -> bool {
+        let is_above = self.ends.len().checked_sub(1).is_none_or(|last| self.key(last) < pair.key);
         if is_above {
             self.bytes.reserve_exact(MAX_BYTES.saturating_sub(self.bytes.len()));
-            self.insert(self.ends.len(), row);
+            self.insert(self.ends.len(), pair);
         }
         is_above
     }
@@ -86,15 +86,15 @@ impl Rows {
     /// Puts a row in the place of the one that is there.
     ///
     /// # Panics
-    /// As [`Rows::insert`].
-    pub(crate) fn replace(&mut self, at: usize, Row { key, value }: Row<'_>) {
+    /// As [`KeyValues::insert`].
+    pub(crate) fn replace(&mut self, at: usize, KeyValue { key, value }: KeyValue<'_>) {
         let length = u16::try_from(key.len()).expect("keys have at most 4 KiB").to_le_bytes();
-        let room = self.resize(at, length.len() + key.len() + value.len());
-        let (length_room, room) = room.split_at_mut(length.len());
-        let (key_room, value_room) = room.split_at_mut(key.len());
-        length_room.copy_from_slice(&length);
-        key_room.copy_from_slice(key);
-        value_room.copy_from_slice(value);
+        let buffer = self.resize(at, length.len() + key.len() + value.len());
+        let (length_buffer, buffer) = buffer.split_at_mut(length.len());
+        let (key_buffer, value_buffer) = buffer.split_at_mut(key.len());
+        length_buffer.copy_from_slice(&length);
+        key_buffer.copy_from_slice(key);
+        value_buffer.copy_from_slice(value);
     }
 
     /// Takes a row out.
@@ -145,7 +145,7 @@ fn to_end(offset: usize) -> u32 {
     u32::try_from(offset).expect("a leaf is small")
 }
 
-impl Leaf for Rows {
+impl Leaf for KeyValues {
     type Key = [u8];
     type Separator = SmallVec<[u8; 24]>;
 
@@ -154,7 +154,7 @@ impl Leaf for Rows {
     }
 
     fn key(&self, at: usize) -> &[u8] {
-        self.row(at).key
+        self.pair(at).key
     }
 
     fn separator(&self) -> Self::Separator {
@@ -191,7 +191,7 @@ impl Leaf for Rows {
 }
 
 #[cfg(test)]
-impl Rows {
+impl KeyValues {
     /// Asserts the invariants.
     pub(crate) fn check(&self) {
         assert!(self.ends.is_sorted());
@@ -205,31 +205,31 @@ impl Rows {
 mod tests {
     use super::*;
 
-    fn rows(sizes: &[usize]) -> Rows {
-        let mut rows = Rows::default();
+    fn pairs(sizes: &[usize]) -> KeyValues {
+        let mut pairs = KeyValues::default();
         for (at, size) in sizes.iter().enumerate() {
-            rows.insert(at, Row { key: &[at as u8], value: &vec![at as u8; *size] });
+            pairs.insert(at, KeyValue { key: &[at as u8], value: &vec![at as u8; *size] });
         }
-        rows
+        pairs
     }
 
     #[test]
     fn leaf_that_grew_at_its_end_stays_full_and_any_other_is_halved() {
         let lengths = |changed| {
-            let mut left = rows(&[1000; 9]);
+            let mut left = pairs(&[1000; 9]);
             let right = left.split(changed).expect("too much for one leaf");
             left.check();
             right.check();
-            assert_eq!(right.row(0).value[0] as usize, left.len());
+            assert_eq!(right.pair(0).value[0] as usize, left.len());
             (left.len(), right.len())
         };
         assert_eq!((lengths(8), lengths(3)), ((8, 1), (4, 5)));
-        assert!(rows(&[1000; 8]).split(7).is_none() && rows(&[100_000]).split(0).is_none());
+        assert!(pairs(&[1000; 8]).split(7).is_none() && pairs(&[100_000]).split(0).is_none());
     }
 
     #[test]
     fn large_row_ends_up_alone() {
-        let mut left = rows(&[10, 10, 100_000, 10]);
+        let mut left = pairs(&[10, 10, 100_000, 10]);
         let mut middle = left.split(0).expect("too much for one leaf");
         let right = middle.split(0).expect("still too much");
         assert_eq!([left.len(), middle.len(), right.len()], [2, 1, 1]);
@@ -238,15 +238,15 @@ mod tests {
 
     #[test]
     fn rows_replaced_by_shorter_and_longer_ones_move_those_behind_them() {
-        let mut rows = rows(&[5, 5, 5]);
+        let mut pairs = pairs(&[5, 5, 5]);
         for size in [0, 3, 300, 0] {
-            rows.replace(1, Row { key: &[1], value: &vec![9; size] });
-            rows.check();
-            assert_eq!([0, 1, 2].map(|at| rows.row(at).value.len()), [5, size, 5]);
-            assert_eq!((rows.row(0).value, rows.row(2).value), (&[0; 5][..], &[2; 5][..]));
+            pairs.replace(1, KeyValue { key: &[1], value: &vec![9; size] });
+            pairs.check();
+            assert_eq!([0, 1, 2].map(|at| pairs.pair(at).value.len()), [5, size, 5]);
+            assert_eq!((pairs.pair(0).value, pairs.pair(2).value), (&[0; 5][..], &[2; 5][..]));
         }
-        rows.remove(0);
-        rows.check();
-        assert_eq!((rows.len(), rows.key(0), rows.key(1)), (2, &[1][..], &[2][..]));
+        pairs.remove(0);
+        pairs.check();
+        assert_eq!((pairs.len(), pairs.key(0), pairs.key(1)), (2, &[1][..], &[2][..]));
     }
 }

@@ -9,21 +9,21 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 pub(super) use digest::Hash64;
-pub(super) use key_values::Rows;
+pub(super) use key_values::KeyValues;
 pub(super) use tree::{Keyed, Leaf, Leaves, Tree};
 
-use crate::wire::client::{MAX_SCAN_BYTES, MAX_SCAN_ROWS};
-use key_values::Row;
+use crate::wire::client::{MAX_SCAN_BYTES, MAX_SCAN_PAIRS};
+use key_values::KeyValue;
 use tree::SharedLeaf;
 
 /// Sets the hashes of rows apart from those of other things.
-const ROW_DOMAIN: u64 = 1;
+const PAIR_DOMAIN: u64 = 1;
 
 /// One page of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Page {
+pub struct StorePage {
     /// Keys and values, in byte order of the keys.
-    pub rows: Vec<(Bytes, Bytes)>,
+    pub pairs: Vec<(Bytes, Bytes)>,
     /// Whether there are more after the last of them.
     pub more: bool,
 }
@@ -34,13 +34,13 @@ const SHARED_BYTES: usize = 4 << 10;
 
 /// A value in a leaf that is kept for it.
 struct SharedValue {
-    rows: SharedLeaf<Rows>,
+    pairs: SharedLeaf<KeyValues>,
     at: usize,
 }
 
 impl AsRef<[u8]> for SharedValue {
     fn as_ref(&self) -> &[u8] {
-        self.rows.row(self.at).value
+        self.pairs.pair(self.at).value
     }
 }
 
@@ -50,7 +50,7 @@ impl AsRef<[u8]> for SharedValue {
 /// Invariant: `sums` are those over all rows.
 #[derive(Clone, Default)]
 pub(super) struct Store {
-    rows: Tree<Rows>,
+    pairs: Tree<KeyValues>,
     sums: Sums,
 }
 
@@ -65,27 +65,27 @@ struct Sums {
 }
 
 impl Sums {
-    fn add(&mut self, row: Row<'_>) {
-        self.digest = self.digest.wrapping_add(hash(row));
-        self.bytes += row.len() as u64;
-        self.changed_bytes += row.len() as u64;
+    fn add(&mut self, pair: KeyValue<'_>) {
+        self.digest = self.digest.wrapping_add(hash(pair));
+        self.bytes += pair.len() as u64;
+        self.changed_bytes += pair.len() as u64;
     }
 
-    fn subtract(&mut self, row: Row<'_>) {
-        self.digest = self.digest.wrapping_sub(hash(row));
-        self.bytes -= row.len() as u64;
-        self.changed_bytes += row.len() as u64;
+    fn subtract(&mut self, pair: KeyValue<'_>) {
+        self.digest = self.digest.wrapping_sub(hash(pair));
+        self.bytes -= pair.len() as u64;
+        self.changed_bytes += pair.len() as u64;
     }
 }
 
-fn hash(Row { key, value }: Row<'_>) -> u64 {
-    Hash64::new(ROW_DOMAIN).bytes(key).bytes(value).finish()
+fn hash(KeyValue { key, value }: KeyValue<'_>) -> u64 {
+    Hash64::new(PAIR_DOMAIN).bytes(key).bytes(value).finish()
 }
 
 impl Store {
     /// How many keys there are.
     pub(super) fn len(&self) -> usize {
-        self.rows.len()
+        self.pairs.len()
     }
 
     /// The sum of the hashes of all rows: equal for equal data, however it came about.
@@ -105,16 +105,16 @@ impl Store {
 
     /// The value of a key.
     pub(super) fn get(&self, key: &[u8]) -> Option<&[u8]> {
-        self.rows.find(key).map(|(rows, at)| rows.row(at).value)
+        self.pairs.find(key).map(|(pairs, at)| pairs.pair(at).value)
     }
 
     /// The same for an answer, which may have to wait until its client takes it. Small values are copied.
-    pub(super) fn answer(&self, key: &[u8]) -> Option<Bytes> {
-        let (rows, at) = self.rows.find(key)?;
-        let value = rows.row(at).value;
+    pub(super) fn get_shared(&self, key: &[u8]) -> Option<Bytes> {
+        let (pairs, at) = self.pairs.find(key)?;
+        let value = pairs.pair(at).value;
         Some(match value.len() < SHARED_BYTES {
             true => Bytes::copy_from_slice(value),
-            false => Bytes::from_owner(SharedValue { rows: self.rows.share(key), at }),
+            false => Bytes::from_owner(SharedValue { pairs: self.pairs.share(key), at }),
         })
     }
 
@@ -123,14 +123,14 @@ impl Store {
     /// # Panics
     /// If the key is longer than 65,535 bytes; [`super::check_write`] refuses it earlier.
     pub(super) fn put(&mut self, key: &[u8], value: &[u8]) {
-        let row = Row { key, value };
-        self.sums.add(row);
-        self.rows.change(key, |rows, at| match at {
+        let pair = KeyValue { key, value };
+        self.sums.add(pair);
+        self.pairs.change(key, |pairs, at| match at {
             Ok(at) => {
-                self.sums.subtract(rows.row(at));
-                rows.replace(at, row);
+                self.sums.subtract(pairs.pair(at));
+                pairs.replace(at, pair);
             }
-            Err(at) => rows.insert(at, row),
+            Err(at) => pairs.insert(at, pair),
         });
     }
 
@@ -140,55 +140,55 @@ impl Store {
     /// # Panics
     /// As [`Store::put`].
     pub(super) fn push(&mut self, key: &[u8], value: &[u8]) -> bool {
-        let row = Row { key, value };
-        let is_above = self.rows.push(|rows| rows.push(row));
+        let pair = KeyValue { key, value };
+        let is_above = self.pairs.push(|pairs| pairs.push(pair));
         if is_above {
-            self.sums.add(row);
+            self.sums.add(pair);
         }
         is_above
     }
 
     /// Removes a key, and says whether it was there.
     pub(super) fn delete(&mut self, key: &[u8]) -> bool {
-        self.rows.change(key, |rows, at| {
+        self.pairs.change(key, |pairs, at| {
             let Ok(at) = at else { return false };
-            self.sums.subtract(rows.row(at));
-            rows.remove(at);
+            self.sums.subtract(pairs.pair(at));
+            pairs.remove(at);
             true
         })
     }
 
     /// One page of the rows whose keys begin with `prefix` and lie above `after`: at most `limit`
-    /// and [`MAX_SCAN_ROWS`] rows, and at most [`MAX_SCAN_BYTES`] of keys and values unless a
+    /// and [`MAX_SCAN_PAIRS`] rows, and at most [`MAX_SCAN_BYTES`] of keys and values unless a
     /// single row is larger. So a page is empty only if nothing is left or `limit` is 0.
-    pub(super) fn scan(&self, prefix: &[u8], after: Option<&[u8]>, limit: u32) -> Page {
+    pub(super) fn scan(&self, prefix: &[u8], after: Option<&[u8]>, limit: u32) -> StorePage {
         let lower = match after {
             Some(after) if after >= prefix => Bound::Excluded(after),
             _ => Bound::Included(prefix),
         };
-        let limit = limit.min(MAX_SCAN_ROWS) as usize;
-        let (mut rows, mut bytes) = (Vec::new(), 0);
-        let found = self.rows.range(lower).map(|(rows, at)| rows.row(at));
-        for row in found.take_while(|row| row.key.starts_with(prefix)) {
-            bytes += row.len();
-            if rows.len() == limit || (bytes > MAX_SCAN_BYTES && !rows.is_empty()) {
-                return Page { rows, more: true };
+        let limit = limit.min(MAX_SCAN_PAIRS) as usize;
+        let (mut pairs, mut bytes) = (Vec::new(), 0);
+        let found = self.pairs.range(lower).map(|(pairs, at)| pairs.pair(at));
+        for pair in found.take_while(|pair| pair.key.starts_with(prefix)) {
+            bytes += pair.len();
+            if pairs.len() == limit || (bytes > MAX_SCAN_BYTES && !pairs.is_empty()) {
+                return StorePage { pairs, more: true };
             }
-            rows.push((Bytes::copy_from_slice(row.key), Bytes::copy_from_slice(row.value)));
+            pairs.push((Bytes::copy_from_slice(pair.key), Bytes::copy_from_slice(pair.value)));
         }
-        Page { rows, more: false }
+        StorePage { pairs, more: false }
     }
 
     /// Takes the store apart.
-    pub(super) fn into_leaves(self) -> Leaves<Rows> {
-        self.rows.into_leaves()
+    pub(super) fn into_leaves(self) -> Leaves<KeyValues> {
+        self.pairs.into_leaves()
     }
 
     /// The digest computed anew, from every row.
     #[cfg(test)]
     pub(super) fn recomputed_digest(&self) -> u64 {
         let mut sums = Sums::default();
-        self.rows.range(Bound::Unbounded).for_each(|(rows, at)| sums.add(rows.row(at)));
+        self.pairs.range(Bound::Unbounded).for_each(|(pairs, at)| sums.add(pairs.pair(at)));
         sums.digest
     }
 }
@@ -201,22 +201,22 @@ mod tests {
 
     type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
-    fn rows(store: &Store) -> Model {
+    fn pairs(store: &Store) -> Model {
         let page = store.scan(b"", None, u32::MAX);
         assert!(!page.more);
-        page.rows.into_iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
+        page.pairs.into_iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
     }
 
     /// All rows by pages of `limit`, as a client reads them.
     fn paged(store: &Store, prefix: &[u8], limit: u32) -> Vec<(Bytes, Bytes)> {
-        let mut rows: Vec<(Bytes, Bytes)> = Vec::new();
+        let mut pairs: Vec<(Bytes, Bytes)> = Vec::new();
         loop {
-            let after = rows.last().map(|(key, _)| key.clone());
+            let after = pairs.last().map(|(key, _)| key.clone());
             let page = store.scan(prefix, after.as_deref(), limit);
-            assert!(page.rows.len() <= limit as usize && (!page.more || page.rows.len() == limit as usize));
-            rows.extend(page.rows);
+            assert!(page.pairs.len() <= limit as usize && (!page.more || page.pairs.len() == limit as usize));
+            pairs.extend(page.pairs);
             if !page.more {
-                return rows;
+                return pairs;
             }
         }
     }
@@ -247,14 +247,14 @@ mod tests {
                     None => prop_assert_eq!(store.delete(&key), model.remove(&key).is_some()),
                 }
                 prop_assert_eq!(store.get(&key).map(<[u8]>::to_vec), model.get(&key).cloned());
-                prop_assert_eq!(store.answer(&key).map(Vec::from), model.get(&key).cloned());
+                prop_assert_eq!(store.get_shared(&key).map(Vec::from), model.get(&key).cloned());
             }
-            store.rows.clone().into_leaves().for_each(|leaf| leaf.check());
+            store.pairs.clone().into_leaves().for_each(|leaf| leaf.check());
             prop_assert_eq!(store.len(), model.len());
             prop_assert_eq!(store.digest(), store.recomputed_digest());
             let bytes: usize = model.iter().map(|(key, value)| key.len() + value.len()).sum();
             prop_assert_eq!(store.bytes(), bytes as u64);
-            prop_assert_eq!(rows(&store), model);
+            prop_assert_eq!(pairs(&store), model);
         }
 
         #[test]
@@ -268,8 +268,8 @@ mod tests {
             }
             let expected: Vec<_> = keys.iter().filter(|key| key.starts_with(&prefix)).collect();
             for limit in 1..=keys.len() as u32 + 1 {
-                let rows = paged(&store, &prefix, limit);
-                prop_assert!(rows.iter().map(|(key, _)| key).eq(expected.iter().copied()));
+                let pairs = paged(&store, &prefix, limit);
+                prop_assert!(pairs.iter().map(|(key, _)| key).eq(expected.iter().copied()));
             }
         }
     }
@@ -280,12 +280,12 @@ mod tests {
         for number in 0..5000_u32 {
             store.put(&number.to_be_bytes(), b"before");
         }
-        let (clone, before, digest) = (store.clone(), rows(&store), store.digest());
+        let (clone, before, digest) = (store.clone(), pairs(&store), store.digest());
         for number in (0..6000_u32).step_by(3) {
             store.put(&number.to_be_bytes(), b"after");
             store.delete(&(number + 1).to_be_bytes());
         }
-        assert_eq!(rows(&clone), before);
+        assert_eq!(pairs(&clone), before);
         assert_eq!((clone.digest(), clone.recomputed_digest()), (digest, digest));
         assert_ne!(store.digest(), digest);
     }
@@ -294,7 +294,7 @@ mod tests {
     fn large_value_is_answered_without_a_copy_and_stays_as_it_was() {
         let mut store = Store::default();
         store.put(b"large", &[1; SHARED_BYTES]);
-        let [one, other] = [(), ()].map(|()| store.answer(b"large").unwrap());
+        let [one, other] = [(), ()].map(|()| store.get_shared(b"large").unwrap());
         assert_eq!(one.as_ptr(), other.as_ptr());
         store.put(b"large", &[2; SHARED_BYTES]);
         assert_eq!((&one[..], store.get(b"large")), (&[1; SHARED_BYTES][..], Some(&[2; SHARED_BYTES][..])));
@@ -326,7 +326,7 @@ mod tests {
         store.put(b"d", b"");
         let keys = |after: Option<&[u8]>| {
             let page = store.scan(b"", after, u32::MAX);
-            (page.rows.iter().map(|(key, _)| key[0]).collect::<Vec<_>>(), page.more)
+            (page.pairs.iter().map(|(key, _)| key[0]).collect::<Vec<_>>(), page.more)
         };
         assert_eq!(keys(None), (b"ab".to_vec(), true));
         assert_eq!(keys(Some(b"b")), (b"c".to_vec(), true));
@@ -336,13 +336,13 @@ mod tests {
     #[test]
     fn scan_is_cut_at_the_row_limit_of_the_protocol() {
         let mut store = Store::default();
-        for number in 0..=MAX_SCAN_ROWS {
+        for number in 0..=MAX_SCAN_PAIRS {
             store.put(&number.to_be_bytes(), b"");
         }
         let page = store.scan(b"", None, u32::MAX);
-        assert_eq!((page.rows.len(), page.more), (MAX_SCAN_ROWS as usize, true));
-        assert_eq!(store.scan(b"", None, 0), Page { rows: Vec::new(), more: true });
-        assert_eq!(store.scan(b"none", None, 0), Page { rows: Vec::new(), more: false });
+        assert_eq!((page.pairs.len(), page.more), (MAX_SCAN_PAIRS as usize, true));
+        assert_eq!(store.scan(b"", None, 0), StorePage { pairs: Vec::new(), more: true });
+        assert_eq!(store.scan(b"none", None, 0), StorePage { pairs: Vec::new(), more: false });
     }
 
     #[test]
@@ -350,8 +350,8 @@ mod tests {
         let mut store = Store::default();
         store.put(b"ab", b"");
         store.put(b"b1", b"");
-        assert_eq!(store.scan(b"b", Some(b"a"), 9).rows.len(), 1);
-        assert_eq!(store.scan(b"b", Some(b"c"), 9).rows.len(), 0);
-        assert_eq!(store.scan(b"b", Some(b"b"), 9).rows.len(), 1);
+        assert_eq!(store.scan(b"b", Some(b"a"), 9).pairs.len(), 1);
+        assert_eq!(store.scan(b"b", Some(b"c"), 9).pairs.len(), 0);
+        assert_eq!(store.scan(b"b", Some(b"b"), 9).pairs.len(), 1);
     }
 }

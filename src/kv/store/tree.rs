@@ -73,12 +73,12 @@ pub(crate) trait Leaf: Clone + Default {
 /// - `len` is the number of items in all leaves.
 #[derive(Clone)]
 pub(crate) struct Tree<L: Leaf> {
-    root: Arc<Node<L>>,
+    root: Arc<TreeNode<L>>,
     len: usize,
 }
 
 #[derive(Clone)]
-enum Node<L: Leaf> {
+enum TreeNode<L: Leaf> {
     Leaf(L),
     Branch(Branch<L>),
 }
@@ -89,38 +89,38 @@ enum Node<L: Leaf> {
 #[derive(Clone)]
 struct Branch<L: Leaf> {
     separators: Vec<L::Separator>,
-    children: Vec<Arc<Node<L>>>,
+    children: Vec<Arc<TreeNode<L>>>,
 }
 
 /// What a branch gives up when it has too many children: the upper ones, and the lowest key that may lie
 /// there.
-type Upper<L> = (<L as Leaf>::Separator, Node<L>);
+type Split<L> = (<L as Leaf>::Separator, TreeNode<L>);
 
 /// The items from some key on, ascending: each as its leaf and its place there.
 pub(crate) struct Iter<'a, L: Leaf> {
     leaf: &'a L,
     at: usize,
     /// The children still to be visited of each branch on the path, the root's first.
-    above: Vec<slice::Iter<'a, Arc<Node<L>>>>,
+    above: Vec<slice::Iter<'a, Arc<TreeNode<L>>>>,
 }
 
 /// A tree that is being taken apart, leaf by leaf and ascending. What only it still held is freed
 /// with each leaf, so that no call takes long.
 pub(crate) struct Leaves<L: Leaf> {
     /// The children still to be visited of each branch on the path, the root's first.
-    above: Vec<vec::IntoIter<Arc<Node<L>>>>,
+    above: Vec<vec::IntoIter<Arc<TreeNode<L>>>>,
 }
 
 /// A leaf that stays as it is for as long as this lives.
-pub(crate) struct SharedLeaf<L: Leaf>(Arc<Node<L>>);
+pub(crate) struct SharedLeaf<L: Leaf>(Arc<TreeNode<L>>);
 
 impl<L: Leaf> std::ops::Deref for SharedLeaf<L> {
     type Target = L;
 
     fn deref(&self) -> &L {
         match &*self.0 {
-            Node::Leaf(leaf) => leaf,
-            Node::Branch(_) => unreachable!("only leaves are given out"),
+            TreeNode::Leaf(leaf) => leaf,
+            TreeNode::Branch(_) => unreachable!("only leaves are given out"),
         }
     }
 }
@@ -135,11 +135,11 @@ impl<L: Leaf> Iterator for Leaves<L> {
                 continue;
             };
             match &*node {
-                Node::Leaf(_) => return Some(SharedLeaf(node)),
+                TreeNode::Leaf(_) => return Some(SharedLeaf(node)),
                 // Of a branch that is shared this copies some references.
-                Node::Branch(_) => match Arc::unwrap_or_clone(node) {
-                    Node::Branch(branch) => self.above.push(branch.children.into_iter()),
-                    Node::Leaf(_) => unreachable!("it was a branch a moment ago"),
+                TreeNode::Branch(_) => match Arc::unwrap_or_clone(node) {
+                    TreeNode::Branch(branch) => self.above.push(branch.children.into_iter()),
+                    TreeNode::Leaf(_) => unreachable!("it was a branch a moment ago"),
                 },
             }
         }
@@ -148,7 +148,7 @@ impl<L: Leaf> Iterator for Leaves<L> {
 
 impl<L: Leaf> Default for Tree<L> {
     fn default() -> Self {
-        Self { root: Arc::new(Node::Leaf(L::default())), len: 0 }
+        Self { root: Arc::new(TreeNode::Leaf(L::default())), len: 0 }
     }
 }
 
@@ -161,8 +161,8 @@ impl<L: Leaf> Tree<L> {
     /// Where the item with this key is: its leaf, and its place there.
     pub(crate) fn find(&self, key: &L::Key) -> Option<(&L, usize)> {
         match &**self.leaf_with(key) {
-            Node::Leaf(leaf) => position(leaf, key).ok().map(|at| (leaf, at)),
-            Node::Branch(_) => unreachable!("the way ends at a leaf"),
+            TreeNode::Leaf(leaf) => position(leaf, key).ok().map(|at| (leaf, at)),
+            TreeNode::Branch(_) => unreachable!("the way ends at a leaf"),
         }
     }
 
@@ -171,9 +171,9 @@ impl<L: Leaf> Tree<L> {
         SharedLeaf(Arc::clone(self.leaf_with(key)))
     }
 
-    fn leaf_with(&self, key: &L::Key) -> &Arc<Node<L>> {
+    fn leaf_with(&self, key: &L::Key) -> &Arc<TreeNode<L>> {
         let mut node = &self.root;
-        while let Node::Branch(branch) = &**node {
+        while let TreeNode::Branch(branch) = &**node {
             node = &branch.children[branch.child_with(key)];
         }
         node
@@ -204,11 +204,11 @@ impl<L: Leaf> Tree<L> {
         let mut node = Arc::make_mut(&mut self.root);
         let leaf = loop {
             match node {
-                Node::Branch(branch) => {
+                TreeNode::Branch(branch) => {
                     let at = branch.way_to(key);
                     node = Arc::make_mut(&mut branch.children[at]);
                 }
-                Node::Leaf(leaf) => break leaf,
+                TreeNode::Leaf(leaf) => break leaf,
             }
         };
         let before = leaf.len();
@@ -227,23 +227,23 @@ impl<L: Leaf> Tree<L> {
 
     /// Puts in what the leaf on the way to `key` gave up.
     fn add_leaf(&mut self, key: Option<&L::Key>, leaf: L) {
-        let added = (leaf.separator(), Node::Leaf(leaf));
+        let added = (leaf.separator(), TreeNode::Leaf(leaf));
         let upper = match Arc::make_mut(&mut self.root) {
-            Node::Branch(branch) => branch.add_leaf(key, added),
-            Node::Leaf(_) => Some(added),
+            TreeNode::Branch(branch) => branch.add_leaf(key, added),
+            TreeNode::Leaf(_) => Some(added),
         };
         if let Some((separator, upper)) = upper {
             let children = vec![Arc::clone(&self.root), Arc::new(upper)];
-            self.root = Arc::new(Node::Branch(Branch { separators: vec![separator], children }));
+            self.root = Arc::new(TreeNode::Branch(Branch { separators: vec![separator], children }));
         }
     }
 
     /// Something was taken out of the leaf on the way to `key`.
     fn tidy(&mut self, key: Option<&L::Key>) {
-        if let Node::Branch(branch) = Arc::make_mut(&mut self.root) {
+        if let TreeNode::Branch(branch) = Arc::make_mut(&mut self.root) {
             branch.tidy(key);
         }
-        while let Node::Branch(Branch { children, .. }) = &*self.root
+        while let TreeNode::Branch(Branch { children, .. }) = &*self.root
             && let [only] = &children[..]
         {
             self.root = Arc::clone(only);
@@ -256,7 +256,7 @@ impl<L: Leaf> Tree<L> {
         let mut node = &*self.root;
         loop {
             match node {
-                Node::Branch(branch) => {
+                TreeNode::Branch(branch) => {
                     let at = match lower {
                         Bound::Included(key) | Bound::Excluded(key) => branch.child_with(key),
                         Bound::Unbounded => 0,
@@ -264,7 +264,7 @@ impl<L: Leaf> Tree<L> {
                     above.push(branch.children[at + 1..].iter());
                     node = &branch.children[at];
                 }
-                Node::Leaf(leaf) => {
+                TreeNode::Leaf(leaf) => {
                     let at = match lower {
                         Bound::Included(key) => position(leaf, key).unwrap_or_else(|at| at),
                         Bound::Excluded(key) => position(leaf, key).map_or_else(|at| at, |at| at + 1),
@@ -282,34 +282,34 @@ impl<L: Leaf> Tree<L> {
     }
 }
 
-impl<L: Leaf> Node<L> {
+impl<L: Leaf> TreeNode<L> {
     /// Items of a leaf, children of a branch.
     fn width(&self) -> usize {
         match self {
-            Node::Leaf(leaf) => leaf.len(),
-            Node::Branch(branch) => branch.children.len(),
+            TreeNode::Leaf(leaf) => leaf.len(),
+            TreeNode::Branch(branch) => branch.children.len(),
         }
     }
 
     fn is_sparse(&self) -> bool {
         match self {
-            Node::Leaf(leaf) => leaf.is_sparse(),
-            Node::Branch(branch) => branch.children.len() < MIN_WIDTH,
+            TreeNode::Leaf(leaf) => leaf.is_sparse(),
+            TreeNode::Branch(branch) => branch.children.len() < MIN_WIDTH,
         }
     }
 
     fn fits(&self, next: &Self) -> bool {
         match (self, next) {
-            (Node::Leaf(leaf), Node::Leaf(next)) => leaf.fits(next),
+            (TreeNode::Leaf(leaf), TreeNode::Leaf(next)) => leaf.fits(next),
             _ => self.width() + next.width() <= MAX_WIDTH,
         }
     }
 
     /// Takes over what lies in the next sibling, from `separator` on.
-    fn append(&mut self, separator: L::Separator, next: Node<L>) {
+    fn append(&mut self, separator: L::Separator, next: TreeNode<L>) {
         match (self, next) {
-            (Node::Leaf(leaf), Node::Leaf(next)) => leaf.append(next),
-            (Node::Branch(branch), Node::Branch(next)) => {
+            (TreeNode::Leaf(leaf), TreeNode::Leaf(next)) => leaf.append(next),
+            (TreeNode::Branch(branch), TreeNode::Branch(next)) => {
                 branch.separators.push(separator);
                 branch.separators.extend(next.separators);
                 branch.children.extend(next.children);
@@ -332,11 +332,11 @@ impl<L: Leaf> Branch<L> {
 
     /// Puts a leaf in behind the one on the way to `key`, and gives up the upper half of the children if
     /// there are too many.
-    fn add_leaf(&mut self, key: Option<&L::Key>, added: Upper<L>) -> Option<Upper<L>> {
+    fn add_leaf(&mut self, key: Option<&L::Key>, added: Split<L>) -> Option<Split<L>> {
         let at = self.way_to(key);
         let (separator, child) = match Arc::make_mut(&mut self.children[at]) {
-            Node::Branch(branch) => branch.add_leaf(key, added)?,
-            Node::Leaf(_) => added,
+            TreeNode::Branch(branch) => branch.add_leaf(key, added)?,
+            TreeNode::Leaf(_) => added,
         };
         self.separators.insert(at, separator);
         self.children.insert(at + 1, Arc::new(child));
@@ -347,14 +347,14 @@ impl<L: Leaf> Branch<L> {
         let children = self.children.split_off(middle);
         let separators = self.separators.split_off(middle);
         let separator = self.separators.pop().expect("a separator stands before each child but the first");
-        Some((separator, Node::Branch(Branch { separators, children })))
+        Some((separator, TreeNode::Branch(Branch { separators, children })))
     }
 
     /// On the way to `key`, from below: removes a child that has nothing left, or joins one that has little with
     /// a neighbour. Whether there is one child less.
     fn tidy(&mut self, key: Option<&L::Key>) -> bool {
         let (at, before) = (self.way_to(key), self.children.len());
-        if let Node::Branch(branch) = Arc::make_mut(&mut self.children[at])
+        if let TreeNode::Branch(branch) = Arc::make_mut(&mut self.children[at])
             && !branch.tidy(key)
         {
             return false;
@@ -387,8 +387,8 @@ impl<'a, L: Leaf> Iterator for Iter<'a, L> {
                 return Some((self.leaf, self.at - 1));
             }
             match self.above.last_mut()?.next().map(|child| &**child) {
-                Some(Node::Branch(branch)) => self.above.push(branch.children.iter()),
-                Some(Node::Leaf(leaf)) => (self.leaf, self.at) = (leaf, 0),
+                Some(TreeNode::Branch(branch)) => self.above.push(branch.children.iter()),
+                Some(TreeNode::Leaf(leaf)) => (self.leaf, self.at) = (leaf, 0),
                 None => drop(self.above.pop()),
             }
         }
@@ -505,24 +505,24 @@ mod tests {
     type Pairs = Tree<Vec<(u16, u32)>>;
 
     /// Asserts the invariants of a node and gives its depth.
-    fn check(node: &Node<Vec<(u16, u32)>>, root: bool, keys: (Bound<u16>, Bound<u16>)) -> usize {
+    fn check(node: &TreeNode<Vec<(u16, u32)>>, root: bool, keys: (Bound<u16>, Bound<u16>)) -> usize {
         use std::ops::RangeBounds;
         match node {
-            Node::Leaf(items) => {
+            TreeNode::Leaf(items) => {
                 assert!(items.windows(2).all(|pair| pair[0].0 < pair[1].0));
                 assert!(items.iter().all(|item| keys.contains(&item.0)));
                 assert!(items.len() <= MAX_WIDTH && (root || !items.is_empty()));
                 1
             }
-            Node::Branch(branch) => {
+            TreeNode::Branch(branch) => {
                 let least = if root { 2 } else { 1 };
                 assert!((least..=MAX_WIDTH).contains(&branch.children.len()));
                 assert_eq!(branch.separators.len() + 1, branch.children.len());
-                let bound = |at: usize| branch.separators.get(at).copied();
+                let resource = |at: usize| branch.separators.get(at).copied();
                 let depths: Vec<usize> = (0..branch.children.len())
                     .map(|at| {
-                        let low = at.checked_sub(1).and_then(bound).map_or(keys.0, Bound::Included);
-                        let high = bound(at).map_or(keys.1, Bound::Excluded);
+                        let low = at.checked_sub(1).and_then(resource).map_or(keys.0, Bound::Included);
+                        let high = resource(at).map_or(keys.1, Bound::Excluded);
                         check(&branch.children[at], false, (low, high))
                     })
                     .collect();
@@ -640,7 +640,7 @@ mod tests {
             tree.insert((key, 0));
         }
         let mut node = &*tree.root;
-        while let Node::Branch(branch) = node {
+        while let TreeNode::Branch(branch) = node {
             node = &branch.children[0];
         }
         assert_eq!(node.width(), MAX_WIDTH);

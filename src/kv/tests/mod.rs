@@ -14,11 +14,11 @@ const LIFETIME_MS: u64 = 1000;
 const GRACE_MS: u64 = 250;
 
 /// Limits that a test reaches.
-const SMALL: Limits = Limits {
+const SMALL: SessionLimits = SessionLimits {
     lifetime: Duration::from_millis(LIFETIME_MS),
     grace: Duration::from_millis(GRACE_MS),
     window: 4,
-    library: Quota { sessions: 3, kept_bytes: 10 * 64 },
+    ephemeral: Quota { sessions: 3, kept_bytes: 10 * 64 },
     named: Quota { sessions: 2, kept_bytes: 2000 },
 };
 
@@ -68,8 +68,8 @@ impl Applier {
     }
 }
 
-fn library(born_ms: u64, nonce: u64) -> ClientId {
-    ClientId::Library { born: ClusterTime(born_ms), nonce }
+fn ephemeral(born_ms: u64, nonce: u64) -> ClientId {
+    ClientId::Ephemeral { born: ClusterTime(born_ms), nonce }
 }
 
 fn named(name: &str) -> ClientId {
@@ -112,25 +112,25 @@ fn cached(revision: u64) -> Applied {
 }
 
 fn is_busy(applied: &Applied) -> bool {
-    matches!(applied, Applied::Refused(Refused::Busy(_)))
+    matches!(applied, Applied::Rejected(RequestError::Busy(_)))
 }
 
 fn is_malformed(applied: &Applied) -> bool {
-    matches!(applied, Applied::Refused(Refused::Malformed(_)))
+    matches!(applied, Applied::Rejected(RequestError::Malformed(_)))
 }
 
-const REUSED: Applied = Applied::Refused(Refused::SequenceReused);
-const FORGOTTEN: Applied = Applied::Refused(Refused::OutcomeForgotten);
+const REUSED: Applied = Applied::Rejected(RequestError::SequenceReused);
+const FORGOTTEN: Applied = Applied::Rejected(RequestError::OutcomeForgotten);
 
 fn expired(now_ms: u64, unused: bool) -> Applied {
-    Applied::Refused(Refused::SessionExpired { cluster_time: ClusterTime(now_ms), unused })
+    Applied::Rejected(RequestError::SessionExpired { cluster_time: ClusterTime(now_ms), unused })
 }
 
 // One write and its copies.
 
 #[test]
 fn write_sent_twice_is_applied_once_and_answered_alike() {
-    for client in [library(0, 1), named("one")] {
+    for client in [ephemeral(0, 1), named("one")] {
         let (mut applier, write) = (Applier::new(), put(&client, 1));
         let key = write.operation.key().unwrap();
         assert_eq!(applier.write(write.clone()), done(1));
@@ -142,7 +142,7 @@ fn write_sent_twice_is_applied_once_and_answered_alike() {
 
 #[test]
 fn number_used_for_another_write_is_refused_as_reused() {
-    let (mut applier, client) = (Applier::new(), library(0, 1));
+    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     applier.write(write(&client, 1, compare_and_set(None, "value")));
     let key = Bytes::from_static(b"key");
     let value = Bytes::from_static(b"value");
@@ -173,10 +173,10 @@ fn failed_compare_is_a_result_and_stays_one() {
     let (mut applier, client) = (Applier::new(), named("one"));
     let failing = write(&client, 1, compare_and_set(Some("old"), "new"));
     let absent = Outcome::Mismatch { current: None, truncated: false };
-    let answer = |cached| Applied::Written { revision: Revision(1), outcome: absent.clone(), cached };
-    assert_eq!(applier.write(failing.clone()), answer(false));
+    let response = |cached| Applied::Written { revision: Revision(1), outcome: absent.clone(), cached };
+    assert_eq!(applier.write(failing.clone()), response(false));
     applier.write(write(&client, 2, compare_and_set(None, "old")));
-    assert_eq!(applier.write(failing), answer(true));
+    assert_eq!(applier.write(failing), response(true));
     assert_eq!(applier.machine.get(b"key").unwrap(), "old");
 }
 
@@ -196,7 +196,7 @@ fn value_in_a_mismatch_is_cut_and_counted() {
 #[test]
 fn compares_of_many_clients_on_one_key_have_one_winner() {
     let mut applier = Applier::new();
-    let clients = [library(0, 1), library(0, 2), library(0, 3), named("one"), named("two")];
+    let clients = [ephemeral(0, 1), ephemeral(0, 2), ephemeral(0, 3), named("one"), named("two")];
     let winners = clients.iter().filter(|client| {
         let applied = applier.write(write(client, 1, compare_and_set(None, "mine")));
         matches!(applied, Applied::Written { outcome: Outcome::Done, .. })
@@ -206,7 +206,7 @@ fn compares_of_many_clients_on_one_key_have_one_winner() {
 
 #[test]
 fn name_that_spells_a_library_id_is_another_session() {
-    let (mut applier, client) = (Applier::new(), library(0, 1));
+    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     let name = named(&client.to_string());
     let key = Bytes::from_static(b"key");
     let delete = Operation::Delete { key };
@@ -218,7 +218,7 @@ fn name_that_spells_a_library_id_is_another_session() {
 
 #[test]
 fn look_up_before_the_log_knows_results_and_nothing_else() {
-    let (mut applier, client) = (Applier::new(), library(0, 1));
+    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     assert_eq!(applier.machine.recorded(&put(&client, 1)), None);
     applier.put(&client, 1);
     let recorded = Recorded { revision: Revision(1), outcome: Outcome::Done };
@@ -235,7 +235,7 @@ fn look_up_before_the_log_knows_results_and_nothing_else() {
 
 #[test]
 fn numbers_within_the_window_are_applied_in_any_order() {
-    let (mut applier, client) = (Applier::new(), library(0, 1));
+    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     for (revision, sequence) in [(1, 3), (2, 1), (3, 4), (4, 2)] {
         assert_eq!(applier.put(&client, sequence), done(revision));
     }
@@ -257,7 +257,7 @@ fn results_beyond_the_window_are_forgotten_lowest_first() {
 
 #[test]
 fn standard_window_keeps_256_results_without_acknowledgements() {
-    let (mut machine, client) = (StateMachine::new(Limits::STANDARD), named("one"));
+    let (mut machine, client) = (StateMachine::new(SessionLimits::STANDARD), named("one"));
     let mut apply = |sequence| {
         let revision = Revision(machine.revision().0 + 1);
         machine.apply(revision, ClusterTime::ZERO, Command::Write(put(&client, sequence)))
@@ -272,7 +272,7 @@ fn standard_window_keeps_256_results_without_acknowledgements() {
 
 #[test]
 fn new_number_below_a_full_window_is_applied_once_and_not_kept() {
-    let (mut applier, client) = (Applier::new(), library(0, 1));
+    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     for sequence in [10, 11, 12, 13] {
         applier.put(&client, sequence);
     }
@@ -284,7 +284,7 @@ fn new_number_below_a_full_window_is_applied_once_and_not_kept() {
 
 #[test]
 fn acknowledgement_moves_the_floor_for_good() {
-    let (mut applier, client) = (Applier::new(), library(0, 1));
+    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     applier.put(&client, 1);
     applier.put(&client, 3);
     assert_eq!(applier.write(acknowledging(put(&client, 4), 3)), done(3));
@@ -297,14 +297,14 @@ fn acknowledgement_moves_the_floor_for_good() {
 
 #[test]
 fn acknowledgement_up_to_the_write_itself_does_not_forget_it() {
-    let (mut applier, client) = (Applier::new(), library(0, 1));
+    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     assert_eq!(applier.write(acknowledging(put(&client, 7), 7)), done(1));
     assert_eq!(applier.put(&client, 7), cached(1));
 }
 
 #[test]
 fn acknowledgement_of_the_write_itself_is_malformed_and_changes_nothing() {
-    let (mut applier, client) = (Applier::new(), library(0, 1));
+    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     applier.put(&client, 1);
     assert!(is_malformed(&applier.write(acknowledging(put(&client, 2), 3))));
     assert_eq!(applier.put(&client, 1), cached(1));
@@ -313,7 +313,7 @@ fn acknowledgement_of_the_write_itself_is_malformed_and_changes_nothing() {
 
 #[test]
 fn highest_number_of_all_is_applied_once() {
-    let (mut applier, client) = (Applier::new(), library(0, 1));
+    let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     assert_eq!(applier.write(acknowledging(put(&client, u64::MAX), u64::MAX)), done(1));
     assert_eq!(applier.put(&client, u64::MAX), cached(1));
     assert_eq!(applier.put(&client, u64::MAX - 1), FORGOTTEN);
@@ -325,12 +325,12 @@ fn nonsense_is_refused_by_the_request_alone() {
     let bytes = |length: usize| Bytes::from(vec![7; length]);
     let sized = |key, value| put_of(&client, bytes(key), bytes(value));
     assert_eq!(check_write(&sized(MAX_KEY_BYTES, MAX_VALUE_BYTES)), Ok(()));
-    assert!(matches!(check_write(&sized(0, 0)), Err(Refused::Malformed(_))));
-    assert!(matches!(check_write(&sized(MAX_KEY_BYTES + 1, 0)), Err(Refused::TooLarge(_))));
-    assert!(matches!(check_write(&sized(1, MAX_VALUE_BYTES + 1)), Err(Refused::TooLarge(_))));
+    assert!(matches!(check_write(&sized(0, 0)), Err(RequestError::Malformed(_))));
+    assert!(matches!(check_write(&sized(MAX_KEY_BYTES + 1, 0)), Err(RequestError::TooLarge(_))));
+    assert!(matches!(check_write(&sized(1, MAX_VALUE_BYTES + 1)), Err(RequestError::TooLarge(_))));
     let (key, expected) = (bytes(1), Some(bytes(MAX_VALUE_BYTES + 1)));
     let compare = Operation::CompareAndSet { key, expected, new: bytes(1) };
-    assert!(matches!(check_write(&write(&client, 1, compare)), Err(Refused::TooLarge(_))));
+    assert!(matches!(check_write(&write(&client, 1, compare)), Err(RequestError::TooLarge(_))));
     let mut applier = Applier::new();
     assert!(is_malformed(&applier.put(&client, 0)));
     assert_eq!(applier.machine.session_count(), 0);
@@ -371,31 +371,31 @@ fn stamp_that_falls_panics() {
 #[test]
 fn digest_covers_data_sessions_revision_and_time() {
     let mut base = Applier::new();
-    base.put(&library(0, 1), 1);
-    base.put(&library(0, 1), 2);
-    let after = |command: Option<Command>, stamp: u64| {
+    base.put(&ephemeral(0, 1), 1);
+    base.put(&ephemeral(0, 1), 2);
+    let after = |command: Option<Command>, timestamp: u64| {
         let mut machine = base.machine.clone();
         match command {
-            Some(command) => drop(machine.apply(Revision(3), ClusterTime(stamp), command)),
-            None => machine.advance(Revision(3), ClusterTime(stamp)),
+            Some(command) => drop(machine.apply(Revision(3), ClusterTime(timestamp), command)),
+            None => machine.advance(Revision(3), ClusterTime(timestamp)),
         }
         machine.digest()
     };
     let put = |client, sequence| Some(Command::Write(put(client, sequence)));
     let close = |client: &ClientId, sequence| {
-        write(&library(0, 1), sequence, Operation::CloseSession { client: client.clone() })
+        write(&ephemeral(0, 1), sequence, Operation::CloseSession { client: client.clone() })
     };
-    let acknowledged = acknowledging(super::tests::put(&library(0, 1), 2), 2);
+    let acknowledged = acknowledging(super::tests::put(&ephemeral(0, 1), 2), 2);
     let digests = [
         base.machine.digest(),
         after(None, 0),
         after(None, 1),
-        after(put(&library(0, 1), 3), 0),
-        after(put(&library(0, 2), 3), 0),
+        after(put(&ephemeral(0, 1), 3), 0),
+        after(put(&ephemeral(0, 2), 3), 0),
         after(put(&named("one"), 3), 0),
         after(Some(Command::Write(acknowledged)), 0),
-        after(Some(Command::Write(close(&library(0, 1), 3))), 0),
-        after(Some(Command::Write(close(&library(0, 2), 3))), 0),
+        after(Some(Command::Write(close(&ephemeral(0, 1), 3))), 0),
+        after(Some(Command::Write(close(&ephemeral(0, 2), 3))), 0),
     ];
     assert_eq!(BTreeSet::from(digests).len(), digests.len());
     assert_eq!(after(Some(Command::ExpireSessions), 0), after(None, 0), "it found nothing");
@@ -409,7 +409,7 @@ fn clone_is_a_point_in_time_of_data_and_sessions() {
     let mut clone = applier.machine.clone();
     let digest = clone.digest();
     applier.put(&client, 2);
-    applier.close(&library(0, 1), 1, &client);
+    applier.close(&ephemeral(0, 1), 1, &client);
     assert_eq!((clone.digest(), clone.sessions().len()), (digest, 1));
     assert_eq!(clone.sessions.digest(), clone.sessions.recomputed_digest());
     let applied = clone.apply(Revision(2), ClusterTime(0), Command::Write(put(&client, 1)));
@@ -420,7 +420,7 @@ fn clone_is_a_point_in_time_of_data_and_sessions() {
 /// comes back as an older one.
 fn step() -> impl Strategy<Value = (u64, Command)> {
     let client = prop_oneof![
-        2 => (0..10_u64, 0..2_u64).prop_map(|(age, nonce)| library(age, nonce)),
+        2 => (0..10_u64, 0..2_u64).prop_map(|(age, nonce)| ephemeral(age, nonce)),
         1 => (0..3_u64).prop_map(|name| named(&name.to_string())),
     ];
     let operation = prop_oneof![
@@ -450,7 +450,7 @@ fn dated(steps: Vec<(u64, Command)>) -> Vec<(u64, Command)> {
     const AGE_MS: u64 = GRACE_MS / 3;
     let mut now_ms = 0;
     let born = |client: &mut ClientId, now_ms: u64| {
-        if let ClientId::Library { born: ClusterTime(age), .. } = client {
+        if let ClientId::Ephemeral { born: ClusterTime(age), .. } = client {
             *age = (now_ms / AGE_MS + 2).saturating_sub(*age) * AGE_MS;
         }
     };
@@ -472,30 +472,30 @@ proptest! {
     #[test]
     fn write_of_any_history_is_applied_at_most_once(steps in prop::collection::vec(step(), 0..200)) {
         let mut applier = Applier::new();
-        let (mut first_answers, mut wrote, mut unused) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+        let (mut first_responses, mut wrote, mut unused) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
         for (now_ms, command) in dated(steps) {
             let before = applier.machine.clone();
             let applied = applier.at(now_ms).apply(command.clone());
             let data_changed = applier.machine.store.digest() != before.store.digest();
             match (command.as_write(), applied) {
                 (Some(write), Applied::Written { revision, outcome, cached }) => {
-                    let answer = (write.operation.clone(), revision, outcome);
+                    let response = (write.operation.clone(), revision, outcome);
                     let key = (write.client.clone(), write.sequence);
                     prop_assert_eq!(cached, before.recorded(write).is_some() && revision < applier.machine.revision());
                     prop_assert!(!unused.contains(&write.client), "a write under an id that was told to be unused");
                     wrote.insert(write.client.clone());
                     if cached {
-                        prop_assert_eq!(first_answers.get(&key), Some(&answer));
+                        prop_assert_eq!(first_responses.get(&key), Some(&response));
                         prop_assert!(!data_changed);
                     } else {
-                        prop_assert!(first_answers.insert(key, answer).is_none(), "applied twice");
+                        prop_assert!(first_responses.insert(key, response).is_none(), "applied twice");
                         if let Operation::CloseSession { client: closed @ ClientId::Named(_) } = &write.operation {
                             // Only here may a number be used again.
-                            first_answers.retain(|(client, _), _| client != closed);
+                            first_responses.retain(|(client, _), _| client != closed);
                         }
                     }
                 }
-                (Some(write), Applied::Refused(Refused::SessionExpired { unused: true, .. })) => {
+                (Some(write), Applied::Rejected(RequestError::SessionExpired { unused: true, .. })) => {
                     prop_assert!(!wrote.contains(&write.client), "it was used");
                     unused.insert(write.client.clone());
                     prop_assert!(!data_changed);

@@ -30,17 +30,17 @@ pub struct Stream<S> {
     pub input: BytesMut,
     /// The most that `input` held since its memory was its own.
     held: usize,
-    output: Output,
+    output: OutputBuffer,
     written: u64,
-    secured: Option<Box<Secured>>,
+    secured: Option<Box<TlsLayer>>,
 }
 
 /// What a stream with TLS has besides.
 #[derive(Debug)]
-struct Secured {
+struct TlsLayer {
     tls: Tls,
     /// Records that the socket has not taken.
-    records: Output,
+    records: OutputBuffer,
     /// How many bytes of output they hold.
     sealed: usize,
 }
@@ -62,7 +62,7 @@ impl<S: Socket> Stream<S> {
             write_closed: false,
             input: BytesMut::new(),
             held: 0,
-            output: Output::default(),
+            output: OutputBuffer::default(),
             written: 0,
             secured: None,
         }
@@ -73,18 +73,18 @@ impl<S: Socket> Stream<S> {
     /// # Errors
     /// It cannot go on.
     pub fn secure(&mut self, tls: Tls) -> io::Result<()> {
-        self.secured = Some(Box::new(Secured { tls, records: Output::default(), sealed: 0 }));
+        self.secured = Some(Box::new(TlsLayer { tls, records: OutputBuffer::default(), sealed: 0 }));
         let cipher = std::mem::take(&mut self.input);
         self.take_in(&cipher)
     }
 
-    /// Answers the other end's hello, if it waits for that: see [`Tls::answer`].
+    /// Answers the other end's hello, if it waits for that: see [`Tls::respond`].
     ///
     /// # Errors
     /// It cannot go on.
-    pub fn answer_hello(&mut self) -> io::Result<()> {
+    pub fn respond_to_hello(&mut self) -> io::Result<()> {
         let Some(secured) = &mut self.secured else { return Ok(()) };
-        let result = secured.tls.answer(&mut self.input);
+        let result = secured.tls.respond(&mut self.input);
         self.on_opened(result)
     }
 
@@ -234,7 +234,7 @@ impl<S: Socket> Stream<S> {
     pub fn has_output(&self) -> bool {
         match self.secured.as_deref() {
             None => self.output.len() > 0,
-            Some(Secured { tls, records, .. }) => {
+            Some(TlsLayer { tls, records, .. }) => {
                 records.len() > 0 || tls.has_output() || tls.may_seal() && self.output.len() > 0
             }
         }
@@ -279,7 +279,7 @@ impl<S: Socket> Stream<S> {
 
     /// Makes records of the next output once those before have left. Whether there is anything to write.
     fn seal(&mut self) -> bool {
-        let Some(Secured { tls, records, sealed }) = self.secured.as_deref_mut() else {
+        let Some(TlsLayer { tls, records, sealed }) = self.secured.as_deref_mut() else {
             return self.output.len() > 0;
         };
         if records.len() > 0 {
@@ -296,9 +296,9 @@ impl<S: Socket> Stream<S> {
 
     fn on_broken(&mut self, error: io::Error) -> io::Result<u64> {
         self.write_closed = true;
-        self.output = Output::default();
+        self.output = OutputBuffer::default();
         if let Some(secured) = &mut self.secured {
-            (secured.records, secured.sealed) = (Output::default(), 0);
+            (secured.records, secured.sealed) = (OutputBuffer::default(), 0);
         }
         Err(error)
     }
@@ -318,13 +318,13 @@ fn end() -> io::Error {
 ///
 /// Invariant: of what has left, no more is kept than is still to leave; no cap would know of it.
 #[derive(Debug, Default)]
-struct Output {
+struct OutputBuffer {
     bytes: Writer,
     /// How many of them have left.
     written: usize,
 }
 
-impl Output {
+impl OutputBuffer {
     fn len(&self) -> usize {
         self.bytes.len() - self.written
     }

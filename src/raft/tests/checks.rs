@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::cluster::{Disk, Node, node_of};
-use crate::raft::invariants::View;
+use crate::raft::invariants::InvariantState;
 use crate::raft::{Raft, ReadState, Voters};
 use crate::types::{LogIndex, NodeId, Term};
 use crate::wire::client::RoleName;
@@ -89,7 +89,7 @@ impl Checks {
     }
 
     /// Compares a node with all that was true before.
-    pub(super) fn observe(&mut self, nodes: &BTreeMap<NodeId, Node>, id: NodeId, before: &View) {
+    pub(super) fn observe(&mut self, nodes: &BTreeMap<NodeId, Node>, id: NodeId, before: &InvariantState) {
         let Some(raft) = nodes[&id].raft.as_ref().filter(|_| !self.is_forged) else { return };
         self.log_matching(id, raft, before.committed);
         self.state_machine_safety(nodes, id, raft);
@@ -139,8 +139,8 @@ impl Checks {
             assert!(is_stored, "n{id} commits {} on too few disks", last.index);
         }
         // What lies below was compared when this node committed it, and does not change.
-        let own = log.committed().0;
-        for index in (own.saturating_sub(8).max(1)..=own).rev() {
+        let local = log.committed().0;
+        for index in (local.saturating_sub(8).max(1)..=local).rev() {
             let first = &self.committed[usize::try_from(index - 1).unwrap()];
             assert_eq!(log.entry(LogIndex(index)), Some(first), "n{id} commits another entry {index}");
         }
@@ -150,8 +150,8 @@ impl Checks {
     /// present in the logs of the leaders for all higher-numbered terms."
     fn leader_completeness(&self, id: NodeId, raft: &Raft) {
         for entry in &self.committed {
-            let own = raft.log().entry(entry.index);
-            assert_eq!(own, Some(entry), "n{id} leads without the committed entry {}", entry.index);
+            let local = raft.log().entry(entry.index);
+            assert_eq!(local, Some(entry), "n{id} leads without the committed entry {}", entry.index);
         }
     }
 }

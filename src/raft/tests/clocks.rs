@@ -12,9 +12,9 @@ fn core_near_the_end_of_time_does_not_wrap() {
     let end = u64::MAX;
     for start in [0, end / 2, end - 1_000_000_000, end - 1] {
         let start = Instant::from_nanos(start);
-        let founding = Cluster::founded(3, |_| {}).founding();
+        let bootstrap = Cluster::bootstrapped(3, |_| {}).bootstrap_entry();
         let mut raft =
-            Raft::new(Config::new(member(NodeId(1)), 7), HardState::default(), vec![founding], start);
+            Raft::new(Config::new(member(NodeId(1)), 7), HardState::default(), vec![bootstrap], start);
         for step in 0..100 {
             let now = start + Duration::from_millis(step * 10);
             raft.tick(now);

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use super::checks::Checks;
 use super::report::{self, Snapshot};
 use crate::raft::Envelope;
-use crate::raft::{ChangeError, Config, Event, ProposeError, Raft, Ready, TransferError, invariants};
+use crate::raft::{ChangeError, Config, ProposeError, Raft, RaftEvent, Ready, TransferError, invariants};
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use crate::wire::codec::Writer;
-use crate::wire::entry::{Configuration, Entry, HardState, Member, MemberRole, MemberRow, Payload};
+use crate::wire::entry::{Configuration, Entry, HardState, Member, MemberRecord, MemberRole, Payload};
 use crate::wire::peer::Message;
 
 /// A node of these tests is a directory: 13 is the second one of member 3.
@@ -31,17 +31,17 @@ pub(super) fn configuration(
     learners: impl IntoIterator<Item = u64>,
 ) -> Configuration {
     let voters = voters.into_iter().map(|id| (member(NodeId(id)), String::new()));
-    let founding = Configuration::founding(ClusterId(7), 1, voters).expect("ids are distinct");
-    let learners = learners.into_iter().map(|id| MemberRow {
+    let bootstrap = Configuration::bootstrap(ClusterId(7), 1, voters).expect("ids are distinct");
+    let learners = learners.into_iter().map(|id| MemberRecord {
         id: member(NodeId(id)).id,
         directory: Some(Incarnation(id)),
         address: String::new(),
         role: MemberRole::Joining,
         goal: None,
-        level: 1,
+        cluster_version: 1,
     });
-    let rows = founding.rows().iter().cloned().chain(learners).collect();
-    Configuration::new(founding.cluster, 1, rows).expect("ids are distinct")
+    let records = bootstrap.records().iter().cloned().chain(learners).collect();
+    Configuration::new(bootstrap.cluster, 1, records).expect("ids are distinct")
 }
 
 /// What a node finds again after a crash.
@@ -88,7 +88,7 @@ pub(super) struct Node {
 
 /// A message under way.
 #[derive(Clone, Debug)]
-pub(super) struct Flight {
+pub(super) struct InFlightMessage {
     pub(super) from: NodeId,
     pub(super) to: NodeId,
     pub(super) message: Message,
@@ -100,13 +100,13 @@ pub(super) struct Cluster {
     pub(super) now: Instant,
     pub(super) nodes: BTreeMap<NodeId, Node>,
     /// What was sent and is not delivered, oldest first.
-    pub(super) network: Vec<Flight>,
+    pub(super) network: Vec<InFlightMessage>,
     /// Directions in which nothing arrives.
     pub(super) cuts: BTreeSet<(NodeId, NodeId)>,
     /// Processes that are stopped: they do nothing, and what arrives waits for them.
     pub(super) stopped: BTreeSet<NodeId>,
     pub(super) checks: Checks,
-    pub(super) events: Vec<(NodeId, Event)>,
+    pub(super) events: Vec<(NodeId, RaftEvent)>,
     /// Changes to the default settings of each node.
     tune: fn(&mut Config),
     configuration: Configuration,
@@ -141,17 +141,17 @@ impl Cluster {
     }
 
     /// `count` nodes that run, linked to each other, each with the founding entry on its disk.
-    pub(super) fn founded(count: u64, tune: fn(&mut Config)) -> Self {
-        Self::founded_by(count, count, tune)
+    pub(super) fn bootstrapped(count: u64, tune: fn(&mut Config)) -> Self {
+        Self::bootstrapped_by(count, count, tune)
     }
 
     /// The same, but only the first so many are members.
-    pub(super) fn founded_by(members: u64, count: u64, tune: fn(&mut Config)) -> Self {
+    pub(super) fn bootstrapped_by(members: u64, count: u64, tune: fn(&mut Config)) -> Self {
         let mut cluster = Self::unfounded(count, tune);
         cluster.configuration = configuration(1..=members, []);
-        let founding = cluster.founding();
+        let bootstrap = cluster.bootstrap_entry();
         for id in cluster.ids().into_iter().filter(|id| id.0 <= members) {
-            cluster.node_mut(id).disk.entries = vec![founding.clone()];
+            cluster.node_mut(id).disk.entries = vec![bootstrap.clone()];
             cluster.crash(id);
             cluster.start(id);
         }
@@ -176,7 +176,7 @@ impl Cluster {
     }
 
     /// The founding configuration as entry 1.
-    pub(super) fn founding(&self) -> Entry {
+    pub(super) fn bootstrap_entry(&self) -> Entry {
         let payload = Payload::Configuration(self.configuration.clone());
         Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, payload)
     }
@@ -247,11 +247,11 @@ impl Cluster {
         let (now, reports) = (self.now, self.report.is_some());
         let node = self.nodes.get_mut(&id).unwrap_or_else(|| panic!("there is no node {id}"));
         let raft = node.raft.as_mut().unwrap_or_else(|| panic!("node {id} does not run"));
-        let before = invariants::View::of(raft);
+        let before = invariants::InvariantState::of(raft);
         let snapshot = reports.then(|| Snapshot::of(raft));
         let result = f(raft, now);
         invariants::check(raft);
-        invariants::check_step(&before, &invariants::View::of(raft));
+        invariants::check_step(&before, &invariants::InvariantState::of(raft));
         let (events, reads) = (raft.take_events(), raft.take_reads());
         let changes = snapshot.and_then(|snapshot| report::changes(&snapshot, &Snapshot::of(raft)));
         if let Some(changes) = changes {
@@ -259,7 +259,7 @@ impl Cluster {
         }
         self.checks.observe(&self.nodes, id, &before);
         // Of who has won the change of role tells.
-        for event in events.into_iter().filter(|event| !matches!(event, Event::Won { .. })) {
+        for event in events.into_iter().filter(|event| !matches!(event, RaftEvent::Won { .. })) {
             self.say(|| format!("n{id} event: {}", report::event(&event)));
             self.events.push((id, event));
         }
@@ -300,9 +300,9 @@ impl Cluster {
         self.call(id, |raft, now| raft.on_peer_dead(now, member(peer)));
     }
 
-    pub(super) fn found(&mut self, id: NodeId) {
+    pub(super) fn bootstrap(&mut self, id: NodeId) {
         let configuration = self.configuration.clone();
-        self.call(id, |raft, now| raft.found(now, configuration));
+        self.call(id, |raft, now| raft.bootstrap(now, configuration));
     }
 
     pub(super) fn tick(&mut self, id: NodeId) {
@@ -315,8 +315,8 @@ impl Cluster {
 
     pub(super) fn propose(&mut self, id: NodeId, command: &str) -> Result<LogIndex, ProposeError> {
         let command = Bytes::copy_from_slice(command.as_bytes());
-        let stamp = ClusterTime(self.now.as_millis());
-        self.call(id, |raft, _| raft.propose(stamp, command))
+        let timestamp = ClusterTime(self.now.as_millis());
+        self.call(id, |raft, _| raft.propose(timestamp, command))
     }
 
     /// Registers a read. Whatever is committed anywhere by now it must see.
@@ -391,14 +391,14 @@ impl Cluster {
                 let mut bytes = Writer::new();
                 message.encode(&mut bytes);
                 let message = Message::decode(bytes.into_bytes()).expect("what is sent can be read");
-                self.network.push(Flight { from, to, message });
+                self.network.push(InFlightMessage { from, to, message });
             }
         }
     }
 
     /// Delivers one message, wherever it comes from, unless its receiver is dead.
-    pub(super) fn deliver(&mut self, flight: Flight) {
-        let Flight { from, to, message } = flight;
+    pub(super) fn deliver(&mut self, flight: InFlightMessage) {
+        let InFlightMessage { from, to, message } = flight;
         if self.node(to).raft.is_some() {
             self.call(to, |raft, now| raft.step(now, member(from), message));
         }

@@ -13,7 +13,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::simulation::Simulation;
-use crate::raft::Event;
+use crate::raft::RaftEvent;
 use crate::time::Duration;
 use crate::types::{LogIndex, NodeId, Term};
 
@@ -37,7 +37,7 @@ fn play(seed: u64, lasting: impl Fn(&mut StdRng, u64) -> Vec<(NodeId, NodeId)>) 
     let mut simulation = Simulation::new(seed);
     let end = simulation.cluster.now + Duration::from_secs(4);
     simulation.run_until(end, true);
-    let nodes = simulation.weather.nodes;
+    let nodes = simulation.conditions.nodes;
     let cuts = lasting(&mut simulation.rng, nodes);
     simulation.calm_down(&cuts);
     simulation.expect_rest(&cuts);
@@ -92,15 +92,15 @@ fn election_with_disks_slower_than_patience_is_won_in_few_terms() {
     for seed in seeds(2000..2030) {
         let _replay = Replay(seed);
         let mut simulation = Simulation::new(seed);
-        simulation.weather.lost = 0;
-        simulation.weather.doubled = 0;
-        simulation.weather.latency_max_ms = 0;
-        simulation.weather.disk_max_ms = 110;
-        simulation.weather.disk_min_ms = 80;
+        simulation.conditions.lost = 0;
+        simulation.conditions.doubled = 0;
+        simulation.conditions.latency_max_ms = 0;
+        simulation.conditions.disk_max_ms = 110;
+        simulation.conditions.disk_min_ms = 80;
         let end = simulation.cluster.now + Duration::from_secs(5);
         simulation.run_until(end, false);
         let elected = simulation.cluster.events.iter().find_map(|(_, event)| match event {
-            Event::Elected { term, .. } => Some(*term),
+            RaftEvent::Elected { term, .. } => Some(*term),
             _ => None,
         });
         assert!(elected.is_some_and(|term| term < Term(12)), "elected in {elected:?}");
@@ -155,10 +155,10 @@ fn failover(seed: u64, with_evidence: bool) -> (Duration, usize) {
     simulation.run_until(died + Duration::from_secs(1), false);
     let events = &simulation.cluster.events;
     let committed = events.iter().find_map(|(_, event)| match event {
-        Event::Elected { committed, .. } => Some(*committed),
+        RaftEvent::Elected { committed, .. } => Some(*committed),
         _ => None,
     });
-    let started = |(_, event): &&(NodeId, Event)| matches!(event, Event::ElectionStarted { .. });
+    let started = |(_, event): &&(NodeId, RaftEvent)| matches!(event, RaftEvent::ElectionStarted { .. });
     let elections = events.iter().filter(started).count();
     (committed.expect("a new leader").since(died), elections)
 }

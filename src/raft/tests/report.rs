@@ -1,6 +1,6 @@
 //! The words of the referee's report.
 
-use crate::raft::{Event, Raft, ReadState, Ready};
+use crate::raft::{Raft, RaftEvent, ReadState, Ready};
 use crate::types::{LogIndex, Term};
 use crate::wire::client::RoleName;
 use crate::wire::entry::{Entry, HardState, Member, Payload};
@@ -162,8 +162,8 @@ pub(super) fn message(message: &Message) -> String {
             };
             format!("InstallSnapshotResponse term={} {index}@{snapshot} {result}", m.term)
         }
-        Message::Admit(_) => "Admit".to_owned(),
-        Message::Knock(_) => "Knock".to_owned(),
+        Message::JoinAccept(_) => "Admit".to_owned(),
+        Message::JoinRequest(_) => "Knock".to_owned(),
         Message::PeerStatus(_) => "PeerStatus".to_owned(),
     }
 }
@@ -172,18 +172,18 @@ fn vote(granted: bool) -> &'static str {
     if granted { "granted" } else { "refused" }
 }
 
-pub(super) fn event(event: &Event) -> String {
+pub(super) fn event(event: &RaftEvent) -> String {
     match event {
-        Event::ElectionStarted { term, cause } => {
+        RaftEvent::ElectionStarted { term, cause } => {
             format!("election started, term={term} ({})", cause.as_str())
         }
-        Event::Won { term } => format!("won, term={term}"),
-        Event::Elected { term, timeline, .. } => {
+        RaftEvent::Won { term } => format!("won, term={term}"),
+        RaftEvent::Elected { term, timeline, .. } => {
             format!("elected leader, term={term} ({})", timeline.cause.as_str())
         }
-        Event::NewLeader { leader, term } => format!("new leader n{leader}, term={term}"),
-        Event::SteppingDown { from, to } => format!("stepping down, term {from} -> {to}"),
-        Event::ProtocolViolation { from, what } => format!("n{from} broke the protocol: {what}"),
+        RaftEvent::NewLeader { leader, term } => format!("new leader n{leader}, term={term}"),
+        RaftEvent::SteppingDown { from, to } => format!("stepping down, term {from} -> {to}"),
+        RaftEvent::ProtocolViolation { from, what } => format!("n{from} broke the protocol: {what}"),
     }
 }
 

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `cluster 3 [unfounded] [small]` | that many nodes, linked; `small`: 40 bytes an append, a window of 2 |
 //! | `disk 2 term=3 vote=1 log=1,1,3` | restarts node 2 from this disk; entries from index 2 on have these terms |
-//! | `found 1` | founds the cluster on node 1 |
+//! | `bootstrap 1` | founds the cluster on node 1 |
 //! | `tick 2 [+200ms]` | lets time pass (for all, though nobody else looks), then ticks node 2 |
 //! | `campaign 1` | ticks node 1 at the moment of its next deadline |
 //! | `leader 1` | that, and all that follows: it shall lead; reports nothing |
@@ -31,7 +31,7 @@
 
 use std::path::PathBuf;
 
-use super::cluster::{Cluster, Flight, configuration, member};
+use super::cluster::{Cluster, InFlightMessage, configuration, member};
 use super::forge;
 use super::report;
 use crate::raft::{Config, Raft};
@@ -58,7 +58,7 @@ pub(super) fn directory() -> PathBuf {
 }
 
 fn play(text: &str) -> String {
-    let mut stage = Stage { cluster: None, aside: Vec::new() };
+    let mut stage = ScriptRunner { cluster: None, aside: Vec::new() };
     let mut out = Vec::new();
     for block in text.trim().split("\n\n") {
         let commands: Vec<&str> = block.lines().take_while(|line| *line != "---").collect();
@@ -105,16 +105,16 @@ fn difference(expected: &str, played: &str) -> String {
     out.join("\n")
 }
 
-struct Stage {
+struct ScriptRunner {
     cluster: Option<Cluster>,
     /// Messages set aside, to arrive late.
-    aside: Vec<Flight>,
+    aside: Vec<InFlightMessage>,
 }
 
 /// The words of a command after the first.
-struct Words<'a>(Vec<&'a str>);
+struct Arguments<'a>(Vec<&'a str>);
 
-impl Words<'_> {
+impl Arguments<'_> {
     fn id(&self, place: usize) -> NodeId {
         let word = self.0.get(place).unwrap_or_else(|| panic!("word {place} of {:?} is missing", self.0));
         NodeId(word.parse().unwrap_or_else(|_| panic!("{word} is no node")))
@@ -140,7 +140,7 @@ impl Words<'_> {
     }
 
     /// Which messages are meant: `[from to] [Kind]`.
-    fn selects(&self, flight: &Flight) -> bool {
+    fn selects(&self, flight: &InFlightMessage) -> bool {
         let is = |word: &str, id: NodeId| word == "*" || word == id.to_string();
         let kind = report::message(&flight.message);
         let kind = kind.split(' ').next().unwrap_or_default();
@@ -154,12 +154,12 @@ impl Words<'_> {
     }
 }
 
-impl Stage {
+impl ScriptRunner {
     /// Plays one command and gives the report.
     fn play(&mut self, line: &str) -> Vec<String> {
         let mut words = line.split_whitespace();
         let command = words.next().expect("a command");
-        let words = Words(words.collect());
+        let words = Arguments(words.collect());
         if command == "cluster" {
             self.cluster = Some(cluster(&words));
             return Vec::new();
@@ -177,7 +177,7 @@ impl Stage {
                 let message = forge::message(&words.0[2..]);
                 cluster.checks.is_forged = true;
                 cluster.say(|| format!("n{from} -> n{to} {}", report::message(&message)));
-                cluster.deliver(Flight { from, to, message });
+                cluster.deliver(InFlightMessage { from, to, message });
             }
             _ => circumstance(cluster, command, &words),
         }
@@ -194,7 +194,7 @@ impl Stage {
     }
 }
 
-fn cluster(words: &Words) -> Cluster {
+fn cluster(words: &Arguments) -> Cluster {
     let count = words.id(0).0;
     let small = |config: &mut Config| {
         config.max_append_bytes = 40;
@@ -204,16 +204,16 @@ fn cluster(words: &Words) -> Cluster {
     let tune = if words.has("small") { small } else { |_: &mut Config| {} };
     let mut cluster = match words.0.iter().find_map(|word| word.strip_prefix("members=")) {
         _ if words.has("unfounded") => Cluster::unfounded(count, tune),
-        Some(members) => Cluster::founded_by(members.parse().expect("a number"), count, tune),
-        None => Cluster::founded(count, tune),
+        Some(members) => Cluster::bootstrapped_by(members.parse().expect("a number"), count, tune),
+        None => Cluster::bootstrapped(count, tune),
     };
     cluster.link_all();
     cluster.begin_report();
     cluster
 }
 
-fn network(cluster: &mut Cluster, aside: &mut Vec<Flight>, command: &str, words: &Words) {
-    let selected = |flight: &Flight| words.selects(flight);
+fn network(cluster: &mut Cluster, aside: &mut Vec<InFlightMessage>, command: &str, words: &Arguments) {
+    let selected = |flight: &InFlightMessage| words.selects(flight);
     let flights = std::mem::take(&mut cluster.network);
     let (chosen, rest): (Vec<_>, Vec<_>) = flights.into_iter().partition(selected);
     assert!(command == "late" || !chosen.is_empty(), "{command} {:?} finds no message", words.0);
@@ -230,7 +230,7 @@ fn network(cluster: &mut Cluster, aside: &mut Vec<Flight>, command: &str, words:
     }
 }
 
-fn time(cluster: &mut Cluster, command: &str, words: &Words) {
+fn time(cluster: &mut Cluster, command: &str, words: &Arguments) {
     match command {
         "wait" => cluster.now += words.duration(0),
         "elapse" => cluster.elapse(words.duration(0)),
@@ -251,7 +251,7 @@ fn time(cluster: &mut Cluster, command: &str, words: &Words) {
     }
 }
 
-fn turn(cluster: &mut Cluster, command: &str, words: &Words) {
+fn turn(cluster: &mut Cluster, command: &str, words: &Arguments) {
     match command {
         "run" => cluster.run(),
         "ready" => words.ids().into_iter().for_each(|id| cluster.ready(id)),
@@ -266,12 +266,12 @@ fn turn(cluster: &mut Cluster, command: &str, words: &Words) {
     }
 }
 
-fn wish(cluster: &mut Cluster, command: &str, words: &Words) {
+fn wish(cluster: &mut Cluster, command: &str, words: &Arguments) {
     let id = words.id(0);
-    let refusal = match command {
+    let rejection = match command {
         "propose" => {
-            let refused = |word: &&str| cluster.propose(id, word).err().map(|error| error.to_string());
-            words.0[1..].iter().find_map(refused)
+            let rejected = |word: &&str| cluster.propose(id, word).err().map(|error| error.to_string());
+            words.0[1..].iter().find_map(rejected)
         }
         "members" => {
             let ids = |place: usize| words.0.get(place).unwrap_or(&"").split(',').flat_map(str::parse);
@@ -285,23 +285,23 @@ fn wish(cluster: &mut Cluster, command: &str, words: &Words) {
             None
         }
     };
-    if let Some(refusal) = refusal {
-        cluster.say(|| format!("n{id} refuses: {refusal}"));
+    if let Some(rejection) = rejection {
+        cluster.say(|| format!("n{id} refuses: {rejection}"));
     }
 }
 
 /// The same members, of which this one is to leave.
 fn with_leaving(now: &Configuration, leaving: Option<NodeId>) -> Configuration {
-    let mut rows = now.rows().to_vec();
-    let leaving = rows.iter_mut().filter(|row| Some(row.id) == leaving);
-    leaving.for_each(|row| row.goal = Some(Goal::Leave));
-    Configuration::new(now.cluster, now.level, rows).expect("ids are distinct")
+    let mut records = now.records().to_vec();
+    let leaving = records.iter_mut().filter(|record| Some(record.id) == leaving);
+    leaving.for_each(|record| record.goal = Some(Goal::Leave));
+    Configuration::new(now.cluster, now.cluster_version, records).expect("ids are distinct")
 }
 
-fn circumstance(cluster: &mut Cluster, command: &str, words: &Words) {
+fn circumstance(cluster: &mut Cluster, command: &str, words: &Arguments) {
     match command {
         "disk" => disk(cluster, words),
-        "found" => cluster.found(words.id(0)),
+        "found" => cluster.bootstrap(words.id(0)),
         "crash" => words.ids().into_iter().for_each(|id| cluster.crash(id)),
         "empty" => {
             let (old, new) = (words.id(0), NodeId(words.id(0).0 + 10));
@@ -334,7 +334,7 @@ fn circumstance(cluster: &mut Cluster, command: &str, words: &Words) {
     }
 }
 
-fn disk(cluster: &mut Cluster, words: &Words) {
+fn disk(cluster: &mut Cluster, words: &Arguments) {
     let id = words.id(0);
     let value = |key: &str| words.0.iter().find_map(|word| word.strip_prefix(key));
     let vote = value("vote=").map(|vote| member(NodeId(vote.parse().expect("a node"))));
@@ -344,7 +344,7 @@ fn disk(cluster: &mut Cluster, words: &Words) {
         let payload = Payload::Command(format!("{index}.{term}").into());
         Entry::new(LogIndex(index), Term(term.parse().expect("a term")), ClusterTime::ZERO, payload)
     });
-    let entries: Vec<Entry> = std::iter::once(cluster.founding()).chain(entries).collect();
+    let entries: Vec<Entry> = std::iter::once(cluster.bootstrap_entry()).chain(entries).collect();
     cluster.crash(id);
     let disk = &mut cluster.node_mut(id).disk;
     disk.entries = entries;

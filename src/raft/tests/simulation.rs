@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, VecDeque};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::cluster::{Cluster, Flight, member};
+use super::cluster::{Cluster, InFlightMessage, member};
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
 
 /// How bad it gets in one run. Each is drawn by the seed, and often is none.
 #[derive(Debug)]
-pub(super) struct Weather {
+pub(super) struct FaultRates {
     pub(super) nodes: u64,
     /// Of a hundred messages.
     pub(super) lost: u32,
@@ -28,7 +28,7 @@ pub(super) struct Weather {
     transfers: bool,
 }
 
-impl Weather {
+impl FaultRates {
     fn draw(rng: &mut StdRng) -> Self {
         let some = |rng: &mut StdRng, values: &[u64]| values[rng.random_range(0..values.len())];
         Self {
@@ -49,8 +49,8 @@ impl Weather {
 
 /// What will happen at some moment.
 #[derive(Debug)]
-enum Happening {
-    Arrives(Flight),
+enum SimEvent {
+    Arrives(InFlightMessage),
     DiskIsDone {
         id: NodeId,
         boot: u64,
@@ -80,7 +80,7 @@ enum Happening {
 /// What waits for a node that is busy writing.
 #[derive(Debug)]
 enum Input {
-    Message(Flight),
+    Message(InFlightMessage),
     LinkDown(NodeId),
     LinkUp(NodeId),
     PeerDead(NodeId),
@@ -89,8 +89,8 @@ enum Input {
 pub(super) struct Simulation {
     pub(super) cluster: Cluster,
     pub(super) rng: StdRng,
-    pub(super) weather: Weather,
-    queue: BTreeMap<(Instant, u64), Happening>,
+    pub(super) conditions: FaultRates,
+    queue: BTreeMap<(Instant, u64), SimEvent>,
     sequence: u64,
     waiting: BTreeMap<NodeId, VecDeque<Input>>,
     proposals: u64,
@@ -99,30 +99,30 @@ pub(super) struct Simulation {
 impl Simulation {
     pub(super) fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let weather = Weather::draw(&mut rng);
-        Self::with(rng, weather)
+        let conditions = FaultRates::draw(&mut rng);
+        Self::with(rng, conditions)
     }
 
-    fn with(rng: StdRng, weather: Weather) -> Self {
+    fn with(rng: StdRng, conditions: FaultRates) -> Self {
         let small = |config: &mut crate::raft::Config| {
             config.max_append_bytes = 100;
             config.window_messages = 3;
             config.max_uncommitted_bytes = 2000;
         };
-        let mut cluster = Cluster::founded(weather.nodes, small);
+        let mut cluster = Cluster::bootstrapped(conditions.nodes, small);
         if std::env::var_os("RAFT_SEED").is_some() {
-            println!("{weather:?}");
+            println!("{conditions:?}");
             cluster.begin_report();
         }
         let waiting = cluster.ids().into_iter().map(|id| (id, VecDeque::new())).collect();
-        Self { cluster, rng, weather, queue: BTreeMap::new(), sequence: 0, waiting, proposals: 0 }
+        Self { cluster, rng, conditions, queue: BTreeMap::new(), sequence: 0, waiting, proposals: 0 }
     }
 
     /// A cluster of `nodes` without any fault: a local network, quick disks.
     pub(super) fn calm(seed: u64, nodes: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let drawn = Weather::draw(&mut rng);
-        let weather = Weather {
+        let drawn = FaultRates::draw(&mut rng);
+        let conditions = FaultRates {
             nodes,
             lost: 0,
             doubled: 0,
@@ -131,10 +131,10 @@ impl Simulation {
             disk_max_ms: 4,
             ..drawn
         };
-        Self::with(rng, weather)
+        Self::with(rng, conditions)
     }
 
-    fn schedule(&mut self, after_ms: u64, happening: Happening) {
+    fn schedule(&mut self, after_ms: u64, happening: SimEvent) {
         self.sequence += 1;
         // Not all at whole milliseconds, so that orders differ.
         let jitter = Duration::from_micros(self.rng.random_range(0..1000));
@@ -181,7 +181,7 @@ impl Simulation {
                 self.end_turn(id);
             } else if at == fault_at {
                 self.fault();
-                let pause = self.up_to(self.weather.fault_every_ms * 2);
+                let pause = self.up_to(self.conditions.fault_every_ms * 2);
                 next_fault += Duration::from_millis(pause);
             } else {
                 self.client();
@@ -194,11 +194,11 @@ impl Simulation {
         }
     }
 
-    fn happen(&mut self, happening: Happening) {
+    fn happen(&mut self, happening: SimEvent) {
         let (id, input) = match happening {
-            Happening::Arrives(flight) => (flight.to, Input::Message(flight)),
-            Happening::LinkGoesDown { id, peer } => (id, Input::LinkDown(peer)),
-            Happening::LinkComesUp { id, peer } => {
+            SimEvent::Arrives(flight) => (flight.to, Input::Message(flight)),
+            SimEvent::LinkGoesDown { id, peer } => (id, Input::LinkDown(peer)),
+            SimEvent::LinkComesUp { id, peer } => {
                 let is_cut =
                     self.cluster.cuts.contains(&(id, peer)) || self.cluster.cuts.contains(&(peer, id));
                 if is_cut || self.cluster.node(peer).raft.is_none() {
@@ -206,12 +206,12 @@ impl Simulation {
                 }
                 (id, Input::LinkUp(peer))
             }
-            Happening::PeerIsDead { id, peer, boot } => {
+            SimEvent::PeerIsDead { id, peer, boot } => {
                 let node = self.cluster.node(peer);
                 assert!(node.boots > boot || node.raft.is_none(), "false evidence");
                 (id, Input::PeerDead(peer))
             }
-            Happening::DiskIsDone { id, boot } => {
+            SimEvent::DiskIsDone { id, boot } => {
                 if self.cluster.node(id).boots == boot && self.cluster.is_writing(id) {
                     self.cluster.advance(id);
                     self.dispatch();
@@ -219,14 +219,14 @@ impl Simulation {
                 }
                 return;
             }
-            Happening::TurnEnds { id, boot } => {
+            SimEvent::TurnEnds { id, boot } => {
                 if self.cluster.node(id).boots == boot && self.cluster.node(id).raft.is_some() {
                     self.end_turn(id);
                 }
                 return;
             }
-            Happening::Restarts(id) => return self.restart(id),
-            Happening::Heals => {
+            SimEvent::Restarts(id) => return self.restart(id),
+            SimEvent::Heals => {
                 self.cluster.cuts.clear();
                 return self.reconnect();
             }
@@ -246,7 +246,7 @@ impl Simulation {
             // Often several messages are read in one turn.
             if self.percent(20) {
                 let boot = self.cluster.node(id).boots;
-                self.schedule(0, Happening::TurnEnds { id, boot });
+                self.schedule(0, SimEvent::TurnEnds { id, boot });
             } else {
                 self.end_turn(id);
             }
@@ -284,10 +284,10 @@ impl Simulation {
             };
             self.cluster.ready(id);
             self.dispatch();
-            let latency = self.rng.random_range(self.weather.disk_min_ms..=self.weather.disk_max_ms);
+            let latency = self.rng.random_range(self.conditions.disk_min_ms..=self.conditions.disk_max_ms);
             if must_write && latency > 0 {
                 let boot = self.cluster.node(id).boots;
-                return self.schedule(latency, Happening::DiskIsDone { id, boot });
+                return self.schedule(latency, SimEvent::DiskIsDone { id, boot });
             }
             self.cluster.advance(id);
             self.dispatch();
@@ -298,14 +298,14 @@ impl Simulation {
     /// Puts what was sent on its way, or loses it.
     fn dispatch(&mut self) {
         for flight in std::mem::take(&mut self.cluster.network) {
-            let copies = match (self.percent(self.weather.lost), self.percent(self.weather.doubled)) {
+            let copies = match (self.percent(self.conditions.lost), self.percent(self.conditions.doubled)) {
                 (true, _) => 0,
                 (false, true) => 2,
                 (false, false) => 1,
             };
             for _ in 0..copies {
-                let latency = self.up_to(self.weather.latency_max_ms);
-                self.schedule(latency, Happening::Arrives(flight.clone()));
+                let latency = self.up_to(self.conditions.latency_max_ms);
+                self.schedule(latency, SimEvent::Arrives(flight.clone()));
             }
         }
     }
@@ -314,17 +314,17 @@ impl Simulation {
         let running = self.cluster.running();
         let Some(id) = self.pick(&running) else { return };
         match self.up_to(3) {
-            0 if self.weather.crashes => self.crash(id),
-            1 if self.weather.cuts => self.cut(id),
-            2 if self.weather.breaks => {
+            0 if self.conditions.crashes => self.crash(id),
+            1 if self.conditions.cuts => self.cut(id),
+            2 if self.conditions.breaks => {
                 let peers: Vec<NodeId> = running.into_iter().filter(|peer| *peer != id).collect();
                 if let Some(peer) = self.pick(&peers) {
                     self.break_link(id, peer);
                     self.break_link(peer, id);
                 }
             }
-            3 if self.weather.transfers && !self.cluster.is_writing(id) => {
-                let to = NodeId(1 + self.up_to(self.weather.nodes - 1));
+            3 if self.conditions.transfers && !self.cluster.is_writing(id) => {
+                let to = NodeId(1 + self.up_to(self.conditions.nodes - 1));
                 let _ = self.cluster.transfer(id, to);
                 self.end_turn(id);
             }
@@ -335,8 +335,8 @@ impl Simulation {
     /// One end learns that the link is gone, and soon that there is a new one.
     fn break_link(&mut self, id: NodeId, peer: NodeId) {
         let (down, up) = (self.up_to(30), self.up_to(60));
-        self.schedule(down, Happening::LinkGoesDown { id, peer });
-        self.schedule(down + 1 + up, Happening::LinkComesUp { id, peer });
+        self.schedule(down, SimEvent::LinkGoesDown { id, peer });
+        self.schedule(down + 1 + up, SimEvent::LinkComesUp { id, peer });
     }
 
     pub(super) fn crash(&mut self, id: NodeId) {
@@ -350,15 +350,15 @@ impl Simulation {
         for peer in self.cluster.running() {
             if self.percent(70) {
                 let down = self.up_to(10);
-                self.schedule(down, Happening::LinkGoesDown { id: peer, peer: id });
+                self.schedule(down, SimEvent::LinkGoesDown { id: peer, peer: id });
                 if self.percent(70) {
                     let proof = down + 1 + self.up_to(20);
-                    self.schedule(proof, Happening::PeerIsDead { id: peer, peer: id, boot });
+                    self.schedule(proof, SimEvent::PeerIsDead { id: peer, peer: id, boot });
                 }
             }
         }
         let downtime = self.up_to(600);
-        self.schedule(downtime, Happening::Restarts(id));
+        self.schedule(downtime, SimEvent::Restarts(id));
     }
 
     /// Ends a node's process for good; its peers see at once that the link is lost, and, with
@@ -369,8 +369,8 @@ impl Simulation {
         for peer in self.cluster.running() {
             if with_evidence {
                 let proof = self.up_to(1);
-                self.schedule(0, Happening::LinkGoesDown { id: peer, peer: id });
-                self.schedule(1 + proof, Happening::PeerIsDead { id: peer, peer: id, boot });
+                self.schedule(0, SimEvent::LinkGoesDown { id: peer, peer: id });
+                self.schedule(1 + proof, SimEvent::PeerIsDead { id: peer, peer: id, boot });
             }
         }
     }
@@ -383,11 +383,11 @@ impl Simulation {
         let boot = self.cluster.node(id).boots;
         for peer in self.cluster.running().into_iter().filter(|peer| *peer != id) {
             let at = 1 + self.up_to(10);
-            self.schedule(at, Happening::LinkComesUp { id, peer });
+            self.schedule(at, SimEvent::LinkComesUp { id, peer });
             // Its peers see the higher boot number in its handshake.
-            self.schedule(at, Happening::LinkGoesDown { id: peer, peer: id });
-            self.schedule(at + 1, Happening::PeerIsDead { id: peer, peer: id, boot: boot - 1 });
-            self.schedule(at + 2, Happening::LinkComesUp { id: peer, peer: id });
+            self.schedule(at, SimEvent::LinkGoesDown { id: peer, peer: id });
+            self.schedule(at + 1, SimEvent::PeerIsDead { id: peer, peer: id, boot: boot - 1 });
+            self.schedule(at + 2, SimEvent::LinkComesUp { id: peer, peer: id });
         }
     }
 
@@ -403,14 +403,14 @@ impl Simulation {
             }
         }
         let lasts = self.up_to(800);
-        self.schedule(lasts, Happening::Heals);
+        self.schedule(lasts, SimEvent::Heals);
     }
 
     fn reconnect(&mut self) {
         for id in self.cluster.running() {
             for peer in self.cluster.running().into_iter().filter(|peer| *peer != id) {
                 let at = self.up_to(20);
-                self.schedule(at, Happening::LinkComesUp { id, peer });
+                self.schedule(at, SimEvent::LinkComesUp { id, peer });
             }
         }
     }
@@ -433,11 +433,11 @@ impl Simulation {
 
     /// No more faults, but for directions that stay cut for ever.
     pub(super) fn calm_down(&mut self, lasting: &[(NodeId, NodeId)]) {
-        self.weather.lost = 0;
-        self.weather.doubled = 0;
-        self.weather.latency_max_ms = 2;
-        self.weather.disk_max_ms = self.weather.disk_max_ms.min(2);
-        self.queue.retain(|_, happening| !matches!(happening, Happening::Heals));
+        self.conditions.lost = 0;
+        self.conditions.doubled = 0;
+        self.conditions.latency_max_ms = 2;
+        self.conditions.disk_max_ms = self.conditions.disk_max_ms.min(2);
+        self.queue.retain(|_, happening| !matches!(happening, SimEvent::Heals));
         for id in self.cluster.ids() {
             self.restart(id);
         }

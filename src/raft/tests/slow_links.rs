@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::cluster::{Cluster, Flight};
+use super::cluster::{Cluster, InFlightMessage};
 use super::report;
-use crate::raft::Event;
+use crate::raft::RaftEvent;
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
 use crate::wire::codec::Writer;
@@ -20,20 +20,20 @@ const APPEND_BYTES: u32 = 4 << 10;
 struct Line {
     free_at: Instant,
     /// When each leaves and arrives.
-    under_way: VecDeque<(Instant, Instant, Flight)>,
+    in_flight: VecDeque<(Instant, Instant, InFlightMessage)>,
 }
 
 impl Line {
-    fn send(&mut self, now: Instant, per_append: Duration, flight: Flight) {
+    fn send(&mut self, now: Instant, per_append: Duration, flight: InFlightMessage) {
         let mut bytes = Writer::new();
         flight.message.encode(&mut bytes);
         let length = u32::try_from(bytes.into_bytes().len()).expect("a message");
         self.free_at = self.free_at.max(now) + per_append * length / APPEND_BYTES;
-        self.under_way.push_back((now, self.free_at, flight));
+        self.in_flight.push_back((now, self.free_at, flight));
     }
 
-    fn arrived(&mut self, now: Instant) -> Option<(Instant, Flight)> {
-        self.under_way.pop_front_if(|(_, at, _)| *at <= now).map(|(left_at, _, flight)| (left_at, flight))
+    fn arrived(&mut self, now: Instant) -> Option<(Instant, InFlightMessage)> {
+        self.in_flight.pop_front_if(|(_, at, _)| *at <= now).map(|(left_at, _, flight)| (left_at, flight))
     }
 }
 
@@ -46,7 +46,7 @@ struct Run {
 
 /// A leader that is given as much as it takes, on links that all have this bandwidth.
 fn lead_for(duration: Duration, per_append: Duration) -> Run {
-    let mut cluster = Cluster::founded(3, |config| {
+    let mut cluster = Cluster::bootstrapped(3, |config| {
         config.max_append_bytes = APPEND_BYTES as usize;
         config.window_bytes = 8 * config.max_append_bytes;
         config.max_uncommitted_bytes = 16 * config.max_append_bytes;
@@ -95,10 +95,10 @@ fn lead_for(duration: Duration, per_append: Duration) -> Run {
 fn leader_whose_links_are_full_of_entries_stays() {
     let run = lead_for(Duration::from_secs(3), PER_APPEND);
     let cluster = &run.cluster;
-    let told: Vec<String> =
+    let reported: Vec<String> =
         cluster.events.iter().map(|(id, event)| format!("n{id} {}", report::event(event))).collect();
-    let is_calm = |(_, event): &(NodeId, Event)| matches!(event, Event::ProtocolViolation { .. });
-    assert!(cluster.events.iter().all(is_calm), "{told:?}");
+    let is_calm = |(_, event): &(NodeId, RaftEvent)| matches!(event, RaftEvent::ProtocolViolation { .. });
+    assert!(cluster.events.iter().all(is_calm), "{reported:?}");
     let leader = cluster.leader().expect("it leads on");
     assert!(cluster.raft(leader).log().committed().0 > 60, "much was committed");
 }

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use super::cluster::{Cluster, Flight, configuration, member};
-use crate::raft::{Config, Event, LogBounds, Raft, SnapshotInput, SnapshotReceiver};
+use super::cluster::{Cluster, InFlightMessage, configuration, member};
+use crate::raft::{Config, LogLimits, Raft, RaftEvent, SnapshotInput, SnapshotReceiver};
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use crate::wire::entry::{Entry, HardState, Member, Payload, Snapshot, SnapshotId};
@@ -11,12 +11,12 @@ use crate::wire::peer::{InstallResult, InstallSnapshot, InstallSnapshotResponse,
 
 const LEADER: NodeId = NodeId(1);
 const BEHIND: NodeId = NodeId(3);
-const NOTHING: LogBounds = LogBounds { trailing_bytes: 0, max_bytes: 0 };
-const PLENTY: LogBounds = LogBounds { trailing_bytes: 0, max_bytes: usize::MAX };
+const NOTHING: LogLimits = LogLimits { trailing_bytes: 0, max_bytes: 0 };
+const PLENTY: LogLimits = LogLimits { trailing_bytes: 0, max_bytes: usize::MAX };
 
 /// Node 1 leads; node 3 misses twenty entries, all of which a snapshot of node 1 stands for.
 fn one_behind() -> (Cluster, Snapshot) {
-    let mut cluster = Cluster::founded(3, |_| {});
+    let mut cluster = Cluster::bootstrapped(3, |_| {});
     cluster.now = cluster.raft(LEADER).next_deadline();
     cluster.tick(LEADER);
     cluster.run();
@@ -40,8 +40,8 @@ fn id_of(snapshot: &Snapshot) -> SnapshotId {
 }
 
 /// Removes so many entries from the leader's log at most. Whether there are more to remove.
-fn compact(cluster: &mut Cluster, max_entries: usize, bounds: LogBounds) -> bool {
-    cluster.call(LEADER, |raft, now| raft.compact(now, max_entries, bounds))
+fn compact(cluster: &mut Cluster, max_entries: usize, limits: LogLimits) -> bool {
+    cluster.call(LEADER, |raft, now| raft.compact(now, max_entries, limits))
 }
 
 fn receivers(cluster: &Cluster) -> Vec<(NodeId, LogIndex)> {
@@ -49,10 +49,10 @@ fn receivers(cluster: &Cluster) -> Vec<(NodeId, LogIndex)> {
     receivers.map(|SnapshotReceiver { id, at_least, .. }| (id.id, at_least)).collect()
 }
 
-fn answer(cluster: &mut Cluster, snapshot: SnapshotId, result: InstallResult) {
+fn respond(cluster: &mut Cluster, snapshot: SnapshotId, result: InstallResult) {
     let term = cluster.raft(LEADER).term();
     let message = Message::InstallSnapshotResponse(InstallSnapshotResponse { term, snapshot, result });
-    cluster.deliver(Flight { from: BEHIND, to: LEADER, message });
+    cluster.deliver(InFlightMessage { from: BEHIND, to: LEADER, message });
 }
 
 fn chunk(cluster: &Cluster, snapshot: SnapshotId) -> Message {
@@ -71,15 +71,15 @@ fn follower_that_lacks_what_is_gone_is_sent_a_snapshot_and_matches_when_it_is_in
     assert_eq!(receivers(&cluster), [(BEHIND, snapshot.index)]);
 
     // The last chunk was received, and nothing follows from it.
-    answer(&mut cluster, id_of(&snapshot), InstallResult::Received { chunk: 0, offset: 10_000 });
+    respond(&mut cluster, id_of(&snapshot), InstallResult::Received { chunk: 0, offset: 10_000 });
     assert_eq!(receivers(&cluster), [(BEHIND, snapshot.index)]);
     let inputs = cluster.call(LEADER, |raft, _| raft.take_snapshot_inputs());
-    assert!(matches!(inputs[..], [SnapshotInput::Answer(Member { id: BEHIND, .. }, _)]));
+    assert!(matches!(inputs[..], [SnapshotInput::Response(Member { id: BEHIND, .. }, _)]));
 
     let (installed, id) = (snapshot.clone(), id_of(&snapshot));
     cluster.node_mut(BEHIND).disk.entries = cluster.node(LEADER).disk.entries.clone();
     cluster.call(BEHIND, |raft, _| raft.on_snapshot_installed(installed));
-    answer(&mut cluster, id, InstallResult::Installed);
+    respond(&mut cluster, id, InstallResult::Installed);
     assert_eq!(receivers(&cluster), []);
     cluster.propose(LEADER, "after").unwrap();
     cluster.run();
@@ -144,10 +144,10 @@ fn chunk_of_what_is_here_already_is_answered_as_installed_once_it_is_durable() {
     let (mut cluster, snapshot) = one_behind();
     let message = chunk(&cluster, id_of(&snapshot));
     let follower = NodeId(2);
-    cluster.deliver(Flight { from: LEADER, to: follower, message });
+    cluster.deliver(InFlightMessage { from: LEADER, to: follower, message });
     assert_eq!(cluster.call(follower, |raft, _| raft.take_snapshot_inputs()), []);
     let says_installed = |cluster: &Cluster| {
-        let says = |flight: &Flight| matches!(&flight.message, Message::InstallSnapshotResponse(m) if m.result == InstallResult::Installed);
+        let says = |flight: &InFlightMessage| matches!(&flight.message, Message::InstallSnapshotResponse(m) if m.result == InstallResult::Installed);
         cluster.network.iter().any(says)
     };
     cluster.ready(follower);
@@ -161,7 +161,7 @@ fn chunk_that_is_needed_is_snapshot_inputs_and_counts_as_hearing_the_leader() {
     let (mut cluster, snapshot) = one_behind();
     cluster.now += Duration::from_millis(100);
     let (message, before) = (chunk(&cluster, id_of(&snapshot)), cluster.raft(BEHIND).next_deadline());
-    cluster.deliver(Flight { from: LEADER, to: BEHIND, message });
+    cluster.deliver(InFlightMessage { from: LEADER, to: BEHIND, message });
     assert!(cluster.raft(BEHIND).next_deadline() > before);
     let inputs = cluster.call(BEHIND, |raft, _| raft.take_snapshot_inputs());
     assert!(matches!(inputs[..], [SnapshotInput::Chunk(Member { id: LEADER, .. }, _)]));
@@ -181,12 +181,12 @@ fn snapshot_has_the_members_as_of_its_own_entry() {
 
 /// A node in term 3 with entries 2 to 30 of term 2, none of which it knows to be committed.
 fn with_uncommitted_entries() -> Raft {
-    let cluster = Cluster::founded(3, |_| {});
+    let cluster = Cluster::bootstrapped(3, |_| {});
     let command = |index| {
         let payload = Payload::Command(Bytes::from_static(b"x"));
         Entry::new(LogIndex(index), Term(2), ClusterTime::ZERO, payload)
     };
-    let entries = [cluster.founding()].into_iter().chain((2..=30).map(command)).collect();
+    let entries = [cluster.bootstrap_entry()].into_iter().chain((2..=30).map(command)).collect();
     let hard_state = HardState { term: Term(3), voted_for: None };
     Raft::new(Config::new(member(BEHIND), 1), hard_state, entries, Instant::ZERO)
 }
@@ -208,8 +208,9 @@ fn snapshot_is_needed_unless_the_log_is_known_to_hold_its_last_entry() {
 fn install_that_nobody_sent_is_a_violation() {
     let (mut cluster, snapshot) = one_behind();
     let beyond = SnapshotId { index: snapshot.index.plus(5), ..id_of(&snapshot) };
-    answer(&mut cluster, beyond, InstallResult::Installed);
-    let is_violation = |(_, event): &(NodeId, Event)| matches!(event, Event::ProtocolViolation { .. });
+    respond(&mut cluster, beyond, InstallResult::Installed);
+    let is_violation =
+        |(_, event): &(NodeId, RaftEvent)| matches!(event, RaftEvent::ProtocolViolation { .. });
     assert!(cluster.events.iter().any(is_violation));
 }
 
@@ -225,7 +226,7 @@ fn chunk_of_what_is_here_already_commits_it() {
 
 #[test]
 fn follower_is_known_to_have_what_is_committed_and_no_more() {
-    let mut cluster = Cluster::founded(5, |_| {});
+    let mut cluster = Cluster::bootstrapped(5, |_| {});
     cluster.now = cluster.raft(LEADER).next_deadline();
     cluster.tick(LEADER);
     cluster.run();
@@ -251,9 +252,9 @@ fn vote_for_a_directory_that_was_lost_is_none_for_its_successor() {
             RequestVote { term: Term(4), last_log_index, last_log_term, leadership_transfer: false };
         raft.step(Instant::ZERO, candidate, Message::RequestVote(request));
         let mark = raft.ready(Instant::ZERO).mark;
-        let answers = raft.advance(Instant::ZERO, mark);
+        let responses = raft.advance(Instant::ZERO, mark);
         let is_grant = |m: &Message| matches!(m, Message::RequestVoteResponse(m) if m.vote_granted);
-        answers.iter().any(|envelope| envelope.to == candidate && is_grant(&envelope.message))
+        responses.iter().any(|envelope| envelope.to == candidate && is_grant(&envelope.message))
     };
     assert_eq!((grants(1), grants(99), grants(1)), (true, false, true));
 }

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 
 use super::member_list::few;
-use super::next_step::{Facts, is_voter, with_addresses, with_row, with_rows};
+use super::next_step::{ClusterFacts, is_voter, with_addresses, with_record, with_records};
 use crate::raft::Log;
 use crate::types::{LogIndex, NodeId, in_words, nodes_in_words};
 use crate::wire::MAX_MEMBERS;
 use crate::wire::address::parse_reachable;
 use crate::wire::client::MemberChange;
-use crate::wire::entry::{Configuration, Goal, Member, MemberRole, MemberRow};
+use crate::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
 
 /// What a command comes to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Plan {
+pub(super) enum ChangePlan {
     /// It is so already.
     Nothing,
     /// This goal is to be written.
@@ -24,7 +24,11 @@ pub(super) enum Plan {
 ///
 /// # Errors
 /// Why there is none, and what to do: for people.
-pub(super) fn plan(now: &Configuration, facts: &Facts, change: &MemberChange) -> Result<Plan, String> {
+pub(super) fn plan(
+    now: &Configuration,
+    facts: &ClusterFacts,
+    change: &MemberChange,
+) -> Result<ChangePlan, String> {
     let next = match change {
         MemberChange::Add { id: NodeId(0), .. } | MemberChange::Replace { new: Some(NodeId(0)), .. } => {
             return Err("the id of a node is 1 or more".to_owned());
@@ -32,53 +36,54 @@ pub(super) fn plan(now: &Configuration, facts: &Facts, change: &MemberChange) ->
         MemberChange::Move { address, .. } if parse_reachable(address).as_ref() != Some(address) => {
             return Err(format!("{address:?} is no HOST:PORT at which others reach a node"));
         }
-        MemberChange::Add { id, read_only } => match now.row(*id) {
+        MemberChange::Add { id, read_only } => match now.record(*id) {
             Some(_) if let Some(new) = successor(now, *id) => {
                 return Err(format!(
                     "node {new} takes the place of node {id}: member remove {new} keeps node {id}"
                 ));
             }
-            Some(row) if row.role == MemberRole::Reader && !read_only => {
+            Some(record) if record.role == MemberRole::Reader && !read_only => {
                 return Err(format!("node {id} is read-only: member promote {id} gives it a vote"));
             }
-            Some(row) if row.role != MemberRole::Reader && *read_only => {
+            Some(record) if record.role != MemberRole::Reader && *read_only => {
                 return Err(format!(
                     "node {id} was added with a vote: member remove {id} --wait, then add it again"
                 ));
             }
-            Some(row) if row.goal == Some(Goal::Leave) => with_row(now, *id, stay),
-            Some(_) => return Ok(Plan::Nothing),
-            None if now.rows().len() >= MAX_MEMBERS => {
+            Some(record) if record.goal == Some(Goal::Leave) => with_record(now, *id, stay),
+            Some(_) => return Ok(ChangePlan::Nothing),
+            None if now.records().len() >= MAX_MEMBERS => {
                 return Err(format!("a cluster has at most {MAX_MEMBERS} members: remove one first"));
             }
-            None => with_rows(now, |rows| rows.push(invited(*id, *read_only))),
+            None => with_records(now, |records| records.push(invited(*id, *read_only))),
         },
         MemberChange::Promote { id } => match known(now, *id)?.role {
             MemberRole::Reader if let Some(new) = successor(now, *id) => {
                 return Err(format!("node {new} takes the place of node {id}: member promote {new}"));
             }
-            MemberRole::Reader => with_row(now, *id, |row| {
-                row.role = MemberRole::Joining;
-                stay(row);
+            MemberRole::Reader => with_record(now, *id, |record| {
+                record.role = MemberRole::Joining;
+                stay(record);
             }),
             MemberRole::Joining | MemberRole::Voter => {
                 return plan(now, facts, &MemberChange::Add { id: *id, read_only: false });
             }
         },
         MemberChange::Move { id, address } => {
-            let row = known(now, *id)?;
-            if row.address == *address {
-                return Ok(Plan::Nothing);
+            let record = known(now, *id)?;
+            if record.address == *address {
+                return Ok(ChangePlan::Nothing);
             }
-            let is_there = |other: &&MemberRow| other.address == *address && facts.answers(other.member());
-            if let Some(other) = now.rows().iter().find(is_there) {
+            let is_there =
+                |other: &&MemberRecord| other.address == *address && facts.is_responsive(other.member());
+            if let Some(other) = now.records().iter().find(is_there) {
                 return Err(format!(
                     "node {} answers at {address}: name the address at which others reach node {id}",
                     other.id
                 ));
             }
-            if facts.answers(row.member()) {
-                let found = &row.address;
+            if facts.is_responsive(record.member()) {
+                let found = &record.address;
                 return Err(format!("node {id} answers at {found}: a wrong address would lock it out"));
             }
             with_addresses(now, &BTreeMap::from([(*id, address.clone())]))
@@ -86,57 +91,65 @@ pub(super) fn plan(now: &Configuration, facts: &Facts, change: &MemberChange) ->
         MemberChange::Replace { old, new } => return replace(now, facts, *old, new.unwrap_or(*old)),
         MemberChange::Remove { ids, force } => return remove(now, facts, ids, *force),
     };
-    next.map(Plan::Change).ok_or_else(|| "there is no such cluster".to_owned())
+    next.map(ChangePlan::Change).ok_or_else(|| "there is no such cluster".to_owned())
 }
 
 /// Returns whether `change` repeats a replacement that has finished.
 ///
 /// The current configuration looks the same after a finished replacement as it does for a mistyped id, so this consults
 /// the earlier configurations in `log`.
-pub(super) fn is_finished_replacement(log: &Log, facts: &Facts, change: &MemberChange) -> bool {
+pub(super) fn is_finished_replacement(log: &Log, facts: &ClusterFacts, change: &MemberChange) -> bool {
     let (MemberChange::Replace { old, new }, Some(now)) = (change, log.configuration()) else { return false };
-    let Some(successor) = now.row(new.unwrap_or(*old)).filter(|row| row.goal.is_none()) else { return false };
-    let mut history = log.configuration_history().filter_map(|configuration| configuration.row(*old));
+    let Some(successor) = now.record(new.unwrap_or(*old)).filter(|record| record.goal.is_none()) else {
+        return false;
+    };
+    let mut history = log.configuration_history().filter_map(|configuration| configuration.record(*old));
     if successor.id == *old {
         // Every healthy member responds, so success also requires proof of an earlier directory.
         let had_other_directory =
-            history.any(|row| row.directory.is_some() && row.directory != successor.directory);
-        had_other_directory && facts.answers(successor.member())
+            history.any(|record| record.directory.is_some() && record.directory != successor.directory);
+        had_other_directory && facts.is_responsive(successor.member())
     } else {
         let may_have_been_member = history.next().is_some() || log.base().index > LogIndex::ZERO;
-        may_have_been_member && now.row(*old).is_none()
+        may_have_been_member && now.record(*old).is_none()
     }
 }
 
 /// Somebody has changed his mind.
-fn stay(row: &mut MemberRow) {
-    row.goal = row.goal.filter(|goal| *goal != Goal::Leave);
+fn stay(record: &mut MemberRecord) {
+    record.goal = record.goal.filter(|goal| *goal != Goal::Leave);
 }
 
-fn invited(id: NodeId, read_only: bool) -> MemberRow {
+fn invited(id: NodeId, read_only: bool) -> MemberRecord {
     let role = if read_only { MemberRole::Reader } else { MemberRole::Joining };
-    MemberRow { id, directory: None, address: String::new(), role, goal: None, level: 0 }
+    MemberRecord { id, directory: None, address: String::new(), role, goal: None, cluster_version: 0 }
 }
 
 /// The other node that is to take a member's place.
 fn successor(now: &Configuration, id: NodeId) -> Option<NodeId> {
-    match now.row(id)?.goal {
+    match now.record(id)?.goal {
         Some(Goal::ReplacedBy(new)) if new != id => Some(new),
         _ => None,
     }
 }
 
-fn known(now: &Configuration, id: NodeId) -> Result<&MemberRow, String> {
-    now.row(id).ok_or_else(|| format!("there is no node {id} in this cluster: see `kv_client member list`"))
+fn known(now: &Configuration, id: NodeId) -> Result<&MemberRecord, String> {
+    now.record(id)
+        .ok_or_else(|| format!("there is no node {id} in this cluster: see `kv_client member list`"))
 }
 
-fn replace(now: &Configuration, facts: &Facts, old: NodeId, new: NodeId) -> Result<Plan, String> {
-    let row = known(now, old)?;
+fn replace(
+    now: &Configuration,
+    facts: &ClusterFacts,
+    old: NodeId,
+    new: NodeId,
+) -> Result<ChangePlan, String> {
+    let record = known(now, old)?;
     let goal = Some(Goal::ReplacedBy(new));
-    let joins_already =
-        row.directory.is_none() || row.role == MemberRole::Joining && facts.answers(row.member());
-    if row.goal == goal || (new == old && row.goal.is_none() && joins_already) {
-        return Ok(Plan::Nothing);
+    let joins_already = record.directory.is_none()
+        || record.role == MemberRole::Joining && facts.is_responsive(record.member());
+    if record.goal == goal || (new == old && record.goal.is_none() && joins_already) {
+        return Ok(ChangePlan::Nothing);
     }
     if let Some(other) = successor(now, old) {
         return Err(format!(
@@ -144,16 +157,17 @@ fn replace(now: &Configuration, facts: &Facts, old: NodeId, new: NodeId) -> Resu
         ));
     }
     // Somebody else may have asked for that a moment ago, and was told that it will be so.
-    let mut both = [old, new].into_iter().filter_map(|id| now.row(id));
-    if let Some(MemberRow { id, role, .. }) = both.find(|row| row.goal == Some(Goal::Leave)) {
+    let mut both = [old, new].into_iter().filter_map(|id| now.record(id));
+    if let Some(MemberRecord { id, role, .. }) = both.find(|record| record.goal == Some(Goal::Leave)) {
         let keep = if *role == MemberRole::Reader { "promote" } else { "add" };
         return Err(format!("node {id} is leaving: member {keep} {id} keeps it"));
     }
     if new != old && is_voter(now, new) {
         return Err(format!("node {new} votes already: to let node {old} go, member remove {old}"));
     }
-    let is_taken = |row: &&MemberRow| new != old && row.id != old && successor(now, row.id) == Some(new);
-    let taken = now.rows().iter().find(is_taken);
+    let is_taken =
+        |record: &&MemberRecord| new != old && record.id != old && successor(now, record.id) == Some(new);
+    let taken = now.records().iter().find(is_taken);
     if let Some(taken) = taken {
         let (other, free) = (taken.id, free_id(now));
         return Err(format!("node {new} takes the place of node {other}: member replace {old} {free}"));
@@ -163,36 +177,43 @@ fn replace(now: &Configuration, facts: &Facts, old: NodeId, new: NodeId) -> Resu
         let free = free_id(now);
         return Err(format!("node {other} takes the place of node {new}: member replace {old} {free}"));
     }
-    if new == old && facts.answers(row.member()) {
+    if new == old && facts.is_responsive(record.member()) {
         return Err(format!(
             "node {old} answers: if it is the new one, all is done. Else stop it first, or name its successor: member \
              replace {old} {}",
             free_id(now)
         ));
     }
-    let is_reader = row.role == MemberRole::Reader;
-    let next = with_rows(now, |rows| {
+    let is_reader = record.role == MemberRole::Reader;
+    let next = with_records(now, |records| {
         // Whose place the old one was to take, the new one takes, too.
-        let goes = |row: &&mut MemberRow| row.id == old || row.goal == Some(Goal::ReplacedBy(old));
-        rows.iter_mut().filter(goes).for_each(|row| row.goal = goal);
-        match rows.iter_mut().find(|row| row.id == new) {
-            Some(row) if new != old && !is_reader => row.role = MemberRole::Joining,
+        let goes =
+            |record: &&mut MemberRecord| record.id == old || record.goal == Some(Goal::ReplacedBy(old));
+        records.iter_mut().filter(goes).for_each(|record| record.goal = goal);
+        match records.iter_mut().find(|record| record.id == new) {
+            Some(record) if new != old && !is_reader => record.role = MemberRole::Joining,
             Some(_) => {}
-            None => rows.push(invited(new, is_reader)),
+            None => records.push(invited(new, is_reader)),
         }
     });
-    next.map(Plan::Change).ok_or_else(|| format!("a cluster has at most {MAX_MEMBERS} members"))
+    next.map(ChangePlan::Change).ok_or_else(|| format!("a cluster has at most {MAX_MEMBERS} members"))
 }
 
 fn free_id(now: &Configuration) -> u64 {
-    now.rows().iter().map(|row| row.id.0).max().unwrap_or_default().saturating_add(1)
+    now.records().iter().map(|record| record.id.0).max().unwrap_or_default().saturating_add(1)
 }
 
-fn remove(now: &Configuration, facts: &Facts, ids: &[NodeId], force: bool) -> Result<Plan, String> {
-    let leaving: Vec<NodeId> = now.rows().iter().map(|row| row.id).filter(|id| ids.contains(id)).collect();
-    let has_goal = |id: &NodeId| now.row(*id).is_some_and(|row| row.goal == Some(Goal::Leave));
+fn remove(
+    now: &Configuration,
+    facts: &ClusterFacts,
+    ids: &[NodeId],
+    force: bool,
+) -> Result<ChangePlan, String> {
+    let leaving: Vec<NodeId> =
+        now.records().iter().map(|record| record.id).filter(|id| ids.contains(id)).collect();
+    let has_goal = |id: &NodeId| now.record(*id).is_some_and(|record| record.goal == Some(Goal::Leave));
     if leaving.iter().all(has_goal) {
-        return Ok(Plan::Nothing);
+        return Ok(ChangePlan::Nothing);
     }
     let is_to_come = |new: &NodeId| !is_voter(now, *new) && !leaving.contains(new);
     let replaced = leaving.iter().find_map(|old| Some((old, successor(now, *old).filter(is_to_come)?)));
@@ -201,40 +222,42 @@ fn remove(now: &Configuration, facts: &Facts, ids: &[NodeId], force: bool) -> Re
             "node {new} takes the place of node {old}, which leaves then: member remove {new} undoes that"
         ));
     }
-    let next = with_rows(now, |rows| {
-        for row in rows {
-            match row.goal {
-                _ if leaving.contains(&row.id) => row.goal = Some(Goal::Leave),
+    let next = with_records(now, |records| {
+        for record in records {
+            match record.goal {
+                _ if leaving.contains(&record.id) => record.goal = Some(Goal::Leave),
                 // Whose place it was to take stays, also if it has its vote already.
-                Some(Goal::ReplacedBy(new)) if leaving.contains(&new) => row.goal = None,
+                Some(Goal::ReplacedBy(new)) if leaving.contains(&new) => record.goal = None,
                 _ => {}
             }
         }
     });
     let next = next.ok_or_else(|| "there is no such cluster".to_owned())?;
     check_removal(now, facts, &next, &leaving, force)?;
-    Ok(Plan::Change(next))
+    Ok(ChangePlan::Change(next))
 }
 
 /// Whether this goal leaves enough voters. A change that could not be committed is not begun.
 fn check_removal(
     now: &Configuration,
-    facts: &Facts,
+    facts: &ClusterFacts,
     next: &Configuration,
     ids: &[NodeId],
     force: bool,
 ) -> Result<(), String> {
-    let stays = |row: &MemberRow| match row.goal {
+    let stays = |record: &MemberRecord| match record.goal {
         Some(Goal::Leave) => false,
-        Some(Goal::ReplacedBy(new)) => new == row.id || !is_voter(next, new),
+        Some(Goal::ReplacedBy(new)) => new == record.id || !is_voter(next, new),
         None => true,
     };
-    let comes = |row: &&mut MemberRow| row.role == MemberRole::Joining && facts.answers(row.member());
+    let comes = |record: &&mut MemberRecord| {
+        record.role == MemberRole::Joining && facts.is_responsive(record.member())
+    };
     // Who is on its way in may yet fail, and counts only if nobody else is left: the last voter waits for it.
-    let left = with_rows(next, |rows| rows.retain(stays)).or_else(|| {
-        with_rows(next, |rows| {
-            rows.retain(stays);
-            rows.iter_mut().filter(comes).for_each(|row| row.role = MemberRole::Voter);
+    let left = with_records(next, |records| records.retain(stays)).or_else(|| {
+        with_records(next, |records| {
+            records.retain(stays);
+            records.iter_mut().filter(comes).for_each(|record| record.role = MemberRole::Voter);
         })
     });
     let Some(left) = left else {
@@ -244,22 +267,23 @@ fn check_removal(
     let (all, count) = (now.voters().count(), left.voters().count());
     let shrinks = count < all && ids.iter().any(|id| is_voter(now, *id));
     if shrinks && after < 0 {
-        let silent: Vec<Member> = left.voters().filter(|voter| !facts.answers(Some(*voter))).collect();
-        let is = if silent.len() == 1 { "is" } else { "are" };
+        let unresponsive: Vec<Member> =
+            left.voters().filter(|voter| !facts.is_responsive(Some(*voter))).collect();
+        let is = if unresponsive.len() == 1 { "is" } else { "are" };
         let voter = if count == 1 { "voter" } else { "voters" };
         let voters = in_words(&left.voters().collect::<Vec<_>>());
         return Err(format!(
             "would leave {voter} {voters}, and {} {is} silent: the cluster would stop. Remove {} first",
-            in_words(&silent),
-            nodes_in_words(&silent)
+            in_words(&unresponsive),
+            nodes_in_words(&unresponsive)
         ));
     }
     let needs_force = shrinks && before > 0 && after <= 0;
     // Whoever agrees to a smaller cluster must know how small it becomes.
-    let is_other = |row: &&MemberRow| {
-        row.role == MemberRole::Voter && row.goal == Some(Goal::Leave) && !ids.contains(&row.id)
+    let is_other = |record: &&MemberRecord| {
+        record.role == MemberRole::Voter && record.goal == Some(Goal::Leave) && !ids.contains(&record.id)
     };
-    let others: Vec<NodeId> = now.rows().iter().filter(is_other).map(|row| row.id).collect();
+    let others: Vec<NodeId> = now.records().iter().filter(is_other).map(|record| record.id).collect();
     if needs_force && !others.is_empty() {
         let all: Vec<String> = ids.iter().chain(&others).map(ToString::to_string).collect();
         let all = all.join(" ");
@@ -277,8 +301,8 @@ fn check_removal(
 }
 
 /// Nobody would be left who votes. As long as another member is there, or is to come, no data need be lost.
-fn advice_to_the_last(now: &Configuration, facts: &Facts, ids: &[NodeId]) -> String {
-    let others = now.rows().iter().map(|row| row.id).filter(|id| !ids.contains(id));
+fn advice_to_the_last(now: &Configuration, facts: &ClusterFacts, ids: &[NodeId]) -> String {
+    let others = now.records().iter().map(|record| record.id).filter(|id| !ids.contains(id));
     let mut pairs = others.flat_map(|new| ids.iter().map(move |old| (*old, new)));
     match pairs.find(|(old, new)| is_voter(now, *old) && replace(now, facts, *old, *new).is_ok()) {
         Some((old, new)) => {

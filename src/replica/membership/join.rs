@@ -14,8 +14,8 @@ use super::members::Members;
 use crate::raft::Raft;
 use crate::storage::{Batch, Disk, Storage, WriteError};
 use crate::types::LogIndex;
-use crate::wire::entry::{Admission, Configuration, Member};
-use crate::wire::peer::Admit;
+use crate::wire::entry::{Configuration, JoinRecord, Member};
+use crate::wire::peer::JoinAccept;
 
 /// How many removed members a node remembers. Beyond this limit it forgets the earliest removal.
 const MAX_REMOVED: usize = 256;
@@ -24,14 +24,14 @@ const MAX_REMOVED: usize = 256;
 #[derive(Debug, Default)]
 pub(super) struct JoinState {
     /// To which cluster the directory belongs, as its disk has it.
-    admission: Option<Admission>,
+    join_record: Option<JoinRecord>,
     /// This node was admitted by this member, with this configuration; or it was away, and was told the present one. That
     /// is of use until its log has come as far: a snapshot may be older, and name nobody who is still there.
-    admitted: Option<(Admission, Configuration, Member)>,
+    joined: Option<(JoinRecord, Configuration, Member)>,
     /// The members whose removal this process has applied, with its index. A restart rebuilds this from the entries
     /// after the snapshot.
     removed: BTreeMap<Member, LogIndex>,
-    /// Rises whenever `admitted` or `removed` changes.
+    /// Rises whenever `joined` or `removed` changes.
     version: u64,
 }
 
@@ -47,24 +47,24 @@ pub(crate) enum Removal {
 }
 
 impl JoinState {
-    pub(super) fn new(admission: Option<Admission>) -> Self {
-        Self { admission, ..Self::default() }
+    pub(super) fn new(join_record: Option<JoinRecord>) -> Self {
+        Self { join_record, ..Self::default() }
     }
 
     /// To which cluster this node belongs; none before it is admitted.
-    pub(super) fn admission(&self) -> Option<Admission> {
-        self.admission.or(self.unstored())
+    pub(super) fn join_record(&self) -> Option<JoinRecord> {
+        self.join_record.or(self.unstored())
     }
 
     /// What is to be stored with the first entries.
-    pub(super) fn unstored(&self) -> Option<Admission> {
-        self.admitted.as_ref().filter(|_| self.admission.is_none()).map(|(admission, ..)| *admission)
+    pub(super) fn unstored(&self) -> Option<JoinRecord> {
+        self.joined.as_ref().filter(|_| self.join_record.is_none()).map(|(join_record, ..)| *join_record)
     }
 
     /// That is stored.
     pub(super) fn on_stored(&mut self) {
-        if let Some(admission) = self.unstored() {
-            self.admission = Some(admission);
+        if let Some(join_record) = self.unstored() {
+            self.join_record = Some(join_record);
             self.version += 1;
         }
     }
@@ -73,24 +73,24 @@ impl JoinState {
         self.version
     }
 
-    pub(super) fn admit(&mut self, by: Member, index: LogIndex, configuration: Configuration) {
-        let admission = Admission { cluster: configuration.cluster, index, removed: None };
-        let before = self.admitted.as_ref();
+    pub(super) fn join(&mut self, by: Member, index: LogIndex, configuration: Configuration) {
+        let join_record = JoinRecord { cluster: configuration.cluster, index, removed: None };
+        let before = self.joined.as_ref();
         self.version += u64::from(before.is_none_or(|(_, before, _)| *before != configuration));
-        self.admitted = Some((admission, configuration, by));
+        self.joined = Some((join_record, configuration, by));
     }
 
     /// A member says that this node belongs to its cluster. If its log is older than that, it learns who is linked, and where.
-    pub(super) fn on_admit(
+    pub(super) fn on_join_accept(
         &mut self,
         from: Member,
-        Admit { index, configuration }: Admit,
+        JoinAccept { index, configuration }: JoinAccept,
         raft: &Raft,
         members: &Members,
     ) {
         let is_in = |member: Member| configuration.member(member.id) == Some(member);
         let cluster = configuration.cluster;
-        let (stored, known) = (self.admission, &self.admitted);
+        let (stored, known) = (self.join_record, &self.joined);
         let is_of_another = match (stored, known) {
             (Some(stored), _) => stored.cluster != cluster,
             // Whoever was let in by a founder that is lost, or lost its entry, may follow another one.
@@ -106,29 +106,29 @@ impl JoinState {
         if stored.is_none() && known.as_ref().is_none_or(|(known, ..)| known.cluster != cluster) {
             log::info!("admitted to cluster={cluster} by node {from}");
         }
-        self.admit(from, index, configuration);
+        self.join(from, index, configuration);
     }
 
     /// Before its first entry, a node takes part only in the cluster that admitted it last.
     pub(super) fn is_heard(&self, from: Member, raft: &Raft) -> bool {
         let is_new = raft.log().last_index() == LogIndex::ZERO;
-        let admitted = self.admitted.as_ref().filter(|_| is_new);
-        admitted.is_none_or(|(_, configuration, _)| configuration.member(from.id) == Some(from))
+        let joined = self.joined.as_ref().filter(|_| is_new);
+        joined.is_none_or(|(_, configuration, _)| configuration.member(from.id) == Some(from))
     }
 
     /// The members, by the log or, before there is one, by what admitted this node.
     pub(super) fn known_members<'a>(&'a self, raft: &'a Raft) -> Option<&'a Configuration> {
-        let admitted = self.admitted.as_ref().map(|(_, configuration, _)| configuration);
-        raft.configuration().or(admitted)
+        let joined = self.joined.as_ref().map(|(_, configuration, _)| configuration);
+        raft.configuration().or(joined)
     }
 
     /// The configurations by which links are kept: the last that is known to be committed, and all later ones; among
     /// them that by which this node was admitted, as long as its log is older.
     pub(super) fn configurations(&self, raft: &Raft) -> Vec<Configuration> {
         let log = raft.log();
-        let admitted = self.admitted.as_ref();
+        let joined = self.joined.as_ref();
         let later =
-            admitted.filter(|(admission, ..)| log.configured_at().max(log.committed()) < admission.index);
+            joined.filter(|(join_record, ..)| log.configured_at().max(log.committed()) < join_record.index);
         log.configurations().chain(later.map(|(_, configuration, _)| configuration)).cloned().collect()
     }
 
@@ -153,19 +153,19 @@ impl JoinState {
         index: LogIndex,
         storage: &mut Storage<impl Disk>,
     ) -> Result<Removal, WriteError> {
-        if self.admission().is_none_or(|admission| admission.index >= index) {
+        if self.join_record().is_none_or(|join_record| join_record.index >= index) {
             return Ok(Removal::Ignored);
         }
-        let Some(admission) = self.admission else {
+        let Some(join_record) = self.join_record else {
             log::info!("removed from the cluster before anything of it was stored");
-            self.admitted = None;
+            self.joined = None;
             self.version += 1;
             return Ok(Removal::JoinCancelled);
         };
-        let admission = Some(Admission { removed: Some(index), ..admission });
-        storage.persist(&Batch { admission, ..Batch::default() })?;
+        let join_record = Some(JoinRecord { removed: Some(index), ..join_record });
+        storage.persist(&Batch { join_record, ..Batch::default() })?;
         storage.mark_synced()?;
-        self.admission = admission;
+        self.join_record = join_record;
         Ok(Removal::Permanent)
     }
 }

@@ -6,35 +6,35 @@ use crate::raft::{Raft, TransferError};
 use crate::replica::transport::{ClientConnection, Responder, Waiter, busy};
 use crate::time::Instant;
 use crate::types::{NodeId, Term};
-use crate::wire::client::{Refused, ResponseBody};
-use crate::wire::entry::{Member, MemberRole, MemberRow};
+use crate::wire::client::{RequestError, ResponseBody};
+use crate::wire::entry::{Member, MemberRecord, MemberRole};
 
 /// Clients that wait for a hand-over; more are refused as busy.
 const MAX_ASKED: usize = 1024;
 
 /// Hand-overs that somebody waits for.
 #[derive(Debug, Default)]
-pub(crate) struct HandOver {
-    asked: Vec<Transfer>,
+pub(crate) struct LeadershipTransfers {
+    asked: Vec<TransferRequest>,
     /// To whom Raft was handing over when that was last noted: when it began, or in this turn.
-    under_way: Option<Member>,
+    in_flight: Option<Member>,
     /// This node is leaving, at this moment at the latest.
     exit_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Transfer {
+struct TransferRequest {
     waiter: Waiter,
     to: Member,
     /// The term that this node led then.
     term: Term,
 }
 
-impl HandOver {
+impl LeadershipTransfers {
     /// Notes what Raft does now; whether a hand-over ended since the last time.
     pub(crate) fn note_transfer(&mut self, now_to: Option<Member>) -> bool {
-        let ended = self.under_way.is_some() && now_to.is_none();
-        self.under_way = now_to;
+        let ended = self.in_flight.is_some() && now_to.is_none();
+        self.in_flight = now_to;
         ended
     }
 
@@ -59,7 +59,7 @@ impl HandOver {
 
     fn resign(&mut self, now: Instant, raft: &mut Raft, membership: &Membership) {
         if let Some(to) = raft.resign(now) {
-            self.under_way = Some(to);
+            self.in_flight = Some(to);
             log::info!("handing over to id={to} port={}", membership.port(to, raft));
         }
     }
@@ -89,40 +89,42 @@ impl HandOver {
         to: NodeId,
         raft: &mut Raft,
         membership: &Membership,
-    ) -> Result<(), Refused> {
-        let row = raft.configuration().and_then(|members| members.row(to));
-        let cure = match row {
-            Some(row) if row.role == MemberRole::Reader => format!("member promote {to} gives it a vote"),
+    ) -> Result<(), RequestError> {
+        let record = raft.configuration().and_then(|members| members.record(to));
+        let hint = match record {
+            Some(record) if record.role == MemberRole::Reader => {
+                format!("member promote {to} gives it a vote")
+            }
             _ => "see `kv_client status`".to_owned(),
         };
-        let to = row.and_then(MemberRow::member).unwrap_or_default();
+        let to = record.and_then(MemberRecord::member).unwrap_or_default();
         if !waiter.account.may_join(self.asked.iter().map(|asked| asked.waiter.account), MAX_ASKED) {
             return Err(busy("too many requests wait for a hand-over"));
         }
         raft.transfer_leadership(now, to).map_err(|error| match error {
             TransferError::NotLeader => membership.not_leader(raft),
-            _ => Refused::TransferFailed(format!("{error}; {cure}")),
+            _ => RequestError::TransferFailed(format!("{error}; {hint}")),
         })?;
-        self.under_way = Some(to);
-        self.asked.push(Transfer { waiter, to, term: raft.term() });
+        self.in_flight = Some(to);
+        self.asked.push(TransferRequest { waiter, to, term: raft.term() });
         Ok(())
     }
 
     /// Answers those whose hand-over is decided: the target leads, another does, or this node goes
     /// on leading. It failed for certain only if this node leads as before and the target was not
     /// told that its order holds; else it may yet come to lead, or did and was followed by another.
-    pub(crate) fn answer_transfers(&mut self, raft: &Raft, responder: &mut Responder<'_>) {
+    pub(crate) fn respond_to_transfers(&mut self, raft: &Raft, responder: &mut Responder<'_>) {
         let leader = raft.leader();
-        let under_way = raft.transferring_to();
-        let is_open = |asked: &Transfer| leader.is_none() || under_way == Some(asked.to);
-        for Transfer { waiter, to, term } in self.asked.extract_if(.., |asked| !is_open(asked)) {
+        let in_flight = raft.transferring_to();
+        let is_open = |asked: &TransferRequest| leader.is_none() || in_flight == Some(asked.to);
+        for TransferRequest { waiter, to, term } in self.asked.extract_if(.., |asked| !is_open(asked)) {
             if leader == Some(to) {
                 responder.respond(waiter, ResponseBody::Transferred);
             } else if !raft.is_leader() || term != raft.term() || raft.has_confirmed_order(to) {
-                responder.reject(waiter, Refused::LeadershipLost);
+                responder.reject(waiter, RequestError::LeadershipLost);
             } else {
                 let message = format!("node {to} did not take over in time; see `kv_client status`");
-                responder.reject(waiter, Refused::TransferFailed(message));
+                responder.reject(waiter, RequestError::TransferFailed(message));
             }
         }
     }

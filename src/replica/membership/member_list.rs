@@ -2,15 +2,15 @@
 
 use super::goals::plan;
 use super::members::Members;
-use super::next_step::{Facts, held_up_by};
-use super::upgrade::describe_level;
+use super::next_step::{ClusterFacts, held_up_by};
+use super::upgrade::describe_cluster_version;
 use crate::raft::Raft;
 use crate::replica::space::{Space, mebibytes};
 use crate::time::{Duration, Instant};
 use crate::types::{NodeId, nodes_in_words};
 use crate::wire::client::{MemberChange, MemberInfo, MemberList, SeenMembers};
-use crate::wire::entry::{Configuration, Goal, Member, MemberRole, MemberRow};
-use crate::wire::peer::{Room, RoomLevel};
+use crate::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
+use crate::wire::peer::{DiskSpace, SpaceLevel};
 
 /// So many members a new node is told of. One that lives is enough, and all might not fit into an answer.
 const NAMED_PEERS: usize = 3;
@@ -20,38 +20,38 @@ const NAMED_PEERS: usize = 3;
 /// `snapshot_progress` returns the bytes received, total bytes and start time of a snapshot that is being sent to a member.
 pub(super) fn member_list(
     now: Instant,
-    facts: &Facts,
+    facts: &ClusterFacts,
     raft: &Raft,
     members: &Members,
     space: &Space,
     snapshot_progress: impl Fn(Member) -> Option<(u64, u64, Instant)>,
 ) -> Option<MemberList> {
     let configuration = raft.configuration()?;
-    let info = |row: &MemberRow| {
-        let member = row.member();
-        let answers = facts.answers(member);
+    let info = |record: &MemberRecord| {
+        let member = record.member();
+        let is_responsive = facts.is_responsive(member);
         let matched = match member {
             Some(member) if member == raft.member() => Some(raft.log().committed()),
             _ => member.and_then(|member| raft.progress_of(member)).map(|known| known.match_index),
         };
-        let lag = matched.filter(|_| answers).map(|at| raft.log().committed().distance_from(at));
+        let lag = matched.filter(|_| is_responsive).map(|at| raft.log().committed().distance_from(at));
         let place = lag.map(|lag| match member.and_then(&snapshot_progress) {
             Some((received, size, began)) => progress(received, size, now.since(began)),
             None => format!("lag {lag}"),
         });
         MemberInfo {
-            row: row.clone(),
-            state: state_of(configuration, facts, row, place),
+            record: record.clone(),
+            state: state_of(configuration, facts, record, place),
             lag,
             version: member.map(|member| version_of(member, facts, members)).unwrap_or_default(),
         }
     };
     Some(MemberList {
         seen: seen_members(raft),
-        members: configuration.rows().iter().map(info).collect(),
+        members: configuration.records().iter().map(info).collect(),
         summary: summary(configuration, facts, space),
-        level: configuration.level,
-        upgrade: describe_level(configuration, facts),
+        cluster_version: configuration.cluster_version,
+        upgrade: describe_cluster_version(configuration, facts),
     })
 }
 
@@ -60,67 +60,78 @@ pub(crate) fn seen_members(raft: &Raft) -> SeenMembers {
     SeenMembers { term: raft.term(), index: raft.log().configured_at() }
 }
 
-fn version_of(member: Member, facts: &Facts, members: &Members) -> String {
-    if member == facts.own {
+fn version_of(member: Member, facts: &ClusterFacts, members: &Members) -> String {
+    if member == facts.local {
         return env!("CARGO_PKG_VERSION").to_owned();
     }
     members.version_of(member)
 }
 
 /// `place` says how far a member is that answers.
-fn state_of(now: &Configuration, facts: &Facts, row: &MemberRow, place: Option<String>) -> String {
-    let goal = match row.goal {
+fn state_of(
+    now: &Configuration,
+    facts: &ClusterFacts,
+    record: &MemberRecord,
+    place: Option<String>,
+) -> String {
+    let goal = match record.goal {
         Some(Goal::Leave) => ", leaving".to_owned(),
-        Some(Goal::ReplacedBy(id)) if id == row.id => ", awaits a new directory".to_owned(),
+        Some(Goal::ReplacedBy(id)) if id == record.id => ", awaits a new directory".to_owned(),
         Some(Goal::ReplacedBy(id)) => format!(", until node {id} votes"),
         None => String::new(),
     };
-    let Some(member) = row.member() else {
-        let start = format!(": start it with --id {}", row.id);
-        let start = if row.goal == Some(Goal::Leave) { "" } else { &start };
+    let Some(member) = record.member() else {
+        let start = format!(": start it with --id {}", record.id);
+        let start = if record.goal == Some(Goal::Leave) { "" } else { &start };
         return format!("invited{start}{goal}");
     };
-    if member == facts.own {
+    if member == facts.local {
         return format!("leads{goal}");
     }
     let Some(place) = place else { return format!("silent{goal}") };
     let cut_off = facts.cut_off(now, member);
-    if row.role == MemberRole::Joining && !cut_off.is_empty() {
+    if record.role == MemberRole::Joining && !cut_off.is_empty() {
         return format!("{place}, not reached by {}{goal}", nodes_in_words(&cut_off));
     }
     format!("{place}{goal}")
 }
 
 /// How many voters may fail now, and what the cluster waits for.
-fn summary(now: &Configuration, facts: &Facts, space: &Space) -> String {
-    let learners = now.rows().iter().filter(|row| row.role != MemberRole::Voter && row.goal.is_none());
-    let lacking = learners.filter_map(|row| what_it_lacks(now, facts, row, space)).next();
-    let remarks = [silent_voters(now, facts), silent_learner(now, facts), awaited(now), lacking];
+fn summary(now: &Configuration, facts: &ClusterFacts, space: &Space) -> String {
+    let learners =
+        now.records().iter().filter(|record| record.role != MemberRole::Voter && record.goal.is_none());
+    let lacking = learners.filter_map(|record| describe_lag(now, facts, record, space)).next();
+    let remarks = [unresponsive_voters(now, facts), unresponsive_learner(now, facts), awaited(now), lacking];
     [may_fail(now, facts)].into_iter().chain(remarks.into_iter().flatten()).collect::<Vec<_>>().join("; ")
 }
 
 /// Why a member that answers has no vote yet, or is no use as a reader yet.
-fn what_it_lacks(now: &Configuration, facts: &Facts, row: &MemberRow, space: &Space) -> Option<String> {
-    let (id, member) = (row.id, row.member()?);
-    if !facts.answers(Some(member)) {
+fn describe_lag(
+    now: &Configuration,
+    facts: &ClusterFacts,
+    record: &MemberRecord,
+    space: &Space,
+) -> Option<String> {
+    let (id, member) = (record.id, record.member()?);
+    if !facts.is_responsive(Some(member)) {
         return None;
     }
-    let Room { free_bytes, reserve_bytes, level } = space.peer_room(member);
-    if level != RoomLevel::Enough {
+    let DiskSpace { free_bytes, reserve_bytes, level } = space.peer_space(member);
+    if level != SpaceLevel::Enough {
         let (free, needed) = (mebibytes(free_bytes), mebibytes(reserve_bytes));
         return Some(format!(
             "the disk of node {id} has no room for the data: {free} are free, and {needed} needed"
         ));
     }
-    if row.role == MemberRole::Reader {
+    if record.role == MemberRole::Reader {
         return (!facts.is_ready(Some(member))).then(|| format!("node {id} is catching up"));
     }
-    if let Some(why) = held_up(now, facts, row) {
+    if let Some(why) = held_up(now, facts, record) {
         return Some(why);
     }
     let cut_off = facts.cut_off(now, member);
     if !cut_off.is_empty() {
-        let place = place_of(row);
+        let place = place_of(record);
         return Some(format!(
             "node {id} gets its vote once it is reached at {place} by {}",
             nodes_in_words(&cut_off)
@@ -130,40 +141,40 @@ fn what_it_lacks(now: &Configuration, facts: &Facts, row: &MemberRow, space: &Sp
 }
 
 /// Which silent voter keeps somebody from its vote, and what helps.
-pub(super) fn held_up(now: &Configuration, facts: &Facts, row: &MemberRow) -> Option<String> {
-    let (id, silent) = (row.id, held_up_by(now, facts, row)?);
-    let why = format!("node {id} gets its vote once node {silent} is back or replaced");
+pub(super) fn held_up(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -> Option<String> {
+    let (id, unresponsive) = (record.id, held_up_by(now, facts, record)?);
+    let why = format!("node {id} gets its vote once node {unresponsive} is back or replaced");
     // It may be on its way to another place, or the silent one have a successor.
-    let replace = MemberChange::Replace { old: silent, new: Some(id) };
-    let is_cure = plan(now, facts, &replace).is_ok();
-    Some(if is_cure { format!("{why}: member replace {silent} {id}") } else { why })
+    let replace = MemberChange::Replace { old: unresponsive, new: Some(id) };
+    let would_help = plan(now, facts, &replace).is_ok();
+    Some(if would_help { format!("{why}: member replace {unresponsive} {id}") } else { why })
 }
 
 /// What a command comes to, where people have something to do after it.
-pub(super) fn what_comes(
+pub(super) fn describe_next_steps(
     now: &Configuration,
-    facts: &Facts,
+    facts: &ClusterFacts,
     next: &Configuration,
     change: &MemberChange,
 ) -> String {
     let what = match change {
-        MemberChange::Add { id, .. } if now.row(*id).is_none() => format!("node {id} is invited"),
+        MemberChange::Add { id, .. } if now.record(*id).is_none() => format!("node {id} is invited"),
         MemberChange::Add { id, .. } => format!("node {id} stays"),
         MemberChange::Promote { id } => format!("node {id} gets a vote once it has caught up"),
         MemberChange::Replace { old, new: None } => {
             format!("a new directory may take the place of node {old}")
         }
         MemberChange::Replace { old, new: Some(new) } => {
-            let is_invited = if now.row(*new).is_none() { "is invited, and " } else { "" };
+            let is_invited = if now.record(*new).is_none() { "is invited, and " } else { "" };
             format!("node {new} {is_invited}takes the place of node {old}")
         }
         MemberChange::Remove { ids, .. } => {
-            let leaving = now.rows().iter().map(|row| row.id).filter(|id| ids.contains(id));
+            let leaving = now.records().iter().map(|record| record.id).filter(|id| ids.contains(id));
             let leaving: Vec<NodeId> = leaving.collect();
-            let stays = |row: &&MemberRow| {
-                row.goal.is_some() && next.row(row.id).is_some_and(|row| row.goal.is_none())
+            let stays = |record: &&MemberRecord| {
+                record.goal.is_some() && next.record(record.id).is_some_and(|record| record.goal.is_none())
             };
-            let staying: Vec<NodeId> = now.rows().iter().filter(stays).map(|row| row.id).collect();
+            let staying: Vec<NodeId> = now.records().iter().filter(stays).map(|record| record.id).collect();
             let staying = (!staying.is_empty())
                 .then(|| format!(". Not replaced any more: {}", nodes_in_words(&staying)));
             format!(
@@ -179,17 +190,19 @@ pub(super) fn what_comes(
 }
 
 /// The same where nothing changes.
-pub(super) fn so_already(now: &Configuration, facts: &Facts, change: &MemberChange) -> String {
+pub(super) fn describe_no_change(now: &Configuration, facts: &ClusterFacts, change: &MemberChange) -> String {
     let more = match change {
         // The id may be mistyped.
-        MemberChange::Remove { ids, .. } if ids.iter().all(|id| now.row(*id).is_none()) => {
+        MemberChange::Remove { ids, .. } if ids.iter().all(|id| now.record(*id).is_none()) => {
             Some(format!("Not among the members: {}", nodes_in_words(ids)))
         }
-        MemberChange::Replace { old, .. } if now.row(*old).is_none() => {
+        MemberChange::Replace { old, .. } if now.record(*old).is_none() => {
             Some(format!("Not among the members: node {old}"))
         }
         MemberChange::Replace { old, new: None }
-            if now.row(*old).is_some_and(|row| row.goal.is_none() && facts.answers(row.member())) =>
+            if now
+                .record(*old)
+                .is_some_and(|record| record.goal.is_none() && facts.is_responsive(record.member())) =>
         {
             Some(format!("Node {old} responds from its new directory. To replace it again, stop it first"))
         }
@@ -202,7 +215,7 @@ pub(super) fn so_already(now: &Configuration, facts: &Facts, change: &MemberChan
 /// the others then.
 fn start_line(
     now: &Configuration,
-    facts: &Facts,
+    facts: &ClusterFacts,
     next: &Configuration,
     change: &MemberChange,
 ) -> Option<String> {
@@ -213,13 +226,14 @@ fn start_line(
     else {
         return None;
     };
-    next.row(*id).filter(|row| row.is_awaited())?;
-    let port = now.row(*id).and_then(|row| row.address.rsplit(':').next()).filter(|port| !port.is_empty());
-    let others = next.rows().iter().filter(|row| row.id != *id && !row.address.is_empty());
-    let mut others: Vec<&MemberRow> = others.collect();
-    others.sort_by_key(|row| !facts.answers(row.member()));
-    let peers: Vec<&str> = others.iter().take(NAMED_PEERS).map(|row| row.address.as_str()).collect();
-    let alone = match now.rows() {
+    next.record(*id).filter(|record| record.is_awaited())?;
+    let port =
+        now.record(*id).and_then(|record| record.address.rsplit(':').next()).filter(|port| !port.is_empty());
+    let others = next.records().iter().filter(|record| record.id != *id && !record.address.is_empty());
+    let mut others: Vec<&MemberRecord> = others.collect();
+    others.sort_by_key(|record| !facts.is_responsive(record.member()));
+    let peers: Vec<&str> = others.iter().take(NAMED_PEERS).map(|record| record.address.as_str()).collect();
+    let alone = match now.records() {
         [only] => format!(
             "\nAdd --join to the command line of node {}, and the new address to its --peers. Otherwise it may bootstrap \
              a second cluster if it starts with an empty directory",
@@ -236,26 +250,27 @@ fn start_line(
 }
 
 /// How many voters may fail now.
-fn may_fail(now: &Configuration, facts: &Facts) -> String {
+fn may_fail(now: &Configuration, facts: &ClusterFacts) -> String {
     let voters = now.voters().count();
     let more = if voters == 1 { "voter" } else { "voters" };
     format!("{voters} {more}: {} may fail", few(facts.may_fail(now)))
 }
 
 /// Which voters do not answer, and what helps.
-fn silent_voters(now: &Configuration, facts: &Facts) -> Option<String> {
-    let is_silent = |row: &&MemberRow| row.role == MemberRole::Voter && !facts.answers(row.member());
-    let silent: Vec<&MemberRow> = now.rows().iter().filter(is_silent).collect();
-    if silent.len() > 1 && silent.iter().all(|row| row.goal.is_none()) {
-        let ids: Vec<NodeId> = silent.iter().map(|row| row.id).collect();
+fn unresponsive_voters(now: &Configuration, facts: &ClusterFacts) -> Option<String> {
+    let is_unresponsive =
+        |record: &&MemberRecord| record.role == MemberRole::Voter && !facts.is_responsive(record.member());
+    let unresponsive: Vec<&MemberRecord> = now.records().iter().filter(is_unresponsive).collect();
+    if unresponsive.len() > 1 && unresponsive.iter().all(|record| record.goal.is_none()) {
+        let ids: Vec<NodeId> = unresponsive.iter().map(|record| record.id).collect();
         return Some(format!(
             "{} are silent: start them, or see the logs of those that run. If a directory is lost: member replace ID. If \
              one runs elsewhere: member move ID ADDRESS",
             nodes_in_words(&ids)
         ));
     }
-    let MemberRow { id, goal, .. } = silent.first()?;
-    let cure = match goal {
+    let MemberRecord { id, goal, .. } = unresponsive.first()?;
+    let hint = match goal {
         None => format!(
             ": start it, or see its log if it runs. If its directory is lost: member replace {id}. If it runs elsewhere: \
              member move {id} ADDRESS"
@@ -266,28 +281,28 @@ fn silent_voters(now: &Configuration, facts: &Facts) -> Option<String> {
         Some(Goal::ReplacedBy(new)) => format!(", and node {new} takes its place"),
         Some(Goal::Leave) => " and leaves".to_owned(),
     };
-    Some(format!("node {id} is silent{cure}"))
+    Some(format!("node {id} is silent{hint}"))
 }
 
 /// Who is invited, or is to come with a new directory; of voters that is told elsewhere.
 fn awaited(now: &Configuration) -> Option<String> {
-    let may_come = |row: &&MemberRow| row.is_awaited() && row.goal != Some(Goal::Leave);
-    let awaited = now.rows().iter().filter(|row| row.role != MemberRole::Voter).filter(may_come);
-    let ids: Vec<NodeId> = awaited.map(|row| row.id).collect();
+    let may_come = |record: &&MemberRecord| record.is_awaited() && record.goal != Some(Goal::Leave);
+    let awaited = now.records().iter().filter(|record| record.role != MemberRole::Voter).filter(may_come);
+    let ids: Vec<NodeId> = awaited.map(|record| record.id).collect();
     let is = if ids.len() == 1 { "is" } else { "are" };
     (!ids.is_empty()).then(|| format!("{} {is} awaited", nodes_in_words(&ids)))
 }
 
 /// Somebody without a vote who has come and does not answer. It may never have been reached: then its address is wrong.
-fn silent_learner(now: &Configuration, facts: &Facts) -> Option<String> {
-    let is_silent = |row: &&MemberRow| {
-        row.role != MemberRole::Voter
-            && row.goal.is_none()
-            && row.directory.is_some()
-            && !facts.answers(row.member())
+fn unresponsive_learner(now: &Configuration, facts: &ClusterFacts) -> Option<String> {
+    let is_unresponsive = |record: &&MemberRecord| {
+        record.role != MemberRole::Voter
+            && record.goal.is_none()
+            && record.directory.is_some()
+            && !facts.is_responsive(record.member())
     };
-    let row = now.rows().iter().find(is_silent)?;
-    let (id, place) = (row.id, place_of(row));
+    let record = now.records().iter().find(is_unresponsive)?;
+    let (id, place) = (record.id, place_of(record));
     Some(format!(
         "node {id} is silent: start it, so that all others reach it at {place}, or see its log if it runs. If its \
          directory is lost: member replace {id}. If it runs elsewhere: member move {id} ADDRESS"
@@ -295,8 +310,8 @@ fn silent_learner(now: &Configuration, facts: &Facts) -> Option<String> {
 }
 
 /// Where a node must be reached: at another address than the log has for somebody else, if it has none for this one.
-fn place_of(row: &MemberRow) -> &str {
-    if row.address.is_empty() { "an --advertise of its own" } else { &row.address }
+fn place_of(record: &MemberRecord) -> &str {
+    if record.address.is_empty() { "an --advertise of its own" } else { &record.address }
 }
 
 /// How much of a snapshot there is after so long, and how long the rest takes if it goes on like that.

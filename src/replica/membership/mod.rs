@@ -22,7 +22,7 @@ mod upgrade;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) use join::Removal;
-pub(super) use leadership_transfer::HandOver;
+pub(super) use leadership_transfer::LeadershipTransfers;
 pub(super) use member_list::seen_members;
 
 use super::space::Space;
@@ -31,11 +31,11 @@ use crate::raft::Raft;
 use crate::storage::{Batch, Disk, Storage, WriteError};
 use crate::time::{Duration, Instant};
 use crate::types::{BootNumber, LogIndex};
-use crate::wire::client::{MemberChange, MemberList, Refused, SeenMembers};
-use crate::wire::cluster_version::Levels;
-use crate::wire::entry::{Admission, Configuration, Member, MemberRole, Reached};
+use crate::wire::client::{MemberChange, MemberList, RequestError, SeenMembers};
+use crate::wire::cluster_version::VersionRange;
+use crate::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member, MemberRole};
 use crate::wire::hello::MemberAddress;
-use crate::wire::peer::{Admit, Knock, PeerStatus, Room};
+use crate::wire::peer::{DiskSpace, JoinAccept, JoinRequest, PeerStatus};
 use join::JoinState;
 use member_list::member_list;
 use members::Members;
@@ -48,7 +48,7 @@ pub(super) struct LocalNode {
     pub(super) member: Member,
     pub(super) address: String,
     pub(super) boot: BootNumber,
-    pub(super) levels: Levels,
+    pub(super) versions: VersionRange,
 }
 
 /// This node's view of the cluster's members.
@@ -64,19 +64,19 @@ pub(super) struct Membership {
 
 // This node's place in the cluster.
 impl Membership {
-    /// Starts from the `admission` and the progress of `peers` that storage has recovered.
+    /// Starts from the `join_record` and the progress of `peers` that storage has recovered.
     pub(super) fn new(
         now: Instant,
         local: LocalNode,
-        admission: Option<Admission>,
-        peers: Vec<(Member, Reached)>,
+        join_record: Option<JoinRecord>,
+        peers: Vec<(Member, HighWaterMark)>,
         upgrade_after: Duration,
     ) -> Self {
         Self {
-            join: JoinState::new(admission),
+            join: JoinState::new(join_record),
             members: Members::new(local.member, local.address, peers),
             announcements: Announcements::new(local.boot),
-            reconfiguration: Reconfiguration::new(now, local.levels, upgrade_after),
+            reconfiguration: Reconfiguration::new(now, local.versions, upgrade_after),
             listed: None,
         }
     }
@@ -85,22 +85,22 @@ impl Membership {
     pub(super) fn bootstrap(&mut self, now: Instant, configuration: Configuration, raft: &mut Raft) {
         let ids: Vec<String> = configuration.members().map(|member| member.to_string()).collect();
         log::info!("founded cluster={} members={}", configuration.cluster, ids.join(","));
-        self.join.admit(raft.member(), LogIndex(1), configuration.clone());
-        raft.found(now, configuration);
+        self.join.join(raft.member(), LogIndex(1), configuration.clone());
+        raft.bootstrap(now, configuration);
     }
 
-    pub(super) fn on_admit(&mut self, from: Member, admit: Admit, raft: &Raft) {
-        self.join.on_admit(from, admit, raft, &self.members);
+    pub(super) fn on_join_accept(&mut self, from: Member, join_accept: JoinAccept, raft: &Raft) {
+        self.join.on_join_accept(from, join_accept, raft, &self.members);
     }
 
     /// Returns the cluster that this node belongs to, or `None` before it has joined one.
-    pub(super) fn admission(&self) -> Option<Admission> {
-        self.join.admission()
+    pub(super) fn join_record(&self) -> Option<JoinRecord> {
+        self.join.join_record()
     }
 
     /// Returns whether this node handles messages from `peer`. Before it belongs to a cluster, it handles none.
     pub(super) fn accepts_messages_from(&self, peer: Member, raft: &Raft) -> bool {
-        self.admission().is_some() && self.join.is_heard(peer, raft)
+        self.join_record().is_some() && self.join.is_heard(peer, raft)
     }
 
     /// Handles the news that the configuration at `index` does not contain this node.
@@ -113,18 +113,18 @@ impl Membership {
     }
 
     /// Returns the admission if it still has to be stored, together with the first entries.
-    pub(super) fn unstored_admission(&self) -> Option<Admission> {
+    pub(super) fn unstored_join_record(&self) -> Option<JoinRecord> {
         self.join.unstored()
     }
 
-    pub(super) fn on_admission_stored(&mut self) {
+    pub(super) fn on_join_record_stored(&mut self) {
         self.join.on_stored();
     }
 
     /// Makes durable to which cluster this node belongs, where its first entry is a snapshot's.
-    pub(super) fn store_admission(&mut self, storage: &mut Storage<impl Disk>) -> Result<(), WriteError> {
-        let admission = self.join.unstored();
-        storage.persist(&Batch { admission, ..Batch::default() })?;
+    pub(super) fn store_join_record(&mut self, storage: &mut Storage<impl Disk>) -> Result<(), WriteError> {
+        let join_record = self.join.unstored();
+        storage.persist(&Batch { join_record, ..Batch::default() })?;
         self.join.on_stored();
         Ok(())
     }
@@ -138,9 +138,9 @@ impl Membership {
         peer: Member,
         boot: BootNumber,
         address: &str,
-        levels: Levels,
+        versions: VersionRange,
     ) {
-        self.members.on_link_up(now, peer, boot, address, levels);
+        self.members.on_link_up(now, peer, boot, address, versions);
         self.announcements.on_link_up(peer);
     }
 
@@ -162,14 +162,14 @@ impl Membership {
         // A log that is far behind may know nobody who is still there.
         if is_known || self.members.is_linked(from) {
             self.members.on_status(from, status);
-            space.on_peer_report(from, status.room);
+            space.on_peer_report(from, status.disk_space);
         }
         if !is_known {
             return;
         }
-        for (member, reached) in &status.reached {
+        for (member, high_water_mark) in &status.high_water_mark {
             if *member != raft.member() && configuration.member(member.id) == Some(*member) {
-                self.members.on_reached(*member, *reached);
+                self.members.on_high_water_mark(*member, *high_water_mark);
             }
         }
     }
@@ -181,41 +181,45 @@ impl Membership {
         }
     }
 
-    /// Sends this node's status, including the free space in `room`, to the peers that are due to receive it.
+    /// Sends this node's status, including the free space in `disk_space`, to the peers that are due to receive it.
     pub(super) fn send_status(
         &mut self,
         now: Instant,
-        room: Room,
+        space: DiskSpace,
         raft: &Raft,
         transport: &mut impl Transport,
     ) {
         if let Some(configuration) = self.join.known_members(raft) {
-            self.announcements.send(now, room, configuration, raft, &self.members, transport);
+            self.announcements.send(now, space, configuration, raft, &self.members, transport);
         }
     }
 
     /// Returns when the next status is due, or `None` while this node knows no members.
-    pub(super) fn status_deadline(&self, room: Room, raft: &Raft) -> Option<Instant> {
-        self.join.known_members(raft).map(|_| self.announcements.deadline(room, raft, &self.members))
+    pub(super) fn status_deadline(&self, space: DiskSpace, raft: &Raft) -> Option<Instant> {
+        self.join.known_members(raft).map(|_| self.announcements.deadline(space, raft, &self.members))
     }
 
     /// Returns this node's high-water mark.
-    pub(super) fn reached(&self, raft: &Raft) -> Reached {
-        self.announcements.reached(raft)
+    pub(super) fn high_water_mark(&self, raft: &Raft) -> HighWaterMark {
+        self.announcements.high_water_mark(raft)
     }
 
     /// Returns the high-water mark of another member.
-    pub(super) fn seen(&self, member: Member) -> Reached {
-        self.members.reached().find(|(id, _)| *id == member).map(|(_, reached)| reached).unwrap_or_default()
+    pub(super) fn seen(&self, member: Member) -> HighWaterMark {
+        self.members
+            .high_water_mark()
+            .find(|(id, _)| *id == member)
+            .map(|(_, high_water_mark)| high_water_mark)
+            .unwrap_or_default()
     }
 
     /// Takes the high-water marks that have risen since they were last stored.
-    pub(super) fn take_unstored_progress(&mut self) -> Vec<(Member, Reached)> {
+    pub(super) fn take_unstored_progress(&mut self) -> Vec<(Member, HighWaterMark)> {
         self.members.take_unstored()
     }
 
     /// Takes the high-water marks that have risen since they were last passed to the links.
-    pub(super) fn take_unjudged_progress(&mut self) -> Vec<(Member, Reached)> {
+    pub(super) fn take_unjudged_progress(&mut self) -> Vec<(Member, HighWaterMark)> {
         self.members.take_unjudged()
     }
 
@@ -251,9 +255,12 @@ impl Membership {
     }
 
     /// Returns the error that redirects a client to the leader.
-    pub(super) fn not_leader(&self, raft: &Raft) -> Refused {
-        let leader = raft.leader().and_then(|leader| self.join.known_members(raft)?.row(leader.id));
-        Refused::NotLeader { term: raft.term(), leader: leader.map(|row| self.members.address(row)) }
+    pub(super) fn not_leader(&self, raft: &Raft) -> RequestError {
+        let leader = raft.leader().and_then(|leader| self.join.known_members(raft)?.record(leader.id));
+        RequestError::NotLeader {
+            term: raft.term(),
+            leader: leader.map(|record| self.members.address(record)),
+        }
     }
 }
 
@@ -268,9 +275,9 @@ impl Membership {
         change: &MemberChange,
         raft: &mut Raft,
         space: &Space,
-    ) -> Result<LogIndex, Refused> {
+    ) -> Result<LogIndex, RequestError> {
         if seen != seen_members(raft) {
-            return Err(Refused::MembersMoved);
+            return Err(RequestError::MembersMoved);
         }
         let facts = self.reconfiguration.facts(now, raft, &self.members, space);
         self.reconfiguration.begin_change(now, waiter, change, &facts, raft)
@@ -278,20 +285,20 @@ impl Membership {
 
     /// Forgets the change that `waiter` has asked for, and returns its description for the operator.
     pub(super) fn finish_change(&mut self, waiter: Waiter) -> Option<String> {
-        self.reconfiguration.take_told(waiter)
+        self.reconfiguration.take_notice(waiter)
     }
 
     pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
         self.reconfiguration.on_client_gone(client);
     }
 
-    pub(super) fn on_knock(&mut self, now: Instant, knock: Knock) {
-        self.reconfiguration.on_knock(now, knock);
+    pub(super) fn on_join_request(&mut self, now: Instant, join_request: JoinRequest) {
+        self.reconfiguration.on_join_request(now, join_request);
     }
 
     /// Passes the join requests that a follower has received on to the leader.
-    pub(super) fn forward_knocks(&mut self, raft: &Raft, transport: &mut impl Transport) {
-        self.reconfiguration.forward_knocks(raft, transport);
+    pub(super) fn forward_join_requests(&mut self, raft: &Raft, transport: &mut impl Transport) {
+        self.reconfiguration.forward_join_requests(raft, transport);
     }
 
     /// Takes the next step towards the goals of the configuration, if this node is the leader and a step is due.
@@ -341,6 +348,6 @@ impl Membership {
 /// Whether this node is on its way in, as far as its log knows. It may take long until it has what a read needs, and
 /// others have that.
 pub(super) fn is_joining(raft: &Raft) -> bool {
-    let row = raft.configuration().and_then(|all| all.row(raft.member().id));
-    row.is_none_or(|row| row.member() != Some(raft.member()) || row.role == MemberRole::Joining)
+    let record = raft.configuration().and_then(|all| all.record(raft.member().id));
+    record.is_none_or(|record| record.member() != Some(raft.member()) || record.role == MemberRole::Joining)
 }

@@ -10,31 +10,31 @@
 
 use std::collections::BTreeMap;
 
-use super::upgrade::{Program, Upgrade, level_is_noted, level_is_raised};
+use super::upgrade::{Program, Upgrade, note_versions, raise_cluster_version};
 use crate::types::NodeId;
-use crate::wire::entry::{Configuration, Goal, Member, MemberRole, MemberRow};
-use crate::wire::peer::Knock;
+use crate::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
+use crate::wire::peer::JoinRequest;
 
 /// What a leader knows of its cluster besides the configuration.
 #[derive(Clone, Debug)]
-pub(super) struct Facts {
-    pub(super) own: Member,
+pub(super) struct ClusterFacts {
+    pub(super) local: Member,
     /// Where others have found this node.
-    pub(super) own_address: Option<String>,
-    pub(super) members: BTreeMap<Member, Fact>,
+    pub(super) local_address: Option<String>,
+    pub(super) members: BTreeMap<Member, MemberFacts>,
     /// Who wants to come in.
-    pub(super) knocks: BTreeMap<NodeId, Knock>,
+    pub(super) join_requests: BTreeMap<NodeId, JoinRequest>,
     /// Whether the cluster may go on to another level.
     pub(super) upgrade: Upgrade,
 }
 
 /// What a leader knows of another member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Fact {
+pub(super) struct MemberFacts {
     /// It is linked, and was heard a moment ago.
-    pub(super) answers: bool,
+    pub(super) is_responsive: bool,
     /// It lacks no more than the last second of the log, and has the last configuration, so it was alive after the
-    /// command. `answers` alone would not do: that still holds for a voter that froze a moment ago.
+    /// command. `is_responsive` alone would not do: that still holds for a voter that froze a moment ago.
     pub(super) is_current: bool,
     /// It keeps up with every commit, and its disk has room.
     pub(super) is_ready: bool,
@@ -48,27 +48,30 @@ pub(super) struct Fact {
 
 /// What a leader does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum MembershipStep {
     /// Appends this configuration.
     Change(Configuration),
     /// Gives way, since it is to leave itself.
-    HandOver,
+    LeadershipTransfer,
 }
 
-impl Facts {
-    pub(super) fn answers(&self, member: Option<Member>) -> bool {
+impl ClusterFacts {
+    pub(super) fn is_responsive(&self, member: Option<Member>) -> bool {
         let Some(member) = member else { return false };
-        member == self.own || self.members.get(&member).is_some_and(|fact| fact.answers)
+        member == self.local || self.members.get(&member).is_some_and(|fact| fact.is_responsive)
     }
 
     pub(super) fn is_ready(&self, member: Option<Member>) -> bool {
-        member.and_then(|member| self.members.get(&member)).is_some_and(|fact| fact.answers && fact.is_ready)
+        member
+            .and_then(|member| self.members.get(&member))
+            .is_some_and(|fact| fact.is_responsive && fact.is_ready)
     }
 
     /// Whether a majority of these voters answers and is up to date.
     fn has_majority(&self, configuration: &Configuration) -> bool {
         let is_well = |voter: &Member| {
-            *voter == self.own || self.members.get(voter).is_some_and(|fact| fact.answers && fact.is_current)
+            *voter == self.local
+                || self.members.get(voter).is_some_and(|fact| fact.is_responsive && fact.is_current)
         };
         configuration.voters().filter(is_well).count() > configuration.voters().count() / 2
     }
@@ -76,16 +79,16 @@ impl Facts {
     /// How many more voters may fail before there is no majority; negative if there is none.
     pub(super) fn may_fail(&self, configuration: &Configuration) -> i64 {
         let all = configuration.voters().count();
-        let answering = configuration.voters().filter(|voter| self.answers(Some(*voter))).count();
+        let answering = configuration.voters().filter(|voter| self.is_responsive(Some(*voter))).count();
         count(answering) - count(all / 2 + 1)
     }
 
     /// The voters that answer and have no link to this member.
     pub(super) fn cut_off(&self, configuration: &Configuration, member: Member) -> Vec<Member> {
         let has_link = |voter: &Member| {
-            *voter == self.own || self.members.get(voter).is_some_and(|fact| fact.links.contains(&member))
+            *voter == self.local || self.members.get(voter).is_some_and(|fact| fact.links.contains(&member))
         };
-        let answering = configuration.voters().filter(|voter| self.answers(Some(*voter)));
+        let answering = configuration.voters().filter(|voter| self.is_responsive(Some(*voter)));
         answering.filter(|voter| *voter != member && !has_link(voter)).collect()
     }
 }
@@ -95,116 +98,136 @@ fn count(members: usize) -> i64 {
 }
 
 /// The configuration with other rows. `None` if there is no such configuration.
-pub(super) fn with_rows(
+pub(super) fn with_records(
     now: &Configuration,
-    change: impl FnOnce(&mut Vec<MemberRow>),
+    change: impl FnOnce(&mut Vec<MemberRecord>),
 ) -> Option<Configuration> {
-    let mut rows = now.rows().to_vec();
-    change(&mut rows);
-    Configuration::new(now.cluster, now.level, rows)
+    let mut records = now.records().to_vec();
+    change(&mut records);
+    Configuration::new(now.cluster, now.cluster_version, records)
 }
 
-pub(super) fn with_row(
+pub(super) fn with_record(
     now: &Configuration,
     id: NodeId,
-    change: impl FnOnce(&mut MemberRow),
+    change: impl FnOnce(&mut MemberRecord),
 ) -> Option<Configuration> {
-    with_rows(now, |rows| {
-        if let Some(row) = rows.iter_mut().find(|row| row.id == id) {
-            change(row);
+    with_records(now, |records| {
+        if let Some(record) = records.iter_mut().find(|record| record.id == id) {
+            change(record);
         }
     })
 }
 
 /// The configuration without a member, and without the goals that name it.
 fn without(now: &Configuration, id: NodeId) -> Option<Configuration> {
-    with_rows(now, |rows| {
-        rows.retain(|row| row.id != id);
-        let names_it = |row: &&mut MemberRow| row.goal == Some(Goal::ReplacedBy(id));
-        rows.iter_mut().filter(names_it).for_each(|row| row.goal = None);
+    with_records(now, |records| {
+        records.retain(|record| record.id != id);
+        let names_it = |record: &&mut MemberRecord| record.goal == Some(Goal::ReplacedBy(id));
+        records.iter_mut().filter(names_it).for_each(|record| record.goal = None);
     })
 }
 
 /// The next step towards the goals: the first that may be taken now. One that may not holds up no other.
-pub(super) fn next_step(now: &Configuration, facts: &Facts) -> Option<Step> {
-    let mut steps = silent_leave(now, facts)
+pub(super) fn next_step(now: &Configuration, facts: &ClusterFacts) -> Option<MembershipStep> {
+    let mut steps = unresponsive_leavers(now, facts)
         .chain(votes_are_given(now, facts))
-        .chain(answering_leave(now, facts))
+        .chain(responsive_leavers(now, facts))
         .chain(newcomers_are_filled_in(now, facts))
         .chain(addresses_are_noted(now, facts))
-        .chain(level_is_noted(now, facts))
-        .chain(level_is_raised(now, facts))
+        .chain(note_versions(now, facts))
+        .chain(raise_cluster_version(now, facts))
         .chain(leader_leaves(now, facts));
     steps.find(|step| match step {
-        Step::Change(next) => now.voters().eq(next.voters()) || facts.has_majority(next),
-        Step::HandOver => true,
+        MembershipStep::Change(next) => now.voters().eq(next.voters()) || facts.has_majority(next),
+        MembershipStep::LeadershipTransfer => true,
     })
 }
 
 /// Who is to leave and is silent goes first: each silent voter makes majorities harder to reach.
-fn silent_leave(now: &Configuration, facts: &Facts) -> impl Iterator<Item = Step> {
-    let may_leave = |row: &&MemberRow| {
-        let is_due = match row.goal {
+fn unresponsive_leavers(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = MembershipStep> {
+    let may_leave = |record: &&MemberRecord| {
+        let is_due = match record.goal {
             Some(Goal::Leave) => true,
-            Some(Goal::ReplacedBy(id)) if id != row.id => facts.is_ready(now.member(id)) || is_voter(now, id),
+            Some(Goal::ReplacedBy(id)) if id != record.id => {
+                facts.is_ready(now.member(id)) || is_voter(now, id)
+            }
             _ => false,
         };
-        is_due && !facts.answers(row.member())
+        is_due && !facts.is_responsive(record.member())
     };
-    now.rows().iter().filter(may_leave).filter_map(|row| without(now, row.id)).map(Step::Change)
+    now.records()
+        .iter()
+        .filter(may_leave)
+        .filter_map(|record| without(now, record.id))
+        .map(MembershipStep::Change)
 }
 
 pub(super) fn is_voter(now: &Configuration, id: NodeId) -> bool {
-    now.row(id).is_some_and(|row| row.role == MemberRole::Voter)
+    now.record(id).is_some_and(|record| record.role == MemberRole::Voter)
 }
 
 /// A member that is ready gets its vote once all voters can reach it. While one of them is silent, only if more may fail
 /// afterwards.
-fn votes_are_given(now: &Configuration, facts: &Facts) -> impl Iterator<Item = Step> {
-    now.rows().iter().filter_map(|row| {
-        let is_due = row.role == MemberRole::Joining && row.goal.is_none() && facts.is_ready(row.member());
-        if !is_due || !facts.cut_off(now, row.member()?).is_empty() || held_up_by(now, facts, row).is_some() {
+fn votes_are_given(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = MembershipStep> {
+    now.records().iter().filter_map(|record| {
+        let is_due =
+            record.role == MemberRole::Joining && record.goal.is_none() && facts.is_ready(record.member());
+        if !is_due
+            || !facts.cut_off(now, record.member()?).is_empty()
+            || held_up_by(now, facts, record).is_some()
+        {
             return None;
         }
-        with_row(now, row.id, |row| row.role = MemberRole::Voter).map(Step::Change)
+        with_record(now, record.id, |record| record.role = MemberRole::Voter).map(MembershipStep::Change)
     })
 }
 
 /// A silent voter that keeps a member which is ready from its vote: with both, no more could fail than without.
-pub(super) fn held_up_by(now: &Configuration, facts: &Facts, row: &MemberRow) -> Option<NodeId> {
-    let silent = now.voters().find(|voter| !facts.answers(Some(*voter)))?;
-    let next = with_row(now, row.id, |row| row.role = MemberRole::Voter)?;
-    let is_ready = row.role == MemberRole::Joining && facts.is_ready(row.member());
-    (is_ready && facts.may_fail(&next) <= facts.may_fail(now)).then_some(silent.id)
+pub(super) fn held_up_by(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -> Option<NodeId> {
+    let unresponsive = now.voters().find(|voter| !facts.is_responsive(Some(*voter)))?;
+    let next = with_record(now, record.id, |record| record.role = MemberRole::Voter)?;
+    let is_ready = record.role == MemberRole::Joining && facts.is_ready(record.member());
+    (is_ready && facts.may_fail(&next) <= facts.may_fail(now)).then_some(unresponsive.id)
 }
 
 /// The others go first who are to leave: then all is done by one leader.
-fn answering_leave(now: &Configuration, facts: &Facts) -> impl Iterator<Item = Step> {
-    let is_other = |row: &&MemberRow| row.member() != Some(facts.own) && may_leave(now, facts, row);
-    now.rows().iter().filter(is_other).filter_map(|row| without(now, row.id)).map(Step::Change)
+fn responsive_leavers(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = MembershipStep> {
+    let is_other =
+        |record: &&MemberRecord| record.member() != Some(facts.local) && may_leave(now, facts, record);
+    now.records()
+        .iter()
+        .filter(is_other)
+        .filter_map(|record| without(now, record.id))
+        .map(MembershipStep::Change)
 }
 
 /// This node goes when there is nothing else to do: its successor may yet have to come. If all others have gone first,
 /// and nobody is to come, it stays.
-fn leader_leaves(now: &Configuration, facts: &Facts) -> Option<Step> {
-    now.row(facts.own.id).filter(|row| may_leave(now, facts, row))?;
+fn leader_leaves(now: &Configuration, facts: &ClusterFacts) -> Option<MembershipStep> {
+    now.record(facts.local.id).filter(|record| may_leave(now, facts, record))?;
     if now.voters().count() > 1 {
-        return Some(Step::HandOver);
+        return Some(MembershipStep::LeadershipTransfer);
     }
-    let is_last = now.rows().iter().all(|row| row.role != MemberRole::Joining);
-    is_last.then(|| with_row(now, facts.own.id, |row| row.goal = None))?.map(Step::Change)
+    let is_last = now.records().iter().all(|record| record.role != MemberRole::Joining);
+    is_last
+        .then(|| with_record(now, facts.local.id, |record| record.goal = None))?
+        .map(MembershipStep::Change)
 }
 
 /// Who is to leave and answers stays until nobody is on the way in.
-fn may_leave(now: &Configuration, facts: &Facts, row: &MemberRow) -> bool {
-    let is_joining = |row: &MemberRow| {
-        row.role == MemberRole::Joining && row.goal.is_none() && held_up_by(now, facts, row).is_none()
+fn may_leave(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -> bool {
+    let is_joining = |record: &MemberRecord| {
+        record.role == MemberRole::Joining
+            && record.goal.is_none()
+            && held_up_by(now, facts, record).is_none()
     };
-    let somebody_joins = now.rows().iter().any(|row| is_joining(row) && facts.answers(row.member()));
-    match row.goal {
-        Some(Goal::Leave) => row.role != MemberRole::Voter || !somebody_joins,
-        Some(Goal::ReplacedBy(id)) if id != row.id => {
-            is_voter(now, id) || row.role != MemberRole::Voter && facts.is_ready(now.member(id))
+    let is_any_joining =
+        now.records().iter().any(|record| is_joining(record) && facts.is_responsive(record.member()));
+    match record.goal {
+        Some(Goal::Leave) => record.role != MemberRole::Voter || !is_any_joining,
+        Some(Goal::ReplacedBy(id)) if id != record.id => {
+            is_voter(now, id) || record.role != MemberRole::Voter && facts.is_ready(now.member(id))
         }
         _ => false,
     }
@@ -212,46 +235,50 @@ fn may_leave(now: &Configuration, facts: &Facts, row: &MemberRow) -> bool {
 
 /// The first directory that comes takes an invitation, or the place of one that is lost. If that one answers after all,
 /// it is not lost.
-fn newcomers_are_filled_in(now: &Configuration, facts: &Facts) -> impl Iterator<Item = Step> {
-    now.rows().iter().filter_map(|row| {
-        let is_lost = row.goal == Some(Goal::ReplacedBy(row.id));
-        if is_lost && facts.answers(row.member()) {
-            return with_row(now, row.id, |row| row.goal = None).map(Step::Change);
+fn newcomers_are_filled_in(
+    now: &Configuration,
+    facts: &ClusterFacts,
+) -> impl Iterator<Item = MembershipStep> {
+    now.records().iter().filter_map(|record| {
+        let is_lost = record.goal == Some(Goal::ReplacedBy(record.id));
+        if is_lost && facts.is_responsive(record.member()) {
+            return with_record(now, record.id, |record| record.goal = None).map(MembershipStep::Change);
         }
-        let Knock { member, address } = facts.knocks.get(&row.id)?;
-        let takes_it = (row.directory.is_none() || is_lost) && row.member() != Some(*member);
+        let JoinRequest { member, address } = facts.join_requests.get(&record.id)?;
+        let takes_it = (record.directory.is_none() || is_lost) && record.member() != Some(*member);
         // Whose address that is, or was, is settled once the newcomer is found there.
-        let is_free = now.rows().iter().all(|other| other.id == row.id || other.address != *address);
-        let come = with_row(now, row.id, |row| {
-            row.directory = Some(member.incarnation);
-            row.address = if is_free { address.clone() } else { String::new() };
+        let is_free = now.records().iter().all(|other| other.id == record.id || other.address != *address);
+        let come = with_record(now, record.id, |record| {
+            record.directory = Some(member.incarnation);
+            record.address = if is_free { address.clone() } else { String::new() };
             if is_lost {
-                row.goal = None;
-                row.role = if row.role == MemberRole::Voter { MemberRole::Joining } else { row.role };
+                record.goal = None;
+                record.role =
+                    if record.role == MemberRole::Voter { MemberRole::Joining } else { record.role };
             }
         });
-        come.filter(|_| takes_it).map(Step::Change)
+        come.filter(|_| takes_it).map(MembershipStep::Change)
     })
 }
 
 /// All members are noted where they were found, in one entry: some may have each other's addresses.
-fn addresses_are_noted(now: &Configuration, facts: &Facts) -> Option<Step> {
-    let found = |row: &MemberRow| match row.member()? {
-        own if own == facts.own => facts.own_address.clone(),
+fn addresses_are_noted(now: &Configuration, facts: &ClusterFacts) -> Option<MembershipStep> {
+    let found = |record: &MemberRecord| match record.member()? {
+        local if local == facts.local => facts.local_address.clone(),
         other => facts.members.get(&other)?.address.clone(),
     };
-    let found = now.rows().iter().filter_map(|row| Some((row.id, found(row)?))).collect();
+    let found = now.records().iter().filter_map(|record| Some((record.id, found(record)?))).collect();
     let next = with_addresses(now, &found)?;
-    (next != *now).then_some(Step::Change(next))
+    (next != *now).then_some(MembershipStep::Change(next))
 }
 
 /// The configuration with these members at these addresses. Whoever else was there is nowhere then.
 pub(super) fn with_addresses(now: &Configuration, found: &BTreeMap<NodeId, String>) -> Option<Configuration> {
-    with_rows(now, |rows| {
-        for row in rows {
-            match found.get(&row.id) {
-                Some(address) => row.address.clone_from(address),
-                None if found.values().any(|address| *address == row.address) => row.address.clear(),
+    with_records(now, |records| {
+        for record in records {
+            match found.get(&record.id) {
+                Some(address) => record.address.clone_from(address),
+                None if found.values().any(|address| *address == record.address) => record.address.clear(),
                 None => {}
             }
         }

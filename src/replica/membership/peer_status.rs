@@ -16,8 +16,8 @@ use crate::raft::Raft;
 use crate::replica::transport::Transport;
 use crate::time::Instant;
 use crate::types::BootNumber;
-use crate::wire::entry::{Configuration, Member, Reached};
-use crate::wire::peer::{Knock, Message, PeerStatus, Room, RoomLevel};
+use crate::wire::entry::{Configuration, HighWaterMark, Member};
+use crate::wire::peer::{DiskSpace, JoinRequest, Message, PeerStatus, SpaceLevel};
 
 /// After so many heartbeats without news the last are told again.
 const REPEATED_AFTER_HEARTBEATS: u32 = 10;
@@ -28,9 +28,9 @@ pub(super) struct Announcements {
     /// The boot number of this process.
     boot: BootNumber,
     /// What was said of this node itself.
-    told: Option<(Reached, Room)>,
-    told_at: Instant,
-    /// [`Members::progress_version`] at `told_at`.
+    last_sent: Option<(HighWaterMark, DiskSpace)>,
+    sent_at: Instant,
+    /// [`Members::progress_version`] at `sent_at`.
     told_progress_version: u64,
     /// Linked since then: to be told at once.
     newcomers: BTreeSet<Member>,
@@ -40,8 +40,8 @@ impl Announcements {
     pub(super) fn new(boot: BootNumber) -> Self {
         Self {
             boot,
-            told: None,
-            told_at: Instant::ZERO,
+            last_sent: None,
+            sent_at: Instant::ZERO,
             told_progress_version: 0,
             newcomers: BTreeSet::new(),
         }
@@ -56,20 +56,20 @@ impl Announcements {
     }
 
     /// How far this node itself has come.
-    pub(super) fn reached(&self, raft: &Raft) -> Reached {
+    pub(super) fn high_water_mark(&self, raft: &Raft) -> HighWaterMark {
         let log = raft.log();
         let index = log.committed().min(log.stable());
-        Reached { boot: self.boot, index, ..Reached::default() }
+        HighWaterMark { boot: self.boot, index, ..HighWaterMark::default() }
     }
 
     /// When the others are to be told: news soon, and anything again after a while.
-    pub(super) fn deadline(&self, room: Room, raft: &Raft, members: &Members) -> Instant {
-        let Some((told_reached, told_room)) = self.told else { return Instant::ZERO };
+    pub(super) fn deadline(&self, space: DiskSpace, raft: &Raft, members: &Members) -> Instant {
+        let Some((told_reached, told_space)) = self.last_sent else { return Instant::ZERO };
         let has_news = members.progress_version() != self.told_progress_version
-            || self.reached(raft) != told_reached
-            || is_worth_reporting(told_room, room);
+            || self.high_water_mark(raft) != told_reached
+            || is_worth_reporting(told_space, space);
         let heartbeats = if has_news { 1 } else { REPEATED_AFTER_HEARTBEATS };
-        self.told_at + raft.config().heartbeat * heartbeats
+        self.sent_at + raft.config().heartbeat * heartbeats
     }
 
     /// Sends this node's status to all members of `configuration` if the deadline has passed, and otherwise only to
@@ -77,23 +77,23 @@ impl Announcements {
     pub(super) fn send(
         &mut self,
         now: Instant,
-        room: Room,
+        space: DiskSpace,
         configuration: &Configuration,
         raft: &Raft,
         members: &Members,
         transport: &mut impl Transport,
     ) {
-        if self.deadline(room, raft, members) <= now {
+        if self.deadline(space, raft, members) <= now {
             self.newcomers.extend(configuration.members().filter(|member| *member != raft.member()));
-            self.told = Some((self.reached(raft), room));
-            self.told_at = now;
+            self.last_sent = Some((self.high_water_mark(raft), space));
+            self.sent_at = now;
             self.told_progress_version = members.progress_version();
-            tell_leader_where_it_is(raft, members, transport);
+            report_address_to_leader(raft, members, transport);
         }
         if self.newcomers.is_empty() {
             return;
         }
-        let message = Message::PeerStatus(self.peer_status(room, configuration, raft, members));
+        let message = Message::PeerStatus(self.peer_status(space, configuration, raft, members));
         for to in std::mem::take(&mut self.newcomers) {
             transport.send(to, &message);
         }
@@ -101,36 +101,37 @@ impl Announcements {
 
     fn peer_status(
         &self,
-        room: Room,
+        space: DiskSpace,
         configuration: &Configuration,
         raft: &Raft,
         members: &Members,
     ) -> PeerStatus {
-        let own = (raft.member(), self.reached(raft));
+        let local = (raft.member(), self.high_water_mark(raft));
         let is_member = |member: &Member| configuration.member(member.id) == Some(*member);
-        let others = members.reached().filter(|(member, _)| is_member(member));
-        let mut reached: Vec<(Member, Reached)> = others.chain([own]).collect();
-        reached.sort_unstable_by_key(|(member, _)| *member);
+        let others = members.high_water_mark().filter(|(member, _)| is_member(member));
+        let mut high_water_mark: Vec<(Member, HighWaterMark)> = others.chain([local]).collect();
+        high_water_mark.sort_unstable_by_key(|(member, _)| *member);
         // Only for those whom this node itself knows: who is told believes it.
         let links = members.linked().into_iter().filter(is_member).collect();
         let version = env!("CARGO_PKG_VERSION").to_owned();
-        PeerStatus { room, reached, links, version }
+        PeerStatus { disk_space: space, high_water_mark, links, version }
     }
 }
 
 /// Returns whether peers need to learn of this change in disk space. The amount matters only while space is low.
-fn is_worth_reporting(before: Room, now: Room) -> bool {
+fn is_worth_reporting(before: DiskSpace, now: DiskSpace) -> bool {
     let has_other_mebibytes = before.free_bytes >> 20 != now.free_bytes >> 20;
-    before.level != now.level || now.level != RoomLevel::Enough && has_other_mebibytes
+    before.level != now.level || now.level != SpaceLevel::Enough && has_other_mebibytes
 }
 
 /// A leader does not see where others find it: they tell it, if that is not what the log has.
-fn tell_leader_where_it_is(raft: &Raft, members: &Members, transport: &mut impl Transport) {
+fn report_address_to_leader(raft: &Raft, members: &Members, transport: &mut impl Transport) {
     let Some(leader) = raft.leader().filter(|leader| *leader != raft.member()) else { return };
-    let noted = raft.configuration().and_then(|configuration| configuration.row(leader.id));
+    let noted = raft.configuration().and_then(|configuration| configuration.record(leader.id));
     if let Some(address) = members.found_address(leader)
-        && noted.is_some_and(|row| row.address != *address)
+        && noted.is_some_and(|record| record.address != *address)
     {
-        transport.send(leader, &Message::Knock(Knock { member: leader, address: address.clone() }));
+        transport
+            .send(leader, &Message::JoinRequest(JoinRequest { member: leader, address: address.clone() }));
     }
 }

@@ -5,7 +5,7 @@ use crate::types::LogIndex;
 
 /// How long requests are left in their sockets while the uncommitted log is at its cap and nothing is
 /// committed. Well before clients give up, and long after a disk that works has answered.
-const FULL_PATIENCE: Duration = Duration::from_millis(150);
+const LOG_FULL_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// Tracks how long the leader's uncommitted log has been full without progress.
 #[derive(Debug, Default)]
@@ -17,7 +17,7 @@ pub(super) struct BackPressure {
 impl BackPressure {
     /// Returns whether the server should read requests from its clients.
     pub(super) fn takes_requests(&self, now: Instant) -> bool {
-        self.full_since.is_none_or(|(since, _)| now.since(since) >= FULL_PATIENCE)
+        self.full_since.is_none_or(|(since, _)| now.since(since) >= LOG_FULL_TIMEOUT)
     }
 
     /// Records the state of the log at the end of a turn. A new commit index restarts the wait.

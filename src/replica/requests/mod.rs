@@ -16,7 +16,7 @@ mod writes;
 
 use std::collections::BTreeMap;
 
-pub(super) use pending::Arrival;
+pub(super) use pending::PendingRequest;
 
 use super::time::Timers;
 use super::transport::{ClientConnection, Responses, Waiter, busy};
@@ -26,7 +26,7 @@ use crate::time::Instant;
 use crate::timer_wheel::TimerKey;
 use crate::types::account::Account;
 use crate::types::{ClusterTime, LogIndex, Revision, Term};
-use crate::wire::client::{Command, Refused, Request, ResponseBody, Write};
+use crate::wire::client::{Command, Request, RequestError, ResponseBody, Write};
 use crate::wire::entry::Member;
 use back_pressure::BackPressure;
 use parking::Parking;
@@ -56,9 +56,9 @@ impl Requests {
     }
 
     /// Attaches its connection's account and a parking deadline to a new request.
-    pub(super) fn accept(&self, now: Instant, client: ClientConnection, request: Request) -> Arrival {
+    pub(super) fn accept(&self, now: Instant, client: ClientConnection, request: Request) -> PendingRequest {
         let account = self.accounts.get(&client).copied().unwrap_or(Account::ANONYMOUS);
-        Arrival::new(now, client, account, request)
+        PendingRequest::new(now, client, account, request)
     }
 
     /// Drops the reads and parked requests of a closed connection. Its writes are in the log, and stay.
@@ -130,27 +130,27 @@ impl Requests {
     pub(super) fn park(
         &mut self,
         now: Instant,
-        arrival: Arrival,
+        pending: PendingRequest,
         timers: &mut Timers,
-    ) -> Result<(), Refused> {
-        if !self.parking.allows(&arrival) {
+    ) -> Result<(), RequestError> {
+        if !self.parking.allows(&pending) {
             return Err(busy("too many requests wait for a leader"));
         }
-        if now >= arrival.leave_at {
-            return Err(Refused::NoLeader);
+        if now >= pending.leave_at {
+            return Err(RequestError::NoLeader);
         }
-        let timer = timers.start_parked(arrival.leave_at, self.parking.vacant());
-        self.parking.park(arrival, timer);
+        let timer = timers.start_parked(pending.leave_at, self.parking.vacant());
+        self.parking.park(pending, timer);
         Ok(())
     }
 
     /// Takes the parked request whose timer fired, unless it has left already.
-    pub(super) fn take_timed_out(&mut self, slot: usize, timer: TimerKey) -> Option<Arrival> {
+    pub(super) fn take_timed_out(&mut self, slot: usize, timer: TimerKey) -> Option<PendingRequest> {
         self.parking.take(slot, timer)
     }
 
     /// Takes all parked requests and cancels their timers.
-    pub(super) fn take_parked(&mut self, timers: &mut Timers) -> Vec<Arrival> {
+    pub(super) fn take_parked(&mut self, timers: &mut Timers) -> Vec<PendingRequest> {
         let (arrivals, keys): (Vec<_>, Vec<_>) = self.parking.take_all().into_iter().unzip();
         keys.into_iter().for_each(|key| timers.cancel_parked(key));
         arrivals
@@ -160,20 +160,24 @@ impl Requests {
 // Reads.
 impl Requests {
     /// Queues a linearizable read for this turn's batch.
-    pub(super) fn push_read(&mut self, read: Arrival) -> Result<(), Refused> {
+    pub(super) fn push_read(&mut self, read: PendingRequest) -> Result<(), RequestError> {
         self.check_read_limit(&read)?;
         self.reads.push(read);
         Ok(())
     }
 
     /// Queues a read that the state at `applied`, or any later state, can serve.
-    pub(super) fn push_stale_read(&mut self, read: Arrival, applied: LogIndex) -> Result<(), Refused> {
+    pub(super) fn push_stale_read(
+        &mut self,
+        read: PendingRequest,
+        applied: LogIndex,
+    ) -> Result<(), RequestError> {
         self.check_read_limit(&read)?;
         self.reads.push_stale(applied, read);
         Ok(())
     }
 
-    fn check_read_limit(&self, read: &Arrival) -> Result<(), Refused> {
+    fn check_read_limit(&self, read: &PendingRequest) -> Result<(), RequestError> {
         if self.reads.allows(read) { Ok(()) } else { Err(busy("too many reads are under way")) }
     }
 
@@ -190,22 +194,22 @@ impl Requests {
     }
 
     /// Records the read index of a batch. If the batch got none, returns its reads so that they can be served again.
-    pub(super) fn on_read_state(&mut self, state: ReadState) -> Vec<Arrival> {
+    pub(super) fn on_read_state(&mut self, state: ReadState) -> Vec<PendingRequest> {
         self.reads.on_read_state(state)
     }
 
     /// Takes the next read that the state at `applied` can serve. Scans come last.
-    pub(super) fn next_read(&mut self, applied: LogIndex) -> Option<Arrival> {
+    pub(super) fn next_read(&mut self, applied: LogIndex) -> Option<PendingRequest> {
         self.reads.next_answerable(applied)
     }
 
     /// Takes the next scan that the state at `applied` can serve.
-    pub(super) fn next_scan(&mut self, applied: LogIndex) -> Option<Arrival> {
+    pub(super) fn next_scan(&mut self, applied: LogIndex) -> Option<PendingRequest> {
         self.reads.next_scan(applied)
     }
 
     /// Takes all waiting reads.
-    pub(super) fn take_reads(&mut self) -> Vec<Arrival> {
+    pub(super) fn take_reads(&mut self) -> Vec<PendingRequest> {
         self.reads.take_all()
     }
 }
@@ -213,12 +217,12 @@ impl Requests {
 // Writes.
 impl Requests {
     /// Rejects a write if its account has too many writes waiting.
-    pub(super) fn check_write_limit(&self, account: Account) -> Result<(), Refused> {
+    pub(super) fn check_write_limit(&self, account: Account) -> Result<(), RequestError> {
         if self.writes.allows(account) { Ok(()) } else { Err(busy("too many writes are under way")) }
     }
 
     /// Rejects a write that exceeds its account's share of the uncommitted log.
-    pub(super) fn check_log_share(&mut self, waiter: Waiter, raft: &Raft) -> Result<(), Refused> {
+    pub(super) fn check_log_share(&mut self, waiter: Waiter, raft: &Raft) -> Result<(), RequestError> {
         if self.writes.throttle(waiter, free_uncommitted_bytes(raft)) {
             return Err(busy("this identity's earlier writes wait for a majority of disks"));
         }
@@ -269,7 +273,7 @@ impl Requests {
         if waiters.is_empty() {
             return;
         }
-        let (revision, body) = answer_of(applied, Revision::from(index));
+        let (revision, body) = response_of(applied, Revision::from(index));
         for waiter in waiters {
             responses.at(revision).respond(waiter, body.clone());
         }
@@ -298,12 +302,12 @@ fn free_uncommitted_bytes(raft: &Raft) -> usize {
 }
 
 /// What a client is told of an applied command; an entry of its own has the entry's revision.
-fn answer_of(applied: Applied, revision: Revision) -> (Revision, ResponseBody) {
+fn response_of(applied: Applied, revision: Revision) -> (Revision, ResponseBody) {
     match applied {
         Applied::Written { revision, outcome, cached } => {
             (revision, ResponseBody::Written { outcome, cached })
         }
-        Applied::Refused(refused) => (revision, ResponseBody::Refused(refused)),
+        Applied::Rejected(error) => (revision, ResponseBody::Error(error)),
         Applied::Expired { .. } => unreachable!("no client waits for an expiry"),
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use slab::Slab;
 
-use super::pending::{Arrival, Backlog};
+use super::pending::{Backlog, PendingRequest};
 use crate::replica::transport::ClientConnection;
 use crate::timer_wheel::TimerKey;
 
@@ -15,7 +15,7 @@ use crate::timer_wheel::TimerKey;
 /// beside its client, so that thousands who leave at once cost no look at all of them.
 #[derive(Debug, Default)]
 pub(super) struct Parking {
-    parked: Slab<(Arrival, TimerKey)>,
+    parked: Slab<(PendingRequest, TimerKey)>,
     of_clients: BTreeSet<(ClientConnection, usize)>,
     backlog: Backlog,
 }
@@ -36,8 +36,8 @@ impl Parking {
     }
 
     /// Returns whether the limits, and its identity's share of them, allow this request to wait.
-    pub(super) fn allows(&self, arrival: &Arrival) -> bool {
-        self.backlog.allows(arrival.waiter(), Self::MAX_PARKED, Self::MAX_BYTES)
+    pub(super) fn allows(&self, pending: &PendingRequest) -> bool {
+        self.backlog.allows(pending.waiter(), Self::MAX_PARKED, Self::MAX_BYTES)
     }
 
     /// The slot that `park` takes next, for the timer to name.
@@ -45,23 +45,23 @@ impl Parking {
         self.parked.vacant_key()
     }
 
-    pub(super) fn park(&mut self, mut arrival: Arrival, timer: TimerKey) {
-        assert!(self.allows(&arrival), "the caller refuses what is too much");
-        arrival.request.body.detach();
-        self.backlog.add(arrival.waiter());
-        self.of_clients.insert((arrival.client, self.parked.vacant_key()));
-        self.parked.insert((arrival, timer));
+    pub(super) fn park(&mut self, mut pending: PendingRequest, timer: TimerKey) {
+        assert!(self.allows(&pending), "the caller refuses what is too much");
+        pending.request.body.detach();
+        self.backlog.add(pending.waiter());
+        self.of_clients.insert((pending.client, self.parked.vacant_key()));
+        self.parked.insert((pending, timer));
     }
 
     /// Takes the request whose timer fired; `None` if it has left, and the slot perhaps belongs to
     /// another now.
-    pub(super) fn take(&mut self, slot: usize, timer: TimerKey) -> Option<Arrival> {
-        let is_its_own = self.parked.get(slot).is_some_and(|(_, key)| *key == timer);
-        is_its_own.then(|| self.remove(slot).0)
+    pub(super) fn take(&mut self, slot: usize, timer: TimerKey) -> Option<PendingRequest> {
+        let is_same = self.parked.get(slot).is_some_and(|(_, key)| *key == timer);
+        is_same.then(|| self.remove(slot).0)
     }
 
     /// Takes all, in the order of their slots, each with the timer to cancel.
-    pub(super) fn take_all(&mut self) -> Vec<(Arrival, TimerKey)> {
+    pub(super) fn take_all(&mut self) -> Vec<(PendingRequest, TimerKey)> {
         self.backlog = Backlog::default();
         self.of_clients.clear();
         self.parked.drain().collect()
@@ -74,10 +74,10 @@ impl Parking {
         slots.into_iter().map(|slot| self.remove(slot).1).collect()
     }
 
-    fn remove(&mut self, slot: usize) -> (Arrival, TimerKey) {
-        let (arrival, timer) = self.parked.remove(slot);
-        self.of_clients.remove(&(arrival.client, slot));
-        self.backlog.remove(arrival.waiter());
-        (arrival, timer)
+    fn remove(&mut self, slot: usize) -> (PendingRequest, TimerKey) {
+        let (pending, timer) = self.parked.remove(slot);
+        self.of_clients.remove(&(pending.client, slot));
+        self.backlog.remove(pending.waiter());
+        (pending, timer)
     }
 }

@@ -10,7 +10,7 @@ const PARKING_TIME: Duration = Duration::from_millis(150);
 
 /// A request, whose it is, and until when it may wait here.
 #[derive(Debug)]
-pub(crate) struct Arrival {
+pub(crate) struct PendingRequest {
     pub(super) client: ClientConnection,
     pub(super) account: Account,
     pub(crate) request: Request,
@@ -18,7 +18,7 @@ pub(crate) struct Arrival {
     pub(super) leave_at: Instant,
 }
 
-impl Arrival {
+impl PendingRequest {
     pub(super) fn new(now: Instant, client: ClientConnection, account: Account, request: Request) -> Self {
         let time_left = Duration::from_millis(u64::from(request.time_left_ms));
         // The answer must get there before its client gives up, and a definite no becomes unknown.

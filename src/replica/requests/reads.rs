@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::pending::{Arrival, Backlog};
+use super::pending::{Backlog, PendingRequest};
 use crate::raft::ReadState;
 use crate::replica::transport::ClientConnection;
 use crate::types::LogIndex;
@@ -19,10 +19,10 @@ use crate::wire::client::RequestBody;
 /// last one that came.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
-    turn: Vec<Arrival>,
-    asked: BTreeMap<u64, Vec<Arrival>>,
+    turn: Vec<PendingRequest>,
+    asked: BTreeMap<u64, Vec<PendingRequest>>,
     /// All others first, then the scans.
-    confirmed: [BTreeMap<LogIndex, VecDeque<Arrival>>; 2],
+    confirmed: [BTreeMap<LogIndex, VecDeque<PendingRequest>>; 2],
     /// Whose connections were closed in this turn.
     gone: BTreeSet<ClientConnection>,
     last_batch: u64,
@@ -45,22 +45,22 @@ impl Reads {
     }
 
     /// Returns whether the limits, and its identity's share of them, allow this read to wait.
-    pub(super) fn allows(&self, read: &Arrival) -> bool {
+    pub(super) fn allows(&self, read: &PendingRequest) -> bool {
         self.backlog.allows(read.waiter(), Self::MAX_READS, Self::MAX_BYTES)
     }
 
-    pub(super) fn push(&mut self, mut read: Arrival) {
+    pub(super) fn push(&mut self, mut read: PendingRequest) {
         self.count_in(&mut read);
         self.turn.push(read);
     }
 
     /// A read for which the state at `applied`, or any later one, will do.
-    pub(super) fn push_stale(&mut self, applied: LogIndex, mut read: Arrival) {
+    pub(super) fn push_stale(&mut self, applied: LogIndex, mut read: PendingRequest) {
         self.count_in(&mut read);
         self.confirm(applied, read);
     }
 
-    fn confirm(&mut self, index: LogIndex, read: Arrival) {
+    fn confirm(&mut self, index: LogIndex, read: PendingRequest) {
         let is_scan = matches!(read.request.body, RequestBody::Scan { .. });
         self.confirmed[usize::from(is_scan)].entry(index).or_default().push_back(read);
     }
@@ -81,7 +81,7 @@ impl Reads {
     }
 
     /// A batch got its read index; gives its reads back if they must be asked for again.
-    pub(super) fn on_read_state(&mut self, state: ReadState) -> Vec<Arrival> {
+    pub(super) fn on_read_state(&mut self, state: ReadState) -> Vec<PendingRequest> {
         let batch = self.asked.remove(&state.batch).unwrap_or_default();
         match state.read_index {
             Some(index) => {
@@ -107,7 +107,7 @@ impl Reads {
         if clients.is_empty() {
             return;
         }
-        let mut stays = |read: &Arrival| {
+        let mut stays = |read: &PendingRequest| {
             let is_gone = clients.contains(&read.client);
             if is_gone {
                 self.backlog.remove(read.waiter());
@@ -132,16 +132,16 @@ impl Reads {
     }
 
     /// Takes the next read that the state at `applied` answers.
-    pub(super) fn next_answerable(&mut self, applied: LogIndex) -> Option<Arrival> {
+    pub(super) fn next_answerable(&mut self, applied: LogIndex) -> Option<PendingRequest> {
         (0..self.confirmed.len()).find_map(|kind| self.next_of(kind, applied))
     }
 
     /// The same, if it is a scan.
-    pub(super) fn next_scan(&mut self, applied: LogIndex) -> Option<Arrival> {
+    pub(super) fn next_scan(&mut self, applied: LogIndex) -> Option<PendingRequest> {
         self.next_of(1, applied)
     }
 
-    fn next_of(&mut self, kind: usize, applied: LogIndex) -> Option<Arrival> {
+    fn next_of(&mut self, kind: usize, applied: LogIndex) -> Option<PendingRequest> {
         let mut first = self.confirmed[kind].first_entry().filter(|first| *first.key() <= applied)?;
         let read = first.get_mut().pop_front();
         if first.get().is_empty() {
@@ -152,7 +152,7 @@ impl Reads {
     }
 
     /// Takes all, wherever they are.
-    pub(super) fn take_all(&mut self) -> Vec<Arrival> {
+    pub(super) fn take_all(&mut self) -> Vec<PendingRequest> {
         let Self { turn, asked, confirmed, .. } = std::mem::take(self);
         let asked = asked.into_values().flatten();
         turn.into_iter()
@@ -161,12 +161,12 @@ impl Reads {
             .collect()
     }
 
-    fn count_in(&mut self, read: &mut Arrival) {
+    fn count_in(&mut self, read: &mut PendingRequest) {
         read.request.body.detach();
         self.backlog.add(read.waiter());
     }
 
-    fn count_out(&mut self, read: &Arrival) {
+    fn count_out(&mut self, read: &PendingRequest) {
         self.backlog.remove(read.waiter());
     }
 }

@@ -17,13 +17,13 @@ pub(crate) type Waiters = SmallVec<[Waiter; 1]>;
 
 /// An entry that somebody waits for.
 #[derive(Debug)]
-struct Awaited {
+struct AwaitedEntry {
     index: LogIndex,
     term: Term,
     waiters: Waiters,
 }
 
-impl Awaited {
+impl AwaitedEntry {
     fn entry(&self) -> (LogIndex, Term) {
         (self.index, self.term)
     }
@@ -43,7 +43,7 @@ impl Awaited {
 /// and leave at its beginning, but for a few after a change of leader.
 #[derive(Debug, Default)]
 pub(super) struct Writes {
-    awaited: VecDeque<Awaited>,
+    awaited: VecDeque<AwaitedEntry>,
     backlog: Backlog,
     /// The last write that was rejected because its identity held its share of the uncommitted log.
     throttled: Option<Waiter>,
@@ -88,7 +88,7 @@ impl Writes {
     /// but those who sent them.
     fn hint(write: &Write) -> Option<u64> {
         match write.client {
-            ClientId::Library { nonce, .. } => Some(nonce.wrapping_add(write.sequence.0)),
+            ClientId::Ephemeral { nonce, .. } => Some(nonce.wrapping_add(write.sequence.0)),
             ClientId::Named(_) => None,
         }
     }
@@ -102,7 +102,7 @@ impl Writes {
         };
         match at {
             Ok(at) => self.awaited[at].waiters.push(waiter),
-            Err(at) => self.awaited.insert(at, Awaited { index, term, waiters: smallvec![waiter] }),
+            Err(at) => self.awaited.insert(at, AwaitedEntry { index, term, waiters: smallvec![waiter] }),
         }
     }
 
@@ -136,7 +136,7 @@ impl Writes {
 
     /// Where an entry is in `awaited`, or would be.
     fn find(&self, index: LogIndex, term: Term) -> Result<usize, usize> {
-        self.awaited.binary_search_by_key(&(index, term), Awaited::entry)
+        self.awaited.binary_search_by_key(&(index, term), AwaitedEntry::entry)
     }
 
     /// Takes those who wait for entries up to `index`, all of which are applied by now: other
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn elected_node_with_a_long_log_that_is_not_applied_looks_through_the_end_of_it() {
         let write = |index: u64| Write {
-            client: ClientId::Library { born: ClusterTime::ZERO, nonce: index << 32 },
+            client: ClientId::Ephemeral { born: ClusterTime::ZERO, nonce: index << 32 },
             sequence: Sequence(1),
             acknowledged: Sequence(0),
             operation: Operation::Delete { key: "key".into() },

@@ -16,12 +16,12 @@ use crate::storage::{Disk, OpenSnapshot, Storage, WriteError};
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
 use crate::types::account::Account;
-use crate::wire::client::{Refused, ResponseBody};
+use crate::wire::client::{RequestError, ResponseBody};
 use crate::wire::entry::SnapshotId;
 
 /// Who waits for a snapshot of this node's.
 #[derive(Clone, Copy, Debug)]
-struct Demand {
+struct SnapshotWaiter {
     waiter: Waiter,
     /// It must reach this index.
     at_least: LogIndex,
@@ -39,7 +39,7 @@ struct ChunkRequest {
 
 /// A backup's file, open for a client.
 #[derive(Debug)]
-struct Reading<F> {
+struct OpenBackup<F> {
     snapshot: OpenSnapshot<F>,
     account: Account,
     /// When bytes of it were asked for last, or given.
@@ -53,8 +53,8 @@ struct Reading<F> {
 #[derive(Debug)]
 pub(super) struct Backups<F> {
     chunk_bytes: usize,
-    demands: Vec<Demand>,
-    open: BTreeMap<ClientConnection, Reading<F>>,
+    demands: Vec<SnapshotWaiter>,
+    open: BTreeMap<ClientConnection, OpenBackup<F>>,
     asked: Vec<ChunkRequest>,
 }
 
@@ -85,11 +85,11 @@ impl<F> Backups<F> {
     }
 
     /// Why a client gets no bytes now.
-    fn refusal(&self, Waiter { client, account, .. }: Waiter) -> Option<Refused> {
+    fn rejection(&self, Waiter { client, account, .. }: Waiter) -> Option<RequestError> {
         let waits = self.asked.iter().any(|asked| asked.waiter.client == client)
             || self.demands.iter().any(|demand| demand.for_backup && demand.waiter.client == client);
         if waits {
-            return Some(Refused::Busy(
+            return Some(RequestError::Busy(
                 "the next bytes of a backup can be asked for once those before came".to_owned(),
             ));
         }
@@ -97,24 +97,24 @@ impl<F> Backups<F> {
         let is_full =
             !self.open.contains_key(&client) && !account.may_join(self.accounts(), Self::MAX_BACKUPS);
         is_full.then(|| {
-            Refused::Busy(format!("{count} backups are being made here: ask another node, or later"))
+            RequestError::Busy(format!("{count} backups are being made here: ask another node, or later"))
         })
     }
 
     /// Whether somebody waits for a snapshot that reaches further than this one.
     pub(super) fn wants_beyond(&self, snapshot: Option<SnapshotId>) -> bool {
-        let reached = snapshot.map(|snapshot| snapshot.index);
-        self.demands.iter().any(|demand| Some(demand.at_least) > reached)
+        let snapshot_index = snapshot.map(|snapshot| snapshot.index);
+        self.demands.iter().any(|demand| Some(demand.at_least) > snapshot_index)
     }
 
     /// Whether [`Self::serve`] has something to do.
     pub(super) fn has_work(&self, snapshot: Option<SnapshotId>) -> bool {
-        let reached = snapshot.map(|snapshot| snapshot.index);
+        let snapshot_index = snapshot.map(|snapshot| snapshot.index);
         let is_being_read = |asked: &ChunkRequest| {
             self.open.get(&asked.waiter.client).is_some_and(|reading| reading.snapshot.is_awaited())
         };
         !self.asked.iter().all(is_being_read)
-            || self.demands.iter().any(|demand| Some(demand.at_least) <= reached)
+            || self.demands.iter().any(|demand| Some(demand.at_least) <= snapshot_index)
     }
 
     /// Gives the places of those up who paused for too long. There is a turn soon enough without a timer
@@ -150,15 +150,15 @@ impl<F> Backups<F> {
         waiter: Waiter,
         snapshot: SnapshotId,
         offset: u64,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), RequestError> {
         if offset > snapshot.bytes {
-            return Err(Refused::Malformed(format!(
+            return Err(RequestError::Malformed(format!(
                 "offset {offset} in a backup of {} bytes",
                 snapshot.bytes
             )));
         }
-        if let Some(refused) = self.refusal(waiter) {
-            return Err(refused);
+        if let Some(error) = self.rejection(waiter) {
+            return Err(error);
         }
         if let Some(reading) = self.open.get_mut(&waiter.client) {
             reading.used_at = now;
@@ -168,20 +168,24 @@ impl<F> Backups<F> {
     }
 
     /// The read with which a backup begins is due: everything up to what is applied belongs in it.
-    pub(super) fn begin(&mut self, waiter: Waiter, applied: LogIndex) -> Result<(), Refused> {
-        if let Some(refused) = self.refusal(waiter) {
-            return Err(refused);
+    pub(super) fn begin(&mut self, waiter: Waiter, applied: LogIndex) -> Result<(), RequestError> {
+        if let Some(error) = self.rejection(waiter) {
+            return Err(error);
         }
         self.open.remove(&waiter.client);
-        self.push_demand(Demand { waiter, at_least: applied, for_backup: true })
+        self.push_demand(SnapshotWaiter { waiter, at_least: applied, for_backup: true })
     }
 
     /// Makes `waiter` wait for a durable snapshot that reaches the index `at_least`.
-    pub(super) fn wait_for_snapshot(&mut self, waiter: Waiter, at_least: LogIndex) -> Result<(), Refused> {
-        self.push_demand(Demand { waiter, at_least, for_backup: false })
+    pub(super) fn wait_for_snapshot(
+        &mut self,
+        waiter: Waiter,
+        at_least: LogIndex,
+    ) -> Result<(), RequestError> {
+        self.push_demand(SnapshotWaiter { waiter, at_least, for_backup: false })
     }
 
-    fn push_demand(&mut self, demand: Demand) -> Result<(), Refused> {
+    fn push_demand(&mut self, demand: SnapshotWaiter) -> Result<(), RequestError> {
         let Waiter { account, .. } = demand.waiter;
         if !account.may_join(self.demands.iter().map(|demand| demand.waiter.account), Self::MAX_WAITERS) {
             return Err(busy("too many wait for a snapshot"));
@@ -192,9 +196,9 @@ impl<F> Backups<F> {
 
     /// Rejects all clients that wait for a snapshot, because the disk has no space for one.
     pub(super) fn reject_waiting(&mut self, responder: &mut Responder<'_>) {
-        for Demand { waiter, .. } in std::mem::take(&mut self.demands) {
+        for SnapshotWaiter { waiter, .. } in std::mem::take(&mut self.demands) {
             let why = "the node's disk has no room for a snapshot: free some space".to_owned();
-            responder.reject(waiter, Refused::NoSpace(why));
+            responder.reject(waiter, RequestError::NoSpace(why));
         }
     }
 
@@ -207,8 +211,8 @@ impl<F> Backups<F> {
     ) -> Result<(), WriteError> {
         self.give_up_idle(now);
         if let Some(snapshot) = storage.snapshot_id() {
-            let is_settled = |demand: &mut Demand| demand.at_least <= snapshot.index;
-            for Demand { waiter, for_backup, .. } in self.demands.extract_if(.., is_settled) {
+            let is_settled = |demand: &mut SnapshotWaiter| demand.at_least <= snapshot.index;
+            for SnapshotWaiter { waiter, for_backup, .. } in self.demands.extract_if(.., is_settled) {
                 match for_backup {
                     true => self.asked.push(ChunkRequest { waiter, snapshot, offset: 0 }),
                     false => responder.respond(waiter, ResponseBody::SnapshotSaved(snapshot)),
@@ -238,7 +242,7 @@ impl<F> Backups<F> {
                 // A newer one has taken its place in the meantime: the backup begins anew with that.
                 (asked.snapshot, asked.offset) = (snapshot.id(), 0);
             }
-            self.open.insert(client, Reading { snapshot, account: asked.waiter.account, used_at: now });
+            self.open.insert(client, OpenBackup { snapshot, account: asked.waiter.account, used_at: now });
         }
         let ChunkRequest { waiter, snapshot, offset } = *asked;
         let reading = self.open.get_mut(&client).expect("it was just put there");

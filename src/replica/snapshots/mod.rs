@@ -15,15 +15,15 @@ mod sending;
 
 use std::collections::VecDeque;
 
-use super::space::{Space, patience};
+use super::space::{Space, timeout};
 use super::transport::{ClientConnection, Responder, Transport, Waiter};
-use crate::kv::{Limits, SnapshotReader, SnapshotWriter, StateMachine};
-use crate::raft::{LogBounds, Raft, SnapshotInput};
+use crate::kv::{SessionLimits, SnapshotReader, SnapshotWriter, StateMachine};
+use crate::raft::{LogLimits, Raft, SnapshotInput};
 use crate::storage::{Disk, Storage, WriteError};
 use crate::time::{Duration, Instant};
 use crate::types::{LogIndex, NodeId};
 use crate::wire::MAX_SNAPSHOT_CHUNK_BYTES;
-use crate::wire::client::Refused;
+use crate::wire::client::RequestError;
 use crate::wire::entry::{Entry, Member, SnapshotId};
 use crate::wire::peer::InstallSnapshot;
 use backups::Backups;
@@ -45,7 +45,7 @@ pub struct SnapshotOptions {
     /// chunk that is sent.
     pub slice_bytes: usize,
     /// How much of the log stays in memory for followers that are behind.
-    pub log_bounds: LogBounds,
+    pub log_limits: LogLimits,
 }
 
 impl SnapshotOptions {
@@ -56,8 +56,8 @@ impl SnapshotOptions {
         let at_most = |bytes: u64, most: usize| usize::try_from(bytes).map_or(most, |bytes| bytes.min(most));
         let trailing_bytes = at_most(floor_bytes / 8, 8 << 20);
         let max_bytes = at_most(floor_bytes.saturating_mul(2), 128 << 20);
-        let log_bounds = LogBounds { trailing_bytes, max_bytes };
-        Self { floor_bytes, slice_bytes: MAX_SNAPSHOT_CHUNK_BYTES, log_bounds }
+        let log_limits = LogLimits { trailing_bytes, max_bytes };
+        Self { floor_bytes, slice_bytes: MAX_SNAPSHOT_CHUNK_BYTES, log_limits }
     }
 }
 
@@ -71,16 +71,16 @@ impl Default for SnapshotOptions {
 pub(super) struct Snapshots<D: Disk> {
     options: SnapshotOptions,
     /// Those of the sessions in a snapshot that is read.
-    limits: Limits,
-    work: Work,
+    limits: SessionLimits,
+    work: SnapshotWork,
     /// Chunks from the leader that wait for the disk.
     waiting: VecDeque<(Member, InstallSnapshot)>,
     /// One that was sent and could not be taken over, and until when it is not received again.
-    refused: Option<(SnapshotId, Instant)>,
+    rejected: Option<(SnapshotId, Instant)>,
     /// The log after the last snapshot, about as it lies on disk.
     log_bytes: u64,
     /// There was no room for a snapshot, and none was saved since: no other is begun before this.
-    no_room_until: Option<Instant>,
+    no_space_until: Option<Instant>,
     /// What the leader's snapshot takes, for which there was no room, and until when that counts: it is offered again
     /// and again.
     offered: Option<(u64, Instant)>,
@@ -95,7 +95,7 @@ pub(super) struct Snapshots<D: Disk> {
 }
 
 /// The one snapshot that is written to this node's disk.
-enum Work {
+enum SnapshotWork {
     None,
     /// The disk writes this node's own.
     Writing {
@@ -115,17 +115,17 @@ enum Work {
 // Taking snapshots, and the work of each turn.
 impl<D: Disk> Snapshots<D> {
     /// Starts with `last`, the snapshot that storage has recovered.
-    pub(super) fn new(options: SnapshotOptions, limits: Limits, last: Option<SnapshotId>) -> Self {
+    pub(super) fn new(options: SnapshotOptions, limits: SessionLimits, last: Option<SnapshotId>) -> Self {
         let slice_bytes = options.slice_bytes;
         assert!((1..=MAX_SNAPSHOT_CHUNK_BYTES).contains(&slice_bytes), "a slice of {slice_bytes} bytes");
         Self {
             options,
             limits,
-            work: Work::None,
+            work: SnapshotWork::None,
             waiting: VecDeque::new(),
-            refused: None,
+            rejected: None,
             log_bytes: 0,
-            no_room_until: None,
+            no_space_until: None,
             offered: None,
             last_bytes: last.map_or(0, |last| last.bytes),
             busy_since: None,
@@ -150,8 +150,8 @@ impl<D: Disk> Snapshots<D> {
     /// The index of this node's own snapshot that is being written.
     pub(super) fn being_written(&self) -> Option<LogIndex> {
         match &self.work {
-            Work::Writing { index, .. } => Some(*index),
-            Work::None | Work::Receiving { .. } | Work::Received(_) => None,
+            SnapshotWork::Writing { index, .. } => Some(*index),
+            SnapshotWork::None | SnapshotWork::Receiving { .. } | SnapshotWork::Received(_) => None,
         }
     }
 
@@ -164,17 +164,17 @@ impl<D: Disk> Snapshots<D> {
         state: &StateMachine,
         space: &Space,
     ) -> bool {
-        (storage.takes_copy() && !self.waiting.is_empty())
+        (storage.can_receive() && !self.waiting.is_empty())
             || storage.has_news()
             || self.sender.has_chunk_to_send(raft)
-            || raft.has_compactable(now, self.log_bounds())
+            || raft.has_compactable(now, self.log_limits())
             || self.backups.has_work(storage.snapshot_id())
             || self.is_due(now, raft, storage, state, space)
     }
 
     /// When to look again whether the disk has room for a snapshot.
     pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
-        self.no_room_until.filter(|until| now < *until)
+        self.no_space_until.filter(|until| now < *until)
     }
 
     /// A part of all that is under way, so that the turn stays short.
@@ -191,21 +191,23 @@ impl<D: Disk> Snapshots<D> {
             self.mark_busy(&mut clock);
             match input {
                 SnapshotInput::Chunk(from, chunk) => self.push_waiting(from, chunk),
-                SnapshotInput::Answer(from, answer) => self.sender.on_chunk_answered(now, from, answer, raft),
+                SnapshotInput::Response(from, response) => {
+                    self.sender.on_chunk_response(now, from, response, raft)
+                }
             }
         }
-        if let Work::Receiving { id, .. } = &self.work
+        if let SnapshotWork::Receiving { id, .. } = &self.work
             && !raft.needs_snapshot(id)
         {
             self.stop(storage); // the log got there by itself
         }
         self.sender.send_chunks(now, raft, storage, transport)?;
-        raft.compact(now, COMPACT_ENTRIES, self.log_bounds());
+        raft.compact(now, COMPACT_ENTRIES, self.log_limits());
         self.backups.serve(now, storage, responder)?;
-        if self.is_waiting_for_room(now) {
+        if self.is_waiting_for_space(now) {
             self.reject_waiting(responder);
         }
-        if storage.takes_copy()
+        if storage.can_receive()
             && let Some((from, chunk)) = self.waiting.pop_front()
         {
             self.on_chunk(now, from, chunk, raft, storage, responder);
@@ -216,10 +218,10 @@ impl<D: Disk> Snapshots<D> {
     /// How much of the log stays in memory for a follower that is behind: up to twice the size of the last snapshot.
     /// Half of that size is written before the next one is due. And whoever can take entries as fast as they are
     /// written has taken a snapshot before as much again is written: so it finds the entries that follow.
-    fn log_bounds(&self) -> LogBounds {
-        let LogBounds { trailing_bytes, max_bytes } = self.options.log_bounds;
+    fn log_limits(&self) -> LogLimits {
+        let LogLimits { trailing_bytes, max_bytes } = self.options.log_limits;
         let wanted_bytes = usize::try_from(2 * self.last_bytes).unwrap_or(usize::MAX);
-        LogBounds { trailing_bytes, max_bytes: max_bytes.max(wanted_bytes) }
+        LogLimits { trailing_bytes, max_bytes: max_bytes.max(wanted_bytes) }
     }
 
     /// The size of the log at which a snapshot is due on this node. Nodes differ in it, so that
@@ -241,9 +243,9 @@ impl<D: Disk> Snapshots<D> {
         let is_wanted = log_bytes >= self.threshold(raft.member().id)
             || space.would_free_space(log_bytes, storage, state)
             || self.backups.wants_beyond(storage.snapshot_id());
-        matches!(self.work, Work::None)
+        matches!(self.work, SnapshotWork::None)
             && is_wanted
-            && !self.is_waiting_for_room(now)
+            && !self.is_waiting_for_space(now)
             && raft.next_snapshot().is_some()
     }
 
@@ -252,7 +254,7 @@ impl<D: Disk> Snapshots<D> {
         let Some(snapshot) = raft.next_snapshot() else { return };
         assert_eq!(state.revision(), snapshot.index.into(), "the state is that of the applied index");
         let (state, log_bytes) = (state.clone(), std::mem::take(&mut self.log_bytes));
-        self.work = Work::Writing { index: snapshot.index, log_bytes };
+        self.work = SnapshotWork::Writing { index: snapshot.index, log_bytes };
         let (expected_bytes, slice_bytes) = (state.snapshot_bytes(), self.options.slice_bytes);
         let mut writer = SnapshotWriter::new(state);
         let slices = std::iter::from_fn(move || writer.next_slice(slice_bytes));
@@ -270,16 +272,16 @@ impl<D: Disk> Snapshots<D> {
             id.bytes
         );
         raft.on_snapshot_saved(snapshot);
-        self.work = Work::None;
+        self.work = SnapshotWork::None;
         self.last_bytes = id.bytes;
-        self.no_room_until = None;
+        self.no_space_until = None;
         Ok(())
     }
 
     /// Gives up the snapshot that is being written or received.
     pub(super) fn stop(&mut self, storage: &mut Storage<D>) {
-        let work = std::mem::replace(&mut self.work, Work::None);
-        if let Work::Writing { log_bytes, .. } = work {
+        let work = std::mem::replace(&mut self.work, SnapshotWork::None);
+        if let SnapshotWork::Writing { log_bytes, .. } = work {
             self.log_bytes += log_bytes;
         }
         storage.drop_aside(work);
@@ -316,17 +318,17 @@ impl<D: Disk> Snapshots<D> {
     ) {
         let whose = if self.being_written().is_some() { "of this node" } else { "of the leader" };
         self.stop(storage);
-        self.on_no_room(now, whose, raft, responder);
+        self.on_no_space(now, whose, raft, responder);
     }
 
     /// Allows the next snapshot immediately, because the disk became low on space or recovered.
     pub(super) fn on_space_changed(&mut self) {
-        self.no_room_until = None;
+        self.no_space_until = None;
     }
 
     /// There is no room for a snapshot, or for the rest of one: none is begun for a while.
-    fn on_no_room(&mut self, now: Instant, whose: &str, raft: &Raft, responder: &mut Responder<'_>) {
-        let before = self.no_room_until.replace(now + patience(raft.member().id));
+    fn on_no_space(&mut self, now: Instant, whose: &str, raft: &Raft, responder: &mut Responder<'_>) {
+        let before = self.no_space_until.replace(now + timeout(raft.member().id));
         if before.is_none() {
             log::warn!("no room for a snapshot {whose}: until there is, the log grows; free some space");
         }
@@ -334,8 +336,8 @@ impl<D: Disk> Snapshots<D> {
     }
 
     /// Whether a snapshot found no room so shortly ago that none is begun.
-    fn is_waiting_for_room(&self, now: Instant) -> bool {
-        self.no_room_until.is_some_and(|until| now < until)
+    fn is_waiting_for_space(&self, now: Instant) -> bool {
+        self.no_space_until.is_some_and(|until| now < until)
     }
 
     /// There is no room for a snapshot: nobody shall wait for one, unless it is being written.
@@ -358,12 +360,12 @@ impl<D: Disk> Snapshots<D> {
     }
 
     /// A client asks for a snapshot. One that is being written will do.
-    pub(super) fn request_snapshot(&mut self, waiter: Waiter, applied: LogIndex) -> Result<(), Refused> {
+    pub(super) fn request_snapshot(&mut self, waiter: Waiter, applied: LogIndex) -> Result<(), RequestError> {
         self.backups.wait_for_snapshot(waiter, self.being_written().unwrap_or(applied))
     }
 
     /// Starts a backup that contains all entries up to `applied`.
-    pub(super) fn begin_backup(&mut self, waiter: Waiter, applied: LogIndex) -> Result<(), Refused> {
+    pub(super) fn begin_backup(&mut self, waiter: Waiter, applied: LogIndex) -> Result<(), RequestError> {
         self.backups.begin(waiter, applied)
     }
 
@@ -384,7 +386,7 @@ impl<D: Disk> Snapshots<D> {
         waiter: Waiter,
         snapshot: SnapshotId,
         offset: u64,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), RequestError> {
         self.backups.request_chunk(now, waiter, snapshot, offset)
     }
 

@@ -9,7 +9,7 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 
-use super::{Snapshots, Work};
+use super::{SnapshotWork, Snapshots};
 use crate::kv::{SnapshotReader, StateMachine};
 use crate::raft::Raft;
 use crate::replica::transport::Responder;
@@ -22,7 +22,7 @@ use crate::wire::peer::{InstallResult, InstallSnapshot};
 /// and as a rule nothing changes but that it takes another one, or that a newer program is started here.
 const PAUSE: Duration = Duration::from_secs(30);
 /// How long the room is kept in mind that a snapshot of the leader needs. It is offered again sooner than that.
-const OFFER_LIVES: Duration = Duration::from_secs(10);
+const OFFER_TTL: Duration = Duration::from_secs(10);
 
 /// Chunks that wait here at most: as many as a leader has under way. More are dropped, and sent again.
 const MAX_WAITING: usize = 64;
@@ -61,12 +61,12 @@ impl<D: Disk> Snapshots<D> {
         if !raft.needs_snapshot(&id) {
             return; // the leader learns it when it asks again
         }
-        if matches!(&self.work, Work::Received(received) if received.id == id) {
+        if matches!(&self.work, SnapshotWork::Received(received) if received.id == id) {
             // That it is installed is said once the disk has all of it.
             let received = InstallResult::Received { chunk: offset, offset: id.bytes };
-            return raft.answer_chunk(from, id, received);
+            return raft.respond_to_chunk(from, id, received);
         }
-        if !self.is_receiving(&id) && self.is_unwelcome(now, &id) {
+        if !self.is_receiving(&id) && self.would_reject(now, &id) {
             return; // nothing is kept for who is not answered
         }
         if offset == 0 && !self.is_receiving(&id) && !self.begin_receiving(now, id, raft, storage, responder)
@@ -74,24 +74,24 @@ impl<D: Disk> Snapshots<D> {
             return;
         }
         let expected = match &self.work {
-            Work::Receiving { id: expected, offset, .. } if *expected == id => *offset,
+            SnapshotWork::Receiving { id: expected, offset, .. } if *expected == id => *offset,
             _ => 0,
         };
         if offset == expected && self.is_receiving(&id) && !chunk.is_empty() {
             self.receive(now, from, id, chunk, raft, storage);
         } else {
-            raft.answer_chunk(from, id, InstallResult::Received { chunk: offset, offset: expected });
+            raft.respond_to_chunk(from, id, InstallResult::Received { chunk: offset, offset: expected });
         }
     }
 
     /// Whether this snapshot would not be received now: it was refused, or there is no room for any.
-    fn is_unwelcome(&self, now: Instant, id: &SnapshotId) -> bool {
-        let is_refused = self.refused.is_some_and(|(refused, until)| refused == *id && now < until);
-        is_refused || self.is_waiting_for_room(now)
+    fn would_reject(&self, now: Instant, id: &SnapshotId) -> bool {
+        let is_rejected = self.rejected.is_some_and(|(rejected, until)| rejected == *id && now < until);
+        is_rejected || self.is_waiting_for_space(now)
     }
 
     fn is_receiving(&self, id: &SnapshotId) -> bool {
-        matches!(&self.work, Work::Receiving { id: own, .. } if own == id)
+        matches!(&self.work, SnapshotWork::Receiving { id: local, .. } if local == id)
     }
 
     /// Begins to receive; false if there is no room for it. Another snapshot that was being received is
@@ -105,19 +105,19 @@ impl<D: Disk> Snapshots<D> {
         storage: &mut Storage<D>,
         responder: &mut Responder<'_>,
     ) -> bool {
-        if let Work::Receiving { .. } | Work::Received(_) = self.work {
+        if let SnapshotWork::Receiving { .. } | SnapshotWork::Received(_) = self.work {
             self.stop(storage);
         }
-        if !storage.has_room_for(id.bytes) {
-            self.offered = Some((id.bytes, now + OFFER_LIVES));
-            self.on_no_room(now, "of the leader", raft, responder);
+        if !storage.has_space_for(id.bytes) {
+            self.offered = Some((id.bytes, now + OFFER_TTL));
+            self.on_no_space(now, "of the leader", raft, responder);
             return false;
         }
         self.offered = None;
         self.stop(storage);
-        storage.begin_copy(id);
+        storage.begin_receive(id);
         let reader = SnapshotReader::new(self.limits);
-        self.work = Work::Receiving { id, offset: 0, reader };
+        self.work = SnapshotWork::Receiving { id, offset: 0, reader };
         log::info!("receiving a snapshot index={} bytes={}", id.index, id.bytes);
         true
     }
@@ -131,34 +131,35 @@ impl<D: Disk> Snapshots<D> {
         raft: &mut Raft,
         storage: &mut Storage<D>,
     ) {
-        let Work::Receiving { offset, reader, .. } = &mut self.work else { return };
+        let SnapshotWork::Receiving { offset, reader, .. } = &mut self.work else { return };
         let start = *offset;
         *offset += chunk.len() as u64;
         let offset = *offset;
-        let payloads = match storage.write_copy(chunk) {
+        let payloads = match storage.write_received(chunk) {
             Ok(payloads) => payloads,
             // Who has it so on his disk finds that out by sending it from its beginning.
             Err(error @ (SnapshotFileError::Damaged { .. } | SnapshotFileError::NotASnapshot)) => {
-                return self.give_up_copy(from, &error, storage);
+                return self.abandon_received(from, &error, storage);
             }
-            Err(error) => return self.refuse_snapshot(now, from, id, &error, storage),
+            Err(error) => return self.reject_snapshot(now, from, id, &error, storage),
         };
         if let Err(error) = payloads.iter().try_for_each(|payload| reader.feed(payload)) {
-            return self.refuse_snapshot(now, from, id, &error, storage);
+            return self.reject_snapshot(now, from, id, &error, storage);
         }
         let received = InstallResult::Received { chunk: start, offset };
         if offset < id.bytes {
-            return raft.answer_chunk(from, id, received);
+            return raft.respond_to_chunk(from, id, received);
         }
-        let Work::Receiving { reader, .. } = std::mem::replace(&mut self.work, Work::None) else {
+        let SnapshotWork::Receiving { reader, .. } = std::mem::replace(&mut self.work, SnapshotWork::None)
+        else {
             unreachable!("its last chunk was just received");
         };
         match reader.finish() {
             Ok(state) if state.revision() == id.index.into() => {
-                self.work = Work::Received(ReceivedSnapshot { id, from, state });
-                raft.answer_chunk(from, id, received);
+                self.work = SnapshotWork::Received(ReceivedSnapshot { id, from, state });
+                raft.respond_to_chunk(from, id, received);
             }
-            _ => self.refuse_snapshot(
+            _ => self.reject_snapshot(
                 now,
                 from,
                 id,
@@ -169,13 +170,13 @@ impl<D: Disk> Snapshots<D> {
     }
 
     /// Gives up the snapshot that is received.
-    fn give_up_copy(&mut self, from: Member, why: &dyn Display, storage: &mut Storage<D>) {
+    fn abandon_received(&mut self, from: Member, why: &dyn Display, storage: &mut Storage<D>) {
         log::error!("node {from} sent a snapshot that cannot be used: {why}");
         self.stop(storage);
     }
 
     /// The same for one that is intact, and would be refused again.
-    fn refuse_snapshot(
+    fn reject_snapshot(
         &mut self,
         now: Instant,
         from: Member,
@@ -183,8 +184,8 @@ impl<D: Disk> Snapshots<D> {
         why: &dyn Display,
         storage: &mut Storage<D>,
     ) {
-        self.refused = Some((id, now + PAUSE));
-        self.give_up_copy(from, why, storage);
+        self.rejected = Some((id, now + PAUSE));
+        self.abandon_received(from, why, storage);
     }
 
     /// Takes the received snapshot once all of it is on disk. Discards it if the log has caught up in the meantime.
@@ -193,7 +194,7 @@ impl<D: Disk> Snapshots<D> {
         raft: &Raft,
         storage: &mut Storage<D>,
     ) -> Option<ReceivedSnapshot> {
-        let Work::Received(received) = std::mem::replace(&mut self.work, Work::None) else {
+        let SnapshotWork::Received(received) = std::mem::replace(&mut self.work, SnapshotWork::None) else {
             unreachable!("only what was received is whole")
         };
         if !raft.needs_snapshot(&received.id) {
@@ -216,8 +217,8 @@ impl<D: Disk> Snapshots<D> {
         let (_, snapshot) = storage.install_snapshot()?;
         raft.on_snapshot_installed(snapshot);
         storage.drop_aside(std::mem::replace(state, received_state));
-        (self.last_bytes, self.log_bytes, self.no_room_until) = (id.bytes, 0, None);
-        raft.answer_chunk(from, id, InstallResult::Installed);
+        (self.last_bytes, self.log_bytes, self.no_space_until) = (id.bytes, 0, None);
+        raft.respond_to_chunk(from, id, InstallResult::Installed);
         log::info!("snapshot installed index={} term={} bytes={}", id.index, id.term, id.bytes);
         Ok(())
     }

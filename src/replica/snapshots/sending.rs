@@ -20,7 +20,7 @@ use crate::wire::peer::{InstallResult, InstallSnapshot, InstallSnapshotResponse,
 /// A snapshot on its way to one follower.
 ///
 /// Invariant: `received` <= `sent` <= the size of its file.
-struct Transfer<F> {
+struct OutgoingSnapshot<F> {
     snapshot: OpenSnapshot<F>,
     /// When it began.
     began: Instant,
@@ -34,20 +34,20 @@ struct Transfer<F> {
     ask_at: Instant,
 }
 
-impl<F> Transfer<F> {
-    fn under_way(&self) -> usize {
+impl<F> OutgoingSnapshot<F> {
+    fn in_flight(&self) -> usize {
         usize::try_from(self.sent - self.received).unwrap_or(usize::MAX)
     }
 
     /// Whether the next chunk may leave.
     fn may_send(&self, chunk_bytes: usize, window_bytes: usize) -> bool {
-        let under_way = self.under_way();
-        let has_room = self.is_flowing && under_way.saturating_add(chunk_bytes) <= window_bytes;
-        self.sent < self.snapshot.id().bytes && (under_way == 0 || has_room)
+        let in_flight = self.in_flight();
+        let has_capacity = self.is_flowing && in_flight.saturating_add(chunk_bytes) <= window_bytes;
+        self.sent < self.snapshot.id().bytes && (in_flight == 0 || has_capacity)
     }
 
     /// The follower answers the chunk that began at `chunk`, and waits for the bytes from `offset` on.
-    fn on_answer(&mut self, chunk: u64, offset: u64) {
+    fn on_response(&mut self, chunk: u64, offset: u64) {
         self.is_flowing = offset >= chunk;
         if self.is_flowing {
             self.received = self.received.max(offset);
@@ -62,7 +62,7 @@ impl<F> Transfer<F> {
 /// The snapshots that this leader is sending, at most one per follower.
 pub(super) struct Sender<F> {
     chunk_bytes: usize,
-    transfers: BTreeMap<Member, Transfer<F>>,
+    transfers: BTreeMap<Member, OutgoingSnapshot<F>>,
 }
 
 impl<F> Sender<F> {
@@ -139,8 +139,14 @@ impl<F> Sender<F> {
             let Some(snapshot) = storage.open_snapshot()? else { return Ok(()) };
             let (index, bytes) = (snapshot.id().index, snapshot.id().bytes);
             log::info!("sending a snapshot to id={to} index={index} bytes={bytes}");
-            let transfer =
-                Transfer { snapshot, began: now, received: 0, sent: 0, is_flowing: false, ask_at: now };
+            let transfer = OutgoingSnapshot {
+                snapshot,
+                began: now,
+                received: 0,
+                sent: 0,
+                is_flowing: false,
+                ask_at: now,
+            };
             self.transfers.insert(to, transfer);
         }
         let transfer = self.transfers.get_mut(&to).expect("it was just put there");
@@ -154,26 +160,26 @@ impl<F> Sender<F> {
         let Some(chunk) = read else { return Ok(()) }; // the disk reads it, and wakes the loop then
         transfer.sent += chunk.len() as u64;
         transfer.ask_at = now + raft.config().election_max;
-        raft.on_chunks(to, transfer.under_way());
+        raft.on_chunks(to, transfer.in_flight());
         let (term, snapshot) = (raft.term(), transfer.snapshot.id());
         transport.send(to, &Message::InstallSnapshot(InstallSnapshot { term, snapshot, offset, chunk }));
         Ok(())
     }
 
     /// A follower says how far it is. An answer to another transfer changes nothing.
-    pub(super) fn on_chunk_answered(
+    pub(super) fn on_chunk_response(
         &mut self,
         now: Instant,
         from: Member,
-        answer: InstallSnapshotResponse,
+        response: InstallSnapshotResponse,
         raft: &mut Raft,
     ) {
         let Some(transfer) = self.transfers.get_mut(&from) else { return };
-        let InstallResult::Received { chunk, offset } = answer.result else { return };
-        if answer.snapshot == transfer.snapshot.id() && offset <= answer.snapshot.bytes {
-            transfer.on_answer(chunk, offset);
+        let InstallResult::Received { chunk, offset } = response.result else { return };
+        if response.snapshot == transfer.snapshot.id() && offset <= response.snapshot.bytes {
+            transfer.on_response(chunk, offset);
             transfer.ask_at = now + raft.config().election_max;
-            raft.on_chunks(from, transfer.under_way());
+            raft.on_chunks(from, transfer.in_flight());
         }
     }
 }

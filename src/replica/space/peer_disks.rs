@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use crate::time::{Duration, Instant};
 use crate::wire::entry::Member;
-use crate::wire::peer::Room;
+use crate::wire::peer::DiskSpace;
 
 /// The last report of each peer that is linked, or was linked recently.
 #[derive(Debug, Default)]
 pub(super) struct PeerDisks {
     /// What room the disks have of those that are linked (enough, until they tell), or were a moment
     /// ago: a link that flaps says nothing about a disk.
-    rooms: BTreeMap<Member, Room>,
+    rooms: BTreeMap<Member, DiskSpace>,
     /// Those in `rooms` that are not linked, and since when.
     unlinked: BTreeMap<Member, Instant>,
 }
@@ -26,25 +26,25 @@ impl PeerDisks {
         self.unlinked.entry(peer).or_insert(now);
     }
 
-    pub(super) fn on_report(&mut self, peer: Member, room: Room) {
-        self.rooms.insert(peer, room);
+    pub(super) fn on_report(&mut self, peer: Member, space: DiskSpace) {
+        self.rooms.insert(peer, space);
     }
 
     /// Forgets the rooms of members that have not been linked for so long.
-    pub(super) fn forget_rooms(&mut self, now: Instant, unlinked_for: Duration) {
+    pub(super) fn forget_disk_space(&mut self, now: Instant, unlinked_for: Duration) {
         for (peer, _) in self.unlinked.extract_if(.., |_, since| now.since(*since) >= unlinked_for) {
             self.rooms.remove(&peer);
         }
     }
 
     /// What room a member's disk has: enough, until it tells.
-    pub(super) fn room(&self, member: Member) -> Room {
+    pub(super) fn disk_space(&self, member: Member) -> DiskSpace {
         self.rooms.get(&member).copied().unwrap_or_default()
     }
 
     /// The room of each member that is linked, or was a moment ago.
-    pub(super) fn rooms(&self) -> impl Iterator<Item = (Member, Room)> {
-        self.rooms.iter().map(|(id, room)| (*id, *room))
+    pub(super) fn rooms(&self) -> impl Iterator<Item = (Member, DiskSpace)> {
+        self.rooms.iter().map(|(id, space)| (*id, *space))
     }
 }
 
@@ -60,12 +60,12 @@ mod tests {
         disks.on_link_up(peer);
         disks.on_link_down(Instant::from_millis(10), peer);
         disks.on_link_up(peer);
-        disks.forget_rooms(Instant::from_millis(500), Duration::from_millis(250));
+        disks.forget_disk_space(Instant::from_millis(500), Duration::from_millis(250));
         assert_eq!(disks.rooms().count(), 1, "it is linked");
         disks.on_link_down(Instant::from_millis(500), peer);
-        disks.forget_rooms(Instant::from_millis(749), Duration::from_millis(250));
+        disks.forget_disk_space(Instant::from_millis(749), Duration::from_millis(250));
         assert_eq!(disks.rooms().count(), 1);
-        disks.forget_rooms(Instant::from_millis(750), Duration::from_millis(250));
+        disks.forget_disk_space(Instant::from_millis(750), Duration::from_millis(250));
         assert_eq!(disks.rooms().count(), 0);
     }
 }

@@ -13,8 +13,8 @@ pub(crate) struct ClusterClock {
 
 impl ClusterClock {
     /// This node leads, and has just applied its no-op, with this stamp.
-    pub(crate) fn start(&mut self, stamp: ClusterTime, now: Instant) {
-        self.anchor = Some((stamp, now));
+    pub(crate) fn start(&mut self, timestamp: ClusterTime, now: Instant) {
+        self.anchor = Some((timestamp, now));
     }
 
     /// This node leads no more.
@@ -25,13 +25,13 @@ impl ClusterClock {
     /// The time now; `applied`, the stamp of the last applied entry, on a node whose clock does not
     /// run.
     pub(crate) fn read(&self, now: Instant, applied: ClusterTime) -> ClusterTime {
-        let running = self.anchor.map(|(stamp, since)| stamp.plus(now.since(since)));
+        let running = self.anchor.map(|(timestamp, since)| timestamp.plus(now.since(since)));
         running.map_or(applied, |time| time.max(applied))
     }
 
     /// When the clock will read `time`; `None` while it does not run.
     pub(crate) fn moment_of(&self, time: ClusterTime) -> Option<Instant> {
-        self.anchor.map(|(stamp, since)| since + time.since(stamp))
+        self.anchor.map(|(timestamp, since)| since + time.since(timestamp))
     }
 }
 

@@ -5,7 +5,7 @@ use crate::timer_wheel::{TimerKey, TimerWheel};
 
 /// Why it is to be woken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Timer {
+pub(crate) enum ReplicaTimer {
     /// Raft's next deadline: elections, heartbeats, the loss of a quorum.
     Raft,
     /// A parked request has waited long enough.
@@ -18,9 +18,9 @@ pub(crate) enum Timer {
     Snapshot,
 }
 
-/// The replica's timer wheel. Each parked request has a timer; every other kind of [`Timer`] exists at most once.
+/// The replica's timer wheel. Each parked request has a timer; every other kind of [`ReplicaTimer`] exists at most once.
 pub(crate) struct Timers {
-    wheel: TimerWheel<Timer>,
+    wheel: TimerWheel<ReplicaTimer>,
     raft: Armed,
     expiry: Armed,
     announcements: Armed,
@@ -40,16 +40,16 @@ impl Timers {
     }
 
     /// Removes and returns the timers that are due, ordered by deadline.
-    pub(crate) fn advance(&mut self, now: Instant) -> Vec<(TimerKey, Timer)> {
+    pub(crate) fn advance(&mut self, now: Instant) -> Vec<(TimerKey, ReplicaTimer)> {
         let mut fired = Vec::new();
         self.wheel.advance(now, &mut fired);
         for (_, timer) in &fired {
             match timer {
-                Timer::Raft => self.raft = None,
-                Timer::Expiry => self.expiry = None,
-                Timer::Announcements => self.announcements = None,
-                Timer::Snapshot => self.snapshot = None,
-                Timer::Parked { .. } => {}
+                ReplicaTimer::Raft => self.raft = None,
+                ReplicaTimer::Expiry => self.expiry = None,
+                ReplicaTimer::Announcements => self.announcements = None,
+                ReplicaTimer::Snapshot => self.snapshot = None,
+                ReplicaTimer::Parked { .. } => {}
             }
         }
         fired
@@ -57,7 +57,7 @@ impl Timers {
 
     /// Starts the timer of the request that is parked in `slot`.
     pub(crate) fn start_parked(&mut self, deadline: Instant, slot: usize) -> TimerKey {
-        self.wheel.insert(deadline, Timer::Parked { slot })
+        self.wheel.insert(deadline, ReplicaTimer::Parked { slot })
     }
 
     pub(crate) fn cancel_parked(&mut self, key: TimerKey) {
@@ -67,14 +67,14 @@ impl Timers {
     /// Keeps each of these timers at its deadline or before: a deadline that moved later (as with every
     /// heartbeat heard) leaves the timer where it is, to fire for nothing once.
     pub(crate) fn arm(&mut self, deadlines: Deadlines) {
-        arm(&mut self.wheel, &mut self.raft, deadlines.raft, Timer::Raft);
-        arm(&mut self.wheel, &mut self.expiry, deadlines.expiry, Timer::Expiry);
-        arm(&mut self.wheel, &mut self.announcements, deadlines.announcements, Timer::Announcements);
-        arm(&mut self.wheel, &mut self.snapshot, deadlines.snapshot, Timer::Snapshot);
+        arm(&mut self.wheel, &mut self.raft, deadlines.raft, ReplicaTimer::Raft);
+        arm(&mut self.wheel, &mut self.expiry, deadlines.expiry, ReplicaTimer::Expiry);
+        arm(&mut self.wheel, &mut self.announcements, deadlines.announcements, ReplicaTimer::Announcements);
+        arm(&mut self.wheel, &mut self.snapshot, deadlines.snapshot, ReplicaTimer::Snapshot);
     }
 }
 
-/// When each [`Timer`] of the same name must fire next, if at all.
+/// When each [`ReplicaTimer`] of the same name must fire next, if at all.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadlines {
     pub(crate) raft: Option<Instant>,
@@ -83,7 +83,12 @@ pub(crate) struct Deadlines {
     pub(crate) snapshot: Option<Instant>,
 }
 
-fn arm(wheel: &mut TimerWheel<Timer>, armed: &mut Armed, deadline: Option<Instant>, timer: Timer) {
+fn arm(
+    wheel: &mut TimerWheel<ReplicaTimer>,
+    armed: &mut Armed,
+    deadline: Option<Instant>,
+    timer: ReplicaTimer,
+) {
     let Some(deadline) = deadline else { return };
     match armed {
         None => *armed = Some((wheel.insert(deadline, timer), deadline)),

@@ -5,7 +5,7 @@ mod responses;
 pub(super) use responses::{Responder, Responses, Waiter, busy};
 
 use crate::time::Instant;
-use crate::wire::client::{Bound, Response, SecurityStatus};
+use crate::wire::client::{ResourceUsage, Response, SecurityStatus};
 use crate::wire::entry::Member;
 use crate::wire::peer::Message;
 
@@ -24,7 +24,7 @@ pub trait Transport {
     /// The disk has taken some, and it is later now than when the turn began.
     fn on_synced(&mut self, _now: Instant) {}
     /// What is bounded on the way, for `status`; nothing, unless an implementation says so.
-    fn bounds(&self) -> Vec<Bound> {
+    fn resources(&self) -> Vec<ResourceUsage> {
         Vec::new()
     }
     /// Who can read and write what passes here, for `status`.

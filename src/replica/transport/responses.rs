@@ -3,7 +3,7 @@
 use super::{ClientConnection, Transport};
 use crate::types::Revision;
 use crate::types::account::Account;
-use crate::wire::client::{Refused, Response, ResponseBody};
+use crate::wire::client::{RequestError, Response, ResponseBody};
 
 /// Whose request waits for its answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,17 +34,19 @@ impl Responses {
     /// Lets the answers of this turn leave. Some tell what only the transport knows.
     pub(crate) fn send(&mut self, transport: &mut impl Transport) {
         // Looked up once for all who ask in a turn: it takes longer the more connections there are.
-        let mut bounds = None;
+        let mut resources = None;
         for (client, mut response) in self.queue.drain(..) {
             match &mut response.body {
                 ResponseBody::Status(status) => {
-                    status.bounds.extend_from_slice(bounds.get_or_insert_with(|| transport.bounds()));
+                    status
+                        .resources
+                        .extend_from_slice(resources.get_or_insert_with(|| transport.resources()));
                     status.security = transport.security();
                     if let Err(waiting_for) = &mut status.cluster {
                         *waiting_for = transport.waiting_for();
                     }
                 }
-                ResponseBody::Refused(Refused::NoCluster(why)) => *why = transport.waiting_for(),
+                ResponseBody::Error(RequestError::NoCluster(why)) => *why = transport.waiting_for(),
                 _ => {}
             }
             transport.reply(client, &response);
@@ -64,12 +66,12 @@ impl Responder<'_> {
         self.queue.push((waiter.client, Response { id: waiter.request, revision: self.revision, body }));
     }
 
-    pub(crate) fn reject(&mut self, waiter: Waiter, error: Refused) {
-        self.respond(waiter, ResponseBody::Refused(error));
+    pub(crate) fn reject(&mut self, waiter: Waiter, error: RequestError) {
+        self.respond(waiter, ResponseBody::Error(error));
     }
 }
 
 /// Returns the error for a request that exceeds a limit and can be retried shortly.
-pub(crate) fn busy(cause: &str) -> Refused {
-    Refused::Busy(format!("{cause}; try again in a moment"))
+pub(crate) fn busy(cause: &str) -> RequestError {
+    RequestError::Busy(format!("{cause}; try again in a moment"))
 }

@@ -17,8 +17,10 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use self::shares::Pool;
-use super::conn::{CloseCause, Connection, ConnectionMap, Connections, Limits, Rank, decode_all, malformed};
+use self::shares::AccountShares;
+use super::conn::{
+    CloseCause, ConnectionMap, ConnectionSlot, Connections, Limits, Priority, decode_all, malformed,
+};
 use super::inbound::{Inbound, Inbox};
 use super::metrics::RequestCounts;
 use crate::net::{ConnectionId, Socket};
@@ -28,9 +30,9 @@ use crate::tls::MAX_RECORD_BYTES;
 use crate::types::Revision;
 use crate::types::account::Account;
 use crate::types::identity::Identity;
-use crate::wire::client::{Outcome, Refused, Request, RequestError, Response, ResponseBody};
+use crate::wire::client::{Outcome, Request, RequestDecodeError, RequestError, Response, ResponseBody};
 use crate::wire::frame::{self, FrameKind, HEADER_BYTES};
-use crate::wire::hello::{ClientHello, Refusal};
+use crate::wire::hello::{ClientHello, Reject};
 use crate::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, Writer};
 
 /// How long a client may ask nothing. Its library connects again when it has something to ask.
@@ -62,7 +64,7 @@ const FIRST_ID: ConnectionId = ConnectionId { generation: 0, slot: 0 };
 
 /// A client that was welcomed.
 #[derive(Debug)]
-struct Client {
+struct ClientState {
     /// Whose certificate it has shown; nobody's in plain text.
     identity: Option<Identity>,
     account: Account,
@@ -82,7 +84,7 @@ struct Client {
     output_bytes: usize,
 }
 
-impl Client {
+impl ClientState {
     /// It was let in at this time.
     fn new(identity: Option<Identity>, now: Instant) -> Self {
         Self {
@@ -99,7 +101,7 @@ impl Client {
     }
 
     /// How many requests it may still ask now; none if it must take answers first.
-    fn room(&self, unsent: usize) -> usize {
+    fn available(&self, unsent: usize) -> usize {
         if unsent > SOFT_OUTPUT_BYTES { 0 } else { MAX_UNANSWERED - self.unanswered }
     }
 
@@ -121,7 +123,7 @@ impl InFlight {
     }
 
     /// Sets the number of requests that `client` has in flight.
-    fn set(&mut self, client: &mut Client, count: usize) {
+    fn set(&mut self, client: &mut ClientState, count: usize) {
         if client.unanswered > 0 {
             self.clients_by_count[client.unanswered] -= 1;
         }
@@ -138,18 +140,18 @@ impl InFlight {
 
 /// All clients, the memory that they use together, and those that wait for a flush.
 ///
-/// Invariant: `clients` has exactly the connections that are a `Party::Client`.
+/// Invariant: `clients` has exactly the connections that are a `ConnectionKind::Client`.
 #[derive(Debug)]
 pub(super) struct Clients {
-    clients: ConnectionMap<Client>,
+    clients: ConnectionMap<ClientState>,
     /// Of frames that are not complete.
-    input: Pool,
+    input: AccountShares,
     /// Whose these are, by account and by when the frame began.
     slowest: BTreeSet<(Account, Instant, ConnectionId)>,
     /// What withheld answers hold on to.
-    withheld: Pool,
+    withheld: AccountShares,
     /// Of those that did not take all of it when they were last written to, or could not be written to in their turn.
-    output: Pool,
+    output: AccountShares,
     in_flight: InFlight,
     /// Who has output for the next flush, so that none takes more than its share of a turn: withheld answers that were
     /// released, and what is more than one flush may write.
@@ -162,10 +164,10 @@ impl Clients {
     pub(super) fn new() -> Self {
         Self {
             clients: ConnectionMap::default(),
-            input: Pool::default(),
+            input: AccountShares::default(),
             slowest: BTreeSet::new(),
-            withheld: Pool::default(),
-            output: Pool::default(),
+            withheld: AccountShares::default(),
+            output: AccountShares::default(),
             in_flight: InFlight::new(),
             postponed: VecDeque::new(),
             counts: RequestCounts::default(),
@@ -182,8 +184,8 @@ impl Clients {
     }
 
     /// Returns how many more requests may be read from a client that has `unsent` bytes of output waiting.
-    pub(super) fn room(&self, id: ConnectionId, unsent: usize) -> usize {
-        self.clients.get(id).map_or(0, |client| client.room(unsent))
+    pub(super) fn available(&self, id: ConnectionId, unsent: usize) -> usize {
+        self.clients.get(id).map_or(0, |client| client.available(unsent))
     }
 
     /// Returns when a client times out, because it has stalled or is idle.
@@ -199,10 +201,10 @@ impl Clients {
         inbox: &mut Inbox,
         id: ConnectionId,
         payload: Bytes,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Reject> {
         let identity = connections.identify(id)?;
         decode_all("introduction", payload, ClientHello::decode)?;
-        let client = Client::new(identity, connections.now());
+        let client = ClientState::new(identity, connections.now());
         let account = client.account;
         connections.recognise_client(id, account)?;
         self.clients.insert(id, client);
@@ -220,33 +222,36 @@ impl Clients {
         inbox: &mut Inbox,
         id: ConnectionId,
         payload: Bytes,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Reject> {
         let Some(client) = self.clients.get_mut(id) else { return Ok(()) };
         // The connections of a removed node are closed over several turns.
         connections.encryption().check_client(client.identity.as_ref())?;
         client.asked_at = connections.now();
         self.in_flight.set(client, client.unanswered + 1);
-        let (request, refused) = match Request::decode(payload) {
+        let (request, rejected) = match Request::decode(payload) {
             Ok(request) => {
                 self.counts.on_request(&request.body);
                 // Before anybody looks whether it has a result already: that may hold a value.
-                let Err(refused) = permissions::check(client.identity.as_ref(), &request.body) else {
+                let Err(rejected) = permissions::check(client.identity.as_ref(), &request.body) else {
                     inbox.push_back(Inbound::Request(ClientConnection(id.to_u64()), request));
                     return Ok(());
                 };
-                (request.id, refused)
+                (request.id, rejected)
             }
-            Err(RequestError { id: Some(request), error: error @ DecodeError::TooLong { .. } }) => {
-                (request, Refused::TooLarge(error.to_string()))
+            Err(RequestDecodeError { id: Some(request), error: error @ DecodeError::TooLong { .. } }) => {
+                (request, RequestError::TooLarge(error.to_string()))
             }
-            Err(RequestError { id: Some(request), error }) => {
-                (request, Refused::Malformed(format!("{error}: use a client and a node of the same version")))
+            Err(RequestDecodeError { id: Some(request), error }) => (
+                request,
+                RequestError::Malformed(format!("{error}: use a client and a node of the same version")),
+            ),
+            Err(RequestDecodeError { id: None, error }) => {
+                return Err(malformed(format!("request: {error}")));
             }
-            Err(RequestError { id: None, error }) => return Err(malformed(format!("request: {error}"))),
         };
         // The answer reflects no state at all.
-        let response = Response { id: request, revision: Revision(0), body: ResponseBody::Refused(refused) };
-        self.answer(connections, id, &response);
+        let response = Response { id: request, revision: Revision(0), body: ResponseBody::Error(rejected) };
+        self.respond(connections, id, &response);
         Ok(())
     }
 
@@ -285,14 +290,15 @@ impl Clients {
     }
 
     /// Answers a client: now, or once it has taken the answers before.
-    pub(super) fn answer<S: Socket>(
+    pub(super) fn respond<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
         response: &Response,
     ) {
         self.counts.on_response(&response.body);
-        let Some((Connection { stream, .. }, client)) = connections.get_mut(id).zip(self.clients.get_mut(id))
+        let Some((ConnectionSlot { stream, .. }, client)) =
+            connections.get_mut(id).zip(self.clients.get_mut(id))
         else {
             return;
         };
@@ -334,7 +340,7 @@ impl Clients {
                 left_bytes = left_bytes.saturating_sub(self.write(connections, id));
             }
         }
-        for id in connections.take_dirty(Rank::Later) {
+        for id in connections.take_dirty(Priority::Later) {
             if left_bytes > 0 {
                 left_bytes = left_bytes.saturating_sub(self.write(connections, id));
             } else {
@@ -351,7 +357,8 @@ impl Clients {
     /// Writes to a client, which then has room again: for answers that were withheld, or for requests.
     fn write<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) -> u64 {
         let written = connections.flush(id).max(LEAST_WRITE_BYTES);
-        let Some((Connection { stream, .. }, client)) = connections.get_mut(id).zip(self.clients.get_mut(id))
+        let Some((ConnectionSlot { stream, .. }, client)) =
+            connections.get_mut(id).zip(self.clients.get_mut(id))
         else {
             // Who speaks HTTP is read again once its answer has left.
             connections.enlist(id);
@@ -394,7 +401,7 @@ impl Clients {
     /// A client must go: what it holds is not counted any more.
     fn give_up<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId, why: &'static str) {
         self.forget(id);
-        connections.fail(id, CloseCause::Own(why));
+        connections.fail(id, CloseCause::Local(why));
     }
 
     /// What a client has sent or has not taken is dropped with it.
@@ -410,7 +417,7 @@ impl Clients {
 
     /// Each bound, with the largest use of any one client where it holds for each. It takes no longer the more
     /// clients there are.
-    pub(super) fn bounds(&self, limits: &Limits) -> [(&'static str, usize, usize); 7] {
+    pub(super) fn resources(&self, limits: &Limits) -> [(&'static str, usize, usize); 7] {
         [
             ("client_requests", self.in_flight.max(), MAX_UNANSWERED),
             ("client_input_bytes", self.input.largest_share(), CLIENT_INPUT_BYTES),
@@ -425,10 +432,10 @@ impl Clients {
 
 /// Whether the answer tells what was found, not what was done: then it can be asked for again.
 fn is_of_a_read(response: &Response) -> bool {
-    use ResponseBody::{BackupChunk, Members, Rows, Sessions, Status, Value};
+    use ResponseBody::{BackupChunk, Members, Pairs, Sessions, Status, Value};
     matches!(
         response.body,
-        Value(_) | Rows { .. } | Status(_) | Members(_) | Sessions(_) | BackupChunk { .. }
+        Value(_) | Pairs { .. } | Status(_) | Members(_) | Sessions(_) | BackupChunk { .. }
     )
 }
 
@@ -436,10 +443,12 @@ fn is_of_a_read(response: &Response) -> bool {
 fn held_bytes(response: &Response) -> usize {
     match &response.body {
         // These may quote a key. Other errors are short, and `MAX_UNANSWERED` limits their number.
-        ResponseBody::Refused(
-            Refused::Forbidden(message) | Refused::Malformed(message) | Refused::TooLarge(message),
+        ResponseBody::Error(
+            RequestError::Forbidden(message)
+            | RequestError::Malformed(message)
+            | RequestError::TooLarge(message),
         ) => message.len(),
-        ResponseBody::Refused(_) => 0,
+        ResponseBody::Error(_) => 0,
         ResponseBody::Written { outcome: Outcome::Mismatch { current: Some(value), .. }, .. } => {
             response.body.payload_bytes() + value.len()
         }
@@ -454,18 +463,18 @@ fn held_bytes(response: &Response) -> usize {
 
 /// Instead of the answer to a read that would hold on to too much.
 fn busy(response: &Response) -> Response {
-    let cure = "too many answers are unread: read them, then ask again".to_owned();
-    Response { body: ResponseBody::Refused(Refused::Busy(cure)), ..*response }
+    let hint = "too many answers are unread: read them, then ask again".to_owned();
+    Response { body: ResponseBody::Error(RequestError::Busy(hint)), ..*response }
 }
 
 /// Lets tests reach the shared limits without hundreds of megabytes of traffic.
 #[cfg(test)]
 impl Clients {
-    pub(super) fn input_pool(&mut self) -> &mut Pool {
+    pub(super) fn input_pool(&mut self) -> &mut AccountShares {
         &mut self.input
     }
 
-    pub(super) fn withheld_pool(&mut self) -> &mut Pool {
+    pub(super) fn withheld_pool(&mut self) -> &mut AccountShares {
         &mut self.withheld
     }
 

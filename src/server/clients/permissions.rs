@@ -1,52 +1,53 @@
 //! Who may ask what. Rights stand in the certificate of whoever asks, so this needs no leader and no state.
 
 use crate::types::ClientId;
-use crate::types::identity::{Identity, Right, Who};
-use crate::wire::client::{Operation, Refused, RequestBody, Write};
+use crate::types::identity::{Identity, Permission, Principal};
+use crate::wire::client::{Operation, RequestBody, RequestError, Write};
 
 /// What one must have the right to, to be given an answer.
 ///
 /// There is no arm for "all else": a new request is nobody's until it is decided whose it is.
-fn needs<'a>(identity: &'a Identity, body: &'a RequestBody) -> Right<'a> {
+fn needs<'a>(identity: &'a Identity, body: &'a RequestBody) -> Permission<'a> {
     match body {
         RequestBody::Write(Write { client, operation, .. }) => match operation {
             Operation::Put { key, .. } | Operation::Delete { key } | Operation::CompareAndSet { key, .. } => {
-                Right::Write(key.as_ref().into())
+                Permission::Write(key.as_ref().into())
             }
             // As each client that wrote does when it leaves. It takes room in the log and among the sessions, so whoever may
             // write nothing may not do it either. A name, which people choose, is no proof of whose a session is.
-            Operation::CloseSession { client: closed @ ClientId::Library { .. } } if closed == client => {
+            Operation::CloseSession { client: closed @ ClientId::Ephemeral { .. } } if closed == client => {
                 any_write(identity)
             }
-            Operation::CloseSession { .. } => Right::Admin,
+            Operation::CloseSession { .. } => Permission::Admin,
         },
-        RequestBody::Get { key, .. } => Right::Read(key.as_ref().into()),
-        RequestBody::Scan { prefix, .. } => Right::Read(prefix.as_ref().into()),
-        RequestBody::Status | RequestBody::Members => Right::Observe,
+        RequestBody::Get { key, .. } => Permission::Read(key.as_ref().into()),
+        RequestBody::Scan { prefix, .. } => Permission::Read(prefix.as_ref().into()),
+        RequestBody::Status | RequestBody::Members => Permission::Observe,
         RequestBody::Transfer { .. }
         | RequestBody::ListSessions
         | RequestBody::Snapshot
         | RequestBody::Backup { .. }
-        | RequestBody::ChangeMembers { .. } => Right::Admin,
+        | RequestBody::ChangeMembers { .. } => Permission::Admin,
     }
 }
 
 /// A right to write that somebody has; all of them if there is none.
-fn any_write(identity: &Identity) -> Right<'_> {
-    let rights = if let Who::User { rights, .. } = identity.who() { &rights[..] } else { &[] };
-    rights
+fn any_write(identity: &Identity) -> Permission<'_> {
+    let permissions =
+        if let Principal::User { permissions, .. } = identity.who() { &permissions[..] } else { &[] };
+    permissions
         .iter()
-        .find(|right| matches!(right, Right::Write(_)))
+        .find(|right| matches!(right, Permission::Write(_)))
         .cloned()
-        .unwrap_or(Right::Write(b""[..].into()))
+        .unwrap_or(Permission::Write(b""[..].into()))
 }
 
 /// Refuses what somebody may not ask. Who has no identity speaks plain text, where that is allowed, and may do everything.
-pub(super) fn check(identity: Option<&Identity>, body: &RequestBody) -> Result<(), Refused> {
+pub(super) fn check(identity: Option<&Identity>, body: &RequestBody) -> Result<(), RequestError> {
     let Some(identity) = identity else { return Ok(()) };
     let needed = needs(identity, body);
     if !identity.may(&needed) {
-        return Err(Refused::Forbidden(format!(
+        return Err(RequestError::Forbidden(format!(
             "this needs the right {needed}, and {} does not have it: whoever runs the cluster can make a certificate that \
              has it",
             identity.who()
@@ -54,9 +55,9 @@ pub(super) fn check(identity: Option<&Identity>, body: &RequestBody) -> Result<(
     }
     // Whoever writes under a name may be told what others were told there, and use up its numbers.
     let RequestBody::Write(Write { client: ClientId::Named(name), .. }) = body else { return Ok(()) };
-    let needed = Right::Write(name.as_bytes().into());
+    let needed = Permission::Write(name.as_bytes().into());
     if !identity.may(&needed) {
-        return Err(Refused::Forbidden(format!(
+        return Err(RequestError::Forbidden(format!(
             "to write under the name {name} needs the right {needed}, as a key of that name does, and {} does not have it: \
              take a name (--client-id) that begins like a key that you may write",
             identity.who()
@@ -79,8 +80,8 @@ mod tests {
 
     /// Each request there is, by the last of these who may send it: no right, read:app/, write:app/, admin.
     fn requests() -> Vec<(usize, RequestBody)> {
-        let own = ClientId::Library { born: ClusterTime(1), nonce: 2 };
-        let other = ClientId::Library { born: ClusterTime(1), nonce: 3 };
+        let local = ClientId::Ephemeral { born: ClusterTime(1), nonce: 2 };
+        let other = ClientId::Ephemeral { born: ClusterTime(1), nonce: 3 };
         let [named, foreign] =
             [b"app/billing", b"all/billing"].map(|name| ClientId::Named(ClientName::new(name).unwrap()));
         let (inside, outside) = (Bytes::from_static(b"app/x"), Bytes::from_static(b"app"));
@@ -88,9 +89,9 @@ mod tests {
         let mut requests = vec![
             (0, RequestBody::Status),
             (0, RequestBody::Members),
-            (2, write(own.clone(), Operation::CloseSession { client: own.clone() })),
-            (3, write(own.clone(), Operation::CloseSession { client: other })),
-            (3, write(own.clone(), Operation::CloseSession { client: named.clone() })),
+            (2, write(local.clone(), Operation::CloseSession { client: local.clone() })),
+            (3, write(local.clone(), Operation::CloseSession { client: other })),
+            (3, write(local.clone(), Operation::CloseSession { client: named.clone() })),
             (3, write(named.clone(), Operation::CloseSession { client: named.clone() })),
             (3, RequestBody::Transfer { to: NodeId(1) }),
             (3, RequestBody::ListSessions),
@@ -116,7 +117,7 @@ mod tests {
                 Operation::CompareAndSet { key: key.clone(), expected: None, new: value.clone() },
             ];
             for operation in operations {
-                requests.push((writes, write(own.clone(), operation.clone())));
+                requests.push((writes, write(local.clone(), operation.clone())));
                 requests.push((writes, write(named.clone(), operation.clone())));
                 requests.push((3, write(foreign.clone(), operation)));
             }
@@ -128,12 +129,12 @@ mod tests {
     fn each_request_is_answered_to_those_who_have_the_right_and_to_nobody_else() {
         let users = ["", "?can=read:app/", "?can=write:app/", "?can=admin"];
         for (last, body) in requests() {
-            for (number, rights) in users.iter().enumerate() {
-                let identity: Identity = format!("kvstore://prod/user/alice{rights}").parse().unwrap();
+            for (number, permissions) in users.iter().enumerate() {
+                let identity: Identity = format!("kvstore://prod/user/alice{permissions}").parse().unwrap();
                 let result = check(Some(&identity), &body);
-                assert_eq!(result.is_ok(), number >= last, "{rights:?}: {body:?}: {result:?}");
+                assert_eq!(result.is_ok(), number >= last, "{permissions:?}: {body:?}: {result:?}");
                 let is_named =
-                    |right: &str| matches!(&result, Err(Refused::Forbidden(why)) if why.contains(right));
+                    |right: &str| matches!(&result, Err(RequestError::Forbidden(why)) if why.contains(right));
                 assert!(
                     result.is_ok()
                         || is_named(&needs(&identity, &body).to_string())

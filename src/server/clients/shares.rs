@@ -52,13 +52,13 @@ impl<Id: Copy + Ord> Shares<Id> {
 ///
 /// Invariant: `by_account` and `accounts` have exactly the accounts whose connections hold something.
 #[derive(Debug, Default)]
-pub(crate) struct Pool {
+pub(crate) struct AccountShares {
     connections: Shares,
     by_account: BTreeMap<Account, Shares>,
     accounts: Shares<Account>,
 }
 
-impl Pool {
+impl AccountShares {
     /// Changes the `share` of a connection of `account` to `now`.
     pub(crate) fn update(&mut self, account: Account, id: ConnectionId, share: &mut usize, now: usize) {
         if *share == now {
@@ -109,16 +109,16 @@ mod tests {
 
     /// A connection that counts how often somebody looks at it.
     #[derive(Clone, Copy, PartialEq, Eq)]
-    struct Watched(usize);
+    struct TrackedChange(usize);
 
-    impl Ord for Watched {
+    impl Ord for TrackedChange {
         fn cmp(&self, other: &Self) -> Ordering {
             LOOKS.set(LOOKS.get() + 1);
             self.0.cmp(&other.0)
         }
     }
 
-    impl PartialOrd for Watched {
+    impl PartialOrd for TrackedChange {
         fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
             Some(self.cmp(other))
         }
@@ -127,7 +127,7 @@ mod tests {
     /// How many looks it takes to close a hundred of so many clients, who all take the same.
     fn looks_at(crowd: usize) -> usize {
         let mut shares = Shares::default();
-        (0..crowd).for_each(|client| shares.update(Watched(client), &mut 0, 7));
+        (0..crowd).for_each(|client| shares.update(TrackedChange(client), &mut 0, 7));
         LOOKS.set(0);
         for left in (crowd - 100..crowd).rev() {
             let (mut bytes, client) = shares.largest().expect("there are more");
@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn many_small_shares_of_one_identity_outweigh_a_larger_share_of_another() {
         let id = |slot| ConnectionId { generation: 0, slot };
-        let mut pool = Pool::default();
+        let mut pool = AccountShares::default();
         for (account, slot, share) in [(1, 1, 10), (2, 2, 6), (2, 3, 7)] {
             pool.update(Account(account), id(slot), &mut 0, share);
         }

@@ -9,22 +9,22 @@ use crate::time::{Duration, Instant};
 use crate::timer_wheel::TimerKey;
 use crate::tls::TlsError;
 use crate::wire::frame::FrameError;
-use crate::wire::hello::Refusal;
+use crate::wire::hello::Reject;
 
 /// How long the rest of a request may take to arrive, and output may wait without any progress.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// In heartbeats.
-const LONGEST_ARRIVAL: u32 = 32;
+const MAX_FRAME_HEARTBEATS: u32 = 32;
 
 /// Who is behind a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Party {
+pub(crate) enum ConnectionKind {
     /// It came in and has not said what it is.
     Unknown,
     /// We dialled this entry, and it has not answered.
     Dialled(usize),
     /// We ask at this entry whether others' claims are true.
-    Inquiring(usize),
+    DialBack(usize),
     /// It came in and says that it is a node. It is not read before that is confirmed.
     Claimant,
     /// A node that has introduced itself.
@@ -40,7 +40,7 @@ pub(crate) enum Party {
 
 /// How soon a connection is served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rank {
+pub(crate) enum Priority {
     /// Before all clients.
     First,
     /// After the nodes.
@@ -51,11 +51,11 @@ pub(crate) enum Rank {
 
 /// A stream, and who is behind it.
 #[derive(Debug)]
-pub(crate) struct Connection<S> {
+pub(crate) struct ConnectionSlot<S> {
     pub(super) id: ConnectionId,
     pub(crate) stream: Stream<S>,
-    pub(super) party: Party,
-    pub(super) rank: Rank,
+    pub(super) kind: ConnectionKind,
+    pub(super) rank: Priority,
     /// The input may hold more than was taken in the last turn.
     pub(super) has_more: bool,
     /// Since when the rest is awaited of what has begun to arrive, and when bytes came last.
@@ -71,13 +71,13 @@ pub(crate) struct Connection<S> {
     pub(super) is_dirty: bool,
 }
 
-impl<S: Socket> Connection<S> {
-    pub(super) fn new(id: ConnectionId, stream: Stream<S>, party: Party, now: Instant) -> Self {
+impl<S: Socket> ConnectionSlot<S> {
+    pub(super) fn new(id: ConnectionId, stream: Stream<S>, kind: ConnectionKind, now: Instant) -> Self {
         Self {
             id,
             stream,
-            party,
-            rank: Rank::First,
+            kind,
+            rank: Priority::First,
             has_more: false,
             input_since: None,
             heard_at: now,
@@ -89,8 +89,8 @@ impl<S: Socket> Connection<S> {
         }
     }
 
-    pub(crate) fn party(&self) -> Party {
-        self.party
+    pub(crate) fn kind(&self) -> ConnectionKind {
+        self.kind
     }
 
     /// Returns when the incomplete frame or request in the input began to arrive.
@@ -125,16 +125,16 @@ impl<S: Socket> Connection<S> {
         Some(since + PROGRESS_TIMEOUT)
     }
 
-    /// Whether nothing has come for longer than it may take: for `patience`, if nothing is due sooner.
-    pub(crate) fn is_silent(&self, now: Instant, patience: Duration) -> bool {
-        now.since(self.heard_at) > self.due_within.unwrap_or(patience)
+    /// Whether nothing has come for longer than it may take: for `timeout`, if nothing is due sooner.
+    pub(crate) fn is_unresponsive(&self, now: Instant, timeout: Duration) -> bool {
+        now.since(self.heard_at) > self.due_within.unwrap_or(timeout)
     }
 
     /// Whether the rest of what lies in the input may be waited for as for the message that it will be: more of it came
     /// within a heartbeat, and it does not take for ever. That bears a MiB on a link of 10 Mbit/s; a leader that is
     /// slower, or drips, is none.
     pub(crate) fn may_end_soon(&self, now: Instant, heartbeat: Duration) -> bool {
-        let is_young = |since| now.since(since) < heartbeat * LONGEST_ARRIVAL;
+        let is_young = |since| now.since(since) < heartbeat * MAX_FRAME_HEARTBEATS;
         self.input_since.is_some_and(is_young) && now.since(self.heard_at) < heartbeat
     }
 }
@@ -150,18 +150,18 @@ pub(crate) enum CloseCause {
     Frame(#[from] FrameError),
     /// This node refuses the other end, and tells it why.
     #[error("{}", .0.message)]
-    Refusing(Refusal),
+    Rejecting(Reject),
     /// The other end has refused this node.
     #[error("refused")]
-    Refused,
+    Rejected,
     /// This node wants it so.
     #[error("{0}")]
-    Own(&'static str),
+    Local(&'static str),
 }
 
-impl From<Refusal> for CloseCause {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refusing(refusal)
+impl From<Reject> for CloseCause {
+    fn from(rejection: Reject) -> Self {
+        Self::Rejecting(rejection)
     }
 }
 

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use crate::net::ConnectionId;
 use crate::types::account::{Account, Usage};
 use crate::wire::MAX_MEMBERS;
-use crate::wire::hello::Inquiry;
+use crate::wire::hello::DialBack;
 
 /// Descriptors for everything but connections: log files, poll, signals, listener, standard
 /// streams, and a few to spare.
@@ -30,7 +30,7 @@ const MAX_CLIENTS: u64 = 65_536;
 /// The most connections that have not introduced themselves, or are being refused.
 const MAX_UNKNOWN: u64 = 256;
 /// The most connections that say they are nodes and are not confirmed.
-const MAX_CLAIMS: u64 = Inquiry::MAX_DIALS as u64;
+const MAX_CLAIMS: u64 = DialBack::MAX_DIALS as u64;
 
 /// The most connections that speak HTTP.
 const MAX_HTTP: u64 = 64;
@@ -189,7 +189,7 @@ impl ConnectionLimits {
     }
 
     /// A client introduces itself: whether there is room for it. If so, it counts from now on.
-    pub(super) fn admit_client(&mut self, account: Account) -> bool {
+    pub(super) fn accept_client(&mut self, account: Account) -> bool {
         let is_allowed = self.clients.allows(account, 1, self.limits.clients);
         self.clients.add(account, usize::from(is_allowed));
         is_allowed
@@ -299,9 +299,9 @@ mod tests {
     #[test]
     fn client_beyond_the_cap_is_refused_until_one_goes() {
         let mut counted = ConnectionLimits::new(limits(1, 2, 1, 1));
-        assert!(counted.admit_client(Account::ANONYMOUS));
-        assert!(!counted.admit_client(Account::ANONYMOUS));
+        assert!(counted.accept_client(Account::ANONYMOUS));
+        assert!(!counted.accept_client(Account::ANONYMOUS));
         counted.on_client_gone(Account::ANONYMOUS);
-        assert!(counted.admit_client(Account::ANONYMOUS));
+        assert!(counted.accept_client(Account::ANONYMOUS));
     }
 }

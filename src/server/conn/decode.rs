@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 
-use crate::wire::hello::{Refusal, RefusalReason};
+use crate::wire::hello::{Reject, RejectReason};
 use crate::wire::{DecodeError, Reader};
 
 /// The refusal of what cannot be understood.
-pub(crate) fn malformed(message: String) -> Refusal {
-    Refusal::new(RefusalReason::Malformed, message)
+pub(crate) fn malformed(message: String) -> Reject {
+    Reject::new(RejectReason::Malformed, message)
 }
 
 /// Decodes a whole payload; `what` names it in the refusal.
@@ -15,7 +15,7 @@ pub(crate) fn decode_all<T>(
     what: &str,
     payload: Bytes,
     decode: impl FnOnce(&mut Reader) -> Result<T, DecodeError>,
-) -> Result<T, Refusal> {
+) -> Result<T, Reject> {
     let mut bytes = Reader::new(payload);
     let value = decode(&mut bytes).and_then(|value| bytes.finish().map(|()| value));
     value.map_err(|error| malformed(format!("{what}: {error}")))

@@ -2,7 +2,7 @@
 //! reach the port can begin as many as he likes: so they take as long as all else in a turn, or one step if that is
 //! longer, and the newest go first. In a storm most of the others belong to clients that have given up.
 
-use super::{CloseCause, Connections, Party};
+use super::{CloseCause, ConnectionKind, Connections};
 use crate::net::{ConnectionId, Socket};
 use crate::server::metrics::HandshakeEnd;
 use crate::time::{Duration, Instant};
@@ -13,7 +13,7 @@ pub(crate) const STEPS_PER_TURN: usize = 8;
 /// Steps of those that say they are nodes, besides. A crowd that lies about it delays no more than other nodes' dials.
 pub(crate) const NODE_STEPS_PER_TURN: usize = 2;
 /// Who has waited for longer is closed: it has given up, or will before its turn comes.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 /// While so many wait, nobody is accepted.
 const MAX_WAITING: usize = 64;
 
@@ -34,7 +34,7 @@ pub(crate) struct Handshakes {
 }
 
 impl Handshakes {
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.others.len() < MAX_WAITING
     }
 
@@ -61,7 +61,7 @@ impl Handshakes {
     pub(crate) fn close_late<S: Socket>(&mut self, connections: &mut Connections<S>) {
         let now = connections.now();
         for queue in [&mut self.nodes, &mut self.others] {
-            let late = queue.iter().take_while(|(since, _)| now.since(*since) > PATIENCE).count();
+            let late = queue.iter().take_while(|(since, _)| now.since(*since) > TIMEOUT).count();
             for (_, id) in queue.drain(..late) {
                 give_up(connections, id, "no time for its handshake");
             }
@@ -93,12 +93,13 @@ impl Handshakes {
 
 /// Whether a connection must wait for its step before it is read.
 pub(crate) fn is_costly<S: Socket>(connections: &Connections<S>, id: ConnectionId) -> bool {
-    let connection = connections.get(id).filter(|connection| !matches!(connection.party, Party::Closing));
+    let connection =
+        connections.get(id).filter(|connection| !matches!(connection.kind, ConnectionKind::Closing));
     connection.and_then(|connection| connection.stream.tls()).is_some_and(Tls::is_costly)
 }
 
 /// Before its handshake is over, nobody looks after a connection who would have to be told.
 fn give_up<S: Socket>(connections: &mut Connections<S>, id: ConnectionId, why: &'static str) {
     connections.count_handshake(HandshakeEnd::GivenUp);
-    connections.close(id, &CloseCause::Own(why));
+    connections.close(id, &CloseCause::Local(why));
 }

@@ -3,7 +3,7 @@
 //! `Connections` owns every socket of a node, the queues of those with input or output, the timers, and the [`Limits`] on how
 //! many may be open. `Handshakes` spreads the cost of TLS handshakes over several turns.
 //!
-//! An accepted connection is `Party::Unknown` until its first bytes show what it is. From then on `clients`, `peers` or `http`
+//! An accepted connection is `ConnectionKind::Unknown` until its first bytes show what it is. From then on `clients`, `peers` or `http`
 //! serves it. They borrow `Connections` for each call and keep their own state; this module does not know them.
 
 mod connection;
@@ -14,10 +14,10 @@ mod decode;
 pub(super) mod handshakes;
 mod rate_limited_log;
 
-pub(super) use self::connection::{CloseCause, Connection, Party, Rank};
+pub(super) use self::connection::{CloseCause, ConnectionKind, ConnectionSlot, Priority};
 pub use self::connection_limits::Limits;
 pub(super) use self::connection_map::ConnectionMap;
 #[cfg(test)]
-pub(super) use self::connections::PUT_OUT_PER_TURN;
-pub(super) use self::connections::{Connections, HANDSHAKE_TIMEOUT, Timer};
+pub(super) use self::connections::EVICTIONS_PER_TURN;
+pub(super) use self::connections::{ConnectionTimer, Connections, HANDSHAKE_TIMEOUT};
 pub(super) use self::decode::{decode_all, malformed};

@@ -9,7 +9,7 @@ use crate::time::{Duration, Instant};
 /// The same line appears once in this time.
 const PERIOD: Duration = Duration::from_secs(10);
 /// What passes by itself is over before this.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// So many different lines appear in this time, at most.
 const MAX_LINES: usize = 64;
 
@@ -17,27 +17,27 @@ const MAX_LINES: usize = 64;
 /// stranger can silence a line that somebody needs.
 #[derive(Debug, Default)]
 pub(super) struct RateLimitedLog {
-    own: Lines,
-    of_strangers: Lines,
+    local: Lines,
+    unauthenticated: Lines,
     passing: Passing,
 }
 
 impl RateLimitedLog {
     /// Logs a line, unless it was logged lately, or too many others were.
     pub(super) fn warn(&mut self, now: Instant, line: String) {
-        self.own.warn(now, line);
+        self.local.warn(now, line);
     }
 
     /// The same of what most often passes by itself: only if it comes again after a while.
     pub(super) fn warn_if_it_lasts(&mut self, now: Instant, line: String) {
         if self.passing.has_lasted(now, &line) {
-            self.own.warn(now, line);
+            self.local.warn(now, line);
         }
     }
 
     /// The same of somebody who may be anybody.
-    pub(super) fn warn_of_stranger(&mut self, now: Instant, line: String) {
-        self.of_strangers.warn(now, line);
+    pub(super) fn warn_of_unauthenticated(&mut self, now: Instant, line: String) {
+        self.unauthenticated.warn(now, line);
     }
 }
 
@@ -75,7 +75,7 @@ impl Passing {
         }
         let (first, last) = self.seen.entry(line.to_owned()).or_insert((now, now));
         *last = now;
-        now.since(*first) >= PATIENCE
+        now.since(*first) >= TIMEOUT
     }
 }
 
@@ -104,9 +104,9 @@ mod tests {
     fn flood_of_lines_about_strangers_is_cut_off_and_silences_nothing_else() {
         let mut log = RateLimitedLog::default();
         for number in 0..1000 {
-            log.warn_of_stranger(Instant::ZERO, number.to_string());
+            log.warn_of_unauthenticated(Instant::ZERO, number.to_string());
         }
-        assert_eq!(log.of_strangers.last.len(), MAX_LINES);
-        assert!(log.own.permits(Instant::ZERO, "no connections are accepted for now"));
+        assert_eq!(log.unauthenticated.last.len(), MAX_LINES);
+        assert!(log.local.permits(Instant::ZERO, "no connections are accepted for now"));
     }
 }

@@ -2,10 +2,12 @@
 //!
 //! A viewer is one that was answered with a stream of events, which never ends.
 
-use super::protocol::{self, Answer, Entrance, LAST, MAX_HEAD_BYTES, Manner, Page, Then};
-use crate::net::{ConnectionId, Door, Socket};
-use crate::server::conn::{CloseCause, Connection, ConnectionMap, Connections, Party, Rank};
-use crate::server::metrics::Steps;
+use super::protocol::{
+    self, AfterResponse, HttpResponse, HttpRoute, LAST, MAX_HEAD_BYTES, RequestOrigin, ResponseOptions,
+};
+use crate::net::{ConnectionId, ListenerKind, Socket};
+use crate::server::conn::{CloseCause, ConnectionKind, ConnectionMap, ConnectionSlot, Connections, Priority};
+use crate::server::metrics::ElectionSteps;
 use crate::time::{Duration, Instant};
 
 /// How long a request may take to arrive.
@@ -22,33 +24,33 @@ const THROWN_AWAY_BYTES: usize = 1 << 10;
 /// What is known of one of them.
 #[derive(Debug)]
 struct HttpConnection {
-    door: Door,
+    listener: ListenerKind,
     /// How the answer must look that it waits for.
-    owed: Option<Manner>,
+    owed: Option<ResponseOptions>,
     /// What follows once its last answer has left.
-    then: Then,
+    then: AfterResponse,
     /// When it got its last answer, or came.
-    answered_at: Instant,
+    responded_at: Instant,
     /// The next step that it is told of, if it watches this node.
     next_step: Option<u64>,
 }
 
 impl HttpConnection {
     /// When the connection has kept this node waiting for too long; `now` if its TLS handshake is not over.
-    fn due<S: Socket>(&self, connection: &Connection<S>, now: Instant) -> Option<Instant> {
+    fn due<S: Socket>(&self, connection: &ConnectionSlot<S>, now: Instant) -> Option<Instant> {
         // At the address of `--http`, a connection counts as HTTP before its handshake.
         if connection.stream.tls().is_some_and(|tls| !tls.may_seal()) {
             return Some(now);
         }
         let input_since = connection.input_since().filter(|_| !connection.has_input());
-        let ends_at = input_since.map_or(self.answered_at + IDLE_TIMEOUT, |since| since + HEAD_TIMEOUT);
+        let ends_at = input_since.map_or(self.responded_at + IDLE_TIMEOUT, |since| since + HEAD_TIMEOUT);
         connection.stalls_at().into_iter().chain(self.next_step.is_none().then_some(ends_at)).min()
     }
 }
 
 /// The state of all HTTP connections.
 ///
-/// An entry is valid only while its connection is a [`Party::Http`]. Entries are not removed, because they own no resources.
+/// An entry is valid only while its connection is a [`ConnectionKind::Http`]. Entries are not removed, because they own no resources.
 #[derive(Debug, Default)]
 pub(crate) struct HttpConnections {
     states: ConnectionMap<HttpConnection>,
@@ -60,15 +62,21 @@ impl HttpConnections {
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
-        door: Door,
+        listener: ListenerKind,
     ) {
-        let answered_at = connections.now();
-        let http = HttpConnection { door, owed: None, then: Then::GoOn, answered_at, next_step: None };
+        let responded_at = connections.now();
+        let http = HttpConnection {
+            listener,
+            owed: None,
+            then: AfterResponse::KeepAlive,
+            responded_at,
+            next_step: None,
+        };
         if let Some(connection) = connections.get_mut(id) {
             connection.set_has_more(true);
         }
         self.states.insert(id, http);
-        connections.recognise(id, Party::Http, Rank::Later);
+        connections.recognise(id, ConnectionKind::Http, Priority::Later);
         connections.on_http_activity(id);
     }
 
@@ -80,8 +88,8 @@ impl HttpConnections {
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
-    ) -> Result<Option<Page>, CloseCause> {
-        let Some((Connection { stream, .. }, http)) = self.get_mut(connections, id) else {
+    ) -> Result<Option<HttpRoute>, CloseCause> {
+        let Some((ConnectionSlot { stream, .. }, http)) = self.get_mut(connections, id) else {
             return Ok(None);
         };
         if http.next_step.is_some() {
@@ -90,12 +98,12 @@ impl HttpConnections {
         if http.owed.is_some() || stream.unsent() > 0 {
             // It is read again once that has left; unless it can never take it.
             let never = stream.is_write_closed();
-            return if never { Err(CloseCause::Own("it takes no answers any more")) } else { Ok(None) };
+            return if never { Err(CloseCause::Local("it takes no answers any more")) } else { Ok(None) };
         }
         match http.then {
-            Then::GoOn => {}
-            Then::Close => return Err(CloseCause::Own("it has its last answer")),
-            Then::Refuse => {
+            AfterResponse::KeepAlive => {}
+            AfterResponse::Close => return Err(CloseCause::Local("it has its last answer")),
+            AfterResponse::Reject => {
                 connections.dismiss(id);
                 return Ok(None);
             }
@@ -105,13 +113,13 @@ impl HttpConnections {
         let page = match request {
             Some(Ok(page)) => Some(page),
             Some(Err(rejection)) => {
-                self.answer(connections, id, &rejection);
+                self.respond(connections, id, &rejection);
                 None
             }
             None => None,
         };
         connections.on_read(id, has_request);
-        if let Some(since) = connections.get(id).and_then(Connection::input_since)
+        if let Some(since) = connections.get(id).and_then(ConnectionSlot::input_since)
             && !has_request
         {
             connections.set_timer(id, since + HEAD_TIMEOUT);
@@ -124,21 +132,21 @@ impl HttpConnections {
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
-    ) -> Result<Option<Result<Page, Answer>>, CloseCause> {
+    ) -> Result<Option<Result<HttpRoute, HttpResponse>>, CloseCause> {
         let mut read_bytes = 0;
         while connections.detect_tls(id)? {
-            let refusal = connections.identify(id).err();
+            let rejection = connections.identify(id).err();
             let Some((connection, http)) = self.get_mut(connections, id) else { break };
             let stream = &mut connection.stream;
             // In TLS a browser finds out by itself who is behind a name.
             let is_loopback = stream.tls().is_none() && stream.socket().is_at_loopback();
-            let stranger = refusal.as_ref().filter(|_| http.door == Door::Main);
-            let stranger = stranger.map(|refusal| refusal.message.as_str());
-            let entrance = Entrance { door: http.door, is_loopback, stranger };
+            let unauthenticated = rejection.as_ref().filter(|_| http.listener == ListenerKind::Main);
+            let unauthenticated = unauthenticated.map(|rejection| rejection.message.as_str());
+            let entrance = RequestOrigin { listener: http.listener, is_loopback, unauthenticated };
             if let Some(request) = protocol::cut(&mut stream.input, entrance) {
                 // It is looked at again once the answer has left.
                 connection.set_has_more(true);
-                http.owed = Some(request.manner);
+                http.owed = Some(request.options);
                 connections.on_http_activity(id);
                 return Ok(Some(request.page));
             }
@@ -148,28 +156,28 @@ impl HttpConnections {
                 break;
             }
             // What was not taken for a request is shorter than the longest head.
-            let room = MAX_HEAD_BYTES - connection.stream.input.len();
-            read_bytes += connections.read(id, room)?;
+            let available = MAX_HEAD_BYTES - connection.stream.input.len();
+            read_bytes += connections.read(id, available)?;
         }
         Ok(None)
     }
 
     /// Answers the request that a connection waits for.
-    pub(crate) fn answer<S: Socket>(
+    pub(crate) fn respond<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
-        answer: &Answer,
+        response: &HttpResponse,
     ) {
         let now = connections.now();
-        let Some((Connection { stream, .. }, http)) = self.get_mut(connections, id) else {
+        let Some((ConnectionSlot { stream, .. }, http)) = self.get_mut(connections, id) else {
             return;
         };
-        let Some(manner) = http.owed.take() else { return };
-        (http.then, http.answered_at) = (manner.then, now);
-        answer.encode(manner, stream.output());
-        match answer.first_step() {
-            Some(_) if manner.is_head => http.then = Then::Close,
+        let Some(options) = http.owed.take() else { return };
+        (http.then, http.responded_at) = (options.then, now);
+        response.encode(options, stream.output());
+        match response.first_step() {
+            Some(_) if options.is_head => http.then = AfterResponse::Close,
             Some(step) => {
                 http.next_step = Some(step);
                 connections.add_viewer(id);
@@ -181,27 +189,27 @@ impl HttpConnections {
 
     /// Tells all viewers of new steps, and of this node's state if it is given. One that has too much waiting is not
     /// told of the state, since the next one says it all; steps wait for it as long as they are kept.
-    pub(crate) fn tell_viewers<S: Socket>(
+    pub(crate) fn update_viewers<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
-        steps: &Steps,
+        steps: &ElectionSteps,
         state: Option<&str>,
     ) {
         for id in connections.viewers().to_vec() {
-            let Some((Connection { stream, .. }, http)) = self.get_mut(connections, id) else {
+            let Some((ConnectionSlot { stream, .. }, http)) = self.get_mut(connections, id) else {
                 continue;
             };
             let Some(next) = &mut http.next_step else { continue };
-            let room = VIEWER_OUTPUT_BYTES.saturating_sub(stream.unsent());
+            let available = VIEWER_OUTPUT_BYTES.saturating_sub(stream.unsent());
             let mut text = String::new();
             let (first, events) = steps.events_from(*next);
-            if *next < first && GAP.len() <= room {
+            if *next < first && GAP.len() <= available {
                 text.push_str(GAP);
                 *next = first;
             }
             if *next == first {
                 for event in events {
-                    if text.len() + event.len() > room {
+                    if text.len() + event.len() > available {
                         break;
                     }
                     text.push_str(event);
@@ -209,7 +217,7 @@ impl HttpConnections {
                 }
             }
             if let Some(state) = state.map(|state| format!("event: state\ndata: {state}\n\n"))
-                && text.len() + state.len() <= room
+                && text.len() + state.len() <= available
             {
                 text.push_str(&state);
             }
@@ -230,8 +238,9 @@ impl HttpConnections {
         &'a mut self,
         connections: &'a mut Connections<S>,
         id: ConnectionId,
-    ) -> Option<(&'a mut Connection<S>, &'a mut HttpConnection)> {
-        let connection = connections.get_mut(id).filter(|connection| connection.party() == Party::Http)?;
+    ) -> Option<(&'a mut ConnectionSlot<S>, &'a mut HttpConnection)> {
+        let connection =
+            connections.get_mut(id).filter(|connection| connection.kind() == ConnectionKind::Http)?;
         Some((connection, self.states.get_mut(id)?))
     }
 }
@@ -239,7 +248,7 @@ impl HttpConnections {
 /// Responds to a plain-text request on a port that requires TLS, and closes the connection.
 pub(crate) fn reject_plain_text<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) {
     let Some(connection) = connections.get_mut(id) else { return };
-    Answer::tls_only().encode(LAST, connection.stream.output());
+    HttpResponse::tls_only().encode(LAST, connection.stream.output());
     connections.dismiss(id);
 }
 

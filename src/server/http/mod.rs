@@ -1,7 +1,7 @@
 //! The HTTP endpoints: probes, metrics, status and the live view.
 //!
 //! `protocol` parses requests and encodes responses. `HttpConnections` owns the state of each HTTP connection. `Pages` renders
-//! the response to a [`Page`], and `overview` the state that `view.html` displays.
+//! the response to a [`HttpRoute`], and `overview` the state that `view.html` displays.
 
 mod connections;
 mod overview;
@@ -10,5 +10,7 @@ mod protocol;
 
 pub(super) use self::connections::{HttpConnections, VIEWER_OUTPUT_BYTES, reject_plain_text};
 pub(super) use self::pages::{Pages, yes_or_no};
-pub use self::protocol::{Answer, Entrance, Manner, Page, Request, Then, Watcher, cut};
+pub use self::protocol::{
+    AfterResponse, HttpRequest, HttpResponse, HttpRoute, RequestOrigin, ResponseOptions, Viewer, cut,
+};
 pub(super) use self::protocol::{LAST, MAX_HEAD_BYTES, is_first_byte};

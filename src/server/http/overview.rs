@@ -2,23 +2,23 @@
 
 use serde_json::{Value, json};
 
-use crate::server::metrics::View;
+use crate::server::metrics::NodeRef;
 use crate::storage::Disk;
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
-use crate::wire::client::{Bound, NodeStatus, RoleName};
-use crate::wire::entry::{MemberRole, MemberRow};
+use crate::wire::client::{NodeStatus, ResourceUsage, RoleName};
+use crate::wire::entry::{MemberRecord, MemberRole};
 use crate::wire::hello::MemberAddress;
 
 /// How many of the last entries are told with their terms.
 const LAST_ENTRIES: u64 = 24;
 /// How many of the fullest bounds are told.
-const FULLEST_BOUNDS: usize = 5;
+const FULLEST_RESOURCES: usize = 5;
 /// An election timer that starts anew more often than this is not told: nobody would see it run.
 const VISIBLE_HEARTBEAT: Duration = Duration::from_millis(100);
 
 /// All that the view shows of a node, but for steps.
-pub(super) fn state<D: Disk>(node: &View<'_, D>) -> Value {
+pub(super) fn state<D: Disk>(node: &NodeRef<'_, D>) -> Value {
     let status = node.status();
     let (raft, log) = (node.replica.raft(), node.replica.raft().log());
     let first = status.last_index.0.saturating_sub(LAST_ENTRIES) + 1;
@@ -26,7 +26,7 @@ pub(super) fn state<D: Disk>(node: &View<'_, D>) -> Value {
     let is_timed = status.role != RoleName::Leader && raft.config().heartbeat >= VISIBLE_HEARTBEAT;
     let deadline = Some(raft.next_deadline()).filter(|at| is_timed && *at < Instant::MAX);
     let commits = &node.replica.counters().commits;
-    let classes = commits.up_to_bounds().map(|(bound, count)| json!([bound.as_micros(), count]));
+    let classes = commits.up_to_bounds().map(|(resource, count)| json!([resource.as_micros(), count]));
     json!({
         "node": status.id.0,
         "cluster": status.cluster.is_ok(),
@@ -44,20 +44,20 @@ pub(super) fn state<D: Disk>(node: &View<'_, D>) -> Value {
         "commits": commits.count(),
         "commits_up_to_us": classes.collect::<Vec<_>>(),
         "members": members(node, &status),
-        "bounds": fullest(status.bounds),
+        "bounds": fullest(status.resources),
     })
 }
 
-fn members<D: Disk>(node: &View<'_, D>, status: &NodeStatus) -> Vec<Value> {
+fn members<D: Disk>(node: &NodeRef<'_, D>, status: &NodeStatus) -> Vec<Value> {
     let acknowledged: Vec<_> = node.replica.raft().acknowledged().collect();
     let member = |known: &MemberAddress| {
-        let row = node.replica.configuration().and_then(|configuration| configuration.row(known.id));
-        let has_link = row.and_then(MemberRow::member).is_some_and(|member| node.network.hears(member));
+        let record = node.replica.configuration().and_then(|configuration| configuration.record(known.id));
+        let has_link = record.and_then(MemberRecord::member).is_some_and(|member| node.network.hears(member));
         let acknowledged = acknowledged.iter().find(|(member, _)| member.id == known.id);
         json!({
             "id": known.id.0,
             "address": known.address,
-            "votes": row.is_none_or(|row| row.role == MemberRole::Voter),
+            "votes": record.is_none_or(|record| record.role == MemberRole::Voter),
             "link": known.id == status.id || has_link,
             "match": acknowledged.map(|(_, index)| index.0),
         })
@@ -65,9 +65,13 @@ fn members<D: Disk>(node: &View<'_, D>, status: &NodeStatus) -> Vec<Value> {
     status.members.iter().map(member).collect()
 }
 
-fn fullest(mut bounds: Vec<Bound>) -> Vec<Value> {
+fn fullest(mut resources: Vec<ResourceUsage>) -> Vec<Value> {
     // As integers they can be compared; no cap is so large that a thousandth of it would be lost.
-    bounds.sort_by_key(|bound| std::cmp::Reverse(bound.used.saturating_mul(1_000_000) / bound.cap.max(1)));
-    let fullest = bounds.iter().take(FULLEST_BOUNDS);
-    fullest.map(|bound| json!({ "name": bound.name, "used": bound.used, "cap": bound.cap })).collect()
+    resources.sort_by_key(|resource| {
+        std::cmp::Reverse(resource.used.saturating_mul(1_000_000) / resource.limit.max(1))
+    });
+    let fullest = resources.iter().take(FULLEST_RESOURCES);
+    fullest
+        .map(|resource| json!({ "name": resource.name, "used": resource.used, "cap": resource.limit }))
+        .collect()
 }

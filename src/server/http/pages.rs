@@ -3,9 +3,9 @@
 use bytes::Bytes;
 
 use super::overview;
-use super::protocol::{Answer, Page, Watcher, is_this_machine};
+use super::protocol::{HttpResponse, HttpRoute, Viewer, is_this_machine};
 use crate::replica::Replica;
-use crate::server::metrics::{View, is_joining, prometheus};
+use crate::server::metrics::{NodeRef, is_joining, prometheus};
 use crate::storage::Disk;
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
@@ -22,7 +22,7 @@ const METRICS_PERIOD: Duration = Duration::from_millis(100);
 /// How often it is looked whether viewers are to be told of something.
 const LOOK_PERIOD: Duration = Duration::from_millis(100);
 /// How often they are told in any case.
-const TELLING_PERIOD: Duration = Duration::from_secs(1);
+const VIEWER_UPDATE_PERIOD: Duration = Duration::from_secs(1);
 
 /// What must be remembered for the pages.
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ pub(crate) struct Pages {
     /// The snapshot that the log began with.
     snapshot: LogIndex,
     /// The state that viewers were told, and when.
-    told: Option<(Instant, serde_json::Value)>,
+    last_sent: Option<(Instant, serde_json::Value)>,
     /// When it is looked again whether it has changed.
     next_look: Instant,
 }
@@ -52,51 +52,51 @@ impl Pages {
     pub(crate) fn show<D: Disk>(
         &mut self,
         now: Instant,
-        page: Page,
-        node: &View<'_, D>,
+        page: HttpRoute,
+        node: &NodeRef<'_, D>,
         may_watch: impl FnOnce() -> bool,
-    ) -> Answer {
+    ) -> HttpResponse {
         match page {
-            Page::View => Answer::ok("text/html; charset=utf-8", VIEW),
-            Page::Alive => yes_or_no(None),
-            Page::Ready => yes_or_no(self.what_is_missing(node.replica)),
-            Page::Leading => {
+            HttpRoute::View => HttpResponse::ok("text/html; charset=utf-8", VIEW),
+            HttpRoute::Alive => yes_or_no(None),
+            HttpRoute::Ready => yes_or_no(self.not_ready_reason(node.replica)),
+            HttpRoute::Leading => {
                 // Whoever leads and has not heard a majority for a while may have been replaced.
-                let is_leader = leads(node.replica) && node.replica.raft().is_loyal(now);
+                let is_leader = leads(node.replica) && node.replica.raft().is_sticky(now);
                 yes_or_no((!is_leader).then_some("not leader"))
             }
-            Page::Metrics => Answer::ok(prometheus::CONTENT_TYPE, self.metrics(now, node)),
-            Page::Events(Watcher { origin, seen }) => {
+            HttpRoute::Metrics => HttpResponse::ok(prometheus::CONTENT_TYPE, self.metrics(now, node)),
+            HttpRoute::Events(Viewer { origin, seen }) => {
                 let members = node.replica.status().members;
                 match () {
                     () if origin.as_ref().is_some_and(|origin| !is_of_member(origin, &members)) => {
-                        Answer::line(
+                        HttpResponse::line(
                             "403 Forbidden",
                             "only pages of a member may watch: open one by its address",
                         )
                     }
                     () if !may_watch() => {
-                        Answer::line("503 Service Unavailable", "as many watch this node as may")
+                        HttpResponse::line("503 Service Unavailable", "as many watch this node as may")
                     }
                     () => {
-                        (self.told, self.next_look) = (None, now);
-                        Answer::events(node.network.steps().after(seen), origin)
+                        (self.last_sent, self.next_look) = (None, now);
+                        HttpResponse::events(node.network.steps().after(seen), origin)
                     }
                 }
             }
-            Page::Status => {
+            HttpRoute::Status => {
                 let status = node.status();
-                let own = status.members.iter().find(|member| member.id == status.id);
-                let address = own.map_or("", |own| own.address.as_str());
+                let local = status.members.iter().find(|member| member.id == status.id);
+                let address = local.map_or("", |local| local.address.as_str());
                 let json = status.to_json(address, status.commit);
-                Answer::ok("application/json", format!("{json}\n"))
+                HttpResponse::ok("application/json", format!("{json}\n"))
             }
         }
     }
 
     /// What viewers are to be told of this node's state now: what has changed, ten times a second at most, and once a
     /// second in any case.
-    pub(crate) fn news<D: Disk>(&mut self, now: Instant, node: &View<'_, D>) -> Option<String> {
+    pub(crate) fn news<D: Disk>(&mut self, now: Instant, node: &NodeRef<'_, D>) -> Option<String> {
         if now < self.next_look {
             return None;
         }
@@ -105,11 +105,12 @@ impl Pages {
             Duration::from_micros(node.network.steps().micros_at(now)).as_nanos() % LOOK_PERIOD.as_nanos();
         self.next_look = now + (LOOK_PERIOD - Duration::from_nanos(since_look as u64));
         let state = overview::state(node);
-        let is_told = |(then, told): &(Instant, _)| *told == state && now.since(*then) < TELLING_PERIOD;
-        if self.told.as_ref().is_some_and(is_told) {
+        let is_reported =
+            |(then, reported): &(Instant, _)| *reported == state && now.since(*then) < VIEWER_UPDATE_PERIOD;
+        if self.last_sent.as_ref().is_some_and(is_reported) {
             return None;
         }
-        let (_, state) = self.told.insert((now, state));
+        let (_, state) = self.last_sent.insert((now, state));
         // For the difference between clocks; it is no news.
         Some(format!(
             "{{\"at_us\":{},\"state\":{state}}}",
@@ -128,7 +129,7 @@ impl Pages {
     }
 
     /// Why this node does not serve clients, if it does not.
-    fn what_is_missing<D: Disk>(&self, replica: &Replica<D>) -> Option<&'static str> {
+    fn not_ready_reason<D: Disk>(&self, replica: &Replica<D>) -> Option<&'static str> {
         let (log, local) = (replica.raft().log(), replica.raft().config().member);
         let has_caught_up = match self.committed_then {
             Some(index) => log.applied() >= index,
@@ -137,7 +138,7 @@ impl Pages {
         };
         match () {
             () if replica.exit_at().is_some() => Some("leaving"),
-            () if replica.admission().is_none() => Some("not founded"),
+            () if replica.join_record().is_none() => Some("not founded"),
             () if replica.leader().is_none() => Some("no leader"),
             () if !has_caught_up => Some("catching up"),
             // Uncommitted configurations count too: stopping another node could still undo the promotion.
@@ -148,7 +149,7 @@ impl Pages {
         }
     }
 
-    fn metrics<D: Disk>(&mut self, now: Instant, node: &View<'_, D>) -> Bytes {
+    fn metrics<D: Disk>(&mut self, now: Instant, node: &NodeRef<'_, D>) -> Bytes {
         let is_fresh = |made: &Instant| now.since(*made) < METRICS_PERIOD;
         let (_, text) = match self.metrics.take().filter(|(made, _)| is_fresh(made)) {
             Some(made) => self.metrics.insert(made),
@@ -174,10 +175,10 @@ fn is_of_member(origin: &str, members: &[MemberAddress]) -> bool {
 }
 
 /// Returns the response to a probe: 200, or 503 with the reason.
-pub(crate) fn yes_or_no(why_not: Option<&str>) -> Answer {
+pub(crate) fn yes_or_no(why_not: Option<&str>) -> HttpResponse {
     why_not.map_or_else(
-        || Answer::line("200 OK", "ok"),
-        |why_not| Answer::line("503 Service Unavailable", why_not),
+        || HttpResponse::line("200 OK", "ok"),
+        |why_not| HttpResponse::line("503 Service Unavailable", why_not),
     )
 }
 
@@ -186,14 +187,14 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::kv::Limits;
+    use crate::kv::SessionLimits;
     use crate::raft::Config;
-    use crate::replica::{ClientConnection, Options, SnapshotOptions, Transport};
+    use crate::replica::{ClientConnection, ReplicaOptions, SnapshotOptions, Transport};
     use crate::storage::{FileDisk, Storage};
     use crate::types::{ClusterId, ClusterTime, Incarnation, NodeId, Term};
     use crate::wire::client::Response;
-    use crate::wire::entry::{Configuration, Entry, Goal, Member, MemberRole, MemberRow, Payload};
-    use crate::wire::peer::{Admit, AppendEntries};
+    use crate::wire::entry::{Configuration, Entry, Goal, Member, MemberRecord, MemberRole, Payload};
+    use crate::wire::peer::{AppendEntries, JoinAccept};
 
     const NOW: Instant = Instant::ZERO;
 
@@ -208,13 +209,14 @@ mod tests {
     /// Node 2 of a cluster of two that has not been founded.
     fn follower(directory: &TempDir) -> Replica<FileDisk> {
         let disk = FileDisk::open(directory.path()).unwrap();
-        let options = crate::storage::Options { sync: false, ..crate::storage::Options::default() };
+        let options =
+            crate::storage::StorageOptions { sync: false, ..crate::storage::StorageOptions::default() };
         let (storage, recovered) = Storage::open(disk, NodeId(2), options, Incarnation(2)).unwrap();
-        let options = Options {
+        let options = ReplicaOptions {
             address: "b:2".to_owned(),
             raft: Config::new(Member::default(), 1),
-            sessions: Limits::STANDARD,
-            levels: crate::wire::cluster_version::Levels::OWN,
+            sessions: SessionLimits::STANDARD,
+            versions: crate::wire::cluster_version::VersionRange::SUPPORTED,
             upgrade_after: Duration::ZERO,
             fsync: false,
             snapshots: SnapshotOptions::default(),
@@ -250,14 +252,14 @@ mod tests {
     fn node_is_ready_once_it_has_applied_what_was_committed_when_it_first_heard_a_leader() {
         let directory = TempDir::new().unwrap();
         let (mut replica, mut pages) = (follower(&directory), Pages::default());
-        assert_eq!(pages.what_is_missing(&replica), Some("not founded"));
+        assert_eq!(pages.not_ready_reason(&replica), Some("not founded"));
         let member = |id| Member { id: NodeId(id), incarnation: Incarnation(id) };
         let voters = [(member(1), "a:1".to_owned()), (member(2), "b:2".to_owned())];
-        let configuration = Configuration::founding(ClusterId(1), 0, voters).unwrap();
-        let admit = Admit { index: LogIndex(1), configuration: configuration.clone() };
-        replica.on_message(NOW, member(1), Message::Admit(admit));
+        let configuration = Configuration::bootstrap(ClusterId(1), 0, voters).unwrap();
+        let join_accept = JoinAccept { index: LogIndex(1), configuration: configuration.clone() };
+        replica.on_message(NOW, member(1), Message::JoinAccept(join_accept));
         replica.process_ready(NOW, || NOW, &mut Nowhere).unwrap();
-        assert_eq!(pages.what_is_missing(&replica), Some("no leader"));
+        assert_eq!(pages.not_ready_reason(&replica), Some("no leader"));
         let entry =
             |index, term, payload| Entry::new(LogIndex(index), Term(term), ClusterTime::ZERO, payload);
         let entries = vec![
@@ -270,10 +272,10 @@ mod tests {
             pages.on_message(&message);
             replica.on_message(NOW, member(1), message);
             replica.process_ready(NOW, || NOW, &mut Nowhere).unwrap();
-            assert_eq!(pages.what_is_missing(&replica), missing);
+            assert_eq!(pages.not_ready_reason(&replica), missing);
         }
-        replica.begin_hand_over(NOW);
-        assert_eq!(pages.what_is_missing(&replica), Some("leaving"));
+        replica.begin_leadership_transfer(NOW);
+        assert_eq!(pages.not_ready_reason(&replica), Some("leaving"));
     }
 
     #[test]
@@ -284,15 +286,15 @@ mod tests {
         let leader = Member { id: NodeId(1), incarnation: Incarnation(1) };
         let member = |id, role, goal| {
             let (directory, address) = (Some(Incarnation(id)), format!("db{id}:1"));
-            MemberRow { id: NodeId(id), directory, address, role, goal, level: 1 }
+            MemberRecord { id: NodeId(id), directory, address, role, goal, cluster_version: 1 }
         };
         let configuration = |role, has_predecessor: bool| {
             let mut members = vec![member(1, Voter, None), member(2, role, None)];
             members.extend(has_predecessor.then(|| member(3, Voter, Some(Goal::ReplacedBy(NodeId(2))))));
             Configuration::new(ClusterId(1), 0, members).unwrap()
         };
-        let admit = Admit { index: LogIndex(1), configuration: configuration(Joining, true) };
-        replica.on_message(NOW, leader, Message::Admit(admit));
+        let join_accept = JoinAccept { index: LogIndex(1), configuration: configuration(Joining, true) };
+        replica.on_message(NOW, leader, Message::JoinAccept(join_accept));
         let steps = [
             (Some(configuration(Joining, true)), 1, Some("joining")),
             (Some(configuration(Voter, true)), 2, Some("joining")),
@@ -311,7 +313,7 @@ mod tests {
             pages.on_message(&message);
             replica.on_message(NOW, leader, message);
             replica.process_ready(NOW, || NOW, &mut Nowhere).unwrap();
-            assert_eq!(pages.what_is_missing(&replica), expected, "after entry {}", last + 1);
+            assert_eq!(pages.not_ready_reason(&replica), expected, "after entry {}", last + 1);
         }
         let local = replica.raft().config().member;
         assert!(is_joining(&configuration(Joining, false), local));

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use bytes::{Buf, Bytes, BytesMut};
 use httparse::{EMPTY_HEADER, Error, Status};
 
-use crate::net::Door;
+use crate::net::ListenerKind;
 use crate::types::BootNumber;
 use crate::wire::Writer;
 
@@ -21,7 +21,7 @@ const RECONNECT: &[u8] = b"retry: 500\n\n";
 
 /// Something to look at.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Page {
+pub enum HttpRoute {
     /// The live view of the whole cluster, for a browser.
     View,
     /// Whether the loop turns.
@@ -35,12 +35,12 @@ pub enum Page {
     /// What `kv_client status` tells of this node.
     Status,
     /// Its state and the steps of elections, as they come.
-    Events(Watcher),
+    Events(Viewer),
 }
 
 /// Who wants to watch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Watcher {
+pub struct Viewer {
     /// Where the page came from that asks, if that is another place than this node.
     pub origin: Option<String>,
     /// The last step that it has seen.
@@ -49,52 +49,52 @@ pub struct Watcher {
 
 /// A request, and how its answer must look.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Request {
+pub struct HttpRequest {
     /// What is asked for; or why nothing is shown.
-    pub page: Result<Page, Answer>,
+    pub page: Result<HttpRoute, HttpResponse>,
     /// How to answer.
-    pub manner: Manner,
+    pub options: ResponseOptions,
 }
 
 /// How an answer must look.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Manner {
+pub struct ResponseOptions {
     /// Only its head is wanted.
     pub is_head: bool,
     /// What follows it.
-    pub then: Then,
+    pub then: AfterResponse,
 }
 
 /// That of an answer to what cannot be understood.
-pub(crate) const LAST: Manner = Manner { is_head: false, then: Then::Refuse };
+pub(crate) const LAST: ResponseOptions = ResponseOptions { is_head: false, then: AfterResponse::Reject };
 
 /// What becomes of a connection after an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Then {
+pub enum AfterResponse {
     /// The next request may follow.
-    GoOn,
+    KeepAlive,
     /// It is closed.
     Close,
     /// The same, once the other end had time to read the answer: more may still arrive from it, and closing with that
     /// unread would take the answer back.
-    Refuse,
+    Reject,
 }
 
 /// Where a request came in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Entrance<'a> {
+pub struct RequestOrigin<'a> {
     /// The door.
-    pub door: Door,
+    pub listener: ListenerKind,
     /// Only programs on this machine come in so, and one of them may be a browser with a page of a stranger.
     pub is_loopback: bool,
     /// Why whoever asks may only probe. Who speaks plain text where that is allowed, has shown a good certificate, or came in
     /// where none is asked for, may see all.
-    pub stranger: Option<&'a str>,
+    pub unauthenticated: Option<&'a str>,
 }
 
 /// An answer, but for the manner.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct HttpResponse {
     status: &'static str,
     content_type: &'static str,
     body: Body,
@@ -109,7 +109,7 @@ enum Body {
     Events(u64),
 }
 
-impl Answer {
+impl HttpResponse {
     /// Something that is there.
     pub(super) fn ok(content_type: &'static str, body: impl Into<Bytes>) -> Self {
         Self { status: "200 OK", content_type, body: Body::Whole(body.into()), reader: None }
@@ -140,7 +140,7 @@ impl Answer {
     }
 
     /// Appends the answer as it leaves.
-    pub(crate) fn encode(&self, manner: Manner, out: &mut Writer) {
+    pub(crate) fn encode(&self, options: ResponseOptions, out: &mut Writer) {
         let Self { status, content_type, body, reader } = self;
         let is_stream = matches!(body, Body::Events(_));
         let (body, framing) = match body {
@@ -148,7 +148,7 @@ impl Answer {
             // Without this header nginx holds events back until its buffer is full.
             Body::Events(_) => (RECONNECT, "X-Accel-Buffering: no\r\n".to_owned()),
         };
-        let is_last = manner.then != Then::GoOn || is_stream;
+        let is_last = options.then != AfterResponse::KeepAlive || is_stream;
         let connection = if is_last { "Connection: close\r\n" } else { "" };
         let reader = reader.as_ref().map(|reader| {
             // A page in plain text may be anybody's: it gets nothing by the certificate of whoever looks at it.
@@ -162,7 +162,7 @@ impl Answer {
             reader.unwrap_or_default()
         );
         out.put(head.as_bytes());
-        if !manner.is_head {
+        if !options.is_head {
             out.put(body);
         }
     }
@@ -174,7 +174,7 @@ pub(crate) fn is_first_byte(byte: u8) -> bool {
 }
 
 /// Takes a request from the front of `input`, if all of its head is there. What is no request gets a last answer.
-pub fn cut(input: &mut BytesMut, entrance: Entrance<'_>) -> Option<Request> {
+pub fn cut(input: &mut BytesMut, entrance: RequestOrigin<'_>) -> Option<HttpRequest> {
     let mut fields = [EMPTY_HEADER; MAX_FIELDS];
     let mut head = httparse::Request::new(&mut fields);
     let is_too_long = input.len() >= MAX_HEAD_BYTES;
@@ -183,61 +183,65 @@ pub fn cut(input: &mut BytesMut, entrance: Entrance<'_>) -> Option<Request> {
         Ok(Status::Partial) if !is_too_long => return None,
         Ok(Status::Partial) | Err(Error::TooManyHeaders) => {
             let most = format!("a head may have {MAX_HEAD_BYTES} bytes and {MAX_FIELDS} fields");
-            (Request::refused("431 Request Header Fields Too Large", &most), input.len())
+            (HttpRequest::rejected("431 Request Header Fields Too Large", &most), input.len())
         }
-        Err(error) => (Request::refused("400 Bad Request", &error.to_string()), input.len()),
+        Err(error) => (HttpRequest::rejected("400 Bad Request", &error.to_string()), input.len()),
     };
     input.advance(taken);
     Some(request)
 }
 
-impl Request {
+impl HttpRequest {
     /// Whatever follows on the connection cannot be understood, or is not wanted.
-    fn refused(status: &'static str, why: &str) -> Self {
-        Self { page: Err(Answer::line(status, why)), manner: LAST }
+    fn rejected(status: &'static str, why: &str) -> Self {
+        Self { page: Err(HttpResponse::line(status, why)), options: LAST }
     }
 }
 
-fn request(head: &httparse::Request<'_, '_>, entrance: Entrance<'_>) -> Request {
+fn request(head: &httparse::Request<'_, '_>, entrance: RequestOrigin<'_>) -> HttpRequest {
     let values = |name: &'static str| {
         let fields = head.headers.iter().filter(move |field| field.name.eq_ignore_ascii_case(name));
         fields.map(|field| field.value.trim_ascii())
     };
     let is_head = head.method == Some("HEAD");
     if !is_head && head.method != Some("GET") {
-        return Request::refused("405 Method Not Allowed", "nothing can be changed here: GET and HEAD only");
+        return HttpRequest::rejected(
+            "405 Method Not Allowed",
+            "nothing can be changed here: GET and HEAD only",
+        );
     }
     if values("transfer-encoding").next().is_some() || values("content-length").any(|length| length != b"0") {
-        return Request::refused("400 Bad Request", "a request has no body here");
+        return HttpRequest::rejected("400 Bad Request", "a request has no body here");
     }
     let is_old = head.version == Some(0);
     let hosts = values("host").count();
     if hosts > 1 || hosts == 0 && !is_old {
-        return Request::refused("400 Bad Request", "a request names one Host");
+        return HttpRequest::rejected("400 Bad Request", "a request names one Host");
     }
     if entrance.is_loopback && !values("host").all(is_this_machine) {
         let why = "at a loopback address this node answers to localhost and to loopback addresses only";
-        return Request::refused("403 Forbidden", why);
+        return HttpRequest::rejected("403 Forbidden", why);
     }
     let is_close = |option: &[u8]| option.trim_ascii().eq_ignore_ascii_case(b"close");
     let is_last = is_old || values("connection").any(|value| value.split(|sign| *sign == b',').any(is_close));
     let text = |name| values(name).next().and_then(|value| str::from_utf8(value).ok());
-    let watcher = || Watcher {
+    let watcher = || Viewer {
         origin: text("origin").map(str::to_owned),
         seen: text("last-event-id").and_then(|id| {
             let (boot, number) = id.split_once('-')?;
             Some((BootNumber(boot.parse().ok()?), number.parse().ok()?))
         }),
     };
-    let page = page(head.path.unwrap_or_default(), entrance.door, watcher);
-    let page = page.and_then(|page| match (&page, entrance.stranger) {
-        (Page::Alive | Page::Ready | Page::Leading, _) | (_, None) => Ok(page),
-        (_, Some(why)) => {
-            Err(Answer::line("403 Forbidden", &format!("only /livez and /readyz are shown to you: {why}")))
-        }
+    let page = page(head.path.unwrap_or_default(), entrance.listener, watcher);
+    let page = page.and_then(|page| match (&page, entrance.unauthenticated) {
+        (HttpRoute::Alive | HttpRoute::Ready | HttpRoute::Leading, _) | (_, None) => Ok(page),
+        (_, Some(why)) => Err(HttpResponse::line(
+            "403 Forbidden",
+            &format!("only /livez and /readyz are shown to you: {why}"),
+        )),
     });
-    let then = if is_last { Then::Close } else { Then::GoOn };
-    Request { page, manner: Manner { is_head, then } }
+    let then = if is_last { AfterResponse::Close } else { AfterResponse::KeepAlive };
+    HttpRequest { page, options: ResponseOptions { is_head, then } }
 }
 
 /// A page of a stranger can point a name of its own at this machine, and would be allowed to read what it finds there:
@@ -251,24 +255,28 @@ pub(super) fn is_this_machine(host: &[u8]) -> bool {
     name.eq_ignore_ascii_case("localhost") || name.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
-fn page(target: &str, door: Door, watcher: impl Fn() -> Watcher) -> Result<Page, Answer> {
+fn page(
+    target: &str,
+    listener: ListenerKind,
+    watcher: impl Fn() -> Viewer,
+) -> Result<HttpRoute, HttpResponse> {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     // Some balancers cannot ask without a value.
     let is_leader = |field: &str| field.split('=').next() == Some("leader");
-    match (path, door) {
-        ("/", Door::Main) => Ok(Page::View),
-        ("/livez", _) => Ok(Page::Alive),
-        ("/readyz", _) if query.split('&').any(is_leader) => Ok(Page::Leading),
-        ("/readyz", _) => Ok(Page::Ready),
-        ("/metrics", _) => Ok(Page::Metrics),
-        ("/status", Door::Main) => Ok(Page::Status),
-        ("/events", Door::Main) => Ok(Page::Events(watcher())),
-        (_, Door::Main) => {
+    match (path, listener) {
+        ("/", ListenerKind::Main) => Ok(HttpRoute::View),
+        ("/livez", _) => Ok(HttpRoute::Alive),
+        ("/readyz", _) if query.split('&').any(is_leader) => Ok(HttpRoute::Leading),
+        ("/readyz", _) => Ok(HttpRoute::Ready),
+        ("/metrics", _) => Ok(HttpRoute::Metrics),
+        ("/status", ListenerKind::Main) => Ok(HttpRoute::Status),
+        ("/events", ListenerKind::Main) => Ok(HttpRoute::Events(watcher())),
+        (_, ListenerKind::Main) => {
             let known = "here are /, /livez, /readyz, /readyz?leader, /metrics, /status and /events";
-            Err(Answer::line("404 Not Found", known))
+            Err(HttpResponse::line("404 Not Found", known))
         }
-        (_, Door::Side) => {
-            Err(Answer::line("404 Not Found", "here are /livez, /readyz, /readyz?leader and /metrics"))
+        (_, ListenerKind::Http) => {
+            Err(HttpResponse::line("404 Not Found", "here are /livez, /readyz, /readyz?leader and /metrics"))
         }
     }
 }
@@ -277,56 +285,62 @@ fn page(target: &str, door: Door, watcher: impl Fn() -> Watcher) -> Result<Page,
 mod tests {
     use super::*;
 
-    const REMOTE: Entrance<'_> = Entrance { door: Door::Main, is_loopback: false, stranger: None };
+    const REMOTE: RequestOrigin<'_> =
+        RequestOrigin { listener: ListenerKind::Main, is_loopback: false, unauthenticated: None };
 
     /// What comes of these bytes: for each request its page or status, and whether the connection goes on.
-    fn asked_at(entrance: Entrance<'_>, bytes: &[u8]) -> Vec<(Result<Page, &'static str>, bool)> {
+    fn asked_at(entrance: RequestOrigin<'_>, bytes: &[u8]) -> Vec<(Result<HttpRoute, &'static str>, bool)> {
         let mut input = BytesMut::from(bytes);
         let requests = std::iter::from_fn(|| cut(&mut input, entrance));
         requests
-            .map(|request| (request.page.map_err(|answer| answer.status), request.manner.then == Then::GoOn))
+            .map(|request| {
+                (
+                    request.page.map_err(|response| response.status),
+                    request.options.then == AfterResponse::KeepAlive,
+                )
+            })
             .collect()
     }
 
-    fn asked(head: &str) -> Vec<(Result<Page, &'static str>, bool)> {
+    fn asked(head: &str) -> Vec<(Result<HttpRoute, &'static str>, bool)> {
         asked_at(REMOTE, head.as_bytes())
     }
 
-    fn refused(status: &'static str) -> Vec<(Result<Page, &'static str>, bool)> {
+    fn rejected(status: &'static str) -> Vec<(Result<HttpRoute, &'static str>, bool)> {
         vec![(Err(status), false)]
     }
 
     #[test]
     fn each_page_is_found_and_a_query_that_means_nothing_is_ignored() {
         for (target, page) in [
-            ("/", Page::View),
-            ("/livez", Page::Alive),
-            ("/readyz", Page::Ready),
-            ("/readyz?leader", Page::Leading),
-            ("/readyz?verbose&leader=1", Page::Leading),
-            ("/readyz?verbose", Page::Ready),
-            ("/metrics?collect=all", Page::Metrics),
-            ("/status", Page::Status),
-            ("/events", Page::Events(Watcher::default())),
+            ("/", HttpRoute::View),
+            ("/livez", HttpRoute::Alive),
+            ("/readyz", HttpRoute::Ready),
+            ("/readyz?leader", HttpRoute::Leading),
+            ("/readyz?verbose&leader=1", HttpRoute::Leading),
+            ("/readyz?verbose", HttpRoute::Ready),
+            ("/metrics?collect=all", HttpRoute::Metrics),
+            ("/status", HttpRoute::Status),
+            ("/events", HttpRoute::Events(Viewer::default())),
         ] {
             let head = format!("GET {target} HTTP/1.1\r\nHost: db1:9001\r\n\r\n");
             assert_eq!(asked(&head), [(Ok(page), true)], "{target}");
         }
         assert_eq!(asked("GET /livezz HTTP/1.1\r\nHost: db1\r\n\r\n"), [(Err("404 Not Found"), true)]);
-        let side = Entrance { door: Door::Side, ..REMOTE };
+        let side = RequestOrigin { listener: ListenerKind::Http, ..REMOTE };
         let seen = asked_at(
             side,
             b"GET /metrics HTTP/1.0\r\n\r\nGET /status HTTP/1.0\r\n\r\nGET / HTTP/1.1\r\nHost: x\r\n\r\n",
         );
         let none = Err("404 Not Found");
-        assert_eq!(seen, [(Ok(Page::Metrics), false), (none.clone(), false), (none, true)]);
+        assert_eq!(seen, [(Ok(HttpRoute::Metrics), false), (none.clone(), false), (none, true)]);
     }
 
     #[test]
     fn who_watches_says_where_its_page_is_from_and_what_it_has_seen() {
         let seen = |id: &str| {
             let head = format!("GET /events HTTP/1.0\r\nOrigin: http://b:2\r\nLast-Event-ID: {id}\r\n\r\n");
-            let Ok(Page::Events(watcher)) = asked(&head).remove(0).0 else { panic!("no events") };
+            let Ok(HttpRoute::Events(watcher)) = asked(&head).remove(0).0 else { panic!("no events") };
             assert_eq!(watcher.origin.as_deref(), Some("http://b:2"));
             watcher.seen
         };
@@ -342,14 +356,14 @@ mod tests {
             b"GET /metrics HTTP/1.1\r\nHost: db1\r\n\r\nHEAD /livez HTTP/1.1\r\nhost: db1\r\nConnection: Close\r\n\r\n";
         for at in 0..bytes.len() {
             let mut input = BytesMut::from(&bytes[..at]);
-            let mut requests: Vec<Request> = std::iter::from_fn(|| cut(&mut input, REMOTE)).collect();
+            let mut requests: Vec<HttpRequest> = std::iter::from_fn(|| cut(&mut input, REMOTE)).collect();
             input.extend_from_slice(&bytes[at..]);
             requests.extend(std::iter::from_fn(|| cut(&mut input, REMOTE)));
-            let manners: Vec<Manner> = requests.iter().map(|request| request.manner).collect();
-            let expected = [(false, Then::GoOn), (true, Then::Close)];
-            let expected = expected.map(|(is_head, then)| Manner { is_head, then });
+            let manners: Vec<ResponseOptions> = requests.iter().map(|request| request.options).collect();
+            let expected = [(false, AfterResponse::KeepAlive), (true, AfterResponse::Close)];
+            let expected = expected.map(|(is_head, then)| ResponseOptions { is_head, then });
             assert_eq!(manners, expected, "cut at {at}");
-            assert_eq!(requests[0].page, Ok(Page::Metrics));
+            assert_eq!(requests[0].page, Ok(HttpRoute::Metrics));
         }
     }
 
@@ -359,12 +373,12 @@ mod tests {
             let begin = "GET /livez HTTP/1.0\r\nX: ";
             format!("{begin}{}\r\n\r\n", "x".repeat(bytes - begin.len() - 4))
         };
-        assert_eq!(asked(&head(MAX_HEAD_BYTES)), [(Ok(Page::Alive), false)]);
-        let too_long = refused("431 Request Header Fields Too Large");
+        assert_eq!(asked(&head(MAX_HEAD_BYTES)), [(Ok(HttpRoute::Alive), false)]);
+        let too_long = rejected("431 Request Header Fields Too Large");
         assert_eq!(asked(&head(MAX_HEAD_BYTES + 1)), too_long);
         assert_eq!(asked(&format!("GET /{}", "x".repeat(MAX_HEAD_BYTES))), too_long);
         let fields = |count| format!("GET /livez HTTP/1.0\r\n{}\r\n", "X: x\r\n".repeat(count));
-        assert_eq!(asked(&fields(MAX_FIELDS)), [(Ok(Page::Alive), false)]);
+        assert_eq!(asked(&fields(MAX_FIELDS)), [(Ok(HttpRoute::Alive), false)]);
         assert_eq!(asked(&fields(MAX_FIELDS + 1)), too_long);
     }
 
@@ -385,7 +399,7 @@ mod tests {
         }
         assert_eq!(
             asked("GET /livez HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n"),
-            [(Ok(Page::Alive), true)]
+            [(Ok(HttpRoute::Alive), true)]
         );
     }
 
@@ -393,15 +407,15 @@ mod tests {
     fn name_that_points_at_this_machine_is_refused_at_a_loopback_address_only() {
         let seen = |host: &str, is_loopback| {
             let head = format!("GET /livez HTTP/1.1\r\nHost: {host}\r\n\r\n");
-            asked_at(Entrance { is_loopback, ..REMOTE }, head.as_bytes()).remove(0).0
+            asked_at(RequestOrigin { is_loopback, ..REMOTE }, head.as_bytes()).remove(0).0
         };
         for host in ["localhost:9001", "LOCALHOST", "127.0.0.1:9001", "127.1.2.3", "[::1]:9001", "[::1]"] {
-            assert_eq!(seen(host, true), Ok(Page::Alive), "{host}");
+            assert_eq!(seen(host, true), Ok(HttpRoute::Alive), "{host}");
         }
         for host in ["evil.example:9001", "127.0.0.1.evil.example", "localhost.evil.example", "10.0.0.1", ""]
         {
             assert_eq!(seen(host, true), Err("403 Forbidden"), "{host}");
-            assert_eq!(seen(host, false), Ok(Page::Alive), "{host}");
+            assert_eq!(seen(host, false), Ok(HttpRoute::Alive), "{host}");
         }
     }
 
@@ -409,7 +423,7 @@ mod tests {
     fn page_in_plain_text_gets_nothing_by_the_certificate_of_who_looks_at_it() {
         for (reader, expected) in [("http://db2:9002", false), ("https://db2:9002", true)] {
             let mut out = Writer::new();
-            Answer::events(0, Some(reader.to_owned())).encode(LAST, &mut out);
+            HttpResponse::events(0, Some(reader.to_owned())).encode(LAST, &mut out);
             let text = String::from_utf8(out.into_bytes().to_vec()).unwrap();
             assert!(text.contains(&format!("Access-Control-Allow-Origin: {reader}\r\n")), "{text}");
             assert_eq!(text.contains("Access-Control-Allow-Credentials: true\r\n"), expected, "{text}");
@@ -418,14 +432,14 @@ mod tests {
 
     #[test]
     fn answer_to_head_has_the_length_and_no_body() {
-        let answer = Answer::line("200 OK", "ok");
-        let text = |manner| {
+        let response = HttpResponse::line("200 OK", "ok");
+        let text = |options| {
             let mut out = Writer::new();
-            answer.encode(manner, &mut out);
+            response.encode(options, &mut out);
             String::from_utf8(out.into_bytes().to_vec()).unwrap()
         };
-        let whole = text(Manner { is_head: false, then: Then::GoOn });
-        let head = text(Manner { is_head: true, then: Then::Close });
+        let whole = text(ResponseOptions { is_head: false, then: AfterResponse::KeepAlive });
+        let head = text(ResponseOptions { is_head: true, then: AfterResponse::Close });
         assert!(whole.starts_with("HTTP/1.1 200 OK\r\n") && whole.ends_with("\r\n\r\nok\n"), "{whole}");
         assert!(
             head.contains("Content-Length: 3\r\n") && head.ends_with("Connection: close\r\n\r\n"),

@@ -21,23 +21,27 @@ use std::net::SocketAddr;
 
 use super::clients::Clients;
 use super::conn::handshakes::{self, Handshakes, NODE_STEPS_PER_TURN, Queue, STEPS_PER_TURN};
-use super::conn::{CloseCause, Connection, Connections, Limits, Party, Rank, Timer, malformed};
-use super::http::{self, Answer, HttpConnections, VIEWER_OUTPUT_BYTES};
+use super::conn::{
+    CloseCause, ConnectionKind, ConnectionSlot, ConnectionTimer, Connections, Limits, Priority, malformed,
+};
+use super::http::{self, HttpConnections, HttpResponse, VIEWER_OUTPUT_BYTES};
 pub use super::inbound::Inbound;
 use super::inbound::Inbox;
-use super::metrics::{HandshakeCounts, HandshakeEnd, NetworkMetrics, RequestCounts, RoundTrips, Steps};
-use super::peers::{Links, Membership, Peers};
+use super::metrics::{
+    ElectionSteps, HandshakeCounts, HandshakeEnd, NetworkMetrics, RequestCounts, RoundTrips,
+};
+use super::peers::{Links, MembershipView, Peers};
 pub use super::tls::Encryption;
-use crate::net::{ConnectionId, Door, Readiness, Socket};
+use crate::net::{ConnectionId, ListenerKind, Readiness, Socket};
 use crate::replica::{ClientConnection, Transport};
 use crate::time::Instant;
 use crate::timer_wheel::TimerKey;
 use crate::tls::{Credential, Tls};
 use crate::types::LogIndex;
-use crate::wire::client::{Bound, Response, SecurityStatus};
-use crate::wire::entry::{Member, Reached};
+use crate::wire::client::{ResourceUsage, Response, SecurityStatus};
+use crate::wire::entry::{HighWaterMark, Member};
 use crate::wire::frame::{self, Frame, FrameKind, HEADER_BYTES};
-use crate::wire::hello::{Refusal, RefusalReason, Welcome};
+use crate::wire::hello::{Reject, RejectReason, ServerHello};
 use crate::wire::peer::Message;
 use crate::wire::{MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_PEER_FRAME_BYTES};
 
@@ -45,7 +49,7 @@ const HELLO_BUDGET: ReadBudget = ReadBudget { bytes: MAX_HELLO_BYTES as usize + 
 const CLIENT_BUDGET: ReadBudget = ReadBudget { bytes: 64 << 10, frames: 128 };
 const PEER_BUDGET: ReadBudget = ReadBudget { bytes: 1 << 20, frames: usize::MAX };
 /// What is read in one turn of all who have not introduced themselves, in bytes, but for the last one's.
-const STRANGERS_BYTES: usize = 1 << 20;
+const UNAUTHENTICATED_BYTES: usize = 1 << 20;
 
 /// How much may be read in one turn, so that nobody starves another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,11 +89,11 @@ pub struct MessageBus<S: Socket> {
     http: HttpConnections,
     handshakes: Handshakes,
     inbox: Inbox,
-    steps: Steps,
+    steps: ElectionSteps,
     /// What was read in this turn of all who have not introduced themselves.
-    strangers_bytes: usize,
+    unauthenticated_bytes: usize,
     /// Timers that fire now.
-    fired: Vec<(TimerKey, Timer)>,
+    fired: Vec<(TimerKey, ConnectionTimer)>,
 }
 
 impl<S: Socket> MessageBus<S> {
@@ -112,8 +116,8 @@ impl<S: Socket> MessageBus<S> {
             http: HttpConnections::default(),
             handshakes: Handshakes::default(),
             inbox: Inbox::new(),
-            steps: Steps::default(),
-            strangers_bytes: 0,
+            steps: ElectionSteps::default(),
+            unauthenticated_bytes: 0,
             fired: Vec::new(),
         };
         bus.settle();
@@ -121,7 +125,7 @@ impl<S: Socket> MessageBus<S> {
     }
 
     /// Records election steps in `steps`, which knows this boot and the wall clock.
-    pub(super) fn with_steps(self, steps: Steps) -> Self {
+    pub(super) fn with_steps(self, steps: ElectionSteps) -> Self {
         Self { steps, ..self }
     }
 
@@ -144,7 +148,7 @@ impl<S: Socket> MessageBus<S> {
     }
 
     /// The log says something else of the members.
-    pub fn set_membership(&mut self, membership: Membership) {
+    pub fn set_membership(&mut self, membership: MembershipView) {
         self.links.set_membership(&mut self.connections, membership);
         self.settle();
     }
@@ -156,9 +160,9 @@ impl<S: Socket> MessageBus<S> {
         last_index: LogIndex,
         committed: LogIndex,
         has_leader: bool,
-        reached: Vec<(Member, Reached)>,
+        high_water_mark: Vec<(Member, HighWaterMark)>,
     ) {
-        self.links.set_status(self.connections.now(), last_index, committed, has_leader, reached);
+        self.links.set_status(self.connections.now(), last_index, committed, has_leader, high_water_mark);
         self.settle();
     }
 
@@ -168,8 +172,8 @@ impl<S: Socket> MessageBus<S> {
     }
 
     /// An event says that somebody wants to connect.
-    pub fn on_listener_ready(&mut self, door: Door) {
-        self.connections.on_listener_ready(door);
+    pub fn on_listener_ready(&mut self, listener: ListenerKind) {
+        self.connections.on_listener_ready(listener);
     }
 
     /// Whether something is left to do for which no event will come.
@@ -184,13 +188,13 @@ impl<S: Socket> MessageBus<S> {
     /// How many nodes (and connections that have not said what they are) may have input.
     #[must_use]
     pub fn ready_peers(&self) -> usize {
-        self.connections.ready(Rank::First)
+        self.connections.ready(Priority::First)
     }
 
     /// How many clients may have input.
     #[must_use]
     pub fn ready_clients(&self) -> usize {
-        self.connections.ready(Rank::Later)
+        self.connections.ready(Priority::Later)
     }
 
     /// The link to a member.
@@ -203,15 +207,16 @@ impl<S: Socket> MessageBus<S> {
     /// those in this turn.
     pub fn read_next_peer(&mut self, now: Instant) {
         self.connections.set_now(now);
-        let Some(id) = self.connections.next_ready(Rank::First) else { return };
-        let party = self.connections.party(id);
-        let (is_peer, is_unknown) = (party == Some(Party::Peer), party == Some(Party::Unknown));
-        if is_unknown && self.strangers_bytes >= STRANGERS_BYTES {
+        let Some(id) = self.connections.next_ready(Priority::First) else { return };
+        let kind = self.connections.kind(id);
+        let (is_peer, is_unknown) =
+            (kind == Some(ConnectionKind::Peer), kind == Some(ConnectionKind::Unknown));
+        if is_unknown && self.unauthenticated_bytes >= UNAUTHENTICATED_BYTES {
             return self.connections.enlist(id);
         }
         self.connections.reset_work();
         self.read(id, if is_peer { PEER_BUDGET } else { HELLO_BUDGET });
-        self.strangers_bytes += if is_unknown { self.connections.work() } else { 0 };
+        self.unauthenticated_bytes += if is_unknown { self.connections.work() } else { 0 };
         self.settle();
     }
 
@@ -219,7 +224,7 @@ impl<S: Socket> MessageBus<S> {
     /// since a crowd of whom each sends a byte takes its time, too.
     pub fn read_next_client(&mut self, now: Instant) -> ReadBudget {
         self.connections.set_now(now);
-        let Some(id) = self.connections.next_ready(Rank::Later) else { return ReadBudget::NONE };
+        let Some(id) = self.connections.next_ready(Priority::Later) else { return ReadBudget::NONE };
         self.connections.reset_work();
         let frames = self.read(id, CLIENT_BUDGET);
         self.settle();
@@ -230,9 +235,11 @@ impl<S: Socket> MessageBus<S> {
     pub fn accept(&mut self, now: Instant) {
         self.connections.set_now(now);
         for _ in 0..self.connections.accepts_per_turn() {
-            match self.handshakes.has_room().then(|| self.connections.accept()).flatten() {
-                Some((id, Door::Side)) => self.http.begin(&mut self.connections, id, Door::Side),
-                Some((_, Door::Main)) => {}
+            match self.handshakes.has_capacity().then(|| self.connections.accept()).flatten() {
+                Some((id, ListenerKind::Http)) => {
+                    self.http.begin(&mut self.connections, id, ListenerKind::Http)
+                }
+                Some((_, ListenerKind::Main)) => {}
                 None => break,
             }
         }
@@ -243,7 +250,7 @@ impl<S: Socket> MessageBus<S> {
     /// the time.
     pub fn shake_hands(&mut self, now: Instant, mut clock: impl FnMut() -> Instant) {
         self.connections.set_now(now);
-        self.strangers_bytes = 0;
+        self.unauthenticated_bytes = 0;
         if self.handshakes.is_empty() {
             return;
         }
@@ -274,11 +281,11 @@ impl<S: Socket> MessageBus<S> {
         self.connections.advance_timers(now, &mut fired);
         for (key, timer) in fired.drain(..) {
             match timer {
-                Timer::Connection(id) => self.on_connection_timer(id, key),
-                Timer::Accept => self.connections.resume_accepting(),
-                Timer::Redial(entry) => self.links.on_redial(&mut self.connections, entry),
-                Timer::Inquiry(entry) => self.links.on_inquiry_timer(now, entry),
-                Timer::Founding => self.links.on_founding_timer(&mut self.connections),
+                ConnectionTimer::Connection(id) => self.on_connection_timer(id, key),
+                ConnectionTimer::Accept => self.connections.resume_accepting(),
+                ConnectionTimer::Redial(entry) => self.links.on_redial(&mut self.connections, entry),
+                ConnectionTimer::DialBack(entry) => self.links.on_dial_back_timer(now, entry),
+                ConnectionTimer::Bootstrap => self.links.on_bootstrap_timer(&mut self.connections),
             }
         }
         self.fired = fired;
@@ -286,9 +293,9 @@ impl<S: Socket> MessageBus<S> {
     }
 
     /// Answers a client's introduction.
-    pub fn welcome(&mut self, client: ClientConnection, welcome: &Welcome) {
+    pub fn server_hello(&mut self, client: ClientConnection, server_hello: &ServerHello) {
         self.connections
-            .queue(ConnectionId::from_u64(client.0), FrameKind::Welcome, |out| welcome.encode(out));
+            .queue(ConnectionId::from_u64(client.0), FrameKind::ServerHello, |out| server_hello.encode(out));
     }
 
     /// Returns whether the link to `node` has input that has not become a message yet.
@@ -297,13 +304,13 @@ impl<S: Socket> MessageBus<S> {
     }
 
     /// Returns whether this node still has to rule out that it is a clone of a running node.
-    pub(super) fn may_be_copy(&mut self, now: Instant) -> bool {
-        self.links.may_be_copy(now)
+    pub(super) fn may_be_clone(&mut self, now: Instant) -> bool {
+        self.links.may_be_clone(now)
     }
 
     /// Queues the response to an [`Inbound::Http`].
-    pub(super) fn respond_http(&mut self, id: ConnectionId, response: &Answer) {
-        self.http.answer(&mut self.connections, id, response);
+    pub(super) fn respond_http(&mut self, id: ConnectionId, response: &HttpResponse) {
+        self.http.respond(&mut self.connections, id, response);
     }
 
     /// Returns whether the limit on viewers allows this HTTP connection to become one.
@@ -316,11 +323,11 @@ impl<S: Socket> MessageBus<S> {
     }
 
     /// Sends new election steps to all viewers, and `state` if it is given.
-    pub(super) fn tell_viewers(&mut self, state: Option<&str>) {
-        self.http.tell_viewers(&mut self.connections, &self.steps, state);
+    pub(super) fn update_viewers(&mut self, state: Option<&str>) {
+        self.http.update_viewers(&mut self.connections, &self.steps, state);
     }
 
-    pub(super) fn steps_mut(&mut self) -> &mut Steps {
+    pub(super) fn steps_mut(&mut self) -> &mut ElectionSteps {
         &mut self.steps
     }
 
@@ -342,7 +349,7 @@ impl<S: Socket> MessageBus<S> {
     /// Puts out who is unwanted, and closes the sockets of what has ended, as many of both as one turn may. Call it at the
     /// turn's end.
     pub fn reap(&mut self) {
-        self.connections.put_out();
+        self.connections.evict_unwanted();
         self.settle();
         self.connections.reap();
     }
@@ -369,14 +376,14 @@ impl<S: Socket> MessageBus<S> {
     /// The same, whatever it takes.
     fn read_now(&mut self, id: ConnectionId, mut budget: ReadBudget) -> usize {
         let Some(connection) = self.connections.get(id) else { return 0 };
-        let (stream, party) = (&connection.stream, connection.party());
-        if party == Party::Client {
-            budget.frames = budget.frames.min(self.clients.room(id, stream.unsent()));
+        let (stream, kind) = (&connection.stream, connection.kind());
+        if kind == ConnectionKind::Client {
+            budget.frames = budget.frames.min(self.clients.available(id, stream.unsent()));
         }
         let mut frames = 0;
         let result = if !stream.is_connected() {
             self.links.finish_connect(&mut self.connections, id).map_err(CloseCause::Io)
-        } else if party == Party::Http {
+        } else if kind == ConnectionKind::Http {
             let page = self.http.read(&mut self.connections, id);
             page.map(|page| self.inbox.extend(page.map(|page| Inbound::Http(id, page))))
         } else if budget.frames > 0 {
@@ -385,7 +392,7 @@ impl<S: Socket> MessageBus<S> {
             self.clients.on_read(&mut self.connections, id);
             result
         } else if stream.is_write_closed() {
-            Err(CloseCause::Own("it takes no answers any more"))
+            Err(CloseCause::Local("it takes no answers any more"))
         } else {
             Ok(()) // it is read again once its answers have left
         };
@@ -405,17 +412,17 @@ impl<S: Socket> MessageBus<S> {
         let mut bytes = 0;
         // It may have ended by its last frame.
         loop {
-            if self.connections.party(id) == Some(Party::Unknown) && !self.detect_protocol(id)? {
+            if self.connections.kind(id) == Some(ConnectionKind::Unknown) && !self.detect_protocol(id)? {
                 break;
             }
             let Some(connection) = self.connections.get_mut(id) else { break };
-            let party = connection.party();
-            let limit = match party {
-                Party::Client => MAX_CLIENT_FRAME_BYTES,
-                Party::Peer => MAX_PEER_FRAME_BYTES,
+            let kind = connection.kind();
+            let limit = match kind {
+                ConnectionKind::Client => MAX_CLIENT_FRAME_BYTES,
+                ConnectionKind::Peer => MAX_PEER_FRAME_BYTES,
                 _ => MAX_HELLO_BYTES,
             };
-            if party == Party::Closing {
+            if kind == ConnectionKind::Closing {
                 connection.stream.input.clear();
             }
             let has_more = *frames == budget.frames && !connection.stream.input.is_empty();
@@ -425,8 +432,8 @@ impl<S: Socket> MessageBus<S> {
             }
             if let Some(frame) = frame::cut(&mut connection.stream.input, limit)? {
                 *frames += 1;
-                if let Err(refusal) = self.on_frame(id, frame) {
-                    self.end(id, refusal.into());
+                if let Err(rejection) = self.on_frame(id, frame) {
+                    self.end(id, rejection.into());
                 }
             } else if connection.stream.is_readable() && bytes < budget.bytes {
                 bytes += self.connections.read(id, budget.bytes - bytes)?;
@@ -443,50 +450,58 @@ impl<S: Socket> MessageBus<S> {
         if !self.connections.detect_tls(id)? {
             return Ok(false);
         }
-        let Some(Connection { stream, .. }) = self.connections.get(id) else { return Ok(false) };
+        let Some(ConnectionSlot { stream, .. }) = self.connections.get(id) else { return Ok(false) };
         let Some(&first) = stream.input.first() else { return Ok(true) };
-        let is_allowed = stream.tls().is_some() || !self.connections.encryption().refuses_plain();
+        let is_allowed = stream.tls().is_some() || !self.connections.encryption().rejects_plain();
         match (http::is_first_byte(first), is_allowed) {
             (false, true) => return Ok(true),
-            (true, true) => self.http.begin(&mut self.connections, id, Door::Main),
+            (true, true) => self.http.begin(&mut self.connections, id, ListenerKind::Main),
             (true, false) => http::reject_plain_text(&mut self.connections, id),
             (false, false) => {
                 let why = "this node speaks TLS only: give a certificate with --tls FILE";
-                self.end(id, Refusal::new(RefusalReason::Certificate, why).into());
+                self.end(id, Reject::new(RejectReason::Certificate, why).into());
             }
         }
         Ok(false)
     }
 
     /// Passes a frame to whoever looks after its sender.
-    fn on_frame(&mut self, id: ConnectionId, Frame { kind, payload }: Frame) -> Result<(), Refusal> {
+    fn on_frame(&mut self, id: ConnectionId, Frame { kind, payload }: Frame) -> Result<(), Reject> {
         let Self { connections, links, clients, inbox, steps, .. } = self;
-        let Some(party) = connections.party(id) else { return Ok(()) };
-        match (party, kind) {
-            (Party::Client, FrameKind::Request) => clients.on_request(connections, inbox, id, payload)?,
-            (Party::Peer, FrameKind::Message) => links.on_message(connections, inbox, steps, id, payload)?,
-            (Party::Unknown, FrameKind::ClientHello) => clients.on_hello(connections, inbox, id, payload)?,
-            (Party::Unknown | Party::Peer, FrameKind::PeerHello) => {
+        let Some(connection_kind) = connections.kind(id) else { return Ok(()) };
+        match (connection_kind, kind) {
+            (ConnectionKind::Client, FrameKind::Request) => {
+                clients.on_request(connections, inbox, id, payload)?
+            }
+            (ConnectionKind::Peer, FrameKind::Message) => {
+                links.on_message(connections, inbox, steps, id, payload)?
+            }
+            (ConnectionKind::Unknown, FrameKind::ClientHello) => {
+                clients.on_hello(connections, inbox, id, payload)?
+            }
+            (ConnectionKind::Unknown | ConnectionKind::Peer, FrameKind::PeerHello) => {
                 links.on_hello(connections, id, None, payload)?
             }
-            (Party::Dialled(entry), FrameKind::PeerHello) => {
+            (ConnectionKind::Dialled(entry), FrameKind::PeerHello) => {
                 links.on_hello(connections, id, Some(entry), payload)?
             }
             // This proves what a refused connection proves: the process that had this address before is dead.
-            (Party::Dialled(_) | Party::Inquiring(_), FrameKind::Refusal) if is_loading(&payload) => {
+            (ConnectionKind::Dialled(_) | ConnectionKind::DialBack(_), FrameKind::Reject)
+                if is_loading(&payload) =>
+            {
                 let error = io::Error::new(ErrorKind::ConnectionRefused, "it is loading its data directory");
                 self.end(id, CloseCause::Io(error));
             }
-            (Party::Dialled(_) | Party::Peer, FrameKind::Refusal) => {
-                links.on_refusal(connections, inbox, id, payload)
+            (ConnectionKind::Dialled(_) | ConnectionKind::Peer, FrameKind::Reject) => {
+                links.on_reject_frame(connections, inbox, id, payload)
             }
-            (Party::Unknown, FrameKind::Inquiry) => links.on_inquiry(connections, id, payload)?,
-            (Party::Inquiring(entry), FrameKind::Confirmation) => {
+            (ConnectionKind::Unknown, FrameKind::DialBack) => links.on_dial_back(connections, id, payload)?,
+            (ConnectionKind::DialBack(entry), FrameKind::Confirmation) => {
                 links.on_confirmation(connections, id, entry, payload)?
             }
             // The dial of the same address is refused, too, and logs why.
-            (Party::Inquiring(_), FrameKind::Refusal) => self.end(id, CloseCause::Refused),
-            (Party::Closing, _) => {}
+            (ConnectionKind::DialBack(_), FrameKind::Reject) => self.end(id, CloseCause::Rejected),
+            (ConnectionKind::Closing, _) => {}
             (_, kind) => return Err(malformed(format!("no frame of kind {kind:?} is expected here"))),
         }
         Ok(())
@@ -495,9 +510,9 @@ impl<S: Socket> MessageBus<S> {
     /// One step of the handshake of the next in a queue.
     fn handshake_step(&mut self, queue: Queue) {
         let Some(id) = self.handshakes.next(&mut self.connections, queue) else { return };
-        let Some(Connection { stream, .. }) = self.connections.get_mut(id) else { return };
+        let Some(ConnectionSlot { stream, .. }) = self.connections.get_mut(id) else { return };
         let is_hello = stream.tls().is_some_and(Tls::is_greeted);
-        match stream.answer_hello() {
+        match stream.respond_to_hello() {
             Err(error) => self.end(id, error.into()),
             Ok(()) if is_hello => self.connections.on_read(id, false),
             Ok(()) => _ = self.read_now(id, HELLO_BUDGET),
@@ -514,18 +529,18 @@ impl<S: Socket> MessageBus<S> {
             return;
         }
         let Some(connection) = self.connections.get(id) else { return };
-        let due = match connection.party() {
-            Party::Client => self.clients.due(&self.connections, id),
-            Party::Http => self.http.due(&self.connections, id),
-            Party::Peer => connection.stalls_at(),
+        let due = match connection.kind() {
+            ConnectionKind::Client => self.clients.due(&self.connections, id),
+            ConnectionKind::Http => self.http.due(&self.connections, id),
+            ConnectionKind::Peer => connection.stalls_at(),
             _ => Some(now),
         };
         match due {
             None => {}
             Some(at) if at > now => self.connections.set_timer(id, at),
             Some(_) => {
-                let refusal = self.links.refusal_of_overdue(id);
-                self.end(id, refusal.map_or(CloseCause::Own("it took too long"), CloseCause::Refusing));
+                let rejection = self.links.rejection_of_overdue(id);
+                self.end(id, rejection.map_or(CloseCause::Local("it took too long"), CloseCause::Rejecting));
             }
         }
     }
@@ -533,8 +548,10 @@ impl<S: Socket> MessageBus<S> {
     /// Ends a connection, and tells whoever looked after it.
     fn end(&mut self, id: ConnectionId, cause: CloseCause) {
         match self.connections.end(id, cause) {
-            Some((Party::Client, _)) => self.clients.on_gone(&mut self.connections, &mut self.inbox, id),
-            Some((party, cause)) => self.links.on_gone(&mut self.connections, id, party, &cause),
+            Some((ConnectionKind::Client, _)) => {
+                self.clients.on_gone(&mut self.connections, &mut self.inbox, id)
+            }
+            Some((kind, cause)) => self.links.on_gone(&mut self.connections, id, kind, &cause),
             None => {}
         }
     }
@@ -542,7 +559,7 @@ impl<S: Socket> MessageBus<S> {
 
 /// Returns whether a rejection frame comes from a node that is still loading.
 fn is_loading(rejection: &[u8]) -> bool {
-    rejection.first() == Some(&(RefusalReason::Loading as u8))
+    rejection.first() == Some(&(RejectReason::Loading as u8))
 }
 
 impl<S: Socket> Transport for MessageBus<S> {
@@ -551,7 +568,7 @@ impl<S: Socket> Transport for MessageBus<S> {
     }
 
     fn reply(&mut self, client: ClientConnection, response: &Response) {
-        self.clients.answer(&mut self.connections, ConnectionId::from_u64(client.0), response);
+        self.clients.respond(&mut self.connections, ConnectionId::from_u64(client.0), response);
     }
 
     fn on_synced(&mut self, now: Instant) {
@@ -561,7 +578,7 @@ impl<S: Socket> Transport for MessageBus<S> {
     /// To nodes first and all of it, to clients as much as one flush may.
     fn flush(&mut self) {
         loop {
-            let nodes = self.connections.take_dirty(Rank::First);
+            let nodes = self.connections.take_dirty(Priority::First);
             if nodes.is_empty() {
                 break;
             }
@@ -575,9 +592,9 @@ impl<S: Socket> Transport for MessageBus<S> {
     }
 
     /// Each bound, with the largest use of any one connection where it holds for each.
-    fn bounds(&self) -> Vec<Bound> {
+    fn resources(&self) -> Vec<ResourceUsage> {
         let limits = self.connections.limits();
-        let most_others = |bytes: fn(&Connection<S>) -> usize| {
+        let most_others = |bytes: fn(&ConnectionSlot<S>) -> usize| {
             self.links.connections().filter_map(|id| self.connections.get(id)).map(bytes).max().unwrap_or(0)
         };
         let input = most_others(|connection| connection.stream.input.len());
@@ -589,9 +606,13 @@ impl<S: Socket> Transport for MessageBus<S> {
             ("peer_output_bytes", output, limits.peer_output_bytes),
             ("viewer_output_bytes", viewer_output, VIEWER_OUTPUT_BYTES),
         ];
-        let all = self.connections.counts().into_iter().chain(self.clients.bounds(limits)).chain(others);
-        all.map(|(name, used, cap)| Bound { name: name.to_owned(), used: used as u64, cap: cap as u64 })
-            .collect()
+        let all = self.connections.counts().into_iter().chain(self.clients.resources(limits)).chain(others);
+        all.map(|(name, used, limit)| ResourceUsage {
+            name: name.to_owned(),
+            used: used as u64,
+            limit: limit as u64,
+        })
+        .collect()
     }
 
     fn security(&self) -> SecurityStatus {
@@ -624,7 +645,7 @@ impl<S: Socket> NetworkMetrics for MessageBus<S> {
         self.links.round_trips()
     }
 
-    fn steps(&self) -> &Steps {
+    fn steps(&self) -> &ElectionSteps {
         &self.steps
     }
 }

@@ -3,11 +3,11 @@ use std::net::SocketAddr;
 use bytes::{Bytes, BytesMut};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use testkit::ca::Authority;
+use testkit::ca::TestCa;
 
 use super::*;
 use crate::net::memory::{Host, MemorySocket, Network};
-use crate::server::peers::Identity;
+use crate::server::peers::LocalIdentity;
 use crate::server::peers::PeerEntry;
 use crate::server::peers::tests::{member, membership_of};
 use crate::time::Duration;
@@ -17,12 +17,12 @@ use crate::types::NodeId;
 use crate::types::{ClusterId, Incarnation, Revision};
 use crate::wire::Writer;
 use crate::wire::client::Request;
-use crate::wire::client::{Outcome, Refused, RequestBody, ResponseBody};
-use crate::wire::cluster_version::Levels;
+use crate::wire::client::{Outcome, RequestBody, RequestError, ResponseBody};
+use crate::wire::cluster_version::VersionRange;
 use crate::wire::entry::Configuration;
 use crate::wire::entry::Member;
 use crate::wire::frame::Frame;
-use crate::wire::hello::{DialNumber, PeerHello, Refusal, RefusalReason};
+use crate::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
 use crate::wire::peer::{Heartbeat, TimeoutNow};
 use crate::wire::{MAX_CLIENT_FRAME_BYTES, Reader};
 
@@ -48,7 +48,7 @@ fn address(id: u64) -> SocketAddr {
 }
 
 fn cluster_of(ids: &[u64]) -> Configuration {
-    Configuration::founding(ClusterId(9), 1, ids.iter().map(|id| (member(*id), address(*id).to_string())))
+    Configuration::bootstrap(ClusterId(9), 1, ids.iter().map(|id| (member(*id), address(*id).to_string())))
         .unwrap()
 }
 
@@ -58,7 +58,7 @@ struct World {
     now: Instant,
     nodes: Vec<TestNode>,
     /// Who signs the nodes' certificates, if they speak TLS, and whether they take plain text, too.
-    authority: Option<Authority>,
+    ca: Option<TestCa>,
     takes_plain: bool,
     limits: Limits,
 }
@@ -73,12 +73,12 @@ struct TestNode {
 impl World {
     fn new() -> Self {
         let (network, nodes) = (Network::default(), Vec::new());
-        Self { network, now: Instant::ZERO, nodes, authority: None, takes_plain: false, limits: LIMITS }
+        Self { network, now: Instant::ZERO, nodes, ca: None, takes_plain: false, limits: LIMITS }
     }
 
     fn encryption(&self, id: u64) -> Encryption {
-        let issue = |authority: &Authority| authority.issue(&format!("kvstore://prod/node/{id}"));
-        let credential = self.authority.as_ref().map(issue);
+        let issue = |ca: &TestCa| ca.issue(&format!("kvstore://prod/node/{id}"));
+        let credential = self.ca.as_ref().map(issue);
         credential.map_or_else(Encryption::default, |pem| {
             let credential = Credential::from_pem(pem.as_bytes(), Revoked::default()).unwrap();
             Encryption::new(credential, self.takes_plain)
@@ -86,11 +86,11 @@ impl World {
     }
 
     /// Nodes 1 to `count`, founded and linked.
-    fn founded(count: u64) -> Self {
-        Self::new().founding(count)
+    fn bootstrapped(count: u64) -> Self {
+        Self::new().bootstrap(count)
     }
 
-    fn founding(self, count: u64) -> Self {
+    fn bootstrap(self, count: u64) -> Self {
         let mut world = self;
         let ids: Vec<u64> = (1..=count).collect();
         for id in &ids {
@@ -118,13 +118,13 @@ impl World {
     ) {
         let others: Vec<u64> = list.iter().copied().filter(|other| *other != place).collect();
         let entries = others.iter().map(|id| PeerEntry { node: None, address: address(*id).to_string() });
-        let identity = Identity {
+        let identity = LocalIdentity {
             node: NodeId(id),
             incarnation: member(id).incarnation,
             boot: BootNumber(boot),
             last_index: LogIndex(u64::from(configuration.is_some())),
             advertise: address(place).to_string(),
-            levels: Levels::OWN,
+            versions: VersionRange::SUPPORTED,
         };
         let heartbeat = Duration::from_millis(30);
         let peers = Peers::new(
@@ -194,7 +194,7 @@ impl World {
     }
 
     /// A client that has introduced itself, and its name.
-    fn welcomed(&mut self, node: u64) -> (TestClient, ClientConnection) {
+    fn connected(&mut self, node: u64) -> (TestClient, ClientConnection) {
         let mut client = self.client(node);
         client.send(FrameKind::ClientHello, |_| {});
         self.settle();
@@ -213,7 +213,7 @@ impl TestNode {
             self.bus.on_event(id, readiness);
         }
         if is_listener_ready {
-            self.bus.on_listener_ready(Door::Main);
+            self.bus.on_listener_ready(ListenerKind::Main);
         }
         for _ in 0..self.bus.ready_peers() {
             self.bus.read_next_peer(now);
@@ -272,17 +272,17 @@ impl TestClient {
         std::iter::from_fn(|| frame::cut(&mut self.received, MAX_CLIENT_FRAME_BYTES).unwrap()).collect()
     }
 
-    fn refusal(&mut self) -> RefusalReason {
+    fn rejection(&mut self) -> RejectReason {
         let frames = self.receive();
         let last = frames.last().expect("a refusal");
-        assert_eq!(last.kind, FrameKind::Refusal);
-        Refusal::decode(&mut Reader::new(last.payload.clone())).unwrap().reason
+        assert_eq!(last.kind, FrameKind::Reject);
+        Reject::decode(&mut Reader::new(last.payload.clone())).unwrap().reason
     }
 }
 
 fn request(id: u64) -> Request {
     let body = RequestBody::Get { key: Bytes::from_static(b"key"), stale: false };
-    Request { id, time_left_ms: 1000, silent_leader: None, body }
+    Request { id, time_left_ms: 1000, unresponsive_leader: None, body }
 }
 
 fn response(id: u64, bytes: usize) -> Response {
@@ -296,7 +296,7 @@ fn heartbeat(round: u64) -> Message {
 
 #[test]
 fn link_that_takes_nothing_is_closed_at_its_cap() {
-    let mut world = World::founded(2);
+    let mut world = World::bootstrapped(2);
     let bytes = vec![7; 1 << 20];
     let link = world.node(1).bus.link(member(2)).unwrap();
     for _ in 0..17 {
@@ -310,7 +310,7 @@ fn link_that_takes_nothing_is_closed_at_its_cap() {
 
 #[test]
 fn accepting_out_of_descriptors_pauses_and_recovers_by_itself() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     world.network.fail_accept(address(1), &[EMFILE]);
     let mut client = world.client(1);
     client.send(FrameKind::ClientHello, |_| {});
@@ -322,8 +322,8 @@ fn accepting_out_of_descriptors_pauses_and_recovers_by_itself() {
 
 #[test]
 fn event_for_a_connection_that_was_closed_is_ignored() {
-    let mut world = World::founded(1);
-    let (client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (client, name) = world.connected(1);
     drop(client);
     world.settle();
     world.inbound(1);

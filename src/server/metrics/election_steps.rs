@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 
 use serde_json::json;
 
-use crate::raft::{Cause, Event};
+use crate::raft::{Cause, RaftEvent};
 use crate::time::{Duration, Instant};
 use crate::types::{BootNumber, NodeId, Term};
 use crate::wire::peer::Message;
@@ -16,7 +16,7 @@ const KEPT: usize = 512;
 
 /// Which way a message went.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum Direction {
     /// This node sent it.
     Out,
     /// It came in.
@@ -25,16 +25,16 @@ pub(crate) enum Way {
 
 /// What happened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum What {
+pub(crate) enum StepKind {
     LinkLost,
     /// A redial was refused, or reached a later process: the one behind the lost link is dead.
     KnownDead,
-    PreVoteAsked(Way),
+    PreVoteRequest(Direction),
     /// Whether it was granted.
-    PreVoteAnswered(Way, bool),
-    VoteAsked(Way),
+    PreVoteResponse(Direction, bool),
+    VoteRequest(Direction),
     /// Whether it was granted.
-    VoteAnswered(Way, bool),
+    VoteResponse(Direction, bool),
     /// This node asks for votes, and why.
     ElectionStarted(Cause),
     Elected,
@@ -46,41 +46,41 @@ pub(crate) enum What {
     Snapshot,
 }
 
-impl What {
+impl StepKind {
     /// The step that a message is, if it belongs to an election, and its term.
-    fn of(message: &Message, way: Way) -> Option<(Self, Term)> {
+    fn of(message: &Message, way: Direction) -> Option<(Self, Term)> {
         Some(match message {
-            Message::PreVote(m) => (What::PreVoteAsked(way), m.term),
-            Message::PreVoteResponse(m) => (What::PreVoteAnswered(way, m.vote_granted), m.term),
-            Message::RequestVote(m) => (What::VoteAsked(way), m.term),
-            Message::RequestVoteResponse(m) => (What::VoteAnswered(way, m.vote_granted), m.term),
+            Message::PreVote(m) => (StepKind::PreVoteRequest(way), m.term),
+            Message::PreVoteResponse(m) => (StepKind::PreVoteResponse(way, m.vote_granted), m.term),
+            Message::RequestVote(m) => (StepKind::VoteRequest(way), m.term),
+            Message::RequestVoteResponse(m) => (StepKind::VoteResponse(way, m.vote_granted), m.term),
             _ => return None,
         })
     }
 
     /// For the view: its name, and what there is to say of it.
-    fn told(self) -> (&'static str, Option<Way>, Option<bool>, Option<Cause>) {
+    fn describe(self) -> (&'static str, Option<Direction>, Option<bool>, Option<Cause>) {
         match self {
-            What::LinkLost => ("link lost", None, None, None),
-            What::KnownDead => ("known dead", None, None, None),
-            What::PreVoteAsked(way) => ("pre-vote asked", Some(way), None, None),
-            What::PreVoteAnswered(way, granted) => ("pre-vote answered", Some(way), Some(granted), None),
-            What::VoteAsked(way) => ("vote asked", Some(way), None, None),
-            What::VoteAnswered(way, granted) => ("vote answered", Some(way), Some(granted), None),
-            What::ElectionStarted(cause) => ("election started", None, None, Some(cause)),
-            What::Elected => ("elected", None, None, None),
-            What::FirstCommit => ("first commit", None, None, None),
-            What::NewLeader => ("new leader", None, None, None),
-            What::SteppingDown => ("stepping down", None, None, None),
-            What::Snapshot => ("snapshot", None, None, None),
+            StepKind::LinkLost => ("link lost", None, None, None),
+            StepKind::KnownDead => ("known dead", None, None, None),
+            StepKind::PreVoteRequest(way) => ("pre-vote asked", Some(way), None, None),
+            StepKind::PreVoteResponse(way, granted) => ("pre-vote answered", Some(way), Some(granted), None),
+            StepKind::VoteRequest(way) => ("vote asked", Some(way), None, None),
+            StepKind::VoteResponse(way, granted) => ("vote answered", Some(way), Some(granted), None),
+            StepKind::ElectionStarted(cause) => ("election started", None, None, Some(cause)),
+            StepKind::Elected => ("elected", None, None, None),
+            StepKind::FirstCommit => ("first commit", None, None, None),
+            StepKind::NewLeader => ("new leader", None, None, None),
+            StepKind::SteppingDown => ("stepping down", None, None, None),
+            StepKind::Snapshot => ("snapshot", None, None, None),
         }
     }
 }
 
 #[derive(Debug)]
-struct Step {
+struct ElectionStep {
     at: Instant,
-    what: What,
+    what: StepKind,
     member: Option<NodeId>,
     term: Term,
     /// As viewers are told of it: made for the first of them.
@@ -89,8 +89,8 @@ struct Step {
 
 /// The ring of them. Each has a number, counted from 0 in each boot.
 #[derive(Debug, Default)]
-pub(crate) struct Steps {
-    kept: VecDeque<Step>,
+pub(crate) struct ElectionSteps {
+    kept: VecDeque<ElectionStep>,
     /// The number of the next one.
     next: u64,
     boot: BootNumber,
@@ -98,37 +98,39 @@ pub(crate) struct Steps {
     origin: Duration,
 }
 
-impl Steps {
+impl ElectionSteps {
     /// None yet, in this boot, whose time began so long after 1970.
     pub(crate) fn new(boot: BootNumber, origin: Duration) -> Self {
         Self { boot, origin, ..Self::default() }
     }
 
     /// Something happened.
-    pub(crate) fn note(&mut self, at: Instant, what: What, member: Option<NodeId>, term: Term) {
+    pub(crate) fn note(&mut self, at: Instant, what: StepKind, member: Option<NodeId>, term: Term) {
         if self.kept.len() == KEPT {
             self.kept.pop_front();
         }
-        self.kept.push_back(Step { at, what, member, term, event: OnceCell::new() });
+        self.kept.push_back(ElectionStep { at, what, member, term, event: OnceCell::new() });
         self.next += 1;
     }
 
     /// A message passed between this node and another one. Most are no steps.
-    pub(crate) fn on_message(&mut self, at: Instant, way: Way, member: NodeId, message: &Message) {
-        if let Some((what, term)) = What::of(message, way) {
+    pub(crate) fn on_message(&mut self, at: Instant, way: Direction, member: NodeId, message: &Message) {
+        if let Some((what, term)) = StepKind::of(message, way) {
             self.note(at, what, Some(member), term);
         }
     }
 
-    /// Notes that the part of node `own` in the cluster has changed.
-    pub(crate) fn on_role_event(&mut self, now: Instant, own: NodeId, event: Event) {
+    /// Notes that the part of node `local` in the cluster has changed.
+    pub(crate) fn on_role_event(&mut self, now: Instant, local: NodeId, event: RaftEvent) {
         let (at, what, member, term) = match event {
-            Event::ElectionStarted { term, cause } => (now, What::ElectionStarted(cause), own, term),
-            Event::Won { term } => (now, What::Elected, own, term),
-            Event::Elected { term, committed, .. } => (committed, What::FirstCommit, own, term),
-            Event::NewLeader { leader, term } => (now, What::NewLeader, leader.id, term),
-            Event::SteppingDown { to, .. } => (now, What::SteppingDown, own, to),
-            Event::ProtocolViolation { .. } => return,
+            RaftEvent::ElectionStarted { term, cause } => {
+                (now, StepKind::ElectionStarted(cause), local, term)
+            }
+            RaftEvent::Won { term } => (now, StepKind::Elected, local, term),
+            RaftEvent::Elected { term, committed, .. } => (committed, StepKind::FirstCommit, local, term),
+            RaftEvent::NewLeader { leader, term } => (now, StepKind::NewLeader, leader.id, term),
+            RaftEvent::SteppingDown { to, .. } => (now, StepKind::SteppingDown, local, to),
+            RaftEvent::ProtocolViolation { .. } => return,
         };
         self.note(at, what, Some(member), term);
     }
@@ -154,15 +156,15 @@ impl Steps {
         (first, steps.map(|(number, step)| &**step.event.get_or_init(|| self.event(number, step))))
     }
 
-    fn event(&self, number: u64, step: &Step) -> Box<str> {
-        let Step { at, what, member, term, .. } = *step;
-        let (what, way, granted, cause) = what.told();
+    fn event(&self, number: u64, step: &ElectionStep) -> Box<str> {
+        let ElectionStep { at, what, member, term, .. } = *step;
+        let (what, way, granted, cause) = what.describe();
         let data = json!({
             "at_us": self.micros_at(at),
             "what": what,
             "member": member.map(|member| member.0),
             "term": term.0,
-            "way": way.map(|way| if way == Way::Out { "out" } else { "in" }),
+            "way": way.map(|way| if way == Direction::Out { "out" } else { "in" }),
             "granted": granted,
             "cause": cause.map(Cause::as_str),
         });
@@ -174,24 +176,25 @@ impl Steps {
 mod tests {
     use super::*;
 
-    fn steps(count: u64) -> Steps {
-        let mut steps = Steps::new(BootNumber(9), Duration::from_secs(100));
-        (0..count).for_each(|term| steps.note(Instant::from_millis(term), What::Elected, None, Term(term)));
+    fn steps(count: u64) -> ElectionSteps {
+        let mut steps = ElectionSteps::new(BootNumber(9), Duration::from_secs(100));
+        (0..count)
+            .for_each(|term| steps.note(Instant::from_millis(term), StepKind::Elected, None, Term(term)));
         steps
     }
 
     #[test]
     fn who_comes_back_gets_what_it_has_not_seen() {
         let steps = steps(3);
-        let told = |seen| {
+        let reported = |seen| {
             let (first, events) = steps.events_from(steps.after(seen));
             (first, events.count())
         };
-        assert_eq!(told(None), (0, 3));
-        assert_eq!(told(Some((BootNumber(9), 1))), (2, 1));
-        assert_eq!(told(Some((BootNumber(9), 2))), (3, 0));
-        assert_eq!(told(Some((BootNumber(8), 2))), (0, 3), "all of another boot are news");
-        assert_eq!(told(Some((BootNumber(9), 7))), (0, 3), "nobody can have seen that");
+        assert_eq!(reported(None), (0, 3));
+        assert_eq!(reported(Some((BootNumber(9), 1))), (2, 1));
+        assert_eq!(reported(Some((BootNumber(9), 2))), (3, 0));
+        assert_eq!(reported(Some((BootNumber(8), 2))), (0, 3), "all of another boot are news");
+        assert_eq!(reported(Some((BootNumber(9), 7))), (0, 3), "nobody can have seen that");
     }
 
     #[test]
@@ -210,22 +213,22 @@ mod tests {
     fn view_has_words_for_each_step_of_an_election() {
         let view = include_str!("../http/view.html");
         for what in [
-            What::LinkLost,
-            What::KnownDead,
-            What::PreVoteAsked(Way::In),
-            What::PreVoteAnswered(Way::In, true),
-            What::VoteAsked(Way::In),
-            What::VoteAnswered(Way::In, true),
-            What::ElectionStarted(Cause::Timeout),
-            What::Elected,
-            What::FirstCommit,
-            What::NewLeader,
-            What::SteppingDown,
+            StepKind::LinkLost,
+            StepKind::KnownDead,
+            StepKind::PreVoteRequest(Direction::In),
+            StepKind::PreVoteResponse(Direction::In, true),
+            StepKind::VoteRequest(Direction::In),
+            StepKind::VoteResponse(Direction::In, true),
+            StepKind::ElectionStarted(Cause::Timeout),
+            StepKind::Elected,
+            StepKind::FirstCommit,
+            StepKind::NewLeader,
+            StepKind::SteppingDown,
         ] {
-            let (name, ..) = what.told();
+            let (name, ..) = what.describe();
             assert!(view.contains(&format!("\"{name}\": (s) =>")), "no words for {name}");
         }
-        for cause in [Cause::Timeout, Cause::LostConnection, Cause::HandOver, Cause::Founding] {
+        for cause in [Cause::Timeout, Cause::LostConnection, Cause::LeadershipTransfer, Cause::Bootstrap] {
             assert!(view.contains(&format!("\"{}\": \"", cause.as_str())), "no words for {cause:?}");
         }
     }

@@ -1,7 +1,7 @@
 //! What a node measures, and the Prometheus text that reports it.
 //!
 //! `traffic` defines the counters and `steps` the recent election steps. Each is owned by the part of the server that updates
-//! it. A [`View`] borrows them all, and [`prometheus`] formats it.
+//! it. A [`NodeRef`] borrows them all, and [`prometheus`] formats it.
 
 mod election_steps;
 mod process;
@@ -9,6 +9,6 @@ pub(super) mod prometheus;
 mod traffic;
 mod view;
 
-pub(super) use self::election_steps::{Steps, Way, What};
+pub(super) use self::election_steps::{Direction, ElectionSteps, StepKind};
 pub(super) use self::traffic::{HandshakeCounts, HandshakeEnd, RequestCounts, RoundTrips};
-pub(super) use self::view::{NetworkMetrics, View, is_joining};
+pub(super) use self::view::{NetworkMetrics, NodeRef, is_joining};

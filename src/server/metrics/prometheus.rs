@@ -7,7 +7,7 @@ use std::fmt::{Display, Write};
 use std::sync::LazyLock;
 
 use super::process::{processor_time, resident_bytes};
-use super::{View, is_joining};
+use super::{NodeRef, is_joining};
 use crate::histogram::Histogram;
 use crate::storage::Disk;
 use crate::wire::client::{NodeStatus, RoleName};
@@ -28,9 +28,9 @@ static BOUNDS: LazyLock<Vec<String>> = LazyLock::new(|| {
 });
 
 /// All figures.
-pub(crate) fn text<D: Disk>(node: &View<'_, D>) -> String {
+pub(crate) fn text<D: Disk>(node: &NodeRef<'_, D>) -> String {
     let status = node.status();
-    let mut out = Text { text: String::with_capacity(USUAL_BYTES), name: String::new() };
+    let mut out = Exposition { text: String::with_capacity(USUAL_BYTES), name: String::new() };
     consensus(&mut out, node, &status);
     durations(&mut out, node);
     quorum(&mut out, node);
@@ -40,9 +40,9 @@ pub(crate) fn text<D: Disk>(node: &View<'_, D>) -> String {
     out.family("counter", "handshakes_total", "TLS handshakes that others began, by their end.");
     node.network.handshake_counts().iter().for_each(|(result, count)| out.sample_of("result", result, count));
     out.family("gauge", "bound_used", "What is used of each bound of docs/bounds.md.");
-    status.bounds.iter().for_each(|bound| out.sample_of("bound", &bound.name, bound.used));
+    status.resources.iter().for_each(|resource| out.sample_of("bound", &resource.name, resource.used));
     out.family("gauge", "bound_limit", "The cap of each bound of docs/bounds.md.");
-    status.bounds.iter().for_each(|bound| out.sample_of("bound", &bound.name, bound.cap));
+    status.resources.iter().for_each(|resource| out.sample_of("bound", &resource.name, resource.limit));
     let expires =
         status.security.certificate_expires.map_or("+Inf".to_owned(), |expires| expires.to_string());
     let help = "When the node's certificate or a CA in its chain expires, in seconds since 1970.";
@@ -58,7 +58,7 @@ pub(crate) fn text<D: Disk>(node: &View<'_, D>) -> String {
     out.text
 }
 
-fn consensus<D: Disk>(out: &mut Text, node: &View<'_, D>, status: &NodeStatus) {
+fn consensus<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeStatus) {
     let is_leader = status.role == RoleName::Leader;
     let counters = node.replica.counters();
     out.single("gauge", "has_leader", "Whether this node knows a leader.", u8::from(status.leader.is_some()));
@@ -74,7 +74,7 @@ fn consensus<D: Disk>(out: &mut Text, node: &View<'_, D>, status: &NodeStatus) {
     out.single("gauge", "applied_index", "The last log entry that was applied.", status.applied);
 }
 
-fn durations<D: Disk>(out: &mut Text, node: &View<'_, D>) {
+fn durations<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     let counters = node.replica.counters();
     let help = "Fail-overs that this node won: from the last word of the old leader to each step.";
     out.family("histogram", "failover_duration_seconds", help);
@@ -91,7 +91,7 @@ fn durations<D: Disk>(out: &mut Text, node: &View<'_, D>) {
     out.single("counter", "long_turns_total", "Turns that took longer than a heartbeat.", node.long_turns);
 }
 
-fn quorum<D: Disk>(out: &mut Text, node: &View<'_, D>) {
+fn quorum<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     let (local, configuration) = (node.replica.raft().config().member, node.replica.configuration());
     let voters: Vec<Member> = configuration.into_iter().flat_map(Configuration::voters).collect();
     out.single("gauge", "voters", "Members that have a vote.", voters.len());
@@ -105,11 +105,11 @@ fn quorum<D: Disk>(out: &mut Text, node: &View<'_, D>) {
     out.single("gauge", "is_joining", "Whether this node has yet to finish joining.", u8::from(is_joining));
 }
 
-fn members<D: Disk>(out: &mut Text, node: &View<'_, D>) {
-    let own = node.replica.raft().config().member;
+fn members<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
+    let local = node.replica.raft().config().member;
     let configuration = node.replica.configuration();
     let members = configuration.into_iter().flat_map(|configuration| configuration.members());
-    let others: Vec<Member> = members.filter(|member| *member != own).collect();
+    let others: Vec<Member> = members.filter(|member| *member != local).collect();
     let help = "Whether there is a link to the other member, and something comes over it.";
     out.family("gauge", "link_up", help);
     for member in &others {
@@ -131,7 +131,7 @@ fn members<D: Disk>(out: &mut Text, node: &View<'_, D>) {
     }
 }
 
-fn storage<D: Disk>(out: &mut Text, node: &View<'_, D>, status: &NodeStatus) {
+fn storage<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeStatus) {
     let (replica, state) = (node.replica, node.replica.state());
     out.single("gauge", "log_bytes", "The log after the last snapshot.", replica.log_bytes());
     out.single("gauge", "snapshot_bytes", "The last snapshot.", replica.snapshot_bytes());
@@ -146,7 +146,7 @@ fn storage<D: Disk>(out: &mut Text, node: &View<'_, D>, status: &NodeStatus) {
     out.single("gauge", "disk_reserve_bytes", help, status.disk.reserve_bytes);
 }
 
-fn clients<D: Disk>(out: &mut Text, node: &View<'_, D>) {
+fn clients<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     let counts = node.network.request_counts();
     out.family("counter", "requests_total", "Requests of clients, by kind.");
     counts.requests().for_each(|(kind, count)| out.sample_of("kind", kind, count));
@@ -155,13 +155,13 @@ fn clients<D: Disk>(out: &mut Text, node: &View<'_, D>) {
 }
 
 /// The text as it grows: families, each with its samples.
-struct Text {
+struct Exposition {
     text: String,
     /// The family that the next samples belong to.
     name: String,
 }
 
-impl Text {
+impl Exposition {
     fn family(&mut self, kind: &str, name: &str, help: &str) {
         let prefix = if name.starts_with("process_") { "" } else { PREFIX };
         self.name.clear();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
-use crate::wire::client::{Outcome, Refused, RequestBody, ResponseBody};
+use crate::wire::client::{Outcome, RequestBody, RequestError, ResponseBody};
 use crate::wire::peer::{Heartbeat, HeartbeatResponse};
 
 /// The kinds of requests, as they are counted.
@@ -14,7 +14,7 @@ const RESULTS: [&str; 7] = ["ok", "no", "busy", "no space", "not leader", "no le
 /// What became of TLS handshakes that others began. `given up` is by either end, for want of time.
 const HANDSHAKES: [&str; 3] = ["ok", "failed", "given up"];
 /// A heartbeat that was not answered within this time is not waited for any more.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Client requests and responses since the process started.
 #[derive(Debug, Default)]
@@ -37,13 +37,13 @@ impl RequestCounts {
 
     /// A client is answered.
     pub(crate) fn on_response(&mut self, body: &ResponseBody) {
-        use ResponseBody::{Refused as No, Value, Written};
+        use ResponseBody::{Error as No, Value, Written};
         let result = match body {
             Value(None) | Written { outcome: Outcome::NotFound | Outcome::Mismatch { .. }, .. } => 1,
-            No(Refused::Busy(_)) => 2,
-            No(Refused::NoSpace(_)) => 3,
-            No(Refused::NotLeader { .. }) => 4,
-            No(Refused::NoLeader | Refused::NoCluster(_) | Refused::LeadershipLost) => 5,
+            No(RequestError::Busy(_)) => 2,
+            No(RequestError::NoSpace(_)) => 3,
+            No(RequestError::NotLeader { .. }) => 4,
+            No(RequestError::NoLeader | RequestError::NoCluster(_) | RequestError::LeadershipLost) => 5,
             No(_) => 6,
             _ => 0,
         };
@@ -106,15 +106,15 @@ impl RoundTrips {
     /// This leader asks a follower whether it follows.
     pub(crate) fn on_heartbeat(&mut self, now: Instant, to: NodeId, heartbeat: &Heartbeat) {
         let trip = self.by_member.entry(to).or_default();
-        if heartbeat.round > 0 && trip.asked.is_none_or(|(_, then)| now.since(then) > PATIENCE) {
+        if heartbeat.round > 0 && trip.asked.is_none_or(|(_, then)| now.since(then) > TIMEOUT) {
             trip.asked = Some((heartbeat.round, now));
         }
     }
 
     /// A follower does.
-    pub(crate) fn on_heartbeat_answered(&mut self, now: Instant, from: NodeId, answer: &HeartbeatResponse) {
+    pub(crate) fn on_heartbeat_answered(&mut self, now: Instant, from: NodeId, response: &HeartbeatResponse) {
         let Some(trip) = self.by_member.get_mut(&from) else { return };
-        if let Some((_, then)) = trip.asked.take_if(|(round, _)| answer.round >= *round) {
+        if let Some((_, then)) = trip.asked.take_if(|(round, _)| response.round >= *round) {
             let took = now.since(then);
             trip.took = Some(trip.took.map_or(took, |before| (before * 7 + took) / 8));
         }
@@ -136,17 +136,17 @@ mod tests {
         let mut trips = RoundTrips::default();
         let (member, at) = (NodeId(2), Instant::from_millis);
         let beat = |round| Heartbeat { term: Term(1), commit: LogIndex(1), round };
-        let answer = |round| HeartbeatResponse { term: Term(1), round };
+        let response = |round| HeartbeatResponse { term: Term(1), round };
         trips.on_heartbeat(at(0), member, &beat(5));
         trips.on_heartbeat(at(1), member, &beat(6));
-        trips.on_heartbeat_answered(at(2), member, &answer(4));
+        trips.on_heartbeat_answered(at(2), member, &response(4));
         assert_eq!(trips.get(member), None);
-        trips.on_heartbeat_answered(at(8), member, &answer(6));
+        trips.on_heartbeat_answered(at(8), member, &response(6));
         assert_eq!(trips.get(member), Some(Duration::from_millis(8)));
-        trips.on_heartbeat_answered(at(9), member, &answer(6));
+        trips.on_heartbeat_answered(at(9), member, &response(6));
         trips.on_heartbeat(at(10), member, &beat(7));
         trips.on_heartbeat(at(2_000), member, &beat(8));
-        trips.on_heartbeat_answered(at(2_016), member, &answer(8));
+        trips.on_heartbeat_answered(at(2_016), member, &response(8));
         assert_eq!(trips.get(member), Some(Duration::from_millis(9)), "round 7 was lost");
     }
 }

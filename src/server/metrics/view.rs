@@ -1,6 +1,6 @@
 //! Read-only access to a node, for the metrics and the HTTP pages.
 
-use super::{HandshakeCounts, RequestCounts, RoundTrips, Steps};
+use super::{ElectionSteps, HandshakeCounts, RequestCounts, RoundTrips};
 use crate::histogram::Histogram;
 use crate::replica::{Replica, Transport};
 use crate::storage::Disk;
@@ -17,11 +17,11 @@ pub(crate) trait NetworkMetrics: Transport {
     fn request_counts(&self) -> &RequestCounts;
     fn handshake_counts(&self) -> &HandshakeCounts;
     fn round_trips(&self) -> &RoundTrips;
-    fn steps(&self) -> &Steps;
+    fn steps(&self) -> &ElectionSteps;
 }
 
 /// The parts of a node that are reported, borrowed for one report.
-pub(crate) struct View<'a, D: Disk> {
+pub(crate) struct NodeRef<'a, D: Disk> {
     pub(crate) replica: &'a Replica<D>,
     pub(crate) network: &'a dyn NetworkMetrics,
     pub(crate) turn_durations: &'a Histogram,
@@ -29,11 +29,11 @@ pub(crate) struct View<'a, D: Disk> {
     pub(crate) long_turns: u64,
 }
 
-impl<D: Disk> View<'_, D> {
+impl<D: Disk> NodeRef<'_, D> {
     /// What the node tells in `kv_client status`.
     pub(crate) fn status(&self) -> NodeStatus {
         let mut status = self.replica.status();
-        status.bounds.extend(self.network.bounds());
+        status.resources.extend(self.network.resources());
         status.security = self.network.security();
         if let Err(waiting_for) = &mut status.cluster {
             *waiting_for = self.network.waiting_for();
@@ -46,8 +46,8 @@ impl<D: Disk> View<'_, D> {
 /// not wait for one. A replacement is joining until the node that it replaces is removed, which counts towards the
 /// majority until then.
 pub(crate) fn is_joining(configuration: &Configuration, member: Member) -> bool {
-    let local = configuration.row(member.id).filter(|local| local.member() == Some(member));
-    let mut others = configuration.rows().iter().filter(|other| other.id != member.id);
+    let local = configuration.record(member.id).filter(|local| local.member() == Some(member));
+    let mut others = configuration.records().iter().filter(|other| other.id != member.id);
     local.is_none_or(|local| local.role == MemberRole::Joining)
         || others.any(|other| other.goal == Some(Goal::ReplacedBy(member.id)))
 }

@@ -21,8 +21,8 @@ use std::ops::{Index, IndexMut, Range};
 
 use rand::rngs::StdRng;
 
-use super::addresses::{LOOK_UP_PAUSE, Seen};
-use super::bootstrap::Report;
+use super::addresses::{LOOK_UP_PAUSE, ProbeResult};
+use super::bootstrap::PeerReport;
 use super::cluster_view::ClusterView;
 use super::dialler::{Dial, Dialler, MAX_PAUSE};
 use super::{Effect, PeerEntry};
@@ -31,7 +31,7 @@ use crate::time::{Duration, Instant};
 use crate::types::NodeId;
 use crate::wire::MAX_MEMBERS;
 use crate::wire::entry::{Configuration, Member};
-use crate::wire::hello::{Confirmation, DialNumber, Inquiry, PeerHello, Refusal, RefusalReason};
+use crate::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject, RejectReason};
 
 /// More entries than this are not kept: those of `--peers`, of members, and of some who say that they have moved.
 const MAX_ENTRIES: usize = 4 * MAX_MEMBERS;
@@ -40,7 +40,7 @@ const MAX_CLAIMED: usize = 16;
 
 /// Where a node may be besides the address that the log has for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Elsewhere {
+pub(super) enum AlternateAddresses {
     /// Nowhere.
     No,
     /// At the addresses of `--peers`.
@@ -126,10 +126,12 @@ impl AddressBook {
         view: &ClusterView,
         effects: &mut Vec<Effect>,
     ) -> Vec<usize> {
-        let rows = view.membership().configurations.iter().flat_map(Configuration::rows);
-        let rows: Vec<_> = rows.filter(|row| row.id != view.local_id() && !row.address.is_empty()).collect();
-        let noted_at =
-            |address: &str| rows.iter().filter(|row| row.address == address).map(|row| row.id).collect();
+        let records = view.membership().configurations.iter().flat_map(Configuration::records);
+        let records: Vec<_> =
+            records.filter(|record| record.id != view.local_id() && !record.address.is_empty()).collect();
+        let noted_at = |address: &str| {
+            records.iter().filter(|record| record.address == address).map(|record| record.id).collect()
+        };
         let mut expected = Vec::new();
         for (entry, dialler) in self.diallers.iter_mut().enumerate() {
             let had_member = dialler.is_members();
@@ -138,9 +140,9 @@ impl AddressBook {
                 expected.push(entry);
             }
         }
-        for row in &rows {
-            if self.find(&row.address).is_none() {
-                let dialler = Dialler::unlisted(row.id, row.address.clone(), noted_at(&row.address));
+        for record in &records {
+            if self.find(&record.address).is_none() {
+                let dialler = Dialler::unlisted(record.id, record.address.clone(), noted_at(&record.address));
                 if let Some(entry) = self.add_entry(dialler, true) {
                     self.dial(now, entry, effects);
                 }
@@ -192,8 +194,8 @@ impl AddressBook {
     ) {
         self.look_up(now, entry, effects);
         effects.extend(self[entry].begin_dial_back(now, pause).map(|delay| match delay {
-            Duration::ZERO => Effect::Inquire(entry),
-            delay => Effect::InquireAfter(entry, delay),
+            Duration::ZERO => Effect::DialBack(entry),
+            delay => Effect::DialBackAfter(entry, delay),
         }));
     }
 
@@ -228,13 +230,13 @@ impl AddressBook {
     }
 
     /// Returns the bootstrap reports of the nodes that this node has dialled.
-    pub(super) fn reports(&self) -> impl Iterator<Item = &Report> {
+    pub(super) fn reports(&self) -> impl Iterator<Item = &PeerReport> {
         self.iter().filter_map(Dialler::report)
     }
 
     /// Discards the bootstrap state of every entry.
     pub(super) fn on_joined(&mut self) {
-        self.diallers.iter_mut().for_each(Dialler::on_founded);
+        self.diallers.iter_mut().for_each(Dialler::on_bootstrapped);
     }
 
     /// The link to a member leads to this entry.
@@ -286,20 +288,20 @@ impl AddressBook {
     }
 
     /// Builds the response to another node's dial-back: the dials that this node made and may have meant for that node.
-    pub(super) fn confirmation(&mut self, view: &ClusterView, inquiry: &Inquiry) -> Confirmation {
-        let is_listed = self.is_listed(&inquiry.advertise);
-        self.diallers.iter_mut().for_each(|dialler| dialler.note_misled_dial(inquiry, is_listed));
+    pub(super) fn confirmation(&mut self, view: &ClusterView, dial_back: &DialBack) -> Confirmation {
+        let is_listed = self.is_listed(&dial_back.advertise);
+        self.diallers.iter_mut().for_each(|dialler| dialler.note_misled_dial(dial_back, is_listed));
         let is_confirmed = |number: &DialNumber| {
             let entry =
                 self.iter().position(|dialler| dialler.dial().is_some_and(|dial| dial.number == *number));
-            entry.is_some_and(|entry| self.may_lead_to(view, entry, inquiry.node, &inquiry.advertise))
+            entry.is_some_and(|entry| self.may_lead_to(view, entry, dial_back.node, &dial_back.advertise))
         };
         let identity = view.identity();
         Confirmation {
             node: identity.node,
             incarnation: identity.incarnation,
             boot: identity.boot,
-            dials: inquiry.dials.iter().copied().filter(is_confirmed).collect(),
+            dials: dial_back.dials.iter().copied().filter(is_confirmed).collect(),
         }
     }
 }
@@ -307,9 +309,9 @@ impl AddressBook {
 // Where a member may be.
 impl AddressBook {
     /// Where else this node may be.
-    pub(super) fn elsewhere(&self, view: &ClusterView, id: NodeId) -> Elsewhere {
+    pub(super) fn elsewhere(&self, view: &ClusterView, id: NodeId) -> AlternateAddresses {
         let all = self.noted_for(id).map(|dialler| elsewhere_by(view, id, dialler.seen()));
-        all.min().unwrap_or(Elsewhere::Anywhere)
+        all.min().unwrap_or(AlternateAddresses::Anywhere)
     }
 
     /// Refuses a member that answers a dial at this entry, while it may still be where the log has it.
@@ -318,22 +320,23 @@ impl AddressBook {
         view: &ClusterView,
         entry: usize,
         member: Member,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Reject> {
         let id = member.id;
-        if !view.is_member() || self[entry].is_noted(id) || self.elsewhere(view, id) != Elsewhere::No {
+        if !view.is_member() || self[entry].is_noted(id) || self.elsewhere(view, id) != AlternateAddresses::No
+        {
             return Ok(());
         }
         self[entry].on_other_way(member);
         // The other end takes this connection for a link already, and must be told.
         let message = format!("node {id} is looked for at its address in the log first");
-        Err(Refusal::new(RefusalReason::Early, message))
+        Err(Reject::new(RejectReason::Early, message))
     }
 
     /// Returns whether dial-backs made since `since` show that node `id` has left every address that the log has for it.
     pub(super) fn has_left(&self, view: &ClusterView, id: NodeId, since: Instant) -> bool {
         self.noted_for(id).all(|dialler| {
-            let seen = dialler.inquirer().found_since(since);
-            seen.is_some_and(|seen| elsewhere_by(view, id, seen) == Elsewhere::Anywhere)
+            let seen = dialler.dial_back_queue().found_since(since);
+            seen.is_some_and(|seen| elsewhere_by(view, id, seen) == AlternateAddresses::Anywhere)
         })
     }
 
@@ -349,7 +352,7 @@ impl AddressBook {
         advertise: &str,
     ) -> bool {
         let dialler = &self[entry];
-        if view.is_let_in() && (dialler.address() == advertise || self[entry].is_noted(node)) {
+        if view.has_joined() && (dialler.address() == advertise || self[entry].is_noted(node)) {
             return true;
         }
         let found = dialler.found().filter(|found| view.is_member() && view.membership().has(*found));
@@ -359,8 +362,9 @@ impl AddressBook {
 
     /// Whether this node was looked for at an address, and not found.
     pub(super) fn is_missing_at(&self, address: &str, member: Member) -> bool {
-        self.find(address)
-            .is_some_and(|entry| ![Seen::Unknown, Seen::Node(member)].contains(&self[entry].seen()))
+        self.find(address).is_some_and(|entry| {
+            ![ProbeResult::Unknown, ProbeResult::Node(member)].contains(&self[entry].seen())
+        })
     }
 
     /// The entries at which the log has a node.
@@ -370,11 +374,13 @@ impl AddressBook {
 }
 
 /// Returns where else node `id` may be, given what was seen at one address that the log has for it.
-fn elsewhere_by(view: &ClusterView, id: NodeId, seen: Seen) -> Elsewhere {
+fn elsewhere_by(view: &ClusterView, id: NodeId, seen: ProbeResult) -> AlternateAddresses {
     match seen {
-        Seen::Nobody => Elsewhere::Anywhere,
-        Seen::Node(other) if other.id != id || !view.membership().has(other) => Elsewhere::Anywhere,
-        Seen::Silence if !view.has_leader() => Elsewhere::Listed,
-        Seen::Unknown | Seen::Node(_) | Seen::Silence => Elsewhere::No,
+        ProbeResult::ConnectionRefused => AlternateAddresses::Anywhere,
+        ProbeResult::Node(other) if other.id != id || !view.membership().has(other) => {
+            AlternateAddresses::Anywhere
+        }
+        ProbeResult::NoResponse if !view.has_leader() => AlternateAddresses::Listed,
+        ProbeResult::Unknown | ProbeResult::Node(_) | ProbeResult::NoResponse => AlternateAddresses::No,
     }
 }

@@ -17,16 +17,16 @@ const MAX_ADDRESSES: usize = 16;
 
 /// What the last dial or inquiry at an entry found.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Seen {
+pub(super) enum ProbeResult {
     /// Nothing yet that tells.
     #[default]
     Unknown,
     /// Who answers there. That may become a member later.
     Node(Member),
     /// Nobody listens there, or nobody who is a node.
-    Nobody,
+    ConnectionRefused,
     /// No answer at all.
-    Silence,
+    NoResponse,
 }
 
 /// The addresses of one entry.
@@ -116,7 +116,7 @@ impl Addresses {
     }
 
     /// A dial to this address ends in a refusal, by either side.
-    pub(super) fn on_refusal(&mut self, address: SocketAddr) {
+    pub(super) fn on_connection_refused(&mut self, address: SocketAddr) {
         self.refused = Some(address);
     }
 
@@ -167,7 +167,7 @@ mod tests {
         let mut addresses = Addresses::of("db2:9001");
         let all = || (1..=5).map(address).collect();
         addresses.on_looked_up(all());
-        addresses.on_refusal(address(5));
+        addresses.on_connection_refused(address(5));
         addresses.on_looked_up(all());
         assert_eq!((addresses.next(&[]), addresses.answered()), (Some(address(5)), None));
         addresses.on_answered(address(3));

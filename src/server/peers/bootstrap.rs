@@ -13,14 +13,14 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use super::dialler::Trouble;
+use super::dialler::DialError;
 use crate::types::{ClusterId, NodeId, in_words};
-use crate::wire::cluster_version::Levels;
+use crate::wire::cluster_version::VersionRange;
 use crate::wire::entry::Member;
 
 /// What one entry of the list has told, on a link that stands now and was dialled by us.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Report {
+pub(super) struct PeerReport {
     /// Who answered.
     pub member: Member,
     /// The `HOST:PORT` at which others reach it, as it says itself.
@@ -30,12 +30,12 @@ pub(super) struct Report {
     /// Whom it has met; itself, too, once all of its list have answered.
     pub met: Vec<Member>,
     /// What its program supports.
-    pub levels: Levels,
+    pub versions: VersionRange,
 }
 
 /// What a node knows of itself.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ThisNode<'a> {
+pub(super) struct BootstrapNode<'a> {
     /// Who it is.
     pub member: Member,
     /// Where others reach it.
@@ -44,19 +44,19 @@ pub(super) struct ThisNode<'a> {
 
 /// One entry of the list, as the rules see it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Entry<'a> {
+pub(super) struct PeerListEntry<'a> {
     /// Where.
     pub address: &'a str,
     /// What it told; none while there is no link to it.
-    pub report: Option<&'a Report>,
+    pub report: Option<&'a PeerReport>,
     /// Why it told nothing, if there is more to say than that nobody answers.
-    pub trouble: Option<&'a Trouble>,
+    pub last_error: Option<&'a DialError>,
 }
 
-impl Entry<'_> {
+impl PeerListEntry<'_> {
     fn name(&self) -> String {
-        match self.trouble {
-            Some(Trouble::NoAddress(error)) => format!("{} ({error})", self.address),
+        match self.last_error {
+            Some(DialError::NoAddress(error)) => format!("{} ({error})", self.address),
             _ => self.address.to_owned(),
         }
     }
@@ -66,9 +66,9 @@ impl Entry<'_> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Decision {
     /// This node founds a cluster of these members.
-    Found(Vec<Member>),
+    Bootstrap(Vec<Member>),
     /// Not this node, or not yet.
-    Wait(Waiting),
+    Wait(WaitReason),
 }
 
 /// Why a node takes no part in a bootstrap, whatever its peers report.
@@ -102,11 +102,11 @@ impl fmt::Display for Veto {
 
 /// Why a node does not found. Its text is what the log says once a second.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Waiting {
+pub enum WaitReason {
     /// Entries that did not answer yet.
     Missing(Vec<String>),
     /// An entry answers, but one side refuses the other: why.
-    Refused(String),
+    Rejected(String),
     /// Two entries, or an entry and this node, have one id.
     SameId(NodeId, Vec<String>),
     /// Several entries lead to one node.
@@ -118,42 +118,42 @@ pub enum Waiting {
     /// An entry has met others than we have: it has not met all yet, or its list differs.
     OtherSet(NodeId, String, Vec<NodeId>),
     /// This node is let in, and has nothing yet.
-    Admitted,
+    Joined,
     /// This node takes no part in a bootstrap.
     Veto(Veto),
     /// All is well; the node with the lowest id founds.
-    Founder(NodeId),
+    Bootstrapper(NodeId),
 }
 
-impl fmt::Display for Waiting {
+impl fmt::Display for WaitReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Waiting::Missing(addresses) => {
+            WaitReason::Missing(addresses) => {
                 write!(f, "no link yet to {}: start it, or correct --peers", addresses.join(", "))
             }
-            Waiting::Refused(line) => f.write_str(line),
-            Waiting::Veto(veto) => veto.fmt(f),
-            Waiting::Admitted => f.write_str("this node is let in, and takes the data from the leader"),
-            Waiting::SameNode(id, at) => write!(
+            WaitReason::Rejected(line) => f.write_str(line),
+            WaitReason::Veto(veto) => veto.fmt(f),
+            WaitReason::Joined => f.write_str("this node is let in, and takes the data from the leader"),
+            WaitReason::SameNode(id, at) => write!(
                 f,
                 "node {id} is in --peers more than once, as {}: leave one of them, and correct the other if \
                  another node is meant",
                 in_words(at)
             ),
-            Waiting::Alone(at) => write!(
+            WaitReason::Alone(at) => write!(
                 f,
                 "{} in --peers is this node itself: correct that, or the name, if another node is meant; for a \
                  cluster of one leave it out",
                 in_words(at)
             ),
-            Waiting::SameId(id, at) => {
+            WaitReason::SameId(id, at) => {
                 write!(f, "id {id} is used twice, at {}: give each node its own --id", in_words(at))
             }
-            Waiting::InCluster(id, address, cluster) => write!(
+            WaitReason::InCluster(id, address, cluster) => write!(
                 f,
                 "node {id} at {address} is in cluster {cluster} already: a member lets this node in once it is invited"
             ),
-            Waiting::OtherSet(id, address, met) => {
+            WaitReason::OtherSet(id, address, met) => {
                 let met: Vec<String> = met.iter().map(|id| format!("node {id}")).collect();
                 let met = if met.is_empty() { "nobody".to_owned() } else { met.join(", ") };
                 write!(
@@ -161,94 +161,94 @@ impl fmt::Display for Waiting {
                     "node {id} at {address} has met {met} so far: each must list all the others. If they do, see its log"
                 )
             }
-            Waiting::Founder(id) => write!(f, "waiting for node {id} to found it"),
+            WaitReason::Bootstrapper(id) => write!(f, "waiting for node {id} to found it"),
         }
     }
 }
 
 /// Applies the rules.
 #[must_use]
-pub(super) fn decide(own: ThisNode<'_>, entries: &[Entry<'_>]) -> Decision {
-    let ThisNode { member, address } = own;
+pub(super) fn decide(local: BootstrapNode<'_>, entries: &[PeerListEntry<'_>]) -> Decision {
+    let BootstrapNode { member, address } = local;
     let contradiction = same_node(entries).or_else(|| same_id(member, address, entries));
     if let Some(waiting) = contradiction.or_else(|| in_cluster(entries)) {
         return Decision::Wait(waiting);
     }
-    if let Some(waiting) = entries.iter().find_map(trouble) {
+    if let Some(waiting) = entries.iter().find_map(last_error) {
         return Decision::Wait(waiting);
     }
     let missing = entries.iter().filter(|entry| entry.report.is_none());
     let missing: Vec<String> = missing.map(|entry| entry.name()).collect();
     if !missing.is_empty() {
-        return Decision::Wait(Waiting::Missing(missing));
+        return Decision::Wait(WaitReason::Missing(missing));
     }
     let met = met(member, entries);
     if let Some(waiting) = other_set(&met, entries) {
         return Decision::Wait(waiting);
     }
-    let founder = met.iter().map(|member| member.id).min().unwrap_or(member.id);
-    if founder == member.id {
-        Decision::Found(met.into_iter().collect())
+    let bootstrapper = met.iter().map(|member| member.id).min().unwrap_or(member.id);
+    if bootstrapper == member.id {
+        Decision::Bootstrap(met.into_iter().collect())
     } else {
-        Decision::Wait(Waiting::Founder(founder))
+        Decision::Wait(WaitReason::Bootstrapper(bootstrapper))
     }
 }
 
 /// Whom this node has met: itself, and who answered.
 #[must_use]
-pub(super) fn met(own: Member, entries: &[Entry<'_>]) -> BTreeSet<Member> {
+pub(super) fn met(local: Member, entries: &[PeerListEntry<'_>]) -> BTreeSet<Member> {
     let reports = entries.iter().filter_map(|entry| entry.report);
-    reports.map(|report| report.member).chain([own]).collect()
+    reports.map(|report| report.member).chain([local]).collect()
 }
 
-fn trouble(entry: &Entry<'_>) -> Option<Waiting> {
-    match entry.trouble? {
-        Trouble::Refusal(line, _) => Some(Waiting::Refused(line.clone())),
-        Trouble::Twice(id, other) => {
-            Some(Waiting::SameNode(*id, vec![entry.address.to_owned(), other.clone()]))
+fn last_error(entry: &PeerListEntry<'_>) -> Option<WaitReason> {
+    match entry.last_error? {
+        DialError::Rejected(line, _) => Some(WaitReason::Rejected(line.clone())),
+        DialError::Twice(id, other) => {
+            Some(WaitReason::SameNode(*id, vec![entry.address.to_owned(), other.clone()]))
         }
-        Trouble::Other(id) => Some(Waiting::Refused(format!(
+        DialError::Other(id) => Some(WaitReason::Rejected(format!(
             "node {id} answers at {}, and --peers has another id for that address: correct the id or the address",
             entry.address
         ))),
-        Trouble::NoAddress(_) => None,
+        DialError::NoAddress(_) => None,
     }
 }
 
 /// To count it once would be no mistake if one of the entries is too many, but if one is mistyped, the
 /// cluster would begin without the node that was meant.
-fn same_node(entries: &[Entry<'_>]) -> Option<Waiting> {
-    let member = |entry: &Entry<'_>| entry.report.map(|report| report.member);
+fn same_node(entries: &[PeerListEntry<'_>]) -> Option<WaitReason> {
+    let member = |entry: &PeerListEntry<'_>| entry.report.map(|report| report.member);
     entries.iter().filter_map(member).find_map(|one| {
         let at = entries.iter().filter(|entry| member(entry) == Some(one));
         let at: Vec<String> = at.map(|entry| entry.address.to_owned()).collect();
-        (at.len() > 1).then_some(Waiting::SameNode(one.id, at))
+        (at.len() > 1).then_some(WaitReason::SameNode(one.id, at))
     })
 }
 
-fn same_id(own: Member, own_address: &str, entries: &[Entry<'_>]) -> Option<Waiting> {
+fn same_id(local: Member, local_address: &str, entries: &[PeerListEntry<'_>]) -> Option<WaitReason> {
     let known = entries.iter().filter_map(|entry| Some((entry.report?.member.id, entry.address)));
-    let known: Vec<(NodeId, &str)> = [(own.id, own_address)].into_iter().chain(known).collect();
+    let known: Vec<(NodeId, &str)> = [(local.id, local_address)].into_iter().chain(known).collect();
     known.iter().find_map(|(id, _)| {
         let at: Vec<String> =
             known.iter().filter(|(other, _)| other == id).map(|(_, address)| (*address).to_owned()).collect();
-        (at.len() > 1).then_some(Waiting::SameId(*id, at))
+        (at.len() > 1).then_some(WaitReason::SameId(*id, at))
     })
 }
 
-fn in_cluster(entries: &[Entry<'_>]) -> Option<Waiting> {
+fn in_cluster(entries: &[PeerListEntry<'_>]) -> Option<WaitReason> {
     entries.iter().find_map(|entry| {
         let report = entry.report?;
-        Some(Waiting::InCluster(report.member.id, entry.address.to_owned(), report.cluster?))
+        Some(WaitReason::InCluster(report.member.id, entry.address.to_owned(), report.cluster?))
     })
 }
 
-fn other_set(met: &BTreeSet<Member>, entries: &[Entry<'_>]) -> Option<Waiting> {
+fn other_set(met: &BTreeSet<Member>, entries: &[PeerListEntry<'_>]) -> Option<WaitReason> {
     entries.iter().find_map(|entry| {
         let report = entry.report?;
         let theirs: BTreeSet<Member> = report.met.iter().copied().collect();
         let ids = || theirs.iter().map(|member| member.id).collect();
-        (theirs != *met).then(|| Waiting::OtherSet(report.member.id, entry.address.to_owned(), ids()))
+        (theirs != *met).then(|| WaitReason::OtherSet(report.member.id, entry.address.to_owned(), ids()))
     })
 }
 
@@ -261,24 +261,30 @@ mod tests {
         Member { id: NodeId(id), incarnation: Incarnation(id * 100) }
     }
 
-    fn report(id: u64, met: &[u64]) -> Option<Report> {
+    fn report(id: u64, met: &[u64]) -> Option<PeerReport> {
         let met = met.iter().map(|id| member(*id)).collect();
-        Some(Report { member: member(id), address: String::new(), cluster: None, met, levels: Levels::OWN })
+        Some(PeerReport {
+            member: member(id),
+            address: String::new(),
+            cluster: None,
+            met,
+            versions: VersionRange::SUPPORTED,
+        })
     }
 
-    /// Node `own` with one entry a report.
-    fn decision(own: u64, reports: &[Option<Report>]) -> Decision {
+    /// Node `local` with one entry a report.
+    fn decision(local: u64, reports: &[Option<PeerReport>]) -> Decision {
         let addresses = ["b:2", "c:3"];
-        let entries: Vec<Entry<'_>> = reports
+        let entries: Vec<PeerListEntry<'_>> = reports
             .iter()
             .zip(addresses)
-            .map(|(report, address)| Entry { address, report: report.as_ref(), trouble: None })
+            .map(|(report, address)| PeerListEntry { address, report: report.as_ref(), last_error: None })
             .collect();
-        decide(ThisNode { member: member(own), address: "a:1" }, &entries)
+        decide(BootstrapNode { member: member(local), address: "a:1" }, &entries)
     }
 
-    fn waiting(own: u64, reports: &[Option<Report>]) -> Waiting {
-        match decision(own, reports) {
+    fn waiting(local: u64, reports: &[Option<PeerReport>]) -> WaitReason {
+        match decision(local, reports) {
             Decision::Wait(waiting) => waiting,
             found => panic!("{found:?}"),
         }
@@ -286,25 +292,25 @@ mod tests {
 
     #[test]
     fn node_without_peers_bootstraps_alone() {
-        assert_eq!(decision(1, &[]), Decision::Found(vec![member(1)]));
+        assert_eq!(decision(1, &[]), Decision::Bootstrap(vec![member(1)]));
     }
 
     #[test]
     fn lowest_id_that_met_all_and_hears_the_same_from_all_founds() {
         let all = [report(2, &[1, 2, 3]), report(3, &[3, 2, 1])];
-        assert_eq!(decision(1, &all), Decision::Found(vec![member(1), member(2), member(3)]));
+        assert_eq!(decision(1, &all), Decision::Bootstrap(vec![member(1), member(2), member(3)]));
     }
 
     #[test]
     fn higher_id_that_hears_the_same_from_all_waits_for_the_lowest() {
         let all = [report(1, &[1, 2, 3]), report(3, &[1, 2, 3])];
-        assert_eq!(waiting(2, &all), Waiting::Founder(NodeId(1)));
+        assert_eq!(waiting(2, &all), WaitReason::Bootstrapper(NodeId(1)));
     }
 
     #[test]
     fn entry_that_was_not_met_is_named() {
         let waiting = waiting(1, &[report(2, &[1, 2]), None]);
-        assert_eq!(waiting, Waiting::Missing(vec!["c:3".to_owned()]));
+        assert_eq!(waiting, WaitReason::Missing(vec!["c:3".to_owned()]));
         assert!(waiting.to_string().contains("c:3"));
     }
 
@@ -312,7 +318,7 @@ mod tests {
     fn entry_that_has_not_met_all_holds_the_founding() {
         for (met, said) in [(&[1, 2][..], "has met node 1, node 2 so far"), (&[], "has met nobody so far")] {
             let waiting = waiting(1, &[report(2, &[1, 2, 3]), report(3, met)]);
-            assert!(matches!(waiting, Waiting::OtherSet(NodeId(3), ..)));
+            assert!(matches!(waiting, WaitReason::OtherSet(NodeId(3), ..)));
             assert!(waiting.to_string().contains(said), "{waiting}");
         }
     }
@@ -320,7 +326,7 @@ mod tests {
     #[test]
     fn entry_whose_list_is_longer_holds_the_founding() {
         let waiting = waiting(1, &[report(2, &[1, 2, 3, 4]), report(3, &[1, 2, 3])]);
-        assert!(matches!(waiting, Waiting::OtherSet(NodeId(2), ..)));
+        assert!(matches!(waiting, WaitReason::OtherSet(NodeId(2), ..)));
     }
 
     #[test]
@@ -328,36 +334,36 @@ mod tests {
         let mut stale = report(2, &[1, 2, 3]).unwrap();
         stale.met[2].incarnation = Incarnation(7);
         let waiting = waiting(1, &[Some(stale), report(3, &[1, 2, 3])]);
-        assert!(matches!(waiting, Waiting::OtherSet(NodeId(2), ..)));
+        assert!(matches!(waiting, WaitReason::OtherSet(NodeId(2), ..)));
     }
 
     #[test]
     fn entry_in_a_cluster_holds_the_founding_even_if_another_is_missing() {
         let mut other = report(2, &[2]).unwrap();
         other.cluster = Some(ClusterId(9));
-        assert!(matches!(waiting(1, &[Some(other), None]), Waiting::InCluster(NodeId(2), ..)));
+        assert!(matches!(waiting(1, &[Some(other), None]), WaitReason::InCluster(NodeId(2), ..)));
     }
 
     #[test]
     fn node_that_is_listed_twice_is_named_with_both_entries_and_founds_nothing() {
         let waiting = waiting(1, &[report(2, &[1, 2]), report(2, &[1, 2])]);
-        assert_eq!(waiting, Waiting::SameNode(NodeId(2), vec!["b:2".to_owned(), "c:3".to_owned()]));
+        assert_eq!(waiting, WaitReason::SameNode(NodeId(2), vec!["b:2".to_owned(), "c:3".to_owned()]));
         assert!(waiting.to_string().starts_with("node 2 is in --peers more than once, as b:2 and c:3"));
     }
 
     #[test]
     fn entry_that_refuses_this_node_or_has_no_address_is_named_with_the_reason() {
-        let refusal = Trouble::Refusal("b:2 refuses this node: id 1 is taken".to_owned(), None);
-        let no_address = Trouble::NoAddress("Name or service not known".to_owned());
-        let said = |troubles: [Option<&Trouble>; 2]| {
-            let entry = |(address, trouble)| Entry { address, report: None, trouble };
+        let rejection = DialError::Rejected("b:2 refuses this node: id 1 is taken".to_owned(), None);
+        let no_address = DialError::NoAddress("Name or service not known".to_owned());
+        let said = |troubles: [Option<&DialError>; 2]| {
+            let entry = |(address, last_error)| PeerListEntry { address, report: None, last_error };
             let entries = ["b:2", "c:3"].into_iter().zip(troubles).map(entry).collect::<Vec<_>>();
-            match decide(ThisNode { member: member(1), address: "a:1" }, &entries) {
+            match decide(BootstrapNode { member: member(1), address: "a:1" }, &entries) {
                 Decision::Wait(waiting) => waiting.to_string(),
                 found => panic!("{found:?}"),
             }
         };
-        assert_eq!(said([None, Some(&refusal)]), "b:2 refuses this node: id 1 is taken");
+        assert_eq!(said([None, Some(&rejection)]), "b:2 refuses this node: id 1 is taken");
         let missing = "no link yet to b:2, c:3 (Name or service not known): start it, or correct --peers";
         assert_eq!(said([None, Some(&no_address)]), missing);
     }
@@ -365,10 +371,10 @@ mod tests {
     #[test]
     fn id_used_twice_is_named_with_both_addresses() {
         let twin = report(2, &[])
-            .map(|twin| Report { member: Member { incarnation: Incarnation(7), ..twin.member }, ..twin });
+            .map(|twin| PeerReport { member: Member { incarnation: Incarnation(7), ..twin.member }, ..twin });
         let other = waiting(1, &[report(2, &[]), twin]);
-        assert_eq!(other, Waiting::SameId(NodeId(2), vec!["b:2".to_owned(), "c:3".to_owned()]));
-        let own = waiting(1, &[report(1, &[]), None]);
-        assert_eq!(own, Waiting::SameId(NodeId(1), vec!["a:1".to_owned(), "b:2".to_owned()]));
+        assert_eq!(other, WaitReason::SameId(NodeId(2), vec!["b:2".to_owned(), "c:3".to_owned()]));
+        let local = waiting(1, &[report(1, &[]), None]);
+        assert_eq!(local, WaitReason::SameId(NodeId(1), vec!["a:1".to_owned(), "b:2".to_owned()]));
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Nodes share no secret, and anybody can repeat what a node says of itself. But only the node's own
 //! process answers at the address that `--peers` gives for it. So that is where this node asks: each
-//! dial has a random number, which its hello shows, and an [`Inquiry`] at the known address asks which
+//! dial has a random number, which its hello shows, and an [`DialBack`] at the known address asks which
 //! of these numbers are dials of the node that answers there.
 //!
 //! The inquiry says who asks, and a node confirms only a dial that may have been meant for that one.
@@ -13,11 +13,11 @@
 //! no link's place, and no boot that it names is believed. A flood of claims costs an inquiry now
 //! and then, all of them in one.
 //!
-//! [`Inquiry`]: crate::wire::hello::Inquiry
+//! [`DialBack`]: crate::wire::hello::DialBack
 
 use std::collections::BTreeMap;
 
-use super::address_book::{AddressBook, Elsewhere};
+use super::address_book::{AddressBook, AlternateAddresses};
 use super::cluster_view::ClusterView;
 use super::dialler::Dialler;
 use super::link_table::LinkTable;
@@ -25,7 +25,7 @@ use crate::net::ConnectionId;
 use crate::time::Instant;
 use crate::types::NodeId;
 use crate::wire::entry::Member;
-use crate::wire::hello::{DialNumber, PeerHello, Refusal, RefusalReason};
+use crate::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
 
 /// A connection that has come in, and is not confirmed.
 #[derive(Debug)]
@@ -59,29 +59,29 @@ impl Claims {
         now: Instant,
         connection: ConnectionId,
         hello: PeerHello,
-    ) -> Result<Vec<usize>, Refusal> {
+    ) -> Result<Vec<usize>, Reject> {
         let is_shown = links.hellos().chain(self.claimants()).any(|other| other.dial == hello.dial);
         if hello.dial == DialNumber::NONE || is_shown {
             let why = "its connection has no number: run the same version of kvstore on both nodes";
             return Err(not_confirmed(view, hello.node, why));
         }
-        if view.is_member() && book.elsewhere(view, hello.node) == Elsewhere::Anywhere {
+        if view.is_member() && book.elsewhere(view, hello.node) == AlternateAddresses::Anywhere {
             book.entry_of_claimed(&hello);
         }
         let (id, is_of_cluster) = (hello.node, hello.cluster.is_some());
         self.claims.insert(connection, Claim { hello, since: now });
         let entries: Vec<usize> =
-            book.entries().filter(|entry| self.may_answer(view, book, links, *entry, id)).collect();
+            book.entries().filter(|entry| self.may_respond(view, book, links, *entry, id)).collect();
         if !entries.is_empty() {
             return Ok(entries);
         }
         self.claims.remove(&connection);
         if is_of_cluster && !view.is_member() {
-            return Err(refusal_before_admission(view));
+            return Err(rejection_before_join(view));
         }
-        let own = view.local_id();
+        let local = view.local_id();
         let why = format!(
-            "--peers of node {own} has no address for it: add {id}=HOST:PORT there, and start node {own} again"
+            "--peers of node {local} has no address for it: add {id}=HOST:PORT there, and start node {local} again"
         );
         Err(not_confirmed(view, id, &why))
     }
@@ -99,7 +99,7 @@ impl Claims {
         entry: usize,
     ) -> impl Iterator<Item = DialNumber> {
         let claims =
-            self.claimants().filter(move |hello| self.may_answer(view, book, links, entry, hello.node));
+            self.claimants().filter(move |hello| self.may_respond(view, book, links, entry, hello.node));
         claims.map(|hello| hello.dial)
     }
 
@@ -120,7 +120,7 @@ impl Claims {
         let is_decided = |Claim { hello, since }: &Claim| {
             hello.member() == member
                 && asked.contains(&hello.dial)
-                && self.may_answer(view, book, links, entry, member.id)
+                && self.may_respond(view, book, links, entry, member.id)
                 && (is_expected || book.has_left(view, member.id, *since))
         };
         self.claims.iter().filter(|(_, claim)| is_decided(claim)).map(|(connection, _)| *connection).collect()
@@ -128,7 +128,7 @@ impl Claims {
 
     /// Whether a node is to be asked at an entry: where it is known to be or, as long as that is not
     /// known, wherever it may be.
-    fn may_answer(
+    fn may_respond(
         &self,
         view: &ClusterView,
         book: &AddressBook,
@@ -142,12 +142,12 @@ impl Claims {
                 return true;
             }
             match book.elsewhere(view, node) {
-                Elsewhere::No => return false,
-                Elsewhere::Listed if !dialler.is_listed() => return false,
-                Elsewhere::Listed | Elsewhere::Anywhere => {}
+                AlternateAddresses::No => return false,
+                AlternateAddresses::Listed if !dialler.is_listed() => return false,
+                AlternateAddresses::Listed | AlternateAddresses::Anywhere => {}
             }
             let says_so = |hello: &PeerHello| hello.node == node && hello.advertise == dialler.address();
-            if self.claimants().any(says_so) && !dialler.is_own() {
+            if self.claimants().any(says_so) && !dialler.is_local() {
                 return true;
             }
         }
@@ -156,52 +156,52 @@ impl Claims {
         // Not of a node that was met at another entry too: one of the two names has led elsewhere since.
         let is_there = |other: Member| book.iter().filter(|d| d.node() == Some(other)).count() == 1;
         let is_another = dialler.node().is_some_and(|other| links.is_linked(other) && is_there(other));
-        let may_be_at = dialler.expected().is_none() && !dialler.is_own() && !is_another;
+        let may_be_at = dialler.expected().is_none() && !dialler.is_local() && !is_another;
         let is_elsewhere = !view.is_member() && book.iter().any(is_at);
         is_at(dialler) || may_be_at && !is_elsewhere
     }
 
     /// Nobody has confirmed this claim in the time that there is for it.
     #[must_use]
-    pub(super) fn refusal_of_overdue(
+    pub(super) fn rejection_of_overdue(
         &self,
         view: &ClusterView,
         book: &AddressBook,
         links: &LinkTable,
         claim: ConnectionId,
-    ) -> Option<Refusal> {
+    ) -> Option<Reject> {
         let hello = self.get(claim)?;
-        let (id, own) = (hello.node, view.local_id());
-        if hello.cluster.is_some() && !view.is_let_in() {
+        let (id, local) = (hello.node, view.local_id());
+        if hello.cluster.is_some() && !view.has_joined() {
             // One member in `--peers` is enough, so it is no mistake that this one is not found there.
-            return Some(refusal_before_admission(view));
+            return Some(rejection_before_join(view));
         }
-        let mut asked = book.entries().filter(|entry| self.may_answer(view, book, links, *entry, id));
+        let mut asked = book.entries().filter(|entry| self.may_respond(view, book, links, *entry, id));
         let first = asked.next().map_or("any address", |entry| book[entry].address());
         let others = match asked.count() {
             0 => String::new(),
             others => format!(" or {others} more"),
         };
         let moved_to = &hello.advertise;
-        let noted = view.membership().row(id).map(|row| &row.address);
+        let noted = view.membership().record(id).map(|record| &record.address);
         let why = if noted.is_some_and(|noted| !noted.is_empty() && noted != moved_to) {
-            let cure = match view.has_leader() {
-                true => format!("kv_client --port {} member move {id} {moved_to}", view.port_of_own()),
-                false => format!("start nodes {own} and {id} with the new addresses in --peers"),
+            let hint = match view.has_leader() {
+                true => format!("kv_client --port {} member move {id} {moved_to}", view.local_port()),
+                false => format!("start nodes {local} and {id} with the new addresses in --peers"),
             };
             format!(
                 "it says that it is at {moved_to}, but the cluster has it at {first}, where nothing answers: if it has \
-                 moved, {cure}"
+                 moved, {hint}"
             )
         } else if noted.is_some() {
             format!(
-                "node {id} does not answer at {moved_to}, its own address: it must be reachable there from node {own}, \
+                "node {id} does not answer at {moved_to}, its own address: it must be reachable there from node {local}, \
                  too"
             )
         } else {
             format!(
-                "node {id} does not answer at {first}{others} in --peers of node {own}: node {id} must be \
-                 reachable from there, too; if the address is wrong, correct it and start node {own} again"
+                "node {id} does not answer at {first}{others} in --peers of node {local}: node {id} must be \
+                 reachable from there, too; if the address is wrong, correct it and start node {local} again"
             )
         };
         Some(not_confirmed(view, id, &why))
@@ -209,8 +209,8 @@ impl Claims {
 }
 
 /// Returns the rejection for a claim that the node at `dialler`'s address has denied.
-pub(super) fn denial(view: &ClusterView, dialler: &Dialler, hello: &PeerHello) -> Refusal {
-    let (id, own, at) = (hello.node, view.local_id(), dialler.address());
+pub(super) fn denial(view: &ClusterView, dialler: &Dialler, hello: &PeerHello) -> Reject {
+    let (id, local, at) = (hello.node, view.local_id(), dialler.address());
     let advertise = &hello.advertise;
     let why = if dialler.is_members() && advertise != at {
         format!(
@@ -220,7 +220,7 @@ pub(super) fn denial(view: &ClusterView, dialler: &Dialler, hello: &PeerHello) -
     } else {
         format!(
             "node {id} at {at} did not open this connection: correct the address of node {id} in --peers of \
-             node {own}, or that of node {own}, {}, in --peers of node {id}, and start that node again",
+             node {local}, or that of node {local}, {}, in --peers of node {id}, and start that node again",
             view.local_address()
         )
     };
@@ -228,13 +228,13 @@ pub(super) fn denial(view: &ClusterView, dialler: &Dialler, hello: &PeerHello) -
 }
 
 /// What a member of a cluster is told by a node that is in none.
-fn refusal_before_admission(view: &ClusterView) -> Refusal {
-    Refusal::new(RefusalReason::Early, format!("node {} is not let in yet", view.local_id()))
+fn rejection_before_join(view: &ClusterView) -> Reject {
+    Reject::new(RejectReason::Early, format!("node {} is not let in yet", view.local_id()))
 }
 
 /// Both ends log this: it names the nodes, and nothing that strangers may have made up.
-fn not_confirmed(view: &ClusterView, claimed: NodeId, why: &str) -> Refusal {
-    let own = view.local_id();
-    let message = format!("node {own} cannot verify a connection from node {claimed}: {why}");
-    Refusal::new(RefusalReason::NotConfirmed, message)
+fn not_confirmed(view: &ClusterView, claimed: NodeId, why: &str) -> Reject {
+    let local = view.local_id();
+    let message = format!("node {local} cannot verify a connection from node {claimed}: {why}");
+    Reject::new(RejectReason::NotConfirmed, message)
 }

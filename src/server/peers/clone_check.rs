@@ -4,7 +4,7 @@
 //! until it knows that no node with its identity runs at an address in `--peers`, or at its previous address in the log.
 
 use super::address_book::AddressBook;
-use super::addresses::Seen;
+use super::addresses::ProbeResult;
 use super::cluster_view::ClusterView;
 use super::dialler::Dialler;
 use crate::time::{Duration, Instant};
@@ -14,7 +14,7 @@ const DOUBT: Duration = Duration::from_secs(2);
 
 /// Whether this node itself is a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Doubt {
+enum CloneSuspicion {
     /// Nothing says so.
     None,
     /// It may be, and asks about that until then at most.
@@ -26,59 +26,59 @@ enum Doubt {
 /// The state of the check. While this node may be a clone, it must not lead.
 #[derive(Debug)]
 pub(super) struct CloneCheck {
-    doubt: Doubt,
+    doubt: CloneSuspicion,
 }
 
 impl CloneCheck {
     pub(super) fn new() -> Self {
-        Self { doubt: Doubt::None }
+        Self { doubt: CloneSuspicion::None }
     }
 
     /// Starts the check if this node is the only voter. If the node has moved, adds its previous address to `book`.
     pub(super) fn start(&mut self, now: Instant, view: &ClusterView, book: &mut AddressBook) {
         let (node, advertise) = (view.local_id(), view.local_address());
-        let Some(row) = view.membership().row(node).filter(|_| view.is_only_voter()) else { return };
-        let address = &row.address;
+        let Some(record) = view.membership().record(node).filter(|_| view.is_only_voter()) else { return };
+        let address = &record.address;
         if !address.is_empty() && address != advertise {
             log::info!(
                 "node {node} was at {address}, and is started at {advertise}: asking first whether it still runs there"
             );
             book.find_or_list(address);
         }
-        self.doubt = Doubt::Until(now + DOUBT);
+        self.doubt = CloneSuspicion::Until(now + DOUBT);
     }
 
     /// Returns whether this node may be a clone. Ends the check once it has timed out or every listed address is settled.
     pub(super) fn may_be_clone(&mut self, now: Instant, book: &AddressBook) -> bool {
         let is_open = |dialler: &Dialler| {
-            dialler.is_listed() && matches!(dialler.seen(), Seen::Unknown | Seen::Silence)
+            dialler.is_listed() && matches!(dialler.seen(), ProbeResult::Unknown | ProbeResult::NoResponse)
         };
-        if matches!(self.doubt, Doubt::Until(until) if until <= now || !book.iter().any(is_open)) {
-            self.doubt = Doubt::None;
+        if matches!(self.doubt, CloneSuspicion::Until(until) if until <= now || !book.iter().any(is_open)) {
+            self.doubt = CloneSuspicion::None;
         }
-        self.doubt != Doubt::None
+        self.doubt != CloneSuspicion::None
     }
 
     /// Whether this node is still asking if it is a copy.
     pub(super) fn is_in_doubt(&self) -> bool {
-        matches!(self.doubt, Doubt::Until(_))
+        matches!(self.doubt, CloneSuspicion::Until(_))
     }
 
     /// Returns whether a member has rejected this node as an old clone.
     pub(super) fn is_confirmed(&self) -> bool {
-        self.doubt == Doubt::Confirmed
+        self.doubt == CloneSuspicion::Confirmed
     }
 
     pub(super) fn confirm(&mut self) {
-        self.doubt = Doubt::Confirmed;
+        self.doubt = CloneSuspicion::Confirmed;
     }
 
     /// Delays the only voter's first election while a node that its log lacks rejects it as an old copy. A copy from
     /// before the cluster grew cannot verify such a node, so the delay ends [`DOUBT`] after the last rejection.
     pub(super) fn extend_doubt(&mut self, now: Instant, dialler: &mut Dialler) {
         if self.is_in_doubt() && dialler.is_listed() {
-            dialler.replace_seen(Seen::Unknown);
-            self.doubt = Doubt::Until(now + DOUBT);
+            dialler.replace_seen(ProbeResult::Unknown);
+            self.doubt = CloneSuspicion::Until(now + DOUBT);
         }
     }
 

@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::membership::Membership;
+use super::membership::MembershipView;
 use crate::types::{BootNumber, Incarnation, LogIndex, NodeId};
-use crate::wire::cluster_version::Levels;
-use crate::wire::entry::{Forgotten, Member, Reached};
-use crate::wire::hello::{DialNumber, PeerHello, Refusal, RefusalReason};
+use crate::wire::cluster_version::VersionRange;
+use crate::wire::entry::{HighWaterMark, Member, RollbackEvidence};
+use crate::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
 
 /// What this node says of itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct LocalIdentity {
     /// Its id.
     pub node: NodeId,
     /// Its directory's incarnation.
@@ -22,26 +22,35 @@ pub struct Identity {
     /// The `HOST:PORT` at which others reach it.
     pub advertise: String,
     /// The levels that its program supports.
-    pub levels: Levels,
+    pub versions: VersionRange,
 }
 
 /// The facts that the replica reports about this node and its cluster. Every trust decision is based on them.
 #[derive(Debug)]
 pub(super) struct ClusterView {
-    identity: Identity,
-    membership: Membership,
+    identity: LocalIdentity,
+    membership: MembershipView,
     /// Whether a leader is known here.
     has_leader: bool,
     /// How far each member was seen to have come.
-    reached: BTreeMap<Member, Reached>,
+    high_water_mark: BTreeMap<Member, HighWaterMark>,
 }
 
 impl ClusterView {
-    pub(super) fn new(identity: Identity, membership: Membership, reached: &[(Member, Reached)]) -> Self {
-        Self { identity, membership, has_leader: false, reached: reached.iter().copied().collect() }
+    pub(super) fn new(
+        identity: LocalIdentity,
+        membership: MembershipView,
+        high_water_mark: &[(Member, HighWaterMark)],
+    ) -> Self {
+        Self {
+            identity,
+            membership,
+            has_leader: false,
+            high_water_mark: high_water_mark.iter().copied().collect(),
+        }
     }
 
-    pub(super) fn identity(&self) -> &Identity {
+    pub(super) fn identity(&self) -> &LocalIdentity {
         &self.identity
     }
 
@@ -59,12 +68,12 @@ impl ClusterView {
     }
 
     /// This node as `kv_client --port` takes it.
-    pub(super) fn port_of_own(&self) -> &str {
+    pub(super) fn local_port(&self) -> &str {
         let advertise = self.identity.advertise.as_str();
         advertise.strip_prefix("127.0.0.1:").unwrap_or(advertise)
     }
 
-    pub(super) fn membership(&self) -> &Membership {
+    pub(super) fn membership(&self) -> &MembershipView {
         &self.membership
     }
 
@@ -74,11 +83,11 @@ impl ClusterView {
 
     /// Returns whether this node belongs to a cluster and has an entry of its log.
     pub(super) fn is_member(&self) -> bool {
-        self.membership.admission.is_some()
+        self.membership.join_record.is_some()
     }
 
     /// Whether this node belongs to a cluster, also if it has no entry of its log yet.
-    pub(super) fn is_let_in(&self) -> bool {
+    pub(super) fn has_joined(&self) -> bool {
         self.is_member() || self.membership.has(self.local_member())
     }
 
@@ -88,11 +97,11 @@ impl ClusterView {
     }
 
     /// Replaces the membership and returns the previous one.
-    pub(super) fn replace_membership(&mut self, membership: Membership) -> Membership {
+    pub(super) fn replace_membership(&mut self, membership: MembershipView) -> MembershipView {
         let previous = std::mem::replace(&mut self.membership, membership);
         // A high-water mark is kept only while its node is a member.
         for member in previous.members().filter(|member| !self.membership.has(*member)) {
-            self.reached.remove(&member);
+            self.high_water_mark.remove(&member);
         }
         previous
     }
@@ -109,16 +118,16 @@ impl ClusterView {
         self.membership.committed = committed;
     }
 
-    pub(super) fn raise_high_water_mark(&mut self, member: Member, reached: Reached) {
-        self.reached.entry(member).or_default().raise_to(reached);
+    pub(super) fn raise_high_water_mark(&mut self, member: Member, high_water_mark: HighWaterMark) {
+        self.high_water_mark.entry(member).or_default().raise_to(high_water_mark);
     }
 
     /// Builds this node's hello.
     pub(super) fn hello(&self, dial: DialNumber, met: BTreeSet<Member>) -> PeerHello {
-        let admission = self.membership.admission;
-        let noted = self.membership.row(self.identity.node).map(|row| &row.address);
+        let join_record = self.membership.join_record;
+        let noted = self.membership.record(self.identity.node).map(|record| &record.address);
         PeerHello {
-            cluster: admission.map(|admission| admission.cluster),
+            cluster: join_record.map(|join_record| join_record.cluster),
             node: self.identity.node,
             incarnation: self.identity.incarnation,
             boot: self.identity.boot,
@@ -126,68 +135,72 @@ impl ClusterView {
             dial,
             advertise: self.identity.advertise.clone(),
             met: met.into_iter().collect(),
-            admitted: admission.map_or(LogIndex::ZERO, |admission| admission.index),
-            has_moved: admission.is_some() && noted != Some(&self.identity.advertise),
+            joined: join_record.map_or(LogIndex::ZERO, |join_record| join_record.index),
+            has_moved: join_record.is_some() && noted != Some(&self.identity.advertise),
             committed_voters: self.membership.committed_voters().cloned(),
-            levels: self.identity.levels,
+            versions: self.identity.versions,
         }
     }
 
     /// Whether a node still has all that it was seen to have.
-    pub(super) fn check_memory(&self, hello: &PeerHello) -> Result<(), Refusal> {
+    pub(super) fn check_memory(&self, hello: &PeerHello) -> Result<(), Reject> {
         let PeerHello { node, boot, last_index, .. } = hello;
-        let seen = self.reached.get(&hello.member()).copied().unwrap_or_default();
+        let seen = self.high_water_mark.get(&hello.member()).copied().unwrap_or_default();
         let (reason, what) = match seen.forgotten_by(*boot, *last_index) {
             None => return Ok(()),
-            Some(Forgotten::Boot(seen)) => {
+            Some(RollbackEvidence::Boot(seen)) => {
                 log::debug!("boot {boot} of node {node}, seen boot {seen}");
-                (RefusalReason::OldBoot, "has been started less often than was seen of it")
+                (RejectReason::OldBoot, "has been started less often than was seen of it")
             }
-            Some(Forgotten::Index(seen)) => {
+            Some(RollbackEvidence::Index(seen)) => {
                 log::debug!("log of node {node} up to {last_index}, seen up to {seen}");
-                (RefusalReason::OldCopy, "lacks entries that it had")
+                (RejectReason::StaleDirectory, "lacks entries that it had")
             }
         };
         let message = format!(
             "node {node} {what}: its directory is an old copy. If node {node} also runs elsewhere, stop the copy; \
              if the copy is all that is left, move it aside and run kv_client --port {} member replace {node}",
-            self.port_of_own()
+            self.local_port()
         );
-        Err(Refusal::new(reason, message))
+        Err(Reject::new(reason, message))
     }
 
     /// Rejects a node of this cluster whose committed voters contradict the local log.
-    pub(super) fn check_history(&self, hello: &PeerHello) -> Result<(), Refusal> {
-        let own = self.local_member();
-        let cluster = self.membership.admission.map(|admission| admission.cluster);
+    pub(super) fn check_history(&self, hello: &PeerHello) -> Result<(), Reject> {
+        let local = self.local_member();
+        let cluster = self.membership.join_record.map(|join_record| join_record.cluster);
         let theirs =
             hello.committed_voters.as_ref().filter(|_| cluster.is_some() && hello.cluster == cluster);
-        let Some(theirs) = theirs.filter(|theirs| self.membership.contradicts(own, theirs)) else {
+        let Some(theirs) = theirs.filter(|theirs| self.membership.contradicts(local, theirs)) else {
             return Ok(());
         };
-        let advice = match self.membership.is_only_voter(own) {
+        let advice = match self.membership.is_only_voter(local) {
             true => format!(
-                "If the directory of node {own} is an old copy, stop node {own} at once, move the directory aside and \
+                "If the directory of node {local} is an old copy, stop node {local} at once, move the directory aside and \
                  replace the member"
             ),
             false => "Stop the node whose directory is an old copy".to_owned(),
         };
         let message = format!(
-            "the logs of nodes {own} and {} have diverged: they have different voters at index {}. {advice}",
+            "the logs of nodes {local} and {} have diverged: they have different voters at index {}. {advice}",
             hello.node, theirs.index
         );
-        Err(Refusal::new(RefusalReason::Contradiction, message))
+        Err(Reject::new(RejectReason::Contradiction, message))
     }
 
     /// Whether a node's program supports what this node's cluster uses.
-    pub(super) fn understands(&self, hello: &PeerHello) -> Result<(), Refusal> {
+    pub(super) fn understands(&self, hello: &PeerHello) -> Result<(), Reject> {
         // Check every configuration, committed or not. Only two nodes that both have no cluster check the version at
         // which they would bootstrap one.
-        let founding = self.identity.levels.highest.min(hello.levels.highest);
-        let levels = self.membership.configurations.iter().map(|all| all.level);
-        let mut levels = levels.chain((!self.is_member() && hello.cluster.is_none()).then_some(founding));
-        levels.try_for_each(|level| hello.levels.check(level)).map_err(|error| {
-            Refusal::new(RefusalReason::Level, format!("node {} cannot take part: {error}", hello.node))
+        let bootstrap = self.identity.versions.highest.min(hello.versions.highest);
+        let versions = self.membership.configurations.iter().map(|all| all.cluster_version);
+        let mut versions =
+            versions.chain((!self.is_member() && hello.cluster.is_none()).then_some(bootstrap));
+        versions.try_for_each(|cluster_version| hello.versions.check(cluster_version)).map_err(|error| {
+            Reject::new(
+                RejectReason::ClusterVersion,
+                format!("node {} cannot take part: {error}", hello.node),
+            )
         })
     }
 }

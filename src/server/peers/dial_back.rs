@@ -2,14 +2,14 @@
 
 use std::net::SocketAddr;
 
-use super::addresses::{Addresses, Seen};
+use super::addresses::{Addresses, ProbeResult};
 use super::dialler::MAX_PAUSE;
 use crate::time::{Duration, Instant};
 use crate::wire::entry::Member;
 use crate::wire::hello::DialNumber;
 
 #[derive(Debug, Default)]
-enum State {
+enum DialBackState {
     #[default]
     Idle,
     /// A timer runs until the next inquiry.
@@ -23,8 +23,8 @@ enum State {
 /// The inquiries at one entry: one at a time, and a few in each heartbeat at most. More patience with
 /// strangers would delay the node that they give themselves out for.
 #[derive(Debug, Default)]
-pub(super) struct Inquirer {
-    state: State,
+pub(super) struct DialBackQueue {
+    state: DialBackState,
     not_before: Instant,
     /// The addresses that were asked since there was somebody to ask about. Most often the first one settles it:
     /// while the node answers where it always did, nobody at another address of its name can pass for it.
@@ -34,15 +34,15 @@ pub(super) struct Inquirer {
     /// What the present inquiry finds was true at this moment or later.
     as_of: Instant,
     /// What the last inquiry found, and the same moment for that.
-    found: (Seen, Instant),
+    found: (ProbeResult, Instant),
     /// An invited node that says it is there, until an inquiry has told whether it is.
     invited: Option<Member>,
 }
 
-impl Inquirer {
+impl DialBackQueue {
     /// Whether an inquiry is on its way, or will be.
     pub(super) fn is_busy(&self) -> bool {
-        !matches!(self.state, State::Idle)
+        !matches!(self.state, DialBackState::Idle)
     }
 
     pub(super) fn has_more_to_try(&self) -> bool {
@@ -55,7 +55,7 @@ impl Inquirer {
     }
 
     /// Returns what the last dial-back found, unless that is older than `since`.
-    pub(super) fn found_since(&self, since: Instant) -> Option<Seen> {
+    pub(super) fn found_since(&self, since: Instant) -> Option<ProbeResult> {
         let (seen, as_of) = self.found;
         (as_of >= since).then_some(seen)
     }
@@ -85,15 +85,15 @@ impl Inquirer {
             if addresses.is_looked_up() {
                 return None;
             }
-            self.state = State::Waiting;
+            self.state = DialBackState::Waiting;
             return Some(MAX_PAUSE);
         }
         if now < self.not_before {
-            self.state = State::Waiting;
+            self.state = DialBackState::Waiting;
             return Some(self.not_before.since(now));
         }
         self.not_before = now + pause;
-        self.state = State::Asking(Vec::new());
+        self.state = DialBackState::Asking(Vec::new());
         let is_first_address = self.tried.is_empty() || addresses.next(&self.tried).is_none();
         if is_first_address {
             self.as_of = addresses.as_of(now);
@@ -103,9 +103,9 @@ impl Inquirer {
 
     /// Ends the delay that [`Self::begin`] returned. Returns whether a dial-back was waiting for it.
     pub(super) fn on_timer(&mut self) -> bool {
-        let was_waiting = matches!(self.state, State::Waiting);
+        let was_waiting = matches!(self.state, DialBackState::Waiting);
         if was_waiting {
-            self.state = State::Idle;
+            self.state = DialBackState::Idle;
         }
         was_waiting
     }
@@ -123,24 +123,26 @@ impl Inquirer {
 
     /// Records which dials the dial-back asks about.
     pub(super) fn on_sent(&mut self, dials: Vec<DialNumber>) {
-        self.state = State::Asking(dials);
+        self.state = DialBackState::Asking(dials);
     }
 
     /// Records that `member` has responded. Returns the dials that it was asked about, or `None` if no response was due.
     pub(super) fn on_response(&mut self, member: Member) -> Option<Vec<DialNumber>> {
-        let State::Asking(asked) = std::mem::replace(&mut self.state, State::Answered) else { return None };
-        self.found = (Seen::Node(member), self.as_of);
+        let DialBackState::Asking(asked) = std::mem::replace(&mut self.state, DialBackState::Answered) else {
+            return None;
+        };
+        self.found = (ProbeResult::Node(member), self.as_of);
         Some(asked)
     }
 
     /// Ends the dial-back. If it got no response and no other address is left to try, returns what that shows.
-    pub(super) fn on_ended(&mut self, is_refused: bool, addresses: &Addresses) -> Option<Seen> {
-        let is_unanswered = matches!(std::mem::take(&mut self.state), State::Asking(_));
+    pub(super) fn on_ended(&mut self, is_refused: bool, addresses: &Addresses) -> Option<ProbeResult> {
+        let is_unanswered = matches!(std::mem::take(&mut self.state), DialBackState::Asking(_));
         self.has_more_to_try = is_unanswered && addresses.next(&self.tried).is_some();
         if !is_unanswered || self.has_more_to_try {
             return None;
         }
-        let seen = if is_refused { Seen::Nobody } else { Seen::Silence };
+        let seen = if is_refused { ProbeResult::ConnectionRefused } else { ProbeResult::NoResponse };
         self.found = (seen, self.as_of);
         self.invited = None;
         Some(seen)

@@ -16,14 +16,14 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::PeerEntry;
-use super::addresses::{Addresses, Seen};
-use super::bootstrap::Report;
-use super::dial_back::Inquirer;
+use super::addresses::{Addresses, ProbeResult};
+use super::bootstrap::PeerReport;
+use super::dial_back::DialBackQueue;
 use crate::net::ConnectionId;
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
 use crate::wire::entry::Member;
-use crate::wire::hello::{DialNumber, Inquiry, PeerHello};
+use crate::wire::hello::{DialBack, DialNumber, PeerHello};
 
 /// How long a connect may take. The system itself would try for minutes.
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_millis(300);
@@ -31,7 +31,7 @@ pub(super) const DIAL_TIMEOUT: Duration = Duration::from_millis(300);
 /// pause would delay the first leader of every new cluster.
 pub(super) const MAX_PAUSE: Duration = Duration::from_millis(80);
 /// Undecided redials that are repeated without any pause.
-const AT_ONCE: u32 = 5;
+const IMMEDIATE_REDIALS: u32 = 5;
 /// The pause of undecided redials after those.
 const UNDECIDED_PAUSE: Duration = Duration::from_millis(5);
 
@@ -43,19 +43,19 @@ pub(super) fn min_pause(heartbeat: Duration) -> Duration {
 
 /// How a dial failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Failure {
+pub enum DialFailure {
     /// Nobody listens there: the process that did is dead.
-    Refused,
+    ConnectionRefused,
     /// Accepted, and closed before its handshake.
     ClosedEarly,
     /// The handshake ended with a refusal, by either side.
-    Refusal,
+    Rejected,
     /// Anything else: silence, no route.
     Other,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum DialState {
     /// Nothing to dial for: there is a link.
     Resting,
     /// A timer runs until the next dial.
@@ -63,7 +63,7 @@ enum State {
     /// A dial or its handshake is under way.
     Dialling,
     /// The entry is this node itself under another name.
-    Own,
+    Local,
 }
 
 /// A dial that has begun and not ended.
@@ -98,13 +98,13 @@ pub(super) struct Dialler {
     /// The link to that node leads, or led last, to another entry: a refusal here says nothing of it.
     is_other_way: bool,
     /// What the last dial or inquiry there found.
-    seen: Seen,
+    seen: ProbeResult,
     /// What it told, for as long as there is a link to it and no cluster.
-    report: Option<Report>,
+    report: Option<PeerReport>,
     /// Why there is no link to it, if there is more to say than that nobody answers.
-    trouble: Option<Trouble>,
+    last_error: Option<DialError>,
 
-    state: State,
+    state: DialState,
     /// The dial, also after it became a link.
     dial: Option<Dial>,
     /// The addresses that were dialled since the last pause.
@@ -113,14 +113,14 @@ pub(super) struct Dialler {
     undecided: Option<Undecided>,
 
     /// What is asked there about others' dials.
-    inquirer: Inquirer,
+    dial_back_queue: DialBackQueue,
 }
 
 /// What keeps an entry from being met.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Trouble {
+pub(super) enum DialError {
     /// It answers at this address, but one side refuses the other: the line that is logged of it.
-    Refusal(String, Option<SocketAddr>),
+    Rejected(String, Option<SocketAddr>),
     /// It leads to this node, whose own address is another entry.
     Twice(NodeId, String),
     /// This node answers there, and `--peers` says that another one does.
@@ -149,12 +149,12 @@ impl Dialler {
             noted: Vec::new(),
             node: None,
             is_other_way: false,
-            seen: Seen::Unknown,
+            seen: ProbeResult::Unknown,
             report: None,
-            trouble: None,
+            last_error: None,
             dial: None,
-            inquirer: Inquirer::default(),
-            state: State::Waiting,
+            dial_back_queue: DialBackQueue::default(),
+            state: DialState::Waiting,
             tried: Vec::new(),
             failures: 0,
             undecided: None,
@@ -201,7 +201,7 @@ impl Dialler {
 
     /// Returns whether the address book may reuse this entry for another address.
     pub(super) fn is_unused(&self) -> bool {
-        let is_busy = self.dial.is_some() || self.inquirer.is_busy() || self.addresses.is_looked_up();
+        let is_busy = self.dial.is_some() || self.dial_back_queue.is_busy() || self.addresses.is_looked_up();
         !self.is_of_cluster() && !is_busy
     }
 
@@ -231,13 +231,15 @@ impl Dialler {
         };
         let has_new = self.addresses.on_looked_up(found);
         if self.addresses.is_known() {
-            self.trouble =
-                self.trouble.take().filter(|trouble| !has_new && !matches!(trouble, Trouble::NoAddress(_)));
+            self.last_error = self
+                .last_error
+                .take()
+                .filter(|last_error| !has_new && !matches!(last_error, DialError::NoAddress(_)));
         } else {
-            self.trouble = error.map(Trouble::NoAddress);
+            self.last_error = error.map(DialError::NoAddress);
         }
-        if has_new && self.state == State::Own {
-            self.state = State::Waiting;
+        if has_new && self.state == DialState::Local {
+            self.state = DialState::Waiting;
         }
         has_new
     }
@@ -288,22 +290,22 @@ impl Dialler {
         self.is_other_way &= self.node != Some(node);
     }
 
-    pub(super) fn seen(&self) -> Seen {
+    pub(super) fn seen(&self) -> ProbeResult {
         self.seen
     }
 
     /// Records the result of a dial or dial-back, and returns the previous one.
-    pub(super) fn replace_seen(&mut self, seen: Seen) -> Seen {
+    pub(super) fn replace_seen(&mut self, seen: ProbeResult) -> ProbeResult {
         std::mem::replace(&mut self.seen, seen)
     }
 
-    pub(super) fn report(&self) -> Option<&Report> {
+    pub(super) fn report(&self) -> Option<&PeerReport> {
         self.report.as_ref()
     }
 
     pub(super) fn set_report(&mut self, hello: &PeerHello) {
-        let PeerHello { cluster, met, advertise, levels, .. } = hello.clone();
-        self.report = Some(Report { member: hello.member(), address: advertise, cluster, met, levels });
+        let PeerHello { cluster, met, advertise, versions, .. } = hello.clone();
+        self.report = Some(PeerReport { member: hello.member(), address: advertise, cluster, met, versions });
     }
 
     /// Updates the report if `hello` comes from the node that made it.
@@ -311,42 +313,42 @@ impl Dialler {
         if let Some(report) = self.report.as_mut().filter(|report| report.member == hello.member()) {
             report.cluster = hello.cluster;
             report.met.clone_from(&hello.met);
-            report.levels = hello.levels;
+            report.versions = hello.versions;
         }
     }
 
     /// The cluster is founded. Who was dialled and has not answered may have heard that there is none.
-    pub(super) fn on_founded(&mut self) {
+    pub(super) fn on_bootstrapped(&mut self) {
         self.report = None;
         if let Some(dial) = &mut self.dial {
             dial.is_outdated = true;
         }
     }
 
-    pub(super) fn trouble(&self) -> Option<&Trouble> {
-        self.trouble.as_ref()
+    pub(super) fn last_error(&self) -> Option<&DialError> {
+        self.last_error.as_ref()
     }
 
     /// The dial is about to end with a refusal, of which this line tells. Its cause may be known here already.
-    pub(super) fn on_refusal(&mut self, line: String) {
+    pub(super) fn on_rejected(&mut self, line: String) {
         if let Some(dial) = self.dial {
-            self.addresses.on_refusal(dial.address);
+            self.addresses.on_connection_refused(dial.address);
         }
-        if !matches!(self.trouble, Some(Trouble::Other(_))) {
-            self.trouble = Some(Trouble::Refusal(line, self.dial.map(|dial| dial.address)));
+        if !matches!(self.last_error, Some(DialError::Other(_))) {
+            self.last_error = Some(DialError::Rejected(line, self.dial.map(|dial| dial.address)));
         }
     }
 
     /// Records a mistake in `--peers` if a dial-back shows that this entry's dial has reached the wrong node, or a node
     /// whose advertised address is another entry (`is_sender_listed`). The rejection that follows cannot name that cause.
-    pub(super) fn note_misled_dial(&mut self, inquiry: &Inquiry, is_sender_listed: bool) {
-        if !self.dial.is_some_and(|dial| inquiry.dials.contains(&dial.number)) {
+    pub(super) fn note_misled_dial(&mut self, dial_back: &DialBack, is_sender_listed: bool) {
+        if !self.dial.is_some_and(|dial| dial_back.dials.contains(&dial.number)) {
             return;
         }
-        if self.entry.node.is_some_and(|expected| expected != inquiry.node) {
-            self.trouble = Some(Trouble::Other(inquiry.node));
-        } else if is_sender_listed && self.entry.address != inquiry.advertise {
-            self.trouble = Some(Trouble::Twice(inquiry.node, inquiry.advertise.clone()));
+        if self.entry.node.is_some_and(|expected| expected != dial_back.node) {
+            self.last_error = Some(DialError::Other(dial_back.node));
+        } else if is_sender_listed && self.entry.address != dial_back.advertise {
+            self.last_error = Some(DialError::Twice(dial_back.node, dial_back.advertise.clone()));
         }
     }
 }
@@ -359,14 +361,14 @@ impl Dialler {
 
     /// Whether this entry was found to be this node itself.
     #[must_use]
-    pub(super) fn is_own(&self) -> bool {
-        self.state == State::Own
+    pub(super) fn is_local(&self) -> bool {
+        self.state == DialState::Local
     }
 
     /// Whether a dial is wanted that is not under way: true also while its timer runs.
     #[must_use]
     pub(super) fn is_waiting(&self) -> bool {
-        self.state == State::Waiting
+        self.state == DialState::Waiting
     }
 
     /// Returns whether this entry waits for a dial and is only in `--peers`, so that a member that has moved may be there.
@@ -387,7 +389,7 @@ impl Dialler {
     pub(super) fn on_dial(&mut self, dial: Dial) {
         self.tried.push(dial.address);
         self.dial = Some(dial);
-        self.state = State::Dialling;
+        self.state = DialState::Dialling;
     }
 
     /// Records that this entry's dial has arrived at this node's listener, if it has this number.
@@ -398,8 +400,8 @@ impl Dialler {
     }
 
     /// This node answered its own dial.
-    pub(super) fn on_own(&mut self) {
-        self.state = State::Own;
+    pub(super) fn on_reached_self(&mut self) {
+        self.state = DialState::Local;
     }
 
     /// The handshake succeeded: the next loss begins anew.
@@ -409,9 +411,9 @@ impl Dialler {
         if let Some(dial) = self.dial {
             self.addresses.on_answered(dial.address);
         }
-        self.trouble = None;
+        self.last_error = None;
         self.tried.clear();
-        self.state = State::Resting;
+        self.state = DialState::Resting;
         self.undecided = None;
     }
 
@@ -420,32 +422,32 @@ impl Dialler {
     pub(super) fn on_failure(
         &mut self,
         now: Instant,
-        failure: Failure,
+        failure: DialFailure,
         heartbeat: Duration,
         jitter: &mut StdRng,
     ) -> Duration {
         // A refusal at another address of the same name says more than silence at this one.
         let address = self.dial.take().map(|dial| dial.address);
-        let is_over = |trouble: &Trouble| match trouble {
-            Trouble::Refusal(_, at) => *at == address,
-            Trouble::Other(_) => true,
-            Trouble::Twice(..) | Trouble::NoAddress(_) => false,
+        let is_over = |last_error: &DialError| match last_error {
+            DialError::Rejected(_, at) => *at == address,
+            DialError::Other(_) => true,
+            DialError::Twice(..) | DialError::NoAddress(_) => false,
         };
-        if failure != Failure::Refusal && self.trouble.as_ref().is_some_and(is_over) {
-            self.trouble = None;
+        if failure != DialFailure::Rejected && self.last_error.as_ref().is_some_and(is_over) {
+            self.last_error = None;
         }
-        if self.state != State::Own {
-            self.state = State::Waiting;
+        if self.state != DialState::Local {
+            self.state = DialState::Waiting;
         }
         match failure {
-            Failure::ClosedEarly => {
+            DialFailure::ClosedEarly => {
                 if let Some(pause) = self.undecided_pause(now, heartbeat) {
                     self.tried.pop(); // the same once more
                     return pause;
                 }
             }
-            Failure::Refused => self.undecided = None,
-            Failure::Refusal | Failure::Other => {}
+            DialFailure::ConnectionRefused => self.undecided = None,
+            DialFailure::Rejected | DialFailure::Other => {}
         }
         if self.addresses.next(&self.tried).is_some() {
             return Duration::ZERO;
@@ -461,16 +463,16 @@ impl Dialler {
 
     /// There is a link to the node behind this entry, whoever dialled it.
     pub(super) fn rest(&mut self) {
-        if matches!(self.state, State::Waiting | State::Dialling) {
-            self.state = State::Resting;
+        if matches!(self.state, DialState::Waiting | DialState::Dialling) {
+            self.state = DialState::Resting;
         }
     }
 
     /// The link to the node behind this entry is wanted no more. Whether nothing else leads to the next dial.
     pub(super) fn end_rest(&mut self) -> bool {
-        let is_resting = self.state == State::Resting;
+        let is_resting = self.state == DialState::Resting;
         if is_resting {
-            self.state = State::Waiting;
+            self.state = DialState::Waiting;
         }
         is_resting
     }
@@ -485,10 +487,10 @@ impl Dialler {
         if settled {
             self.failures = 0;
         }
-        if !matches!(self.state, State::Resting | State::Waiting) {
+        if !matches!(self.state, DialState::Resting | DialState::Waiting) {
             return false;
         }
-        self.state = State::Waiting;
+        self.state = DialState::Waiting;
         // A second name of a member waits: its dial could displace the link to the address in the log, and then be refused.
         self.failures == 0 && (!self.is_other_way || self.is_members())
     }
@@ -505,7 +507,7 @@ impl Dialler {
     fn undecided_pause(&mut self, now: Instant, heartbeat: Duration) -> Option<Duration> {
         let undecided = self.undecided.as_mut()?;
         undecided.attempts += 1;
-        if undecided.attempts <= AT_ONCE {
+        if undecided.attempts <= IMMEDIATE_REDIALS {
             return Some(Duration::ZERO);
         }
         if now < *undecided.until.get_or_insert(now + heartbeat) {
@@ -518,32 +520,32 @@ impl Dialler {
 
 // Dial-backs. They share the entry's socket addresses with its dials.
 impl Dialler {
-    pub(super) fn inquirer(&self) -> &Inquirer {
-        &self.inquirer
+    pub(super) fn dial_back_queue(&self) -> &DialBackQueue {
+        &self.dial_back_queue
     }
 
-    pub(super) fn inquirer_mut(&mut self) -> &mut Inquirer {
-        &mut self.inquirer
+    pub(super) fn inquirer_mut(&mut self) -> &mut DialBackQueue {
+        &mut self.dial_back_queue
     }
 
-    /// See [`Inquirer::begin`].
+    /// See [`DialBackQueue::begin`].
     pub(super) fn begin_dial_back(&mut self, now: Instant, pause: Duration) -> Option<Duration> {
-        self.inquirer.begin(now, pause, &self.addresses)
+        self.dial_back_queue.begin(now, pause, &self.addresses)
     }
 
-    /// See [`Inquirer::next_address`].
+    /// See [`DialBackQueue::next_address`].
     pub(super) fn next_dial_back_address(&mut self) -> SocketAddr {
-        self.inquirer.next_address(&self.addresses)
+        self.dial_back_queue.next_address(&self.addresses)
     }
 
-    /// See [`Inquirer::take_invited`].
+    /// See [`DialBackQueue::take_invited`].
     pub(super) fn take_invited(&mut self, member: Member) -> bool {
-        self.inquirer.take_invited(member, &self.addresses)
+        self.dial_back_queue.take_invited(member, &self.addresses)
     }
 
-    /// See [`Inquirer::on_ended`].
-    pub(super) fn on_dial_back_ended(&mut self, is_refused: bool) -> Option<Seen> {
-        self.inquirer.on_ended(is_refused, &self.addresses)
+    /// See [`DialBackQueue::on_ended`].
+    pub(super) fn on_dial_back_ended(&mut self, is_refused: bool) -> Option<ProbeResult> {
+        self.dial_back_queue.on_ended(is_refused, &self.addresses)
     }
 }
 
@@ -553,7 +555,7 @@ mod tests {
 
     use super::*;
     use crate::types::Incarnation;
-    use crate::wire::cluster_version::Levels;
+    use crate::wire::cluster_version::VersionRange;
 
     const MEMBER: Member = Member { id: NodeId(2), incarnation: Incarnation(1) };
     const HEARTBEAT: Duration = Duration::from_millis(30);
@@ -585,7 +587,8 @@ mod tests {
         let mut longest = FIRST_PAUSE;
         for _ in 0..20 {
             dialler.on_dial(DIAL);
-            let pause = dialler.on_failure(Instant::ZERO, Failure::Refused, HEARTBEAT, &mut jitter);
+            let pause =
+                dialler.on_failure(Instant::ZERO, DialFailure::ConnectionRefused, HEARTBEAT, &mut jitter);
             assert!(pause >= longest / 2 && pause <= longest, "{pause:?}");
             longest = (longest * 2).min(MAX_PAUSE);
         }
@@ -630,7 +633,7 @@ mod tests {
         let mut pauses = Vec::new();
         for _ in 0..13 {
             dialler.on_dial(DIAL);
-            let pause = dialler.on_failure(now, Failure::ClosedEarly, HEARTBEAT, &mut jitter);
+            let pause = dialler.on_failure(now, DialFailure::ClosedEarly, HEARTBEAT, &mut jitter);
             pauses.push(pause);
             now += pause;
         }
@@ -643,7 +646,7 @@ mod tests {
     fn redial_closed_early_after_one_was_refused_waits() {
         let (mut dialler, mut jitter) = linked();
         dialler.on_link_lost(true);
-        for failure in [Failure::Refused, Failure::ClosedEarly] {
+        for failure in [DialFailure::ConnectionRefused, DialFailure::ClosedEarly] {
             dialler.on_dial(DIAL);
             let pause = dialler.on_failure(Instant::ZERO, failure, HEARTBEAT, &mut jitter);
             assert!(pause >= FIRST_PAUSE / 2, "{failure:?}: the death is proved, and nothing is undecided");
@@ -662,7 +665,7 @@ mod tests {
             (address, dialler.on_failure(Instant::ZERO, failure, HEARTBEAT, &mut jitter))
         };
         for _ in 0..2 {
-            let dials = addresses.map(|_| dial(&mut dialler, Failure::Refused));
+            let dials = addresses.map(|_| dial(&mut dialler, DialFailure::ConnectionRefused));
             assert_eq!(dials.map(|(address, _)| address), addresses);
             assert_eq!((dials[0].1, dials[1].1), (Duration::ZERO, Duration::ZERO));
             assert!(dials[2].1 >= FIRST_PAUSE / 2);
@@ -670,7 +673,12 @@ mod tests {
         dialler.on_dial(Dial { address: addresses[1], ..DIAL });
         dialler.on_handshake(MEMBER);
         dialler.on_link_lost(true);
-        let dials = [Failure::ClosedEarly, Failure::Refused, Failure::Other, Failure::Other];
+        let dials = [
+            DialFailure::ClosedEarly,
+            DialFailure::ConnectionRefused,
+            DialFailure::Other,
+            DialFailure::Other,
+        ];
         let dials = dials.map(|failure| dial(&mut dialler, failure).0);
         assert_eq!(
             dials,
@@ -684,16 +692,16 @@ mod tests {
         let (mut dialler, mut jitter) = linked();
         let member = MEMBER;
         let met = vec![member];
-        let levels = Levels::OWN;
-        dialler.report = Some(Report { member, address: String::new(), cluster: None, met, levels });
+        let versions = VersionRange::SUPPORTED;
+        dialler.report = Some(PeerReport { member, address: String::new(), cluster: None, met, versions });
         dialler.on_link_lost(true);
         assert!(dialler.report.is_none(), "who has gone is not met any more");
         dialler.on_dial(DIAL);
-        dialler.on_refusal("it refuses this node".to_owned());
-        for failure in [Failure::Refusal, Failure::Refused] {
+        dialler.on_rejected("it refuses this node".to_owned());
+        for failure in [DialFailure::Rejected, DialFailure::ConnectionRefused] {
             dialler.on_dial(DIAL);
             dialler.on_failure(Instant::ZERO, failure, HEARTBEAT, &mut jitter);
-            assert_eq!(dialler.trouble.is_some(), failure == Failure::Refusal);
+            assert_eq!(dialler.last_error.is_some(), failure == DialFailure::Rejected);
         }
     }
 
@@ -701,7 +709,7 @@ mod tests {
     fn first_dial_closed_early_is_no_redial_and_waits() {
         let (mut dialler, mut jitter) = dialler();
         dialler.on_dial(DIAL);
-        let pause = dialler.on_failure(Instant::ZERO, Failure::ClosedEarly, HEARTBEAT, &mut jitter);
+        let pause = dialler.on_failure(Instant::ZERO, DialFailure::ClosedEarly, HEARTBEAT, &mut jitter);
         assert!(pause >= FIRST_PAUSE / 2);
     }
 

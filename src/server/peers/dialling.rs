@@ -4,21 +4,21 @@ use std::net::SocketAddr;
 
 use rand::RngExt;
 
-use super::address_book::Elsewhere;
-use super::addresses::Seen;
-use super::dialler::{Dial, Failure, MAX_PAUSE, min_pause};
+use super::address_book::AlternateAddresses;
+use super::addresses::ProbeResult;
+use super::dialler::{Dial, DialFailure, MAX_PAUSE, min_pause};
 use super::{Effect, Peers, claims};
 use crate::net::ConnectionId;
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
 use crate::wire::entry::Member;
-use crate::wire::hello::{Confirmation, DialNumber, Inquiry, PeerHello, Refusal};
-use crate::wire::peer::Knock;
+use crate::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject};
+use crate::wire::peer::JoinRequest;
 
 /// How often an entry is looked at that nobody needs: of `--peers`, if all members are linked.
 const IDLE_PAUSE: Duration = Duration::from_secs(10);
 /// How often a name is looked up that has led to this node itself: it may come to lead to another one.
-pub(super) const OWN_PAUSE: Duration = Duration::from_secs(10);
+pub(super) const LOCAL_NAME_LOOKUP_PERIOD: Duration = Duration::from_secs(10);
 
 // Dials.
 impl Peers {
@@ -33,9 +33,9 @@ impl Peers {
             self.effects.push(Effect::DialAfter(entry, IDLE_PAUSE));
         } else if dialler.is_waiting() {
             self.book.dial(now, entry, &mut self.effects);
-        } else if dialler.is_own() {
+        } else if dialler.is_local() {
             self.book.look_up(now, entry, &mut self.effects);
-            self.effects.push(Effect::DialAfter(entry, OWN_PAUSE));
+            self.effects.push(Effect::DialAfter(entry, LOCAL_NAME_LOOKUP_PERIOD));
         }
     }
 
@@ -50,12 +50,12 @@ impl Peers {
             let (is_waiting, is_known) = (dialler.is_waiting(), dialler.addresses().is_known());
             if !is_known && !dialler.addresses().is_looked_up() {
                 dialler.inquirer_mut().set_invited(None); // if it still runs, it says hello again
-                self.on_seen(now, entry, Seen::Silence);
+                self.on_seen(now, entry, ProbeResult::NoResponse);
             }
             if is_waiting && (has_new || !is_known) && self.is_worth_a_dial(entry) {
                 self.book.dial(now, entry, &mut self.effects);
             }
-            self.inquire_at(now, entry);
+            self.request_dial_back(now, entry);
         }
     }
 
@@ -68,35 +68,43 @@ impl Peers {
     }
 
     /// The dial of an entry ends with a refusal, of which this line tells.
-    pub fn on_refusal(&mut self, entry: usize, line: &str) {
-        self.book[entry].on_refusal(line.to_owned());
+    pub fn on_rejected(&mut self, entry: usize, line: &str) {
+        self.book[entry].on_rejected(line.to_owned());
     }
 
     /// The dial of an entry, or its handshake, failed. If another one has begun since, that decides: a link
     /// came and was lost meanwhile, and what was found before proves nothing about who was behind it.
-    pub fn on_dial_failed(&mut self, now: Instant, entry: usize, connection: ConnectionId, failure: Failure) {
+    pub fn on_dial_failed(
+        &mut self,
+        now: Instant,
+        entry: usize,
+        connection: ConnectionId,
+        failure: DialFailure,
+    ) {
         let heartbeat = self.heartbeat();
         let dialler = &mut self.book[entry];
         if dialler.dial().is_some_and(|dial| dial.connection != connection) {
             return;
         }
         // Where a name leads now, nobody may have listened ever.
-        if failure == Failure::Refused
+        if failure == DialFailure::ConnectionRefused
             && !dialler.is_other_way()
             && let Some(node) = dialler.found()
         {
-            self.links.on_connection_refused(node, &mut self.effects);
+            self.links.on_connection_rejected(node, &mut self.effects);
         }
         let pause = dialler.on_failure(now, failure, heartbeat, &mut self.random);
-        if !dialler.is_own() {
+        if !dialler.is_local() {
             self.effects.push(Effect::DialAfter(entry, pause));
         }
         // Another address of the same name may yet answer, and a refusal may be that of the member.
         match failure {
             _ if pause == Duration::ZERO => {}
-            Failure::Refused => self.on_seen(now, entry, Seen::Nobody),
-            Failure::ClosedEarly | Failure::Other => self.on_seen(now, entry, Seen::Silence),
-            Failure::Refusal => self.ask_who_refuses(now, entry),
+            DialFailure::ConnectionRefused => self.on_seen(now, entry, ProbeResult::ConnectionRefused),
+            DialFailure::ClosedEarly | DialFailure::Other => {
+                self.on_seen(now, entry, ProbeResult::NoResponse)
+            }
+            DialFailure::Rejected => self.identify_rejecting_node(now, entry),
         }
     }
 
@@ -107,7 +115,7 @@ impl Peers {
         let is_sought = |member: Member| {
             member != self.view.local_member()
                 && !self.links.is_linked(member)
-                && self.book.elsewhere(&self.view, member.id) > Elsewhere::No
+                && self.book.elsewhere(&self.view, member.id) > AlternateAddresses::No
         };
         let needs_list = self.clone_check.is_in_doubt() || self.view.membership().members().any(is_sought);
         !self.is_member() || dialler.is_members() || dialler.is_listed() && needs_list
@@ -121,7 +129,7 @@ impl Peers {
     /// A dial or an inquiry at an entry has told something. If the member that the log has there is not there, it
     /// is looked for elsewhere. Before there is a cluster nobody has a place yet: that nodes were started one after the other
     /// must not let copies of them in later.
-    pub(super) fn on_seen(&mut self, now: Instant, entry: usize, seen: Seen) {
+    pub(super) fn on_seen(&mut self, now: Instant, entry: usize, seen: ProbeResult) {
         if self.is_member() && self.book[entry].replace_seen(seen) != seen {
             for id in self.book[entry].noted().to_vec() {
                 self.look_elsewhere(now, id);
@@ -132,16 +140,16 @@ impl Peers {
     /// Searches for member `id` at other addresses, if it may have left its address in the log.
     pub(super) fn look_elsewhere(&mut self, now: Instant, id: NodeId) {
         let elsewhere = self.book.elsewhere(&self.view, id);
-        if !self.is_member() || elsewhere == Elsewhere::No {
+        if !self.is_member() || elsewhere == AlternateAddresses::No {
             return;
         }
-        if elsewhere == Elsewhere::Anywhere {
+        if elsewhere == AlternateAddresses::Anywhere {
             for hello in self.claims.claimants().filter(|hello| hello.node == id) {
                 self.book.entry_of_claimed(hello);
             }
         }
         for entry in self.book.entries() {
-            self.inquire_at(now, entry);
+            self.request_dial_back(now, entry);
             if self.book[entry].is_waiting_fallback() {
                 self.effects.push(Effect::DialAfter(entry, min_pause(self.heartbeat())));
             }
@@ -153,14 +161,14 @@ impl Peers {
 impl Peers {
     /// Asks at an entry, if a claim or an invited node waits for that, a linked member says that it is there now, or a
     /// missing member may be at another address of its name.
-    pub(super) fn inquire_at(&mut self, now: Instant, entry: usize) {
+    pub(super) fn request_dial_back(&mut self, now: Instant, entry: usize) {
         let (dialler, membership) = (&self.book[entry], self.view.membership());
-        let is_invited = dialler.inquirer().invited().is_some_and(|member| membership.awaits(member));
+        let is_invited = dialler.dial_back_queue().invited().is_some_and(|member| membership.awaits(member));
         let pause = if is_invited || self.claimed_at(entry).next().is_some() {
             min_pause(self.heartbeat())
         } else if self.links.with_new_address(membership).any(|hello| hello.advertise == dialler.address()) {
             MAX_PAUSE
-        } else if dialler.inquirer().has_more_to_try() && self.is_missed_at(entry) {
+        } else if dialler.dial_back_queue().has_more_to_try() && self.is_missed_at(entry) {
             min_pause(self.heartbeat())
         } else {
             self.book[entry].inquirer_mut().rewind();
@@ -170,7 +178,7 @@ impl Peers {
     }
 
     /// A refusal does not say who refuses. Where the log has a member, that may be another node by now.
-    pub(super) fn ask_who_refuses(&mut self, now: Instant, entry: usize) {
+    pub(super) fn identify_rejecting_node(&mut self, now: Instant, entry: usize) {
         if self.is_member() && self.is_missed_at(entry) {
             self.book.dial_back(now, entry, min_pause(self.heartbeat()), &mut self.effects);
         }
@@ -181,14 +189,14 @@ impl Peers {
         let moved: Vec<PeerHello> = self.links.with_new_address(self.view.membership()).cloned().collect();
         for hello in moved {
             if let Some(entry) = self.book.entry_of_claimed(&hello) {
-                self.inquire_at(now, entry);
+                self.request_dial_back(now, entry);
             }
         }
     }
 
     /// A node introduces itself that was invited. The leader learns of it once it has answered at the address that it
     /// gives: one that nobody can reach must not use up the invitation, or take the place of a directory that may come back.
-    pub(super) fn note_knock(&mut self, now: Instant, hello: &PeerHello) {
+    pub(super) fn note_join_request(&mut self, now: Instant, hello: &PeerHello) {
         let member = hello.member();
         let may_come = self.is_member() && hello.cluster.is_none() && self.view.understands(hello).is_ok();
         if may_come
@@ -196,7 +204,7 @@ impl Peers {
             && let Some(entry) = self.book.entry_of_claimed(hello)
         {
             self.book[entry].inquirer_mut().set_invited(Some(member));
-            self.inquire_at(now, entry);
+            self.request_dial_back(now, entry);
         }
     }
 
@@ -208,9 +216,9 @@ impl Peers {
 // The steps of a dial-back.
 impl Peers {
     /// The pause before the next inquiry at an entry is over.
-    pub fn on_inquiry_timer(&mut self, now: Instant, entry: usize) {
+    pub fn on_dial_back_timer(&mut self, now: Instant, entry: usize) {
         if self.book[entry].inquirer_mut().on_timer() {
-            self.inquire_at(now, entry);
+            self.request_dial_back(now, entry);
         }
     }
 
@@ -218,32 +226,33 @@ impl Peers {
     ///
     /// # Panics
     /// If none is known.
-    pub fn on_inquire(&mut self, entry: usize) -> SocketAddr {
+    pub fn on_dial_back_started(&mut self, entry: usize) -> SocketAddr {
         self.book[entry].next_dial_back_address()
     }
 
     /// What to ask at an entry, now that it can be asked.
-    pub fn inquiry(&mut self, entry: usize) -> Inquiry {
-        let dials: Vec<DialNumber> = self.claimed_at(entry).take(Inquiry::MAX_DIALS).collect();
+    pub fn dial_back(&mut self, entry: usize) -> DialBack {
+        let dials: Vec<DialNumber> = self.claimed_at(entry).take(DialBack::MAX_DIALS).collect();
         self.book[entry].inquirer_mut().on_sent(dials.clone());
-        Inquiry { node: self.view.local_id(), advertise: self.view.local_address().to_owned(), dials }
+        DialBack { node: self.view.local_id(), advertise: self.view.local_address().to_owned(), dials }
     }
 
     /// What this node answers to anybody who asks about its dials.
-    pub fn confirmation(&mut self, inquiry: &Inquiry) -> Confirmation {
-        self.book.confirmation(&self.view, inquiry)
+    pub fn confirmation(&mut self, dial_back: &DialBack) -> Confirmation {
+        self.book.confirmation(&self.view, dial_back)
     }
 
     /// The node at an entry answers: the claims that it was asked about are true, or not.
-    pub fn on_confirmation(&mut self, now: Instant, entry: usize, answer: &Confirmation) {
-        let member = Member { id: answer.node, incarnation: answer.incarnation };
-        let inquirer = self.book[entry].inquirer_mut();
-        let tried = inquirer.last_tried();
-        let Some(asked) = inquirer.on_response(member) else { return };
-        self.on_seen(now, entry, Seen::Node(member));
-        self.links.on_found_at(self.book[entry].address(), member, answer.boot, &mut self.effects);
+    pub fn on_confirmation(&mut self, now: Instant, entry: usize, response: &Confirmation) {
+        let member = Member { id: response.node, incarnation: response.incarnation };
+        let dial_back_queue = self.book[entry].inquirer_mut();
+        let tried = dial_back_queue.last_tried();
+        let Some(asked) = dial_back_queue.on_response(member) else { return };
+        self.on_seen(now, entry, ProbeResult::Node(member));
+        self.links.on_found_at(self.book[entry].address(), member, response.boot, &mut self.effects);
         if self.book[entry].take_invited(member) && self.view.membership().awaits(member) {
-            self.effects.push(Effect::Knock(Knock { member, address: self.address(entry).to_owned() }));
+            self.effects
+                .push(Effect::JoinRequest(JoinRequest { member, address: self.address(entry).to_owned() }));
         }
         let decided = self.claims.decided_by(&self.view, &self.book, &self.links, entry, member, &asked);
         if let Some(address) = tried.filter(|_| !decided.is_empty()) {
@@ -253,7 +262,7 @@ impl Peers {
             self.book[entry].on_confirmation(member, address, is_new);
         }
         for connection in decided {
-            self.decide_claim(now, entry, connection, answer);
+            self.decide_claim(now, entry, connection, response);
         }
     }
 
@@ -275,21 +284,21 @@ impl Peers {
             self.effects.push(Effect::Close(connection));
         } else {
             let rejection = claims::denial(&self.view, &self.book[entry], &hello);
-            self.effects.push(Effect::Refuse(connection, rejection));
+            self.effects.push(Effect::Reject(connection, rejection));
         }
     }
 
     /// An inquiry has ended, with or without an answer; `is_refused`: nobody listens there.
-    pub fn on_inquiry_ended(&mut self, now: Instant, entry: usize, is_refused: bool) {
+    pub fn on_dial_back_ended(&mut self, now: Instant, entry: usize, is_refused: bool) {
         if let Some(seen) = self.book[entry].on_dial_back_ended(is_refused) {
             self.on_seen(now, entry, seen);
         }
-        self.inquire_at(now, entry);
+        self.request_dial_back(now, entry);
     }
 
     /// Nobody has confirmed this claim in the time that there is for it.
     #[must_use]
-    pub fn refusal_of_overdue(&self, claim: ConnectionId) -> Option<Refusal> {
-        self.claims.refusal_of_overdue(&self.view, &self.book, &self.links, claim)
+    pub fn rejection_of_overdue(&self, claim: ConnectionId) -> Option<Reject> {
+        self.claims.rejection_of_overdue(&self.view, &self.book, &self.links, claim)
     }
 }

@@ -6,7 +6,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::address_book::AddressBook;
-use super::bootstrap::{self, Decision, ThisNode, Veto, Waiting};
+use super::bootstrap::{self, BootstrapNode, Decision, Veto, WaitReason};
 use super::cluster_view::ClusterView;
 use crate::types::{ClusterId, LogIndex};
 use crate::wire::entry::{Configuration, Member};
@@ -17,7 +17,7 @@ use crate::wire::hello::PeerHello;
 /// up the delay while a dial waits unread.
 pub(super) const BOOTSTRAP_DELAY_PAUSES: u32 = 3;
 
-/// This node's progress towards a bootstrap. It applies the rules in [`founding`] to the reports in the address book.
+/// This node's progress towards a bootstrap. It applies the rules in [`bootstrap`] to the reports in the address book.
 #[derive(Debug)]
 pub(super) struct Discovery {
     /// Whom the last announced hello had met.
@@ -66,10 +66,10 @@ impl Discovery {
     /// lists fewer would else found a cluster without the rest, beside one in which they may be. It also leaves
     /// itself out while it has a [`Veto`].
     pub(super) fn met(&self, view: &ClusterView, book: &AddressBook) -> BTreeSet<Member> {
-        let (own, entries) = (view.local_member(), entries(book));
-        let mut met = bootstrap::met(own, &entries);
+        let (local, entries) = (view.local_member(), entries(book));
+        let mut met = bootstrap::met(local, &entries);
         if self.veto.is_some() || entries.iter().any(|entry| entry.report.is_none()) {
-            met.remove(&own);
+            met.remove(&local);
         }
         met
     }
@@ -95,67 +95,68 @@ impl Discovery {
         if view.is_member() || self.has_bootstrapped {
             return None;
         }
-        let Decision::Found(members) = self.decision(view, book) else { return None };
+        let Decision::Bootstrap(members) = self.decision(view, book) else { return None };
         self.has_bootstrapped = true;
         let voters = members.into_iter().map(|member| (member, advertised_by(view, book, member)));
         let configuration =
-            Configuration::founding(ClusterId(random.random()), common_level(view, book), voters);
+            Configuration::bootstrap(ClusterId(random.random()), common_cluster_version(view, book), voters);
         Some(configuration.expect("a list is bounded, its ids differ"))
     }
 
     /// Returns why this node has no cluster yet, or `None` if it has one or is about to bootstrap one.
-    pub(super) fn waiting(&self, view: &ClusterView, book: &AddressBook) -> Option<Waiting> {
+    pub(super) fn waiting(&self, view: &ClusterView, book: &AddressBook) -> Option<WaitReason> {
         if view.is_member() {
             return None;
         }
-        if view.is_let_in() {
-            return Some(Waiting::Admitted);
+        if view.has_joined() {
+            return Some(WaitReason::Joined);
         }
         match self.decision(view, book) {
             Decision::Wait(waiting) => Some(waiting),
-            Decision::Found(_) => None,
+            Decision::Bootstrap(_) => None,
         }
     }
 
     fn decision(&self, view: &ClusterView, book: &AddressBook) -> Decision {
-        let own = ThisNode { member: view.local_member(), address: view.local_address() };
-        match (bootstrap::decide(own, &entries(book)), self.veto) {
+        let local = BootstrapNode { member: view.local_member(), address: view.local_address() };
+        match (bootstrap::decide(local, &entries(book)), self.veto) {
             // A name that leads here by mistake, and only for now perhaps, must not begin a cluster of one. Elsewhere
             // the lists of the others tell of the mistake.
-            (Decision::Found(members), _) if members.len() == 1 && !aliases(view, book).is_empty() => {
-                Decision::Wait(Waiting::Alone(aliases(view, book)))
+            (Decision::Bootstrap(members), _) if members.len() == 1 && !aliases(view, book).is_empty() => {
+                Decision::Wait(WaitReason::Alone(aliases(view, book)))
             }
             // The other reasons to wait are more specific, such as the command that lets this node join.
             (
-                Decision::Found(_) | Decision::Wait(Waiting::Founder(_) | Waiting::OtherSet(..)),
+                Decision::Bootstrap(_)
+                | Decision::Wait(WaitReason::Bootstrapper(_) | WaitReason::OtherSet(..)),
                 Some(veto),
-            ) => Decision::Wait(Waiting::Veto(veto)),
+            ) => Decision::Wait(WaitReason::Veto(veto)),
             (decision, _) => decision,
         }
     }
 }
 
-fn entries(book: &AddressBook) -> Vec<bootstrap::Entry<'_>> {
-    let others = book.iter().filter(|dialler| dialler.is_listed() && !dialler.is_own());
+fn entries(book: &AddressBook) -> Vec<bootstrap::PeerListEntry<'_>> {
+    let others = book.iter().filter(|dialler| dialler.is_listed() && !dialler.is_local());
     others
-        .map(|dialler| bootstrap::Entry {
+        .map(|dialler| bootstrap::PeerListEntry {
             address: dialler.address(),
             report: dialler.report(),
-            trouble: dialler.trouble(),
+            last_error: dialler.last_error(),
         })
         .collect()
 }
 
 /// Entries that have led to this node itself, though they are not its own address.
 fn aliases(view: &ClusterView, book: &AddressBook) -> Vec<String> {
-    let own = book.iter().filter(|dialler| dialler.is_own());
-    let addresses = own.map(|dialler| dialler.address().to_owned());
+    let local = book.iter().filter(|dialler| dialler.is_local());
+    let addresses = local.map(|dialler| dialler.address().to_owned());
     addresses.filter(|address| *address != view.local_address()).collect()
 }
 
 /// The highest level that all who were met support.
-fn common_level(view: &ClusterView, book: &AddressBook) -> u32 {
-    book.reports().map(|report| report.levels.highest).fold(view.identity().levels.highest, u32::min)
+fn common_cluster_version(view: &ClusterView, book: &AddressBook) -> u32 {
+    book.reports().map(|report| report.versions.highest).fold(view.identity().versions.highest, u32::min)
 }
 
 /// Where others reach a node that was met, as it says itself.

@@ -1,15 +1,15 @@
 //! How [`Peers`] handles a connection's life: its hellos, its rejection and its end.
 
-use super::addresses::Seen;
+use super::addresses::ProbeResult;
 use super::dialler::min_pause;
-use super::dialling::OWN_PAUSE;
-use super::link_table::Handshaken;
+use super::dialling::LOCAL_NAME_LOOKUP_PERIOD;
+use super::link_table::EstablishedConnection;
 use super::{Effect, Peers, link_rules, rejections};
 use crate::net::ConnectionId;
 use crate::time::Instant;
 use crate::types::LogIndex;
 use crate::wire::entry::Member;
-use crate::wire::hello::{DialNumber, PeerHello, Refusal, RefusalReason};
+use crate::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
 
 // Hellos.
 impl Peers {
@@ -24,18 +24,18 @@ impl Peers {
         connection: ConnectionId,
         entry: Option<usize>,
         hello: PeerHello,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Reject> {
         if self.is_handshaken(connection) {
             return self.on_hello_again(connection, &hello);
         }
         if hello.member() == self.view.local_member() {
-            return self.on_own_hello(now, connection, entry, hello.dial);
+            return self.on_hello_from_self(now, connection, entry, hello.dial);
         }
         if entry.is_none() && self.discovery.veto_if_dialled_by_cluster(&self.view, &hello) {
             self.announce();
         }
         self.links.check_advertise(&self.view, &hello)?;
-        self.note_knock(now, &hello);
+        self.note_join_request(now, &hello);
         match entry {
             Some(entry) => self.on_outgoing_hello(now, connection, entry, hello),
             None => self.on_incoming_hello(now, connection, hello),
@@ -49,9 +49,9 @@ impl Peers {
         connection: ConnectionId,
         entry: usize,
         hello: PeerHello,
-    ) -> Result<(), Refusal> {
-        self.on_seen(now, entry, Seen::Node(hello.member()));
-        self.exit_if_proven_old_copy(entry, &hello);
+    ) -> Result<(), Reject> {
+        self.on_seen(now, entry, ProbeResult::Node(hello.member()));
+        self.exit_if_proven_stale(entry, &hello);
         self.may_link(Some(entry), &hello)?;
         self.book.check_place(&self.view, entry, hello.member())?;
         self.book.learn(&self.view, entry, &hello);
@@ -60,7 +60,7 @@ impl Peers {
             self.effects.push(Effect::Hello(connection));
         }
         let is_where_it_says = self.book[entry].is_at(&hello.advertise, dial.map(|dial| dial.address));
-        self.admit(now, connection, Handshaken::new(hello, Some(entry), is_where_it_says, now));
+        self.accept(now, connection, EstablishedConnection::new(hello, Some(entry), is_where_it_says, now));
         Ok(())
     }
 
@@ -70,10 +70,10 @@ impl Peers {
         now: Instant,
         connection: ConnectionId,
         hello: PeerHello,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Reject> {
         self.may_link(None, &hello)?;
         for entry in self.claims.insert(&self.view, &mut self.book, &self.links, now, connection, hello)? {
-            self.inquire_at(now, entry);
+            self.request_dial_back(now, entry);
         }
         Ok(())
     }
@@ -86,40 +86,40 @@ impl Peers {
         connection: ConnectionId,
         hello: PeerHello,
     ) {
-        self.effects.push(Effect::Admit(connection));
+        self.effects.push(Effect::Accept(connection));
         // What is known of it may have changed since it came.
         if let Err(rejection) = self.may_link(None, &hello) {
-            self.effects.push(Effect::Refuse(connection, rejection));
+            self.effects.push(Effect::Reject(connection, rejection));
             return;
         }
         self.effects.push(Effect::Hello(connection));
         self.book.learn_again(&hello);
         let dialler = &self.book[entry];
-        let is_where_it_says = dialler.is_at(&hello.advertise, dialler.inquirer().last_tried());
-        self.admit(now, connection, Handshaken::new(hello, None, is_where_it_says, now));
+        let is_where_it_says = dialler.is_at(&hello.advertise, dialler.dial_back_queue().last_tried());
+        self.accept(now, connection, EstablishedConnection::new(hello, None, is_where_it_says, now));
         // The founding counts only whom this node has dialled, and the pause until then may be long.
         if !self.is_member() && self.book[entry].is_waiting() {
             self.book.dial(now, entry, &mut self.effects);
         }
     }
 
-    fn on_hello_again(&mut self, connection: ConnectionId, hello: &PeerHello) -> Result<(), Refusal> {
+    fn on_hello_again(&mut self, connection: ConnectionId, hello: &PeerHello) -> Result<(), Reject> {
         self.links.update_hello(connection, hello)?.belongs(&self.view, &self.book)?;
         self.book.learn_again(hello);
-        self.admit_members();
-        self.found_if_ready();
+        self.send_join_accepts();
+        self.bootstrap_if_ready();
         Ok(())
     }
 
     /// This node has met itself: unless the answer has the number of a dial, which no answer of a node
     /// has. Then some other service echoes, and to take it for this node would found without the true one.
-    pub(super) fn on_own_hello(
+    pub(super) fn on_hello_from_self(
         &mut self,
         now: Instant,
         connection: ConnectionId,
         entry: Option<usize>,
         dial: DialNumber,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Reject> {
         let Some(entry) = entry else {
             // The dialling end, which is this node too, needs the answer to find that out. Or it is somebody
             // who repeats what this node says, over and over if he may.
@@ -130,34 +130,34 @@ impl Peers {
         if dial != DialNumber::NONE {
             let address = self.address(entry);
             let message = format!("{address} is no node, it returns what it receives: correct --peers");
-            return Err(Refusal::new(RefusalReason::Contradiction, message));
+            return Err(Reject::new(RejectReason::Contradiction, message));
         }
-        self.effects.extend(self.clone_check.twin_error(&self.view, &self.book[entry]).map(Effect::End));
+        self.effects.extend(self.clone_check.twin_error(&self.view, &self.book[entry]).map(Effect::Exit));
         self.book.end_dial(connection);
-        self.book[entry].on_own();
-        self.on_seen(now, entry, Seen::Node(self.view.local_member()));
+        self.book[entry].on_reached_self();
+        self.on_seen(now, entry, ProbeResult::Node(self.view.local_member()));
         if self.book[entry].addresses().is_name() {
-            self.effects.push(Effect::DialAfter(entry, OWN_PAUSE));
+            self.effects.push(Effect::DialAfter(entry, LOCAL_NAME_LOOKUP_PERIOD));
         }
         self.effects.push(Effect::Close(connection));
         self.announce();
-        self.found_if_ready();
+        self.bootstrap_if_ready();
         Ok(())
     }
 
-    pub(super) fn may_link(&self, entry: Option<usize>, hello: &PeerHello) -> Result<(), Refusal> {
+    pub(super) fn may_link(&self, entry: Option<usize>, hello: &PeerHello) -> Result<(), Reject> {
         link_rules::may_link(&self.view, &self.book, &self.clone_check, hello, entry)
     }
 
     /// A connection whose other end is known is a link, or may become one.
-    fn admit(&mut self, now: Instant, connection: ConnectionId, handshaken: Handshaken) {
+    fn accept(&mut self, now: Instant, connection: ConnectionId, handshaken: EstablishedConnection) {
         let node = handshaken.member();
         self.links.insert(connection, handshaken);
         self.choose_link(node);
         self.check_new_addresses(now);
-        self.admit_members();
+        self.send_join_accepts();
         self.announce();
-        self.found_if_ready();
+        self.bootstrap_if_ready();
     }
 
     pub(super) fn choose_link(&mut self, node: Member) {
@@ -180,18 +180,18 @@ impl Peers {
     }
 
     /// A node that was believed turns out not to belong, or to have been put back from a copy.
-    pub(super) fn drop_link(&mut self, connection: ConnectionId, node: Member, refusal: Refusal) {
+    pub(super) fn drop_link(&mut self, connection: ConnectionId, node: Member, rejection: Reject) {
         self.links.remove(connection, &mut self.effects);
         self.book.end_dial(connection);
         self.book.on_link_dropped(node, &mut self.random, &mut self.effects);
-        self.effects.push(Effect::Refuse(connection, refusal));
+        self.effects.push(Effect::Reject(connection, rejection));
     }
 
     /// Adds this node's hello to a rejection that the receiver acts on only after verifying its sender.
     #[must_use]
-    pub fn with_sender(&self, connection: ConnectionId, rejection: Refusal) -> Refusal {
+    pub fn with_sender(&self, connection: ConnectionId, rejection: Reject) -> Reject {
         let sender = rejections::needs_sender(&rejection).then(|| Box::new(self.hello(connection)));
-        Refusal { sender, ..rejection }
+        Reject { sender, ..rejection }
     }
 
     /// Handles a rejection that arrived on a link, or in response to a dial of `entry`. The caller has checked its sender
@@ -202,7 +202,7 @@ impl Peers {
         now: Instant,
         connection: ConnectionId,
         entry: Option<usize>,
-        rejection: &Refusal,
+        rejection: &Reject,
     ) -> Option<LogIndex> {
         let sender = rejections::sender(&self.view, rejection);
         let is_verified = match entry {
@@ -211,9 +211,9 @@ impl Peers {
             }),
             None => self.is_link_to_current_member(connection),
         };
-        if rejections::is_about_old_copy(rejection) {
+        if rejections::is_about_stale_directory(rejection) {
             if is_verified {
-                self.on_refused_as_old_copy(rejection.line());
+                self.on_rejected_as_stale(rejection.line());
             } else if let Some(entry) = entry.filter(|_| sender.is_some()) {
                 self.clone_check.extend_doubt(now, &mut self.book[entry]);
             }
@@ -222,24 +222,24 @@ impl Peers {
     }
 
     /// Makes the only voter exit if a verified current member, dialled at `entry`, has committed voters that its log lacks.
-    fn exit_if_proven_old_copy(&mut self, entry: usize, hello: &PeerHello) {
+    fn exit_if_proven_stale(&mut self, entry: usize, hello: &PeerHello) {
         if let Err(rejection) = self.view.check_history(hello)
             && self.view.is_only_voter()
             && rejections::is_current_member_at(&self.view, self.address(entry), hello)
         {
-            self.on_refused_as_old_copy(rejection.line());
+            self.on_rejected_as_stale(rejection.line());
         }
     }
 
     /// Handles a verified member's rejection of this node as an old copy. This node then links to no other: with nodes
     /// that do not know it, such as more copies, it could form a majority. The only voter could lead alone, so it exits.
-    pub(super) fn on_refused_as_old_copy(&mut self, line: String) {
+    pub(super) fn on_rejected_as_stale(&mut self, line: String) {
         self.clone_check.confirm();
         if self.view.is_only_voter() {
-            self.effects.push(Effect::End(line));
+            self.effects.push(Effect::Exit(line));
         }
         for (node, connection) in self.links.links().collect::<Vec<_>>() {
-            self.drop_link(connection, node, link_rules::refusal_by_old_copy(&self.view));
+            self.drop_link(connection, node, link_rules::rejection_as_stale(&self.view));
         }
     }
 }

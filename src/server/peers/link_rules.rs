@@ -5,7 +5,7 @@ use super::clone_check::CloneCheck;
 use super::cluster_view::ClusterView;
 use crate::types::LogIndex;
 use crate::wire::entry::Member;
-use crate::wire::hello::{PeerHello, Refusal, RefusalReason};
+use crate::wire::hello::{PeerHello, Reject, RejectReason};
 
 /// Whether a node may be linked to at all.
 pub(super) fn may_link(
@@ -14,13 +14,13 @@ pub(super) fn may_link(
     clone_check: &CloneCheck,
     hello: &PeerHello,
     entry: Option<usize>,
-) -> Result<(), Refusal> {
+) -> Result<(), Reject> {
     if hello.node == view.local_id() {
         let message = format!("id {} is this node's own: give each node its own --id", hello.node);
-        return Err(Refusal::new(RefusalReason::DuplicateId, message));
+        return Err(Reject::new(RejectReason::DuplicateId, message));
     }
     if clone_check.is_confirmed() {
-        return Err(refusal_by_old_copy(view));
+        return Err(rejection_as_stale(view));
     }
     belongs(view, book, hello, entry)?;
     // `--peers` may still list a removed node, which can claim to have joined recently. Only a node that has no
@@ -41,7 +41,7 @@ pub(super) fn belongs(
     book: &AddressBook,
     hello: &PeerHello,
     entry: Option<usize>,
-) -> Result<(), Refusal> {
+) -> Result<(), Reject> {
     if hello.cluster.is_none() {
         // It would be let in, and could not take part.
         view.understands(hello)?;
@@ -55,30 +55,30 @@ fn is_member_of_cluster(
     book: &AddressBook,
     hello: &PeerHello,
     entry: Option<usize>,
-) -> Result<(), Refusal> {
-    let Some(admission) = view.membership().admission else { return Ok(()) };
-    let (cluster, member) = (admission.cluster, hello.member());
+) -> Result<(), Reject> {
+    let Some(join_record) = view.membership().join_record else { return Ok(()) };
+    let (cluster, member) = (join_record.cluster, hello.member());
     if let Some(theirs) = hello.cluster.filter(|theirs| *theirs != cluster) {
         let message = format!(
             "node {member} is in cluster {theirs}, not in cluster {cluster}: correct --peers, or --data-dir"
         );
-        return Err(Refusal::new(RefusalReason::WrongCluster, message));
+        return Err(Reject::new(RejectReason::WrongCluster, message));
     }
     // Before all else: a diverged log must neither replicate to this member nor report its removal.
     view.check_history(hello)?;
     match hello.cluster {
         // Whoever has no entry yet is let in once nothing can undo it.
-        None if view.membership().has_for_good(member) => Ok(()),
+        None if view.membership().has_permanently(member) => Ok(()),
         Some(_) if view.membership().has(member) => Ok(()),
         // Nobody is admitted without the only voter, so this node looks like an old copy. It only warns,
         // because a stranger could forge this hello.
-        Some(_) if hello.admitted > view.membership().since && is_sure_only_voter(view) => {
-            Err(refusal_of_forgotten(view, member))
+        Some(_) if hello.joined > view.membership().since && is_sure_only_voter(view) => {
+            Err(rejection_of_forgotten(view, member))
         }
         // An older configuration says nothing of who came later: then the word of a member counts, and that of
         // `--peers`. While this node was away, all whom it knows may have left. A member's word would let in a copy,
         // too, so it counts only for a node that is where its own log has it.
-        Some(_) if hello.admitted > view.membership().committed => {
+        Some(_) if hello.joined > view.membership().committed => {
             let is_listed = entry.is_some_and(|entry| book[entry].is_listed());
             match is_listed || view.membership().vouched.contains(&member) && !hello.has_moved {
                 true => Ok(()),
@@ -86,7 +86,7 @@ fn is_member_of_cluster(
             }
         }
         Some(_) => Err(removal_of(view, member)),
-        None => Err(refusal_of_newcomer(view, book, member, &hello.advertise)),
+        None => Err(rejection_of_newcomer(view, book, member, &hello.advertise)),
     }
 }
 
@@ -100,12 +100,12 @@ fn check_dialled(
     entry: usize,
     member: Member,
     advertise: &str,
-) -> Result<(), Refusal> {
+) -> Result<(), Reject> {
     let (expected, address) = (book[entry].expected(), book[entry].address());
     // Members may have moved, also to each other's addresses.
-    if let Some(expected) = expected.filter(|expected| *expected != member.id && !view.is_let_in()) {
+    if let Some(expected) = expected.filter(|expected| *expected != member.id && !view.has_joined()) {
         let message = format!("--peers says {expected}={address}, but node {} answers there", member.id);
-        return Err(Refusal::new(RefusalReason::Contradiction, message));
+        return Err(Reject::new(RejectReason::Contradiction, message));
     }
     let reports = book.iter().enumerate().filter(|(index, _)| *index != entry);
     let twin = reports
@@ -117,51 +117,51 @@ fn check_dialled(
             member.id,
             twin.address()
         );
-        return Err(Refusal::new(RefusalReason::DuplicateId, message));
+        return Err(Reject::new(RejectReason::DuplicateId, message));
     }
     if !book.may_lead_to(view, entry, member.id, advertise) {
-        let (id, own) = (member.id, view.local_id());
+        let (id, local) = (member.id, view.local_id());
         let message = match book[entry].found().filter(|found| found.id != id) {
             Some(found) => format!(
                 "node {id} answers at {address}, but node {found} answered there before: if addresses have \
-                     changed, correct --peers of node {own} and start it again"
+                     changed, correct --peers of node {local} and start it again"
             ),
             None => format!(
                 "node {id} is in --peers more than once, as {address} and {advertise}: remove {address} there, or \
                      correct it if another node is meant"
             ),
         };
-        return Err(Refusal::new(RefusalReason::NotConfirmed, message));
+        return Err(Reject::new(RejectReason::NotConfirmed, message));
     }
     Ok(())
 }
 
-fn refusal_of_forgotten(view: &ClusterView, member: Member) -> Refusal {
-    let own = view.local_id();
+fn rejection_of_forgotten(view: &ClusterView, member: Member) -> Reject {
+    let local = view.local_id();
     let message = format!(
-        "node {member} says that it has joined the cluster, and node {own}, its only voter, knows nothing of that: if \
-             the directory of node {own} was put back from a copy, stop node {own} at once, for it serves old data"
+        "node {member} says that it has joined the cluster, and node {local}, its only voter, knows nothing of that: if \
+             the directory of node {local} was put back from a copy, stop node {local} at once, for it serves old data"
     );
-    Refusal::new(RefusalReason::Contradiction, message)
+    Reject::new(RejectReason::Contradiction, message)
 }
 
 /// Returns the rejection for a node of this cluster that is in no configuration here.
-fn removal_of(view: &ClusterView, member: Member) -> Refusal {
-    let (index, own) = (view.membership().removal_index(member), view.local_id());
+fn removal_of(view: &ClusterView, member: Member) -> Reject {
+    let (index, local) = (view.membership().removal_index(member), view.local_id());
     let message = match index {
         LogIndex::ZERO => format!(
-            "node {own} has no record of node {member} as a member. If node {member} was removed, stop it; \
-                 otherwise stop node {own}, whose directory may be an old copy"
+            "node {local} has no record of node {member} as a member. If node {member} was removed, stop it; \
+                 otherwise stop node {local}, whose directory may be an old copy"
         ),
         index => format!("node {member} was removed from the cluster at revision {index}"),
     };
-    Refusal::of_removal(index, message)
+    Reject::of_removal(index, message)
 }
 
 /// What somebody with an empty directory is told: which command lets it in.
-fn refusal_of_newcomer(view: &ClusterView, book: &AddressBook, member: Member, address: &str) -> Refusal {
+fn rejection_of_newcomer(view: &ClusterView, book: &AddressBook, member: Member, address: &str) -> Reject {
     let id = member.id;
-    let command = format!("kv_client --port {} member", view.port_of_own());
+    let command = format!("kv_client --port {} member", view.local_port());
     if view.membership().awaits(member) && book.is_missing_at(address, member) {
         let message = format!(
             "node {id} is invited, but node {} does not find it at {address}: start it with a --host and an \
@@ -169,33 +169,33 @@ fn refusal_of_newcomer(view: &ClusterView, book: &AddressBook, member: Member, a
             view.local_id()
         );
         // What was found there may be from before its start.
-        return Refusal::new(RefusalReason::Early, message);
+        return Reject::new(RejectReason::Early, message);
     }
     if view.membership().awaits(member) || view.membership().has(member) {
         let message = format!("node {id} is let in as soon as a majority of the members agrees");
-        return Refusal::new(RefusalReason::Early, message);
+        return Reject::new(RejectReason::Early, message);
     }
-    let message = match view.membership().row(id) {
-        Some(row) => format!(
+    let message = match view.membership().record(id) {
+        Some(record) => format!(
             "id {id} belongs to another data directory{}: start node {id} with that or, if it is lost: \
                  {command} replace {id}",
-            if row.address.is_empty() { String::new() } else { format!(", at {}", row.address) }
+            if record.address.is_empty() { String::new() } else { format!(", at {}", record.address) }
         ),
         None => format!("node {id} is not invited into this cluster: {command} add {id}"),
     };
     // It may have been let in before, and be on its way still.
-    Refusal::of_removal(view.membership().removal_index(member), message)
+    Reject::of_removal(view.membership().removal_index(member), message)
 }
 
 /// What this node tells others once it knows that it is an old copy.
-pub(super) fn refusal_by_old_copy(view: &ClusterView) -> Refusal {
+pub(super) fn rejection_as_stale(view: &ClusterView) -> Reject {
     let (node, advertise) = (view.local_id(), view.local_address());
     let message = format!(
         "node {node} at {advertise} was refused as an old copy, and takes no part: its log names the cure"
     );
-    Refusal::new(RefusalReason::Contradiction, message)
+    Reject::new(RejectReason::Contradiction, message)
 }
 
-fn not_known_yet(member: Member) -> Refusal {
-    Refusal::new(RefusalReason::Early, format!("node {member} is not known here yet"))
+fn not_known_yet(member: Member) -> Reject {
+    Reject::new(RejectReason::Early, format!("node {member} is not known here yet"))
 }

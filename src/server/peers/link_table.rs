@@ -5,21 +5,21 @@ use std::collections::BTreeMap;
 
 use super::address_book::AddressBook;
 use super::cluster_view::ClusterView;
-use super::membership::Membership;
+use super::membership::MembershipView;
 use super::{Effect, link_rules};
 use crate::net::ConnectionId;
 use crate::time::{Duration, Instant};
 use crate::types::{BootNumber, LogIndex, NodeId};
-use crate::wire::entry::{Member, Reached};
-use crate::wire::hello::{PeerHello, Refusal, RefusalReason};
-use crate::wire::peer::Admit;
+use crate::wire::entry::{HighWaterMark, Member};
+use crate::wire::hello::{PeerHello, Reject, RejectReason};
+use crate::wire::peer::JoinAccept;
 
 /// Two dials that cross each other end, one way or the other, within this time.
 const RACE: Duration = Duration::from_secs(3);
 
 /// A connection whose other end has introduced itself.
 #[derive(Clone, Debug)]
-pub(super) struct Handshaken {
+pub(super) struct EstablishedConnection {
     hello: PeerHello,
     /// The entry that was dialled; none if the other end dialled.
     entry: Option<usize>,
@@ -27,17 +27,17 @@ pub(super) struct Handshaken {
     is_where_it_says: bool,
     since: Instant,
     /// The other end was told that it is a member, and of whom else.
-    told: bool,
+    is_notified: bool,
 }
 
-impl Handshaken {
+impl EstablishedConnection {
     pub(super) fn new(
         hello: PeerHello,
         entry: Option<usize>,
         is_where_it_says: bool,
         since: Instant,
     ) -> Self {
-        Self { hello, entry, is_where_it_says, since, told: false }
+        Self { hello, entry, is_where_it_says, since, is_notified: false }
     }
 
     pub(super) fn member(&self) -> Member {
@@ -45,7 +45,7 @@ impl Handshaken {
     }
 
     /// Checks that the node at the other end belongs to this node's cluster.
-    pub(super) fn belongs(&self, view: &ClusterView, book: &AddressBook) -> Result<(), Refusal> {
+    pub(super) fn belongs(&self, view: &ClusterView, book: &AddressBook) -> Result<(), Reject> {
         link_rules::belongs(view, book, &self.hello, self.entry)
     }
 }
@@ -57,7 +57,7 @@ impl Handshaken {
 /// Every connection in `handshaken` was dialled by us, or confirmed by the node that it claims to be.
 #[derive(Debug, Default)]
 pub(super) struct LinkTable {
-    handshaken: BTreeMap<ConnectionId, Handshaken>,
+    handshaken: BTreeMap<ConnectionId, EstablishedConnection>,
     links: BTreeMap<Member, ConnectionId>,
     /// Members whose link was lost, and the boot behind it, until it is known what became of it.
     suspects: BTreeMap<Member, BootNumber>,
@@ -65,7 +65,7 @@ pub(super) struct LinkTable {
 
 // Queries.
 impl LinkTable {
-    pub(super) fn get(&self, connection: ConnectionId) -> Option<&Handshaken> {
+    pub(super) fn get(&self, connection: ConnectionId) -> Option<&EstablishedConnection> {
         self.handshaken.get(&connection)
     }
 
@@ -107,33 +107,35 @@ impl LinkTable {
     }
 
     /// Linked members that advertise another address than the log has, and were not found there yet.
-    pub(super) fn with_new_address(&self, membership: &Membership) -> impl Iterator<Item = &PeerHello> {
+    pub(super) fn with_new_address(&self, membership: &MembershipView) -> impl Iterator<Item = &PeerHello> {
         let links = self.links.values().map(|link| &self.handshaken[link]);
         let unchecked = links.filter(|link| !link.is_where_it_says).map(|link| &link.hello);
-        unchecked.filter(|hello| membership.row(hello.node).is_some_and(|row| row.address != hello.advertise))
+        unchecked.filter(|hello| {
+            membership.record(hello.node).is_some_and(|record| record.address != hello.advertise)
+        })
     }
 
     /// Whether a node gives an address for itself at which another one was found, or which this node gives, too: others
     /// would look for it there in vain.
-    pub(super) fn check_advertise(&self, view: &ClusterView, hello: &PeerHello) -> Result<(), Refusal> {
+    pub(super) fn check_advertise(&self, view: &ClusterView, hello: &PeerHello) -> Result<(), Reject> {
         let PeerHello { node, advertise, .. } = hello;
         let links = self.links.values().map(|link| &self.handshaken[link]);
         let found = links.filter(|link| link.is_where_it_says && link.hello.advertise == *advertise);
-        let own = (view.local_address() == advertise).then_some(view.local_id());
-        let mut there = found.map(|link| link.hello.node).chain(own);
+        let local = (view.local_address() == advertise).then_some(view.local_id());
+        let mut there = found.map(|link| link.hello.node).chain(local);
         let Some(other) = there.find(|other| other != node) else { return Ok(()) };
         let message = format!(
             "nodes {other} and {node} both say that they are at {advertise}: start the one that is not there with an \
              --advertise that leads to it"
         );
-        Err(Refusal::new(RefusalReason::Contradiction, message))
+        Err(Reject::new(RejectReason::Contradiction, message))
     }
 }
 
 // Changes to connections and links.
 impl LinkTable {
     /// Adds a connection. Call [`Self::choose_link`] next, to restore the invariants.
-    pub(super) fn insert(&mut self, connection: ConnectionId, handshaken: Handshaken) {
+    pub(super) fn insert(&mut self, connection: ConnectionId, handshaken: EstablishedConnection) {
         self.handshaken.insert(connection, handshaken);
     }
 
@@ -142,14 +144,14 @@ impl LinkTable {
         &mut self,
         connection: ConnectionId,
         hello: &PeerHello,
-    ) -> Result<&Handshaken, Refusal> {
+    ) -> Result<&EstablishedConnection, Reject> {
         let handshaken = self.handshaken.get_mut(&connection).expect("looked up before");
         if (handshaken.member(), handshaken.hello.boot) != (hello.member(), hello.boot) {
-            return Err(Refusal::new(RefusalReason::Malformed, "a node cannot become another one"));
+            return Err(Reject::new(RejectReason::Malformed, "a node cannot become another one"));
         }
         handshaken.hello = hello.clone();
         // It has met somebody since: it may believe now what it did not before.
-        handshaken.told = false;
+        handshaken.is_notified = false;
         Ok(handshaken)
     }
 
@@ -161,7 +163,8 @@ impl LinkTable {
         book: &mut AddressBook,
         effects: &mut Vec<Effect>,
     ) {
-        let is_candidate = |other: &Handshaken| other.member() == node && self.is_believed(view, book, other);
+        let is_candidate =
+            |other: &EstablishedConnection| other.member() == node && self.is_trusted(view, book, other);
         let all: Vec<ConnectionId> =
             self.connections().filter(|id| is_candidate(&self.handshaken[id])).collect();
         let Some(best) = all.iter().copied().reduce(|old, new| self.preferred(view, old, new)) else {
@@ -170,13 +173,13 @@ impl LinkTable {
         let previous = self.links.insert(node, best);
         // Whichever connection stays, one of them may have shown where the node is.
         let boot = self.handshaken[&best].hello.boot;
-        let is_found = |other: &Handshaken| other.hello.boot == boot && other.is_where_it_says;
+        let is_found = |other: &EstablishedConnection| other.hello.boot == boot && other.is_where_it_says;
         let is_found = all.iter().any(|connection| is_found(&self.handshaken[connection]));
         let link = self.handshaken.get_mut(&best).expect("it is one of them");
         let is_news = std::mem::replace(&mut link.is_where_it_says, is_found) != is_found;
         if previous != Some(best) || is_news {
             self.on_new_link(node, previous, best, effects);
-            view.raise_high_water_mark(node, Reached { boot, ..Reached::default() });
+            view.raise_high_water_mark(node, HighWaterMark { boot, ..HighWaterMark::default() });
         }
         for duplicate in all.into_iter().filter(|connection| *connection != best) {
             self.handshaken.remove(&duplicate);
@@ -186,7 +189,7 @@ impl LinkTable {
     }
 
     /// Whether a node is a member or, before this node is one, was met by a dial of ours.
-    fn is_believed(&self, view: &ClusterView, book: &AddressBook, handshaken: &Handshaken) -> bool {
+    fn is_trusted(&self, view: &ClusterView, book: &AddressBook, handshaken: &EstablishedConnection) -> bool {
         if view.is_member() {
             return handshaken.belongs(view, book).is_ok();
         }
@@ -200,7 +203,8 @@ impl LinkTable {
     /// Of two connections to one node, the one to keep; `old` is the older one.
     fn preferred(&self, view: &ClusterView, old: ConnectionId, new: ConnectionId) -> ConnectionId {
         let (a, b) = (&self.handshaken[&old], &self.handshaken[&new]);
-        let by_lower = |link: &Handshaken| link.entry.is_some() == (view.local_id() < link.hello.node);
+        let by_lower =
+            |link: &EstablishedConnection| link.entry.is_some() == (view.local_id() < link.hello.node);
         let keep_old = match a.hello.boot.cmp(&b.hello.boot) {
             Ordering::Greater => true,
             Ordering::Less => false,
@@ -216,7 +220,7 @@ impl LinkTable {
         link: ConnectionId,
         effects: &mut Vec<Effect>,
     ) {
-        let Handshaken { hello, is_where_it_says, .. } = &self.handshaken[&link];
+        let EstablishedConnection { hello, is_where_it_says, .. } = &self.handshaken[&link];
         let suspect = self.suspects.remove(&node);
         let replaced = previous.map(|previous| self.handshaken[&previous].hello.boot);
         if replaced.is_some_and(|boot| boot < hello.boot) {
@@ -227,7 +231,7 @@ impl LinkTable {
         }
         // What nobody has checked is not told: it may lead nowhere.
         let address = if *is_where_it_says { hello.advertise.clone() } else { String::new() };
-        effects.push(Effect::Up(node, hello.boot, address, hello.levels));
+        effects.push(Effect::Up(node, hello.boot, address, hello.versions));
     }
 
     /// Records that this boot of `member` has responded to a dial-back at `address`, which may be its new address.
@@ -243,7 +247,7 @@ impl LinkTable {
         };
         if !link.is_where_it_says && link.hello.boot == boot && link.hello.advertise == address {
             link.is_where_it_says = true;
-            effects.push(Effect::Up(member, boot, address.to_owned(), link.hello.levels));
+            effects.push(Effect::Up(member, boot, address.to_owned(), link.hello.versions));
         }
     }
 
@@ -252,7 +256,7 @@ impl LinkTable {
         &mut self,
         connection: ConnectionId,
         effects: &mut Vec<Effect>,
-    ) -> Option<Handshaken> {
+    ) -> Option<EstablishedConnection> {
         let linked = self.node_behind(connection);
         let handshaken = self.handshaken.remove(&connection);
         let node = linked?;
@@ -274,7 +278,7 @@ impl LinkTable {
     }
 
     /// Reports `node` as dead if its link was lost, now that nothing listens at its address.
-    pub(super) fn on_connection_refused(&mut self, node: Member, effects: &mut Vec<Effect>) {
+    pub(super) fn on_connection_rejected(&mut self, node: Member, effects: &mut Vec<Effect>) {
         if self.suspects.remove(&node).is_some() {
             effects.push(Effect::Dead(node));
         }
@@ -285,26 +289,26 @@ impl LinkTable {
 impl LinkTable {
     /// Tells linked members that they belong to the cluster, if they do not know it. Those whose logs are behind are told
     /// who the members are now: the leader may have moved, so that its entries do not reach them.
-    pub(super) fn admit_members(&mut self, membership: &Membership, effects: &mut Vec<Effect>) {
-        let Membership { admission: Some(_), configurations, committed, since, .. } = membership else {
+    pub(super) fn send_join_accepts(&mut self, membership: &MembershipView, effects: &mut Vec<Effect>) {
+        let MembershipView { join_record: Some(_), configurations, committed, since, .. } = membership else {
             return;
         };
         let Some(configuration) = configurations.first() else { return };
         for connection in self.links.values() {
             let link = self.handshaken.get_mut(connection).expect("links are handshaken");
-            if (link.hello.cluster.is_none() || link.hello.last_index < *since) && !link.told {
-                link.told = true;
+            if (link.hello.cluster.is_none() || link.hello.last_index < *since) && !link.is_notified {
+                link.is_notified = true;
                 let index = (*committed).max(LogIndex(1));
-                let admit = Admit { index, configuration: configuration.clone() };
-                effects.push(Effect::TellAdmitted(*connection, admit));
+                let join_accept = JoinAccept { index, configuration: configuration.clone() };
+                effects.push(Effect::SendJoinAccept(*connection, join_accept));
             }
         }
     }
 
-    /// Makes [`Self::admit_members`] send the configuration again to each node whose hello matches `filter`.
+    /// Makes [`Self::send_join_accepts`] send the configuration again to each node whose hello matches `filter`.
     pub(super) fn resend_configuration(&mut self, filter: impl Fn(&PeerHello) -> bool) {
         for handshaken in self.handshaken.values_mut().filter(|handshaken| filter(&handshaken.hello)) {
-            handshaken.told = false;
+            handshaken.is_notified = false;
         }
     }
 }

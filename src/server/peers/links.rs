@@ -7,27 +7,28 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use log::{debug, info};
 
-use super::dialler::{DIAL_TIMEOUT, Failure, MAX_PAUSE};
+use super::dialler::{DIAL_TIMEOUT, DialFailure, MAX_PAUSE};
 use super::plain_fallback::PlainFallback;
-use super::{Effect, Membership, Peers};
+use super::{Effect, MembershipView, Peers};
 use crate::net::{ConnectionId, Socket};
 use crate::replica::check_commands;
 use crate::server::conn::{
-    CloseCause, Connections, HANDSHAKE_TIMEOUT, Party, Rank, Timer, decode_all, malformed,
+    CloseCause, ConnectionKind, ConnectionTimer, Connections, HANDSHAKE_TIMEOUT, Priority, decode_all,
+    malformed,
 };
 use crate::server::inbound::{Inbound, Inbox};
-use crate::server::metrics::{RoundTrips, Steps, Way, What};
+use crate::server::metrics::{Direction, ElectionSteps, RoundTrips, StepKind};
 use crate::time::{Duration, Instant};
 use crate::timer_wheel::TimerKey;
 use crate::types::{LogIndex, Term};
 use crate::wire::DecodeError;
-use crate::wire::entry::{Member, Reached};
+use crate::wire::entry::{HighWaterMark, Member};
 use crate::wire::frame::FrameKind;
-use crate::wire::hello::{Confirmation, Inquiry, PeerHello, Refusal};
+use crate::wire::hello::{Confirmation, DialBack, PeerHello, Reject};
 use crate::wire::peer::Message;
 
 /// A member that says nothing for less than this is not called silent, however short heartbeats are.
-const SHORTEST_SILENCE: Duration = Duration::from_millis(500);
+const MIN_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a node that came in may remain unconfirmed. Less than it waits for an answer, so that it
 /// learns why there was none.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,7 +37,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// nothing but that the other process lives.
 const PEER_USER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often it is logged what it waits for.
-const FOUNDING_LINE_PERIOD: Duration = Duration::from_secs(1);
+const BOOTSTRAP_LOG_PERIOD: Duration = Duration::from_secs(1);
 
 /// The connections to other nodes.
 #[derive(Debug)]
@@ -46,9 +47,9 @@ pub(crate) struct Links {
     look_ups: Vec<String>,
     /// The timer of each entry's next dial.
     redials: Vec<Option<TimerKey>>,
-    has_founding_timer: bool,
+    has_bootstrap_timer: bool,
     /// When it was last logged what the founding waits for.
-    founding_logged_at: Instant,
+    bootstrap_logged_at: Instant,
     plain_fallback: PlainFallback,
     round_trips: RoundTrips,
 }
@@ -62,12 +63,12 @@ impl Links {
             peers,
             look_ups: Vec::new(),
             redials: Vec::new(),
-            has_founding_timer: false,
-            founding_logged_at: now,
+            has_bootstrap_timer: false,
+            bootstrap_logged_at: now,
             plain_fallback: PlainFallback::new(connections.encryption().takes_plain()),
             round_trips: RoundTrips::default(),
         };
-        links.look_after_founding(connections);
+        links.drive_bootstrap(connections);
         links.peers.start(now);
         links
     }
@@ -81,11 +82,11 @@ impl Links {
     pub(crate) fn set_membership<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
-        membership: Membership,
+        membership: MembershipView,
     ) {
         self.peers.set_membership(connections.now(), membership);
         connections.set_members(self.peers.member_ids());
-        self.look_after_founding(connections);
+        self.drive_bootstrap(connections);
     }
 
     /// Passes the replica's progress, and what it has learned about the progress of other members, to [`Peers`].
@@ -95,13 +96,13 @@ impl Links {
         last_index: LogIndex,
         committed: LogIndex,
         has_leader: bool,
-        reached: Vec<(Member, Reached)>,
+        high_water_mark: Vec<(Member, HighWaterMark)>,
     ) {
         self.peers.set_has_leader(now, has_leader);
         self.peers.set_last_index(last_index);
         self.peers.set_committed(committed);
-        for (node, reached) in reached {
-            self.peers.on_reached(node, reached);
+        for (node, high_water_mark) in high_water_mark {
+            self.peers.on_high_water_mark(node, high_water_mark);
         }
     }
 
@@ -120,8 +121,8 @@ impl Links {
     }
 
     /// Returns whether this node still has to rule out that it is a clone of a running node.
-    pub(crate) fn may_be_copy(&mut self, now: Instant) -> bool {
-        self.peers.may_be_copy(now)
+    pub(crate) fn may_be_clone(&mut self, now: Instant) -> bool {
+        self.peers.may_be_clone(now)
     }
 
     /// Describes what this node waits for while it is in no cluster.
@@ -131,8 +132,8 @@ impl Links {
     }
 
     /// Returns the rejection to send on a connection that has timed out, if [`Peers`] knows the reason.
-    pub(crate) fn refusal_of_overdue(&self, id: ConnectionId) -> Option<Refusal> {
-        self.peers.refusal_of_overdue(id)
+    pub(crate) fn rejection_of_overdue(&self, id: ConnectionId) -> Option<Reject> {
+        self.peers.rejection_of_overdue(id)
     }
 
     /// Runs the effects that [`Peers`] has queued, which may queue more. Returns whether there were any.
@@ -140,7 +141,7 @@ impl Links {
         &mut self,
         connections: &mut Connections<S>,
         inbox: &mut Inbox,
-        steps: &mut Steps,
+        steps: &mut ElectionSteps,
     ) -> bool {
         let effects = self.peers.take_effects();
         if effects.is_empty() {
@@ -156,7 +157,7 @@ impl Links {
         &mut self,
         connections: &mut Connections<S>,
         inbox: &mut Inbox,
-        steps: &mut Steps,
+        steps: &mut ElectionSteps,
         effect: Effect,
     ) {
         match effect {
@@ -164,37 +165,37 @@ impl Links {
             Effect::DialAfter(entry, pause) => self.dial_after(connections, entry, pause),
             Effect::LookUp(address) => self.look_ups.push(address),
             Effect::Hello(id) => self.queue_hello(connections, id),
-            Effect::Inquire(entry) => self.inquire(connections, entry),
-            Effect::InquireAfter(entry, pause) => {
-                connections.schedule(connections.now() + pause, Timer::Inquiry(entry));
+            Effect::DialBack(entry) => self.start_dial_back(connections, entry),
+            Effect::DialBackAfter(entry, pause) => {
+                connections.schedule(connections.now() + pause, ConnectionTimer::DialBack(entry));
             }
-            Effect::Admit(id) => become_peer(connections, id),
+            Effect::Accept(id) => become_peer(connections, id),
             Effect::Close(id) => drop(connections.dismiss(id)),
-            Effect::Refuse(id, refusal) => {
-                let rejection = self.peers.with_sender(id, refusal);
+            Effect::Reject(id, reject) => {
+                let rejection = self.peers.with_sender(id, reject);
                 self.end(connections, id, rejection.into());
             }
-            Effect::TellAdmitted(id, admit) => {
-                let message = Message::Admit(admit);
+            Effect::SendJoinAccept(id, join_accept) => {
+                let message = Message::JoinAccept(join_accept);
                 connections.queue(id, FrameKind::Message, |out| message.encode(out));
-                self.look_after_founding(connections);
+                self.drive_bootstrap(connections);
             }
-            Effect::Knock(knock) => inbox.push_back(Inbound::Knock(knock)),
-            Effect::Up(node, boot, address, levels) => {
+            Effect::JoinRequest(join_request) => inbox.push_back(Inbound::JoinRequest(join_request)),
+            Effect::Up(node, boot, address, versions) => {
                 debug!("there is a link to node {node}, boot {boot}");
-                inbox.push_back(Inbound::LinkUp(node, boot, address, levels));
+                inbox.push_back(Inbound::LinkUp(node, boot, address, versions));
             }
             Effect::Down(node) => {
                 debug!("the link to node {node} is lost");
-                steps.note(connections.now(), What::LinkLost, Some(node.id), Term::ZERO);
+                steps.note(connections.now(), StepKind::LinkLost, Some(node.id), Term::ZERO);
                 inbox.push_back(Inbound::LinkDown(node));
             }
             Effect::Dead(node) => {
-                steps.note(connections.now(), What::KnownDead, Some(node.id), Term::ZERO);
+                steps.note(connections.now(), StepKind::KnownDead, Some(node.id), Term::ZERO);
                 inbox.push_back(Inbound::PeerDead(node));
             }
-            Effect::Found(configuration) => inbox.push_back(Inbound::Found(configuration)),
-            Effect::End(cure) => inbox.push_back(Inbound::Unfit(cure)),
+            Effect::Bootstrap(configuration) => inbox.push_back(Inbound::Bootstrap(configuration)),
+            Effect::Exit(hint) => inbox.push_back(Inbound::Unfit(hint)),
         }
     }
 
@@ -202,7 +203,7 @@ impl Links {
         self.cancel_redial(connections, entry);
         let id = connections.next_id();
         let address = self.peers.on_dial(entry, id);
-        if let Err(error) = connect(connections, address, Party::Dialled(entry)) {
+        if let Err(error) = connect(connections, address, ConnectionKind::Dialled(entry)) {
             self.on_dial_failed(connections, id, entry, &error.into());
         }
     }
@@ -217,15 +218,15 @@ impl Links {
         cause: &CloseCause,
     ) {
         let (now, address) = (connections.now(), self.peers.address(entry));
-        if let CloseCause::Refusing(refusal) = cause {
-            let line = format!("refused {address}: {}", refusal.message);
-            self.peers.on_refusal(entry, &line);
-            connections.log_refusal(Some(refusal.reason), line);
+        if let CloseCause::Rejecting(rejection) = cause {
+            let line = format!("refused {address}: {}", rejection.message);
+            self.peers.on_rejected(entry, &line);
+            connections.log_rejection(Some(rejection.reason), line);
         } else if let Some(error) = cause.tls_error() {
             let line = format!("no link to {address}: {error}");
-            self.peers.on_refusal(entry, &line);
+            self.peers.on_rejected(entry, &line);
             connections.warn(line);
-        } else if let Some(advice) = self.peers.advice_on_silence()
+        } else if let Some(advice) = self.peers.hint_if_unresponsive()
             && let CloseCause::Io(error) = cause
             && error.kind() != ErrorKind::UnexpectedEof
         {
@@ -240,31 +241,35 @@ impl Links {
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
-        party: Party,
+        kind: ConnectionKind,
         cause: &CloseCause,
     ) {
-        match party {
-            Party::Dialled(entry) => self.on_dial_failed(connections, id, entry, cause),
-            Party::Inquiring(entry) => {
+        match kind {
+            ConnectionKind::Dialled(entry) => self.on_dial_failed(connections, id, entry, cause),
+            ConnectionKind::DialBack(entry) => {
                 self.plain_fallback.on_dial_failed(entry, failure(cause));
-                self.peers.on_inquiry_ended(connections.now(), entry, failure(cause) == Failure::Refused);
+                self.peers.on_dial_back_ended(
+                    connections.now(),
+                    entry,
+                    failure(cause) == DialFailure::ConnectionRefused,
+                );
             }
-            Party::Claimant | Party::Peer => self.peers.on_closed(connections.now(), id),
+            ConnectionKind::Claimant | ConnectionKind::Peer => self.peers.on_closed(connections.now(), id),
             _ => {}
         }
     }
 
     fn end<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId, cause: CloseCause) {
-        if let Some((party, cause)) = connections.end(id, cause) {
-            self.on_gone(connections, id, party, &cause);
+        if let Some((kind, cause)) = connections.end(id, cause) {
+            self.on_gone(connections, id, kind, &cause);
         }
     }
 
     /// Asks at an entry about those who came in, on a connection of its own.
-    fn inquire<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
-        let address = self.peers.on_inquire(entry);
-        if connect(connections, address, Party::Inquiring(entry)).is_err() {
-            self.peers.on_inquiry_ended(connections.now(), entry, false);
+    fn start_dial_back<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
+        let address = self.peers.on_dial_back_started(entry);
+        if connect(connections, address, ConnectionKind::DialBack(entry)).is_err() {
+            self.peers.on_dial_back_ended(connections.now(), entry, false);
         }
     }
 
@@ -284,7 +289,7 @@ impl Links {
             );
             match self.peers.is_address_of_cluster(address) {
                 true => connections.warn(line),
-                false => connections.warn_of_stranger(line),
+                false => connections.warn_of_unauthenticated(line),
             }
         }
         self.peers.on_looked_up(now, address, found);
@@ -299,7 +304,8 @@ impl Links {
     fn dial_after<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize, pause: Duration) {
         self.cancel_redial(connections, entry);
         self.redials.resize(self.redials.len().max(entry + 1), None);
-        self.redials[entry] = Some(connections.schedule(connections.now() + pause, Timer::Redial(entry)));
+        self.redials[entry] =
+            Some(connections.schedule(connections.now() + pause, ConnectionTimer::Redial(entry)));
     }
 
     /// The pause before the next dial of an entry is over.
@@ -309,8 +315,8 @@ impl Links {
     }
 
     /// Handles the end of the pause before the next dial-back to `entry`.
-    pub(crate) fn on_inquiry_timer(&mut self, now: Instant, entry: usize) {
-        self.peers.on_inquiry_timer(now, entry);
+    pub(crate) fn on_dial_back_timer(&mut self, now: Instant, entry: usize) {
+        self.peers.on_dial_back_timer(now, entry);
     }
 
     /// A dial has ended, perhaps; if well, this node introduces itself, or asks.
@@ -323,16 +329,16 @@ impl Links {
         if !connection.stream.finish_connect()? {
             return Ok(());
         }
-        let party = connection.party();
+        let kind = connection.kind();
         // TLS begins only now: its hello takes arithmetic, and a dead node refuses many dials.
-        if let Party::Dialled(entry) | Party::Inquiring(entry) = party
+        if let ConnectionKind::Dialled(entry) | ConnectionKind::DialBack(entry) = kind
             && !self.plain_fallback.on_connected(entry)
         {
             connections.start_tls(id)?;
         }
-        if let Party::Inquiring(entry) = party {
-            let inquiry = self.peers.inquiry(entry);
-            connections.queue(id, FrameKind::Inquiry, |out| inquiry.encode(out));
+        if let ConnectionKind::DialBack(entry) = kind {
+            let dial_back = self.peers.dial_back(entry);
+            connections.queue(id, FrameKind::DialBack, |out| dial_back.encode(out));
         } else {
             self.queue_hello(connections, id);
         }
@@ -353,7 +359,7 @@ impl Links {
         id: ConnectionId,
         entry: Option<usize>,
         payload: Bytes,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Reject> {
         let hello = decode_all("introduction", payload, PeerHello::decode)?;
         connections.identify_node(id, Some(hello.node))?;
         let result = self.peers.on_hello(connections.now(), id, entry, hello);
@@ -364,21 +370,21 @@ impl Links {
         } else if self.peers.is_claim(id)
             && let Some(oldest) = connections.recognise_claimant(id, CONFIRMATION_TIMEOUT)
         {
-            self.end(connections, oldest, CloseCause::Own("not confirmed while others waited"));
+            self.end(connections, oldest, CloseCause::Local("not confirmed while others waited"));
         }
         Ok(())
     }
 
     /// Somebody wants to know which dials are this node's.
-    pub(crate) fn on_inquiry<S: Socket>(
+    pub(crate) fn on_dial_back<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
         payload: Bytes,
-    ) -> Result<(), Refusal> {
-        let inquiry = decode_all("inquiry", payload, Inquiry::decode)?;
+    ) -> Result<(), Reject> {
+        let dial_back = decode_all("inquiry", payload, DialBack::decode)?;
         connections.identify_node(id, None)?;
-        let confirmation = self.peers.confirmation(&inquiry);
+        let confirmation = self.peers.confirmation(&dial_back);
         connections.queue(id, FrameKind::Confirmation, |out| confirmation.encode(out));
         connections.dismiss(id);
         Ok(())
@@ -391,26 +397,26 @@ impl Links {
         id: ConnectionId,
         entry: usize,
         payload: Bytes,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Reject> {
         let confirmation = decode_all("confirmation", payload, Confirmation::decode)?;
         self.peers.on_confirmation(connections.now(), entry, &confirmation);
-        self.end(connections, id, CloseCause::Own("it has answered"));
+        self.end(connections, id, CloseCause::Local("it has answered"));
         Ok(())
     }
 
     /// Logs a rejection by another node and closes the connection. [`Peers::on_rejection`] decides whether more follows.
-    pub(crate) fn on_refusal<S: Socket>(
+    pub(crate) fn on_reject_frame<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         inbox: &mut Inbox,
         id: ConnectionId,
         payload: Bytes,
     ) {
-        let entry = match connections.party(id) {
-            Some(Party::Dialled(entry)) => Some(entry),
+        let entry = match connections.kind(id) {
+            Some(ConnectionKind::Dialled(entry)) => Some(entry),
             _ => None,
         };
-        let (reason, message) = match decode_all("refusal", payload, Refusal::decode) {
+        let (reason, message) = match decode_all("refusal", payload, Reject::decode) {
             Ok(rejection) => {
                 let sender = rejection.sender.as_ref().map(|sender| sender.node);
                 if connections.identify_node(id, sender).is_ok() {
@@ -424,13 +430,13 @@ impl Links {
         let line = match entry {
             Some(entry) => {
                 let line = format!("{} refuses this node: {message}", self.peers.address(entry));
-                self.peers.on_refusal(entry, &line);
+                self.peers.on_rejected(entry, &line);
                 line
             }
             None => format!("a node ends its link to this node: {message}"),
         };
-        connections.log_refusal(reason, line);
-        self.end(connections, id, CloseCause::Refused);
+        connections.log_rejection(reason, line);
+        self.end(connections, id, CloseCause::Rejected);
     }
 
     /// A frame of Raft has come over a link.
@@ -438,25 +444,25 @@ impl Links {
         &mut self,
         connections: &mut Connections<S>,
         inbox: &mut Inbox,
-        steps: &mut Steps,
+        steps: &mut ElectionSteps,
         id: ConnectionId,
         payload: Bytes,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Reject> {
         let decoded = Message::decode(payload);
-        if let Some(cure) = newer_than_this_program(&decoded) {
+        if let Some(hint) = newer_than_this_program(&decoded) {
             // To go on without it would be to skip an entry.
             if self.peers.is_link_to_current_member(id) {
-                inbox.push_back(Inbound::Unfit(cure.clone()));
+                inbox.push_back(Inbound::Unfit(hint.clone()));
             }
-            return Err(malformed(cure));
+            return Err(malformed(hint));
         }
         let message = decoded.map_err(|error| malformed(format!("message: {error}")))?;
         // Before the founding a node may talk to us that we have not met ourselves. It is not
         // believed; once we have met it, it says the same again.
         let Some(from) = self.peers.node_behind(id) else { return Ok(()) };
-        steps.on_message(connections.now(), Way::In, from.id, &message);
-        if let Message::HeartbeatResponse(answer) = &message {
-            self.round_trips.on_heartbeat_answered(connections.now(), from.id, answer);
+        steps.on_message(connections.now(), Direction::In, from.id, &message);
+        if let Message::HeartbeatResponse(response) = &message {
+            self.round_trips.on_heartbeat_answered(connections.now(), from.id, response);
         }
         inbox.push_back(Inbound::Message(from, message));
         Ok(())
@@ -466,19 +472,19 @@ impl Links {
     pub(crate) fn send<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
-        steps: &mut Steps,
+        steps: &mut ElectionSteps,
         to: Member,
         message: &Message,
     ) {
         let Some(id) = self.peers.link(to) else { return };
-        steps.on_message(connections.now(), Way::Out, to.id, message);
+        steps.on_message(connections.now(), Direction::Out, to.id, message);
         if let Message::Heartbeat(heartbeat) = message {
             self.round_trips.on_heartbeat(connections.now(), to.id, heartbeat);
         }
         if matches!(message, Message::Heartbeat(_) | Message::HeartbeatResponse(_))
             && let Some(link) = connections.get_mut(id)
         {
-            link.expect_input_every(self.silence());
+            link.expect_input_every(self.idle_timeout());
         }
         connections.queue(id, FrameKind::Message, |out| message.encode(out));
     }
@@ -488,12 +494,12 @@ impl Links {
     pub(crate) fn hears<S: Socket>(&self, connections: &Connections<S>, node: Member) -> bool {
         let link = self.peers.link(node).and_then(|id| connections.get(id));
         // Members tell each other how they stand, after ten heartbeats at the latest.
-        link.is_some_and(|link| !link.is_silent(connections.now(), 3 * self.silence()))
+        link.is_some_and(|link| !link.is_unresponsive(connections.now(), 3 * self.idle_timeout()))
     }
 
     /// After four heartbeats without one, or without an answer to one, the other end counts as silent.
-    fn silence(&self) -> Duration {
-        SHORTEST_SILENCE.max(4 * self.peers.heartbeat())
+    fn idle_timeout(&self) -> Duration {
+        MIN_IDLE_TIMEOUT.max(4 * self.peers.heartbeat())
     }
 
     /// Whether the link to a member has input that was not read yet, or of which no message could be made
@@ -506,56 +512,60 @@ impl Links {
     }
 
     /// Runs every [`MAX_PAUSE`] while it is needed. Advances the bootstrap delay, logs why there is no cluster yet, and
-    /// repeats `Admit` to members that have not received it.
-    pub(crate) fn on_founding_timer<S: Socket>(&mut self, connections: &mut Connections<S>) {
-        self.has_founding_timer = false;
+    /// repeats `JoinAccept` to members that have not received it.
+    pub(crate) fn on_bootstrap_timer<S: Socket>(&mut self, connections: &mut Connections<S>) {
+        self.has_bootstrap_timer = false;
         self.peers.on_redial_pause_elapsed();
         let waiting = self.peers.waiting();
         if let Some(waiting) = &waiting
-            && connections.now().since(self.founding_logged_at) >= FOUNDING_LINE_PERIOD
+            && connections.now().since(self.bootstrap_logged_at) >= BOOTSTRAP_LOG_PERIOD
         {
             info!("no cluster yet: {waiting}");
-            self.founding_logged_at = connections.now();
+            self.bootstrap_logged_at = connections.now();
         }
         if self.peers.is_member() {
-            self.peers.admit_members_again();
+            self.peers.resend_join_accepts();
         }
-        if waiting.is_some() || self.peers.has_untold() {
-            self.look_after_founding(connections);
+        if waiting.is_some() || self.peers.has_unnotified_member() {
+            self.drive_bootstrap(connections);
         }
     }
 
     /// Sets the founding's timer, if it is not set.
-    fn look_after_founding<S: Socket>(&mut self, connections: &mut Connections<S>) {
-        if !self.has_founding_timer {
-            self.has_founding_timer = true;
-            connections.schedule(connections.now() + MAX_PAUSE, Timer::Founding);
+    fn drive_bootstrap<S: Socket>(&mut self, connections: &mut Connections<S>) {
+        if !self.has_bootstrap_timer {
+            self.has_bootstrap_timer = true;
+            connections.schedule(connections.now() + MAX_PAUSE, ConnectionTimer::Bootstrap);
         }
     }
 }
 
-fn connect<S: Socket>(connections: &mut Connections<S>, address: SocketAddr, party: Party) -> io::Result<()> {
-    let id = connections.dial(address, party)?;
+fn connect<S: Socket>(
+    connections: &mut Connections<S>,
+    address: SocketAddr,
+    kind: ConnectionKind,
+) -> io::Result<()> {
+    let id = connections.dial(address, kind)?;
     connections.set_timer(id, connections.now() + DIAL_TIMEOUT);
     Ok(())
 }
 
 fn become_peer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) {
     let Some(connection) = connections.get(id) else { return };
-    if connection.party() == Party::Peer {
+    if connection.kind() == ConnectionKind::Peer {
         return;
     }
     if let Err(error) = connection.stream.socket().set_user_timeout(PEER_USER_TIMEOUT) {
         debug!("a link has no timeout of its own: {error}"); // it has that of all connections
     }
-    connections.recognise(id, Party::Peer, Rank::First);
+    connections.recognise(id, ConnectionKind::Peer, Priority::First);
 }
 
 /// What to install, if a message has an entry that this program cannot read. It is asked before anything is stored: when an
 /// entry is applied, it is too late to refuse it.
 fn newer_than_this_program(message: &Result<Message, DecodeError>) -> Option<String> {
     match message {
-        Err(DecodeError::Level(error)) => Some(error.to_string()),
+        Err(DecodeError::ClusterVersion(error)) => Some(error.to_string()),
         Ok(Message::AppendEntries(append)) => {
             check_commands(&append.entries).err().map(|error| error.to_string())
         }
@@ -564,16 +574,16 @@ fn newer_than_this_program(message: &Result<Message, DecodeError>) -> Option<Str
 }
 
 /// What the end of a dial, or of a connection before its handshake, proves.
-fn failure(cause: &CloseCause) -> Failure {
+fn failure(cause: &CloseCause) -> DialFailure {
     use ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionRefused, ConnectionReset, UnexpectedEof};
     match cause {
-        _ if cause.tls_error().is_some() => Failure::Refusal,
+        _ if cause.tls_error().is_some() => DialFailure::Rejected,
         CloseCause::Io(error) => match error.kind() {
-            ConnectionRefused => Failure::Refused,
-            UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe => Failure::ClosedEarly,
-            _ => Failure::Other,
+            ConnectionRefused => DialFailure::ConnectionRefused,
+            UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe => DialFailure::ClosedEarly,
+            _ => DialFailure::Other,
         },
-        CloseCause::Refusing(_) | CloseCause::Refused => Failure::Refusal,
-        _ => Failure::Other,
+        CloseCause::Rejecting(_) | CloseCause::Rejected => DialFailure::Rejected,
+        _ => DialFailure::Other,
     }
 }

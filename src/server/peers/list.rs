@@ -17,16 +17,16 @@ pub struct PeerEntry {
 /// Logs where the list contradicts the log. The log is right: an old start line must not keep a member away.
 pub fn warn_of_list(entries: &[PeerEntry], configuration: Option<&Configuration>) {
     let Some(configuration) = configuration else { return };
-    let ids: Vec<String> = configuration.rows().iter().map(|row| row.id.to_string()).collect();
+    let ids: Vec<String> = configuration.records().iter().map(|record| record.id.to_string()).collect();
     let ids = ids.join(", ");
-    if configuration.rows().len() == 1 && !entries.is_empty() {
+    if configuration.records().len() == 1 && !entries.is_empty() {
         warn!(
             "--peers does not make members: this data directory holds a whole cluster, whose only member is node {ids}, \
              and it serves alone. To let another node in: kv_client member add ID"
         );
     }
     for entry in entries {
-        if let Some(node) = entry.node.filter(|node| configuration.row(*node).is_none()) {
+        if let Some(node) = entry.node.filter(|node| configuration.record(*node).is_none()) {
             let address = &entry.address;
             warn!(
                 "--peers names node {node} at {address}, but the members of this cluster are {ids}: correct --peers"

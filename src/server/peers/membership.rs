@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::types::{LogIndex, NodeId};
-use crate::wire::entry::{Admission, Configuration, Member, MemberRow};
+use crate::wire::entry::{Configuration, JoinRecord, Member, MemberRecord};
 use crate::wire::hello::VotersAt;
 
 /// Who belongs to the cluster, as far as this node's log tells.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Membership {
+pub struct MembershipView {
     /// To which cluster this node belongs; none before it has an entry of its log.
-    pub admission: Option<Admission>,
+    pub join_record: Option<JoinRecord>,
     /// The last configuration that is known to be committed, and all later ones. A node whose log has none yet, or is
     /// behind, has that by which it was admitted last.
     pub configurations: Vec<Configuration>,
@@ -26,25 +26,25 @@ pub struct Membership {
     pub removed: BTreeMap<Member, LogIndex>,
 }
 
-impl Membership {
+impl MembershipView {
     pub(super) fn has(&self, member: Member) -> bool {
         self.configurations.iter().any(|all| all.member(member.id) == Some(member))
     }
 
     /// The same, and nothing can undo it; but for the founding, which is its own beginning.
-    pub(super) fn has_for_good(&self, member: Member) -> bool {
+    pub(super) fn has_permanently(&self, member: Member) -> bool {
         self.configurations.first().is_some_and(|all| all.member(member.id) == Some(member))
     }
 
     /// The row of this id in the last configuration.
-    pub(super) fn row(&self, id: NodeId) -> Option<&MemberRow> {
-        self.configurations.last()?.row(id)
+    pub(super) fn record(&self, id: NodeId) -> Option<&MemberRecord> {
+        self.configurations.last()?.record(id)
     }
 
     /// Returns the row of `member` in the latest configuration. Earlier ones do not count: after a restart nothing is
     /// known to be committed, so they include members that were removed long ago.
-    pub(super) fn current_row(&self, member: Member) -> Option<&MemberRow> {
-        self.row(member.id).filter(|row| row.member() == Some(member))
+    pub(super) fn current_record(&self, member: Member) -> Option<&MemberRecord> {
+        self.record(member.id).filter(|record| record.member() == Some(member))
     }
 
     /// Whether this member is a majority by itself, in the last configuration.
@@ -54,7 +54,7 @@ impl Membership {
 
     /// Whether the first directory of this node that comes is let in.
     pub(super) fn awaits(&self, member: Member) -> bool {
-        self.row(member.id).is_some_and(MemberRow::is_awaited) && !self.has(member)
+        self.record(member.id).is_some_and(MemberRecord::is_awaited) && !self.has(member)
     }
 
     /// Returns the latest voters that are provably committed. The commit index is not stored, but a leader appends a
@@ -69,11 +69,11 @@ impl Membership {
             .or_else(|| newest_first.next())
     }
 
-    /// Returns whether the log of `own` has diverged from a log in which `theirs` is committed. A log that merely lags, or
+    /// Returns whether the log of `local` has diverged from a log in which `theirs` is committed. A log that merely lags, or
     /// has an uncommitted tail, has not. The only voter cannot lag, because nothing is committed without it.
-    pub(super) fn contradicts(&self, own: Member, theirs: &VotersAt) -> bool {
+    pub(super) fn contradicts(&self, local: Member, theirs: &VotersAt) -> bool {
         let ours = self.voter_history.iter().rfind(|ours| ours.index <= theirs.index);
-        let is_final = theirs.index <= self.committed || self.is_only_voter(own);
+        let is_final = theirs.index <= self.committed || self.is_only_voter(local);
         is_final && ours.is_some_and(|ours| ours.voters != theirs.voters)
     }
 

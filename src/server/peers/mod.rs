@@ -46,25 +46,25 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use self::address_book::AddressBook;
-use self::addresses::Seen;
-use self::bootstrap::Waiting;
+use self::addresses::ProbeResult;
+use self::bootstrap::WaitReason;
 use self::claims::Claims;
 use self::clone_check::CloneCheck;
 use self::cluster_view::ClusterView;
-pub use self::cluster_view::Identity;
+pub use self::cluster_view::LocalIdentity;
 use self::dialler::Dialler;
 use self::discovery::Discovery;
 use self::link_table::LinkTable;
 pub(super) use self::links::Links;
 pub use self::list::{PeerEntry, warn_of_list};
-pub use self::membership::Membership;
+pub use self::membership::MembershipView;
 use crate::net::ConnectionId;
 use crate::time::{Duration, Instant};
 use crate::types::{BootNumber, LogIndex, NodeId};
-use crate::wire::cluster_version::Levels;
-use crate::wire::entry::{Configuration, Member, Reached};
-use crate::wire::hello::{DialNumber, PeerHello, Refusal};
-use crate::wire::peer::{Admit, Knock};
+use crate::wire::cluster_version::VersionRange;
+use crate::wire::entry::{Configuration, HighWaterMark, Member};
+use crate::wire::hello::{DialNumber, PeerHello, Reject};
+use crate::wire::peer::{JoinAccept, JoinRequest};
 
 /// What the owner of the sockets must do, or must tell the replica, in this order.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,29 +78,29 @@ pub enum Effect {
     /// Send this node's hello.
     Hello(ConnectionId),
     /// Ask at this entry about claims, now.
-    Inquire(usize),
+    DialBack(usize),
     /// The same, after a pause.
-    InquireAfter(usize, Duration),
+    DialBackAfter(usize, Duration),
     /// A claim is confirmed: from now on the connection is a node's.
-    Admit(ConnectionId),
+    Accept(ConnectionId),
     /// Close the connection, in good order. It was not lost.
     Close(ConnectionId),
     /// Send a refusal, and close.
-    Refuse(ConnectionId, Refusal),
+    Reject(ConnectionId, Reject),
     /// Tell the node behind this link that it is a member, and who else is, since it does not know it.
-    TellAdmitted(ConnectionId, Admit),
+    SendJoinAccept(ConnectionId, JoinAccept),
     /// Somebody who was invited wants to come in.
-    Knock(Knock),
+    JoinRequest(JoinRequest),
     /// There is a (new) link to a member.
-    Up(Member, BootNumber, String, Levels),
+    Up(Member, BootNumber, String, VersionRange),
     /// The link to a member was lost.
     Down(Member),
     /// The process behind the lost link is dead.
     Dead(Member),
     /// Found the cluster.
-    Found(Configuration),
+    Bootstrap(Configuration),
     /// This node is a copy, and must end: of which one, and the cure.
-    End(String),
+    Exit(String),
 }
 
 /// All that is known of the other nodes.
@@ -130,15 +130,15 @@ impl Peers {
     /// were seen to have come. `seed` is for jitter, and for the cluster's id should this node found it.
     #[must_use]
     pub fn new(
-        identity: Identity,
+        identity: LocalIdentity,
         heartbeat: Duration,
         entries: Vec<PeerEntry>,
-        membership: Membership,
-        reached: &[(Member, Reached)],
+        membership: MembershipView,
+        high_water_mark: &[(Member, HighWaterMark)],
         seed: [u8; 32],
     ) -> Self {
         Self {
-            view: ClusterView::new(identity, membership, reached),
+            view: ClusterView::new(identity, membership, high_water_mark),
             book: AddressBook::new(entries, heartbeat),
             clone_check: CloneCheck::new(),
             discovery: Discovery::new(),
@@ -199,7 +199,7 @@ impl Peers {
     #[must_use]
     pub fn is_link_to_current_member(&self, connection: ConnectionId) -> bool {
         self.node_behind(connection)
-            .is_some_and(|member| self.view.membership().current_row(member).is_some())
+            .is_some_and(|member| self.view.membership().current_record(member).is_some())
     }
 
     /// The connections to nodes that have introduced themselves and were not refused.
@@ -240,13 +240,13 @@ impl Peers {
     }
 
     /// Whether this node may yet turn out to be a copy of one that runs. Until that is known it must not lead.
-    pub fn may_be_copy(&mut self, now: Instant) -> bool {
+    pub fn may_be_clone(&mut self, now: Instant) -> bool {
         self.clone_check.may_be_clone(now, &self.book)
     }
 
     /// What to say of a member that does not answer; nothing where that is no trouble.
     #[must_use]
-    pub fn advice_on_silence(&self) -> Option<&'static str> {
+    pub fn hint_if_unresponsive(&self) -> Option<&'static str> {
         match self.view.has_leader() {
             _ if !self.is_member() || self.clone_check.is_in_doubt() => None,
             true => Some("trying again"),
@@ -260,7 +260,7 @@ impl Peers {
 // Events from the replica.
 impl Peers {
     /// The log says something else of the members: from now on that decides who is linked, and where members are.
-    pub fn set_membership(&mut self, now: Instant, membership: Membership) {
+    pub fn set_membership(&mut self, now: Instant, membership: MembershipView) {
         let previous = self.view.replace_membership(membership);
         let expected = self.place_members(now);
         if !self.is_member() {
@@ -271,7 +271,7 @@ impl Peers {
         }
         // They may be looked at seldom, since nobody was missed there.
         expected.into_iter().for_each(|entry| self.on_dial_timer(now, entry));
-        let has_joined = previous.admission.is_none();
+        let has_joined = previous.join_record.is_none();
         if has_joined {
             self.book.on_joined();
         }
@@ -283,7 +283,7 @@ impl Peers {
             self.links.resend_configuration(|_| true);
         }
         self.check_new_addresses(now);
-        self.admit_members();
+        self.send_join_accepts();
     }
 
     /// The log of this node's disk ends here now.
@@ -301,7 +301,7 @@ impl Peers {
         let has_lost_leader = self.view.has_leader() && !has_leader;
         self.view.set_has_leader(has_leader);
         if has_lost_leader {
-            let unresponsive = self.book.iter().filter(|dialler| dialler.seen() == Seen::Silence);
+            let unresponsive = self.book.iter().filter(|dialler| dialler.seen() == ProbeResult::NoResponse);
             let ids: Vec<NodeId> = unresponsive.flat_map(Dialler::noted).copied().collect();
             ids.into_iter().for_each(|id| self.look_elsewhere(now, id));
         }
@@ -309,12 +309,12 @@ impl Peers {
 
     /// A member was seen to have come this far. If it is linked, and its earlier boots had more than it
     /// came with, it is refused now.
-    pub fn on_reached(&mut self, node: Member, reached: Reached) {
-        self.view.raise_high_water_mark(node, reached);
+    pub fn on_high_water_mark(&mut self, node: Member, high_water_mark: HighWaterMark) {
+        self.view.raise_high_water_mark(node, high_water_mark);
         if let Some((connection, hello)) = self.links.link(node).zip(self.links.hello_of(node))
-            && let Err(refusal) = self.view.check_memory(hello)
+            && let Err(rejection) = self.view.check_memory(hello)
         {
-            self.drop_link(connection, node, refusal);
+            self.drop_link(connection, node, rejection);
         }
     }
 
@@ -322,7 +322,7 @@ impl Peers {
     fn place_members(&mut self, now: Instant) -> Vec<usize> {
         let expected = self.book.place_members(now, &self.view, &mut self.effects);
         // A claim may have arrived before its node's address was known.
-        self.book.entries().for_each(|entry| self.inquire_at(now, entry));
+        self.book.entries().for_each(|entry| self.request_dial_back(now, entry));
         expected
     }
 
@@ -334,7 +334,7 @@ impl Peers {
             let node = handshaken.member();
             match handshaken.belongs(&self.view, &self.book) {
                 Ok(()) => self.choose_link(node),
-                Err(refusal) => self.drop_link(connection, node, refusal),
+                Err(rejection) => self.drop_link(connection, node, rejection),
             }
         }
     }
@@ -351,31 +351,31 @@ impl Peers {
     pub fn on_redial_pause_elapsed(&mut self) {
         if self.discovery.advance_delay() {
             self.announce();
-            self.found_if_ready();
+            self.bootstrap_if_ready();
         }
     }
 
     /// Why there is no cluster yet; none if there is one.
     #[must_use]
-    pub fn waiting(&self) -> Option<Waiting> {
+    pub fn waiting(&self) -> Option<WaitReason> {
         self.discovery.waiting(&self.view, &self.book)
     }
 
     /// Whether some linked member does not know that it is one.
     #[must_use]
-    pub fn has_untold(&self) -> bool {
+    pub fn has_unnotified_member(&self) -> bool {
         self.is_member() && self.links.hellos().any(|hello| hello.cluster.is_none())
     }
 
     /// Sends the configuration again to linked members that have no cluster yet. They may not have trusted this node
     /// the first time.
-    pub fn admit_members_again(&mut self) {
+    pub fn resend_join_accepts(&mut self) {
         self.links.resend_configuration(|hello| hello.cluster.is_none());
-        self.admit_members();
+        self.send_join_accepts();
     }
 
-    fn admit_members(&mut self) {
-        self.links.admit_members(self.view.membership(), &mut self.effects);
+    fn send_join_accepts(&mut self) {
+        self.links.send_join_accepts(self.view.membership(), &mut self.effects);
     }
 
     /// Tells everybody whom this node has met, if that has changed.
@@ -389,9 +389,9 @@ impl Peers {
         self.effects.extend(self.links.connections().map(Effect::Hello));
     }
 
-    fn found_if_ready(&mut self) {
+    fn bootstrap_if_ready(&mut self) {
         let configuration = self.discovery.try_bootstrap(&self.view, &self.book, &mut self.random);
-        self.effects.extend(configuration.map(Effect::Found));
+        self.effects.extend(configuration.map(Effect::Bootstrap));
     }
 }
 

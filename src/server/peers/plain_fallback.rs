@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::dialler::Failure;
+use super::dialler::DialFailure;
 
 /// Chooses between TLS and plain text for each dial.
 #[derive(Debug)]
@@ -27,11 +27,11 @@ impl PlainFallback {
     }
 
     /// A dial to an entry has failed. TLS and plain text are tried by turns, also if a dial and an inquiry fail together.
-    pub(super) fn on_dial_failed(&mut self, entry: usize, failure: Failure) {
+    pub(super) fn on_dial_failed(&mut self, entry: usize, failure: DialFailure) {
         // Where nobody listens, the next process may know TLS.
-        if self.plain_next.get(&entry) == Some(&true) || failure == Failure::Refused {
+        if self.plain_next.get(&entry) == Some(&true) || failure == DialFailure::ConnectionRefused {
             self.plain_next.remove(&entry);
-        } else if self.takes_plain && failure == Failure::ClosedEarly {
+        } else if self.takes_plain && failure == DialFailure::ClosedEarly {
             self.plain_next.insert(entry, false);
         }
     }
@@ -44,8 +44,8 @@ mod tests {
     #[test]
     fn node_that_was_down_is_dialled_over_tls_first() {
         let mut fallback = PlainFallback::new(true);
-        fallback.on_dial_failed(0, Failure::ClosedEarly);
-        fallback.on_dial_failed(0, Failure::Refused);
+        fallback.on_dial_failed(0, DialFailure::ClosedEarly);
+        fallback.on_dial_failed(0, DialFailure::ConnectionRefused);
         assert!(fallback.plain_next.is_empty());
     }
 
@@ -53,10 +53,10 @@ mod tests {
     fn plain_text_is_tried_once_however_many_dials_over_tls_failed_together() {
         for together in 1..=3 {
             let mut fallback = PlainFallback::new(true);
-            (0..together).for_each(|_| fallback.on_dial_failed(0, Failure::ClosedEarly));
+            (0..together).for_each(|_| fallback.on_dial_failed(0, DialFailure::ClosedEarly));
             assert!(fallback.plain_next.contains_key(&0));
             assert!(fallback.on_connected(0));
-            fallback.on_dial_failed(0, Failure::Refusal);
+            fallback.on_dial_failed(0, DialFailure::Rejected);
             assert!(fallback.plain_next.is_empty());
         }
     }

@@ -6,41 +6,41 @@
 //! is in this node's latest configuration and is either linked or answers at its address in that configuration.
 //!
 //! A member whose directory was rolled back passes these checks, although its log may have diverged. So a node reports a
-//! removal only if it has applied that removal itself ([`Membership::removed`](super::Membership::removed)). That its
+//! removal only if it has applied that removal itself ([`Membership::removed`](super::MembershipView::removed)). That its
 //! configuration lacks a node proves nothing: the directory may be older than that node.
 
 use super::cluster_view::ClusterView;
 use crate::types::LogIndex;
-use crate::wire::hello::{PeerHello, Refusal, RefusalReason};
+use crate::wire::hello::{PeerHello, Reject, RejectReason};
 
 /// Returns whether the receiver acts on `rejection`, and so needs the sender's hello to verify it.
-pub(super) fn needs_sender(rejection: &Refusal) -> bool {
-    is_about_old_copy(rejection) || rejection.removed > Some(LogIndex::ZERO)
+pub(super) fn needs_sender(rejection: &Reject) -> bool {
+    is_about_stale_directory(rejection) || rejection.removed > Some(LogIndex::ZERO)
 }
 
-pub(super) fn is_about_old_copy(rejection: &Refusal) -> bool {
-    matches!(rejection.reason, RefusalReason::OldBoot | RefusalReason::OldCopy)
+pub(super) fn is_about_stale_directory(rejection: &Reject) -> bool {
+    matches!(rejection.reason, RejectReason::OldBoot | RejectReason::StaleDirectory)
 }
 
 /// Returns the sender's hello if it names this node's cluster. It is not verified yet.
-pub(super) fn sender<'a>(view: &ClusterView, rejection: &'a Refusal) -> Option<&'a PeerHello> {
+pub(super) fn sender<'a>(view: &ClusterView, rejection: &'a Reject) -> Option<&'a PeerHello> {
     let cluster = view.membership().configurations.last()?.cluster;
     rejection.sender.as_deref().filter(|sender| sender.cluster == Some(cluster))
 }
 
 /// Returns whether `sender` is another current member whose address in the log is `address`, and is not an old clone.
 pub(super) fn is_current_member_at(view: &ClusterView, address: &str, sender: &PeerHello) -> bool {
-    let row = view.membership().current_row(sender.member());
+    let record = view.membership().current_record(sender.member());
     sender.node != view.local_id()
-        && row.is_some_and(|row| row.address == address)
+        && record.is_some_and(|record| record.address == address)
         && view.check_memory(sender).is_ok()
 }
 
 /// Returns the index at which a verified rejection says that this node was removed, unless the local committed log,
 /// which outranks any member, contradicts it.
-pub(super) fn removal(view: &ClusterView, rejection: &Refusal) -> Option<LogIndex> {
+pub(super) fn removal(view: &ClusterView, rejection: &Reject) -> Option<LogIndex> {
     let membership = view.membership();
     let is_contradicted =
-        |index| index <= membership.committed && membership.has_for_good(view.local_member());
+        |index| index <= membership.committed && membership.has_permanently(view.local_member());
     rejection.removed.filter(|index| !is_contradicted(*index))
 }

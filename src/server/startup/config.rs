@@ -98,7 +98,7 @@ pub struct DiscoveryFlags {
 
 /// What a node is told at its start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Config {
+pub struct ServerConfig {
     /// This node's id.
     pub node: NodeId,
     /// `HOST:PORT` to listen on.
@@ -165,10 +165,10 @@ pub enum ConfigError {
     Advertise(String),
     /// An id in the list that is this node's own, at another address.
     #[error("--peers: {0:?} names this node's own id at another address; correct that, or --id")]
-    OwnId(String),
+    LocalId(String),
     /// This node's own address in the list, with another id.
     #[error("--peers: {0:?} names this node's own address with another id; correct that, or --id")]
-    OwnAddress(String),
+    LocalAddress(String),
     /// Two entries for one id or one address that contradict each other.
     #[error("--peers: {0} contradicts another entry: each node has one id and one address")]
     Contradiction(String),
@@ -227,7 +227,7 @@ pub enum ConfigError {
     SnapshotLog(u64),
 }
 
-impl Config {
+impl ServerConfig {
     /// Checks the flags against each other and fills in what they leave out.
     ///
     /// # Errors
@@ -249,7 +249,7 @@ impl Config {
         let list =
             flags.discovery.peers.map(|list| peers(&list, node, &[&listen, &advertise])).transpose()?;
         let (peers, outdated) = list.unwrap_or_default();
-        let http = flags.http.map(|address| side_door(&address, &listen)).transpose()?;
+        let http = flags.http.map(|address| http_address(&address, &listen)).transpose()?;
         let (election_min, election_max) = election(&flags.election_ms)?;
         heartbeat_fits(flags.heartbeat_ms, election_min)?;
         let snapshot_log_kib = flags.snapshot_log_kib;
@@ -306,11 +306,11 @@ fn with_port(address: &str) -> Option<String> {
 }
 
 /// Where probes and collectors ask, which is not where everybody else does.
-fn side_door(address: &str, listen: &str) -> Result<String, ConfigError> {
+fn http_address(address: &str, listen: &str) -> Result<String, ConfigError> {
     let canonical = with_port(address).ok_or_else(|| ConfigError::Http(address.to_owned()))?;
     let ends = canonical.rsplit_once(':').zip(listen.rsplit_once(':'));
-    let is_taken = ends.is_some_and(|((host, port), (own, own_port))| {
-        port == own_port && (host == own || address::is_wildcard(host) || address::is_wildcard(own))
+    let is_taken = ends.is_some_and(|((host, port), (local, local_port))| {
+        port == local_port && (host == local || address::is_wildcard(host) || address::is_wildcard(local))
     });
     if is_taken { Err(ConfigError::HttpPort(address.to_owned())) } else { Ok(canonical) }
 }
@@ -319,8 +319,8 @@ fn side_door(address: &str, listen: &str) -> Result<String, ConfigError> {
 /// this node says of itself.
 fn peers(
     list: &str,
-    own: NodeId,
-    own_addresses: &[&str],
+    local: NodeId,
+    local_addresses: &[&str],
 ) -> Result<(Vec<PeerEntry>, Option<ConfigError>), ConfigError> {
     let (mut peers, mut outdated): (Vec<PeerEntry>, _) = (Vec::new(), None);
     if address::split_list(list).next().is_none() {
@@ -328,14 +328,14 @@ fn peers(
     }
     for text in address::split_list(list) {
         let entry = parse_entry(text).ok_or_else(|| ConfigError::Peer(text.to_owned()))?;
-        if own_addresses.contains(&entry.address.as_str()) {
-            if entry.node.is_some_and(|node| node != own) {
-                outdated.get_or_insert(ConfigError::OwnAddress(text.to_owned()));
+        if local_addresses.contains(&entry.address.as_str()) {
+            if entry.node.is_some_and(|node| node != local) {
+                outdated.get_or_insert(ConfigError::LocalAddress(text.to_owned()));
             }
             continue;
         }
-        if entry.node == Some(own) {
-            outdated.get_or_insert(ConfigError::OwnId(text.to_owned()));
+        if entry.node == Some(local) {
+            outdated.get_or_insert(ConfigError::LocalId(text.to_owned()));
             continue;
         }
         let contradicts = |other: &PeerEntry| match other.address == entry.address {
@@ -410,7 +410,7 @@ mod tests {
     }
 
     fn with_peers(list: &str) -> Result<Vec<PeerEntry>, ConfigError> {
-        Config::check(Flags { discovery: listing(list), ..flags() }).map(|config| config.peers)
+        ServerConfig::check(Flags { discovery: listing(list), ..flags() }).map(|config| config.peers)
     }
 
     fn entry(node: Option<u64>, address: &str) -> PeerEntry {
@@ -419,7 +419,7 @@ mod tests {
 
     #[test]
     fn flags_of_the_quest_give_their_defaults() {
-        let config = Config::check(flags()).unwrap();
+        let config = ServerConfig::check(flags()).unwrap();
         assert_eq!(config.listen, "127.0.0.1:9001");
         assert_eq!(config.advertise, "127.0.0.1:9001");
         assert_eq!(config.data_dir, PathBuf::from("data/node-1"));
@@ -434,7 +434,8 @@ mod tests {
     #[test]
     fn snapshot_log_beyond_its_range_is_refused() {
         let bytes = |kib| {
-            Config::check(Flags { snapshot_log_kib: kib, ..flags() }).map(|config| config.snapshot_log_bytes)
+            ServerConfig::check(Flags { snapshot_log_kib: kib, ..flags() })
+                .map(|config| config.snapshot_log_bytes)
         };
         assert_eq!(bytes(64), Ok(64 << 10));
         assert_eq!(bytes(1 << 30), Ok(1 << 40));
@@ -455,11 +456,12 @@ mod tests {
     #[test]
     fn entry_that_has_this_node_elsewhere_or_another_one_here_is_left_out_and_told() {
         for (wrong, error) in [
-            ("1=h:9002", ConfigError::OwnId("1=h:9002".to_owned())),
-            ("2=9001", ConfigError::OwnAddress("2=9001".to_owned())),
+            ("1=h:9002", ConfigError::LocalId("1=h:9002".to_owned())),
+            ("2=9001", ConfigError::LocalAddress("2=9001".to_owned())),
         ] {
             let config =
-                Config::check(Flags { discovery: listing(&format!("9002,{wrong}")), ..flags() }).unwrap();
+                ServerConfig::check(Flags { discovery: listing(&format!("9002,{wrong}")), ..flags() })
+                    .unwrap();
             assert_eq!((config.peers, config.outdated), (vec![entry(None, "127.0.0.1:9002")], Some(error)));
         }
     }
@@ -470,7 +472,7 @@ mod tests {
             assert_eq!(with_peers(list), Err(ConfigError::NoPeers));
         }
         assert_eq!(
-            Config::check(Flags { discovery: DiscoveryFlags::default(), ..flags() })
+            ServerConfig::check(Flags { discovery: DiscoveryFlags::default(), ..flags() })
                 .map(|config| config.peers),
             Ok(vec![])
         );
@@ -479,7 +481,7 @@ mod tests {
     #[test]
     fn host_is_read_with_and_without_brackets_and_has_no_port() {
         let listen = |host: &str| {
-            Config::check(Flags { host: host.to_owned(), ..flags() }).map(|config| config.listen)
+            ServerConfig::check(Flags { host: host.to_owned(), ..flags() }).map(|config| config.listen)
         };
         assert_eq!(listen("::1").as_deref(), Ok("[::1]:9001"));
         assert_eq!(listen("[::1]").as_deref(), Ok("[::1]:9001"));
@@ -511,18 +513,18 @@ mod tests {
     fn wildcard_host_needs_an_address_to_tell() {
         for host in ["0.0.0.0", "0", "::", "[::]", "::0", "0:0:0:0:0:0:0:0", "::ffff:0.0.0.0"] {
             let flags = Flags { host: host.to_owned(), ..flags() };
-            assert!(matches!(Config::check(flags), Err(ConfigError::Wildcard(_))), "{host}");
+            assert!(matches!(ServerConfig::check(flags), Err(ConfigError::Wildcard(_))), "{host}");
         }
-        for told in ["0.0.0.0:9001", "[::]:9001", "0:9001"] {
-            let flags = Flags { advertise: Some(told.to_owned()), ..flags() };
-            assert!(matches!(Config::check(flags), Err(ConfigError::Nowhere(_))), "{told}");
+        for reported in ["0.0.0.0:9001", "[::]:9001", "0:9001"] {
+            let flags = Flags { advertise: Some(reported.to_owned()), ..flags() };
+            assert!(matches!(ServerConfig::check(flags), Err(ConfigError::Nowhere(_))), "{reported}");
         }
-        let told = Some("db1:9001".to_owned());
-        let flags_of_all = Flags { host: "::".to_owned(), advertise: told, insecure: true, ..flags() };
-        let config = Config::check(flags_of_all).unwrap();
+        let reported = Some("db1:9001".to_owned());
+        let flags_of_all = Flags { host: "::".to_owned(), advertise: reported, insecure: true, ..flags() };
+        let config = ServerConfig::check(flags_of_all).unwrap();
         assert_eq!((config.listen.as_str(), config.advertise.as_str()), ("[::]:9001", "db1:9001"));
         let bare = Flags { advertise: Some("9001".to_owned()), ..flags() };
-        assert!(matches!(Config::check(bare), Err(ConfigError::Advertise(_))));
+        assert!(matches!(ServerConfig::check(bare), Err(ConfigError::Advertise(_))));
     }
 
     #[test]
@@ -530,7 +532,8 @@ mod tests {
         let check = |host: &str, tls: bool, insecure| {
             let tls = tls.then(|| PathBuf::from("node-1.pem"));
             let advertise = Some("db1:9001".to_owned());
-            let result = Config::check(Flags { host: host.to_owned(), advertise, tls, insecure, ..flags() });
+            let result =
+                ServerConfig::check(Flags { host: host.to_owned(), advertise, tls, insecure, ..flags() });
             result.map(|config| (config.tls.is_some(), config.is_exposed()))
         };
         for host in ["127.0.0.1", "127.0.3.1", "localhost", "LOCALHOST", "::1", "[::1]", "::ffff:127.0.0.1"] {
@@ -549,7 +552,7 @@ mod tests {
     #[test]
     fn timings_that_contradict_each_other_are_refused() {
         let timed = |heartbeat_ms, election_ms: &str| {
-            Config::check(Flags { heartbeat_ms, election_ms: election_ms.to_owned(), ..flags() })
+            ServerConfig::check(Flags { heartbeat_ms, election_ms: election_ms.to_owned(), ..flags() })
         };
         assert!(timed(50, "150-151").is_ok());
         assert!(matches!(timed(51, "150-151"), Err(ConfigError::Heartbeat { .. })));
@@ -564,7 +567,7 @@ mod tests {
     #[test]
     fn second_address_has_a_port_and_may_be_any_address() {
         let http = |address: &str| {
-            Config::check(Flags { http: Some(address.to_owned()), ..flags() }).map(|config| config.http)
+            ServerConfig::check(Flags { http: Some(address.to_owned()), ..flags() }).map(|config| config.http)
         };
         assert_eq!(http("0.0.0.0:9101"), Ok(Some("0.0.0.0:9101".to_owned())));
         for address in ["9101", ":9101", "10.0.0.1:0", "http://10.0.0.1:9101"] {
@@ -577,7 +580,7 @@ mod tests {
 
     #[test]
     fn id_or_port_zero_is_refused() {
-        assert_eq!(Config::check(Flags { id: 0, ..flags() }), Err(ConfigError::Id));
-        assert_eq!(Config::check(Flags { port: 0, ..flags() }), Err(ConfigError::Port));
+        assert_eq!(ServerConfig::check(Flags { id: 0, ..flags() }), Err(ConfigError::Id));
+        assert_eq!(ServerConfig::check(Flags { port: 0, ..flags() }), Err(ConfigError::Port));
     }
 }

@@ -97,7 +97,7 @@ impl StartError {
     /// Why no node starts from this directory, if its cluster has removed it.
     #[must_use]
     pub fn of_removed(recovered: &Recovered, directory: &Path) -> Option<Self> {
-        let index = recovered.admission?.removed?;
+        let index = recovered.join_record?.removed?;
         let directory = directory.display().to_string();
         Some(StartError::Removed { node: recovered.node, index, directory })
     }

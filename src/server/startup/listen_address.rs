@@ -3,10 +3,10 @@
 use std::io;
 use std::net::SocketAddr;
 
-use super::config::Config;
+use super::config::ServerConfig;
 use super::error::StartError;
 use super::loading::LoadingResponder;
-use crate::net::{self, Door, Port, resolve};
+use crate::net::{self, ListenerKind, Port, resolve};
 use crate::server::conn::Limits;
 use crate::server::tls::Encryption;
 use crate::tls::CredentialFiles;
@@ -30,14 +30,14 @@ pub struct Ports {
 ///
 /// # Errors
 /// The credential is not this node's, a port is taken, or an address cannot be listened on (yet: see [`StartError::may_pass`]).
-pub fn take_ports(config: &Config) -> Result<Ports, StartError> {
+pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
     let (encryption, files) = encryption(config)?;
     let encryption = encryption.with_exposure(config.is_exposed());
     let main = take(&config.listen)?;
     let side = config.http.as_deref().map(take).transpose()?;
-    let mut listeners = vec![(Door::Main, main.try_clone()?)];
+    let mut listeners = vec![(ListenerKind::Main, main.try_clone()?)];
     if let Some(side) = &side {
-        listeners.push((Door::Side, side.try_clone()?));
+        listeners.push((ListenerKind::Http, side.try_clone()?));
     }
     let limits = Limits::for_descriptors(net::raise_descriptor_limit(), config.peers.len());
     let responder = LoadingResponder::start(listeners, encryption.clone(), limits.unknown)?;
@@ -45,7 +45,7 @@ pub fn take_ports(config: &Config) -> Result<Ports, StartError> {
 }
 
 /// Reads what this node shows of itself, if it has that.
-fn encryption(config: &Config) -> Result<(Encryption, Option<CredentialFiles>), StartError> {
+fn encryption(config: &ServerConfig) -> Result<(Encryption, Option<CredentialFiles>), StartError> {
     let Some(path) = &config.tls else { return Ok((Encryption::default(), None)) };
     let (files, credential) = CredentialFiles::open(path.clone(), config.node)
         .map_err(|cause| StartError::Tls { path: path.display().to_string(), cause })?;

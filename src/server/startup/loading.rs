@@ -1,7 +1,7 @@
 //! Serves a node's ports while it loads its data directory, which can take minutes.
 //!
 //! `/livez` responds with 200, so that a liveness probe does not kill the node, and every other page with 503. Clients and
-//! other nodes are rejected with [`RefusalReason::Loading`], which they treat like a refused connection: a client moves on
+//! other nodes are rejected with [`RejectReason::Loading`], which they treat like a refused connection: a client moves on
 //! to the next node, and a follower knows that the previous process at this address is dead.
 //!
 //! The main thread is busy loading, so a worker does this. It shares no state with the event loop.
@@ -16,14 +16,16 @@ use log::warn;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
-use crate::net::{Door, Port, Readiness, Socket, Stream, TcpSocket};
+use crate::net::{ListenerKind, Port, Readiness, Socket, Stream, TcpSocket};
 use crate::server::conn::HANDSHAKE_TIMEOUT;
-use crate::server::http::{self, Answer, Entrance, MAX_HEAD_BYTES, Manner, Page, Then, yes_or_no};
+use crate::server::http::{
+    self, AfterResponse, HttpResponse, HttpRoute, MAX_HEAD_BYTES, RequestOrigin, ResponseOptions, yes_or_no,
+};
 use crate::server::tls::Encryption;
 use crate::time::{Clock, Instant};
 use crate::tls;
 use crate::wire::frame::{self, FrameKind};
-use crate::wire::hello::{Refusal, RefusalReason};
+use crate::wire::hello::{Reject, RejectReason};
 use crate::worker::Worker;
 
 /// Serves the ports until it is dropped. After the drop the worker accepts no connection and holds no listener, but it
@@ -40,7 +42,7 @@ impl LoadingResponder {
     /// # Errors
     /// The process cannot open another file or start another thread.
     pub(super) fn start(
-        listeners: Vec<(Door, Port)>,
+        listeners: Vec<(ListenerKind, Port)>,
         encryption: Encryption,
         max_connections: usize,
     ) -> io::Result<Self> {
@@ -70,7 +72,7 @@ impl Drop for LoadingResponder {
 ///
 /// Invariant: `connections` is ordered by deadline.
 struct Responder {
-    listeners: Vec<(Door, Port)>,
+    listeners: Vec<(ListenerKind, Port)>,
     /// Becomes readable when loading is over. Declared after `listeners`, because it must be closed after them.
     stop_signal: Option<UnixStream>,
     encryption: Encryption,
@@ -115,13 +117,18 @@ impl Responder {
 
     /// Accepts at most one connection per listener. At the limit, closes the oldest connection.
     fn accept(&mut self, now: Instant) {
-        for (door, port) in &self.listeners {
+        for (listener, port) in &self.listeners {
             let Ok(socket) = port.accept() else { continue };
             if self.connections.len() >= self.max_connections {
                 self.connections.pop_front();
             }
             let (stream, deadline) = (Stream::connected(socket), now + HANDSHAKE_TIMEOUT);
-            self.connections.push_back(EarlyConnection { stream, door: *door, deadline, responded: None });
+            self.connections.push_back(EarlyConnection {
+                stream,
+                listener: *listener,
+                deadline,
+                responded: None,
+            });
         }
     }
 }
@@ -129,10 +136,10 @@ impl Responder {
 /// A connection that was accepted during loading. It gets one response.
 struct EarlyConnection {
     stream: Stream<TcpSocket>,
-    door: Door,
+    listener: ListenerKind,
     deadline: Instant,
     /// What follows the response, once that is queued.
-    responded: Option<Then>,
+    responded: Option<AfterResponse>,
 }
 
 impl EarlyConnection {
@@ -149,36 +156,42 @@ impl EarlyConnection {
             {
                 self.stream.secure(tls)?;
             }
-            self.stream.answer_hello()?;
+            self.stream.respond_to_hello()?;
             self.responded = self.respond(encryption);
         }
         self.stream.flush()?;
-        Ok(self.responded != Some(Then::Close) || self.stream.has_output())
+        Ok(self.responded != Some(AfterResponse::Close) || self.stream.has_output())
     }
 
     /// Queues the response if enough of the request has arrived, and returns what follows it.
-    fn respond(&mut self, encryption: &Encryption) -> Option<Then> {
+    fn respond(&mut self, encryption: &Encryption) -> Option<AfterResponse> {
         let stream = &mut self.stream;
-        let (is_main, is_plain) = (self.door == Door::Main, stream.tls().is_none());
+        let (is_main, is_plain) = (self.listener == ListenerKind::Main, stream.tls().is_none());
         if !http::is_first_byte(*stream.input.first()?) && is_main {
-            let rejection = Refusal::new(RefusalReason::Loading, "the node is loading its data directory");
-            frame::encode(FrameKind::Refusal, stream.output(), |out| rejection.encode(out));
-            return Some(Then::Refuse);
+            let rejection = Reject::new(RejectReason::Loading, "the node is loading its data directory");
+            frame::encode(FrameKind::Reject, stream.output(), |out| rejection.encode(out));
+            return Some(AfterResponse::Reject);
         }
-        if is_main && is_plain && encryption.refuses_plain() {
-            Answer::tls_only().encode(http::LAST, stream.output());
-            return Some(Then::Refuse);
+        if is_main && is_plain && encryption.rejects_plain() {
+            HttpResponse::tls_only().encode(http::LAST, stream.output());
+            return Some(AfterResponse::Reject);
         }
         let is_loopback = is_plain && stream.socket().is_at_loopback();
         // No page has content yet, so no certificate is needed.
-        let request =
-            http::cut(&mut stream.input, Entrance { door: self.door, is_loopback, stranger: None })?;
+        let request = http::cut(
+            &mut stream.input,
+            RequestOrigin { listener: self.listener, is_loopback, unauthenticated: None },
+        )?;
         let response = match request.page {
-            Ok(page) => yes_or_no((page != Page::Alive).then_some("loading")),
+            Ok(page) => yes_or_no((page != HttpRoute::Alive).then_some("loading")),
             Err(rejection) => rejection,
         };
-        let then = if request.manner.then == Then::Refuse { Then::Refuse } else { Then::Close };
-        response.encode(Manner { then, ..request.manner }, stream.output());
+        let then = if request.options.then == AfterResponse::Reject {
+            AfterResponse::Reject
+        } else {
+            AfterResponse::Close
+        };
+        response.encode(ResponseOptions { then, ..request.options }, stream.output());
         Some(then)
     }
 }

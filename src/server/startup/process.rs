@@ -8,7 +8,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::flag;
 use signal_hook_mio::v1_0::Signals;
 
-use super::config::Config;
+use super::config::ServerConfig;
 use super::error::StartError;
 use crate::net;
 use crate::server::conn::Limits;
@@ -22,7 +22,7 @@ const ENDED_AT_ONCE: i32 = 1;
 ///
 /// # Errors
 /// The process may not open as many files as a node with these peers needs.
-pub fn prepare_process(config: &Config) -> Result<(), StartError> {
+pub fn prepare_process(config: &ServerConfig) -> Result<(), StartError> {
     ignore_signals()?;
     let (allowed, needed) = (net::raise_descriptor_limit(), Limits::least_descriptors(config.peers.len()));
     drop(net::above_connections(io::stderr()));
@@ -49,10 +49,10 @@ fn is_ended_by_hangup() -> bool {
 /// within the signal itself, even if the loop hangs in a sync. A second SIGHUP does not: a terminal that is closed sends
 /// it by way of the shell and by itself.
 pub(crate) fn leave_signals() -> io::Result<Signals> {
-    let was_told = Arc::new(AtomicBool::new(false));
+    let shutdown_requested = Arc::new(AtomicBool::new(false));
     for signal in [SIGTERM, SIGINT] {
-        flag::register_conditional_shutdown(signal, ENDED_AT_ONCE, Arc::clone(&was_told))?;
-        flag::register(signal, Arc::clone(&was_told))?;
+        flag::register_conditional_shutdown(signal, ENDED_AT_ONCE, Arc::clone(&shutdown_requested))?;
+        flag::register(signal, Arc::clone(&shutdown_requested))?;
     }
     let signals = Signals::new([SIGTERM, SIGINT])?;
     if is_ended_by_hangup() {

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use crate::tls::{Certificate, Credential, Tls};
 use crate::types::NodeId;
-use crate::types::identity::{Identity, Who};
+use crate::types::identity::{Identity, Principal};
 use crate::wire::client::SecurityStatus;
-use crate::wire::hello::{Refusal, RefusalReason};
+use crate::wire::hello::{Reject, RejectReason};
 
 /// What connections may speak.
 #[derive(Clone, Debug, Default)]
@@ -18,7 +18,7 @@ pub struct Encryption {
     /// Whether others than this machine may come in with plain text.
     is_exposed: bool,
     /// Why the files of the credential are not read anew, for `status`.
-    trouble: String,
+    last_error: String,
     /// The nodes whose certificates have client permissions. `None` while this node has no configuration, and so no data.
     members: Option<BTreeSet<NodeId>>,
 }
@@ -52,12 +52,12 @@ impl Encryption {
             insecure: self.is_exposed,
             certificate_expires: expiry.as_ref().map(|expiry| expiry.at.try_into().unwrap_or(0)),
             expiring_ca: expiry.and_then(|expiry| expiry.ca).unwrap_or_default(),
-            trouble: self.trouble.clone(),
+            last_error: self.last_error.clone(),
         }
     }
 
     /// Whether the node's own port takes TLS only.
-    pub(crate) fn refuses_plain(&self) -> bool {
+    pub(crate) fn rejects_plain(&self) -> bool {
         self.credential.is_some() && !self.takes_plain
     }
 
@@ -75,40 +75,40 @@ impl Encryption {
     ///
     /// # Errors
     /// Why it may not come in.
-    pub(crate) fn identify(&self, tls: Option<&Tls>) -> Result<Option<Identity>, Refusal> {
-        let refused = |why: String| Err(Refusal::new(RefusalReason::Certificate, why));
+    pub(crate) fn identify(&self, tls: Option<&Tls>) -> Result<Option<Identity>, Reject> {
+        let rejected = |why: String| Err(Reject::new(RejectReason::Certificate, why));
         let (Some(credential), Some(tls)) = (&self.credential, tls) else { return Ok(None) };
         let Some(shown) = tls.peer() else {
-            return refused(
+            return rejected(
                 "a certificate is needed here: give one, with --tls FILE or, in curl, with --cert FILE"
                     .to_owned(),
             );
         };
         let Certificate { identity, serial, .. } = match shown {
             Ok(certificate) => certificate,
-            Err(error) => return refused(error.to_string()),
+            Err(error) => return rejected(error.to_string()),
         };
         if credential.revoked().has(serial) {
-            return refused(format!(
+            return rejected(format!(
                 "the certificate {serial} of {} was revoked: ask for another",
                 identity.who()
             ));
         }
-        let own = credential.certificate().identity.cluster();
+        let local = credential.certificate().identity.cluster();
         match identity.cluster() {
-            cluster if cluster == own => Ok(Some(identity.clone())),
-            other => refused(format!(
-                "the certificate is one of cluster {other:?}, and this node's of cluster {own:?}: take the file \
+            cluster if cluster == local => Ok(Some(identity.clone())),
+            other => rejected(format!(
+                "the certificate is one of cluster {other:?}, and this node's of cluster {local:?}: take the file \
                  that was made for this cluster"
             )),
         }
     }
 
     /// Rejects a client that uses the certificate of a node that is not a member.
-    pub(crate) fn check_client(&self, identity: Option<&Identity>) -> Result<(), Refusal> {
+    pub(crate) fn check_client(&self, identity: Option<&Identity>) -> Result<(), Reject> {
         match (identity.map(Identity::who), &self.members) {
-            (Some(Who::Node(node)), Some(members)) if !members.contains(node) => Err(Refusal::new(
-                RefusalReason::Certificate,
+            (Some(Principal::Node(node)), Some(members)) if !members.contains(node) => Err(Reject::new(
+                RejectReason::Certificate,
                 format!(
                     "node {node} is not a member, so its certificate has no client permissions: use a user's certificate"
                 ),
@@ -125,17 +125,17 @@ impl Encryption {
     }
 
     /// Whether a connection may be a node's; if it says which, that one's.
-    pub(crate) fn identify_node(&self, tls: Option<&Tls>, says: Option<NodeId>) -> Result<(), Refusal> {
-        let refused = |why: String| Err(Refusal::new(RefusalReason::Certificate, why));
+    pub(crate) fn identify_node(&self, tls: Option<&Tls>, says: Option<NodeId>) -> Result<(), Reject> {
+        let rejected = |why: String| Err(Reject::new(RejectReason::Certificate, why));
         match self.identify(tls)?.as_ref().map(Identity::who) {
             None => Ok(()),
-            Some(Who::Node(node)) if says.is_none_or(|says| says == *node) => Ok(()),
-            Some(Who::Node(node)) => refused(format!(
+            Some(Principal::Node(node)) if says.is_none_or(|says| says == *node) => Ok(()),
+            Some(Principal::Node(node)) => rejected(format!(
                 "it says that it is node {}, and its certificate is that of node {node}: give each node its own file",
                 says.unwrap_or(*node)
             )),
-            Some(Who::User { name, .. }) => {
-                refused(format!("the certificate of {name:?} is a user's: a node needs one of its own"))
+            Some(Principal::User { name, .. }) => {
+                rejected(format!("the certificate of {name:?} is a user's: a node needs one of its own"))
             }
         }
     }
@@ -147,6 +147,6 @@ impl Encryption {
 
     /// Records why the credential files cannot be reloaded, for `status`. An empty string clears the error.
     pub(crate) fn set_renewal_error(&mut self, error: &str) {
-        error.clone_into(&mut self.trouble);
+        error.clone_into(&mut self.last_error);
     }
 }

@@ -19,17 +19,17 @@ const TRIES: u32 = 3;
 const REMINDER_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// What is in the files, if it has changed.
-type Found = Result<Option<Credential>, CredentialError>;
+type ReloadResult = Result<Option<Credential>, CredentialError>;
 
 /// Looks after the files of a node.
 pub(crate) struct Renewal {
     /// It is told what time it is, in seconds since 1970.
-    reader: Worker<i64, Found>,
+    reader: Worker<i64, ReloadResult>,
     next_read: Instant,
     failures: u32,
     next_reminder: Instant,
     /// What the files make impossible, and when that is logged again.
-    trouble: String,
+    last_error: String,
     next_complaint: Instant,
 }
 
@@ -41,8 +41,15 @@ impl Renewal {
     pub(crate) fn start(mut files: CredentialFiles, wake: &Wake, now: Instant) -> io::Result<Self> {
         let wake = Arc::clone(wake);
         let reader = Worker::start("credential", 1, move |unix_now| files.read(unix_now), move || wake())?;
-        let (trouble, next_complaint) = (String::new(), now);
-        Ok(Self { reader, next_read: now + PERIOD, failures: 0, next_reminder: now, trouble, next_complaint })
+        let (last_error, next_complaint) = (String::new(), now);
+        Ok(Self {
+            reader,
+            next_read: now + PERIOD,
+            failures: 0,
+            next_reminder: now,
+            last_error,
+            next_complaint,
+        })
     }
 
     /// Starts reading the files and warns about the expiry of `credential`, if either is due. Returns when to call this
@@ -67,7 +74,7 @@ impl Renewal {
         match self.reader.next_done()? {
             Ok(found) => {
                 self.failures = 0;
-                self.trouble.clear();
+                self.last_error.clear();
                 found.inspect(|credential| {
                     info!(
                         "the certificate or the list of revoked ones was replaced, and is used from now on"
@@ -76,8 +83,8 @@ impl Renewal {
                 })
             }
             Err(error) => {
-                if self.is_to_be_told(now, &error) {
-                    warn!("{}", self.trouble);
+                if self.should_log(now, &error) {
+                    warn!("{}", self.last_error);
                 }
                 None
             }
@@ -85,7 +92,7 @@ impl Renewal {
     }
 
     /// Whether this is to be logged: when it is new, and once a day until it is mended.
-    fn is_to_be_told(&mut self, now: Instant, error: &CredentialError) -> bool {
+    fn should_log(&mut self, now: Instant, error: &CredentialError) -> bool {
         self.failures += 1;
         if self.failures < TRIES {
             return false;
@@ -94,18 +101,18 @@ impl Renewal {
             CredentialError::Revoked(_) => "nobody else is revoked until this is mended",
             _ => "the certificate is not renewed, and the one before stays in use",
         };
-        let trouble = format!("{stays}: {error}");
-        let is_due = trouble != self.trouble || now >= self.next_complaint;
+        let last_error = format!("{stays}: {error}");
+        let is_due = last_error != self.last_error || now >= self.next_complaint;
         if is_due {
             self.next_complaint = now + REMINDER_PERIOD;
         }
-        self.trouble = trouble;
+        self.last_error = last_error;
         is_due
     }
 
     /// What the files make impossible, in words; nothing if they are fine.
-    pub(crate) fn trouble(&self) -> &str {
-        &self.trouble
+    pub(crate) fn last_error(&self) -> &str {
+        &self.last_error
     }
 }
 
@@ -116,7 +123,7 @@ fn expiry_warnings(credential: &Credential, unix_now: i64) -> Vec<String> {
         (at.saturating_sub(unix_now) < NOTICE_SECONDS).then(|| format!("{verb} {}", day(at)))
     };
     let Expiry { at, ca } = credential.expiry();
-    let own = describe(at).map(|ends| match ca {
+    let local = describe(at).map(|ends| match ca {
         None => format!("this node's certificate {ends}: renew it with `kvstore certs renew`"),
         Some(ca) => format!("{ca} in this node's chain {ends}: replace it with a renewed one"),
     });
@@ -126,13 +133,13 @@ fn expiry_warnings(credential: &Credential, unix_now: i64) -> Vec<String> {
             describe(at)?
         ))
     });
-    own.into_iter().chain(others).collect()
+    local.into_iter().chain(others).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, date_time_ymd};
-    use testkit::ca::Authority;
+    use testkit::ca::TestCa;
 
     use super::*;
     use crate::tls::Revoked;
@@ -148,7 +155,7 @@ mod tests {
             params.not_after = date_time_ymd(year, 1, 1);
             params.self_signed(&key).unwrap().pem()
         };
-        let node = Authority::new().issue("kvstore://prod/node/1");
+        let node = TestCa::new().issue("kvstore://prod/node/1");
         let warnings = |cas: &str, month| {
             let credential =
                 Credential::from_pem(format!("{node}{cas}").as_bytes(), Revoked::default()).unwrap();
@@ -162,18 +169,18 @@ mod tests {
 
     #[test]
     fn list_that_cannot_be_used_is_told_after_some_tries_and_then_once_a_day() {
-        let (directory, authority) = (tempfile::TempDir::new().unwrap(), Authority::new());
+        let (directory, ca) = (tempfile::TempDir::new().unwrap(), TestCa::new());
         let path = directory.path().join("node-1.pem");
-        std::fs::write(&path, authority.issue("kvstore://prod/node/1")).unwrap();
+        std::fs::write(&path, ca.issue("kvstore://prod/node/1")).unwrap();
         let (files, _) = CredentialFiles::open(path, NodeId(1)).unwrap();
         let wake: Wake = Arc::new(|| ());
         let mut renewal = Renewal::start(files, &wake, Instant::ZERO).unwrap();
         let day = |days: u32| Instant::ZERO + REMINDER_PERIOD * days;
-        let mut is_told =
-            |days, why: &str| renewal.is_to_be_told(day(days), &CredentialError::Revoked(why.to_owned()));
-        let told = [0, 0, 0, 0, 1, 1, 2].map(|days| is_told(days, "it may not be read"));
-        assert_eq!(told, [false, false, true, false, true, false, true]);
-        assert!(is_told(2, "it is cut short"), "that is new");
-        assert!(renewal.trouble().starts_with("nobody else is revoked until this is mended: "));
+        let mut is_reported =
+            |days, why: &str| renewal.should_log(day(days), &CredentialError::Revoked(why.to_owned()));
+        let reported = [0, 0, 0, 0, 1, 1, 2].map(|days| is_reported(days, "it may not be read"));
+        assert_eq!(reported, [false, false, true, false, true, false, true]);
+        assert!(is_reported(2, "it is cut short"), "that is new");
+        assert!(renewal.last_error().starts_with("nobody else is revoked until this is mended: "));
     }
 }

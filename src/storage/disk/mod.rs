@@ -19,8 +19,8 @@ use rustix::process::{Pid, test_kill_process};
 
 use self::node_files::{check_files, make_private};
 use self::workers::Workers;
-use super::error::cure;
-use super::{BackupError, Done, Job, OpenError};
+use super::error::io_error_hint;
+use super::{BackupError, FinishedJob, Job, OpenError};
 use crate::worker::Wake;
 
 /// One flat directory of files. Names have no separators.
@@ -94,12 +94,12 @@ pub trait Disk: Sized {
 
     /// Begins a job. If it is done at once, gives what came of it; else [`Disk::next_done`] will, in the order in
     /// which they were begun.
-    fn begin(&mut self, job: Job<Self::File>) -> Option<Done<Self::File>> {
+    fn begin(&mut self, job: Job<Self::File>) -> Option<FinishedJob<Self::File>> {
         Some(job.run(self))
     }
 
     /// What came of the next job that was done beside the caller.
-    fn next_done(&mut self) -> Option<Done<Self::File>> {
+    fn next_done(&mut self) -> Option<FinishedJob<Self::File>> {
         None
     }
 }
@@ -184,10 +184,10 @@ impl FileDisk {
     /// directory or is not ours to use, [`OpenError::Read`] if its lock file is not, and
     /// [`OpenError::NoFile`] if what has the name of one of a node's files is none.
     pub fn open(path: &Path) -> Result<Self, OpenError> {
-        let refused = |cause: io::Error| directory_error(path, &cause);
-        create_durably(path).map_err(refused)?;
-        check_access(path).map_err(refused)?;
-        let directory = File::open(path).map_err(refused)?;
+        let rejected = |cause: io::Error| directory_error(path, &cause);
+        create_durably(path).map_err(rejected)?;
+        check_access(path).map_err(rejected)?;
+        let directory = File::open(path).map_err(rejected)?;
         lock_directory(path, directory.try_lock())?;
         check_files(path)?;
         let mut options = OpenOptions::new();
@@ -207,11 +207,11 @@ impl FileDisk {
     /// # Errors
     /// As [`FileDisk::open`].
     pub fn read_only(path: &Path) -> Result<Self, OpenError> {
-        let refused = |cause: io::Error| directory_error(path, &cause);
-        if !std::fs::metadata(path).map_err(refused)?.is_dir() {
-            return Err(refused(io::ErrorKind::NotADirectory.into()));
+        let rejected = |cause: io::Error| directory_error(path, &cause);
+        if !std::fs::metadata(path).map_err(rejected)?.is_dir() {
+            return Err(rejected(io::ErrorKind::NotADirectory.into()));
         }
-        let directory = File::open(path).map_err(refused)?;
+        let directory = File::open(path).map_err(rejected)?;
         lock_directory(path, directory.try_lock_shared())?;
         check_files(path)?;
         // A directory whose lock cannot be read is one that another user's process may hold.
@@ -256,10 +256,10 @@ impl FileDisk {
     /// # Errors
     /// As [`FileDisk::open`], and as a start that cannot open one of the files.
     pub fn check_writable<'a>(path: &Path, names: impl Iterator<Item = &'a str>) -> Result<(), OpenError> {
-        let refused = |cause: io::Error| directory_error(path, &cause);
-        check_access(path).map_err(refused)?;
+        let rejected = |cause: io::Error| directory_error(path, &cause);
+        check_access(path).map_err(rejected)?;
         // Of a file system that went over to reading alone by itself only this tells; it changes nothing.
-        File::open(path).and_then(|directory| directory.sync_all()).map_err(refused)?;
+        File::open(path).and_then(|directory| directory.sync_all()).map_err(rejected)?;
         let lock = path.join(LOCK);
         if lock.exists() {
             check_access(&lock).map_err(|cause| lock_error(path, cause))?;
@@ -323,8 +323,8 @@ fn create_durably(path: &Path) -> io::Result<()> {
 }
 
 fn directory_error(path: &Path, cause: &io::Error) -> OpenError {
-    let cure = cure(cause).unwrap_or("see to the cause");
-    OpenError::Directory { path: path.display().to_string(), cause: cause.to_string(), cure }
+    let hint = io_error_hint(cause).unwrap_or("see to the cause");
+    OpenError::Directory { path: path.display().to_string(), cause: cause.to_string(), hint }
 }
 
 /// A lock file that is there and may not be opened; one that cannot be made is the directory's fault.
@@ -467,13 +467,13 @@ impl Disk for FileDisk {
         Ok(())
     }
 
-    fn begin(&mut self, job: Job<File>) -> Option<Done<File>> {
+    fn begin(&mut self, job: Job<File>) -> Option<FinishedJob<File>> {
         let Some(workers) = &self.workers else { return Some(job.run(self)) };
         workers.begin(job);
         None
     }
 
-    fn next_done(&mut self) -> Option<Done<File>> {
+    fn next_done(&mut self) -> Option<FinishedJob<File>> {
         self.workers.as_ref().and_then(Workers::next_done)
     }
 }

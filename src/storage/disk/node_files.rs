@@ -9,16 +9,16 @@ use std::path::Path;
 use rustix::process::geteuid;
 
 use super::{LOCK, directory_error};
-use crate::storage::{OpenError, is_own_name};
+use crate::storage::{OpenError, is_node_file_name};
 
 /// Whether all that has the name of a node's file is one. Opening a pipe would wait for ever, and what a
 /// directory stands in the way of would fail much later, in the middle of a write.
 pub(super) fn check_files(path: &Path) -> Result<(), OpenError> {
-    let refused = |cause: io::Error| directory_error(path, &cause);
-    for entry in std::fs::read_dir(path).map_err(refused)? {
-        let entry = entry.map_err(refused)?;
-        let is_own = is_own_file(&entry.file_name());
-        let Some(kind) = entry.file_type().ok().filter(|kind| is_own && !kind.is_file()) else { continue };
+    let rejected = |cause: io::Error| directory_error(path, &cause);
+    for entry in std::fs::read_dir(path).map_err(rejected)? {
+        let entry = entry.map_err(rejected)?;
+        let is_ours = is_node_file(&entry.file_name());
+        let Some(kind) = entry.file_type().ok().filter(|kind| is_ours && !kind.is_file()) else { continue };
         let found = match std::fs::metadata(entry.path()) {
             Ok(file) if file.is_file() => continue, // at the end of a link
             Ok(directory) if directory.is_dir() => "a directory",
@@ -35,9 +35,9 @@ pub(super) fn check_files(path: &Path) -> Result<(), OpenError> {
 /// others, too. Where the file system knows no permissions there is nothing to take.
 pub(super) fn make_private(path: &Path) {
     let files = std::fs::read_dir(path).into_iter().flatten().flatten();
-    let (own, others): (Vec<_>, Vec<_>) = files.partition(|file| is_own_file(&file.file_name()));
-    let own = own.iter().map(std::fs::DirEntry::path);
-    for path in own.chain(others.is_empty().then(|| path.to_owned())) {
+    let (node_files, others): (Vec<_>, Vec<_>) = files.partition(|file| is_node_file(&file.file_name()));
+    let node_files = node_files.iter().map(std::fs::DirEntry::path);
+    for path in node_files.chain(others.is_empty().then(|| path.to_owned())) {
         let Ok(found) = std::fs::metadata(&path) else { continue };
         if found.uid() == geteuid().as_raw() && found.mode() & 0o077 != 0 {
             _ = std::fs::set_permissions(&path, Permissions::from_mode(found.mode() & 0o700));
@@ -45,6 +45,6 @@ pub(super) fn make_private(path: &Path) {
     }
 }
 
-fn is_own_file(name: &OsStr) -> bool {
-    name.to_str().is_some_and(|name| name == LOCK || is_own_name(name))
+fn is_node_file(name: &OsStr) -> bool {
+    name.to_str().is_some_and(|name| name == LOCK || is_node_file_name(name))
 }

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 
 use super::FileDisk;
-use crate::storage::{Done, Job, Kind};
+use crate::storage::{FinishedJob, Job, JobKind};
 use crate::worker::{Wake, Worker};
 
 /// So many jobs of a kind may wait. There are never as many: most are begun only when the one before is done.
@@ -13,9 +13,9 @@ const MAX_JOBS: usize = 256;
 /// One thread for each kind of jobs.
 #[derive(Debug)]
 pub(super) struct Workers {
-    snapshots: Worker<Job<File>, Done<File>>,
-    files: Worker<Job<File>, Done<File>>,
-    reads: Worker<Job<File>, Done<File>>,
+    snapshots: Worker<Job<File>, FinishedJob<File>>,
+    files: Worker<Job<File>, FinishedJob<File>>,
+    reads: Worker<Job<File>, FinishedJob<File>>,
 }
 
 impl Workers {
@@ -31,15 +31,15 @@ impl Workers {
     /// Hands a job to its worker.
     pub(super) fn begin(&self, job: Job<File>) {
         let worker = match job.kind() {
-            Kind::Snapshots => &self.snapshots,
-            Kind::Files => &self.files,
-            Kind::Reads => &self.reads,
+            JobKind::Snapshots => &self.snapshots,
+            JobKind::Files => &self.files,
+            JobKind::Reads => &self.reads,
         };
         worker.submit(job).expect("few jobs wait");
     }
 
     /// What came of the next one that is done.
-    pub(super) fn next_done(&self) -> Option<Done<File>> {
+    pub(super) fn next_done(&self) -> Option<FinishedJob<File>> {
         [&self.snapshots, &self.files, &self.reads].into_iter().find_map(Worker::next_done)
     }
 }

@@ -24,12 +24,14 @@ use super::restore::UNFINISHED_RESTORE;
 use super::segment::{HeaderError, PAGE_BYTES, Record, RecordKind, Scan, SegmentHeader, page_floor, scan};
 use super::snapshot_file::{SnapshotCheck, SnapshotFileError, is_snapshot_name, snapshot_name};
 use super::spares::{SPARE, Spares, UNFINISHED_SPARE, is_recycled_name};
-use super::state::{LogSummary, State, StoredBatch};
-use super::wal::{self, Active, Chain, Held, UNFINISHED_SEGMENT, Wal, segment_name, segment_number};
-use super::{Batch, OpenError, Options, RecoveredSnapshot, WriteError, segment, snapshot_file};
+use super::state::{DurableState, LogSummary, StoredBatch};
+use super::wal::{
+    self, Active, RecordChain, RetainedSegment, UNFINISHED_SEGMENT, Wal, segment_name, segment_number,
+};
+use super::{Batch, OpenError, RecoveredSnapshot, StorageOptions, WriteError, segment, snapshot_file};
 use crate::types::{LogIndex, NodeId};
 use crate::wire::DecodeError;
-use crate::wire::cluster_version::Levels;
+use crate::wire::cluster_version::VersionRange;
 use crate::wire::entry::{Entry, Payload, SnapshotId};
 use crate::wire::layout::take_whole;
 
@@ -46,7 +48,7 @@ pub(super) struct Survey<F> {
     base: LogIndex,
     /// The snapshot after which the log begins.
     pub(super) snapshot: Option<RecoveredSnapshot>,
-    held: VecDeque<Held>,
+    held: VecDeque<RetainedSegment>,
     last: Segment<F>,
     /// Segments of which no later one says that they are synced: they were written without.
     unproven: Vec<(String, F)>,
@@ -64,7 +66,7 @@ pub(super) struct Segment<F> {
 
 /// What a start does with the files that are no segments.
 #[derive(Debug)]
-pub(super) struct Sorted {
+pub(super) struct ClassifiedFiles {
     /// Those of the right size to make segments of.
     pub(super) spares: Spares,
     /// What a crash left unfinished, spares of another size or too many, and snapshots other than
@@ -75,9 +77,9 @@ pub(super) struct Sorted {
 /// Finds out which files are of use, and which are to be removed.
 pub(super) fn sort_files<D: Disk>(
     disk: &mut D,
-    options: Options,
+    options: StorageOptions,
     snapshot: Option<SnapshotId>,
-) -> Result<Sorted, OpenError> {
+) -> Result<ClassifiedFiles, OpenError> {
     let named = snapshot.map(|snapshot| snapshot_name(snapshot.index));
     let (mut spares, mut useless) = (Spares::default(), Vec::new());
     for name in list(disk)? {
@@ -95,7 +97,7 @@ pub(super) fn sort_files<D: Disk>(
             useless.push(name);
         }
     }
-    Ok(Sorted { spares, useless })
+    Ok(ClassifiedFiles { spares, useless })
 }
 
 /// Removes these files.
@@ -115,7 +117,7 @@ pub(super) fn segment_numbers<D: Disk>(disk: &mut D) -> Result<Vec<u64>, OpenErr
 pub(super) fn survey<D: Disk>(
     disk: &mut D,
     node: Option<NodeId>,
-    levels: Levels,
+    versions: VersionRange,
     survey: &mut Option<Survey<D::File>>,
 ) -> Result<(), OpenError> {
     for number in segment_numbers(disk)? {
@@ -133,7 +135,7 @@ pub(super) fn survey<D: Disk>(
         return Err(damaged(disk, name, scan.end, what));
     }
     survey.join_snapshot(disk)?;
-    survey.check_level(disk, levels)
+    survey.check_cluster_version(disk, versions)
 }
 
 /// A directory without a log is a new one, unless it holds what only a log leaves.
@@ -153,7 +155,7 @@ fn check_new<D: Disk>(disk: &mut D) -> Result<(), OpenError> {
 /// `drawn`. Gives the end of the log, and what it adds up to.
 pub(super) fn resume<D: Disk>(
     disk: &mut D,
-    options: Options,
+    options: StorageOptions,
     survey: Survey<D::File>,
     spares: Spares,
     drawn: u64,
@@ -174,7 +176,7 @@ pub(super) fn resume<D: Disk>(
     let first_unproven = scan.records.iter().find(|record| record.header.link.number > scan.claimed);
     let tail = bytes[page_floor(scan.end)..scan.end].to_vec();
     let active = Active { file, name, header, offset: scan.end, tail };
-    let chain = Chain { checksum: scan.chain, last: scan.last };
+    let chain = RecordChain { checksum: scan.chain, last: scan.last };
     let mut wal = Wal::resume(options, active, chain, scan.claimed, (spares, held));
     if let Some(record) = first_unproven {
         let from = page_floor(record.offset);
@@ -223,7 +225,7 @@ pub(super) fn read_segment<D: Disk>(
 
 fn begin<D: Disk>(disk: &D, segment: Segment<D::File>) -> Result<Survey<D::File>, OpenError> {
     let summary = if segment.header.segment == 1 {
-        LogSummary::new(State::new(segment.header.node, segment.header.incarnation))
+        LogSummary::new(DurableState::new(segment.header.node, segment.header.incarnation))
     } else {
         oldest_state(disk, &segment)?
     };
@@ -232,7 +234,7 @@ fn begin<D: Disk>(disk: &D, segment: Segment<D::File>) -> Result<Survey<D::File>
         summary,
         entries: Vec::new(),
         snapshot: None,
-        held: VecDeque::from([Held::of(&segment.header)]),
+        held: VecDeque::from([RetainedSegment::of(&segment.header)]),
         last: segment,
         unproven: Vec::new(),
     })
@@ -244,7 +246,7 @@ fn oldest_state<D: Disk>(disk: &D, segment: &Segment<D::File>) -> Result<LogSumm
     let first = segment.scan.records.first().filter(|record| record.header.kind == RecordKind::State);
     let Some(record) = first else { return Err(stateless(disk, &segment.name)) };
     let payload = Bytes::copy_from_slice(&segment.bytes[record.payload.clone()]);
-    let state = State::decode(payload).map_err(|cause| {
+    let state = DurableState::decode(payload).map_err(|cause| {
         let (path, offset) = (disk.path_of(&segment.name), record.offset as u64);
         OpenError::not_understood(path, offset, cause)
     })?;
@@ -274,7 +276,7 @@ fn follow<D: Disk>(disk: &D, survey: &mut Survey<D::File>, next: Segment<D::File
     if next.header.synced_upto < next.header.first_record {
         survey.unproven.push((last.name, last.file));
     }
-    survey.held.push_back(Held::of(&survey.last.header));
+    survey.held.push_back(RetainedSegment::of(&survey.last.header));
     survey.replay(disk)
 }
 
@@ -308,14 +310,14 @@ impl<F> Survey<F> {
                 RecordKind::Snapshot => self.replay_snapshot(payload),
                 RecordKind::Marker => unreachable!("a marker is no link of the chain"),
             };
-            self.refuse(disk, record, contradiction)?;
+            self.reject(disk, record, contradiction)?;
         }
         self.last.scan.records = records;
         Ok(())
     }
 
     fn replay_state(&mut self, payload: Bytes) -> Result<Option<String>, DecodeError> {
-        let state = State::decode(payload)?;
+        let state = DurableState::decode(payload)?;
         let known = &self.summary.state;
         if state.node != known.node || state.incarnation != known.incarnation || state.boot < known.boot {
             return Ok(Some("its state belongs to another directory".to_owned()));
@@ -385,18 +387,22 @@ impl<F> Survey<F> {
     }
 
     /// A program that has given up the cluster's level would write what no other member can read.
-    fn check_level<D: Disk<File = F>>(&self, disk: &D, levels: Levels) -> Result<(), OpenError> {
+    fn check_cluster_version<D: Disk<File = F>>(
+        &self,
+        disk: &D,
+        versions: VersionRange,
+    ) -> Result<(), OpenError> {
         let of_entry = |entry: &Entry| match &entry.payload {
-            Payload::Configuration(configuration) => Some(configuration.level),
+            Payload::Configuration(configuration) => Some(configuration.cluster_version),
             Payload::NoOp { .. } | Payload::Command(_) => None,
         };
-        let of_snapshot = self.snapshot.as_ref().map(|known| known.snapshot.configuration.level);
-        let level = self.entries.iter().rev().find_map(of_entry).or(of_snapshot);
-        let checked = level.map_or(Ok(()), |level| levels.check(level));
-        checked.map_err(|cause| OpenError::Level { path: disk.path_of(&self.last.name), cause })
+        let of_snapshot = self.snapshot.as_ref().map(|known| known.snapshot.configuration.cluster_version);
+        let cluster_version = self.entries.iter().rev().find_map(of_entry).or(of_snapshot);
+        let checked = cluster_version.map_or(Ok(()), |cluster_version| versions.check(cluster_version));
+        checked.map_err(|cause| OpenError::ClusterVersion { path: disk.path_of(&self.last.name), cause })
     }
 
-    fn refuse<D: Disk<File = F>>(
+    fn reject<D: Disk<File = F>>(
         &self,
         disk: &D,
         record: &Record,

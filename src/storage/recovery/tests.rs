@@ -1,5 +1,5 @@
 use super::*;
-use crate::storage::segment::{Link, header_checksum, put_record};
+use crate::storage::segment::{RecordLink, header_checksum, put_record};
 use crate::storage::{FileDisk, Storage};
 use crate::types::{Incarnation, Term};
 use crate::wire::Writer;
@@ -22,18 +22,21 @@ fn oldest_segment_with_a_snapshot_beyond_the_log_is_damage() {
         cluster: None,
     };
     let snapshot = SnapshotId { index: LogIndex(9), term: Term(1), bytes: 1, checksum: 1 };
-    let state =
-        State { last: (LogIndex(3), Term(1)), snapshot: Some(snapshot), ..State::new(node, incarnation) };
+    let state = DurableState {
+        last: (LogIndex(3), Term(1)),
+        snapshot: Some(snapshot),
+        ..DurableState::new(node, incarnation)
+    };
     let page = header.encode();
     let mut out = Writer::new();
     out.put(&page);
-    let link = Link { previous: header_checksum(&page), number: 1, synced_upto: 0 };
+    let link = RecordLink { previous: header_checksum(&page), number: 1, synced_upto: 0 };
     put_record(&mut out, (header.salt(), PAGE_BYTES), link, RecordKind::State, &state.encode());
     out.put(&vec![0; size_bytes - out.len()]);
     let mut disk = FileDisk::open(directory.path()).unwrap();
     let file = disk.create(&segment_name(2)).unwrap();
     disk::write_all(&mut disk, &file, 0, out.as_slice()).unwrap();
 
-    let error = Storage::open(disk, node, Options::default(), Incarnation(6)).unwrap_err();
+    let error = Storage::open(disk, node, StorageOptions::default(), Incarnation(6)).unwrap_err();
     assert!(error.to_string().contains("the log ends before that"), "{error}");
 }

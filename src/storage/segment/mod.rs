@@ -205,7 +205,7 @@ impl RecordKind {
 
 /// How a record follows the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Link {
+pub(super) struct RecordLink {
     /// The checksum of the record before; of the header page for a segment's first.
     pub(super) previous: u32,
     /// The record's number; a marker repeats that of the record before.
@@ -220,7 +220,7 @@ pub(super) struct RecordHeader {
     /// Its own checksum, which the next record names.
     pub(super) checksum: u32,
     /// Its place in the chain.
-    pub(super) link: Link,
+    pub(super) link: RecordLink,
     /// What its payload is.
     pub(super) kind: RecordKind,
     payload_bytes: u32,
@@ -234,7 +234,7 @@ pub(super) struct RecordHeader {
 pub(super) fn put_record(
     out: &mut Writer,
     (salt, offset): (Salt, usize),
-    link: Link,
+    link: RecordLink,
     kind: RecordKind,
     payload: &[u8],
 ) -> u32 {
@@ -266,7 +266,7 @@ fn header_at(bytes: &[u8], offset: usize, salt: Salt) -> Option<RecordHeader> {
     let is_one = header[33..] == [0; 7] && salt.checksum(offset, header) == checksum;
     is_one.then(|| RecordHeader {
         checksum,
-        link: Link {
+        link: RecordLink {
             previous: LittleEndian::read_u32(&header[4..]),
             number: LittleEndian::read_u64(&header[8..]),
             synced_upto: LittleEndian::read_u64(&header[16..]),

@@ -26,7 +26,7 @@ fn example_record() -> Bytes {
         voted_for: Some(Member { id: NodeId(3), incarnation: Incarnation(0x30) }),
     };
     let batch = Batch { hard_state: Some(hard_state), entries: &[entry], ..Batch::default() };
-    let link = Link { previous: 0xAABB_CCDD, number: 9, synced_upto: 8 };
+    let link = RecordLink { previous: 0xAABB_CCDD, number: 9, synced_upto: 8 };
     let mut out = Writer::new();
     put_record(&mut out, (example_header().salt(), 4184), link, RecordKind::Batch, &encode_batch(&batch));
     out.into_bytes()
@@ -69,7 +69,7 @@ fn record_header_is_valid_in_its_place_alone() {
         header_at(&bytes, offset, salt)
     };
     let found = at(4184, salt).expect("this is its place");
-    assert_eq!(found.link, Link { previous: 0xAABB_CCDD, number: 9, synced_upto: 8 });
+    assert_eq!(found.link, RecordLink { previous: 0xAABB_CCDD, number: 9, synced_upto: 8 });
     assert_eq!(at(4192, salt), None, "another offset");
     assert_eq!(at(4184, Salt { segment: 2, ..salt }), None, "the file's next use");
     assert_eq!(at(4184, Salt { incarnation: Incarnation(7), ..salt }), None, "another directory");
@@ -80,7 +80,7 @@ fn record_header_is_valid_in_its_place_alone() {
 fn record_is_a_multiple_of_eight_bytes() {
     for payload_bytes in 0..20 {
         let mut out = Writer::new();
-        let link = Link { previous: 0, number: 1, synced_upto: 0 };
+        let link = RecordLink { previous: 0, number: 1, synced_upto: 0 };
         let place = (example_header().salt(), PAGE_BYTES);
         put_record(&mut out, place, link, RecordKind::Batch, &vec![1; payload_bytes]);
         assert_eq!(out.len(), record_bytes(payload_bytes));
@@ -94,11 +94,11 @@ fn scan_takes_claims_from_behind_the_records() {
     let page = header.encode();
     let mut out = Writer::new();
     out.put(&page);
-    let first = Link { previous: header_checksum(&page), number: 1, synced_upto: 0 };
+    let first = RecordLink { previous: header_checksum(&page), number: 1, synced_upto: 0 };
     put_record(&mut out, (header.salt(), PAGE_BYTES), first, RecordKind::State, b"state");
     let end = out.len();
     out.put(&vec![0; page_ceil(end) - end]);
-    let marker = Link { previous: 0, number: 4, synced_upto: 4 };
+    let marker = RecordLink { previous: 0, number: 4, synced_upto: 4 };
     let place = (header.salt(), out.len());
     put_record(&mut out, place, marker, RecordKind::Marker, &[]);
     let scan = scan(&out.into_bytes(), &header);

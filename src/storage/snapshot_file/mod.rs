@@ -71,8 +71,8 @@ pub(super) fn encode<S: Iterator<Item = Bytes>>(
     snapshot: &Snapshot,
     state: S,
 ) -> impl Iterator<Item = Bytes> + use<S> {
-    let Snapshot { index, term, stamp, .. } = *snapshot;
-    let page = header_page(MAGIC, VERSION, &Header { index, term, stamp });
+    let Snapshot { index, term, timestamp, .. } = *snapshot;
+    let page = header_page(MAGIC, VERSION, &Header { index, term, timestamp });
     let mut checksum = header_checksum(&page);
     let mut configuration = Writer::new();
     snapshot.configuration.encode(&mut configuration);
@@ -261,10 +261,10 @@ impl SnapshotCheck {
 struct Header {
     index: LogIndex,
     term: Term,
-    stamp: ClusterTime,
+    timestamp: ClusterTime,
 }
 
-layout! { struct Header { index, term, stamp } }
+layout! { struct Header { index, term, timestamp } }
 
 impl Header {
     /// With the first chunk it is all that the file says of itself.
@@ -272,8 +272,8 @@ impl Header {
         let mut bytes = Reader::new(first_chunk);
         let configuration = Configuration::decode(&mut bytes).and_then(|read| bytes.finish().map(|()| read));
         let configuration = configuration.map_err(SnapshotFileError::NotUnderstood)?;
-        let Self { index, term, stamp } = self;
-        Ok(Snapshot { index, term, stamp, configuration })
+        let Self { index, term, timestamp } = self;
+        Ok(Snapshot { index, term, timestamp, configuration })
     }
 }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::Batch;
 use super::snapshots::is_replaced;
 use crate::types::{BootNumber, Incarnation, LogIndex, NodeId, Term};
-use crate::wire::entry::{Admission, Entries, Entry, HardState, Member, Payload, Reached, SnapshotId};
+use crate::wire::entry::{Entries, Entry, HardState, HighWaterMark, JoinRecord, Member, Payload, SnapshotId};
 use crate::wire::layout::{layout, put, take_whole, to_bytes};
 use crate::wire::{DecodeError, Writer};
 
@@ -18,7 +18,7 @@ use crate::wire::{DecodeError, Writer};
 ///   | last index u64 | last term u64 | optional id of the snapshot | optional admission
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct State {
+pub(super) struct DurableState {
     /// The node that the directory belongs to.
     pub(super) node: NodeId,
     /// The directory's incarnation.
@@ -28,17 +28,17 @@ pub(super) struct State {
     /// "Persistent state on all servers" (the paper's Figure 2), but for the log itself.
     pub(super) hard_state: HardState,
     /// How far each peer was seen to come.
-    pub(super) peers: BTreeMap<Member, Reached>,
+    pub(super) peers: BTreeMap<Member, HighWaterMark>,
     /// Index and term of the log's last entry, of the snapshot's if there is none after it. By this
     /// the records that follow are understood where all before them were released.
     pub(super) last: (LogIndex, Term),
     /// The snapshot after which the log begins.
     pub(super) snapshot: Option<SnapshotId>,
     /// The cluster to which the directory belongs.
-    pub(super) admission: Option<Admission>,
+    pub(super) join_record: Option<JoinRecord>,
 }
 
-impl State {
+impl DurableState {
     /// The state of a directory that was never opened.
     pub(super) fn new(node: NodeId, incarnation: Incarnation) -> Self {
         Self { node, incarnation, ..Self::default() }
@@ -55,14 +55,14 @@ impl State {
 
     pub(super) fn apply(&mut self, batch: &Batch<'_>) {
         self.hard_state = batch.hard_state.unwrap_or(self.hard_state);
-        self.admission = batch.admission.or(self.admission);
-        for (id, reached) in batch.peers {
-            self.peers.entry(*id).or_default().raise_to(*reached);
+        self.join_record = batch.join_record.or(self.join_record);
+        for (id, high_water_mark) in batch.peers {
+            self.peers.entry(*id).or_default().raise_to(*high_water_mark);
         }
     }
 }
 
-layout! { struct State { node, incarnation, boot, hard_state, peers, last, snapshot, admission } }
+layout! { struct DurableState { node, incarnation, boot, hard_state, peers, last, snapshot, join_record } }
 
 /// The payload of a batch record, as it is read.
 ///
@@ -72,12 +72,12 @@ layout! { struct State { node, incarnation, boot, hard_state, peers, last, snaps
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct StoredBatch {
     hard_state: Option<HardState>,
-    admission: Option<Admission>,
-    peers: Vec<(Member, Reached)>,
+    join_record: Option<JoinRecord>,
+    peers: Vec<(Member, HighWaterMark)>,
     pub(super) entries: Vec<Entry>,
 }
 
-layout! { struct StoredBatch { hard_state, admission, peers, entries: Entries } }
+layout! { struct StoredBatch { hard_state, join_record, peers, entries: Entries } }
 
 impl StoredBatch {
     /// Reads the payload. The entries are slices of it.
@@ -87,8 +87,8 @@ impl StoredBatch {
 
     /// The same as it was written.
     pub(super) fn as_batch(&self) -> Batch<'_> {
-        let Self { hard_state, admission, peers, entries } = self;
-        Batch { hard_state: *hard_state, admission: *admission, entries, peers }
+        let Self { hard_state, join_record, peers, entries } = self;
+        Batch { hard_state: *hard_state, join_record: *join_record, entries, peers }
     }
 }
 
@@ -97,7 +97,7 @@ pub(super) fn encode_batch(batch: &Batch<'_>) -> Bytes {
     let entries: usize = batch.entries.iter().map(|entry| 4 + entry.encoded().len()).sum();
     let mut out = Writer::with_capacity(64 + 40 * batch.peers.len() + entries);
     put(&batch.hard_state, &mut out);
-    put(&batch.admission, &mut out);
+    put(&batch.join_record, &mut out);
     out.list(batch.peers.iter(), |out, peer| put(peer, out));
     out.list(batch.entries.iter(), |out, entry| out.byte_string(entry.encoded()));
     out.into_bytes()
@@ -114,7 +114,7 @@ pub(super) fn encode_batch(batch: &Batch<'_>) -> Bytes {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LogSummary {
     /// All but the log.
-    pub(super) state: State,
+    pub(super) state: DurableState,
     /// Each term of the log with the index of its first entry, as far back as it is known,
     /// ascending by both.
     term_starts: Vec<(LogIndex, Term)>,
@@ -122,13 +122,13 @@ pub(super) struct LogSummary {
 
 impl LogSummary {
     /// An empty log.
-    pub(super) fn new(state: State) -> Self {
+    pub(super) fn new(state: DurableState) -> Self {
         Self { state, term_starts: Vec::new() }
     }
 
     /// What a log adds up to whose beginning was released, by the state that its oldest segment
     /// begins with.
-    pub(super) fn resume(state: State) -> Self {
+    pub(super) fn resume(state: DurableState) -> Self {
         let term_starts = vec![state.last];
         Self { state, term_starts }
     }
@@ -150,7 +150,7 @@ impl LogSummary {
                 new.term, old.voted_for, new.voted_for
             ));
         }
-        if let (Some(old), Some(new)) = (self.state.admission, batch.admission)
+        if let (Some(old), Some(new)) = (self.state.join_record, batch.join_record)
             && (old.cluster != new.cluster || old.removed.is_some())
         {
             return Some(format!(

@@ -9,31 +9,35 @@ fn member(id: u64) -> Member {
     Member { id: NodeId(id), incarnation: Incarnation(id * 10) }
 }
 
-fn reached(boot: u64, index: u64) -> Reached {
-    Reached { boot: BootNumber(boot), index: LogIndex(index), before: LogIndex(0) }
+fn high_water_mark(boot: u64, index: u64) -> HighWaterMark {
+    HighWaterMark { boot: BootNumber(boot), index: LogIndex(index), before: LogIndex(0) }
 }
 
 #[test]
 fn state_decodes_to_itself() {
-    let mut state = State::new(NodeId(3), Incarnation(9));
+    let mut state = DurableState::new(NodeId(3), Incarnation(9));
     state.boot = BootNumber(4);
     state.hard_state = HardState { term: Term(7), voted_for: Some(Member::default()) };
-    state.peers = [(member(1), reached(2, 70)), (member(2), reached(8, 0))].into();
+    state.peers = [(member(1), high_water_mark(2, 70)), (member(2), high_water_mark(8, 0))].into();
     for snapshot in [None, Some(SnapshotId { index: LogIndex(3), term: Term(2), bytes: 9, checksum: 1 })] {
         state.last = (LogIndex(6), Term(5));
         state.snapshot = snapshot;
-        assert_eq!(State::decode(state.encode()), Ok(state.clone()));
+        assert_eq!(DurableState::decode(state.encode()), Ok(state.clone()));
     }
     let longer = [&state.encode()[..], b"x"].concat();
-    assert_eq!(State::decode(longer.into()), Err(DecodeError::Trailing(1)));
+    assert_eq!(DurableState::decode(longer.into()), Err(DecodeError::Trailing(1)));
 }
 
 #[test]
 fn batch_decodes_to_itself_with_its_entries_as_they_were_encoded() {
     let entries = [entry(4, 2), entry(5, 2)];
     let hard_state = Some(HardState { term: Term(2), voted_for: None });
-    let batch =
-        Batch { hard_state, admission: None, entries: &entries, peers: &[(member(1), reached(2, 5))] };
+    let batch = Batch {
+        hard_state,
+        join_record: None,
+        entries: &entries,
+        peers: &[(member(1), high_water_mark(2, 5))],
+    };
     let payload = encode_batch(&batch);
     let stored = StoredBatch::decode(payload.clone()).unwrap();
     assert_eq!(stored.as_batch().hard_state, hard_state);
@@ -53,17 +57,17 @@ fn batch_cut_short_anywhere_is_an_error() {
 
 #[test]
 fn state_keeps_the_furthest_that_each_peer_was_seen_to_come() {
-    let mut state = State::new(NodeId(3), Incarnation(9));
+    let mut state = DurableState::new(NodeId(3), Incarnation(9));
     for (boot, index) in [(2, 40), (5, 30), (3, 60)] {
-        state.apply(&Batch { peers: &[(member(1), reached(boot, index))], ..Batch::default() });
+        state.apply(&Batch { peers: &[(member(1), high_water_mark(boot, index))], ..Batch::default() });
     }
     let before = LogIndex(60); // it was boot 3
-    assert_eq!(state.peers, [(member(1), Reached { before, ..reached(5, 60) })].into());
+    assert_eq!(state.peers, [(member(1), HighWaterMark { before, ..high_water_mark(5, 60) })].into());
 }
 
 #[test]
 fn durable_forgets_the_terms_of_entries_that_were_replaced() {
-    let mut summary = LogSummary::new(State::new(NodeId(3), Incarnation(9)));
+    let mut summary = LogSummary::new(DurableState::new(NodeId(3), Incarnation(9)));
     summary.state.hard_state.term = Term(9);
     for entries in [&[entry(1, 0), entry(2, 3), entry(3, 5)][..], &[entry(2, 4)]] {
         summary.apply(&Batch { entries, ..Batch::default() });
@@ -76,7 +80,7 @@ fn durable_forgets_the_terms_of_entries_that_were_replaced() {
 
 /// Entries 1 to 5, the last two of term 3, and a snapshot of the fourth.
 fn with_snapshot() -> LogSummary {
-    let mut summary = LogSummary::new(State::new(NodeId(3), Incarnation(9)));
+    let mut summary = LogSummary::new(DurableState::new(NodeId(3), Incarnation(9)));
     summary.state.hard_state.term = Term(3);
     let entries = [entry(1, 0), entry(2, 1), entry(3, 1), entry(4, 3), entry(5, 3)];
     summary.apply(&Batch { entries: &entries, ..Batch::default() });
@@ -91,21 +95,24 @@ fn snapshot(index: u64, term: u64) -> SnapshotId {
 #[test]
 fn snapshot_that_contradicts_the_log_or_the_one_before_is_found_out() {
     let summary = with_snapshot();
-    let is_refused = |id, resets_log| summary.snapshot_contradiction(&id, resets_log).is_some();
-    assert!(is_refused(snapshot(3, 1), true) && is_refused(snapshot(4, 3), true), "it reaches no further");
-    assert!(is_refused(snapshot(6, 3), false) && !is_refused(snapshot(6, 3), true), "it is another log's");
-    assert!(is_refused(snapshot(5, 4), true), "nobody was in that term");
-    assert!(!is_refused(snapshot(5, 3), false));
+    let is_rejected = |id, resets_log| summary.snapshot_contradiction(&id, resets_log).is_some();
+    assert!(is_rejected(snapshot(3, 1), true) && is_rejected(snapshot(4, 3), true), "it reaches no further");
+    assert!(is_rejected(snapshot(6, 3), false) && !is_rejected(snapshot(6, 3), true), "it is another log's");
+    assert!(is_rejected(snapshot(5, 4), true), "nobody was in that term");
+    assert!(!is_rejected(snapshot(5, 3), false));
 }
 
 #[test]
 fn entry_that_contradicts_a_snapshot_is_found_out() {
     let summary = with_snapshot();
-    let is_refused = |summary: &LogSummary, index, term| {
+    let is_rejected = |summary: &LogSummary, index, term| {
         summary.contradiction(&Batch { entries: &[entry(index, term)], ..Batch::default() }).is_some()
     };
-    assert!(is_refused(&summary, 4, 3), "it lies in the snapshot");
-    assert!(is_refused(&summary, 5, 2) && !is_refused(&summary, 5, 3), "its term falls from the snapshot's");
+    assert!(is_rejected(&summary, 4, 3), "it lies in the snapshot");
+    assert!(
+        is_rejected(&summary, 5, 2) && !is_rejected(&summary, 5, 3),
+        "its term falls from the snapshot's"
+    );
     let resumed = LogSummary::resume(summary.state);
-    assert!(is_refused(&resumed, 6, 2) && !is_refused(&resumed, 6, 3), "so it does from the last entry's");
+    assert!(is_rejected(&resumed, 6, 2) && !is_rejected(&resumed, 6, 3), "so it does from the last entry's");
 }

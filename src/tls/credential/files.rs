@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use super::{Credential, CredentialError, Texts};
+use super::{Credential, CredentialError, FileContents};
 use crate::types::NodeId;
-use crate::types::identity::Who;
+use crate::types::identity::Principal;
 
 /// What a node has on its disk: its credential, and beside it the list of revoked certificates, if there is one. Both may be
 /// replaced at any time.
@@ -15,9 +15,9 @@ pub struct CredentialFiles {
     /// The name of the node's cluster: that does not change.
     cluster: String,
     /// As they were when they could be used last.
-    last: Texts,
+    last: FileContents,
     /// As they were found last.
-    found: Option<Texts>,
+    found: Option<FileContents>,
 }
 
 impl CredentialFiles {
@@ -27,7 +27,7 @@ impl CredentialFiles {
     /// # Errors
     /// See [`CredentialError`].
     pub fn open(path: PathBuf, node: NodeId) -> Result<(Self, Credential), CredentialError> {
-        let last = Texts::read(&path)?;
+        let last = FileContents::read(&path)?;
         let credential = last.parse()?;
         let cluster = credential.certificate().identity.cluster().to_owned();
         let this = Self { path, node, cluster, last, found: None };
@@ -42,11 +42,11 @@ impl CredentialFiles {
     /// # Errors
     /// See [`CredentialError`].
     pub fn read(&mut self, now: i64) -> Result<Option<Credential>, CredentialError> {
-        let list = Texts::read_list(&self.path)?;
+        let list = FileContents::read_list(&self.path)?;
         let is_list_gone = list.is_none() && self.last.revoked.is_some();
         let revoked = list.or_else(|| self.last.revoked.clone());
-        let pem = Texts::read_pem(&self.path);
-        let found = Texts { pem: pem.as_ref().unwrap_or(&self.last.pem).clone(), revoked };
+        let pem = FileContents::read_pem(&self.path);
+        let found = FileContents { pem: pem.as_ref().unwrap_or(&self.last.pem).clone(), revoked };
         let before = self.found.replace(found.clone());
         if found == self.last {
             pem?;
@@ -55,7 +55,7 @@ impl CredentialFiles {
         }
         // A list that keeps growing is never found twice, and must not delay the revocations that it already has.
         let is_growing =
-            |before: &Texts| before.extends_list_of(&self.last) && found.extends_list_of(&self.last);
+            |before: &FileContents| before.extends_list_of(&self.last) && found.extends_list_of(&self.last);
         let Some(before) = before.filter(|before| before.revoked == found.revoked || is_growing(before))
         else {
             return Ok(None);
@@ -66,22 +66,22 @@ impl CredentialFiles {
             return both;
         }
         // Who is revoked is kept out, whatever has become of the certificate.
-        self.take(Texts { pem: self.last.pem.clone(), revoked: found.revoked }, now)
+        self.take(FileContents { pem: self.last.pem.clone(), revoked: found.revoked }, now)
             .map(Some)
             .map_err(|error| both.err().unwrap_or(error))
     }
 
     /// Uses these from now on, if they are fit.
-    fn take(&mut self, found: Texts, now: i64) -> Result<Credential, CredentialError> {
+    fn take(&mut self, found: FileContents, now: i64) -> Result<Credential, CredentialError> {
         let credential = found.parse()?;
         self.check_owner(&credential)?;
         if self.last.pem != found.pem {
             credential.check_time(now)?;
             // By the new list: an authority that is revoked need not be kept.
-            let before = Texts { pem: self.last.pem.clone(), revoked: found.revoked.clone() }.parse();
+            let before = FileContents { pem: self.last.pem.clone(), revoked: found.revoked.clone() }.parse();
             let is_kept = |root| credential.trusted.roots.contains(root);
             if before.as_ref().is_ok_and(|before| !before.trusted.roots.iter().any(is_kept)) {
-                return Err(CredentialError::OtherAuthority);
+                return Err(CredentialError::OtherCa);
             }
         }
         self.last = found;
@@ -91,12 +91,12 @@ impl CredentialFiles {
     fn check_owner(&self, credential: &Credential) -> Result<(), CredentialError> {
         let identity = &credential.certificate().identity;
         Err(CredentialError::Owner(match identity.who() {
-            Who::Node(node) if *node != self.node => format!("node {node}"),
-            Who::User { name, .. } => format!("a user, {name:?}"),
-            Who::Node(_) if identity.cluster() != self.cluster => {
+            Principal::Node(node) if *node != self.node => format!("node {node}"),
+            Principal::User { name, .. } => format!("a user, {name:?}"),
+            Principal::Node(_) if identity.cluster() != self.cluster => {
                 format!("a node of cluster {:?}", identity.cluster())
             }
-            Who::Node(_) => return Ok(()),
+            Principal::Node(_) => return Ok(()),
         }))
     }
 }

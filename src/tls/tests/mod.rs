@@ -5,11 +5,11 @@ use rcgen::{
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use testkit::ca::Authority;
+use testkit::ca::TestCa;
 
 use super::*;
 use crate::types::NodeId;
-use crate::types::identity::Who;
+use crate::types::identity::Principal;
 
 mod other_tools;
 
@@ -31,7 +31,7 @@ fn pair(client: &str, node: &str) -> [Tls; 2] {
 /// Gives bytes to one end, which answers a hello at once.
 fn give(tls: &mut Tls, cipher: &[u8], plain: &mut BytesMut) -> Result<(), TlsError> {
     tls.open(cipher, plain)?;
-    tls.answer(plain)
+    tls.respond(plain)
 }
 
 fn output(tls: &mut Tls) -> Vec<u8> {
@@ -56,17 +56,17 @@ fn shake_hands([client, node]: &mut [Tls; 2], step: usize) -> Result<(), TlsErro
 }
 
 fn connected() -> [Tls; 2] {
-    let authority = Authority::new();
-    let mut pair = pair(&authority.issue(ALICE), &authority.issue(NODE_1));
+    let ca = TestCa::new();
+    let mut pair = pair(&ca.issue(ALICE), &ca.issue(NODE_1));
     shake_hands(&mut pair, usize::MAX).unwrap();
     pair
 }
 
 #[test]
 fn handshake_in_whole_flights_and_byte_by_byte_tells_each_end_whom_it_talks_to() {
-    let authority = Authority::new();
+    let ca = TestCa::new();
     for step in [1, usize::MAX] {
-        let mut ends = pair(&authority.issue(ALICE), &authority.issue(NODE_1));
+        let mut ends = pair(&ca.issue(ALICE), &ca.issue(NODE_1));
         assert!(ends.iter().all(|end| !end.may_seal() && end.peer().is_none()));
         shake_hands(&mut ends, step).unwrap();
         assert!(ends.iter().all(Tls::may_seal));
@@ -77,12 +77,12 @@ fn handshake_in_whole_flights_and_byte_by_byte_tells_each_end_whom_it_talks_to()
 
 #[test]
 fn hello_is_read_before_it_costs_anything_and_tells_a_node_from_others() {
-    let authority = Authority::new();
+    let ca = TestCa::new();
     let mut nothing = BytesMut::new();
     for is_node in [false, true] {
-        let node = credential(&authority.issue(NODE_2));
+        let node = credential(&ca.issue(NODE_2));
         let mut dialled = if is_node { node.dial_as_node() } else { node.dial() };
-        let mut accepted = credential(&authority.issue(NODE_1)).accept();
+        let mut accepted = credential(&ca.issue(NODE_1)).accept();
         let hello = output(&mut dialled);
         let (last, first) = hello.split_last().unwrap();
         accepted.open(first, &mut nothing).unwrap();
@@ -90,7 +90,7 @@ fn hello_is_read_before_it_costs_anything_and_tells_a_node_from_others() {
         accepted.open(&[*last], &mut nothing).unwrap();
         assert!(accepted.is_greeted() && accepted.is_costly() && !accepted.has_output());
         assert_eq!(accepted.says_it_is_a_node(), is_node);
-        accepted.answer(&mut nothing).unwrap();
+        accepted.respond(&mut nothing).unwrap();
         assert!(!accepted.is_greeted() && accepted.is_costly() && accepted.has_output());
         assert_eq!(accepted.says_it_is_a_node(), is_node, "the next step needs to know it, too");
     }
@@ -160,7 +160,7 @@ fn end_is_told_after_what_came_before_and_hides_what_comes_behind() {
 }
 
 fn change_keys(tls: &mut Tls) {
-    let State::Open(connection) = &mut tls.state else { panic!("it is connected") };
+    let HandshakeState::Open(connection) = &mut tls.state else { panic!("it is connected") };
     connection.refresh_traffic_keys().unwrap();
 }
 
@@ -207,8 +207,8 @@ fn damaged_record_is_an_error_after_what_came_before() {
 
 #[test]
 fn flood_of_records_that_say_nothing_is_refused() {
-    let authority = Authority::new();
-    let mut node = credential(&authority.issue(NODE_1)).accept();
+    let ca = TestCa::new();
+    let mut node = credential(&ca.issue(NODE_1)).accept();
     let mut nothing = BytesMut::new();
     // "Change cipher spec" means nothing since TLS 1.3, but is sent once for the sake of old boxes on the way.
     let flood = [20, 3, 3, 0, 1, 1].repeat(1_000);
@@ -225,18 +225,18 @@ fn flood_of_empty_records_is_refused() {
         ConnectionTrafficSecrets, ContentType, ProtocolVersion, RootCertStore, SupportedCipherSuite,
     };
 
-    let authority = Authority::new();
-    let mut believed = RootCertStore::empty();
-    believed.add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap()).unwrap();
+    let ca = TestCa::new();
+    let mut trusted = RootCertStore::empty();
+    trusted.add(CertificateDer::from_pem_slice(ca.pem().as_bytes()).unwrap()).unwrap();
     let dialling = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let dialling = dialling.with_protocol_versions(&[&rustls::version::TLS13]).unwrap();
-    let mut dialling = dialling.with_root_certificates(believed).with_no_client_auth();
+    let mut dialling = dialling.with_root_certificates(trusted).with_no_client_auth();
     dialling.enable_secret_extraction = true;
-    let node = credential(&authority.issue(NODE_1)).accept();
+    let node = credential(&ca.issue(NODE_1)).accept();
     let mut ends = [Tls::dial(&Arc::new(dialling), Vec::new()), node];
     shake_hands(&mut ends, usize::MAX).unwrap();
     let [client, mut node] = ends;
-    let State::Open(client) = client.state else { panic!("it is connected") };
+    let HandshakeState::Open(client) = client.state else { panic!("it is connected") };
     // No client of `rustls` sends such a record.
     let (first, secrets) = client.dangerous_extract_secrets().unwrap().tx;
     let ConnectionTrafficSecrets::Aes256Gcm { key, iv } = secrets else { panic!("another cipher") };
@@ -254,8 +254,8 @@ fn flood_of_empty_records_is_refused() {
 
 #[test]
 fn hello_that_says_it_is_larger_than_any_is_refused_before_it_is_kept() {
-    let authority = Authority::new();
-    let mut node = credential(&authority.issue(NODE_1)).accept();
+    let ca = TestCa::new();
+    let mut node = credential(&ca.issue(NODE_1)).accept();
     let mut plain = BytesMut::new();
     // A record of 16 KiB after the other, all of one message that says it has 2^24 - 1 bytes.
     let mut result = Ok(());
@@ -271,7 +271,7 @@ fn hello_that_says_it_is_larger_than_any_is_refused_before_it_is_kept() {
 }
 
 /// What both ends say of a handshake between these two, the client first.
-fn refusal(client: &str, node: &str) -> [String; 2] {
+fn rejection(client: &str, node: &str) -> [String; 2] {
     last_words(pair(client, node))
 }
 
@@ -291,28 +291,28 @@ fn last_words(mut ends: [Tls; 2]) -> [String; 2] {
 
 #[test]
 fn certificate_that_is_refused_is_named_on_one_side_and_its_owner_told_on_the_other() {
-    let (authority, other) = (Authority::new(), Authority::new());
-    let node = authority.issue(NODE_1);
-    let [client_says, node_says] = refusal(&authority.issue_until(ALICE, 2025), &node);
+    let (ca, other) = (TestCa::new(), TestCa::new());
+    let node = ca.issue(NODE_1);
+    let [client_says, node_says] = rejection(&ca.issue_until(ALICE, 2025), &node);
     assert_eq!(
         node_says,
         "the certificate of \"alice\" expired on 2025-01-01; \"kvstore certs renew alice\""
     );
     assert!(client_says.contains("has expired"), "{client_says}");
-    let [client_says, _] = refusal(&authority.issue(ALICE), &authority.issue_until(NODE_2, 2025));
+    let [client_says, _] = rejection(&ca.issue(ALICE), &ca.issue_until(NODE_2, 2025));
     assert_eq!(
         client_says,
         "the certificate of node 2 expired on 2025-01-01; \"kvstore certs renew node-2\""
     );
-    let [client_says, _] = refusal(&authority.issue(NODE_2), &authority.issue(ALICE));
+    let [client_says, _] = rejection(&ca.issue(NODE_2), &ca.issue(ALICE));
     assert!(client_says.contains("is a user's"), "{client_says}");
     let unfit = |params: &mut CertificateParams| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     };
-    let [client_says, node_says] = refusal(&authority.issue_with(ALICE, unfit), &node);
+    let [client_says, node_says] = rejection(&ca.issue_with(ALICE, unfit), &node);
     assert!([client_says, node_says].iter().all(|said| said.contains("clientAuth")));
-    let strange = format!("{}{}", other.issue(ALICE), authority.pem());
-    let [client_says, node_says] = refusal(&strange, &node);
+    let strange = format!("{}{}", other.issue(ALICE), ca.pem());
+    let [client_says, node_says] = rejection(&strange, &node);
     let expected =
         "the certificate of \"alice\" was signed by an authority that is not known here (\"CN=rcgen";
     assert!(node_says.starts_with(expected), "{node_says}");
@@ -321,13 +321,13 @@ fn certificate_that_is_refused_is_named_on_one_side_and_its_owner_told_on_the_ot
 
 /// Both ends of a handshake in which one shows so many authorities behind its certificate. Here all of them have the same
 /// name, so each might have signed any other.
-fn with_many_authorities(count: usize) -> [[Tls; 2]; 2] {
-    let (authority, stranger) = (Authority::new(), Authority::new());
-    let mut believed = RootCertStore::empty();
-    believed.add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap()).unwrap();
+fn with_many_cas(count: usize) -> [[Tls; 2]; 2] {
+    let (ca, unauthenticated) = (TestCa::new(), TestCa::new());
+    let mut trusted = RootCertStore::empty();
+    trusted.add(CertificateDer::from_pem_slice(ca.pem().as_bytes()).unwrap()).unwrap();
     let shown = |name| {
-        let pem = stranger.issue(name);
-        let others = (1..count).map(|_| Authority::new().pem());
+        let pem = unauthenticated.issue(name);
+        let others = (1..count).map(|_| TestCa::new().pem());
         let chain = std::iter::once(pem.clone()).chain(others).collect::<String>();
         let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).map(Result::unwrap).collect::<Vec<_>>();
         (chain, PrivateKeyDer::from_pem_slice(pem.as_bytes()).unwrap())
@@ -337,7 +337,7 @@ fn with_many_authorities(count: usize) -> [[Tls; 2]; 2] {
     let client = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
-        .with_root_certificates(believed)
+        .with_root_certificates(trusted)
         .with_client_auth_cert(chain, key);
     let (chain, key) = shown(NODE_2);
     let node = ServerConfig::builder_with_provider(provider)
@@ -346,14 +346,14 @@ fn with_many_authorities(count: usize) -> [[Tls; 2]; 2] {
         .with_no_client_auth()
         .with_single_cert(chain, key);
     [
-        [Tls::dial(&Arc::new(client.unwrap()), Vec::new()), credential(&authority.issue(NODE_1)).accept()],
-        [credential(&authority.issue(ALICE)).dial(), Tls::accept(&Arc::new(node.unwrap()))],
+        [Tls::dial(&Arc::new(client.unwrap()), Vec::new()), credential(&ca.issue(NODE_1)).accept()],
+        [credential(&ca.issue(ALICE)).dial(), Tls::accept(&Arc::new(node.unwrap()))],
     ]
 }
 
 #[test]
 fn chain_of_more_authorities_than_anybody_needs_is_refused_before_a_path_through_it_is_searched() {
-    let [client, node] = with_many_authorities(9);
+    let [client, node] = with_many_cas(9);
     let why = "9 certificates of authorities stand behind it, and 2 may";
     let [client_says, node_says] = last_words(client);
     assert!(node_says.contains(why), "{node_says}");
@@ -361,7 +361,7 @@ fn chain_of_more_authorities_than_anybody_needs_is_refused_before_a_path_through
     let [client_says, _] = last_words(node);
     assert!(client_says.contains(why), "{client_says}");
     for count in [2, 3] {
-        let [client, _] = with_many_authorities(count);
+        let [client, _] = with_many_cas(count);
         let [_, node_says] = last_words(client);
         assert!(node_says.contains("an authority that is not known"), "two and a root are fine: {node_says}");
     }
@@ -369,51 +369,51 @@ fn chain_of_more_authorities_than_anybody_needs_is_refused_before_a_path_through
 
 #[test]
 fn authority_whose_time_is_over_is_believed_for_its_key_and_its_end_is_told() {
-    let authority = Authority::until(2025);
-    let mut ends = pair(&authority.issue(ALICE), &authority.issue(NODE_1));
+    let ca = TestCa::until(2025);
+    let mut ends = pair(&ca.issue(ALICE), &ca.issue(NODE_1));
     shake_hands(&mut ends, usize::MAX).unwrap();
     assert!(ends.iter().all(Tls::may_seal));
-    assert_eq!(day(credential(&authority.issue(NODE_1)).expiry().at), "2025-01-01");
+    assert_eq!(day(credential(&ca.issue(NODE_1)).expiry().at), "2025-01-01");
 }
 
 #[test]
 fn end_of_an_authority_that_is_to_be_replaced_or_was_is_not_the_nodes() {
-    let (old, own) = (Authority::until(2025), Authority::new());
-    for others in [old.pem(), Authority::until(2100).pem()] {
-        let node = own.issue_until(NODE_1, 2030);
+    let (old, local) = (TestCa::until(2025), TestCa::new());
+    for others in [old.pem(), TestCa::until(2100).pem()] {
+        let node = local.issue_until(NODE_1, 2030);
         assert_eq!(day(credential(&(node + &others)).expiry().at), "2030-01-01");
     }
-    assert_eq!(day(credential(&(old.issue(NODE_1) + &own.pem())).expiry().at), "2025-01-01");
+    assert_eq!(day(credential(&(old.issue(NODE_1) + &local.pem())).expiry().at), "2025-01-01");
 }
 
 #[test]
 fn node_whose_certificate_others_would_refuse_is_told_so_by_its_own_file() {
-    let (authority, other) = (Authority::new(), Authority::new());
+    let (ca, other) = (TestCa::new(), TestCa::new());
     let read = |pem: String| {
         Credential::from_pem(pem.as_bytes(), Revoked::default()).map_err(|error| error.to_string())
     };
     // Each authority here has the same name.
-    let own = other.issue(NODE_1);
-    let strange = own[..own.len() - other.pem().len()].to_owned() + &authority.pem();
+    let local = other.issue(NODE_1);
+    let strange = local[..local.len() - other.pem().len()].to_owned() + &ca.pem();
     assert!(read(strange).unwrap_err().contains("node 1 was signed by an authority that is not"));
-    let unnamed = authority.issue_with(NODE_1, |params| drop(params.subject_alt_names.remove(0)));
+    let unnamed = ca.issue_with(NODE_1, |params| drop(params.subject_alt_names.remove(0)));
     assert!(read(unnamed).unwrap_err().contains("node 1 lacks the DNS name node.kvstore"));
-    let never_dials = authority.issue_with(NODE_1, |params| drop(params.extended_key_usages.remove(0)));
+    let never_dials = ca.issue_with(NODE_1, |params| drop(params.extended_key_usages.remove(0)));
     assert!(read(never_dials).unwrap_err().contains("lacks clientAuth"));
     let permitted_subtrees = vec![GeneralSubtree::DnsName("example.com".to_owned())];
     let constraints = NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() };
-    let narrow = Authority::with(|params| params.name_constraints = Some(constraints));
+    let narrow = TestCa::with(|params| params.name_constraints = Some(constraints));
     assert!(read(narrow.issue(NODE_1)).unwrap_err().contains("the name constraints of its CA forbid"));
-    assert!(read(authority.issue_until(NODE_1, 2025)).is_ok(), "clocks are put right");
+    assert!(read(ca.issue_until(NODE_1, 2025)).is_ok(), "clocks are put right");
     assert!(read(other.issue(ALICE)).is_ok());
 }
 
 #[test]
 fn node_whose_certificate_was_revoked_is_not_talked_to() {
-    let authority = Authority::new();
-    let stolen = credential(&authority.issue(NODE_1));
+    let ca = TestCa::new();
+    let stolen = credential(&ca.issue(NODE_1));
     let revoked = Revoked::parse(&format!("{}\n", stolen.certificate().serial)).unwrap();
-    let alice = Credential::from_pem(authority.issue(ALICE).as_bytes(), revoked).unwrap();
+    let alice = Credential::from_pem(ca.issue(ALICE).as_bytes(), revoked).unwrap();
     let [client_says, node_says] = last_words([alice.dial(), stolen.accept()]);
     assert_eq!(client_says, "the certificate of node 1 was revoked: it needs another one");
     assert!(node_says.contains("says that this certificate was revoked"), "{node_says}");
@@ -421,13 +421,13 @@ fn node_whose_certificate_was_revoked_is_not_talked_to() {
 
 #[test]
 fn whom_a_revoked_authority_has_signed_is_refused() {
-    let root = Authority::new();
+    let root = TestCa::new();
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(DnType::CommonName, "below the root");
     params.serial_number = Some(0x4fa2.into());
     let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
-    let below = Authority(CertifiedIssuer::signed_by(params, key, &root.0).unwrap());
+    let below = TestCa(CertifiedIssuer::signed_by(params, key, &root.0).unwrap());
     let (alice, node) = (below.issue(ALICE), root.issue(NODE_1));
     // Alice shows the authority; or the node knows it.
     let shown = [alice.clone() + &root.pem(), node.clone()];
@@ -435,19 +435,22 @@ fn whom_a_revoked_authority_has_signed_is_refused() {
     for ([alice, node], why) in
         [(shown, "(serial 4fa2) in its chain was revoked"), (known, "(serial 4fa2), which was revoked")]
     {
-        for (list, refusal) in [("beef\n", ""), ("4fa2\n", why)] {
+        for (list, rejection) in [("beef\n", ""), ("4fa2\n", why)] {
             let node = Credential::from_pem(node.as_bytes(), Revoked::parse(list).unwrap()).unwrap();
             let [_, node_says] = last_words([credential(&alice).dial(), node.accept()]);
-            assert!(node_says.contains(refusal) && node_says.is_empty() == refusal.is_empty(), "{node_says}");
+            assert!(
+                node_says.contains(rejection) && node_says.is_empty() == rejection.is_empty(),
+                "{node_says}"
+            );
         }
     }
 }
 
 #[test]
 fn node_of_another_cluster_is_not_talked_to_though_it_has_the_same_authority() {
-    let authority = Authority::new();
-    let alice = authority.issue(ALICE);
-    let [client_says, node_says] = refusal(&alice, &authority.issue("kvstore://test/node/1"));
+    let ca = TestCa::new();
+    let alice = ca.issue(ALICE);
+    let [client_says, node_says] = rejection(&alice, &ca.issue("kvstore://test/node/1"));
     assert!(client_says.contains("of node 1 is one of another cluster, \"test\""), "{client_says}");
     assert!(node_says.contains("belongs to another cluster"), "{node_says}");
 }
@@ -455,8 +458,8 @@ fn node_of_another_cluster_is_not_talked_to_though_it_has_the_same_authority() {
 #[test]
 fn plain_text_is_told_apart_from_broken_tls() {
     let [mut client, _] = connected();
-    let authority = Authority::new();
-    let mut dialled = credential(&authority.issue(ALICE)).dial();
+    let ca = TestCa::new();
+    let mut dialled = credential(&ca.issue(ALICE)).dial();
     let mut nothing = BytesMut::new();
     assert_eq!(dialled.open(b"KV1\0 a refusal in plain text", &mut nothing), Err(TlsError::Plain));
     assert!(client.open(&[23, 3, 3, 0, 1, 0], &mut nothing).is_err());
@@ -464,13 +467,13 @@ fn plain_text_is_told_apart_from_broken_tls() {
 
 #[test]
 fn credential_that_is_not_whole_says_what_is_missing() {
-    let (authority, other) = (Authority::new(), Authority::new());
-    let (node, alice) = (authority.issue(NODE_1), authority.issue(ALICE));
+    let (ca, other) = (TestCa::new(), TestCa::new());
+    let (node, alice) = (ca.issue(NODE_1), ca.issue(ALICE));
     let at = node.find("-----BEGIN CERT").unwrap();
     let read = |pem: &str| Credential::from_pem(pem.as_bytes(), Revoked::default()).unwrap_err().to_string();
     assert!(read("").contains("no private key"));
     assert!(read(&node[..at]).contains("no certificate of its owner"));
-    assert!(read(&node[..node.len() - authority.pem().len()]).contains("no certificate of the authority"));
+    assert!(read(&node[..node.len() - ca.pem().len()]).contains("no certificate of the authority"));
     assert!(read(&node[..at + 100]).contains("PEM") || read(&node[..at + 100]).contains("no certificate"));
     let key_of_another = format!("{}{}", &alice[..alice.find("-----BEGIN CERT").unwrap()], &node[at..]);
     assert!(read(&key_of_another).contains("do not belong together"));
@@ -479,7 +482,7 @@ fn credential_that_is_not_whole_says_what_is_missing() {
     let nameless = other.issue("https://example.com/");
     assert!(read(&nameless).contains("0 names"), "{}", read(&nameless));
     let whole = credential(&node);
-    assert_eq!(*whole.certificate().identity.who(), Who::Node(NodeId(1)));
+    assert_eq!(*whole.certificate().identity.who(), Principal::Node(NodeId(1)));
 }
 
 #[test]
@@ -496,11 +499,11 @@ fn read_twice(files: &mut CredentialFiles) -> Result<Option<Credential>, Credent
 
 #[test]
 fn files_are_used_again_once_they_have_changed_and_make_sense() {
-    let (directory, authority) = (tempfile::TempDir::new().unwrap(), Authority::new());
+    let (directory, ca) = (tempfile::TempDir::new().unwrap(), TestCa::new());
     let (path, list) = (directory.path().join("node-1.pem"), directory.path().join(Revoked::FILE));
     let open = || CredentialFiles::open(path.clone(), NodeId(1));
     assert!(open().is_err(), "there is none");
-    let (first, second) = (authority.issue(NODE_1), authority.issue(NODE_1));
+    let (first, second) = (ca.issue(NODE_1), ca.issue(NODE_1));
     std::fs::write(&path, &first).unwrap();
     let (mut files, read) = open().unwrap();
     assert_eq!(*read.revoked(), Revoked::default());
@@ -508,8 +511,8 @@ fn files_are_used_again_once_they_have_changed_and_make_sense() {
 
     let certificate = |pem: &str| pem.find("-----BEGIN CERTIFICATE").unwrap();
     let unfit = format!("{}{}", &second[..certificate(&second)], &first[certificate(&first)..]);
-    let mut foreign = [NODE_2, ALICE, "kvstore://test/node/1"].map(|name| authority.issue(name)).to_vec();
-    foreign.extend([authority.issue_until(NODE_1, 2025), Authority::new().issue(NODE_1)]);
+    let mut foreign = [NODE_2, ALICE, "kvstore://test/node/1"].map(|name| ca.issue(name)).to_vec();
+    foreign.extend([ca.issue_until(NODE_1, 2025), TestCa::new().issue(NODE_1)]);
     for wrong in
         ["", &second[..second.len() / 2], &unfit].into_iter().chain(foreign.iter().map(String::as_str))
     {
@@ -540,9 +543,9 @@ fn files_are_used_again_once_they_have_changed_and_make_sense() {
 
 #[test]
 fn new_certificate_and_the_list_that_revokes_the_old_one_are_used_together() {
-    let (directory, authority) = (tempfile::TempDir::new().unwrap(), Authority::new());
+    let (directory, ca) = (tempfile::TempDir::new().unwrap(), TestCa::new());
     let (path, list) = (directory.path().join("node-1.pem"), directory.path().join(Revoked::FILE));
-    let (old, new) = (authority.issue(NODE_1), authority.issue(NODE_1));
+    let (old, new) = (ca.issue(NODE_1), ca.issue(NODE_1));
     std::fs::write(&path, &old).unwrap();
     let (mut files, before) = CredentialFiles::open(path.clone(), NodeId(1)).unwrap();
     let serial = &before.certificate().serial;
@@ -562,20 +565,20 @@ fn files_whose_only_authority_was_revoked_can_be_replaced() {
     params.distinguished_name.push(DnType::CommonName, "stolen");
     params.serial_number = Some(0x4fa2.into());
     let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
-    let stolen = Authority(CertifiedIssuer::self_signed(params, key).unwrap());
+    let stolen = TestCa(CertifiedIssuer::self_signed(params, key).unwrap());
     std::fs::write(&path, stolen.issue(NODE_1)).unwrap();
     let (mut files, _) = CredentialFiles::open(path.clone(), NodeId(1)).unwrap();
     std::fs::write(&list, "4fa2\n").unwrap();
-    assert!(matches!(read_twice(&mut files), Err(CredentialError::AuthorityRevoked)));
-    std::fs::write(&path, Authority::new().issue(NODE_1)).unwrap();
+    assert!(matches!(read_twice(&mut files), Err(CredentialError::CaRevoked)));
+    std::fs::write(&path, TestCa::new().issue(NODE_1)).unwrap();
     assert!(read_twice(&mut files).unwrap().unwrap().revoked().has("4fa2"));
 }
 
 #[test]
 fn files_that_are_being_copied_are_used_once_they_are_whole() {
-    let (directory, authority) = (tempfile::TempDir::new().unwrap(), Authority::new());
+    let (directory, ca) = (tempfile::TempDir::new().unwrap(), TestCa::new());
     let (path, list) = (directory.path().join("node-1.pem"), directory.path().join(Revoked::FILE));
-    std::fs::write(&path, authority.issue(NODE_1)).unwrap();
+    std::fs::write(&path, ca.issue(NODE_1)).unwrap();
     std::fs::write(&list, "beef alice\n").unwrap();
     let (mut files, _) = CredentialFiles::open(path, NodeId(1)).unwrap();
     let whole = "beef alice\ncafe bob\nf00d carol\n";
@@ -589,9 +592,9 @@ fn files_that_are_being_copied_are_used_once_they_are_whole() {
 
 #[test]
 fn list_that_grows_between_all_reads_is_used_at_the_second_read() {
-    let (directory, authority) = (tempfile::TempDir::new().unwrap(), Authority::new());
+    let (directory, ca) = (tempfile::TempDir::new().unwrap(), TestCa::new());
     let (path, list) = (directory.path().join("node-1.pem"), directory.path().join(Revoked::FILE));
-    std::fs::write(&path, authority.issue(NODE_1)).unwrap();
+    std::fs::write(&path, ca.issue(NODE_1)).unwrap();
     let (mut files, _) = CredentialFiles::open(path, NodeId(1)).unwrap();
     std::fs::write(&list, "beef alice\n").unwrap();
     assert!(files.read(NOW).unwrap().is_none());

@@ -9,13 +9,13 @@ use tempfile::TempDir;
 use super::*;
 
 /// Returns a CA named `name` that `parent` has issued.
-fn intermediate(parent: &Authority, name: &str, change: impl FnOnce(&mut CertificateParams)) -> Authority {
+fn intermediate(parent: &TestCa, name: &str, change: impl FnOnce(&mut CertificateParams)) -> TestCa {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(DnType::CommonName, name);
     change(&mut params);
     let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
-    Authority(CertifiedIssuer::signed_by(params, key, &parent.0).unwrap())
+    TestCa(CertifiedIssuer::signed_by(params, key, &parent.0).unwrap())
 }
 
 /// Reads a directory whose `tls.key` and `tls.crt` together hold `key_and_chain`.
@@ -30,7 +30,7 @@ fn from_directory(key_and_chain: &str, ca: &str) -> Result<Credential, Credentia
 
 #[test]
 fn only_the_cas_in_ca_crt_are_trusted() {
-    let root = Authority::new();
+    let root = TestCa::new();
     let [ours, sibling] = ["ours", "sibling"].map(|name| intermediate(&root, name, |_| {}));
     let node = from_directory(&(ours.issue(NODE_1) + &root.pem()), &ours.pem()).unwrap();
     for (issuer, is_accepted) in [(&ours, true), (&sibling, false), (&root, false)] {
@@ -49,7 +49,7 @@ fn only_the_cas_in_ca_crt_are_trusted() {
 
 #[test]
 fn every_ca_is_read_however_the_file_is_laid_out() {
-    let (first, second) = (Authority::new(), Authority::new());
+    let (first, second) = (TestCa::new(), TestCa::new());
     let (node, ca) = (first.issue(NODE_1), second.pem());
     let whole = format!("{node}{ca}");
     let texts = [
@@ -74,7 +74,7 @@ fn every_ca_is_read_however_the_file_is_laid_out() {
 
 #[test]
 fn part_of_a_file_that_cannot_be_used_is_an_error() {
-    let (first, second) = (Authority::new(), Authority::new());
+    let (first, second) = (TestCa::new(), TestCa::new());
     let (node, ca, alice) = (first.issue(NODE_1), second.pem(), first.issue(ALICE));
     let alice_certificate = &alice[alice.find("-----BEGIN CERT").unwrap()..];
     for (appended, why) in [
@@ -103,7 +103,7 @@ fn part_of_a_file_that_cannot_be_used_is_an_error() {
 #[test]
 fn intermediate_at_fault_is_named_with_the_reason() {
     type Change = fn(&mut CertificateParams);
-    let root = Authority::new();
+    let root = TestCa::new();
     let node = credential(&root.issue(NODE_1));
     let cases: [(Change, &str, bool); 3] = [
         (|params| params.not_after = date_time_ymd(2025, 1, 1), "expired on 2025-01-01", true),
@@ -125,7 +125,7 @@ fn intermediate_at_fault_is_named_with_the_reason() {
 
 #[test]
 fn expiry_is_that_of_the_first_certificate_in_the_chain_to_expire() {
-    let root = Authority::new();
+    let root = TestCa::new();
     let issuing = intermediate(&root, "issuing", |params| params.not_after = date_time_ymd(2040, 1, 1));
     for name in [NODE_1, ALICE] {
         let directory = from_directory(&issuing.issue(name), &root.pem()).unwrap();
@@ -141,7 +141,7 @@ fn expiry_is_that_of_the_first_certificate_in_the_chain_to_expire() {
 
 #[test]
 fn client_reloads_its_certificate_and_keeps_the_last_usable_one() {
-    let (directory, ca) = (TempDir::new().unwrap(), Authority::new());
+    let (directory, ca) = (TempDir::new().unwrap(), TestCa::new());
     let (path, node) = (directory.path().join("alice.pem"), credential(&ca.issue(NODE_1)));
     fs::write(&path, ca.issue_until(ALICE, 2025)).unwrap();
     let alice = Credential::read(&path).unwrap();
@@ -169,7 +169,7 @@ fn with_key(pem: &str, key_pem: &str) -> Arc<SingleCertAndKey> {
 
 #[test]
 fn client_with_a_copied_certificate_but_not_its_key_is_rejected() {
-    let ca = Authority::new();
+    let ca = TestCa::new();
     let alice = ca.issue(ALICE);
     let handshake = |key_pem: &str| {
         let mut roots = RootCertStore::empty();
@@ -192,7 +192,7 @@ fn client_with_a_copied_certificate_but_not_its_key_is_rejected() {
 
 #[test]
 fn server_with_a_copied_certificate_but_not_its_key_is_rejected() {
-    let ca = Authority::new();
+    let ca = TestCa::new();
     let node = ca.issue(NODE_1);
     let handshake = |key_pem: &str| {
         let config = ServerConfig::builder_with_provider(credential::provider())

@@ -174,7 +174,7 @@ formats! { part Outcome }
 
 layout! {
     enum ClientId "client id" {
-        0 => Library { born, nonce },
+        0 => Ephemeral { born, nonce },
         1 => Named(name),
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::types::{LogIndex, NodeId, Term};
 use crate::wire::MAX_MEMBERS;
-use crate::wire::entry::MemberRow;
+use crate::wire::entry::MemberRecord;
 use crate::wire::layout::{Line, UpTo, layout};
 
 /// What shall become of the members. It is a goal, which the leader reaches step by step.
@@ -63,7 +63,7 @@ pub struct MemberList {
     /// How many may fail, and what is to be done, in one line for people.
     pub summary: String,
     /// The cluster's level.
-    pub level: u32,
+    pub cluster_version: u32,
     /// The same with what the next one waits for, in one line for people.
     pub upgrade: String,
 }
@@ -72,7 +72,7 @@ pub struct MemberList {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberInfo {
     /// Its row in the configuration.
-    pub row: MemberRow,
+    pub record: MemberRecord,
     /// What it does or waits for, in words.
     pub state: String,
     /// How many committed entries it lacks; `None` if it is silent.
@@ -92,5 +92,5 @@ layout! {
 }
 
 layout! { struct SeenMembers { term, index } }
-layout! { struct MemberList { seen, members, summary: Line, level, upgrade: Line } }
-layout! { struct MemberInfo { row, state: Line, lag, version } }
+layout! { struct MemberList { seen, members, summary: Line, cluster_version, upgrade: Line } }
+layout! { struct MemberInfo { record, state: Line, lag, version } }

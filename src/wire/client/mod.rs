@@ -16,6 +16,6 @@ mod status;
 
 pub use command::{Command, MAX_MISMATCH_BYTES, Operation, Outcome, Write};
 pub use members::{MemberChange, MemberInfo, MemberList, SeenMembers};
-pub use request::{Request, RequestBody, RequestError, SilentLeader};
-pub use response::{MAX_SCAN_BYTES, MAX_SCAN_ROWS, Refused, Response, ResponseBody};
-pub use status::{Bound, DiskStatus, NodeStatus, RoleName, SecurityStatus, SessionInfo};
+pub use request::{Request, RequestBody, RequestDecodeError, UnresponsiveLeader};
+pub use response::{MAX_SCAN_BYTES, MAX_SCAN_PAIRS, RequestError, Response, ResponseBody};
+pub use status::{DiskStatus, NodeStatus, ResourceUsage, RoleName, SecurityStatus, SessionInfo};

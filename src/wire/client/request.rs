@@ -18,14 +18,14 @@ pub struct Request {
     /// How long the client will still wait, in milliseconds.
     pub time_left_ms: u32,
     /// A leader that the client found silent: do not send it back there.
-    pub silent_leader: Option<SilentLeader>,
+    pub unresponsive_leader: Option<UnresponsiveLeader>,
     /// What is asked.
     pub body: RequestBody,
 }
 
 /// A leader that did not answer, as far as the client knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SilentLeader {
+pub struct UnresponsiveLeader {
     /// The silent node.
     pub id: NodeId,
     /// The term in which it led.
@@ -50,7 +50,7 @@ pub enum RequestBody {
         prefix: Bytes,
         /// Only keys above this one: the last key of the page before.
         after: Option<Bytes>,
-        /// At most this many rows (and never more than [`super::MAX_SCAN_ROWS`]).
+        /// At most this many rows (and never more than [`super::MAX_SCAN_PAIRS`]).
         limit: u32,
         /// Answer at once from the node's own state.
         stale: bool,
@@ -89,7 +89,7 @@ pub enum RequestBody {
 
 /// Why a payload is no request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RequestError {
+pub struct RequestDecodeError {
     /// The request's id, if it could still be read: then there is somebody to answer.
     pub id: Option<u64>,
     /// What is wrong.
@@ -103,14 +103,14 @@ impl Request {
     }
 
     /// Takes the encoding of exactly one request.
-    pub fn decode(payload: Bytes) -> Result<Self, RequestError> {
+    pub fn decode(payload: Bytes) -> Result<Self, RequestDecodeError> {
         let id = payload.first_chunk().map(|id| u64::from_le_bytes(*id));
-        take_whole(payload).map_err(|error| RequestError { id, error })
+        take_whole(payload).map_err(|error| RequestDecodeError { id, error })
     }
 }
 
-layout! { struct Request { id, time_left_ms, silent_leader, body } }
-layout! { struct SilentLeader { id, term } }
+layout! { struct Request { id, time_left_ms, unresponsive_leader, body } }
+layout! { struct UnresponsiveLeader { id, term } }
 
 impl RequestBody {
     /// Copies its keys and values. A decoded request holds slices of its connection's input buffer, and would keep

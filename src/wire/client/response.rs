@@ -12,7 +12,7 @@ use crate::wire::hello::MemberAddress;
 use crate::wire::layout::{Key, Line, UpTo, Value, formats, layout};
 
 /// Rows in one answer to a scan, at most.
-pub const MAX_SCAN_ROWS: u32 = 10_000;
+pub const MAX_SCAN_PAIRS: u32 = 10_000;
 /// Bytes of keys and values in one answer to a scan, at most, but for a single larger row.
 pub const MAX_SCAN_BYTES: usize = 1 << 20;
 
@@ -40,9 +40,9 @@ pub enum ResponseBody {
     /// The answer to a get.
     Value(Option<Bytes>),
     /// The answer to a scan.
-    Rows {
+    Pairs {
         /// Keys and values, in byte order of the keys.
-        rows: Vec<(Bytes, Bytes)>,
+        pairs: Vec<(Bytes, Bytes)>,
         /// Whether there are more after the last of them.
         more: bool,
     },
@@ -52,8 +52,8 @@ pub enum ResponseBody {
     Transferred,
     /// The answer to a list of sessions.
     Sessions(Vec<SessionInfo>),
-    /// Not done; see [`Refused::is_definite`].
-    Refused(Refused),
+    /// Not done; see [`RequestError::is_definite`].
+    Error(RequestError),
     /// A snapshot is durable on the node that was asked.
     SnapshotSaved(SnapshotId),
     /// Some bytes of a backup.
@@ -74,7 +74,7 @@ pub enum ResponseBody {
 
 /// Why a request was not done.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refused {
+pub enum RequestError {
     /// Ask the leader.
     NotLeader {
         /// The node's term.
@@ -139,15 +139,16 @@ impl ResponseBody {
     /// How large it is, about: what each value and row takes, and the bytes in them.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
-        const ROW_BYTES: usize = 64;
+        const PAIR_BYTES: usize = 64;
         match self {
-            ResponseBody::Value(value) => ROW_BYTES + value.as_ref().map_or(0, Bytes::len),
-            ResponseBody::Rows { rows, .. } => {
-                ROW_BYTES + rows.iter().map(|(key, value)| ROW_BYTES + key.len() + value.len()).sum::<usize>()
+            ResponseBody::Value(value) => PAIR_BYTES + value.as_ref().map_or(0, Bytes::len),
+            ResponseBody::Pairs { pairs, .. } => {
+                PAIR_BYTES
+                    + pairs.iter().map(|(key, value)| PAIR_BYTES + key.len() + value.len()).sum::<usize>()
             }
-            ResponseBody::Sessions(sessions) => ROW_BYTES * (1 + sessions.len()),
-            ResponseBody::BackupChunk { chunk, .. } => ROW_BYTES + chunk.len(),
-            _ => ROW_BYTES,
+            ResponseBody::Sessions(sessions) => PAIR_BYTES * (1 + sessions.len()),
+            ResponseBody::BackupChunk { chunk, .. } => PAIR_BYTES + chunk.len(),
+            _ => PAIR_BYTES,
         }
     }
 }
@@ -156,11 +157,11 @@ layout! {
     enum ResponseBody "response type" {
         1 => Written { outcome, cached },
         2 => Value(value: Option<Value>),
-        3 => Rows { rows: Vec<(Key, Value)>, more },
+        3 => Pairs { pairs: Vec<(Key, Value)>, more },
         4 => Status(status),
         5 => Transferred,
         6 => Sessions(sessions),
-        8 => Refused(refused),
+        8 => Error(error),
         9 => SnapshotSaved(snapshot),
         10 => BackupChunk { snapshot, offset, chunk: UpTo<MAX_SNAPSHOT_CHUNK_BYTES> },
         11 => Members(list),
@@ -168,16 +169,16 @@ layout! {
     }
 }
 
-impl Refused {
+impl RequestError {
     /// Whether this very attempt was certainly not applied and never will be.
     #[must_use]
     pub fn is_definite(&self) -> bool {
-        !matches!(self, Refused::LeadershipLost)
+        !matches!(self, RequestError::LeadershipLost)
     }
 }
 
 layout! {
-    enum Refused "refusal" {
+    enum RequestError "refusal" {
         1 => NotLeader { term, leader },
         2 => NoLeader,
         3 => Busy(message: Line),

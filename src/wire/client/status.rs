@@ -51,7 +51,7 @@ pub struct NodeStatus {
     /// All members, this node included.
     pub members: Vec<MemberAddress>,
     /// What is bounded: how much of it is in use, and its cap.
-    pub bounds: Vec<Bound>,
+    pub resources: Vec<ResourceUsage>,
 }
 
 /// A node's disk.
@@ -75,18 +75,18 @@ pub struct SecurityStatus {
     /// Names the CA that expires at that time; empty if the node's certificate expires first.
     pub expiring_ca: String,
     /// Why its files are not read anew, and what that means; empty if they are.
-    pub trouble: String,
+    pub last_error: String,
 }
 
 /// One bounded resource of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Bound {
+pub struct ResourceUsage {
     /// What is counted, with its unit, such as `uncommitted_bytes`.
     pub name: String,
     /// How much is in use now.
     pub used: u64,
     /// How much there can be.
-    pub cap: u64,
+    pub limit: u64,
 }
 
 /// A named session, for people.
@@ -131,9 +131,9 @@ impl NodeStatus {
     /// from `commit`.
     #[must_use]
     pub fn to_json(&self, address: &str, commit: LogIndex) -> Value {
-        let bounds = self.bounds.iter();
-        let bounds =
-            bounds.map(|bound| (bound.name.clone(), json!({ "used": bound.used, "cap": bound.cap })));
+        let resources = self.resources.iter();
+        let resources = resources
+            .map(|resource| (resource.name.clone(), json!({ "used": resource.used, "cap": resource.limit })));
         json!({
             "id": self.id.0,
             "addr": address,
@@ -153,9 +153,9 @@ impl NodeStatus {
             "insecure": self.security.insecure,
             "certificate_expires": self.security.certificate_expires,
             "expiring_ca": self.security.expiring_ca,
-            "certificate_trouble": self.security.trouble,
+            "certificate_trouble": self.security.last_error,
             "version": self.version,
-            "bounds": bounds.collect::<Map<_, _>>(),
+            "bounds": resources.collect::<Map<_, _>>(),
         })
     }
 }
@@ -163,10 +163,10 @@ impl NodeStatus {
 layout! {
     struct NodeStatus {
         id, cluster: Result<ClusterId, Line>, role, term, leader, commit, applied, first_index, last_index, disk,
-        security, version, members, bounds,
+        security, version, members, resources,
     }
 }
 layout! { struct DiskStatus { fsync, free_bytes, reserve_bytes } }
-layout! { struct SecurityStatus { insecure, certificate_expires, expiring_ca: Line, trouble: Line } }
-layout! { struct Bound { name, used, cap } }
+layout! { struct SecurityStatus { insecure, certificate_expires, expiring_ca: Line, last_error: Line } }
+layout! { struct ResourceUsage { name, used, limit } }
 layout! { struct SessionInfo { name, last_sequence, kept_results, last_write } }

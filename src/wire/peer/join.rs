@@ -6,7 +6,7 @@ use crate::wire::layout::layout;
 
 /// Fields of Admit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Admit {
+pub struct JoinAccept {
     /// By this index the receiver is a member.
     pub index: LogIndex,
     /// The members, so that the receiver finds them, also if it was away. It gets all else from its leader.
@@ -15,12 +15,12 @@ pub struct Admit {
 
 /// Fields of Knock.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Knock {
+pub struct JoinRequest {
     /// Who wants to come in; or a leader, which does not see where others find it.
     pub member: Member,
     /// The `HOST:PORT` at which others reach it.
     pub address: String,
 }
 
-layout! { struct Admit { index, configuration } }
-layout! { struct Knock { member, address } }
+layout! { struct JoinAccept { index, configuration } }
+layout! { struct JoinRequest { member, address } }

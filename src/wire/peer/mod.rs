@@ -28,8 +28,8 @@ use super::entry::{Entries, Entry, SnapshotId};
 use super::layout::{UpTo, formats, layout};
 use crate::types::{LogIndex, Term};
 
-pub use join::{Admit, Knock};
-pub use status::{PeerStatus, Room, RoomLevel};
+pub use join::{JoinAccept, JoinRequest};
+pub use status::{DiskSpace, PeerStatus, SpaceLevel};
 
 /// A message from one member to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,9 +61,9 @@ pub enum Message {
     /// The answer to it.
     InstallSnapshotResponse(InstallSnapshotResponse),
     /// The receiver belongs to a cluster, and does not know of it yet.
-    Admit(Admit),
+    JoinAccept(JoinAccept),
     /// Somebody wants to come in who was invited.
-    Knock(Knock),
+    JoinRequest(JoinRequest),
     /// How a member stands, and how far it saw others come. No answer to anybody depends on it.
     PeerStatus(PeerStatus),
 }
@@ -256,7 +256,10 @@ impl Message {
     #[must_use]
     pub fn term(&self) -> Option<Term> {
         match self {
-            Message::PreVote(_) | Message::Admit(_) | Message::Knock(_) | Message::PeerStatus(_) => None,
+            Message::PreVote(_)
+            | Message::JoinAccept(_)
+            | Message::JoinRequest(_)
+            | Message::PeerStatus(_) => None,
             Message::PreVoteResponse(m) if m.vote_granted => None,
             Message::PreVoteResponse(m) => Some(m.term),
             Message::RequestVote(m) => Some(m.term),
@@ -287,11 +290,11 @@ layout! {
         9 => ReadIndex(fields),
         10 => ReadIndexResponse(fields),
         11 => TimeoutNow(fields),
-        12 => Admit(fields),
+        12 => JoinAccept(fields),
         13 => InstallSnapshot(fields),
         14 => InstallSnapshotResponse(fields),
         15 => PeerStatus(fields),
-        16 => Knock(fields),
+        16 => JoinRequest(fields),
     }
 }
 formats! { whole Message }

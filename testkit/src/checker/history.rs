@@ -30,7 +30,7 @@ use std::fmt;
 
 use serde_json::{Value as Json, json};
 
-use super::linearizability::{Answer, Operation};
+use super::linearizability::{Operation, Return};
 use super::store_model::{Input, Output, Store};
 
 /// One attempt at an operation, as a client saw it.
@@ -120,7 +120,7 @@ impl History {
 
 impl Attempt {
     /// When the answer came, what it said, and the revision that it reflects.
-    pub fn answer(&self) -> Option<(u64, &Output, Option<u64>)> {
+    pub fn response(&self) -> Option<(u64, &Output, Option<u64>)> {
         match &self.ending {
             Ending::Ok { ret_ns, output, revision } => Some((*ret_ns, output, *revision)),
             Ending::Fail { .. } | Ending::Unknown { .. } => None,
@@ -129,24 +129,24 @@ impl Attempt {
 
     /// The same for a search, without what only people want to know.
     pub fn operation(&self) -> Operation<Store> {
-        let answer = self.answer().map(|(at, output, _)| Answer { at, output: output.clone() });
-        Operation { client: self.client, input: self.input.clone(), call: self.call_ns, answer }
+        let response = self.response().map(|(at, output, _)| Return { at, output: output.clone() });
+        Operation { client: self.client, input: self.input.clone(), call: self.call_ns, response }
     }
 
     /// Takes in a later attempt of the same (client, seq).
     fn merge(&mut self, attempt: Attempt) -> Result<(), Contradiction> {
         let same_write = self.key == attempt.key && self.input == attempt.input;
-        let same_answer = match (self.answer(), attempt.answer()) {
-            (Some((_, own, own_revision)), Some((_, other, revision))) => {
-                let revisions = own_revision.zip(revision);
+        let same_response = match (self.response(), attempt.response()) {
+            (Some((_, own, this_revision)), Some((_, other, revision))) => {
+                let revisions = this_revision.zip(revision);
                 own == other && revisions.is_none_or(|(own, other)| own == other)
             }
             _ => true,
         };
-        if !(same_write && same_answer) {
+        if !(same_write && same_response) {
             return Err(Contradiction { operation: Box::new(self.clone()), attempt: Box::new(attempt) });
         }
-        let ends = |attempt: &Attempt| attempt.answer().map_or(u64::MAX, |(ret_ns, ..)| ret_ns);
+        let ends = |attempt: &Attempt| attempt.response().map_or(u64::MAX, |(ret_ns, ..)| ret_ns);
         if ends(&attempt) < ends(self) {
             self.ending = attempt.ending;
         }

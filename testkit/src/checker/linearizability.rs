@@ -45,7 +45,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Debug, Display};
 use std::hash::Hash;
 
-use order_search::{Found, Search};
+use order_search::{Search, SearchResult};
 
 /// How many operations of an explanation are printed: those that led up to the contradiction.
 const PRINTED_OPERATIONS: usize = 8;
@@ -99,12 +99,12 @@ pub struct Operation<M: Model> {
     /// When it was asked.
     pub call: u64,
     /// The answer; `None` if the outcome is unknown.
-    pub answer: Option<Answer<M>>,
+    pub response: Option<Return<M>>,
 }
 
 /// The end of an operation. It does not lie before the call.
 #[derive(Clone, Debug)]
-pub struct Answer<M: Model> {
+pub struct Return<M: Model> {
     /// When it came.
     pub at: u64,
     /// What it said.
@@ -153,9 +153,9 @@ pub fn check<M: Model>(
     let mut undecided = None;
     for (key, operations) in history {
         match Search::new(operations.clone()).run(step_limit) {
-            Found::Order(_) => {}
-            Found::NoOrder => return Verdict::Violated(explain(key, operations, step_limit)),
-            Found::NothingYet => undecided = undecided.or(Some(key)),
+            SearchResult::Order(_) => {}
+            SearchResult::NoOrder => return Verdict::Violated(explain(key, operations, step_limit)),
+            SearchResult::Undecided => undecided = undecided.or(Some(key)),
         }
     }
     undecided.map_or(Verdict::Holds, |key| Verdict::Unknown { key: key.clone(), steps: step_limit })
@@ -165,17 +165,17 @@ pub fn check<M: Model>(
 /// decided is passed over.
 fn explain<M: Model>(key: &str, operations: &[Operation<M>], step_limit: u64) -> Violation<M> {
     let mut ends: Vec<usize> = (0..operations.len()).collect();
-    ends.retain(|at| operations[*at].answer.is_some());
-    ends.sort_by_key(|at| operations[*at].answer.as_ref().map(|answer| answer.at));
+    ends.retain(|at| operations[*at].response.is_some());
+    ends.sort_by_key(|at| operations[*at].response.as_ref().map(|response| response.at));
     let (mut explained, mut order) = (0, Vec::new());
     let mut unexplained = ends.len();
     while explained + 1 < unexplained {
         let middle = usize::midpoint(explained, unexplained);
         let prefix = prefix(operations, &ends[..middle]);
         match Search::new(prefix.clone()).run(step_limit) {
-            Found::NoOrder => unexplained = middle,
-            Found::NothingYet => explained = middle,
-            Found::Order(found) => {
+            SearchResult::NoOrder => unexplained = middle,
+            SearchResult::Undecided => explained = middle,
+            SearchResult::Order(found) => {
                 explained = middle;
                 order = found.iter().map(|at| prefix[*at].clone()).collect();
             }
@@ -188,10 +188,11 @@ fn explain<M: Model>(key: &str, operations: &[Operation<M>], step_limit: u64) ->
 
 /// The history as it stood when the last of these operations had been answered.
 fn prefix<M: Model>(operations: &[Operation<M>], answered: &[usize]) -> Vec<Operation<M>> {
-    let last = answered.iter().filter_map(|at| operations[*at].answer.as_ref()).map(|answer| answer.at).max();
+    let last =
+        answered.iter().filter_map(|at| operations[*at].response.as_ref()).map(|response| response.at).max();
     let mut prefix = operations.to_vec();
     for (at, operation) in prefix.iter_mut().enumerate() {
-        operation.answer.take_if(|_| !answered.contains(&at));
+        operation.response.take_if(|_| !answered.contains(&at));
     }
     prefix.retain(|operation| Some(operation.call) <= last);
     prefix
@@ -199,7 +200,7 @@ fn prefix<M: Model>(operations: &[Operation<M>], answered: &[usize]) -> Vec<Oper
 
 impl<M: Model> Operation<M> {
     fn output(&self) -> Option<&M::Output> {
-        self.answer.as_ref().map(|answer| &answer.output)
+        self.response.as_ref().map(|response| &response.output)
     }
 
     /// The state after this on `state`, if it can have got its answer there.
@@ -208,15 +209,15 @@ impl<M: Model> Operation<M> {
     }
 
     fn only_looks(&self) -> bool {
-        self.answer.is_some() && M::makes(&self.input, self.output()) == Makes::Nothing
+        self.response.is_some() && M::makes(&self.input, self.output()) == Makes::Nothing
     }
 }
 
 impl<M: Model> Display for Operation<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Operation { client, input, call, answer } = self;
-        match answer {
-            Some(Answer { at, output }) => write!(f, "client {client}: {input} -> {output}  [{call}, {at}]"),
+        let Operation { client, input, call, response } = self;
+        match response {
+            Some(Return { at, output }) => write!(f, "client {client}: {input} -> {output}  [{call}, {at}]"),
             None => write!(f, "client {client}: {input} -> unknown  [{call}, ...]"),
         }
     }

@@ -86,7 +86,7 @@ struct Numbered<'a> {
 impl<'a> Numbered<'a> {
     fn all_of(history: &'a History) -> Vec<Self> {
         let operations = history.operations();
-        let ends = operations.iter().filter_map(Attempt::answer);
+        let ends = operations.iter().filter_map(Attempt::response);
         let mut ends: Vec<_> = ends.filter_map(|(at, _, revision)| Some((at, revision?))).collect();
         ends.sort_unstable();
         let (mut passed, mut known) = (0, 0);
@@ -105,7 +105,7 @@ impl<'a> Numbered<'a> {
     }
 
     fn revision(&self) -> Option<u64> {
-        self.attempt.answer().and_then(|(_, _, revision)| revision)
+        self.attempt.response().and_then(|(_, _, revision)| revision)
     }
 }
 
@@ -159,7 +159,7 @@ enum Replayed {
 
 /// A state in a replay, and the write that made it.
 #[derive(Clone)]
-struct Reached<'a> {
+struct ReplayState<'a> {
     state: <Store as Model>::State,
     writer: Option<&'a Attempt>,
 }
@@ -172,7 +172,7 @@ impl<'a> Replay<'a> {
         let steps = numbered.iter().zip(operations);
         let steps = steps.map(|(numbered, operation)| Step { numbered, operation });
         let (mut answered, mut unanswered): (Vec<_>, Vec<_>) =
-            steps.partition(|step| step.operation.answer.is_some());
+            steps.partition(|step| step.operation.response.is_some());
         unanswered.retain(|step| step.numbered.is_write());
         answered.retain(|step| step.numbered.revision().is_some());
         answered.sort_by_key(|step| (step.numbered.revision(), !step.numbered.is_write()));
@@ -188,7 +188,7 @@ impl<'a> Replay<'a> {
     }
 
     fn run(mut self) -> Replayed {
-        let nothing = Reached { state: None, writer: None };
+        let nothing = ReplayState { state: None, writer: None };
         if self.explain_from(0, nothing, &mut BTreeSet::new()) {
             return Replayed::Explained;
         }
@@ -203,7 +203,12 @@ impl<'a> Replay<'a> {
 
     /// Whether the turns from this one on can be explained, when these writes without an answer are
     /// used up.
-    fn explain_from(&mut self, first: usize, mut reached: Reached<'a>, used: &mut BTreeSet<usize>) -> bool {
+    fn explain_from(
+        &mut self,
+        first: usize,
+        mut reached: ReplayState<'a>,
+        used: &mut BTreeSet<usize>,
+    ) -> bool {
         for turn in first..self.turns.len() {
             let Some(after) = self.turns[turn].step.apply(&reached) else {
                 if self.furthest.is_none_or(|(furthest, _)| turn > furthest) {
@@ -221,7 +226,7 @@ impl<'a> Replay<'a> {
     fn explain_by_unanswered(
         &mut self,
         turn: usize,
-        reached: &Reached<'a>,
+        reached: &ReplayState<'a>,
         used: &mut BTreeSet<usize>,
         last: u64,
     ) -> bool {
@@ -262,9 +267,9 @@ impl<'a> Replay<'a> {
 
 impl<'a> Step<'a> {
     /// What this leads to, if it gets its answer there.
-    fn apply(&self, reached: &Reached<'a>) -> Option<Reached<'a>> {
+    fn apply(&self, reached: &ReplayState<'a>) -> Option<ReplayState<'a>> {
         let state = self.operation.step(&reached.state)?;
         let writer = if state == reached.state { reached.writer } else { Some(self.numbered.attempt) };
-        Some(Reached { state, writer })
+        Some(ReplayState { state, writer })
     }
 }

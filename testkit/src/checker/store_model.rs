@@ -47,8 +47,8 @@ impl Model for Store {
     type Output = Output;
 
     fn step(state: &Option<Value>, input: &Input, output: Option<&Output>) -> Option<Option<Value>> {
-        let (answer, after) = apply(state, input);
-        let explained = output.is_none_or(|output| *output == answer);
+        let (response, after) = apply(state, input);
+        let explained = output.is_none_or(|output| *output == response);
         explained.then_some(after)
     }
 
@@ -76,7 +76,7 @@ impl Model for Store {
             if let Input::CompareAndSet { expected: Some(value), .. } = &operation.input {
                 mentioned.insert(value.clone());
             }
-            let output = operation.answer.as_ref().map(|answer| &answer.output);
+            let output = operation.response.as_ref().map(|response| &response.output);
             if let Some(Output::Value(Some(value)) | Output::Mismatch { current: Some(value) }) = output {
                 mentioned.insert(value.clone());
             }

@@ -24,8 +24,8 @@ pub fn frame_decoder(data: &[u8]) {
 
 /// Sound frames, but for the bytes of one that may be changed, and anything after them.
 fn frames(source: &mut Source<'_>) -> Vec<u8> {
-    use FrameKind::{ClientHello, Message, PeerHello, Refusal, Request, Response, Welcome};
-    let kinds = [PeerHello, ClientHello, Welcome, Refusal, Message, Request, Response];
+    use FrameKind::{ClientHello, Message, PeerHello, Reject, Request, Response, ServerHello};
+    let kinds = [PeerHello, ClientHello, ServerHello, Reject, Message, Request, Response];
     let mut out = Writer::new();
     for _ in 0..source.choice(6) {
         let kind = kinds[source.choice(kinds.len())];

@@ -7,24 +7,24 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use kvstore::net::{ConnectionId, Door, Readiness, Socket};
+use kvstore::net::{ConnectionId, ListenerKind, Readiness, Socket};
 use kvstore::server::conn::Limits;
 use kvstore::server::message_bus::{Encryption, Inbound, MessageBus};
 use kvstore::server::peers::PeerEntry;
-use kvstore::server::peers::{Identity, Membership, Peers};
+use kvstore::server::peers::{LocalIdentity, MembershipView, Peers};
 use kvstore::time::{Duration, Instant};
 use kvstore::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
 use kvstore::wire::Writer;
 use kvstore::wire::client::{Request, RequestBody};
-use kvstore::wire::cluster_version::Levels;
-use kvstore::wire::entry::{Admission, Configuration, Member, Reached};
+use kvstore::wire::cluster_version::VersionRange;
+use kvstore::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member};
 use kvstore::wire::frame::{self, FrameKind};
 use kvstore::wire::hello::{Confirmation, DialNumber, PeerHello};
 use kvstore::wire::peer::{Heartbeat, Message};
 
 use super::source::Source;
 
-const OWN: u64 = 2;
+const LOCAL: u64 = 2;
 const CLUSTER: ClusterId = ClusterId(9);
 /// Dials up to this number are confirmed.
 const OWNED_DIALS: u64 = 200;
@@ -59,7 +59,7 @@ impl Socket for Scripted {
         Ok(Self(VecDeque::from([Move::Bytes(out.into_bytes().to_vec())])))
     }
 
-    fn accept(outside: &mut Outside, _: Door, id: ConnectionId) -> io::Result<Self> {
+    fn accept(outside: &mut Outside, _: ListenerKind, id: ConnectionId) -> io::Result<Self> {
         let socket = outside.waiting.pop_front().ok_or(ErrorKind::WouldBlock)?;
         outside.accepted.borrow_mut().push(id);
         Ok(socket)
@@ -94,39 +94,39 @@ fn member(id: u64) -> Member {
     Member { id: NodeId(id), incarnation: Incarnation(id * 100) }
 }
 
-fn bus(outside: Outside, is_founded: bool) -> MessageBus<Scripted> {
+fn bus(outside: Outside, is_bootstrapped: bool) -> MessageBus<Scripted> {
     let address = |id: u64| SocketAddr::from(([10, 0, 0, id as u8], 9000));
     let configuration =
-        Configuration::founding(CLUSTER, 1, (1..=3).map(|id| (member(id), address(id).to_string())))
+        Configuration::bootstrap(CLUSTER, 1, (1..=3).map(|id| (member(id), address(id).to_string())))
             .expect("distinct members");
     let others = [1, 3];
     let entries = others.map(|id| PeerEntry { node: None, address: address(id).to_string() });
-    let identity = Identity {
-        node: NodeId(OWN),
-        incarnation: member(OWN).incarnation,
+    let identity = LocalIdentity {
+        node: NodeId(LOCAL),
+        incarnation: member(LOCAL).incarnation,
         boot: BootNumber(1),
         last_index: LogIndex(1),
-        advertise: address(OWN).to_string(),
-        levels: Levels::OWN,
+        advertise: address(LOCAL).to_string(),
+        versions: VersionRange::SUPPORTED,
     };
     let peers = Peers::new(
         identity,
         Duration::from_millis(30),
         entries.to_vec(),
-        if is_founded {
-            let admission = Some(Admission { cluster: CLUSTER, index: LogIndex(1), removed: None });
+        if is_bootstrapped {
+            let join_record = Some(JoinRecord { cluster: CLUSTER, index: LogIndex(1), removed: None });
             let configurations = vec![configuration];
-            Membership {
-                admission,
+            MembershipView {
+                join_record,
                 configurations,
                 committed: LogIndex(1),
                 since: LogIndex(1),
-                ..Membership::default()
+                ..MembershipView::default()
             }
         } else {
-            Membership::default()
+            MembershipView::default()
         },
-        &[(member(1), Reached { boot: BootNumber(3), ..Reached::default() })],
+        &[(member(1), HighWaterMark { boot: BootNumber(3), ..HighWaterMark::default() })],
         [1; 32],
     );
     let limits = Limits { clients: 4, unknown: 4, ..Limits::for_descriptors(1000, 2) };
@@ -137,7 +137,7 @@ fn bus(outside: Outside, is_founded: bool) -> MessageBus<Scripted> {
 /// each.
 pub fn handshake(data: &[u8]) {
     let mut source = Source::new(data);
-    let is_founded = source.flag();
+    let is_bootstrapped = source.flag();
     let mut waiting = VecDeque::new();
     while !source.is_empty() && waiting.len() < 12 {
         let moves = (0..source.choice(8)).map(|_| next_move(&mut source)).collect();
@@ -145,12 +145,12 @@ pub fn handshake(data: &[u8]) {
     }
     let connections = waiting.len();
     let accepted = Rc::new(RefCell::new(Vec::new()));
-    let mut bus = bus(Outside { waiting, accepted: Rc::clone(&accepted) }, is_founded);
+    let mut bus = bus(Outside { waiting, accepted: Rc::clone(&accepted) }, is_bootstrapped);
     let mut heard = Heard::default();
     let mut now = Instant::ZERO;
     for _ in 0..8 * (connections + 1) {
         now += Duration::from_millis(50);
-        bus.on_listener_ready(Door::Main);
+        bus.on_listener_ready(ListenerKind::Main);
         bus.accept(now);
         // More may have come since a read took less than it could have.
         for id in accepted.borrow().iter() {
@@ -166,7 +166,7 @@ pub fn handshake(data: &[u8]) {
         bus.fire_timers(now);
         bus.reap();
         while let Some(inbound) = bus.next_inbound() {
-            heard.judge(inbound, is_founded);
+            heard.judge(inbound, is_bootstrapped);
         }
     }
 }
@@ -191,7 +191,7 @@ fn next_move(source: &mut Source<'_>) -> Move {
         }
         _ => {
             let (id, body) = (source.u64(), RequestBody::Status);
-            let request = Request { id, time_left_ms: 100, silent_leader: None, body };
+            let request = Request { id, time_left_ms: 100, unresponsive_leader: None, body };
             frame::encode(FrameKind::Request, &mut out, |out| request.encode(out));
         }
     }
@@ -216,8 +216,8 @@ fn hello(source: &mut Source<'_>) -> PeerHello {
     let boot = if source.flag() { BootNumber(3) } else { BootNumber(source.number(4)) };
     let last_index = LogIndex(source.number(4));
     let dial = DialNumber(u64::from(source.byte()));
-    let admitted = LogIndex(source.number(4));
-    let (node, levels) = (NodeId(node), Levels::OWN);
+    let joined = LogIndex(source.number(4));
+    let (node, versions) = (NodeId(node), VersionRange::SUPPORTED);
     let has_moved = dial.0 % 4 == 3;
     PeerHello {
         cluster,
@@ -228,10 +228,10 @@ fn hello(source: &mut Source<'_>) -> PeerHello {
         dial,
         advertise,
         met,
-        admitted,
+        joined,
         has_moved,
         committed_voters: None,
-        levels,
+        versions,
     }
 }
 
@@ -243,20 +243,22 @@ struct Heard {
 }
 
 impl Heard {
-    fn judge(&mut self, inbound: Inbound, is_founded: bool) {
+    fn judge(&mut self, inbound: Inbound, is_bootstrapped: bool) {
         match inbound {
             Inbound::Message(node, _) => {
-                assert!(is_founded && node != member(OWN), "{node} is no other member");
+                assert!(is_bootstrapped && node != member(LOCAL), "{node} is no other member");
                 assert_eq!(self.linked.get(&node), Some(&true), "{node} has no link");
             }
             Inbound::LinkUp(node, boot, ..) => {
-                assert!([1, 3].map(member).contains(&node) || !is_founded, "{node} is no other member");
-                let is_known = is_founded && node == member(1);
+                assert!([1, 3].map(member).contains(&node) || !is_bootstrapped, "{node} is no other member");
+                let is_known = is_bootstrapped && node == member(1);
                 assert!(!is_known || boot >= BootNumber(3), "boot {boot} was seen before");
                 self.linked.insert(node, true);
             }
-            Inbound::Knock(_) => assert!(is_founded, "only members are asked to let others in"),
-            Inbound::Removed(_) | Inbound::Unfit(_) => assert!(is_founded, "only members can stop a node"),
+            Inbound::JoinRequest(_) => assert!(is_bootstrapped, "only members are asked to let others in"),
+            Inbound::Removed(_) | Inbound::Unfit(_) => {
+                assert!(is_bootstrapped, "only members can stop a node")
+            }
             Inbound::LinkDown(node) => {
                 assert_eq!(self.linked.insert(node, false), Some(true), "{node} had no link");
             }
@@ -272,7 +274,9 @@ impl Heard {
             // Whoever sends a letter that begins no frame may look at pages.
             Inbound::Http(..) => {}
             Inbound::PeerDead(node) => assert_ne!(self.linked.get(&node), Some(&true), "{node} is linked"),
-            Inbound::Found(configuration) => assert!(!is_founded, "founded twice: {configuration:?}"),
+            Inbound::Bootstrap(configuration) => {
+                assert!(!is_bootstrapped, "founded twice: {configuration:?}")
+            }
         }
     }
 }

@@ -1,25 +1,25 @@
 //! Requests over HTTP are the same however their bytes arrive, until one is the last.
 
 use bytes::BytesMut;
-use kvstore::net::Door;
-use kvstore::server::http::{self, Entrance, Request, Then};
+use kvstore::net::ListenerKind;
+use kvstore::server::http::{self, AfterResponse, HttpRequest, RequestOrigin};
 
 /// The first byte says where the second piece begins.
 pub fn http_requests(data: &[u8]) {
     let Some((at, bytes)) = data.split_first() else { return };
     let (first, second) = bytes.split_at(usize::from(*at).min(bytes.len()));
     for is_loopback in [false, true] {
-        let entrance = Entrance { door: Door::Main, is_loopback, stranger: None };
+        let entrance = RequestOrigin { listener: ListenerKind::Main, is_loopback, unauthenticated: None };
         assert_eq!(requests(&[first, second], entrance), requests(&[bytes], entrance));
     }
 }
 
-fn requests(pieces: &[&[u8]], entrance: Entrance<'_>) -> Vec<Request> {
+fn requests(pieces: &[&[u8]], entrance: RequestOrigin<'_>) -> Vec<HttpRequest> {
     let (mut input, mut requests) = (BytesMut::new(), Vec::new());
     for piece in pieces {
         input.extend_from_slice(piece);
         while let Some(request) = http::cut(&mut input, entrance) {
-            let is_last = request.manner.then != Then::GoOn;
+            let is_last = request.options.then != AfterResponse::KeepAlive;
             requests.push(request);
             if is_last {
                 return requests;

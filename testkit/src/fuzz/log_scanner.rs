@@ -5,10 +5,10 @@ use std::ops::Range;
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use kvstore::storage::{Batch, Disk, OpenError, Options, Recovered, Storage};
+use kvstore::storage::{Batch, Disk, OpenError, Recovered, Storage, StorageOptions};
 use kvstore::types::{BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
-use kvstore::wire::cluster_version::Levels;
-use kvstore::wire::entry::{Configuration, Entry, HardState, Member, Payload, Reached};
+use kvstore::wire::cluster_version::VersionRange;
+use kvstore::wire::entry::{Configuration, Entry, HardState, HighWaterMark, Member, Payload};
 
 use super::source::Source;
 use crate::memory_disk::Memory;
@@ -17,7 +17,8 @@ use crate::memory_disk::Memory;
 const VOTE: Member = Member { id: NodeId(2), incarnation: Incarnation(2) };
 const NODE: NodeId = NodeId(2);
 const INCARNATION: Incarnation = Incarnation(5);
-const OPTIONS: Options = Options { segment_bytes: 16 << 10, sync: true, levels: Levels::OWN };
+const OPTIONS: StorageOptions =
+    StorageOptions { segment_bytes: 16 << 10, sync: true, versions: VersionRange::SUPPORTED };
 const PAGE: usize = 4096;
 const RECORD_HEADER: usize = 40;
 const TURNS: u64 = 40;
@@ -65,7 +66,7 @@ fn write_log() -> Log {
         Storage::open(disk.clone(), NODE, OPTIONS, INCARNATION).expect("an empty directory");
     let voter = |id| (Member { id: NodeId(id), incarnation: Incarnation(id) }, String::new());
     let configuration =
-        Configuration::founding(ClusterId(7), 1, (1..=3).map(voter)).expect("distinct members");
+        Configuration::bootstrap(ClusterId(7), 1, (1..=3).map(voter)).expect("distinct members");
     let mut entries =
         vec![Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, Payload::Configuration(configuration))];
     let mut states = vec![(HardState::default(), Vec::new())];
@@ -78,10 +79,10 @@ fn write_log() -> Log {
         let index = LogIndex(entries.len() as u64 + u64::from(turn % 7 != 0));
         let content = Bytes::from(vec![turn as u8; 300 + 37 * (turn as usize % 9)]);
         let entry = Entry::new(index, hard_state.term, ClusterTime(turn), Payload::Command(content));
-        let peers = [(VOTE, Reached { boot: BootNumber(turn), ..Reached::default() })];
+        let peers = [(VOTE, HighWaterMark { boot: BootNumber(turn), ..HighWaterMark::default() })];
         let batch = Batch {
             hard_state: Some(hard_state),
-            admission: None,
+            join_record: None,
             entries: std::slice::from_ref(&entry),
             peers: &peers,
         };

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use kvstore::wire::client::{Command, Outcome, Request, Response};
 use kvstore::wire::entry::{Configuration, Entry, HardState, SnapshotId};
-use kvstore::wire::hello::{PeerHello, Refusal, Welcome};
+use kvstore::wire::hello::{PeerHello, Reject, ServerHello};
 use kvstore::wire::peer::Message;
 use kvstore::wire::{Reader, Writer};
 
@@ -23,8 +23,8 @@ pub fn messages(data: &[u8]) {
         3 => whole(&bytes, Command::decode, Command::encode),
         4 => whole(&bytes, Entry::decode, |entry, out| out.put(entry.encoded())),
         5 => prefix(&bytes, PeerHello::decode, PeerHello::encode),
-        6 => prefix(&bytes, Welcome::decode, Welcome::encode),
-        7 => prefix(&bytes, Refusal::decode, Refusal::encode),
+        6 => prefix(&bytes, ServerHello::decode, ServerHello::encode),
+        7 => prefix(&bytes, Reject::decode, Reject::encode),
         8 => prefix(&bytes, HardState::decode, HardState::encode),
         9 => prefix(&bytes, Configuration::decode, Configuration::encode),
         _ => {

@@ -2,8 +2,8 @@
 //! hold in every state, and what only rises rises.
 
 use bytes::Bytes;
-use kvstore::raft::invariants::{View, check, check_step};
-use kvstore::raft::{Config, LogBounds, Raft};
+use kvstore::raft::invariants::{InvariantState, check, check_step};
+use kvstore::raft::{Config, LogLimits, Raft};
 use kvstore::time::{Duration, Instant};
 use kvstore::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use kvstore::wire::Writer;
@@ -17,7 +17,7 @@ use kvstore::wire::peer::{
 
 use super::source::Source;
 
-const OWN: Member = Member { id: NodeId(1), incarnation: Incarnation(1) };
+const LOCAL: Member = Member { id: NodeId(1), incarnation: Incarnation(1) };
 /// Messages that this node sent, and that a friendly node may still answer.
 const MAX_ASKED: usize = 16;
 
@@ -34,18 +34,18 @@ pub fn roles_taken(data: &[u8]) -> Vec<RoleName> {
     let mut roles = Vec::new();
     let mut source = Source::new(data);
     let voters = (1..=5).map(|id| (node(id), String::new()));
-    let configuration = Configuration::founding(ClusterId(7), 1, voters).expect("distinct members");
-    let founding =
+    let configuration = Configuration::bootstrap(ClusterId(7), 1, voters).expect("distinct members");
+    let bootstrap =
         Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, Payload::Configuration(configuration));
     let mut now = Instant::ZERO;
-    let mut raft = Raft::new(Config::new(OWN, 1), HardState::default(), vec![founding], now);
+    let mut raft = Raft::new(Config::new(LOCAL, 1), HardState::default(), vec![bootstrap], now);
     let mut asked: Vec<(Member, Message)> = Vec::new();
     while !source.is_empty() {
-        let before = View::of(&raft);
+        let before = InvariantState::of(&raft);
         now += Duration::from_millis(u64::from(source.byte() % 20));
         act(&mut raft, now, &mut source, &mut asked);
         check(&raft);
-        check_step(&before, &View::of(&raft));
+        check_step(&before, &InvariantState::of(&raft));
         if !roles.contains(&raft.role_name()) {
             roles.push(raft.role_name());
         }
@@ -74,13 +74,13 @@ fn act(raft: &mut Raft, now: Instant, source: &mut Source<'_>, asked: &mut Vec<(
             drop(raft.take_snapshot_inputs());
             if let Some(snapshot) = raft.next_snapshot().filter(|_| source.choice(4) == 0) {
                 raft.on_snapshot_saved(snapshot);
-                raft.compact(now, 4, LogBounds { trailing_bytes: 0, max_bytes: 0 });
+                raft.compact(now, 4, LogLimits { trailing_bytes: 0, max_bytes: 0 });
             }
         }
         10 | 11 if !asked.is_empty() => {
             let (from, question) = asked.swap_remove(source.choice(asked.len()));
-            if let Some(answer) = fair_answer(&question) {
-                raft.step(now, from, answer);
+            if let Some(response) = fair_response(&question) {
+                raft.step(now, from, response);
             }
         }
         12 => {
@@ -105,7 +105,7 @@ fn over_the_wire(message: &Message) -> Option<Message> {
 }
 
 /// What a friendly node would answer, so that every role is reached.
-fn fair_answer(question: &Message) -> Option<Message> {
+fn fair_response(question: &Message) -> Option<Message> {
     Some(match question {
         Message::PreVote(m) => {
             Message::PreVoteResponse(PreVoteResponse { term: m.term, round: m.round, vote_granted: true })
@@ -196,12 +196,12 @@ fn entries(prev: LogIndex, term: Term, source: &mut Source<'_>) -> Vec<Entry> {
     let entry = |offset| {
         let index = prev.0.checked_add(offset)?;
         let entry_term = Term(source.number(term.0).min(term.0));
-        let stamp = ClusterTime(source.number(0));
+        let timestamp = ClusterTime(source.number(0));
         let payload = match source.flag() {
             true => Payload::NoOp { leader: NodeId(source.number(1)) },
             false => Payload::Command(Bytes::from_static(b"x")),
         };
-        Some(Entry::new(LogIndex(index), entry_term, stamp, payload))
+        Some(Entry::new(LogIndex(index), entry_term, timestamp, payload))
     };
     (1..=count).map_while(entry).collect()
 }

@@ -4,19 +4,20 @@
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use kvstore::kv::{Limits, SnapshotReader, SnapshotWriter, StateMachine};
-use kvstore::storage::{Batch, Event, Options, Storage};
+use kvstore::kv::{SessionLimits, SnapshotReader, SnapshotWriter, StateMachine};
+use kvstore::storage::{Batch, Storage, StorageEvent, StorageOptions};
 use kvstore::types::{
     ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Sequence, Term,
 };
 use kvstore::wire::client::{Command, Operation, Write};
-use kvstore::wire::cluster_version::Levels;
+use kvstore::wire::cluster_version::VersionRange;
 use kvstore::wire::entry::{Configuration, Entry, HardState, Member, Payload, Snapshot, SnapshotId};
 
 use super::source::Source;
 use crate::memory_disk::Memory;
 
-const OPTIONS: Options = Options { segment_bytes: 16 << 10, sync: true, levels: Levels::OWN };
+const OPTIONS: StorageOptions =
+    StorageOptions { segment_bytes: 16 << 10, sync: true, versions: VersionRange::SUPPORTED };
 const INDEX: u64 = 9;
 
 /// The first byte says whether the rest are changes to a snapshot's file, or to the state in it.
@@ -35,15 +36,15 @@ pub fn snapshot_reader(data: &[u8]) {
 }
 
 fn write_state() -> Vec<u8> {
-    let mut state = StateMachine::new(Limits::STANDARD);
+    let mut state = StateMachine::new(SessionLimits::STANDARD);
     for number in 1..INDEX {
         let client = match number % 2 {
             0 => ClientId::Named(ClientName::new(b"somebody").expect("a short name")),
-            _ => ClientId::Library { born: ClusterTime(number), nonce: number },
+            _ => ClientId::Ephemeral { born: ClusterTime(number), nonce: number },
         };
         let key = Bytes::from(format!("key {}", number / 2));
         let value = Bytes::from(vec![7; number as usize]);
-        let closed = ClientId::Library { born: ClusterTime(number - 1), nonce: number - 1 };
+        let closed = ClientId::Ephemeral { born: ClusterTime(number - 1), nonce: number - 1 };
         let operation = match number % 4 {
             0 => Operation::CompareAndSet { key, expected: None, new: value },
             1 => Operation::Put { key, value },
@@ -67,9 +68,9 @@ fn write_file(state: &[u8]) -> Vec<u8> {
     let opened = Storage::open(disk.clone(), NodeId(2), OPTIONS, Incarnation(5));
     let (mut storage, _) = opened.expect("an empty directory");
     let voter = (Member { id: NodeId(2), incarnation: Incarnation(5) }, String::new());
-    let configuration = Configuration::founding(ClusterId(7), 1, [voter]).expect("one member");
-    let founding = Payload::Configuration(configuration.clone());
-    let mut entries = vec![Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, founding)];
+    let configuration = Configuration::bootstrap(ClusterId(7), 1, [voter]).expect("one member");
+    let bootstrap = Payload::Configuration(configuration.clone());
+    let mut entries = vec![Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, bootstrap)];
     let command = |index| {
         Entry::new(LogIndex(index), Term(1), ClusterTime::ZERO, Payload::Command(Bytes::from_static(b"x")))
     };
@@ -77,10 +78,10 @@ fn write_file(state: &[u8]) -> Vec<u8> {
     let hard_state = Some(HardState { term: Term(1), voted_for: None });
     storage.persist(&Batch { hard_state, entries: &entries, ..Batch::default() }).expect("a good disk");
     let snapshot =
-        Snapshot { index: LogIndex(INDEX), term: Term(1), stamp: ClusterTime::ZERO, configuration };
+        Snapshot { index: LogIndex(INDEX), term: Term(1), timestamp: ClusterTime::ZERO, configuration };
     let slices: Vec<Bytes> = state.chunks(50).map(Bytes::copy_from_slice).collect();
     storage.write_snapshot(snapshot, state.len() as u64, slices.into_iter());
-    assert_eq!(storage.next_event().expect("a good disk"), Some(Event::SnapshotWritten));
+    assert_eq!(storage.next_event().expect("a good disk"), Some(StorageEvent::SnapshotWritten));
     storage.save_snapshot().expect("a good disk");
     disk.content("0000000009.snap")
 }
@@ -117,15 +118,15 @@ fn read_file(bytes: &[u8], intact: &[u8]) {
     let id = SnapshotId { index: LogIndex(INDEX), term: Term(1), bytes: bytes.len() as u64, checksum };
     let read = |piece: usize| {
         let mut storage = storage();
-        storage.begin_copy(id);
+        storage.begin_receive(id);
         let mut state = Vec::new();
         for piece in bytes.chunks(piece) {
-            match storage.write_copy(Bytes::copy_from_slice(piece)) {
+            match storage.write_received(Bytes::copy_from_slice(piece)) {
                 Ok(payloads) => state.extend(payloads.concat()),
                 Err(error) => return (state, Err(error)),
             }
         }
-        let snapshot = storage.copied_snapshot().cloned();
+        let snapshot = storage.received_snapshot().cloned();
         (state, Ok(snapshot))
     };
     let whole = read(bytes.len().max(1));
@@ -141,7 +142,7 @@ fn read_file(bytes: &[u8], intact: &[u8]) {
 /// A state is found or refused, and the same in any pieces.
 fn read_state(bytes: &[u8]) {
     let read = |piece: usize| {
-        let mut reader = SnapshotReader::new(Limits::STANDARD);
+        let mut reader = SnapshotReader::new(SessionLimits::STANDARD);
         bytes.chunks(piece).try_for_each(|piece| reader.feed(piece))?;
         reader.finish().map(|state| state.digest())
     };

@@ -13,7 +13,7 @@ use super::{Command, Nodes};
 use crate::binary;
 
 /// How long anything of this may take.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Nodes {
     /// A snapshot on each node, one after the other, while all else goes on.
@@ -33,8 +33,9 @@ impl Nodes {
 
     /// The longest turn that nodes told of since then, with work for snapshots in it.
     pub fn longest_snapshot_turn_ms(&mut self, since: Instant) -> Result<f64> {
-        let told = self.cluster.lines_since(since, |line| line.contains("longest_turn_ms="));
-        let turns = told.iter().filter_map(|line| line.text.rsplit_once("longest_turn_ms=")?.1.parse().ok());
+        let reported = self.cluster.lines_since(since, |line| line.contains("longest_turn_ms="));
+        let turns =
+            reported.iter().filter_map(|line| line.text.rsplit_once("longest_turn_ms=")?.1.parse().ok());
         turns.reduce(f64::max).context("no node told of a snapshot")
     }
 
@@ -59,7 +60,7 @@ impl Nodes {
         let endpoint = self.cluster.endpoint(node);
         let began = Instant::now();
         self.cluster.start(node)?;
-        Client::connect(Options::new([endpoint]).with_timeout(PATIENCE))?.get("bench/0000000000")?;
+        Client::connect(Options::new([endpoint]).with_timeout(TIMEOUT))?.get("bench/0000000000")?;
         Ok(began.elapsed())
     }
 
@@ -70,7 +71,7 @@ impl Nodes {
         let endpoints: Vec<String> = (0..self.count).map(|node| self.cluster.endpoint(node)).collect();
         let began = Instant::now();
         (0..self.count).try_for_each(|node| self.cluster.start(node))?;
-        Client::connect(Options::new(endpoints).with_timeout(PATIENCE))?.put("bench/0000000000", "")?;
+        Client::connect(Options::new(endpoints).with_timeout(TIMEOUT))?.put("bench/0000000000", "")?;
         Ok(began.elapsed())
     }
 
@@ -88,7 +89,7 @@ impl Nodes {
         self.cluster.start(node)?;
         let mut there = self.cluster.client_of(node)?;
         let mut leader = self.cluster.client_of(self.leader)?;
-        while began.elapsed() < PATIENCE {
+        while began.elapsed() < TIMEOUT {
             let goal = leader.status()?.value.commit;
             if there.status()?.value.applied.0 + 1_000 >= goal.0 {
                 return Ok(began.elapsed());
@@ -96,7 +97,7 @@ impl Nodes {
             // Nothing tells when it has caught up; asking is the only way.
             thread::sleep(Duration::from_millis(50));
         }
-        anyhow::bail!("node {} has not caught up within {PATIENCE:?}", node + 1)
+        anyhow::bail!("node {} has not caught up within {TIMEOUT:?}", node + 1)
     }
 
     /// Elections of which any node told since then.

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore::types::{ClientId, ClientName};
 use kvstore::wire::client::{RequestBody, ResponseBody};
 use kvstore::wire::frame::{Frame, FrameKind, HEADER_BYTES};
-use kvstore::wire::hello::{Refusal, RefusalReason};
+use kvstore::wire::hello::{Reject, RejectReason};
 use kvstore::wire::{MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, Reader};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -13,9 +13,9 @@ use super::Target;
 use crate::raw::{Raw, client_hello, frame, get, header, put, request};
 
 /// The reason of a refusal, if that is what was answered last.
-fn refusal(frames: &[Frame]) -> Option<RefusalReason> {
-    let last = frames.last().filter(|frame| frame.kind == FrameKind::Refusal)?;
-    Some(Refusal::decode(&mut Reader::new(last.payload.clone())).ok()?.reason)
+fn rejection(frames: &[Frame]) -> Option<RejectReason> {
+    let last = frames.last().filter(|frame| frame.kind == FrameKind::Reject)?;
+    Some(Reject::decode(&mut Reader::new(last.payload.clone())).ok()?.reason)
 }
 
 fn with(mut bytes: Vec<u8>, offset: usize, value: u8) -> Vec<u8> {
@@ -24,9 +24,9 @@ fn with(mut bytes: Vec<u8>, offset: usize, value: u8) -> Vec<u8> {
 }
 
 /// What is sent, and the refusal that it gets; none if the header was not sound.
-fn nonsense(limit: u32) -> Vec<(&'static str, Vec<u8>, Option<RefusalReason>)> {
+fn protocol_error(limit: u32) -> Vec<(&'static str, Vec<u8>, Option<RejectReason>)> {
     use FrameKind::Request;
-    use RefusalReason::{FrameTooLarge, Malformed};
+    use RejectReason::{FrameTooLarge, Malformed};
     let sound = request(1, RequestBody::Status);
     vec![
         ("an empty request", frame(Request, |_| {}), Some(Malformed)),
@@ -36,7 +36,7 @@ fn nonsense(limit: u32) -> Vec<(&'static str, Vec<u8>, Option<RefusalReason>)> {
         ("an unknown kind", with(sound.clone(), 3, 0), Some(Malformed)),
         ("another unknown kind", with(sound.clone(), 3, 255), Some(Malformed)),
         ("a wrong checksum", with(sound.clone(), 8, sound[8] ^ 1), Some(Malformed)),
-        ("a frame that has no place here", frame(FrameKind::Welcome, |_| {}), Some(Malformed)),
+        ("a frame that has no place here", frame(FrameKind::ServerHello, |_| {}), Some(Malformed)),
         ("a node's message", frame(FrameKind::Message, |out| out.u8(0)), Some(Malformed)),
         ("a wrong magic", with(sound.clone(), 0, b'k'), None),
         ("version 0", with(sound.clone(), 2, 0), None),
@@ -62,18 +62,18 @@ fn nonsense_gets_a_refusal_if_its_header_was_sound_and_is_closed() -> Result<()>
     target.withstands(|| {
         let mut sent = Vec::new();
         let hello = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03".to_vec();
-        let tls = ("a TLS hello", hello, Some(RefusalReason::Certificate));
-        for (what, bytes, expected) in nonsense(MAX_HELLO_BYTES).into_iter().chain([tls]) {
+        let tls = ("a TLS hello", hello, Some(RejectReason::Certificate));
+        for (what, bytes, expected) in protocol_error(MAX_HELLO_BYTES).into_iter().chain([tls]) {
             sent.push((format!("{what}, first"), say(Raw::connect(target.port())?, &bytes)?, expected));
         }
         // A client that was welcomed has no deadline: whatever closes it here is the answer.
-        for (what, bytes, expected) in nonsense(MAX_CLIENT_FRAME_BYTES) {
+        for (what, bytes, expected) in protocol_error(MAX_CLIENT_FRAME_BYTES) {
             let (raw, _) = Raw::client(target.port())?;
             sent.push((format!("{what}, from a client"), say(raw, &bytes)?, expected));
         }
         for (what, mut raw, expected) in sent {
             let frames = raw.rest().with_context(|| what.clone())?;
-            ensure!(refusal(&frames) == expected, "{what}: {frames:?}");
+            ensure!(rejection(&frames) == expected, "{what}: {frames:?}");
         }
         Ok(())
     })
@@ -89,11 +89,11 @@ fn request_that_is_malformed_behind_its_id_is_answered_and_the_connection_stays(
         for cut in 8..body {
             raw.send(&frame(FrameKind::Request, |out| out.put(&bytes[..cut])))?;
             let response = raw.response()?;
-            ensure!(response.id == 7 && matches!(response.body, ResponseBody::Refused(_)), "{response:?}");
+            ensure!(response.id == 7 && matches!(response.body, ResponseBody::Error(_)), "{response:?}");
         }
         bytes.push(0);
         raw.send(&frame(FrameKind::Request, |out| out.put(&bytes)))?;
-        ensure!(matches!(raw.response()?.body, ResponseBody::Refused(_)), "a byte too many was taken");
+        ensure!(matches!(raw.response()?.body, ResponseBody::Error(_)), "a byte too many was taken");
         raw.send(&request(8, RequestBody::Status))?;
         ensure!(raw.response()?.id == 8);
         Ok(())
@@ -161,11 +161,11 @@ fn sound_frames_cut_anywhere_and_one_by_one_are_answered_alike() -> Result<()> {
 }
 
 fn check_conversation(raw: &mut Raw) -> Result<()> {
-    ensure!(raw.next()?.is_some_and(|frame| frame.kind == FrameKind::Welcome), "no welcome");
+    ensure!(raw.next()?.is_some_and(|frame| frame.kind == FrameKind::ServerHello), "no welcome");
     let mut ids = Vec::new();
     for _ in 0..3 {
         let response = raw.response()?;
-        ensure!(!matches!(response.body, ResponseBody::Refused(_)), "{response:?}");
+        ensure!(!matches!(response.body, ResponseBody::Error(_)), "{response:?}");
         ids.push(response.id);
     }
     ids.sort_unstable();

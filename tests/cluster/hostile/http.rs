@@ -5,10 +5,10 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use kvstore::local_cluster::PATIENCE;
+use kvstore::local_cluster::TIMEOUT;
 
 use super::Target;
-use crate::http::{exchange, read_answer};
+use crate::http::{exchange, read_response};
 use crate::raw::Raw;
 
 const SCRAPE: &[u8] = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n";
@@ -17,28 +17,28 @@ const SCRAPE: &[u8] = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n";
 fn thousand_scrapes_a_second_and_silent_connections_harm_nobody() -> Result<()> {
     let target = Target::new()?;
     target.withstands(|| {
-        let mut silent = Vec::new();
+        let mut idle = Vec::new();
         for _ in 0..100 {
             let mut raw = Raw::connect(target.port())?;
             raw.send(b"GET /live")?;
-            silent.push(raw);
+            idle.push(raw);
         }
         let stream = TcpStream::connect(("127.0.0.1", target.port()))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_nodelay(true)?;
         let (mut writer, mut reader) = (stream.try_clone()?, BufReader::new(stream));
         let began = Instant::now();
         for scrape in 1..=3_000_u32 {
             writer.write_all(SCRAPE)?;
-            ensure!(read_answer(&mut reader)?.len() > 1_000);
+            ensure!(read_response(&mut reader)?.len() > 1_000);
             let ahead = (Duration::from_millis(1) * scrape).saturating_sub(began.elapsed());
             std::thread::sleep(ahead); // the pace of the load
         }
-        let (used, cap) = target.bound("http_connections")?;
-        ensure!(used <= cap && cap == 64, "{used} of {cap} connections over HTTP");
+        let (used, limit) = target.resource("http_connections")?;
+        ensure!(used <= limit && limit == 64, "{used} of {limit} connections over HTTP");
         Ok(())
     })?;
-    let answer = exchange(target.port(), "GET /metrics HTTP/1.1\r\nHost: evil.example\r\n\r\n")?;
-    ensure!(answer.starts_with("HTTP/1.1 403 ") && !answer.contains("kvstore_"), "{answer}");
+    let response = exchange(target.port(), "GET /metrics HTTP/1.1\r\nHost: evil.example\r\n\r\n")?;
+    ensure!(response.starts_with("HTTP/1.1 403 ") && !response.contains("kvstore_"), "{response}");
     Ok(())
 }

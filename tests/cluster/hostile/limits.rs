@@ -5,7 +5,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use testkit::setup::{CALM, eventually, founded, prepared_with, raise_descriptor_limit};
+use testkit::setup::{CALM, bootstrapped, eventually, prepared_with, raise_descriptor_limit};
 use testkit::skip;
 
 use super::{Target, processor_time};
@@ -32,7 +32,7 @@ fn ten_thousand_idle_clients_are_served_and_take_little_memory() -> Result<()> {
         }
         let growth = target.growth()? as usize;
         ensure!(growth < IDLE * (10 << 10), "{growth} bytes for {IDLE} idle clients");
-        let (used, _) = target.bound("client_connections")?;
+        let (used, _) = target.resource("client_connections")?;
         ensure!(used as usize >= IDLE, "only {used} clients are counted");
         Ok(())
     })
@@ -58,9 +58,9 @@ fn node_without_descriptors_survives_and_recovers_and_its_peers_still_connect() 
     // Some are refused, with a word, or pushed out; as many as may are welcomed.
     let kinds =
         crowd.iter_mut().map(|raw| Ok(raw.next()?.map(|frame| frame.kind))).collect::<Result<Vec<_>>>()?;
-    let welcomed =
-        kinds.iter().filter(|kind| **kind == Some(kvstore::wire::frame::FrameKind::Welcome)).count();
-    ensure!((5..64).contains(&welcomed), "{welcomed} of 200 were welcomed");
+    let connected =
+        kinds.iter().filter(|kind| **kind == Some(kvstore::wire::frame::FrameKind::ServerHello)).count();
+    ensure!((5..64).contains(&connected), "{connected} of 200 were welcomed");
 
     // A peer that comes back finds its way in, though clients hold all the places that they may.
     cluster.signal(2, rustix::process::Signal::KILL)?;
@@ -84,7 +84,7 @@ fn node_without_descriptors_survives_and_recovers_and_its_peers_still_connect() 
 /// Nobody who listens on the machine keeps a descriptor of a node that ended.
 #[test]
 fn node_leaves_no_process_and_no_lock_behind() -> Result<()> {
-    let mut cluster = founded(1)?;
+    let mut cluster = bootstrapped(1)?;
     let pid = cluster.pid(0)?.as_raw_nonzero();
     let threads = fs::read_dir(format!("/proc/{pid}/task"))?.count();
     ensure!(threads <= 5, "a node has {threads} threads: the loop, the log's writer, three for the disk");

@@ -15,9 +15,9 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::Client;
-use kvstore::local_cluster::{Cluster, PATIENCE};
+use kvstore::local_cluster::{Cluster, TIMEOUT};
 use kvstore::wire::client::NodeStatus;
-use testkit::setup::{CALM, client_of, eventually, founded_in};
+use testkit::setup::{CALM, bootstrapped_in, client_of, eventually};
 
 /// What a node may keep of an attack, warm caches included.
 const KEPT_BYTES: u64 = 24 << 20;
@@ -39,7 +39,7 @@ impl Target {
     }
 
     fn with(options: &[&str]) -> Result<Self> {
-        let cluster = founded_in(3, options, &[GIVE_BACK])?;
+        let cluster = bootstrapped_in(3, options, &[GIVE_BACK])?;
         // Memory that any work takes for good is taken before.
         let mut client = cluster.client()?;
         for _ in 0..20 {
@@ -60,10 +60,10 @@ impl Target {
     }
 
     /// A bound of the leader, as its status shows it: present use and cap.
-    fn bound(&self, name: &str) -> Result<(u64, u64)> {
-        let bounds = self.cluster.status(0)?.bounds;
-        let bound = bounds.iter().find(|bound| bound.name == name);
-        bound.map(|bound| (bound.used, bound.cap)).with_context(|| format!("no bound {name}"))
+    fn resource(&self, name: &str) -> Result<(u64, u64)> {
+        let resources = self.cluster.status(0)?.resources;
+        let resource = resources.iter().find(|resource| resource.name == name);
+        resource.map(|resource| (resource.used, resource.limit)).with_context(|| format!("no bound {name}"))
     }
 
     /// Attacks while a bystander reads and writes, and checks that nothing has come of it.
@@ -87,14 +87,14 @@ impl Target {
             let NodeStatus { term, leader, .. } = self.cluster.status(node)?;
             let seen = (term.0, leader.map(|leader| leader.0));
             ensure!(seen == (1, Some(1)), "node {} sees term and leader {seen:?}", node + 1);
-            let mut client = client_of(&self.cluster, &[node], PATIENCE)?;
+            let mut client = client_of(&self.cluster, &[node], TIMEOUT)?;
             client.put("after", "the attack")?;
             ensure!(client.get("after")?.value.as_deref() == Some(&b"the attack"[..]));
         }
         eventually("the attacker's connections are gone", || {
             // One is the status' own; a session that was just closed may still be there.
-            let clients = self.bound("client_connections").ok()?.0;
-            (clients <= 2 && self.bound("unknown_connections").ok()?.0 == 0).then_some(())
+            let clients = self.resource("client_connections").ok()?.0;
+            (clients <= 2 && self.resource("unknown_connections").ok()?.0 == 0).then_some(())
         })?;
         let mut growth = u64::MAX;
         eventually("memory is given back", || {

@@ -7,12 +7,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::{Cluster, PATIENCE};
+use kvstore::local_cluster::{Cluster, TIMEOUT};
 use kvstore::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
 use kvstore::wire::Reader;
-use kvstore::wire::cluster_version::Levels;
+use kvstore::wire::cluster_version::VersionRange;
 use kvstore::wire::frame::FrameKind;
-use kvstore::wire::hello::{Confirmation, DialNumber, Inquiry, PeerHello, Refusal, RefusalReason};
+use kvstore::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject, RejectReason};
 use kvstore::wire::peer::{
     AppendEntries, Message, PreVote, PreVoteResponse, RequestVote, RequestVoteResponse, TimeoutNow,
 };
@@ -36,10 +36,10 @@ fn hello(cluster: Option<ClusterId>, node: u64, incarnation: u64, boot: u64) -> 
         dial: DialNumber(DIALS.fetch_add(1, Ordering::Relaxed)),
         advertise: "127.0.0.1:1".to_owned(),
         met: Vec::new(),
-        admitted: LogIndex(1),
+        joined: LogIndex(1),
         has_moved: false,
         committed_voters: None,
-        levels: Levels::OWN,
+        versions: VersionRange::SUPPORTED,
     }
 }
 
@@ -92,29 +92,29 @@ fn absurd() -> Vec<Message> {
 }
 
 /// The last that a node says to somebody whom it refuses.
-fn refusal(raw: &mut Raw) -> Result<RefusalReason> {
+fn rejection(raw: &mut Raw) -> Result<RejectReason> {
     let frames = raw.rest()?;
-    let last = frames.last().filter(|frame| frame.kind == FrameKind::Refusal);
+    let last = frames.last().filter(|frame| frame.kind == FrameKind::Reject);
     let last = last.with_context(|| format!("{frames:?} instead of a refusal"))?;
-    Ok(Refusal::decode(&mut Reader::new(last.payload.clone()))?.reason)
+    Ok(Reject::decode(&mut Reader::new(last.payload.clone()))?.reason)
 }
 
 #[test]
 fn forged_introductions_are_refused() -> Result<()> {
     let target = Target::new()?;
     target.withstands(|| {
-        let (_, welcome) = Raw::client(target.port())?;
-        let ours = welcome.cluster;
+        let (_, server_hello) = Raw::client(target.port())?;
+        let ours = server_hello.cluster;
         let other = Some(ClusterId(7));
         let mut sent = Vec::new();
         for (node, cluster, reason) in [
-            (2, ours, RefusalReason::Removed),
-            (1, ours, RefusalReason::DuplicateId),
-            (4, ours, RefusalReason::Removed),
-            (u64::MAX, None, RefusalReason::Removed),
-            (2, other, RefusalReason::WrongCluster),
-            (2, None, RefusalReason::Removed),
-            (0, ours, RefusalReason::Malformed),
+            (2, ours, RejectReason::Removed),
+            (1, ours, RejectReason::DuplicateId),
+            (4, ours, RejectReason::Removed),
+            (u64::MAX, None, RejectReason::Removed),
+            (2, other, RejectReason::WrongCluster),
+            (2, None, RejectReason::Removed),
+            (0, ours, RejectReason::Malformed),
         ] {
             let mut raw = introduce(target.port(), &hello(cluster, node, 99, 1))?;
             // Whatever follows is not even looked at.
@@ -122,7 +122,7 @@ fn forged_introductions_are_refused() -> Result<()> {
             sent.push((raw, node, cluster, reason));
         }
         for (mut raw, node, cluster, reason) in sent {
-            let seen = refusal(&mut raw).with_context(|| format!("node {node} of {cluster:?}"))?;
+            let seen = rejection(&mut raw).with_context(|| format!("node {node} of {cluster:?}"))?;
             ensure!(seen == reason, "{seen:?} for node {node} of {cluster:?}");
         }
         Ok(())
@@ -140,7 +140,7 @@ fn messages_without_an_introduction_are_refused() -> Result<()> {
             sent.push(raw);
         }
         for mut raw in sent {
-            ensure!(refusal(&mut raw)? == RefusalReason::Malformed);
+            ensure!(rejection(&mut raw)? == RejectReason::Malformed);
         }
         Ok(())
     })
@@ -149,29 +149,29 @@ fn messages_without_an_introduction_are_refused() -> Result<()> {
 /// A node tells everybody who asks who it is: enough to introduce oneself as that node, word for word.
 fn identity(cluster: &Cluster, node: usize) -> Result<Confirmation> {
     let mut raw = Raw::connect(cluster.port(node))?;
-    raw.send(&frame(FrameKind::Inquiry, |out| {
-        Inquiry { node: NodeId(9), advertise: String::new(), dials: vec![DialNumber(1)] }.encode(out)
+    raw.send(&frame(FrameKind::DialBack, |out| {
+        DialBack { node: NodeId(9), advertise: String::new(), dials: vec![DialNumber(1)] }.encode(out)
     }))?;
-    let answer = raw.next()?.filter(|frame| frame.kind == FrameKind::Confirmation);
-    let answer = answer.context("no answer to an inquiry")?;
-    let confirmation = Confirmation::decode(&mut Reader::new(answer.payload))?;
+    let response = raw.next()?.filter(|frame| frame.kind == FrameKind::Confirmation);
+    let response = response.context("no answer to an inquiry")?;
+    let confirmation = Confirmation::decode(&mut Reader::new(response.payload))?;
     ensure!(confirmation.dials.is_empty(), "a node confirms a dial that is not its own");
     Ok(confirmation)
 }
 
 /// Introduces himself to node 1 as a node with this boot, and goes on at once as if it were that one.
 fn forge(target: &Target, who: &Confirmation, boot: u64) -> Result<Raw> {
-    let (_, welcome) = Raw::client(target.port())?;
-    let forged = hello(welcome.cluster, who.node.0, who.incarnation.0, boot);
+    let (_, server_hello) = Raw::client(target.port())?;
+    let forged = hello(server_hello.cluster, who.node.0, who.incarnation.0, boot);
     let mut raw = introduce(target.port(), &forged)?;
     absurd().iter().try_for_each(|absurd| raw.send(&message(absurd)))?;
     Ok(raw)
 }
 
 /// Whoever was refused or closed has not been answered as a node.
-fn is_not_believed(mut raw: Raw) -> Result<()> {
+fn is_not_trusted(mut raw: Raw) -> Result<()> {
     let frames = raw.rest()?;
-    let is_answered = frames.iter().any(|frame| frame.kind != FrameKind::Refusal);
+    let is_answered = frames.iter().any(|frame| frame.kind != FrameKind::Reject);
     ensure!(!is_answered, "a forged introduction was answered: {frames:?}");
     Ok(())
 }
@@ -179,7 +179,7 @@ fn is_not_believed(mut raw: Raw) -> Result<()> {
 /// Nodes 1 and 2 make a majority without node 3, so there is a link between them.
 fn are_linked(cluster: &Cluster) -> Result<()> {
     stop(cluster, 2)?;
-    client_of(cluster, &[0], PATIENCE)?.put("linked", "yes")?;
+    client_of(cluster, &[0], TIMEOUT)?.put("linked", "yes")?;
     cluster.signal(2, Signal::CONT)
 }
 
@@ -204,10 +204,10 @@ fn forged_or_replayed_introduction_of_a_member_moves_nothing_and_cuts_no_link() 
     target.withstands(|| {
         let forged = [who.boot.0, who.boot.0 + 1, u64::MAX].map(|boot| forge(&target, &who, boot));
         are_linked(&target.cluster)?;
-        forged.into_iter().try_for_each(|raw| is_not_believed(raw?))
+        forged.into_iter().try_for_each(|raw| is_not_trusted(raw?))
     })?;
     let mut below = forge(&target, &who, who.boot.0 - 1)?;
-    ensure!(refusal(&mut below)? == RefusalReason::OldBoot);
+    ensure!(rejection(&mut below)? == RejectReason::OldBoot);
     restart_is_linked(&mut target.cluster, true)
 }
 
@@ -219,8 +219,8 @@ fn forged_introduction_of_a_dead_member_is_not_believed_and_keeps_nobody_out() -
     target.cluster.wait_for_exit(1)?;
     for boot in [who.boot.0, who.boot.0 + 1, u64::MAX] {
         let mut raw = forge(&target, &who, boot)?;
-        let seen = refusal(&mut raw).with_context(|| format!("boot {boot}"))?;
-        ensure!(seen == RefusalReason::NotConfirmed, "{seen:?} for boot {boot}");
+        let seen = rejection(&mut raw).with_context(|| format!("boot {boot}"))?;
+        ensure!(seen == RejectReason::NotConfirmed, "{seen:?} for boot {boot}");
     }
     restart_is_linked(&mut target.cluster, false)
 }
@@ -256,7 +256,7 @@ fn dial_that_whoever_has_a_dead_members_port_passes_on_is_not_believed() -> Resu
         let forged = PeerHello { dial, ..hello(cluster, 3, who.incarnation.0, boot) };
         let mut raw = introduce(target.port(), &forged)?;
         absurd().iter().try_for_each(|absurd| raw.send(&message(absurd)))?;
-        is_not_believed(raw).with_context(|| format!("boot {boot}"))?;
+        is_not_trusted(raw).with_context(|| format!("boot {boot}"))?;
         drop(kept_open);
     }
     drop(listener);

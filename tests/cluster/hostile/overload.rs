@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::types::{ClientId, ClientName};
-use kvstore::wire::client::{Refused, RequestBody, ResponseBody};
+use kvstore::wire::client::{RequestBody, RequestError, ResponseBody};
 use rustix::process::Signal;
 use testkit::setup::{PATIENT, eventually, kv, stop};
 
@@ -22,14 +22,14 @@ fn large_values_asked_for_in_one_breath_are_all_answered() -> Result<()> {
         let (mut raw, _) = Raw::client(target.port())?;
         let gets: Vec<u8> = (0..GETS).flat_map(|id| get(id, "large")).collect();
         raw.send(&gets)?;
-        let (withheld, cap) = target.bound("client_withheld_bytes")?;
-        ensure!(withheld <= cap, "{withheld} bytes are withheld, {cap} may be");
+        let (withheld, limit) = target.resource("client_withheld_bytes")?;
+        ensure!(withheld <= limit, "{withheld} bytes are withheld, {limit} may be");
         let mut answered = 0;
         while answered < GETS {
             let response = raw.response().with_context(|| format!("after {answered} answers"))?;
             match response.body {
                 ResponseBody::Value(Some(value)) if value.len() == 1 << 20 => answered += 1,
-                ResponseBody::Refused(Refused::Busy(_)) => raw.send(&get(response.id, "large"))?,
+                ResponseBody::Error(RequestError::Busy(_)) => raw.send(&get(response.id, "large"))?,
                 other => anyhow::bail!("{other:?}"),
             }
         }
@@ -42,12 +42,12 @@ fn large_values_asked_for_in_one_breath_are_all_answered() -> Result<()> {
 fn flood_of_sessions_is_refused_as_busy_beyond_the_cap() -> Result<()> {
     const BEYOND: u64 = 100;
     let target = Target::new()?;
-    let (_, cap) = target.bound("named_sessions")?;
+    let (_, limit) = target.resource("named_sessions")?;
     target.withstands(|| {
         let (mut raw, _) = Raw::client(target.port())?;
         let (mut written, mut busy) = (0, 0);
-        for first in (0..cap + BEYOND).step_by(512) {
-            let numbers = first..(first + 512).min(cap + BEYOND);
+        for first in (0..limit + BEYOND).step_by(512) {
+            let numbers = first..(first + 512).min(limit + BEYOND);
             let name = |number: u64| ClientName::new(format!("flood-{number}").as_bytes()).expect("a name");
             let puts =
                 numbers.clone().flat_map(|number| put(number, ClientId::Named(name(number)), "k", b"v"));
@@ -55,12 +55,14 @@ fn flood_of_sessions_is_refused_as_busy_beyond_the_cap() -> Result<()> {
             for _ in numbers {
                 match raw.response()?.body {
                     ResponseBody::Written { .. } => written += 1,
-                    ResponseBody::Refused(Refused::Busy(cure)) if cure.contains("session close") => busy += 1,
+                    ResponseBody::Error(RequestError::Busy(hint)) if hint.contains("session close") => {
+                        busy += 1
+                    }
                     other => anyhow::bail!("{other:?}"),
                 }
             }
         }
-        ensure!((written, busy) == (cap, BEYOND), "{written} written, {busy} busy");
+        ensure!((written, busy) == (limit, BEYOND), "{written} written, {busy} busy");
         Ok(())
     })
 }
@@ -73,23 +75,23 @@ fn flood_of_writes_without_followers_is_refused_as_busy_and_the_rest_is_kept() -
     for node in [1, 2] {
         stop(cluster, node)?;
     }
-    let (mut raw, welcome) = Raw::client(target.port())?;
-    let client = |nonce| ClientId::Library { born: welcome.cluster_time, nonce };
+    let (mut raw, server_hello) = Raw::client(target.port())?;
+    let client = |nonce| ClientId::Ephemeral { born: server_hello.cluster_time, nonce };
     let value = vec![b'v'; 1 << 20];
     let puts: Vec<u8> = (0..48).flat_map(|id| put(id, client(id), "flood", &value)).collect();
     let sent = raw.send_for(&puts, Duration::from_secs(1))?;
 
-    let (used, cap) = eventually("the log is full", || {
-        target.bound("uncommitted_bytes").ok().filter(|(used, cap)| used >= cap)
+    let (used, limit) = eventually("the log is full", || {
+        target.resource("uncommitted_bytes").ok().filter(|(used, limit)| used >= limit)
     })?;
-    ensure!(used < cap + (2 << 20), "{used} uncommitted bytes, at most {cap} are allowed");
+    ensure!(used < limit + (2 << 20), "{used} uncommitted bytes, at most {limit} are allowed");
     let status = kv(cluster, 0, "--json status --timeout-ms 5000")?.json();
     ensure!(status["nodes"][0]["role"] == "leader", "{status}");
     // A loaded machine may deliver the last answer after the deadline, and then nobody knows.
-    let refused = eventually("a definite no", || {
-        kv(cluster, 0, "--json put k v --timeout-ms 2000").ok().filter(|refused| refused.status == 4)
+    let rejected = eventually("a definite no", || {
+        kv(cluster, 0, "--json put k v --timeout-ms 2000").ok().filter(|rejected| rejected.status == 4)
     })?;
-    ensure!(refused.json()["error"] == "busy", "{refused:?}");
+    ensure!(rejected.json()["error"] == "busy", "{rejected:?}");
     ensure!(target.growth()? < 160 << 20, "{} bytes", target.growth()?);
 
     for node in [1, 2] {
@@ -101,7 +103,7 @@ fn flood_of_writes_without_followers_is_refused_as_busy_and_the_rest_is_kept() -
     for _ in 0..49 {
         match raw.response()?.body {
             ResponseBody::Written { .. } => written += 1,
-            ResponseBody::Refused(Refused::Busy(_)) => busy += 1,
+            ResponseBody::Error(RequestError::Busy(_)) => busy += 1,
             ResponseBody::Status(_) => {}
             other => anyhow::bail!("{other:?}"),
         }

@@ -37,14 +37,14 @@ fn dribble(raw: &mut Raw, bytes: impl Iterator<Item = u8>) -> Result<()> {
 fn silent_and_slow_introductions_are_closed() -> Result<()> {
     let target = Target::new()?;
     target.withstands(|| {
-        let mut silent: Vec<Raw> = (0..20).map(|_| Raw::connect(target.port())).collect::<Result<_>>()?;
+        let mut idle: Vec<Raw> = (0..20).map(|_| Raw::connect(target.port())).collect::<Result<_>>()?;
         let mut begun = Raw::connect(target.port())?;
         begun.send(&client_hello()[..5])?;
         let mut slow = Raw::connect(target.port())?;
         // A frame that never ends, and within the limit.
         let endless = header(FrameKind::ClientHello, 1 << 10).into_iter().chain(std::iter::repeat(0));
         dribble(&mut slow, endless).context("a slow introduction")?;
-        for raw in silent.iter_mut().chain([&mut begun]) {
+        for raw in idle.iter_mut().chain([&mut begun]) {
             raw.rest().context("a silent connection")?;
         }
         Ok(())
@@ -65,7 +65,7 @@ fn frame_that_does_not_end_is_closed_and_takes_only_what_has_arrived() -> Result
             senders.push(raw);
         }
         eventually("the bytes arrive", || {
-            (target.bound("client_input_bytes").ok()?.0 as usize > SENT).then_some(())
+            (target.resource("client_input_bytes").ok()?.0 as usize > SENT).then_some(())
         })?;
         let growth = target.growth()? as usize;
         ensure!(growth < SENDERS * 5 * SENT, "{growth} bytes for {} that were sent", SENDERS * SENT);
@@ -94,7 +94,7 @@ fn client_that_never_reads_is_read_no_more_and_closed() -> Result<()> {
         let mut most = 0;
         let mut all_are_closed = || {
             most = target.growth().ok()?.max(most);
-            (target.bound("client_connections").ok()?.0 <= 2).then_some(())
+            (target.resource("client_connections").ok()?.0 <= 2).then_some(())
         };
         // Its patience begins anew once, if the first answers left while it ran.
         eventually("the clients that do not read are closed", &mut all_are_closed)
@@ -114,15 +114,15 @@ fn client_that_never_reads_is_read_no_more_and_closed() -> Result<()> {
 fn many_writes_of_a_client_that_reads_late_are_all_answered_within_the_bound() -> Result<()> {
     const WRITES: u64 = 3000;
     let target = Target::new()?;
-    let (_, cap) = target.bound("client_requests")?;
-    ensure!(cap < WRITES, "{cap} requests may wait, so nothing is tried");
+    let (_, limit) = target.resource("client_requests")?;
+    ensure!(limit < WRITES, "{limit} requests may wait, so nothing is tried");
     target.withstands(|| {
-        let (mut raw, welcome) = Raw::client(target.port())?;
-        let client = |nonce| kvstore::types::ClientId::Library { born: welcome.cluster_time, nonce };
+        let (mut raw, server_hello) = Raw::client(target.port())?;
+        let client = |nonce| kvstore::types::ClientId::Ephemeral { born: server_hello.cluster_time, nonce };
         let puts: Vec<u8> = (0..WRITES).flat_map(|id| put(id, client(id), "k", b"v")).collect();
         raw.send(&puts)?;
-        let (waiting, _) = target.bound("client_requests")?;
-        ensure!(waiting <= cap, "{waiting} requests wait, at most {cap} may");
+        let (waiting, _) = target.resource("client_requests")?;
+        ensure!(waiting <= limit, "{waiting} requests wait, at most {limit} may");
         let mut answered = BTreeSet::new();
         for _ in 0..WRITES {
             let Response { id, body, .. } = raw.response()?;
@@ -171,8 +171,9 @@ fn reset_in_each_state_of_the_protocol_is_cleaned_up() -> Result<()> {
             }
             let (raw, _) = Raw::client(target.port())?;
             raw.reset()?;
-            let (mut raw, welcome) = Raw::client(target.port())?;
-            let client = kvstore::types::ClientId::Library { born: welcome.cluster_time, nonce: round };
+            let (mut raw, server_hello) = Raw::client(target.port())?;
+            let client =
+                kvstore::types::ClientId::Ephemeral { born: server_hello.cluster_time, nonce: round };
             let write = put(1, client, "reset", b"v");
             raw.send(&write[..20])?;
             raw.reset()?;
@@ -191,8 +192,8 @@ fn reset_in_each_state_of_the_protocol_is_cleaned_up() -> Result<()> {
 fn crowd_of_frames_that_do_not_end_takes_no_more_than_all_clients_may() -> Result<()> {
     const SENT: usize = 2 << 20;
     let target = Target::new()?;
-    let (_, cap) = target.bound("all_clients_input_bytes")?;
-    let crowd = cap as usize / SENT + 40;
+    let (_, limit) = target.resource("all_clients_input_bytes")?;
+    let crowd = limit as usize / SENT + 40;
     target.withstands(|| {
         let mut senders = Vec::new();
         for _ in 0..crowd {
@@ -201,8 +202,8 @@ fn crowd_of_frames_that_do_not_end_takes_no_more_than_all_clients_may() -> Resul
             raw.send(&vec![0; SENT])?;
             senders.push(raw);
         }
-        let (used, _) = target.bound("all_clients_input_bytes")?;
-        ensure!(used <= cap, "{used} bytes of at most {cap}");
+        let (used, _) = target.resource("all_clients_input_bytes")?;
+        ensure!(used <= limit, "{used} bytes of at most {limit}");
         eventually("the first one is closed", || senders[0].is_closed().ok()?.then_some(()))?;
         ensure!(!senders[crowd - 1].is_closed()?, "the last one had no time");
         Ok(())

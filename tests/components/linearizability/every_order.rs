@@ -2,7 +2,7 @@
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use testkit::checker::linearizability::{Answer, Model, Operation, Verdict, check};
+use testkit::checker::linearizability::{Model, Operation, Return, Verdict, check};
 use testkit::checker::store_model::{Input, Output, Store, Value};
 
 use super::{STEP_LIMIT, one_key};
@@ -16,13 +16,13 @@ pub(crate) type State = <Store as Model>::State;
 /// every answer. It tries them all and remembers nothing.
 fn some_order_explains(operations: &[Operation<Store>], placed: &mut Vec<usize>, state: &State) -> bool {
     let next: Vec<usize> = (0..operations.len()).filter(|at| !placed.contains(at)).collect();
-    if next.iter().all(|at| operations[*at].answer.is_none()) {
+    if next.iter().all(|at| operations[*at].response.is_none()) {
         return true;
     }
     let may_be_next =
         |at: &&usize| next.iter().all(|other| !precedes(&operations[*other], &operations[**at]));
     next.iter().filter(may_be_next).any(|at| {
-        let output = operations[*at].answer.as_ref().map(|answer| &answer.output);
+        let output = operations[*at].response.as_ref().map(|response| &response.output);
         Store::step(state, &operations[*at].input, output).is_some_and(|after| {
             placed.push(*at);
             let explained = some_order_explains(operations, placed, &after);
@@ -34,7 +34,7 @@ fn some_order_explains(operations: &[Operation<Store>], placed: &mut Vec<usize>,
 
 /// Whether one ended before the other began, and so must not come after it.
 fn precedes(first: &Operation<Store>, second: &Operation<Store>) -> bool {
-    first.answer.as_ref().is_some_and(|answer| answer.at < second.call)
+    first.response.as_ref().is_some_and(|response| response.at < second.call)
 }
 
 fn explains(operations: &[Operation<Store>]) -> bool {
@@ -100,7 +100,12 @@ fn random_history(seed: u64) -> Vec<Operation<Store>> {
         if answered || rng.random_bool(0.5) {
             state = Store::step(&state, &input, None).expect("any answer will do");
         }
-        operations.push(Operation { client, input, call, answer: answered.then_some(Answer { at, output }) });
+        operations.push(Operation {
+            client,
+            input,
+            call,
+            response: answered.then_some(Return { at, output }),
+        });
     }
     // The order in which operations are given must not matter.
     let start = rng.random_range(0..operations.len());
@@ -111,10 +116,10 @@ fn random_history(seed: u64) -> Vec<Operation<Store>> {
 /// The history as it stood when the operations up to this one, by the time of their returns, had been
 /// answered, and, if `stuck` itself must wait, right before. Ties go by number, as in the check.
 fn cut(operations: &[Operation<Store>], stuck: usize, stuck_too: bool) -> Vec<Operation<Store>> {
-    let end = |at: usize| (operations[at].answer.as_ref().map_or(u64::MAX, |answer| answer.at), at);
+    let end = |at: usize| (operations[at].response.as_ref().map_or(u64::MAX, |response| response.at), at);
     let mut cut = operations.to_vec();
     for (at, operation) in cut.iter_mut().enumerate() {
-        operation.answer.take_if(|_| end(at) > end(stuck) || (at == stuck && !stuck_too));
+        operation.response.take_if(|_| end(at) > end(stuck) || (at == stuck && !stuck_too));
     }
     cut
 }
@@ -122,7 +127,7 @@ fn cut(operations: &[Operation<Store>], stuck: usize, stuck_too: bool) -> Vec<Op
 /// The state that an order of operations leads to, if it gives every answer.
 fn replay(order: &[Operation<Store>]) -> Option<State> {
     order.iter().try_fold(State::default(), |state, operation| {
-        Store::step(&state, &operation.input, operation.answer.as_ref().map(|answer| &answer.output))
+        Store::step(&state, &operation.input, operation.response.as_ref().map(|response| &response.output))
     })
 }
 
@@ -152,7 +157,7 @@ fn explanation_of_a_violation_names_the_first_answer_that_no_order_admits() {
         assert_eq!(replay(&why.order), Some(why.state.clone()), "seed {seed}: the order is none: {why}");
         let stuck = operations.iter().position(|operation| operation.client == why.stuck.client).unwrap();
         let before = cut(&operations, stuck, false);
-        for operation in before.iter().filter(|operation| operation.answer.is_some()) {
+        for operation in before.iter().filter(|operation| operation.response.is_some()) {
             let placed = why.order.iter().any(|placed| placed.client == operation.client);
             assert!(placed, "seed {seed}: {operation} is left out of: {why}");
         }

@@ -43,8 +43,8 @@ fn random_history(seed: u64) -> Vec<Attempt> {
 
 /// The highest revision that was known before an operation was asked.
 fn known(attempts: &[Attempt], call_ns: u64) -> u64 {
-    let answers = attempts.iter().filter_map(Attempt::answer);
-    answers.filter(|(at, ..)| *at < call_ns).filter_map(|(.., revision)| revision).max().unwrap_or(0)
+    let responses = attempts.iter().filter_map(Attempt::response);
+    responses.filter(|(at, ..)| *at < call_ns).filter_map(|(.., revision)| revision).max().unwrap_or(0)
 }
 
 /// Whether the operations from `next` on can be given revisions, besides those taken, so that a
@@ -74,7 +74,7 @@ fn some_revisions_explain(attempts: &[Attempt], next: usize, taken: &mut Vec<(u6
 }
 
 fn revision(attempt: &Attempt) -> Option<u64> {
-    attempt.answer().and_then(|(.., revision)| revision)
+    attempt.response().and_then(|(.., revision)| revision)
 }
 
 fn replay(attempts: &[Attempt], taken: &[(u64, bool, usize)]) -> bool {

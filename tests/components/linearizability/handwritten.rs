@@ -100,8 +100,8 @@ fn explanation_of_a_revision_that_went_back_shows_the_operation() {
 fn attempts_of_one_write_end_with_their_first_answer() {
     let history = history("retried-write-ok.jsonl");
     let operation = history.operations().iter().find(|operation| operation.sequence == Some(7)).unwrap();
-    let answer = Ending::Ok { ret_ns: 60, output: Output::Done, revision: Some(3) };
-    assert_eq!((operation.call_ns, &operation.ending), (10, &answer));
+    let response = Ending::Ok { ret_ns: 60, output: Output::Done, revision: Some(3) };
+    assert_eq!((operation.call_ns, &operation.ending), (10, &response));
     let operations = history.operations().iter().map(|operation| operation.op_id).collect::<Vec<_>>();
     assert_eq!(operations, [1, 2, 4, 5, 7]);
 }
@@ -121,8 +121,8 @@ fn attempts_of_one_number_with_other_content_are_a_contradiction() {
     let contradiction = History::new(vec![put(1, "a"), put(2, "b")]).unwrap_err();
     assert_eq!((contradiction.operation.op_id, contradiction.attempt.op_id), (1, 2));
     assert!(contradiction.to_string().starts_with("one write, twice told:\n    {"), "{contradiction}");
-    let refused = Attempt { ending: Ending::Fail { ret_ns: 3 }, ..put(2, "b") };
-    assert_eq!(History::new(vec![put(1, "a"), refused]).unwrap().operations(), [put(1, "a")]);
+    let rejected = Attempt { ending: Ending::Fail { ret_ns: 3 }, ..put(2, "b") };
+    assert_eq!(History::new(vec![put(1, "a"), rejected]).unwrap().operations(), [put(1, "a")]);
 }
 
 #[test]

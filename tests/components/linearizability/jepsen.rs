@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use testkit::checker::linearizability::{Answer, Makes, Model, Operation};
+use testkit::checker::linearizability::{Makes, Model, Operation, Return};
 
 /// A register of numbers, at first without one.
 #[derive(Clone, Debug)]
@@ -35,13 +35,13 @@ impl Model for Register {
     type Output = Output;
 
     fn step(state: &Option<i64>, input: &Input, output: Option<&Output>) -> Option<Option<i64>> {
-        let (answer, after) = match *input {
+        let (response, after) = match *input {
             Input::Read => (Output::Value(*state), *state),
             Input::Write(value) => (Output::Done, Some(value)),
             Input::CompareAndSet(old, new) if *state == Some(old) => (Output::Done, Some(new)),
             Input::CompareAndSet(..) => (Output::Mismatch, *state),
         };
-        output.is_none_or(|output| *output == answer).then_some(after)
+        output.is_none_or(|output| *output == response).then_some(after)
     }
 
     fn makes(input: &Input, output: Option<&Output>) -> Makes<Option<i64>> {
@@ -88,16 +88,16 @@ impl fmt::Display for Output {
 pub(crate) fn parse(log: &str) -> Vec<Operation<Register>> {
     let mut operations: Vec<Operation<Register>> = Vec::new();
     let mut nothing_happened = Vec::new();
-    let mut under_way: BTreeMap<u64, usize> = BTreeMap::new();
+    let mut in_flight: BTreeMap<u64, usize> = BTreeMap::new();
     for (at, line) in (0..).zip(log.lines()) {
         let Some(Line { process: client, kind, function, value }) = Line::parse(line) else { continue };
         if kind == ":invoke" {
-            under_way.insert(client, operations.len());
+            in_flight.insert(client, operations.len());
             let input = input(function, value).unwrap_or_else(|| panic!("line {at}: {line}"));
-            operations.push(Operation { client, input, call: at, answer: None });
+            operations.push(Operation { client, input, call: at, response: None });
             continue;
         }
-        let began = under_way.remove(&client).unwrap_or_else(|| panic!("line {at} ends nothing: {line}"));
+        let began = in_flight.remove(&client).unwrap_or_else(|| panic!("line {at} ends nothing: {line}"));
         let output = match (kind, function) {
             (":ok", ":read") => Output::Value(number(value)),
             (":ok", _) => Output::Done,
@@ -109,7 +109,7 @@ pub(crate) fn parse(log: &str) -> Vec<Operation<Register>> {
             (":info", _) => continue,
             _ => panic!("line {at}: {line}"),
         };
-        operations[began].answer = Some(Answer { at, output });
+        operations[began].response = Some(Return { at, output });
     }
     let mut numbers = 0..;
     operations.retain(|_| !nothing_happened.contains(&numbers.next().expect("numbers never run out")));

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 
-use testkit::checker::linearizability::{Answer, Makes, Model, Operation};
+use testkit::checker::linearizability::{Makes, Model, Operation, Return};
 
 /// Text, at first empty.
 #[derive(Clone, Debug)]
@@ -73,17 +73,17 @@ impl fmt::Display for Output {
 /// On a line that makes no sense.
 pub(crate) fn parse(log: &str) -> BTreeMap<String, Vec<Operation<Text>>> {
     let mut keys: BTreeMap<String, Vec<Operation<Text>>> = BTreeMap::new();
-    let mut under_way: BTreeMap<u64, usize> = BTreeMap::new();
+    let mut in_flight: BTreeMap<u64, usize> = BTreeMap::new();
     for (at, line) in (0..).zip(log.lines()) {
         let (client, kind, key, input, text) = fields(line).unwrap_or_else(|| panic!("line {at}: {line}"));
         let operations = keys.entry(key.to_owned()).or_default();
         if kind == ":invoke" {
-            under_way.insert(client, operations.len());
-            operations.push(Operation { client, input, call: at, answer: None });
+            in_flight.insert(client, operations.len());
+            operations.push(Operation { client, input, call: at, response: None });
         } else {
-            let began = under_way.remove(&client).unwrap_or_else(|| panic!("line {at} ends nothing: {line}"));
+            let began = in_flight.remove(&client).unwrap_or_else(|| panic!("line {at} ends nothing: {line}"));
             let output = Output(matches!(input, Input::Get).then(|| text.to_owned()));
-            operations[began].answer = Some(Answer { at, output });
+            operations[began].response = Some(Return { at, output });
         }
     }
     keys

@@ -66,7 +66,7 @@ fn random_input(rng: &mut StdRng, state: &Option<Value>, new: Value) -> Input {
 
 /// Makes the last read that can be wronged say what was overwritten long before it.
 fn with_a_stale_read(mut run: Vec<Attempt>) -> Vec<Attempt> {
-    let read = |attempt: &Attempt| match attempt.answer() {
+    let read = |attempt: &Attempt| match attempt.response() {
         Some((_, Output::Value(value @ Some(_)), _)) => Some(value.clone()),
         _ => None,
     };

@@ -19,7 +19,7 @@ const OPERATIONS: u64 = 300;
 type Lie = fn(&mut [Attempt], &mut StdRng) -> Option<()>;
 
 fn read_value(attempt: &Attempt) -> Option<&Value> {
-    match attempt.answer() {
+    match attempt.response() {
         Some((_, Output::Value(Some(value)), _)) => Some(value),
         _ => None,
     }
@@ -51,7 +51,7 @@ fn phantom(run: &mut [Attempt], rng: &mut StdRng) -> Option<()> {
 }
 
 /// A read whose write is said to have failed.
-fn refused_and_seen(run: &mut [Attempt], rng: &mut StdRng) -> Option<()> {
+fn rejected_and_seen(run: &mut [Attempt], rng: &mut StdRng) -> Option<()> {
     let read = some_place(run, rng, |attempt| read_value(attempt).is_some())?;
     let value = read_value(&run[read])?.clone();
     let write = run.iter().position(|attempt| written(attempt) == Some(&value))?;
@@ -75,7 +75,7 @@ fn read_ahead(run: &mut [Attempt], rng: &mut StdRng) -> Option<()> {
 
 /// A read of what was certainly overwritten before it was asked, by a put that came after its write.
 fn overwritten(run: &mut [Attempt], rng: &mut StdRng) -> Option<()> {
-    let put = |attempt: &Attempt| match (&attempt.input, attempt.answer()) {
+    let put = |attempt: &Attempt| match (&attempt.input, attempt.response()) {
         (Input::Put(value), Some((ret_ns, ..))) => Some((attempt.call_ns, ret_ns, value.clone())),
         _ => None,
     };
@@ -96,7 +96,7 @@ fn overwritten(run: &mut [Attempt], rng: &mut StdRng) -> Option<()> {
 fn mismatch_with_the_expected(run: &mut [Attempt], rng: &mut StdRng) -> Option<()> {
     let is_set = |attempt: &Attempt| {
         matches!(attempt.input, Input::CompareAndSet { .. })
-            && matches!(attempt.answer(), Some((_, Output::Done, _)))
+            && matches!(attempt.response(), Some((_, Output::Done, _)))
     };
     let at = some_place(run, rng, is_set)?;
     let Input::CompareAndSet { expected, .. } = run[at].input.clone() else { return None };
@@ -108,7 +108,7 @@ fn mismatch_with_the_expected(run: &mut [Attempt], rng: &mut StdRng) -> Option<(
 fn set_over_nothing_expected(run: &mut [Attempt], rng: &mut StdRng) -> Option<()> {
     let is_set = |attempt: &Attempt| {
         matches!(attempt.input, Input::CompareAndSet { .. })
-            && matches!(attempt.answer(), Some((_, Output::Done, _)))
+            && matches!(attempt.response(), Some((_, Output::Done, _)))
     };
     let at = some_place(run, rng, is_set)?;
     let Input::CompareAndSet { expected, .. } = &mut run[at].input else { return None };
@@ -118,7 +118,7 @@ fn set_over_nothing_expected(run: &mut [Attempt], rng: &mut StdRng) -> Option<()
 
 const LIES: [(&str, Lie); 6] = [
     ("phantom", phantom),
-    ("refused and seen", refused_and_seen),
+    ("refused and seen", rejected_and_seen),
     ("read ahead", read_ahead),
     ("overwritten", overwritten),
     ("mismatch with the expected", mismatch_with_the_expected),
@@ -128,20 +128,20 @@ const LIES: [(&str, Lie); 6] = [
 #[test]
 fn history_made_false_in_one_place_is_a_violation_by_time_and_by_revision() {
     for (name, lie) in LIES {
-        let mut told = 0;
+        let mut reported = 0;
         for seed in 0..SEEDS {
             let mut run = random_run(seed, OPERATIONS, CLIENTS);
             if lie(&mut run, &mut StdRng::seed_from_u64(seed)).is_none() {
                 continue;
             }
-            told += 1;
+            reported += 1;
             let history = History::new(run).expect("each write has its own number");
             let by_time = check(&history.by_key(), STEP_LIMIT);
             assert!(matches!(by_time, Verdict::Violated(_)), "{name}, seed {seed}: {by_time}");
             let by_revision = revisions::check(&history, STEP_LIMIT);
             assert!(matches!(by_revision, Verdict::Violated(_)), "{name}, seed {seed}: {by_revision}");
         }
-        assert!(told > SEEDS / 2, "{name}: only {told} histories gave an occasion");
+        assert!(reported > SEEDS / 2, "{name}: only {reported} histories gave an occasion");
     }
 }
 
@@ -151,9 +151,9 @@ fn revision_made_false_in_one_place_is_a_violation() {
     for seed in 0..SEEDS {
         let mut rng = StdRng::seed_from_u64(seed);
         let run = random_run(seed, OPERATIONS, CLIENTS);
-        let is_write = |attempt: &Attempt| attempt.input != Input::Get && attempt.answer().is_some();
+        let is_write = |attempt: &Attempt| attempt.input != Input::Get && attempt.response().is_some();
         let [first, second] = [(); 2].map(|()| some_place(&run, &mut rng, is_write).expect("writes"));
-        let revision_of = |attempt: &Attempt| attempt.answer().and_then(|(.., revision)| revision);
+        let revision_of = |attempt: &Attempt| attempt.response().and_then(|(.., revision)| revision);
         let (mut twice, stolen) = (run.clone(), revision_of(&run[second]));
         let Ending::Ok { revision, .. } = &mut twice[first].ending else { panic!("it was answered") };
         *revision = stolen;

@@ -33,7 +33,7 @@ fn disagreement<M: Model>(name: &str, holds: bool, verdict: &Verdict<Violation<M
 }
 
 fn answered<M: Model>(operations: &[Operation<M>]) -> usize {
-    operations.iter().filter(|operation| operation.answer.is_some()).count()
+    operations.iter().filter(|operation| operation.response.is_some()).count()
 }
 
 #[test]

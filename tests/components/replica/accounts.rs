@@ -13,14 +13,14 @@ fn get(key: Bytes) -> RequestBody {
 
 /// A cluster whose node 0 leads and commits nothing.
 fn stalled_leader() -> (World, usize) {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     (world, 0)
 }
 
 /// A cluster whose node 2 has no leader, and parks all requests.
 fn leaderless() -> (World, usize) {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.kill(0);
     world.kill(1);
     world.pass(300);
@@ -33,14 +33,14 @@ fn assert_shared((mut world, node): (World, usize), count: u64, body: impl Fn(u6
     world.node(node).on_client_hello(OTHER, Account(2));
     (1..=count).for_each(|id| world.ask(node, id, body(id)));
     let request =
-        Request { id: OTHER_REQUEST, time_left_ms: 5_000, silent_leader: None, body: body(count + 1) };
+        Request { id: OTHER_REQUEST, time_left_ms: 5_000, unresponsive_leader: None, body: body(count + 1) };
     let now = world.now;
     world.node(node).on_request(now, OTHER, request);
     world.turn(node);
-    let last = world.answer(count).expect("the last request is rejected").1.body;
-    assert!(matches!(last, ResponseBody::Refused(Refused::Busy(_))), "{last:?}");
-    assert_eq!(world.answer(count * 3 / 4), None, "an identity that is alone gets most of a limit");
-    assert_eq!(world.answer(OTHER_REQUEST), None, "the other identity's request waits");
+    let last = world.response(count).expect("the last request is rejected").1.body;
+    assert!(matches!(last, ResponseBody::Error(RequestError::Busy(_))), "{last:?}");
+    assert_eq!(world.response(count * 3 / 4), None, "an identity that is alone gets most of a limit");
+    assert_eq!(world.response(OTHER_REQUEST), None, "the other identity's request waits");
     world
 }
 

@@ -7,7 +7,7 @@ use super::*;
 
 /// Snapshots in many slices, and none before the disk gets low.
 const LATE: SnapshotOptions =
-    SnapshotOptions { floor_bytes: 64 << 20, slice_bytes: 4_000, log_bounds: TINY.log_bounds };
+    SnapshotOptions { floor_bytes: 64 << 20, slice_bytes: 4_000, log_limits: TINY.log_limits };
 
 /// The part of the reserve that is for one write larger than these tests' segments of 64 KiB.
 const HEADROOM_BYTES: u64 = kvstore::wire::MAX_CLIENT_FRAME_BYTES as u64 - (64 << 10);
@@ -44,13 +44,13 @@ impl World {
 }
 
 fn is_no_space(body: &ResponseBody) -> bool {
-    matches!(body, ResponseBody::Refused(Refused::NoSpace(_)))
+    matches!(body, ResponseBody::Error(RequestError::NoSpace(_)))
 }
 
 #[test]
 fn nodes_on_one_disk_that_gets_full_take_their_snapshots_one_after_the_other() {
     let disk = FreeBytes::counted();
-    let mut world = World::founded_on(vec![Free::clone(&disk); 3], LATE);
+    let mut world = World::bootstrapped_on(vec![Free::clone(&disk); 3], LATE);
     world.put_much();
     // Room for one snapshot, in the eyes of each.
     disk.set(world.status(0).disk.reserve_bytes - HEADROOM_BYTES - 1);
@@ -66,7 +66,7 @@ fn nodes_on_one_disk_that_gets_full_take_their_snapshots_one_after_the_other() {
 #[test]
 fn segments_kept_for_use_are_given_back_while_the_disk_is_low_but_for_the_next_one() {
     let disk = FreeBytes::counted();
-    let mut world = World::founded_on(vec![Free::clone(&disk)], LATE);
+    let mut world = World::bootstrapped_on(vec![Free::clone(&disk)], LATE);
     world.put_much();
     world.ask(0, 1, RequestBody::Snapshot);
     world.pass(5_000);
@@ -80,7 +80,7 @@ fn segments_kept_for_use_are_given_back_while_the_disk_is_low_but_for_the_next_o
 
 #[test]
 fn snapshot_for_the_rest_of_which_there_is_no_room_any_more_is_given_up_and_taken_again_by_itself() {
-    let mut world = World::founded_with(1, TINY);
+    let mut world = World::bootstrapped_with(1, TINY);
     world.free[0].set(0);
     world.put_numbers(1..30);
     world.free[0].set(1 << 30);
@@ -93,15 +93,18 @@ fn snapshot_for_the_rest_of_which_there_is_no_room_any_more_is_given_up_and_take
     world.free[0].set(1_000);
     world.pass(150);
     assert!(!world.has_draft(0), "what is left is for the log");
-    assert!(is_no_space(&world.answer(1).unwrap().1.body), "nobody shall wait for it");
+    assert!(is_no_space(&world.response(1).unwrap().1.body), "nobody shall wait for it");
     world.ask(0, 2, RequestBody::Snapshot);
     world.settle();
-    assert!(is_no_space(&world.answer(2).unwrap().1.body), "nor for the next one");
+    assert!(is_no_space(&world.response(2).unwrap().1.body), "nor for the next one");
     world.free[0].set(1 << 30);
     world.pass(150);
     world.ask(0, 3, RequestBody::Snapshot);
     world.settle();
-    assert!(matches!(world.answer(3).unwrap().1.body, ResponseBody::SnapshotSaved(_)), "there is room again");
+    assert!(
+        matches!(world.response(3).unwrap().1.body, ResponseBody::SnapshotSaved(_)),
+        "there is room again"
+    );
 }
 
 #[test]
@@ -109,13 +112,13 @@ fn room_of_a_replaced_snapshot_counts_as_free_while_it_is_freed_and_not_while_it
     const READER: ClientConnection = ClientConnection(10);
     for is_read in [false, true] {
         let disk = Free::default();
-        let mut world = World::founded_on(vec![Free::clone(&disk)], LATE);
+        let mut world = World::bootstrapped_on(vec![Free::clone(&disk)], LATE);
         world.put_much();
         let (now, body) = (world.now, RequestBody::Backup { snapshot: None, offset: 0 });
-        let backup = Request { id: 1, time_left_ms: 5_000, silent_leader: None, body };
+        let backup = Request { id: 1, time_left_ms: 5_000, unresponsive_leader: None, body };
         world.node(0).on_request(now, READER, backup);
         world.pass(200);
-        let ResponseBody::BackupChunk { snapshot, .. } = world.answer(1).unwrap().1.body else {
+        let ResponseBody::BackupChunk { snapshot, .. } = world.response(1).unwrap().1.body else {
             panic!("no backup");
         };
         if !is_read {
@@ -128,7 +131,7 @@ fn room_of_a_replaced_snapshot_counts_as_free_while_it_is_freed_and_not_while_it
         world.until_drafts(0);
         disk.set_stalled(true);
         world.settle();
-        assert!(matches!(world.answer(3).unwrap().1.body, ResponseBody::SnapshotSaved(_)));
+        assert!(matches!(world.response(3).unwrap().1.body, ResponseBody::SnapshotSaved(_)));
         // The disk had a little more than the reserve, and now holds both snapshots.
         disk.set(reserve_bytes + 20_000 - snapshot.bytes);
         world.pass(150);
@@ -136,23 +139,23 @@ fn room_of_a_replaced_snapshot_counts_as_free_while_it_is_freed_and_not_while_it
         world.node(0).on_client_gone(READER);
         disk.set_stalled(false);
         world.pass(150);
-        let answer = world.write_at_leader(5, put(1_003, "key", "value"));
-        assert!(is_no_space(&answer), "the room has not come back, and counts no more: {answer:?}");
+        let response = world.write_at_leader(5, put(1_003, "key", "value"));
+        assert!(is_no_space(&response), "the room has not come back, and counts no more: {response:?}");
     }
 }
 
 #[test]
 fn disk_that_does_not_say_that_it_is_full_is_tried_now_and_then_and_ends_no_process() {
     let disk = FreeBytes::secret();
-    let mut world = World::founded_on(vec![Free::clone(&disk)], LATE);
+    let mut world = World::bootstrapped_on(vec![Free::clone(&disk)], LATE);
     world.put_much();
     for most in [0, 1_000, 4_096, 20_000, 70_000] {
         disk.set(most);
-        let before = disk.refusals();
+        let before = disk.rejections();
         world.ask(0, 1, RequestBody::Snapshot);
         world.pass(10_000);
-        assert!(is_no_space(&world.answer(1).unwrap().1.body), "with room for {most} bytes");
-        let tries = disk.refusals() - before;
+        assert!(is_no_space(&world.response(1).unwrap().1.body), "with room for {most} bytes");
+        let tries = disk.rejections() - before;
         assert!(
             (1..20).contains(&tries),
             "with room for {most} bytes it was found full {tries} times in 10 s"
@@ -162,25 +165,25 @@ fn disk_that_does_not_say_that_it_is_full_is_tried_now_and_then_and_ends_no_proc
     world.pass(5_000);
     world.ask(0, 1, RequestBody::Snapshot);
     world.settle();
-    assert!(matches!(world.answer(1).unwrap().1.body, ResponseBody::SnapshotSaved(_)));
+    assert!(matches!(world.response(1).unwrap().1.body, ResponseBody::SnapshotSaved(_)));
 }
 
 #[test]
 fn own_snapshot_is_not_given_up_for_the_leaders_that_does_not_fit() {
-    let mut world = World::founded_with(3, IMPATIENT);
+    let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.put_numbers(1..10);
     world.pass(150); // until the next segment is prepared, and takes nothing any more
-    let room = world.status(2).disk.reserve_bytes - HEADROOM_BYTES - (64 << 10); // as with one segment in reserve
+    let space = world.status(2).disk.reserve_bytes - HEADROOM_BYTES - (64 << 10); // as with one segment in reserve
     world.cut_off.insert(2);
     world.put_numbers(10..200);
     world.ask(2, 1, RequestBody::Snapshot);
     world.until_drafts(1);
-    world.free[2].set(room);
+    world.free[2].set(space);
     world.cut_off.remove(&2);
     world.link_all();
     world.settle();
-    let answer = world.answer(1).map(|(_, answer)| answer.body);
-    assert!(matches!(answer, Some(ResponseBody::SnapshotSaved(_))), "{answer:?}");
+    let response = world.response(1).map(|(_, response)| response.body);
+    assert!(matches!(response, Some(ResponseBody::SnapshotSaved(_))), "{response:?}");
     world.pass(3_000);
     assert!(world.snapshot_index(2) < LogIndex(20), "the leader's needs more");
     world.free[2].set(1 << 30);
@@ -191,7 +194,7 @@ fn own_snapshot_is_not_given_up_for_the_leaders_that_does_not_fit() {
 #[test]
 fn follower_without_room_for_the_rest_of_a_snapshot_gives_it_up_and_gets_it_once_there_is_room() {
     for moment in [1, 2, 5, 10] {
-        let mut world = World::founded_with(3, IMPATIENT);
+        let mut world = World::bootstrapped_with(3, IMPATIENT);
         world.kill(2);
         world.put_numbers(1..200);
         world.restart(2);

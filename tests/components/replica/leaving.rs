@@ -12,7 +12,7 @@ fn change(world: &mut World, leader: usize, request: u64, change: MemberChange) 
 
 /// Node 1 of so many leads, and is asked to leave.
 fn with_a_leader_that_is_to_leave(count: usize) -> World {
-    let mut world = World::founded(count);
+    let mut world = World::bootstrapped(count);
     world.pass(200);
     is_to_leave(world)
 }
@@ -24,9 +24,9 @@ fn is_to_leave(mut world: World) -> World {
         world.deliver_all();
         world.now += Duration::from_millis(1);
         (0..count).for_each(|node| world.turn(node));
-        assert!(world.now < Instant::from_millis(3_000), "{:?}", world.answer(1));
+        assert!(world.now < Instant::from_millis(3_000), "{:?}", world.response(1));
     }
-    assert!(matches!(world.answer(1).unwrap().1.body, ResponseBody::MembersChanged(_)));
+    assert!(matches!(world.response(1).unwrap().1.body, ResponseBody::MembersChanged(_)));
     world
 }
 
@@ -40,7 +40,7 @@ fn serves(world: &mut World, sequence: u64) -> bool {
     let Some(leader) = world.leader() else { return false };
     world.ask(leader, sequence, put(sequence, "key", "value"));
     world.pass(1);
-    world.answer(sequence).is_some_and(|(_, response)| response.body == written(false))
+    world.response(sequence).is_some_and(|(_, response)| response.body == written(false))
 }
 
 /// Sees that node 1 leaves within so many milliseconds, and that the others serve.
@@ -75,12 +75,12 @@ fn leader_that_is_to_leave_a_pair_leaves_the_other_alone() {
 /// Those whose places others are to take may lead until then, however long that takes.
 #[test]
 fn leader_that_is_to_leave_waits_for_no_newcomer_in_the_place_of_another() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.pass(200);
     for (request, old, new) in [(2, 2, 4), (3, 3, 5)] {
         change(&mut world, 0, request, MemberChange::Replace { old: NodeId(old), new: Some(NodeId(new)) });
         world.pass(5);
-        assert!(matches!(world.answer(request).unwrap().1.body, ResponseBody::MembersChanged(_)));
+        assert!(matches!(world.response(request).unwrap().1.body, ResponseBody::MembersChanged(_)));
     }
     is_left_within(is_to_leave(world), 300);
 }
@@ -88,8 +88,8 @@ fn leader_that_is_to_leave_waits_for_no_newcomer_in_the_place_of_another() {
 #[test]
 fn leader_whose_successor_does_not_answer_serves_on_and_leaves_later() {
     let mut world = with_a_leader_that_is_to_leave(3);
-    let silent = target(&mut world);
-    world.cut_off.insert(silent);
+    let unresponsive = target(&mut world);
+    world.cut_off.insert(unresponsive);
     world.pass(300);
     assert!(world.leader() == Some(0) && serves(&mut world, 2));
     world.cut_off.clear();
@@ -131,24 +131,29 @@ fn leader_that_was_to_leave_and_is_elected_again_gives_way_again() {
 /// What it cannot answer any more it refers to others, and says of nothing that it was not done.
 #[test]
 fn node_that_was_removed_answers_all_who_wait() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.cut_off.extend([1, 2]);
     world.ask(0, 1, put(1, "key", "value"));
     world.ask(0, 2, get("key"));
     world.ask(1, 3, get("key"));
     for node in [0, 1] {
         world.turn(node);
-        assert!(world.network.answers.iter().all(|(from, _)| *from != node), "{:?}", world.network.answers);
+        assert!(
+            world.network.responses.iter().all(|(from, _)| *from != node),
+            "{:?}",
+            world.network.responses
+        );
         world.network.sender = node;
         let replica = world.nodes[node].as_mut().unwrap();
         assert_eq!(replica.on_removed(LogIndex(9)).unwrap(), Some(LogIndex(9)));
         replica.dismiss_clients(&mut world.network);
     }
-    assert_eq!(world.answer(1).unwrap().1.body, ResponseBody::Refused(Refused::LeadershipLost));
+    assert_eq!(world.response(1).unwrap().1.body, ResponseBody::Error(RequestError::LeadershipLost));
     for read in [2, 3] {
-        let answer = world.answer(read).unwrap().1.body;
-        let is_referred = matches!(answer, ResponseBody::Refused(Refused::NotLeader { leader: Some(_), .. }));
-        assert!(is_referred, "{answer:?}");
+        let response = world.response(read).unwrap().1.body;
+        let is_referred =
+            matches!(response, ResponseBody::Error(RequestError::NotLeader { leader: Some(_), .. }));
+        assert!(is_referred, "{response:?}");
     }
 }
 
@@ -156,7 +161,7 @@ fn node_that_was_removed_answers_all_who_wait() {
 #[test]
 fn change_by_who_saw_members_that_only_a_deposed_leader_had_is_refused() {
     let add = |id| MemberChange::Add { id: NodeId(id), read_only: false };
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     world.ask(0, 1, put(1, "key", "value"));
     change(&mut world, 0, 2, add(4));
@@ -168,13 +173,13 @@ fn change_by_who_saw_members_that_only_a_deposed_leader_had_is_refused() {
     assert_eq!(world.node(next).seen_members().index, seen.index);
     world.ask(next, 4, RequestBody::ChangeMembers { seen, change: add(6) });
     world.settle();
-    assert_eq!(world.answer(4).unwrap().1.body, ResponseBody::Refused(Refused::MembersMoved));
+    assert_eq!(world.response(4).unwrap().1.body, ResponseBody::Error(RequestError::MembersMoved));
 }
 
 /// A removed node exits only on the word of a member that has this record.
 #[test]
 fn each_remaining_member_records_a_removal() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     change(&mut world, 0, 1, MemberChange::Remove { ids: vec![NodeId(3)], force: true });
     world.pass(600);
     for node in [0, 1] {

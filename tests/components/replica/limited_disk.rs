@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 use std::rc::Rc;
 
-use kvstore::storage::{Disk, Done, FileDisk, Job};
+use kvstore::storage::{Disk, FileDisk, FinishedJob, Job};
 
 /// What the disk says is free; at first, enough for everything.
 pub(crate) type Free = Rc<FreeBytes>;
@@ -19,7 +19,7 @@ pub(crate) struct FreeBytes {
     /// The disk does not say it.
     is_secret: bool,
     /// How often it was found full.
-    refusals: Cell<u32>,
+    rejections: Cell<u32>,
     /// Jobs of which nobody was told yet.
     jobs: Cell<usize>,
     /// Jobs are not done, but wait.
@@ -32,7 +32,7 @@ impl Default for FreeBytes {
             bytes: Cell::new(1 << 40),
             is_counted: false,
             is_secret: false,
-            refusals: Cell::new(0),
+            rejections: Cell::new(0),
             jobs: Cell::new(0),
             is_stalled: Cell::new(false),
         }
@@ -55,8 +55,8 @@ impl FreeBytes {
         self.jobs.get()
     }
 
-    pub(crate) fn refusals(&self) -> u32 {
-        self.refusals.get()
+    pub(crate) fn rejections(&self) -> u32 {
+        self.rejections.get()
     }
 
     pub(crate) fn set(&self, bytes: u64) {
@@ -75,7 +75,7 @@ impl FreeBytes {
         let left = self.bytes.get();
         self.bytes.set(left.saturating_sub(bytes));
         if left == 0 {
-            self.refusals.set(self.refusals.get() + 1);
+            self.rejections.set(self.rejections.get() + 1);
             return Err(io::ErrorKind::StorageFull.into());
         }
         Ok(bytes.min(left))
@@ -93,8 +93,8 @@ pub(crate) struct LimitedDisk {
     disk: FileDisk,
     free: Free,
     stalled: Vec<Job<File>>,
-    done: VecDeque<Done<File>>,
-    has_told: bool,
+    done: VecDeque<FinishedJob<File>>,
+    has_reported: bool,
 }
 
 impl LimitedDisk {
@@ -104,7 +104,7 @@ impl LimitedDisk {
             free,
             stalled: Vec::new(),
             done: VecDeque::new(),
-            has_told: false,
+            has_reported: false,
         }
     }
 
@@ -171,7 +171,7 @@ impl Disk for LimitedDisk {
         self.disk.path_of(name)
     }
 
-    fn begin(&mut self, job: Job<File>) -> Option<Done<File>> {
+    fn begin(&mut self, job: Job<File>) -> Option<FinishedJob<File>> {
         if self.free.is_stalled.get() {
             self.stalled.push(job);
             return None;
@@ -182,12 +182,12 @@ impl Disk for LimitedDisk {
         None
     }
 
-    fn next_done(&mut self) -> Option<Done<File>> {
+    fn next_done(&mut self) -> Option<FinishedJob<File>> {
         for job in std::mem::take(&mut self.stalled) {
             self.begin(job);
         }
-        self.has_told = !self.has_told && !self.done.is_empty();
-        let done = if self.has_told { self.done.pop_front() } else { None };
+        self.has_reported = !self.has_reported && !self.done.is_empty();
+        let done = if self.has_reported { self.done.pop_front() } else { None };
         self.free.jobs.set(self.free.jobs.get() - usize::from(done.is_some()));
         done
     }

@@ -5,20 +5,21 @@ use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use kvstore::kv::Limits;
+use kvstore::kv::SessionLimits;
 use kvstore::raft::Config;
-use kvstore::replica::{ClientConnection, Options, Replica, SnapshotOptions, Transport};
+use kvstore::replica::{ClientConnection, Replica, ReplicaOptions, SnapshotOptions, Transport};
 use kvstore::storage::{self, Recovered, Storage};
 use kvstore::time::{Duration, Instant};
 use kvstore::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Sequence, Term,
 };
 use kvstore::wire::client::{
-    Bound, Operation, Outcome, Refused, Request, RequestBody, Response, ResponseBody, SilentLeader, Write,
+    Operation, Outcome, Request, RequestBody, RequestError, ResourceUsage, Response, ResponseBody,
+    UnresponsiveLeader, Write,
 };
-use kvstore::wire::cluster_version::Levels;
-use kvstore::wire::entry::{Configuration, Forgotten, Member};
-use kvstore::wire::peer::{Admit, Heartbeat, Message};
+use kvstore::wire::cluster_version::VersionRange;
+use kvstore::wire::entry::{Configuration, Member, RollbackEvidence};
+use kvstore::wire::peer::{Heartbeat, JoinAccept, Message};
 use limited_disk::{Free, LimitedDisk};
 use tempfile::TempDir;
 
@@ -53,7 +54,7 @@ struct World {
 struct Network {
     sender: usize,
     queue: VecDeque<(usize, NodeId, Message)>,
-    answers: Vec<(usize, Response)>,
+    responses: Vec<(usize, Response)>,
     /// How often somebody asked for its bounds.
     looked_up: Cell<usize>,
 }
@@ -64,14 +65,14 @@ impl Transport for Network {
     }
 
     fn reply(&mut self, _: ClientConnection, response: &Response) {
-        self.answers.push((self.sender, response.clone()));
+        self.responses.push((self.sender, response.clone()));
     }
 
     fn flush(&mut self) {}
 
-    fn bounds(&self) -> Vec<Bound> {
+    fn resources(&self) -> Vec<ResourceUsage> {
         self.looked_up.set(self.looked_up.get() + 1);
-        vec![Bound { name: "of_the_network".to_owned(), used: 0, cap: 1 }]
+        vec![ResourceUsage { name: "of_the_network".to_owned(), used: 0, limit: 1 }]
     }
 
     fn waiting_for(&self) -> String {
@@ -99,16 +100,16 @@ fn open_with(
     let path: PathBuf = directory.join(node.to_string());
     let disk = LimitedDisk::open(&path, free);
     let id = NodeId(node as u64 + 1);
-    let small = storage::Options { segment_bytes, ..storage::Options::default() };
+    let small = storage::StorageOptions { segment_bytes, ..storage::StorageOptions::default() };
     // What a directory that exists makes its next boot number of.
     let drawn = if path.join("0000000001.wal").exists() { now.as_millis() << 40 } else { 0 };
     let (storage, recovered): (_, Recovered) =
         Storage::open(disk, id, small, Incarnation(id.0 * 11 + drawn)).unwrap();
-    let options = Options {
+    let options = ReplicaOptions {
         address: format!("127.0.0.1:{}", 9001 + node),
         raft: Config::new(Member::default(), id.0),
-        sessions: Limits::STANDARD,
-        levels: Levels::OWN,
+        sessions: SessionLimits::STANDARD,
+        versions: VersionRange::SUPPORTED,
         upgrade_after: Duration::ZERO,
         fsync: true,
         snapshots,
@@ -120,34 +121,34 @@ fn member(id: u64) -> Member {
     Member { id: NodeId(id), incarnation: Incarnation(id * 11) }
 }
 
-fn admit(configuration: Configuration) -> Message {
-    Message::Admit(Admit { index: LogIndex(1), configuration })
+fn join_accept(configuration: Configuration) -> Message {
+    Message::JoinAccept(JoinAccept { index: LogIndex(1), configuration })
 }
 
 fn cluster_of(count: u64) -> Configuration {
     let voters = (1..=count).map(|id| (member(id), format!("127.0.0.1:{}", 9000 + id)));
-    Configuration::founding(ClusterId(77), 1, voters).unwrap()
+    Configuration::bootstrap(ClusterId(77), 1, voters).unwrap()
 }
 
 impl World {
     /// `count` replicas, linked to each other and founded.
-    fn founded(count: usize) -> Self {
-        Self::founded_with(count, SnapshotOptions::default())
+    fn bootstrapped(count: usize) -> Self {
+        Self::bootstrapped_with(count, SnapshotOptions::default())
     }
 
     /// The same, which takes snapshots as it is told.
-    fn founded_with(count: usize, snapshots: SnapshotOptions) -> Self {
-        Self::founded_on((0..count).map(|_| Free::default()).collect(), snapshots)
+    fn bootstrapped_with(count: usize, snapshots: SnapshotOptions) -> Self {
+        Self::bootstrapped_on((0..count).map(|_| Free::default()).collect(), snapshots)
     }
 
     /// One on each of these disks.
-    fn founded_on(disks: Vec<Free>, snapshots: SnapshotOptions) -> Self {
+    fn bootstrapped_on(disks: Vec<Free>, snapshots: SnapshotOptions) -> Self {
         let count = disks.len();
         let mut world = Self::linked(TempDir::new().unwrap(), disks, snapshots);
         let (now, configuration) = (world.now, cluster_of(count as u64));
-        world.node(0).found(now, configuration.clone());
+        world.node(0).bootstrap(now, configuration.clone());
         for node in 1..count {
-            world.node(node).on_message(now, member(1), admit(configuration.clone()));
+            world.node(node).on_message(now, member(1), join_accept(configuration.clone()));
         }
         world.settle();
         world
@@ -184,14 +185,14 @@ impl World {
     }
 
     fn link(&mut self, node: usize, peer: usize) {
-        let (now, boot) = (self.now, self.node(peer).reached().boot);
+        let (now, boot) = (self.now, self.node(peer).high_water_mark().boot);
         let address = format!("127.0.0.1:{}", 9001 + peer);
-        self.node(node).on_link_up(now, member(peer as u64 + 1), boot, &address, Levels::OWN);
+        self.node(node).on_link_up(now, member(peer as u64 + 1), boot, &address, VersionRange::SUPPORTED);
     }
 
     /// What `node` sees that `peer` forgot.
-    fn forgotten(&mut self, node: usize, peer: usize) -> Option<Forgotten> {
-        let (boot, last_index) = (self.node(peer).reached().boot, self.node(peer).durable_index());
+    fn forgotten(&mut self, node: usize, peer: usize) -> Option<RollbackEvidence> {
+        let (boot, last_index) = (self.node(peer).high_water_mark().boot, self.node(peer).durable_index());
         self.node(node).seen(member(peer as u64 + 1)).forgotten_by(boot, last_index)
     }
 
@@ -234,8 +235,8 @@ impl World {
 
     /// What a node has sent and nobody has got yet.
     fn sent_by(&self, node: usize) -> Vec<Message> {
-        let own = self.network.queue.iter().filter(|(from, ..)| *from == node);
-        own.map(|(_, _, message)| message.clone()).collect()
+        let local = self.network.queue.iter().filter(|(from, ..)| *from == node);
+        local.map(|(_, _, message)| message.clone()).collect()
     }
 
     fn has_work(&self, node: usize) -> bool {
@@ -251,14 +252,14 @@ impl World {
     }
 
     fn ask(&mut self, node: usize, id: u64, body: RequestBody) {
-        let request = Request { id, time_left_ms: 5_000, silent_leader: None, body };
+        let request = Request { id, time_left_ms: 5_000, unresponsive_leader: None, body };
         let now = self.now;
         self.node(node).on_request(now, CLIENT, request);
     }
 
-    fn answer(&mut self, id: u64) -> Option<(usize, Response)> {
-        let place = self.network.answers.iter().position(|(_, response)| response.id == id)?;
-        Some(self.network.answers.remove(place))
+    fn response(&mut self, id: u64) -> Option<(usize, Response)> {
+        let place = self.network.responses.iter().position(|(_, response)| response.id == id)?;
+        Some(self.network.responses.remove(place))
     }
 
     fn leader(&self) -> Option<usize> {
@@ -296,8 +297,8 @@ fn put(sequence: u64, key: &str, value: &str) -> RequestBody {
 }
 
 /// A put under an id that a client made for itself.
-fn library_put(sequence: u64, key: &str, value: &str) -> RequestBody {
-    put_by(ClientId::Library { born: ClusterTime(0), nonce: 7 }, sequence, key, value)
+fn ephemeral_put(sequence: u64, key: &str, value: &str) -> RequestBody {
+    put_by(ClientId::Ephemeral { born: ClusterTime(0), nonce: 7 }, sequence, key, value)
 }
 
 fn put_by(client: ClientId, sequence: u64, key: &str, value: &str) -> RequestBody {
@@ -318,15 +319,15 @@ fn written(cached: bool) -> ResponseBody {
 
 #[test]
 fn put_at_the_leader_is_read_on_every_node() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     assert_eq!(world.leader(), Some(0), "the lowest id founds and leads first");
     world.ask(0, 1, put(1, "key", "value"));
     world.settle();
-    assert_eq!(world.answer(1).unwrap().1.body, written(false));
+    assert_eq!(world.response(1).unwrap().1.body, written(false));
     for node in 0..3 {
         world.ask(node, 2, get("key"));
         world.settle();
-        let (answered_by, response) = world.answer(2).unwrap();
+        let (answered_by, response) = world.response(2).unwrap();
         assert_eq!(answered_by, node, "a read is answered by the node that was asked");
         assert_eq!(response.body, ResponseBody::Value(Some(Bytes::from_static(b"value"))));
     }
@@ -334,11 +335,11 @@ fn put_at_the_leader_is_read_on_every_node() {
 
 #[test]
 fn put_at_a_follower_is_referred_to_the_leader() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.ask(1, 1, put(1, "key", "value"));
     world.settle();
-    let ResponseBody::Refused(Refused::NotLeader { leader: Some(leader), .. }) =
-        world.answer(1).unwrap().1.body
+    let ResponseBody::Error(RequestError::NotLeader { leader: Some(leader), .. }) =
+        world.response(1).unwrap().1.body
     else {
         panic!("not referred");
     };
@@ -347,96 +348,97 @@ fn put_at_a_follower_is_referred_to_the_leader() {
 
 #[test]
 fn put_sent_again_after_fail_over_gets_the_first_answer() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.ask(0, 1, put(1, "key", "value"));
     world.settle();
-    let first = world.answer(1).unwrap().1;
+    let first = world.response(1).unwrap().1;
     world.kill(0);
     world.pass(30);
     let leader = world.leader().expect("a survivor leads soon after evidence of the death");
     world.ask(leader, 2, put(1, "key", "value"));
     world.pass(1);
-    let again = world.answer(2).unwrap().1;
+    let again = world.response(2).unwrap().1;
     assert_eq!((again.body, again.revision), (written(true), first.revision));
     world.ask(leader, 3, put(1, "key", "another value"));
     world.pass(1);
-    assert_eq!(world.answer(3).unwrap().1.body, ResponseBody::Refused(Refused::SequenceReused));
+    assert_eq!(world.response(3).unwrap().1.body, ResponseBody::Error(RequestError::SequenceReused));
 }
 
 #[test]
 fn put_sent_twice_at_once_is_one_entry() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.settle();
     let before = world.node(0).raft().log().last_index();
-    world.ask(0, 1, library_put(1, "key", "value"));
-    world.ask(0, 2, library_put(1, "key", "value"));
+    world.ask(0, 1, ephemeral_put(1, "key", "value"));
+    world.ask(0, 2, ephemeral_put(1, "key", "value"));
     world.settle();
-    let (first, second) = (world.answer(1).unwrap().1, world.answer(2).unwrap().1);
+    let (first, second) = (world.response(1).unwrap().1, world.response(2).unwrap().1);
     assert_eq!((first.body, first.revision), (second.body, second.revision));
     assert_eq!(world.node(0).raft().log().last_index(), before.next());
 }
 
 #[test]
 fn all_killed_at_once_after_an_acknowledgement_lose_nothing() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.ask(0, 1, put(1, "key", "value"));
     world.settle();
-    assert_eq!(world.answer(1).unwrap().1.body, written(false));
+    assert_eq!(world.response(1).unwrap().1.body, written(false));
     (0..3).for_each(|node| world.kill(node));
     (0..3).for_each(|node| world.restart(node));
     world.pass(600);
     world.ask(2, 2, get("key"));
     world.settle();
-    assert_eq!(world.answer(2).unwrap().1.body, ResponseBody::Value(Some(Bytes::from_static(b"value"))));
+    assert_eq!(world.response(2).unwrap().1.body, ResponseBody::Value(Some(Bytes::from_static(b"value"))));
 }
 
 #[test]
 fn request_without_a_leader_is_parked_and_then_refused() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.kill(0);
     world.kill(1);
     world.pass(300);
     world.ask(2, 1, put(1, "key", "value"));
     world.pass(149);
-    assert!(world.answer(1).is_none(), "it waits for a leader");
+    assert!(world.response(1).is_none(), "it waits for a leader");
     world.pass(2);
-    assert_eq!(world.answer(1).unwrap().1.body, ResponseBody::Refused(Refused::NoLeader));
+    assert_eq!(world.response(1).unwrap().1.body, ResponseBody::Error(RequestError::NoLeader));
 }
 
 #[test]
 fn request_parked_until_a_leader_is_elected_is_served() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.kill(0);
     for node in 1..3 {
         world.ask(node, node as u64, put(1, "key", "value"));
     }
     world.pass(60);
     let leader = world.leader().expect("a survivor leads");
-    assert_eq!(world.answer(leader as u64).unwrap().1.body, written(false));
+    assert_eq!(world.response(leader as u64).unwrap().1.body, written(false));
     let other = if leader == 1 { 2 } else { 1 };
-    let referred = world.answer(other).unwrap().1.body;
-    assert!(matches!(referred, ResponseBody::Refused(Refused::NotLeader { .. })), "{referred:?}");
+    let referred = world.response(other).unwrap().1.body;
+    assert!(matches!(referred, ResponseBody::Error(RequestError::NotLeader { .. })), "{referred:?}");
 }
 
 #[test]
 fn request_that_names_its_leader_silent_is_parked() {
-    let mut world = World::founded(3);
-    let silent_leader = Some(SilentLeader { id: NodeId(1), term: Term(1) });
-    let request = Request { id: 1, time_left_ms: 5_000, silent_leader, body: put(1, "key", "value") };
+    let mut world = World::bootstrapped(3);
+    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1) });
+    let request = Request { id: 1, time_left_ms: 5_000, unresponsive_leader, body: put(1, "key", "value") };
     let now = world.now;
     world.node(1).on_request(now, CLIENT, request);
     world.settle();
-    assert!(world.answer(1).is_none(), "it is not sent back to the silent leader");
+    assert!(world.response(1).is_none(), "it is not sent back to the silent leader");
     world.pass(151);
-    let ResponseBody::Refused(Refused::NotLeader { leader, .. }) = world.answer(1).unwrap().1.body else {
-        panic!("{:?}", world.answer(1));
+    let ResponseBody::Error(RequestError::NotLeader { leader, .. }) = world.response(1).unwrap().1.body
+    else {
+        panic!("{:?}", world.response(1));
     };
     assert_eq!(leader.map(|leader| leader.id), Some(NodeId(1)), "it is heard here");
 }
 
 #[test]
 fn writes_that_a_new_leader_never_got_are_told_so_without_waiting_for_their_indexes() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     // The leader's writes reach nobody, and the others believe it dead.
     for id in 1..=5 {
         world.ask(0, id, put(id, "key", "value"));
@@ -452,38 +454,39 @@ fn writes_that_a_new_leader_never_got_are_told_so_without_waiting_for_their_inde
     world.pass(60);
     assert!(world.leader().is_some_and(|leader| leader != 0));
     for id in 1..=5 {
-        let lost = ResponseBody::Refused(Refused::LeadershipLost);
-        assert_eq!(world.answer(id).map(|(_, response)| response.body), Some(lost), "write {id}");
+        let lost = ResponseBody::Error(RequestError::LeadershipLost);
+        assert_eq!(world.response(id).map(|(_, response)| response.body), Some(lost), "write {id}");
     }
 }
 
 #[test]
 fn founder_that_was_cut_off_learns_who_the_members_are_now() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     let last = world.node(2).raft().log().last_index();
     let moved = (1..=3).map(|id| (member(id), format!("10.0.0.{id}:9001")));
-    let configuration = Configuration::founding(ClusterId(77), 1, moved).unwrap();
+    let configuration = Configuration::bootstrap(ClusterId(77), 1, moved).unwrap();
     let before = world.node(2).configuration_version();
     let now = world.now;
-    let admit = Message::Admit(Admit { index: LogIndex(last.0 + 5), configuration: configuration.clone() });
-    world.node(2).on_message(now, member(2), admit);
+    let join_accept =
+        Message::JoinAccept(JoinAccept { index: LogIndex(last.0 + 5), configuration: configuration.clone() });
+    world.node(2).on_message(now, member(2), join_accept);
     assert!(world.node(2).configuration_version() > before, "the links look at it anew");
     assert!(world.node(2).configurations().contains(&configuration));
 }
 
 #[test]
 fn cluster_of_one_serves_by_itself() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     world.ask(0, 1, put(1, "key", "value"));
     world.settle();
-    assert_eq!(world.answer(1).unwrap().1.body, written(false));
+    assert_eq!(world.response(1).unwrap().1.body, written(false));
     world.ask(0, 2, get("key"));
     world.settle();
-    assert_eq!(world.answer(2).unwrap().1.body, ResponseBody::Value(Some(Bytes::from_static(b"value"))));
+    assert_eq!(world.response(2).unwrap().1.body, ResponseBody::Value(Some(Bytes::from_static(b"value"))));
 }
 
 /// Node 2 of three, as a process alone, founded long after its start by a word of node 1.
-fn follower_founded_late(segment_bytes: u64) -> (World, Instant) {
+fn follower_bootstrapped_late(segment_bytes: u64) -> (World, Instant) {
     let directory = TempDir::new().unwrap();
     let start = Instant::from_millis(1_000);
     let now = Instant::from_millis(9_000);
@@ -495,10 +498,10 @@ fn follower_founded_late(segment_bytes: u64) -> (World, Instant) {
             member(peer),
             BootNumber(1),
             &format!("127.0.0.1:{}", 9000 + peer),
-            Levels::OWN,
+            VersionRange::SUPPORTED,
         );
     }
-    replica.on_message(now, member(1), admit(cluster_of(3)));
+    replica.on_message(now, member(1), join_accept(cluster_of(3)));
     let nodes = vec![None, Some(replica)];
     let (free, cut_off, network) = (Vec::new(), BTreeSet::new(), Network::default());
     (World { nodes, free, cut_off, network, now, snapshots, directory }, now)
@@ -510,7 +513,7 @@ fn heartbeat(term: u64) -> Message {
 
 #[test]
 fn node_told_of_the_founding_long_after_its_start_leaves_the_founder_time_to_be_elected() {
-    let (mut world, _) = follower_founded_late(64 << 10);
+    let (mut world, _) = follower_bootstrapped_late(64 << 10);
     for _ in 0..100 {
         world.turn(1);
         world.now += Duration::from_millis(1);
@@ -524,13 +527,13 @@ fn founding_that_gives_this_id_to_another_directory_is_not_believed() {
     let directory = TempDir::new().unwrap();
     let now = Instant::from_millis(1_000);
     let mut replica = open(directory.path(), 1, now, SnapshotOptions::default(), Free::default());
-    let mut rows = cluster_of(3).rows().to_vec();
-    rows[1].directory = Some(Incarnation(99));
-    let others = Configuration::new(ClusterId(77), 1, rows).unwrap();
-    replica.on_message(now, member(1), admit(others));
-    assert_eq!(replica.admission(), None);
-    replica.on_message(now, member(1), admit(cluster_of(3)));
-    assert_eq!(replica.admission().map(|admission| admission.cluster), Some(ClusterId(77)));
+    let mut records = cluster_of(3).records().to_vec();
+    records[1].directory = Some(Incarnation(99));
+    let others = Configuration::new(ClusterId(77), 1, records).unwrap();
+    replica.on_message(now, member(1), join_accept(others));
+    assert_eq!(replica.join_record(), None);
+    replica.on_message(now, member(1), join_accept(cluster_of(3)));
+    assert_eq!(replica.join_record().map(|join_record| join_record.cluster), Some(ClusterId(77)));
 }
 
 #[test]
@@ -538,16 +541,16 @@ fn node_removed_before_it_has_anything_of_its_cluster_is_as_one_that_was_never_l
     let directory = TempDir::new().unwrap();
     let now = Instant::from_millis(1_000);
     let mut replica = open(directory.path(), 1, now, SnapshotOptions::default(), Free::default());
-    replica.on_message(now, member(1), admit(cluster_of(3)));
+    replica.on_message(now, member(1), join_accept(cluster_of(3)));
     assert_eq!(replica.on_removed(LogIndex(1)).unwrap(), None);
-    assert!(replica.admission().is_some(), "an older configuration says nothing of who came later");
+    assert!(replica.join_record().is_some(), "an older configuration says nothing of who came later");
     assert_eq!(replica.on_removed(LogIndex(2)).unwrap(), None, "its directory may be let in again");
-    assert_eq!((replica.admission(), replica.configurations()), (None, Vec::new()));
+    assert_eq!((replica.join_record(), replica.configurations()), (None, Vec::new()));
 }
 
 #[test]
 fn read_whose_leader_is_replaced_within_a_turn_asks_the_new_one_at_once() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.ask(1, 1, get("key"));
     world.turn(1);
     world.network.queue.clear();
@@ -561,7 +564,7 @@ fn read_whose_leader_is_replaced_within_a_turn_asks_the_new_one_at_once() {
 
 #[test]
 fn write_of_a_leader_elected_again_is_not_taken_for_one_that_was_overwritten() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     for id in 1..=4 {
         world.ask(0, id, put(id, "key", "lost with its leader"));
@@ -573,31 +576,31 @@ fn write_of_a_leader_elected_again_is_not_taken_for_one_that_was_overwritten() {
     world.ask(leader, 9, RequestBody::Transfer { to: NodeId(1) });
     world.pass(30);
     assert_eq!(world.leader(), Some(0));
-    world.network.answers.clear();
+    world.network.responses.clear();
     for id in 11..=13 {
         world.ask(0, id, put(id, "key", "value"));
     }
     world.settle();
     for id in 11..=13 {
-        assert_eq!(world.answer(id).unwrap().1.body, written(false), "write {id}");
+        assert_eq!(world.response(id).unwrap().1.body, written(false), "write {id}");
     }
 }
 
 #[test]
 fn resends_of_a_write_under_way_count_against_the_cap() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     for id in 0..=1 << 16 {
         world.ask(0, id, put(1, "key", "value"));
     }
     world.turn(0);
-    let refused = world.answer(1 << 16).expect("one too many is answered").1.body;
-    assert!(matches!(refused, ResponseBody::Refused(Refused::Busy(_))), "{refused:?}");
+    let rejected = world.response(1 << 16).expect("one too many is answered").1.body;
+    assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy(_))), "{rejected:?}");
 }
 
 #[test]
 fn parked_requests_are_bounded_by_their_bytes_too() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.kill(0);
     world.kill(1);
     world.pass(300);
@@ -606,40 +609,40 @@ fn parked_requests_are_bounded_by_their_bytes_too() {
         world.ask(2, id, put(id, "key", &large));
     }
     world.turn(2);
-    let refused = world.answer(100).expect("one too many is answered").1.body;
-    assert!(matches!(refused, ResponseBody::Refused(Refused::Busy(_))), "{refused:?}");
-    assert!(world.answer(1).is_none());
+    let rejected = world.response(100).expect("one too many is answered").1.body;
+    assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy(_))), "{rejected:?}");
+    assert!(world.response(1).is_none());
     world.pass(151);
     world.ask(2, 101, put(101, "key", &large));
     world.turn(2);
-    assert!(world.answer(101).is_none(), "there is room again");
+    assert!(world.response(101).is_none(), "there is room again");
 }
 
 #[test]
 fn request_that_names_a_silent_leader_of_a_later_term_is_parked() {
-    let mut world = World::founded(3);
-    let silent_leader = Some(SilentLeader { id: NodeId(3), term: Term(7) });
-    let request = Request { id: 1, time_left_ms: 5_000, silent_leader, body: put(1, "key", "value") };
+    let mut world = World::bootstrapped(3);
+    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(3), term: Term(7) });
+    let request = Request { id: 1, time_left_ms: 5_000, unresponsive_leader, body: put(1, "key", "value") };
     let now = world.now;
     world.node(1).on_request(now, CLIENT, request);
     world.settle();
-    assert!(world.answer(1).is_none(), "the leader known here is older than the silent one");
+    assert!(world.response(1).is_none(), "the leader known here is older than the silent one");
 }
 
 #[test]
 fn reads_of_much_data_are_answered_over_several_turns() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     world.ask(0, 1, put(1, "key", &"x".repeat(1 << 20)));
     world.settle();
     for id in 100..200 {
         let RequestBody::Get { key, .. } = get("key") else { unreachable!() };
         world.ask(0, id, RequestBody::Get { key, stale: id % 2 == 0 });
     }
-    world.network.answers.clear();
+    world.network.responses.clear();
     world.turn(0);
-    let first = world.network.answers.len();
+    let first = world.network.responses.len();
     assert!((1..50).contains(&first), "{first} in one turn");
     assert!(world.has_work(0), "the next turn goes on at once");
     world.settle();
-    assert_eq!(world.network.answers.len(), 100);
+    assert_eq!(world.network.responses.len(), 100);
 }

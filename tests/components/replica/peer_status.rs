@@ -3,8 +3,8 @@
 
 use std::fs;
 
-use kvstore::wire::entry::Reached;
-use kvstore::wire::peer::{PeerStatus, Room};
+use kvstore::wire::entry::HighWaterMark;
+use kvstore::wire::peer::{DiskSpace, PeerStatus};
 
 use super::*;
 
@@ -13,10 +13,10 @@ impl World {
         let leader = self.leader().expect("somebody leads");
         self.ask(leader, number, put(number, &format!("key{number}"), "value"));
         self.pass(1);
-        assert_eq!(self.answer(number).expect("it is acknowledged").1.body, written(false));
+        assert_eq!(self.response(number).expect("it is acknowledged").1.body, written(false));
     }
 
-    fn seen(&mut self, node: usize, of: usize) -> Reached {
+    fn seen(&mut self, node: usize, of: usize) -> HighWaterMark {
         self.node(node).seen(member(of as u64 + 1))
     }
 
@@ -30,10 +30,10 @@ impl World {
     /// Ends the node and starts it with the copy, without links.
     fn put_back(&mut self, node: usize, copy: &TempDir) {
         self.kill(node);
-        let own = self.directory.path().join(node.to_string());
-        fs::remove_dir_all(&own).unwrap();
-        fs::create_dir(&own).unwrap();
-        copy_files(copy.path(), &own);
+        let local = self.directory.path().join(node.to_string());
+        fs::remove_dir_all(&local).unwrap();
+        fs::create_dir(&local).unwrap();
+        copy_files(copy.path(), &local);
         self.restart_alone(node);
     }
 }
@@ -47,7 +47,7 @@ fn copy_files(from: &Path, to: &Path) {
 
 #[test]
 fn members_remember_how_far_each_came_and_tell_each_other() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     (1..=20).for_each(|number| world.put_key(number));
     world.pass(60);
     let last = world.node(0).durable_index();
@@ -58,7 +58,7 @@ fn members_remember_how_far_each_came_and_tell_each_other() {
 
 #[test]
 fn leader_remembers_what_a_follower_acknowledges_before_anybody_tells() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.pass(60);
     world.ask(0, 1, put(1, "key", "value"));
     for _ in 0..2 {
@@ -68,46 +68,51 @@ fn leader_remembers_what_a_follower_acknowledges_before_anybody_tells() {
     }
     world.network.queue.clear();
     world.turn(0);
-    assert_eq!(world.answer(1).expect("it is acknowledged").1.body, written(false));
+    assert_eq!(world.response(1).expect("it is acknowledged").1.body, written(false));
     let last = world.node(0).durable_index();
     assert_eq!((world.seen(0, 1).index, world.seen(0, 2).index), (last, last));
 }
 
 #[test]
 fn member_that_came_later_than_the_own_log_vouches_for_others_once_it_is_linked() {
-    let mut world = World::founded(2);
+    let mut world = World::bootstrapped(2);
     let (now, later) = (world.now, [member(5), member(6)]);
     let links = later.to_vec();
-    let status = PeerStatus { room: Room::default(), reached: Vec::new(), links, version: String::new() };
+    let status = PeerStatus {
+        disk_space: DiskSpace::default(),
+        high_water_mark: Vec::new(),
+        links,
+        version: String::new(),
+    };
     world.node(0).on_message(now, later[0], Message::PeerStatus(status.clone()));
     assert!(!world.node(0).vouched().contains(&later[1]), "nobody knows who says so");
-    world.node(0).on_link_up(now, later[0], BootNumber(1), "127.0.0.1:9005", Levels::OWN);
+    world.node(0).on_link_up(now, later[0], BootNumber(1), "127.0.0.1:9005", VersionRange::SUPPORTED);
     world.node(0).on_message(now, later[0], Message::PeerStatus(status));
     assert!(world.node(0).vouched().contains(&later[1]));
 }
 
 #[test]
 fn members_that_do_nothing_tell_nothing_new_and_seldom_repeat_themselves() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.put_key(1);
     world.pass(100);
     world.network.queue.clear();
-    let mut told = 0;
+    let mut reported = 0;
     for _ in 0..900 {
         world.now += Duration::from_millis(1);
         for node in world.running() {
             world.turn(node);
         }
         let queue = &world.network.queue;
-        told += queue.iter().filter(|(.., message)| matches!(message, Message::PeerStatus(_))).count();
+        reported += queue.iter().filter(|(.., message)| matches!(message, Message::PeerStatus(_))).count();
         world.deliver_all();
     }
-    assert_eq!(told, 3 * 3 * 2, "each of the three tells two others every ten heartbeats");
+    assert_eq!(reported, 3 * 3 * 2, "each of the three tells two others every ten heartbeats");
 }
 
 #[test]
 fn what_was_seen_is_stored_with_the_next_write_and_survives_a_restart() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     (1..=20).for_each(|number| world.put_key(number));
     world.pass(60);
     world.put_key(21);
@@ -119,7 +124,7 @@ fn what_was_seen_is_stored_with_the_next_write_and_survives_a_restart() {
 
 #[test]
 fn follower_put_back_from_an_old_copy_is_known_to_leader_and_follower() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     (1..=10).for_each(|number| world.put_key(number));
     world.kill(2);
     let copy = world.copy_directory(2);
@@ -131,7 +136,7 @@ fn follower_put_back_from_an_old_copy_is_known_to_leader_and_follower() {
     world.put_back(2, &copy);
     for node in [0, 1] {
         assert!(
-            matches!(world.forgotten(node, 2), Some(Forgotten::Index(_) | Forgotten::Boot(_))),
+            matches!(world.forgotten(node, 2), Some(RollbackEvidence::Index(_) | RollbackEvidence::Boot(_))),
             "node {node}"
         );
     }
@@ -147,7 +152,7 @@ fn follower_put_back_from_an_old_copy_is_known_to_leader_and_follower() {
 
 #[test]
 fn leader_put_back_from_an_old_copy_is_known_to_its_followers() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.put_key(1);
     let leader = world.leader().unwrap();
     world.kill(leader);
@@ -165,7 +170,7 @@ fn leader_put_back_from_an_old_copy_is_known_to_its_followers() {
 
 #[test]
 fn node_whose_uncommitted_tail_was_replaced_is_never_taken_for_a_copy() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     (1..=5).for_each(|number| world.put_key(number));
     world.cut_off.insert(0);
     for number in 100..140 {
@@ -189,7 +194,7 @@ fn node_whose_uncommitted_tail_was_replaced_is_never_taken_for_a_copy() {
 #[test]
 fn nodes_of_a_pair_and_a_node_alone_come_back_whatever_was_seen() {
     for count in [1, 2] {
-        let mut world = World::founded(count);
+        let mut world = World::bootstrapped(count);
         for round in 0..5 {
             world.pass(600);
             (1..=3).for_each(|number| world.put_key(round * 10 + number));
@@ -202,31 +207,31 @@ fn nodes_of_a_pair_and_a_node_alone_come_back_whatever_was_seen() {
 
 #[test]
 fn member_that_claims_that_this_node_was_further_changes_nothing_here() {
-    let mut world = World::founded(3);
-    let far = Reached { boot: BootNumber(99), before: LogIndex(0), index: LogIndex(1 << 40) };
-    let reached = vec![(member(1), far), (member(77), far)];
+    let mut world = World::bootstrapped(3);
+    let far = HighWaterMark { boot: BootNumber(99), before: LogIndex(0), index: LogIndex(1 << 40) };
+    let high_water_mark = vec![(member(1), far), (member(77), far)];
     let status = kvstore::wire::peer::PeerStatus {
-        room: Room::default(),
-        reached,
+        disk_space: DiskSpace::default(),
+        high_water_mark,
         links: Vec::new(),
         version: String::new(),
     };
     let now = world.now;
     world.node(0).on_message(now, member(2), Message::PeerStatus(status));
-    assert_eq!((world.seen(0, 0), world.seen(0, 76)), (Reached::default(), Reached::default()));
+    assert_eq!((world.seen(0, 0), world.seen(0, 76)), (HighWaterMark::default(), HighWaterMark::default()));
     world.put_key(1);
 }
 
 #[test]
 fn node_that_lacks_entries_takes_the_members_of_others_for_its_links_until_its_log_has_come_as_far() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     let (now, last) = (world.now, world.node(0).raft().log().last_index());
     let place = |id| if id == 2 { "10.0.0.2:9001".to_owned() } else { format!("127.0.0.1:{}", 9000 + id) };
     let voters = (1..=3).map(|id| (member(id), place(id)));
-    let moved = Configuration::founding(ClusterId(77), 1, voters).unwrap();
+    let moved = Configuration::bootstrap(ClusterId(77), 1, voters).unwrap();
     let mut is_taken = |index| {
-        let admit = Admit { index, configuration: moved.clone() };
-        world.node(0).on_message(now, member(3), Message::Admit(admit));
+        let join_accept = JoinAccept { index, configuration: moved.clone() };
+        world.node(0).on_message(now, member(3), Message::JoinAccept(join_accept));
         world.node(0).configurations().last() == Some(&moved)
     };
     assert!(!is_taken(last) && is_taken(last.next()));

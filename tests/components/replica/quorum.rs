@@ -6,7 +6,7 @@ use super::*;
 fn leader_without_a_quorum_steps_down_while_clients_keep_writing() {
     // With five nodes, one follower stays with the leader and keeps acknowledging its entries.
     for (count, unreachable) in [(3, 1..3), (5, 2..5)] {
-        let mut world = World::founded(count);
+        let mut world = World::bootstrapped(count);
         world.cut_off.extend(unreachable);
         let deadline = world.now + world.node(0).raft().config().election_max;
         let mut sequence = 0;

@@ -1,8 +1,8 @@
 //! Disks that get full.
 
 use kvstore::wire::client::{MemberChange, NodeStatus};
-use kvstore::wire::cluster_version::Levels;
-use kvstore::wire::peer::Knock;
+use kvstore::wire::cluster_version::VersionRange;
+use kvstore::wire::peer::JoinRequest;
 
 use super::*;
 
@@ -28,7 +28,7 @@ impl World {
     pub(crate) fn status(&mut self, node: usize) -> NodeStatus {
         self.ask(node, 9_999, RequestBody::Status);
         self.pass(1);
-        match self.answer(9_999).expect("status is answered at once").1.body {
+        match self.response(9_999).expect("status is answered at once").1.body {
             ResponseBody::Status(status) => *status,
             other => panic!("{other:?}"),
         }
@@ -38,18 +38,18 @@ impl World {
         let leader = self.leader().expect("somebody leads");
         self.ask(leader, id, body);
         self.pass(2);
-        self.answer(id).expect("it is answered").1.body
+        self.response(id).expect("it is answered").1.body
     }
 }
 
 fn is_no_space(body: &ResponseBody, node: u64) -> bool {
     let named = format!("node {node} has");
-    matches!(body, ResponseBody::Refused(refused @ Refused::NoSpace(message))
-        if refused.is_definite() && message.contains(&named) && message.contains("free some space"))
+    matches!(body, ResponseBody::Error(rejected @ RequestError::NoSpace(message))
+        if rejected.is_definite() && message.contains(&named) && message.contains("free some space"))
 }
 
 fn advises_deleting(body: &ResponseBody) -> bool {
-    matches!(body, ResponseBody::Refused(Refused::NoSpace(message)) if message.contains("delete keys"))
+    matches!(body, ResponseBody::Error(RequestError::NoSpace(message)) if message.contains("delete keys"))
 }
 
 fn delete(sequence: u64, key: &str) -> RequestBody {
@@ -61,33 +61,33 @@ fn delete(sequence: u64, key: &str) -> RequestBody {
 fn close_session(name: &str) -> RequestBody {
     let RequestBody::Write(write) = put(1, "key", "") else { unreachable!() };
     let client = ClientId::Named(ClientName::new(name.as_bytes()).unwrap());
-    let own = ClientId::Named(ClientName::new(b"operator").unwrap());
-    RequestBody::Write(Write { client: own, operation: Operation::CloseSession { client }, ..write })
+    let local = ClientId::Named(ClientName::new(b"operator").unwrap());
+    RequestBody::Write(Write { client: local, operation: Operation::CloseSession { client }, ..write })
 }
 
 #[test]
 fn majority_without_room_refuses_writes_and_heals_by_itself() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     assert_eq!(world.write_at_leader(1, put(1, "key", "value")), written(false));
     let low = world.low(1);
     world.set_free(&[(1, low), (2, low)]);
     assert!(is_no_space(&world.write_at_leader(2, put(2, "key", "new")), 2));
     world.ask(0, 3, get("key"));
     world.pass(2);
-    assert_eq!(world.answer(3).unwrap().1.body, ResponseBody::Value(Some(Bytes::from_static(b"value"))));
+    assert_eq!(world.response(3).unwrap().1.body, ResponseBody::Value(Some(Bytes::from_static(b"value"))));
     assert_eq!(world.write_at_leader(4, put(1, "key", "value")), written(true), "a result is told again");
 
     // At the mark again it is not enough: it must be well above it.
     world.set_free(&[(1, low + 1)]);
-    let refused = world.write_at_leader(5, put(5, "key", "new"));
-    assert!(is_no_space(&refused, 2) || is_no_space(&refused, 3), "{refused:?}");
+    let rejected = world.write_at_leader(5, put(5, "key", "new"));
+    assert!(is_no_space(&rejected, 2) || is_no_space(&rejected, 3), "{rejected:?}");
     world.set_free(&[(1, PLENTY)]);
     assert_eq!(world.write_at_leader(6, put(6, "key", "new")), written(false));
 }
 
 #[test]
 fn leader_just_above_its_reserve_accepts_a_large_value_and_then_transfers_leadership() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     let free = world.low(0) + 4_000;
     world.set_free(&[(0, free)]);
     assert_eq!(world.write_at_leader(1, put(1, "key", &"x".repeat(256 << 10))), written(false));
@@ -100,7 +100,7 @@ fn leader_just_above_its_reserve_accepts_a_large_value_and_then_transfers_leader
 
 #[test]
 fn writes_are_rejected_exactly_while_status_shows_less_free_space_than_the_reserve() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     let value = "x".repeat(256 << 10);
     assert_eq!(world.write_at_leader(1, put(1, "key", &value)), written(false));
     // The last two steps are relative to the larger reserve of a node that is low.
@@ -116,16 +116,16 @@ fn writes_are_rejected_exactly_while_status_shows_less_free_space_than_the_reser
 
 #[test]
 fn burst_that_could_overrun_the_reserve_is_slowed_down() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     let value = "x".repeat(1 << 20);
     assert_eq!(world.write_at_leader(1, put(1, "key", &value)), written(false));
     let free = world.low(0) + 4_000;
     world.set_free(&[(0, free)]);
     (2..=4).for_each(|sequence| world.ask(0, sequence, put(sequence, "key", &value)));
     world.pass(250);
-    assert_eq!(world.answer(2).unwrap().1.body, written(false));
-    let response = world.answer(4).unwrap().1.body;
-    assert!(matches!(response, ResponseBody::Refused(Refused::Busy(_))), "{response:?}");
+    assert_eq!(world.response(2).unwrap().1.body, written(false));
+    let response = world.response(4).unwrap().1.body;
+    assert!(matches!(response, ResponseBody::Error(RequestError::Busy(_))), "{response:?}");
     assert_eq!(world.write_at_leader(4, put(4, "key", &value)), written(false));
 }
 
@@ -135,19 +135,21 @@ fn learner_that_is_low_on_space_gets_no_vote_until_it_has_space() {
     let mut world = World::linked(TempDir::new().unwrap(), disks, SnapshotOptions::default());
     world.free[1].set(NONE);
     let now = world.now;
-    world.node(0).found(now, cluster_of(1));
+    world.node(0).bootstrap(now, cluster_of(1));
     world.pass(200);
     let seen = world.node(0).seen_members();
     let change = MemberChange::Add { id: NodeId(2), read_only: false };
     world.ask(0, 1, RequestBody::ChangeMembers { seen, change });
     world.pass(50);
     let now = world.now;
-    world.node(0).on_knock(now, Knock { member: member(2), address: "127.0.0.1:9002".to_owned() });
+    world
+        .node(0)
+        .on_join_request(now, JoinRequest { member: member(2), address: "127.0.0.1:9002".to_owned() });
     world.pass(50);
     // The server sends this message, and these tests run without it.
     let (now, index) = (world.now, world.node(0).seen_members().index);
     let configuration = world.node(0).configuration().unwrap().clone();
-    world.node(1).on_message(now, member(1), Message::Admit(Admit { index, configuration }));
+    world.node(1).on_message(now, member(1), Message::JoinAccept(JoinAccept { index, configuration }));
     world.link_all();
     world.pass(3_000);
     let voters = |world: &mut World| world.node(0).configuration().unwrap().voters().count();
@@ -160,7 +162,7 @@ fn learner_that_is_low_on_space_gets_no_vote_until_it_has_space() {
 
 #[test]
 fn one_follower_without_room_stops_nobody() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.set_free(&[(2, NONE)]);
     assert_eq!(world.write_at_leader(1, put(1, "key", "value")), written(false));
     // Until it is needed for a majority.
@@ -174,14 +176,14 @@ fn one_follower_without_room_stops_nobody() {
 
 #[test]
 fn link_that_flaps_and_words_that_are_lost_make_nobody_refuse_writes() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.set_free(&[(1, NONE)]);
     let now = world.now;
     world.node(0).on_link_down(now, member(3));
     world.ask(0, 1, put(1, "key", "value"));
-    world.node(0).on_link_up(now, member(3), BootNumber(1), "node:3", Levels::OWN);
+    world.node(0).on_link_up(now, member(3), BootNumber(1), "node:3", VersionRange::SUPPORTED);
     world.pass(2);
-    assert_eq!(world.answer(1).unwrap().1.body, written(false));
+    assert_eq!(world.response(1).unwrap().1.body, written(false));
     // What another leader is told in a moment, and what was told while the link was cut.
     world.set_free(&[(2, NONE)]);
     assert!(is_no_space(&world.write_at_leader(2, put(2, "key", "new")), 2));
@@ -194,7 +196,7 @@ fn link_that_flaps_and_words_that_are_lost_make_nobody_refuse_writes() {
 
 #[test]
 fn leader_that_alone_is_low_hands_over() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     let leader = world.leader().unwrap();
     let low = world.low(leader);
     world.set_free(&[(leader, low)]);
@@ -208,7 +210,7 @@ fn leader_that_alone_is_low_hands_over() {
 
 #[test]
 fn write_that_comes_while_a_low_leader_hands_over_waits_for_the_next() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     let low = world.low(0);
     world.free[0].set(low);
     while world.node(0).raft().transferring_to().is_none() {
@@ -217,14 +219,14 @@ fn write_that_comes_while_a_low_leader_hands_over_waits_for_the_next() {
     }
     world.ask(0, 1, put(1, "key", "value"));
     world.pass(10);
-    let referred = world.answer(1).expect("another leads by now").1.body;
-    assert!(matches!(referred, ResponseBody::Refused(Refused::NotLeader { .. })), "{referred:?}");
+    let referred = world.response(1).expect("another leads by now").1.body;
+    assert!(matches!(referred, ResponseBody::Error(RequestError::NotLeader { .. })), "{referred:?}");
 }
 
 #[test]
 fn leader_that_alone_is_low_hands_over_to_who_still_answers() {
     for (deaf, next) in [(1, 2), (2, 1)] {
-        let mut world = World::founded(3);
+        let mut world = World::bootstrapped(3);
         let low = world.low(0);
         world.cut_off.insert(deaf);
         world.pass(50);
@@ -237,7 +239,7 @@ fn leader_that_alone_is_low_hands_over_to_who_still_answers() {
 #[test]
 fn leader_that_alone_is_low_hands_over_to_who_has_come_furthest() {
     for (behind, ahead) in [(1, member(3)), (2, member(2))] {
-        let mut world = World::founded(3);
+        let mut world = World::bootstrapped(3);
         let low = world.low(0);
         world.cut_off.insert(behind);
         assert_eq!(world.write_at_leader(1, put(1, "key", "value")), written(false));
@@ -252,7 +254,7 @@ fn leader_that_alone_is_low_hands_over_to_who_has_come_furthest() {
 
 #[test]
 fn alone_node_without_room_takes_deletes_as_long_as_it_can() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     assert_eq!(world.write_at_leader(1, put(1, "key", "value")), written(false));
     let low = world.low(0);
     world.set_free(&[(0, low)]);
@@ -276,7 +278,7 @@ fn alone_node_without_room_takes_deletes_as_long_as_it_can() {
 
 #[test]
 fn deletes_are_accepted_when_no_snapshot_fits_and_advised_only_if_they_help() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     for number in 1..=5 {
         world.write_at_leader(number, put(number, &format!("key{number}"), &"x".repeat(100_000)));
     }
@@ -291,7 +293,7 @@ fn deletes_are_accepted_when_no_snapshot_fits_and_advised_only_if_they_help() {
 
 #[test]
 fn cluster_without_any_room_still_elects_and_expires() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     assert_eq!(world.write_at_leader(1, put(1, "key", "value")), written(false));
     world.set_free(&[(0, NONE), (1, NONE), (2, NONE)]);
     let (leader, before) = (world.leader().unwrap(), world.node(0).durable_index());
@@ -300,15 +302,18 @@ fn cluster_without_any_room_still_elects_and_expires() {
     let next = world.leader().expect("another is elected");
     assert_ne!(next, leader);
     assert!(world.node(next).durable_index() > before, "its no-op is written");
-    assert!(matches!(world.write_at_leader(2, put(2, "a", "b")), ResponseBody::Refused(Refused::NoSpace(_))));
+    assert!(matches!(
+        world.write_at_leader(2, put(2, "a", "b")),
+        ResponseBody::Error(RequestError::NoSpace(_))
+    ));
     world.ask(next, 3, get("key"));
     world.pass(2);
-    assert_eq!(world.answer(3).unwrap().1.body, ResponseBody::Value(Some(Bytes::from_static(b"value"))));
+    assert_eq!(world.response(3).unwrap().1.body, ResponseBody::Value(Some(Bytes::from_static(b"value"))));
 }
 
 #[test]
 fn deletes_lower_the_mark_at_once() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     let value = "x".repeat(100_000);
     for number in 1..=5 {
         world.write_at_leader(number, put(number, &format!("key{number}"), &value));
@@ -331,7 +336,7 @@ fn deletes_lower_the_mark_at_once() {
 
 #[test]
 fn disk_without_room_gets_no_segment_that_is_not_needed_yet() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     world.set_free(&[(0, NONE)]);
     assert_eq!(world.files(0, "spare.wal"), 1, "prepared while there was room");
     // Elections are written, and fill the log all the same.
@@ -352,7 +357,7 @@ fn disk_without_room_gets_no_segment_that_is_not_needed_yet() {
 
 #[test]
 fn snapshot_that_is_being_written_takes_what_was_reserved_for_it() {
-    let mut world = World::founded_with(1, super::taking_snapshots::TINY);
+    let mut world = World::bootstrapped_with(1, super::taking_snapshots::TINY);
     world.put_numbers(1..50);
     world.pass(150);
     let free = world.status(0).disk.reserve_bytes + 5_000;
@@ -370,16 +375,20 @@ fn snapshot_that_is_being_written_takes_what_was_reserved_for_it() {
     }
     world.pass(1);
     assert!(most > 8_000, "{most} bytes were seen of it");
-    assert!(world.answer(1).is_some_and(|(_, answer)| matches!(answer.body, ResponseBody::SnapshotSaved(_))));
+    assert!(
+        world
+            .response(1)
+            .is_some_and(|(_, response)| matches!(response.body, ResponseBody::SnapshotSaved(_)))
+    );
     for number in 0..40 {
-        assert_eq!(world.answer(100 + number).unwrap().1.body, written(false), "write {number}");
+        assert_eq!(world.response(100 + number).unwrap().1.body, written(false), "write {number}");
     }
 }
 
 #[test]
 fn leader_that_is_low_transfers_leadership_to_a_node_with_space() {
     for low_nodes in 1..=2 {
-        let mut world = World::founded(5);
+        let mut world = World::bootstrapped(5);
         let low = world.low(0);
         world.set_free(&(1..low_nodes).map(|node| (node, low)).collect::<Vec<_>>());
         let term = world.status(0).term;

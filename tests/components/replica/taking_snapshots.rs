@@ -1,9 +1,9 @@
 //! The log stays bounded, and nothing is lost by it.
 
-use kvstore::kv::{Limits, SnapshotWriter};
-use kvstore::raft::LogBounds;
+use kvstore::kv::{SessionLimits, SnapshotWriter};
+use kvstore::raft::LogLimits;
 use kvstore::replica::state_of;
-use kvstore::storage::{Batch, Event, FileDisk};
+use kvstore::storage::{Batch, FileDisk, StorageEvent};
 use kvstore::types::{ClusterTime, LogIndex};
 use kvstore::wire::entry::{Entry, HardState, Payload, Snapshot, SnapshotId};
 use kvstore::wire::peer::{AppendEntries, InstallResult, InstallSnapshot, InstallSnapshotResponse};
@@ -14,12 +14,12 @@ use super::*;
 pub(crate) const TINY: SnapshotOptions = SnapshotOptions {
     floor_bytes: 4_000,
     slice_bytes: 700,
-    log_bounds: LogBounds { trailing_bytes: 0, max_bytes: 100_000 },
+    log_limits: LogLimits { trailing_bytes: 0, max_bytes: 100_000 },
 };
 
 /// As `TINY`, and nothing is kept in memory for who is behind.
 pub(crate) const IMPATIENT: SnapshotOptions =
-    SnapshotOptions { log_bounds: LogBounds { trailing_bytes: 0, max_bytes: 0 }, ..TINY };
+    SnapshotOptions { log_limits: LogLimits { trailing_bytes: 0, max_bytes: 0 }, ..TINY };
 
 /// After so many turns of a transfer something happens to it: from before its first chunk to the
 /// install.
@@ -37,8 +37,8 @@ impl World {
         let leader = self.leader().expect("somebody leads");
         self.ask(leader, 1_000_000 + number, put(number, &format!("key{}", number % 50), &value(number)));
         self.pass(1);
-        let answer = self.answer(1_000_000 + number).expect("it is acknowledged").1;
-        assert_eq!(answer.body, written(false), "put {number}");
+        let response = self.response(1_000_000 + number).expect("it is acknowledged").1;
+        assert_eq!(response.body, written(false), "put {number}");
     }
 
     fn first_index(&mut self, node: usize) -> LogIndex {
@@ -78,7 +78,7 @@ fn value(number: u64) -> String {
 
 #[test]
 fn log_under_load_stays_bounded_on_disk_and_in_memory() {
-    let mut world = World::founded_with(3, TINY);
+    let mut world = World::bootstrapped_with(3, TINY);
     for round in 0..12 {
         world.put_numbers(round * 100 + 1..round * 100 + 101);
         for node in 0..3 {
@@ -99,7 +99,7 @@ fn log_under_load_stays_bounded_on_disk_and_in_memory() {
 
 #[test]
 fn snapshots_of_the_nodes_are_not_taken_at_the_same_entries() {
-    let mut world = World::founded_with(3, TINY);
+    let mut world = World::bootstrapped_with(3, TINY);
     world.put_numbers(1..40);
     let mut indexes: Vec<_> = (0..3).map(|node| world.snapshot_index(node)).collect();
     indexes.dedup();
@@ -108,7 +108,7 @@ fn snapshots_of_the_nodes_are_not_taken_at_the_same_entries() {
 
 #[test]
 fn all_restarted_after_compaction_find_everything() {
-    let mut world = World::founded_with(3, TINY);
+    let mut world = World::bootstrapped_with(3, TINY);
     world.put_numbers(1..200);
     let before = world.node(0).state().digest();
     (0..3).for_each(|node| world.kill(node));
@@ -122,10 +122,10 @@ fn all_restarted_after_compaction_find_everything() {
 
 #[test]
 fn write_sent_again_after_snapshot_and_restart_gets_the_first_answer() {
-    let mut world = World::founded_with(3, TINY);
+    let mut world = World::bootstrapped_with(3, TINY);
     world.ask(0, 1, put(1, "once", "value"));
     world.pass(1);
-    let first = world.answer(1).unwrap().1;
+    let first = world.response(1).unwrap().1;
     world.put_numbers(2..150);
     (0..3).for_each(|node| world.kill(node));
     (0..3).for_each(|node| world.restart(node));
@@ -133,13 +133,13 @@ fn write_sent_again_after_snapshot_and_restart_gets_the_first_answer() {
     let leader = world.leader().unwrap();
     world.ask(leader, 2, put(1, "once", "value"));
     world.pass(1);
-    let again = world.answer(2).unwrap().1;
+    let again = world.response(2).unwrap().1;
     assert_eq!((again.body, again.revision), (written(true), first.revision));
 }
 
 #[test]
 fn follower_that_was_away_for_long_is_sent_a_snapshot() {
-    let mut world = World::founded_with(3, IMPATIENT);
+    let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.put_numbers(1..20);
     world.kill(2);
     world.put_numbers(20..300);
@@ -155,7 +155,7 @@ fn follower_that_was_away_for_long_is_sent_a_snapshot() {
 
 #[test]
 fn write_sent_again_to_a_follower_that_installed_a_snapshot_is_known_there() {
-    let mut world = World::founded_with(3, IMPATIENT);
+    let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.kill(2);
     world.put_numbers(1..200);
     world.restart(2);
@@ -166,12 +166,12 @@ fn write_sent_again_to_a_follower_that_installed_a_snapshot_is_known_there() {
     assert_eq!(world.leader(), Some(2));
     world.ask(2, 2, put(199, "key49", &value(199)));
     world.pass(1);
-    assert_eq!(world.answer(2).unwrap().1.body, written(true));
+    assert_eq!(world.response(2).unwrap().1.body, written(true));
 }
 
 #[test]
 fn idle_cluster_compacted_to_its_tip_brings_a_follower_back_without_a_write() {
-    let mut world = World::founded_with(3, IMPATIENT);
+    let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.kill(2);
     world.put_numbers(1..200);
     world.restart(2);
@@ -181,7 +181,7 @@ fn idle_cluster_compacted_to_its_tip_brings_a_follower_back_without_a_write() {
 #[test]
 fn follower_killed_at_any_moment_of_a_transfer_comes_back_and_catches_up() {
     for moment in MOMENTS {
-        let mut world = World::founded_with(3, IMPATIENT);
+        let mut world = World::bootstrapped_with(3, IMPATIENT);
         world.kill(2);
         world.put_numbers(1..80);
         world.restart(2);
@@ -196,7 +196,7 @@ fn follower_killed_at_any_moment_of_a_transfer_comes_back_and_catches_up() {
 #[test]
 fn leader_changed_at_any_moment_of_a_transfer_does_not_confuse_it() {
     for moment in MOMENTS {
-        let mut world = World::founded_with(5, IMPATIENT);
+        let mut world = World::bootstrapped_with(5, IMPATIENT);
         world.kill(4);
         world.put_numbers(1..80);
         world.restart(4);
@@ -211,7 +211,7 @@ fn leader_changed_at_any_moment_of_a_transfer_does_not_confuse_it() {
 
 #[test]
 fn leadership_lost_and_regained_during_a_transfer_begins_it_anew() {
-    let mut world = World::founded_with(3, IMPATIENT);
+    let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.kill(2);
     world.put_numbers(1..80);
     world.restart(2);
@@ -221,7 +221,7 @@ fn leadership_lost_and_regained_during_a_transfer_begins_it_anew() {
         world.ask(leader, 1, RequestBody::Transfer { to: NodeId(to) });
         world.turns(12);
         world.pass(30);
-        let _ = world.answer(1);
+        let _ = world.response(1);
     }
     world.assert_same(40..80);
 }
@@ -256,7 +256,7 @@ impl World {
 /// receiver finds the damage, and has all of it sent again, and then the sender finds it.
 #[test]
 fn snapshot_damaged_before_its_transfer_goes_on_ends_the_sender_and_is_not_sent_for_ever() {
-    let mut world = World::founded_with(3, IMPATIENT);
+    let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.kill(2);
     world.put_numbers(1..80);
     world.restart(2);
@@ -266,7 +266,7 @@ fn snapshot_damaged_before_its_transfer_goes_on_ends_the_sender_and_is_not_sent_
         let leader = world.leader().unwrap();
         world.ask(leader, 1, RequestBody::Transfer { to: NodeId(to) });
         world.pass(100);
-        let _ = world.answer(1);
+        let _ = world.response(1);
     }
     assert_eq!(world.leader(), Some(0), "it leads again, and has forgotten how far it came");
     let index = world.snapshot_index(0);
@@ -288,7 +288,7 @@ fn snapshot_damaged_before_its_transfer_goes_on_ends_the_sender_and_is_not_sent_
 
 #[test]
 fn snapshot_taken_while_another_is_being_sent_disturbs_neither() {
-    let mut world = World::founded_with(3, TINY);
+    let mut world = World::bootstrapped_with(3, TINY);
     world.kill(2);
     world.put_numbers(1..600);
     world.restart(2);
@@ -305,7 +305,7 @@ fn snapshot_taken_while_another_is_being_sent_disturbs_neither() {
 
 #[test]
 fn follower_that_stays_silent_in_a_transfer_holds_up_nothing() {
-    let mut world = World::founded_with(3, IMPATIENT);
+    let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.kill(2);
     world.put_numbers(1..100);
     world.restart(2);
@@ -323,7 +323,7 @@ fn follower_that_stays_silent_in_a_transfer_holds_up_nothing() {
 
 #[test]
 fn ex_leader_whose_entries_a_snapshot_replaced_answers_its_clients() {
-    let mut world = World::founded_with(3, IMPATIENT);
+    let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.put_numbers(1..10);
     world.cut_off.insert(0);
     world.ask(0, 7, put(500, "lost", "tail"));
@@ -338,8 +338,8 @@ fn ex_leader_whose_entries_a_snapshot_replaced_answers_its_clients() {
     world.link_all();
     world.pass(200);
     for id in [7, 8] {
-        let answer = world.answer(id).expect("every request that was taken is answered").1;
-        assert_eq!(answer.body, ResponseBody::Refused(Refused::LeadershipLost));
+        let response = world.response(id).expect("every request that was taken is answered").1;
+        assert_eq!(response.body, ResponseBody::Error(RequestError::LeadershipLost));
     }
     world.assert_same(150..200);
     assert_eq!(world.node(0).state().get(b"lost"), None, "a divergent tail is gone");
@@ -368,16 +368,17 @@ impl World {
 fn snapshot_asked_for_in_the_turn_of_the_founding_is_taken() {
     let mut world = World::linked(TempDir::new().unwrap(), vec![Free::default()], TINY);
     let now = world.now;
-    world.node(0).found(now, cluster_of(1));
+    world.node(0).bootstrap(now, cluster_of(1));
     world.ask(0, 1, RequestBody::Snapshot);
     world.settle();
-    let answer = world.answer(1).expect("nothing was applied when it was asked for, and now there is").1.body;
-    assert!(matches!(answer, ResponseBody::SnapshotSaved(_)), "{answer:?}");
+    let response =
+        world.response(1).expect("nothing was applied when it was asked for, and now there is").1.body;
+    assert!(matches!(response, ResponseBody::SnapshotSaved(_)), "{response:?}");
 }
 
 #[test]
 fn chunk_that_comes_twice_is_taken_once() {
-    let mut world = World::founded_with(3, IMPATIENT);
+    let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.kill(2);
     world.put_numbers(1..80);
     world.restart(2);
@@ -398,20 +399,20 @@ fn chunk_that_comes_twice_is_taken_once() {
 
 #[test]
 fn chunks_beyond_those_that_may_wait_are_dropped() {
-    let (mut world, now) = follower_founded_late(64 << 10);
+    let (mut world, now) = follower_bootstrapped_late(64 << 10);
     let snapshot = SnapshotId { index: LogIndex(5), term: Term(1), bytes: 100_000, checksum: 7 };
     for _ in 0..100 {
         let chunk = InstallSnapshot { term: Term(1), snapshot, offset: 0, chunk: vec![0; 1_000].into() };
         world.node(1).on_message(now, member(1), Message::InstallSnapshot(chunk));
     }
     (0..110).for_each(|_| world.turn(1));
-    let is_answer = |message: &Message| matches!(message, Message::InstallSnapshotResponse(_));
-    assert_eq!(world.sent_by(1).into_iter().filter(is_answer).count(), 64);
+    let is_response = |message: &Message| matches!(message, Message::InstallSnapshotResponse(_));
+    assert_eq!(world.sent_by(1).into_iter().filter(is_response).count(), 64);
 }
 
 #[test]
 fn large_state_is_not_written_again_for_a_log_of_less_than_half_its_size() {
-    let mut world = World::founded_with(1, TINY);
+    let mut world = World::bootstrapped_with(1, TINY);
     for number in 1..=50 {
         world.ask(0, number, put(number, &format!("large{number}"), &"x".repeat(1_000)));
         world.settle();
@@ -432,28 +433,28 @@ fn large_state_is_not_written_again_for_a_log_of_less_than_half_its_size() {
 
 #[test]
 fn state_of_another_index_than_its_snapshots_is_refused() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     world.ask(0, 1, put(1, "key", "value"));
     world.settle();
     let state = world.node(0).state().clone();
     let snapshot = Snapshot {
         index: LogIndex(state.revision().0),
         term: Term(1),
-        stamp: state.cluster_time(),
+        timestamp: state.cluster_time(),
         configuration: cluster_of(1),
     };
     let slices = |state| {
         let mut writer = SnapshotWriter::new(state);
         std::iter::from_fn(move || writer.next_slice(1 << 10)).collect::<Vec<_>>()
     };
-    assert!(state_of(&snapshot, slices(state.clone()), Limits::STANDARD).is_ok());
+    assert!(state_of(&snapshot, slices(state.clone()), SessionLimits::STANDARD).is_ok());
     let other = Snapshot { index: snapshot.index.next(), ..snapshot };
-    assert!(state_of(&other, slices(state), Limits::STANDARD).is_err());
+    assert!(state_of(&other, slices(state), SessionLimits::STANDARD).is_err());
 }
 
 #[test]
 fn snapshot_half_received_whose_log_comes_by_itself_is_given_up_and_an_own_one_taken() {
-    let (mut world, now) = follower_founded_late(64 << 10);
+    let (mut world, now) = follower_bootstrapped_late(64 << 10);
     let snapshot = SnapshotId { index: LogIndex(5), term: Term(1), bytes: 100_000, checksum: 7 };
     let chunk = InstallSnapshot { term: Term(1), snapshot, offset: 0, chunk: vec![0; 1_000].into() };
     world.node(1).on_message(now, member(1), Message::InstallSnapshot(chunk));
@@ -461,8 +462,8 @@ fn snapshot_half_received_whose_log_comes_by_itself_is_given_up_and_an_own_one_t
     world.turn(1);
     assert!(world.sent_by(1).iter().any(|message| matches!(message, Message::InstallSnapshotResponse(_))));
     let no_op = Payload::NoOp { leader: NodeId(1) };
-    let founding = Payload::Configuration(cluster_of(3));
-    let mut entries = vec![Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, founding)];
+    let bootstrap = Payload::Configuration(cluster_of(3));
+    let mut entries = vec![Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, bootstrap)];
     entries
         .extend((2..=6).map(|index| Entry::new(LogIndex(index), Term(1), ClusterTime::ZERO, no_op.clone())));
     let (prev_log_index, prev_log_term) = (LogIndex::ZERO, Term::ZERO);
@@ -473,21 +474,24 @@ fn snapshot_half_received_whose_log_comes_by_itself_is_given_up_and_an_own_one_t
     world.turn(1);
     world.ask(1, 1, RequestBody::Snapshot);
     (0..10).for_each(|_| world.turn(1));
-    let answer = world.answer(1).expect("nothing stands in its way").1.body;
-    assert!(matches!(answer, ResponseBody::SnapshotSaved(saved) if saved.index == LogIndex(6)), "{answer:?}");
+    let response = world.response(1).expect("nothing stands in its way").1.body;
+    assert!(
+        matches!(response, ResponseBody::SnapshotSaved(saved) if saved.index == LogIndex(6)),
+        "{response:?}"
+    );
 }
 
 /// Installing the snapshot would discard the entries after it, which the follower has already acknowledged.
 #[test]
 fn snapshot_that_the_log_overtakes_while_it_is_synced_is_not_installed() {
     for is_committed in [false, true] {
-        let mut world = World::founded(3);
+        let mut world = World::bootstrapped(3);
         world.pass(1);
         world.cut_off.insert(2);
         world.put_numbers(1..4);
         world.ask(0, 1, RequestBody::Snapshot);
         world.settle();
-        let ResponseBody::SnapshotSaved(snapshot) = world.answer(1).unwrap().1.body else {
+        let ResponseBody::SnapshotSaved(snapshot) = world.response(1).unwrap().1.body else {
             panic!("the leader took no snapshot");
         };
         let file =
@@ -531,23 +535,23 @@ fn snapshot_of_the_future() -> (SnapshotId, Bytes) {
     let directory = TempDir::new().unwrap();
     let disk = FileDisk::open(directory.path()).unwrap();
     let (mut storage, _) =
-        Storage::open(disk, NodeId(1), storage::Options::default(), Incarnation(11)).unwrap();
-    let (term, stamp) = (Term(1), ClusterTime::ZERO);
-    let founding = Entry::new(LogIndex(1), Term::ZERO, stamp, Payload::Configuration(cluster_of(3)));
-    let no_op = |index| Entry::new(LogIndex(index), term, stamp, Payload::NoOp { leader: NodeId(1) });
-    let entries: Vec<Entry> = [founding].into_iter().chain((2..=5).map(no_op)).collect();
+        Storage::open(disk, NodeId(1), storage::StorageOptions::default(), Incarnation(11)).unwrap();
+    let (term, timestamp) = (Term(1), ClusterTime::ZERO);
+    let bootstrap = Entry::new(LogIndex(1), Term::ZERO, timestamp, Payload::Configuration(cluster_of(3)));
+    let no_op = |index| Entry::new(LogIndex(index), term, timestamp, Payload::NoOp { leader: NodeId(1) });
+    let entries: Vec<Entry> = [bootstrap].into_iter().chain((2..=5).map(no_op)).collect();
     let hard_state = Some(HardState { term, voted_for: None });
     storage.persist(&Batch { hard_state, entries: &entries, ..Batch::default() }).unwrap();
-    let snapshot = Snapshot { index: LogIndex(5), term, stamp, configuration: cluster_of(3) };
+    let snapshot = Snapshot { index: LogIndex(5), term, timestamp, configuration: cluster_of(3) };
     storage.write_snapshot(snapshot, 5, std::iter::once(Bytes::from_static(&[1, 0, 0, 0, 99])));
-    assert_eq!(storage.next_event(), Ok(Some(Event::SnapshotWritten)));
+    assert_eq!(storage.next_event(), Ok(Some(StorageEvent::SnapshotWritten)));
     let (id, _) = storage.save_snapshot().unwrap();
     (id, std::fs::read(directory.path().join("0000000005.snap")).unwrap().into())
 }
 
 #[test]
 fn snapshot_that_is_not_understood_is_not_received_again_and_again() {
-    let (mut world, mut now) = follower_founded_late(64 << 10);
+    let (mut world, mut now) = follower_bootstrapped_late(64 << 10);
     let (snapshot, file) = snapshot_of_the_future();
     let mut is_answered = |now, bytes: std::ops::Range<usize>| {
         world.network.queue.clear();
@@ -568,7 +572,7 @@ fn snapshot_that_is_not_understood_is_not_received_again_and_again() {
 
 #[test]
 fn chunks_go_on_where_the_follower_is_and_late_answers_change_nothing() {
-    let mut world = World::founded_with(3, IMPATIENT);
+    let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.kill(2);
     world.put_numbers(1..80);
     world.restart(2);
@@ -585,8 +589,8 @@ fn chunks_go_on_where_the_follower_is_and_late_answers_change_nothing() {
     let now = world.now;
     let mut sent_after = |snapshot, chunk, offset| {
         let result = InstallResult::Received { chunk, offset };
-        let answer = InstallSnapshotResponse { term, snapshot, result };
-        world.node(0).on_message(now, member(3), Message::InstallSnapshotResponse(answer));
+        let response = InstallSnapshotResponse { term, snapshot, result };
+        world.node(0).on_message(now, member(3), Message::InstallSnapshotResponse(response));
         (0..2).for_each(|_| world.turn(0)); // the disk reads the chunk, and it leaves
         let sent = world.sent_by(0);
         world.network.queue.clear();
@@ -608,20 +612,20 @@ fn chunks_go_on_where_the_follower_is_and_late_answers_change_nothing() {
 /// Links on which everything takes its time.
 struct Far {
     way: Duration,
-    under_way: VecDeque<(Instant, (usize, NodeId, Message))>,
+    in_flight: VecDeque<(Instant, (usize, NodeId, Message))>,
     /// Where the chunks began that left.
     chunks: Vec<u64>,
 }
 
 impl Far {
     fn new(way: Duration) -> Self {
-        Self { way, under_way: VecDeque::new(), chunks: Vec::new() }
+        Self { way, in_flight: VecDeque::new(), chunks: Vec::new() }
     }
 
     /// One millisecond goes by, in which each node has time for a few turns.
     fn pass(&mut self, world: &mut World) {
         world.now += Duration::from_millis(1);
-        while let Some((_, message)) = self.under_way.pop_front_if(|(at, _)| *at <= world.now) {
+        while let Some((_, message)) = self.in_flight.pop_front_if(|(at, _)| *at <= world.now) {
             world.network.queue.push_back(message);
         }
         world.deliver_all();
@@ -639,7 +643,7 @@ impl Far {
             {
                 self.chunks.push(*offset);
             }
-            self.under_way.push_back((world.now + self.way, message));
+            self.in_flight.push_back((world.now + self.way, message));
         }
     }
 
@@ -663,15 +667,15 @@ impl Far {
     }
 }
 
-/// A snapshot of `rows` large values, and a follower that lacks it.
-fn large_state_and_one_behind(rows: u64) -> World {
-    let mut world = World::founded_with(3, IMPATIENT);
+/// A snapshot of `records` large values, and a follower that lacks it.
+fn large_state_and_one_behind(records: u64) -> World {
+    let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.kill(2);
-    for number in 1..=rows {
+    for number in 1..=records {
         world.ask(0, number, put(number, &format!("large{number}"), &"x".repeat(14_000)));
         world.pass(1);
     }
-    world.put_numbers(rows + 1..rows + 5);
+    world.put_numbers(records + 1..records + 5);
     world.restart(2);
     world
 }
@@ -689,7 +693,7 @@ fn follower_far_away_catches_up_while_the_leader_compacts_again_and_again() {
     let is_saved =
         |(_, response): &&(usize, Response)| matches!(response.body, ResponseBody::SnapshotSaved(_));
     assert!(
-        world.network.answers.iter().any(|answer| is_saved(&answer)),
+        world.network.responses.iter().any(|reply| is_saved(&reply)),
         "the leader took another one meanwhile"
     );
 }
@@ -700,7 +704,7 @@ fn transfer_over_a_link_that_breaks_goes_on_where_it_was() {
     let mut far = Far::new(Duration::from_millis(15));
     for _ in 0..5 {
         (0..50).for_each(|_| far.pass(&mut world));
-        far.under_way.clear();
+        far.in_flight.clear();
         let now = world.now;
         for (node, peer) in [(0, 2), (2, 0)] {
             world.node(node).on_link_down(now, member(peer as u64 + 1));

@@ -11,15 +11,21 @@ use super::*;
 impl World {
     /// Node 2 of three is left, and there will be no leader.
     fn last_of_three() -> Self {
-        let mut world = Self::founded(3);
+        let mut world = Self::bootstrapped(3);
         world.kill(0);
         world.kill(1);
         world.pass(300);
         world
     }
 
-    fn ask_within(&mut self, node: usize, id: u64, time_left_ms: u32, silent_leader: Option<SilentLeader>) {
-        let request = Request { id, time_left_ms, silent_leader, body: put(1, "key", "value") };
+    fn ask_within(
+        &mut self,
+        node: usize,
+        id: u64,
+        time_left_ms: u32,
+        unresponsive_leader: Option<UnresponsiveLeader>,
+    ) {
+        let request = Request { id, time_left_ms, unresponsive_leader, body: put(1, "key", "value") };
         let now = self.now;
         self.node(node).on_request(now, CLIENT, request);
     }
@@ -28,17 +34,17 @@ impl World {
     fn used(&mut self, node: usize, name: &str) -> u64 {
         self.ask(node, 9_999, RequestBody::Status);
         self.turn(node);
-        let ResponseBody::Status(status) = self.answer(9_999).expect("status is answered at once").1.body
+        let ResponseBody::Status(status) = self.response(9_999).expect("status is answered at once").1.body
         else {
             panic!("no status");
         };
-        let NodeStatus { bounds, .. } = *status;
-        bounds.iter().find(|bound| bound.name == name).expect("a bound of this name").used
+        let NodeStatus { resources, .. } = *status;
+        resources.iter().find(|resource| resource.name == name).expect("a bound of this name").used
     }
 
-    fn is_refused(&mut self, id: u64, refused: &Refused) -> bool {
-        let body = self.answer(id).map(|(_, response)| response.body);
-        body == Some(ResponseBody::Refused(refused.clone()))
+    fn is_rejected(&mut self, id: u64, rejected: &RequestError) -> bool {
+        let body = self.response(id).map(|(_, response)| response.body);
+        body == Some(ResponseBody::Error(rejected.clone()))
     }
 }
 
@@ -47,22 +53,22 @@ fn parked_request_is_refused_well_before_its_client_gives_up() {
     let mut world = World::last_of_three();
     world.ask_within(2, 1, 100, None);
     world.pass(74);
-    assert!(world.answer(1).is_none(), "it waits for a leader");
+    assert!(world.response(1).is_none(), "it waits for a leader");
     world.pass(2);
-    assert!(world.is_refused(1, &Refused::NoLeader), "a definite no that comes in time");
+    assert!(world.is_rejected(1, &RequestError::NoLeader), "a definite no that comes in time");
 }
 
 #[test]
 fn request_parked_a_second_time_gains_no_time() {
-    let mut world = World::founded(3);
-    world.ask_within(1, 1, 5_000, Some(SilentLeader { id: NodeId(3), term: Term(7) }));
+    let mut world = World::bootstrapped(3);
+    world.ask_within(1, 1, 5_000, Some(UnresponsiveLeader { id: NodeId(3), term: Term(7) }));
     world.pass(100);
     let now = world.now;
     world.node(1).on_message(now, member(3), heartbeat(2));
     world.pass(49);
-    assert!(world.answer(1).is_none(), "the new leader is older than the silent one, too");
+    assert!(world.response(1).is_none(), "the new leader is older than the silent one, too");
     world.pass(2);
-    assert!(world.is_refused(1, &Refused::NoLeader));
+    assert!(world.is_rejected(1, &RequestError::NoLeader));
 }
 
 #[test]
@@ -76,13 +82,13 @@ fn parked_request_dies_with_its_connection() {
     world.restart(0);
     world.pass(400);
     assert!(world.leader().is_some() && world.now > now);
-    assert!(world.answer(1).is_none());
+    assert!(world.response(1).is_none());
     assert_eq!(world.node(2).state().get(b"key"), None, "nobody is left whom it would tell anything");
 }
 
 #[test]
 fn requests_that_waited_for_a_leader_and_were_served_count_no_more() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     // Reads whose leader dies before it tells an index are asked again, and so are parked writes.
     for node in 1..3 {
         world.ask(node, node as u64, get("key"));
@@ -95,7 +101,7 @@ fn requests_that_waited_for_a_leader_and_were_served_count_no_more() {
     }
     world.pass(60);
     for id in [1, 2, 11, 12] {
-        assert!(world.answer(id).is_some(), "request {id}");
+        assert!(world.response(id).is_some(), "request {id}");
     }
     for node in 1..3 {
         for name in
@@ -108,18 +114,18 @@ fn requests_that_waited_for_a_leader_and_were_served_count_no_more() {
 
 #[test]
 fn writes_in_whose_place_a_new_leader_puts_others_are_told_before_those_are_committed() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     for id in 1..=3 {
         world.ask(0, id, put(id, "key", "value"));
     }
     world.turn(0);
     let log = world.node(0).raft().log();
-    let (last, stamp) = (log.last_index(), log.last_stamp());
+    let (last, timestamp) = (log.last_index(), log.last_timestamp());
     let prev_log_index = LogIndex(last.0 - 3);
     let others = (1..=3).map(|ahead| {
         let payload = Payload::NoOp { leader: NodeId(2) };
-        Entry::new(prev_log_index.plus(ahead), Term(2), stamp, payload)
+        Entry::new(prev_log_index.plus(ahead), Term(2), timestamp, payload)
     });
     let append = AppendEntries {
         term: Term(2),
@@ -131,24 +137,24 @@ fn writes_in_whose_place_a_new_leader_puts_others_are_told_before_those_are_comm
     let now = world.now;
     world.node(0).on_message(now, member(2), Message::AppendEntries(append));
     world.turn(0);
-    assert!((1..=3).all(|id| world.is_refused(id, &Refused::LeadershipLost)));
+    assert!((1..=3).all(|id| world.is_rejected(id, &RequestError::LeadershipLost)));
     assert_eq!(world.used(0, "waiting_writes"), 0);
 }
 
 #[test]
 fn write_under_the_number_of_another_that_is_under_way_is_refused() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.ask(0, 1, put(1, "key", "value"));
     world.ask(0, 2, put(1, "key", "another value"));
     world.settle();
-    assert_eq!(world.answer(1).unwrap().1.body, written(false));
-    assert!(world.is_refused(2, &Refused::SequenceReused));
+    assert_eq!(world.response(1).unwrap().1.body, written(false));
+    assert!(world.is_rejected(2, &RequestError::SequenceReused));
 }
 
 #[test]
 fn write_that_an_elected_leader_finds_in_its_log_is_not_appended_again() {
-    let mut world = World::founded(3);
-    world.ask(0, 1, library_put(1, "key", "value"));
+    let mut world = World::bootstrapped(3);
+    world.ask(0, 1, ephemeral_put(1, "key", "value"));
     world.turn(0);
     world.deliver_all();
     for node in 1..3 {
@@ -157,11 +163,11 @@ fn write_that_an_elected_leader_finds_in_its_log_is_not_appended_again() {
     world.network.queue.clear(); // acknowledgements: nobody knows it for committed
     world.kill(0);
     for node in 1..3 {
-        world.ask(node, 10 + node as u64, library_put(1, "key", "value"));
+        world.ask(node, 10 + node as u64, ephemeral_put(1, "key", "value"));
     }
     world.pass(60);
     let leader = world.leader().expect("a survivor leads");
-    assert_eq!(world.answer(10 + leader as u64).unwrap().1.body, written(false));
+    assert_eq!(world.response(10 + leader as u64).unwrap().1.body, written(false));
     // The founding, the first no-op, the write, the second no-op.
     assert_eq!(world.node(leader).raft().log().last_index(), LogIndex(4));
 }
@@ -182,29 +188,29 @@ fn deposed_leader_of_a_closed_name(world: &mut World) {
     let close = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
     world.ask(successor, 90, RequestBody::Write(close));
     world.settle();
-    assert_eq!(world.answer(90).unwrap().1.body, written(false));
+    assert_eq!(world.response(90).unwrap().1.body, written(false));
     assert!(led_by(world, 0), "it does not know yet");
 }
 
 #[test]
 fn result_of_a_name_that_was_closed_meanwhile_is_not_given_by_a_leader_that_was_deposed() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.ask(0, 1, put(1, "key", "value"));
     world.settle();
     deposed_leader_of_a_closed_name(&mut world);
     // The name is used anew, and this is another write, though it looks like the first one.
     world.ask(0, 2, put(1, "key", "value"));
     world.settle();
-    assert!(world.answer(2).is_none(), "it must make sure first that it leads");
+    assert!(world.response(2).is_none(), "it must make sure first that it leads");
     world.cut_off.clear();
     world.pass(100);
-    let refused = world.answer(2).expect("its successor is known").1.body;
-    assert!(matches!(refused, ResponseBody::Refused(Refused::NotLeader { .. })), "{refused:?}");
+    let rejected = world.response(2).expect("its successor is known").1.body;
+    assert!(matches!(rejected, ResponseBody::Error(RequestError::NotLeader { .. })), "{rejected:?}");
 }
 
 #[test]
 fn write_of_a_name_waits_for_no_entry_that_may_stand_before_the_end_of_the_name() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.ask(0, 1, put(1, "key", "value"));
     world.turn(0);
     world.deliver_all();
@@ -217,18 +223,18 @@ fn write_of_a_name_waits_for_no_entry_that_may_stand_before_the_end_of_the_name(
     world.settle();
     world.cut_off.clear();
     world.pass(100);
-    assert_eq!(world.answer(1).unwrap().1.body, written(false), "it was applied, before the end");
-    assert!(world.is_refused(2, &Refused::LeadershipLost));
+    assert_eq!(world.response(1).unwrap().1.body, written(false), "it was applied, before the end");
+    assert!(world.is_rejected(2, &RequestError::LeadershipLost));
 }
 
 #[test]
 fn node_that_leaves_waits_for_what_becomes_of_its_writes_when_it_leads_no_more() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     world.ask(0, 1, put(1, "key", "value"));
     world.turn(0);
     let now = world.now;
-    world.node(0).begin_hand_over(now);
+    world.node(0).begin_leadership_transfer(now);
     world.node(0).on_message(now, member(2), heartbeat(2));
     world.turn(0);
     assert_eq!(world.node(0).leader(), Some(member(2)));
@@ -239,7 +245,7 @@ fn node_that_leaves_waits_for_what_becomes_of_its_writes_when_it_leads_no_more()
 
 #[test]
 fn log_that_stays_full_but_moves_on_keeps_clients_waiting_and_tells_them_nothing() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     let large = "x".repeat(1 << 20);
     let mut id = 0;
@@ -270,21 +276,25 @@ fn log_that_stays_full_but_moves_on_keeps_clients_waiting_and_tells_them_nothing
 
 #[test]
 fn clock_of_a_leader_that_lost_its_majority_stands_still() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.ask(0, 1, put(1, "key", "value"));
     world.pass(50);
     world.cut_off.insert(0);
     world.pass(600);
     assert_eq!(world.node(0).leader(), None);
     let (now, applied) = (world.now, world.node(0).state().cluster_time());
-    assert_eq!(world.node(0).welcome(now).cluster_time, applied, "ids made by it would be of the future");
+    assert_eq!(
+        world.node(0).server_hello(now).cluster_time,
+        applied,
+        "ids made by it would be of the future"
+    );
 }
 
 /// A client makes its id of the time that it is told. Born before all that was applied, nobody could say whether it ever
 /// wrote: its first write would be in doubt although the leader has only just started.
 #[test]
 fn welcome_after_all_were_restarted_tells_the_time_of_the_log() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.pass(5_000);
     let leader = world.leader().unwrap();
     world.ask(leader, 1, put(1, "key", "value"));
@@ -295,31 +305,31 @@ fn welcome_after_all_were_restarted_tells_the_time_of_the_log() {
     for node in 0..3 {
         world.restart(node);
         assert_eq!(world.node(node).state().cluster_time(), ClusterTime(0));
-        assert_eq!(world.node(node).welcome(now).cluster_time, applied);
+        assert_eq!(world.node(node).server_hello(now).cluster_time, applied);
     }
 }
 
 #[test]
 fn welcome_tells_the_revision_that_is_applied_and_not_what_is_only_in_the_log() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.pass(50);
     world.cut_off.insert(0);
     world.ask(0, 1, put(1, "key", "value"));
     world.turn(0);
     let now = world.now;
     assert!(world.node(0).raft().log().last_index() > world.node(0).raft().log().applied());
-    let revision = world.node(0).welcome(now).revision;
+    let revision = world.node(0).server_hello(now).revision;
     assert_eq!(revision, world.node(0).state().revision());
 }
 
 #[test]
 fn damage_to_the_last_write_of_a_process_that_died_is_known_for_damage() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     world.ask(0, 1, put(1, "key", "value"));
     world.settle();
     world.kill(0);
     let path = world.directory.path().join("0");
-    let options = storage::Options { segment_bytes: 64 << 10, ..storage::Options::default() };
+    let options = storage::StorageOptions { segment_bytes: 64 << 10, ..storage::StorageOptions::default() };
     let inspection = storage::inspect(&mut FileDisk::open(&path).unwrap());
     let segment = inspection.segments.last().unwrap().as_ref().unwrap();
     let file = path.join(&segment.name);
@@ -332,7 +342,7 @@ fn damage_to_the_last_write_of_a_process_that_died_is_known_for_damage() {
 
 #[test]
 fn idle_leader_proposes_expiry_every_quarter_of_a_lifetime() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     world.ask(0, 1, put(1, "key", "value"));
     world.settle();
     for _ in 0..3 {
@@ -348,12 +358,12 @@ fn idle_leader_proposes_expiry_every_quarter_of_a_lifetime() {
 
 #[test]
 fn sessions_that_end_together_are_expired_as_fast_as_the_log_takes_it() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     let now = world.now;
-    let born = world.node(0).welcome(now).cluster_time;
+    let born = world.node(0).server_hello(now).cluster_time;
     for nonce in 1..=2_500 {
         let operation = Operation::Delete { key: Bytes::from_static(b"none") };
-        let (client, sequence) = (ClientId::Library { born, nonce }, Sequence(1));
+        let (client, sequence) = (ClientId::Ephemeral { born, nonce }, Sequence(1));
         let write = Write { client, sequence, acknowledged: Sequence(1), operation };
         world.ask(0, nonce, RequestBody::Write(write));
     }
@@ -366,7 +376,7 @@ fn sessions_that_end_together_are_expired_as_fast_as_the_log_takes_it() {
 
 #[test]
 fn leader_whose_log_goes_on_proposes_no_expiry() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     for id in 1..=4 {
         world.ask(0, id, put(id, "key", "value"));
         world.settle();
@@ -379,7 +389,7 @@ fn leader_whose_log_goes_on_proposes_no_expiry() {
 
 #[test]
 fn expiry_that_is_on_its_way_is_not_proposed_again() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.ask(0, 1, put(1, "key", "value"));
     world.settle();
     world.cut_off.insert(0);
@@ -404,17 +414,17 @@ fn node_that_leaves_waits_for_the_answers_to_requests_that_wait_for_a_leader() {
     world.ask(2, 1, put(1, "key", "value"));
     world.turn(2);
     let now = world.now;
-    world.node(2).begin_hand_over(now);
+    world.node(2).begin_leadership_transfer(now);
     assert!(!world.node(2).may_exit(now));
     world.pass(151);
-    assert!(world.is_refused(1, &Refused::NoLeader));
+    assert!(world.is_rejected(1, &RequestError::NoLeader));
     let now = world.now;
     assert!(world.node(2).may_exit(now));
 }
 
 #[test]
 fn follower_whose_log_is_full_reads_its_clients_all_the_same() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     let large = "x".repeat(1 << 20);
     (1..=17).for_each(|id| world.ask(0, id, put(id, "key", &large)));
@@ -442,7 +452,7 @@ fn request_whose_client_gives_up_at_once_is_not_parked() {
     let mut world = World::last_of_three();
     world.ask_within(2, 1, 0, None);
     world.turn(2);
-    assert!(world.is_refused(1, &Refused::NoLeader));
+    assert!(world.is_rejected(1, &RequestError::NoLeader));
 }
 
 #[test]
@@ -452,12 +462,12 @@ fn parked_requests_are_bounded_in_number_too() {
         world.ask(2, id, put(id, "key", "value"));
     }
     world.turn(2);
-    let refused = world.answer(4_097).expect("one too many is answered").1.body;
-    assert!(matches!(refused, ResponseBody::Refused(Refused::Busy(_))), "{refused:?}");
+    let rejected = world.response(4_097).expect("one too many is answered").1.body;
+    assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy(_))), "{rejected:?}");
     assert_eq!(world.used(2, "parked_requests"), 4_096);
     world.pass(151);
     assert!(
-        (1..=4_096).all(|id| world.is_refused(id, &Refused::NoLeader)),
+        (1..=4_096).all(|id| world.is_rejected(id, &RequestError::NoLeader)),
         "the others waited as long as ever"
     );
 }
@@ -469,18 +479,19 @@ fn request_in_the_place_of_one_that_left_waits_its_own_time() {
     world.pass(100);
     let now = world.now;
     world.node(2).on_client_gone(CLIENT);
-    let request = Request { id: 2, time_left_ms: 5_000, silent_leader: None, body: put(2, "key", "value") };
+    let request =
+        Request { id: 2, time_left_ms: 5_000, unresponsive_leader: None, body: put(2, "key", "value") };
     world.node(2).on_request(now, ClientConnection(2), request);
     world.pass(149);
-    assert!(world.answer(2).is_none(), "the timer of the one before is not its own");
+    assert!(world.response(2).is_none(), "the timer of the one before is not its own");
     world.pass(2);
-    assert!(world.is_refused(2, &Refused::NoLeader));
-    assert!(world.answer(1).is_none());
+    assert!(world.is_rejected(2, &RequestError::NoLeader));
+    assert!(world.response(1).is_none());
 }
 
 #[test]
 fn read_that_waits_for_its_index_dies_with_its_connection() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.ask(1, 1, get("key"));
     world.turn(1);
     world.network.queue.clear();
@@ -492,38 +503,38 @@ fn read_that_waits_for_its_index_dies_with_its_connection() {
     world.turn(1);
     assert_eq!(world.used(1, "parked_requests"), 0);
     world.pass(60);
-    assert!(world.answer(1).is_none() && world.answer(2).is_none());
+    assert!(world.response(1).is_none() && world.response(2).is_none());
 }
 
 #[test]
 fn reads_confirmed_together_are_answered_over_several_turns() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     (0..10_000).for_each(|id| world.ask(0, id, get("key")));
     world.turn(0);
-    let answered = world.network.answers.len();
+    let answered = world.network.responses.len();
     assert!((4_096..10_000).contains(&answered), "{answered} in one turn");
     world.settle();
-    let ids: BTreeSet<u64> = world.network.answers.iter().map(|(_, answer)| answer.id).collect();
-    assert_eq!((ids.len(), world.network.answers.len()), (10_000, 10_000));
+    let ids: BTreeSet<u64> = world.network.responses.iter().map(|(_, response)| response.id).collect();
+    assert_eq!((ids.len(), world.network.responses.len()), (10_000, 10_000));
 }
 
 #[test]
 fn read_of_one_key_waits_for_no_scans_and_scans_die_with_their_connection() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     let value = "x".repeat(100_000);
     (1..=20).for_each(|number| world.ask(0, number, put(number, &format!("key{number}"), &value)));
     world.settle();
-    world.network.answers.clear();
+    world.network.responses.clear();
     let scan = RequestBody::Scan { prefix: "".into(), after: None, limit: 10_000, stale: false };
     (0..1_000).for_each(|id| world.ask(0, id, scan.clone()));
     world.turn(0);
     let waiting = world.used(0, "waiting_reads");
     assert!(waiting > 900, "{waiting}");
-    let request = Request { id: 5_000, time_left_ms: 5_000, silent_leader: None, body: get("key1") };
+    let request = Request { id: 5_000, time_left_ms: 5_000, unresponsive_leader: None, body: get("key1") };
     let now = world.now;
     world.node(0).on_request(now, ClientConnection(2), request);
     world.turn(0);
-    assert!(world.answer(5_000).is_some());
+    assert!(world.response(5_000).is_some());
     world.node(0).on_client_gone(CLIENT);
     world.turn(0);
     assert_eq!(world.used(0, "waiting_reads"), 0);
@@ -531,7 +542,7 @@ fn read_of_one_key_waits_for_no_scans_and_scans_die_with_their_connection() {
 
 #[test]
 fn removals_of_large_values_are_applied_over_several_turns() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     let value = "x".repeat(1 << 20);
     for number in 1..=60 {
         world.ask(0, number, put(number, &format!("key{number}"), &value));
@@ -554,21 +565,21 @@ fn removals_of_large_values_are_applied_over_several_turns() {
 
 #[test]
 fn bounds_of_connections_are_looked_up_once_for_all_who_ask_in_a_turn() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     let before = world.network.looked_up.get();
     (0..1_000).for_each(|id| world.ask(0, id, RequestBody::Status));
     world.turn(0);
     assert_eq!(world.network.looked_up.get() - before, 1);
-    for (_, answer) in &world.network.answers {
-        let ResponseBody::Status(status) = &answer.body else { panic!("{answer:?}") };
-        assert!(status.bounds.iter().any(|bound| bound.name == "of_the_network"));
+    for (_, response) in &world.network.responses {
+        let ResponseBody::Status(status) = &response.body else { panic!("{response:?}") };
+        assert!(status.resources.iter().any(|resource| resource.name == "of_the_network"));
     }
-    assert_eq!(world.network.answers.len(), 1_000);
+    assert_eq!(world.network.responses.len(), 1_000);
 }
 
 #[test]
 fn transfer_that_waits_dies_with_its_connection() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     world.ask(0, 1, RequestBody::Transfer { to: NodeId(2) });
     world.node(0).on_client_gone(CLIENT);
@@ -576,12 +587,12 @@ fn transfer_that_waits_dies_with_its_connection() {
     world.cut_off.clear();
     world.pass(300);
     assert!(world.node(0).leader().is_some());
-    assert!(world.answer(1).is_none());
+    assert!(world.response(1).is_none());
 }
 
 #[test]
 fn read_whose_time_is_over_is_served_if_there_is_a_leader() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.ask(1, 1, get("key"));
     world.turn(1);
     world.network.queue.clear();
@@ -590,58 +601,58 @@ fn read_whose_time_is_over_is_served_if_there_is_a_leader() {
     world.node(1).on_message(now, member(3), heartbeat(2));
     world.turn(1);
     world.turn(1);
-    assert!(world.answer(1).is_none(), "nobody says that there is no leader");
+    assert!(world.response(1).is_none(), "nobody says that there is no leader");
     let asked = world.network.queue.iter().find(|(_, _, message)| matches!(message, Message::ReadIndex(_)));
     assert_eq!(asked.map(|(_, to, _)| *to), Some(NodeId(3)));
 }
 
 #[test]
 fn request_that_names_the_present_leader_silent_in_an_earlier_term_is_parked_unless_that_one_is_heard() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     let now = world.now;
     world.node(1).on_message(now, member(3), heartbeat(2));
-    world.ask_within(1, 3, 5_000, Some(SilentLeader { id: NodeId(3), term: Term(1) }));
+    world.ask_within(1, 3, 5_000, Some(UnresponsiveLeader { id: NodeId(3), term: Term(1) }));
     world.turn(1);
-    let referred = world.answer(3).expect("it leads again").1.body;
-    assert!(matches!(referred, ResponseBody::Refused(Refused::NotLeader { .. })), "{referred:?}");
+    let referred = world.response(3).expect("it leads again").1.body;
+    assert!(matches!(referred, ResponseBody::Error(RequestError::NotLeader { .. })), "{referred:?}");
     world.now += Duration::from_millis(60);
-    world.ask_within(1, 1, 5_000, Some(SilentLeader { id: NodeId(3), term: Term(1) }));
+    world.ask_within(1, 1, 5_000, Some(UnresponsiveLeader { id: NodeId(3), term: Term(1) }));
     world.turn(1);
     assert!(
-        world.answer(1).is_none(),
+        world.response(1).is_none(),
         "that it leads a later term by now is no reason to send anybody there"
     );
-    world.ask_within(1, 2, 5_000, Some(SilentLeader { id: NodeId(1), term: Term(1) }));
+    world.ask_within(1, 2, 5_000, Some(UnresponsiveLeader { id: NodeId(1), term: Term(1) }));
     world.turn(1);
-    let referred = world.answer(2).expect("node 3 is news").1.body;
-    assert!(matches!(referred, ResponseBody::Refused(Refused::NotLeader { .. })), "{referred:?}");
+    let referred = world.response(2).expect("node 3 is news").1.body;
+    assert!(matches!(referred, ResponseBody::Error(RequestError::NotLeader { .. })), "{referred:?}");
 }
 
 #[test]
 fn read_that_names_a_silent_leader_waits_no_longer_for_that() {
-    let mut world = World::founded(3);
-    let silent_leader = Some(SilentLeader { id: NodeId(1), term: Term(1) });
+    let mut world = World::bootstrapped(3);
+    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1) });
     let now = world.now;
     world.node(1).on_request(
         now,
         CLIENT,
-        Request { id: 1, time_left_ms: 5_000, silent_leader, body: get("key") },
+        Request { id: 1, time_left_ms: 5_000, unresponsive_leader, body: get("key") },
     );
     world.settle();
-    assert_eq!(world.answer(1).expect("its node hears the leader").1.body, ResponseBody::Value(None));
+    assert_eq!(world.response(1).expect("its node hears the leader").1.body, ResponseBody::Value(None));
 }
 
 /// A disk that takes long gathers more in each turn than a turn applies by itself.
 #[test]
 fn follower_that_stores_much_in_each_turn_applies_as_much() {
     const EACH_TURN: u64 = 3_000;
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     let (now, term) = (world.now, world.node(1).raft().term());
     for _ in 0..10 {
         let log = world.node(1).raft().log();
-        let (last, stamp) = (log.last(), log.last_stamp());
+        let (last, timestamp) = (log.last(), log.last_timestamp());
         let entry =
-            |ahead| Entry::new(last.index.plus(ahead), term, stamp, Payload::NoOp { leader: NodeId(1) });
+            |ahead| Entry::new(last.index.plus(ahead), term, timestamp, Payload::NoOp { leader: NodeId(1) });
         let append = AppendEntries {
             term,
             prev_log_index: last.index,
@@ -664,28 +675,32 @@ fn node_in_no_cluster_says_so_at_once_to_all_who_ask_and_in_its_status() {
     for (id, body) in (1..).zip([put(1, "key", "value"), get("key"), stale, RequestBody::Snapshot]) {
         world.ask(0, id, body);
         world.turn(0);
-        assert!(world.is_refused(id, &Refused::NoCluster("node 2".to_owned())), "request {id}");
+        assert!(world.is_rejected(id, &RequestError::NoCluster("node 2".to_owned())), "request {id}");
     }
     let status = |world: &mut World| {
         world.ask(0, 9, RequestBody::Status);
         world.turn(0);
-        match world.answer(9).unwrap().1.body {
+        match world.response(9).unwrap().1.body {
             ResponseBody::Status(status) => status.cluster,
             other => panic!("{other:?}"),
         }
     };
     assert_eq!(status(&mut world), Err("node 2".to_owned()));
     let now = world.now;
-    world.node(0).found(now, cluster_of(2));
+    world.node(0).bootstrap(now, cluster_of(2));
     assert_eq!(status(&mut world), Ok(ClusterId(77)));
 }
 
 #[test]
 fn read_on_a_node_that_is_still_joining_is_referred_to_the_leader() {
-    let (mut world, now) = follower_founded_late(64 << 10);
+    let (mut world, now) = follower_bootstrapped_late(64 << 10);
     world.node(1).on_message(now, member(1), heartbeat(1));
     world.ask(1, 1, get("key"));
     world.turn(1);
     let leader = Some(MemberAddress { id: NodeId(1), address: "127.0.0.1:9001".to_owned() });
-    assert!(world.is_refused(1, &Refused::NotLeader { term: Term(1), leader }), "{:?}", world.answer(1));
+    assert!(
+        world.is_rejected(1, &RequestError::NotLeader { term: Term(1), leader }),
+        "{:?}",
+        world.response(1)
+    );
 }

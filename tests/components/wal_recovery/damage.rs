@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use kvstore::storage::{Batch, Disk, OpenError, Storage};
 use kvstore::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
-use kvstore::wire::cluster_version::{Levels, Release};
+use kvstore::wire::cluster_version::{Release, VersionRange};
 use kvstore::wire::entry::{Configuration, Entry, Payload};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
@@ -329,13 +329,13 @@ fn entry_of_an_unknown_type_is_refused_and_not_skipped() {
 
 #[test]
 fn log_of_a_level_that_the_program_does_not_support_is_left_alone_and_the_cure_named() {
-    let Levels { lowest, highest } = Levels::OWN;
+    let VersionRange { lowest, highest } = VersionRange::SUPPORTED;
     let newer = format!("install kvstore {} or later", Release(highest + 1));
-    for (level, cure) in [(lowest - 1, "on every node first"), (highest + 1, newer.as_str())] {
+    for (cluster_version, hint) in [(lowest - 1, "on every node first"), (highest + 1, newer.as_str())] {
         let disk = SimDisk::new(1);
         let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(1)).unwrap();
         let voter = (peer(2), "db2:9001".to_owned());
-        let configuration = Configuration::founding(ClusterId(77), level, [voter]).unwrap();
+        let configuration = Configuration::bootstrap(ClusterId(77), cluster_version, [voter]).unwrap();
         let configured = Payload::Configuration(configuration);
         let entries = [Entry::new(LogIndex(1), Term(0), ClusterTime(0), configured)];
         storage.persist(&Batch { entries: &entries, ..Batch::default() }).unwrap();
@@ -344,7 +344,10 @@ fn log_of_a_level_that_the_program_does_not_support_is_left_alone_and_the_cure_n
             || disk.names().into_iter().map(|name| (name.clone(), disk.content(&name))).collect::<Vec<_>>();
         let before = files();
         let error = Storage::open(disk.clone(), NODE, SMALL, Incarnation(2)).unwrap_err();
-        assert!(matches!(error, OpenError::Level { .. }) && error.to_string().contains(cure), "{error}");
+        assert!(
+            matches!(error, OpenError::ClusterVersion { .. }) && error.to_string().contains(hint),
+            "{error}"
+        );
         assert!(files() == before, "it has written something");
     }
 }

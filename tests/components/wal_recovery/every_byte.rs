@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use kvstore::storage::{Event, OpenError, Recovered, Storage};
+use kvstore::storage::{OpenError, Recovered, Storage, StorageEvent};
 use kvstore::types::{Incarnation, LogIndex, Term};
 use kvstore::wire::entry::HardState;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -332,13 +332,13 @@ impl Snapshotted {
         const INDEX: u64 = 4;
         let disk = Memory::default();
         let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(9)).unwrap();
-        storage.persist(&founding().batch()).unwrap();
+        storage.persist(&bootstrap().batch()).unwrap();
         let hard_state = Some(HardState { term: Term(2), voted_for: None });
         let entries = (2..=6).map(|index| command(index, 2, 20)).collect();
         storage.persist(&Turn { hard_state, entries, ..Turn::default() }.batch()).unwrap();
         let slices = [&b"one"[..], &[7; 600], &b"three"[..]].map(Bytes::from_static);
         storage.write_snapshot(snapshot_of(INDEX, Term(2)), 608, slices.into_iter());
-        assert_eq!(storage.next_event(), Ok(Some(Event::SnapshotWritten)));
+        assert_eq!(storage.next_event(), Ok(Some(StorageEvent::SnapshotWritten)));
         storage.save_snapshot().unwrap();
         let name = "0000000004.snap";
         let (_, recovered) = Storage::open(disk.copy(), NODE, SMALL, Incarnation(9)).unwrap();
@@ -347,7 +347,7 @@ impl Snapshotted {
     }
 
     /// Whether the directory is refused; if not, the same is found as without damage.
-    fn is_refused(&self, disk: &Memory) -> bool {
+    fn is_rejected(&self, disk: &Memory) -> bool {
         match Storage::open(disk.clone(), NODE, SMALL, Incarnation(9)) {
             Ok((_, recovered)) => {
                 assert_eq!(recovered, self.recovered);
@@ -365,7 +365,7 @@ impl Snapshotted {
     /// Checks that it is refused if and only if any of its bytes differ.
     fn check(&self, changed: &[u8], what: impl FnOnce() -> String) {
         let disk = self.disk.with(self.name, changed);
-        assert_eq!(self.is_refused(&disk), changed != self.content, "{}", what());
+        assert_eq!(self.is_rejected(&disk), changed != self.content, "{}", what());
     }
 }
 
@@ -402,5 +402,5 @@ fn snapshot_cut_zeroed_lengthened_or_missing_is_refused() {
         let garbage = (0..bytes).map(|_| rng.random());
         log.check(&content.iter().copied().chain(garbage).collect::<Vec<u8>>(), || format!("{bytes} more"));
     }
-    assert!(log.is_refused(&log.disk.without(log.name)), "without its file");
+    assert!(log.is_rejected(&log.disk.without(log.name)), "without its file");
 }

@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
-use kvstore::storage::{Disk, FileDisk, OpenError, Options, Storage};
+use kvstore::storage::{Disk, FileDisk, OpenError, Storage, StorageOptions};
 use kvstore::types::{BootNumber, Incarnation, NodeId};
 use kvstore::worker::Wake;
 
@@ -40,7 +40,7 @@ fn directory_is_created_and_found_again() {
 fn first_segment_is_small_since_others_may_wait_for_the_node() {
     let directory = tempfile::tempdir().unwrap();
     let disk = FileDisk::open(directory.path()).unwrap();
-    Storage::open(disk, NODE, Options::default(), Incarnation(5)).unwrap();
+    Storage::open(disk, NODE, StorageOptions::default(), Incarnation(5)).unwrap();
     let segment = std::fs::metadata(directory.path().join("0000000001.wal")).unwrap();
     assert_eq!(segment.len(), 1 << 20);
 }
@@ -175,8 +175,8 @@ fn directories_with_names_of_ours_are_refused_and_all_directories_left_alone() {
     for name in ["0000000005.snap", "spare-0000000001.wal", "0000000007.wal", "spare.wal"] {
         let path = directory.path().join(name);
         std::fs::create_dir(&path).unwrap();
-        let refused = open(directory.path()).unwrap_err().to_string();
-        assert!(refused.contains(&path.display().to_string()), "{name}: {refused}");
+        let rejected = open(directory.path()).unwrap_err().to_string();
+        assert!(rejected.contains(&path.display().to_string()), "{name}: {rejected}");
         std::fs::remove_dir(path).expect("it is still there");
     }
     let (_, recovered) = open(directory.path()).unwrap();

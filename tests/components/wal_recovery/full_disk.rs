@@ -1,6 +1,6 @@
 //! A disk that is full where nothing builds on the file yet: that file goes, and the log goes on.
 
-use kvstore::storage::{Event, Storage, WriteError};
+use kvstore::storage::{Storage, StorageEvent, WriteError};
 use kvstore::types::{Incarnation, Term};
 use kvstore::wire::entry::SnapshotId;
 use testkit::sim_disk::{End, Fault, SimDisk};
@@ -14,7 +14,7 @@ const INDEX: u64 = 40;
 fn filled() -> (SimDisk, u64) {
     let disk = SimDisk::new(1);
     let mut storage = open(&disk);
-    storage.persist(&founding().batch()).unwrap();
+    storage.persist(&bootstrap().batch()).unwrap();
     storage.persist(&turn(2..=50).batch()).unwrap();
     storage.mark_synced().unwrap();
     (disk, 50)
@@ -29,20 +29,20 @@ fn turn(indexes: impl Iterator<Item = u64>) -> Turn {
 }
 
 /// A snapshot of the node's own, if there is room for it.
-fn try_own(storage: &mut Storage<SimDisk>) -> Result<Option<SnapshotId>, WriteError> {
+fn try_local(storage: &mut Storage<SimDisk>) -> Result<Option<SnapshotId>, WriteError> {
     begin(storage, INDEX, Term(0));
     match storage.next_event()?.expect("it comes to an end") {
-        Event::SnapshotWritten => Ok(Some(storage.save_snapshot()?.0)),
-        Event::NoRoomForSnapshot | Event::NoRoomForSegment => Ok(None),
+        StorageEvent::SnapshotWritten => Ok(Some(storage.save_snapshot()?.0)),
+        StorageEvent::NoSpaceForSnapshot | StorageEvent::NoSpaceForSegment => Ok(None),
     }
 }
 
 /// The same with another node's.
-fn try_copy(storage: &mut Storage<SimDisk>, id: SnapshotId, file: &[u8]) -> Option<SnapshotId> {
+fn try_receive(storage: &mut Storage<SimDisk>, id: SnapshotId, file: &[u8]) -> Option<SnapshotId> {
     copy(storage, id, file);
     match storage.next_event().unwrap().expect("it comes to an end") {
-        Event::SnapshotWritten => Some(storage.install_snapshot().unwrap().0),
-        Event::NoRoomForSnapshot | Event::NoRoomForSegment => None,
+        StorageEvent::SnapshotWritten => Some(storage.install_snapshot().unwrap().0),
+        StorageEvent::NoSpaceForSnapshot | StorageEvent::NoSpaceForSegment => None,
     }
 }
 
@@ -68,13 +68,13 @@ fn is_given_up_at_each_byte(mut save: impl FnMut(&mut Storage<SimDisk>) -> Optio
 #[test]
 fn snapshot_that_finds_the_disk_full_at_any_byte_is_given_up_and_the_log_goes_on() {
     let (_, file) = file_at(INDEX, Term(0));
-    is_given_up_at_each_byte(|storage| try_own(storage).unwrap(), file.len() as u64);
+    is_given_up_at_each_byte(|storage| try_local(storage).unwrap(), file.len() as u64);
 }
 
 #[test]
 fn copy_that_finds_the_disk_full_at_any_byte_is_given_up_and_the_log_goes_on() {
     let (id, file) = file_at(60, Term(0));
-    is_given_up_at_each_byte(|storage| try_copy(storage, id, &file), file.len() as u64);
+    is_given_up_at_each_byte(|storage| try_receive(storage, id, &file), file.len() as u64);
 }
 
 #[test]
@@ -82,13 +82,13 @@ fn snapshot_whose_sync_finds_the_disk_full_is_given_up_and_a_log_whose_sync_does
     let (disk, last) = filled();
     let mut storage = open(&disk);
     disk.set_fault(Fault::NextSyncFull);
-    assert_eq!(try_own(&mut storage).unwrap(), None);
+    assert_eq!(try_local(&mut storage).unwrap(), None);
     assert!(!disk.has_unfinished_snapshot());
     storage.persist(&turn(last + 1..=last + 1).batch()).unwrap();
     disk.set_fault(Fault::NextSyncFull);
     let error = storage.persist(&turn(last + 2..=last + 2).batch()).unwrap_err();
     assert!(error.is_full && error.to_string().contains("free some space"), "{error}");
-    assert_eq!(try_own(&mut storage), Err(error), "nothing is written after a failure");
+    assert_eq!(try_local(&mut storage), Err(error), "nothing is written after a failure");
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn spare_that_finds_the_disk_full_is_removed_and_begun_anew_once_there_is_room()
     let mut storage = open(&disk);
     disk.leave_free(10_000);
     storage.prepare_segment();
-    assert_eq!(storage.next_event(), Ok(Some(Event::NoRoomForSegment)));
+    assert_eq!(storage.next_event(), Ok(Some(StorageEvent::NoSpaceForSegment)));
     assert!(!disk.names().contains(&"spare.tmp".to_owned()), "what it took may be what the log needs");
     storage.persist(&turn(last + 1..=last + 1).batch()).unwrap();
     disk.leave_free(SMALL.segment_bytes);

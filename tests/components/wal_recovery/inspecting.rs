@@ -3,7 +3,7 @@
 
 use kvstore::storage::{Batch, FileUse, Inspection, OpenError, Recovered, Storage, inspect};
 use kvstore::types::{BootNumber, ClusterId, Incarnation, LogIndex, Term};
-use kvstore::wire::entry::Admission;
+use kvstore::wire::entry::JoinRecord;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 use testkit::sim_disk::{End, Fault, SimDisk};
@@ -38,7 +38,7 @@ pub(crate) fn agree(inspection: &Inspection, opened: Result<&Recovered, &OpenErr
 
 #[test]
 fn inspect_of_any_damage_says_what_a_start_does() {
-    let (mut starts, mut refusals) = (0, 0);
+    let (mut starts, mut rejections) = (0, 0);
     for seed in 0..400 {
         let mut rng = Rng::seed_from_u64(seed);
         let mut node = Node::new(seed, rng.random_range(1..60), 900);
@@ -52,9 +52,9 @@ fn inspect_of_any_damage_says_what_a_start_does() {
         let inspection = inspected(&node.disk);
         let opened = Storage::open(node.disk.clone(), NODE, SMALL, Incarnation(9));
         agree(&inspection, opened.as_ref().map(|(_, recovered)| recovered));
-        *(if opened.is_ok() { &mut starts } else { &mut refusals }) += 1;
+        *(if opened.is_ok() { &mut starts } else { &mut rejections }) += 1;
     }
-    assert!(starts > 50 && refusals > 50, "{starts} starts, {refusals} refusals");
+    assert!(starts > 50 && rejections > 50, "{starts} starts, {rejections} refusals");
 }
 
 /// Flips a bit, cuts a file short, or takes one away.
@@ -135,24 +135,24 @@ fn inspect_of_leftovers_says_what_a_start_removes() {
 }
 
 /// By their header pages one sees whose they are, also where the log begins with another node's snapshot.
-const ADMISSION: Option<Admission> =
-    Some(Admission { cluster: ClusterId(77), index: LogIndex(1), removed: None });
+const JOIN_RECORD: Option<JoinRecord> =
+    Some(JoinRecord { cluster: ClusterId(77), index: LogIndex(1), removed: None });
 
 #[test]
 fn segments_name_the_cluster_from_the_one_after_its_founding_on() {
-    let founded: [fn(&mut Storage<SimDisk>) -> u64; 2] = [
+    let bootstrapped: [fn(&mut Storage<SimDisk>) -> u64; 2] = [
         |storage| {
-            storage.persist(&Batch { admission: ADMISSION, ..founding().batch() }).unwrap();
+            storage.persist(&Batch { join_record: JOIN_RECORD, ..bootstrap().batch() }).unwrap();
             1
         },
         |storage| {
-            storage.persist(&Batch { admission: ADMISSION, ..Batch::default() }).unwrap();
+            storage.persist(&Batch { join_record: JOIN_RECORD, ..Batch::default() }).unwrap();
             let (id, file) = file_at(50, Term(0));
             install(storage, id, &file).unwrap();
             50
         },
     ];
-    for found in founded {
+    for found in bootstrapped {
         let disk = SimDisk::new(1);
         let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(9)).unwrap();
         let last = found(&mut storage);
@@ -168,7 +168,7 @@ fn segments_name_the_cluster_from_the_one_after_its_founding_on() {
 /// Every segment is gone, and what a log alone leaves is still there: that is no new directory.
 #[test]
 fn log_that_is_missing_beside_its_snapshot_or_its_spares_is_refused_and_nothing_is_removed() {
-    for (name, cure) in [("0000000009.snap", "`kvstore restore`"), ("spare-0000000001.wal", "Damage")] {
+    for (name, hint) in [("0000000009.snap", "`kvstore restore`"), ("spare-0000000001.wal", "Damage")] {
         let disk = SimDisk::new(1);
         disk.put(name, vec![1; 10]);
         disk.put("spare.wal", vec![0; 16 << 10]);
@@ -176,10 +176,10 @@ fn log_that_is_missing_beside_its_snapshot_or_its_spares_is_refused_and_nothing_
         assert!(inspection.files.iter().all(|file| file.used_as != FileUse::Removed), "{inspection:?}");
         let opened = Storage::open(disk.clone(), NODE, SMALL, Incarnation(9));
         agree(&inspection, opened.as_ref().map(|(_, recovered)| recovered));
-        let refusal = opened.unwrap_err().to_string();
+        let rejection = opened.unwrap_err().to_string();
         assert!(
-            refusal.contains(name) && refusal.contains("is missing") && refusal.contains(cure),
-            "{refusal}"
+            rejection.contains(name) && rejection.contains("is missing") && rejection.contains(hint),
+            "{rejection}"
         );
         assert_eq!(disk.names().len(), 2);
     }

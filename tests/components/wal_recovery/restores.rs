@@ -21,8 +21,8 @@ const FAULTS: [fn(u64) -> Fault; 3] = [Fault::Crash, Fault::Once, Fault::From];
 fn backup() -> (SnapshotId, Vec<u8>) {
     let disk = SimDisk::new(1);
     let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(5)).unwrap();
-    let founding = super::script::founding();
-    storage.persist(&founding.batch()).unwrap();
+    let bootstrap = super::script::bootstrap();
+    storage.persist(&bootstrap.batch()).unwrap();
     let entries = (2..=INDEX).map(|index| super::script::command(index, 3, 10)).collect();
     let hard_state = Some(HardState { term: Term(3), voted_for: None });
     storage.persist(&Turn { hard_state, entries, ..Turn::default() }.batch()).unwrap();
@@ -115,7 +115,7 @@ fn snapshot_of_an_unknown_version_is_refused_by_name_and_left_alone() {
     // The snapshot that a log names, and the one of which a directory was made.
     let disk = SimDisk::new(1);
     let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(5)).unwrap();
-    storage.persist(&super::script::founding().batch()).unwrap();
+    storage.persist(&super::script::bootstrap().batch()).unwrap();
     save(&mut storage, 1, Term(0)).unwrap();
     drop(storage);
     let name = "0000000001.snap";
@@ -171,9 +171,9 @@ fn backup_is_private_and_removes_what_killed_ones_left_and_nothing_else() {
     for name in kept.into_iter().chain(["killed.kvstore.part"]) {
         std::fs::write(directory.path().join(name), &bytes).unwrap();
     }
-    let under_way = begin("under-way");
+    let in_flight = begin("under-way");
     write(begin("tuesday"), &bytes).unwrap();
-    write(under_way, &bytes).unwrap();
+    write(in_flight, &bytes).unwrap();
     let entries = std::fs::read_dir(directory.path()).unwrap();
     let mut names: Vec<String> =
         entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
@@ -198,9 +198,9 @@ fn backup_of_another_snapshot_than_announced_never_gets_its_name() {
 /// Makes the directory of the only member of a cluster.
 fn make(disk: SimDisk) -> Result<(), RestoreError> {
     let member = Member { id: NODE, incarnation: Incarnation(7) };
-    let configuration = Configuration::founding(ClusterId(9), 1, [(member, "db2:9001".to_owned())]).unwrap();
-    let (index, term, stamp) = (LogIndex(INDEX), Term(3), ClusterTime(5));
-    let snapshot = Snapshot { index, term, stamp, configuration };
+    let configuration = Configuration::bootstrap(ClusterId(9), 1, [(member, "db2:9001".to_owned())]).unwrap();
+    let (index, term, timestamp) = (LogIndex(INDEX), Term(3), ClusterTime(5));
+    let snapshot = Snapshot { index, term, timestamp, configuration };
     let slices: Vec<Bytes> = state_at(INDEX).chunks(100).map(Bytes::copy_from_slice).collect();
     restore(disk, NODE, SMALL, member.incarnation, snapshot, slices.into_iter())
 }
@@ -212,10 +212,10 @@ fn is_restored(disk: &SimDisk) -> bool {
     let opened = Storage::open(disk.clone(), NODE, SMALL, Incarnation(9));
     assert_eq!(inspection.verdict.is_ok(), opened.is_ok());
     match opened {
-        Ok((_, recovered)) if is_untouched => recovered.admission.is_some(),
+        Ok((_, recovered)) if is_untouched => recovered.join_record.is_some(),
         Ok((_, recovered)) => {
-            let admission = recovered.admission.expect("a start may not overlook a restore");
-            assert_eq!((admission.cluster, admission.index), (ClusterId(9), LogIndex(INDEX)));
+            let join_record = recovered.join_record.expect("a start may not overlook a restore");
+            assert_eq!((join_record.cluster, join_record.index), (ClusterId(9), LogIndex(INDEX)));
             assert_eq!((recovered.incarnation, recovered.hard_state.term), (Incarnation(7), Term(3)));
             recovered.snapshot.is_some_and(|found| found.state.concat() == state_at(INDEX))
         }
@@ -254,8 +254,8 @@ fn restore_over_anything_is_refused_and_changes_nothing() {
     for name in ["0000000001.wal", "notes.txt", "spare.tmp"] {
         let disk = SimDisk::new(1);
         disk.put(name, vec![1]);
-        let refused = make(disk.clone());
-        assert!(matches!(refused, Err(RestoreError::Place(BackupError::NotEmpty { .. }))), "{name}");
+        let rejected = make(disk.clone());
+        assert!(matches!(rejected, Err(RestoreError::Place(BackupError::NotEmpty { .. }))), "{name}");
         assert_eq!(disk.names(), [name]);
     }
     let disk = SimDisk::new(1);

@@ -15,9 +15,9 @@ use super::snapshots::save;
 fn directory(last: u64, snapshot: Option<u64>) -> (SimDisk, Vec<Entry>) {
     let disk = SimDisk::new(1);
     let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(9)).unwrap();
-    let mut entries = founding().entries;
+    let mut entries = bootstrap().entries;
     let hard_state = Some(HardState { term: Term(1), voted_for: None });
-    storage.persist(&Turn { hard_state, ..founding() }.batch()).unwrap();
+    storage.persist(&Turn { hard_state, ..bootstrap() }.batch()).unwrap();
     for index in 2..=last {
         let turn = Turn { entries: vec![command(index, 1, 400)], ..Turn::default() };
         storage.persist(&turn.batch()).unwrap();
@@ -117,7 +117,7 @@ fn directory_with_elections(seed: u64) -> (SimDisk, Vec<Vec<Entry>>) {
     let (disk, mut rng) = (SimDisk::new(seed), Rng::seed_from_u64(seed));
     let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(9)).unwrap();
     let (mut model, mut history) = (Model::default(), vec![Vec::new()]);
-    let (mut turn, mut term, mut next) = (founding(), 1, 2);
+    let (mut turn, mut term, mut next) = (bootstrap(), 1, 2);
     for _ in 0..40 {
         storage.persist(&turn.batch()).unwrap();
         model.apply(&turn);

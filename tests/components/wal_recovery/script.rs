@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvstore::storage::{Batch, OpenError, Options, Recovered, Storage};
+use kvstore::storage::{Batch, OpenError, Recovered, Storage, StorageOptions};
 use kvstore::types::{BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
-use kvstore::wire::cluster_version::Levels;
-use kvstore::wire::entry::{Configuration, Entry, HardState, Member, Payload, Reached};
+use kvstore::wire::cluster_version::VersionRange;
+use kvstore::wire::entry::{Configuration, Entry, HardState, HighWaterMark, Member, Payload};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 use testkit::sim_disk::SimDisk;
@@ -15,7 +15,8 @@ use testkit::sim_disk::SimDisk;
 /// The node whose directory it is.
 pub(crate) const NODE: NodeId = NodeId(2);
 /// The smallest segments: two pages of records each.
-pub(crate) const SMALL: Options = Options { segment_bytes: 16 << 10, sync: true, levels: Levels::OWN };
+pub(crate) const SMALL: StorageOptions =
+    StorageOptions { segment_bytes: 16 << 10, sync: true, versions: VersionRange::SUPPORTED };
 
 /// Another node.
 pub(crate) fn peer(id: u64) -> Member {
@@ -27,12 +28,12 @@ pub(crate) fn peer(id: u64) -> Member {
 pub(crate) struct Turn {
     pub(crate) hard_state: Option<HardState>,
     pub(crate) entries: Vec<Entry>,
-    pub(crate) peers: Vec<(Member, Reached)>,
+    pub(crate) peers: Vec<(Member, HighWaterMark)>,
 }
 
 impl Turn {
     pub(crate) fn batch(&self) -> Batch<'_> {
-        Batch { hard_state: self.hard_state, admission: None, entries: &self.entries, peers: &self.peers }
+        Batch { hard_state: self.hard_state, join_record: None, entries: &self.entries, peers: &self.peers }
     }
 }
 
@@ -41,7 +42,7 @@ impl Turn {
 pub(crate) struct Model {
     pub(crate) hard_state: HardState,
     pub(crate) entries: Vec<Entry>,
-    pub(crate) peers: BTreeMap<Member, Reached>,
+    pub(crate) peers: BTreeMap<Member, HighWaterMark>,
 }
 
 impl Model {
@@ -51,8 +52,8 @@ impl Model {
             self.entries.truncate(first.index.0 as usize - 1);
             self.entries.extend_from_slice(&turn.entries);
         }
-        for (id, reached) in &turn.peers {
-            self.peers.entry(*id).or_default().raise_to(*reached);
+        for (id, high_water_mark) in &turn.peers {
+            self.peers.entry(*id).or_default().raise_to(*high_water_mark);
         }
     }
 
@@ -66,9 +67,9 @@ impl Model {
 }
 
 /// The founding record.
-pub(crate) fn founding() -> Turn {
+pub(crate) fn bootstrap() -> Turn {
     let voters = (1..=3).map(|id| (peer(id), format!("db{id}:9001")));
-    let configuration = Configuration::founding(ClusterId(77), 1, voters).unwrap();
+    let configuration = Configuration::bootstrap(ClusterId(77), 1, voters).unwrap();
     let entry = Entry::new(LogIndex(1), Term(0), ClusterTime(0), Payload::Configuration(configuration));
     Turn { entries: vec![entry], ..Turn::default() }
 }
@@ -92,12 +93,12 @@ pub(crate) fn random_turn(model: &Model, rng: &mut Rng, max_bytes: usize) -> Tur
         turn.hard_state = Some(hard_state);
     }
     if rng.random_bool(0.1) {
-        let reached = Reached {
+        let high_water_mark = HighWaterMark {
             boot: BootNumber(model.entries.len() as u64),
             index: LogIndex(3),
-            ..Reached::default()
+            ..HighWaterMark::default()
         };
-        turn.peers.push((peer(rng.random_range(1..4)), reached));
+        turn.peers.push((peer(rng.random_range(1..4)), high_water_mark));
     }
     if rng.random_bool(0.8) || turn.batch().is_empty() {
         let last = model.entries.len() as u64;
@@ -115,7 +116,7 @@ pub(crate) fn random_turn(model: &Model, rng: &mut Rng, max_bytes: usize) -> Tur
 /// Turns, and what must be there after each number of them.
 pub(crate) fn script(seed: u64, turns: usize, max_bytes: usize) -> (Vec<Turn>, Vec<Model>) {
     let mut rng = Rng::seed_from_u64(seed);
-    let (mut script, mut models) = (vec![founding()], vec![Model::default()]);
+    let (mut script, mut models) = (vec![bootstrap()], vec![Model::default()]);
     while script.len() <= turns {
         let mut model = models.last().unwrap().clone();
         model.apply(script.last().unwrap());
@@ -161,8 +162,8 @@ impl Node {
         let mut storage = self.start().map_err(Ended::Open)?;
         let lived = self.write(&mut storage);
         if let Err(error) = lived {
-            let refused = storage.persist(&self.turns[0].batch());
-            assert_eq!(refused, Err(error.clone()), "nothing is written after a failure");
+            let rejected = storage.persist(&self.turns[0].batch());
+            assert_eq!(rejected, Err(error.clone()), "nothing is written after a failure");
             assert_eq!(storage.persist(&Batch::default()), Err(error.clone()));
             assert_eq!(storage.mark_synced(), Err(error.clone()));
             assert_eq!(storage.next_event(), Err(error));

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvstore::storage::{
-    BackupError, Event, FileDisk, Kind, OpenError, OpenSnapshot, Options, Recovered, Storage, WriteError,
-    read_backup,
+    BackupError, FileDisk, JobKind, OpenError, OpenSnapshot, Recovered, Storage, StorageEvent,
+    StorageOptions, WriteError, read_backup,
 };
 use kvstore::types::{ClusterTime, Incarnation, LogIndex, Term};
 use kvstore::wire::entry::{Entry, HardState, Payload, Snapshot, SnapshotId};
@@ -80,9 +80,9 @@ pub(crate) fn state_at(index: u64) -> Vec<u8> {
 }
 
 pub(crate) fn snapshot_of(index: u64, term: Term) -> Snapshot {
-    let founding = founding();
-    let Payload::Configuration(configuration) = founding.entries[0].payload.clone() else { unreachable!() };
-    Snapshot { index: LogIndex(index), term, stamp: ClusterTime(index), configuration }
+    let bootstrap = bootstrap();
+    let Payload::Configuration(configuration) = bootstrap.entries[0].payload.clone() else { unreachable!() };
+    Snapshot { index: LogIndex(index), term, timestamp: ClusterTime(index), configuration }
 }
 
 fn open(disk: &SimDisk) -> Result<(Storage<SimDisk>, Recovered), OpenError> {
@@ -99,7 +99,7 @@ pub(crate) fn begin(storage: &mut Storage<SimDisk>, index: u64, term: Term) {
 /// Saves a snapshot.
 pub(crate) fn save(storage: &mut Storage<SimDisk>, index: u64, term: Term) -> Result<SnapshotId, WriteError> {
     begin(storage, index, term);
-    assert_eq!(storage.next_event()?, Some(Event::SnapshotWritten));
+    assert_eq!(storage.next_event()?, Some(StorageEvent::SnapshotWritten));
     Ok(storage.save_snapshot()?.0)
 }
 
@@ -126,16 +126,16 @@ fn read_at(
 
 /// Hands over another node's snapshot, piece by piece.
 pub(crate) fn copy(storage: &mut Storage<SimDisk>, id: SnapshotId, file: &[u8]) {
-    storage.begin_copy(id);
+    storage.begin_receive(id);
     for piece in file.chunks(1500) {
-        storage.write_copy(Bytes::copy_from_slice(piece)).expect("the file is intact");
+        storage.write_received(Bytes::copy_from_slice(piece)).expect("the file is intact");
     }
 }
 
 /// Takes over another node's snapshot.
 pub(crate) fn install(storage: &mut Storage<SimDisk>, id: SnapshotId, file: &[u8]) -> Result<(), WriteError> {
     copy(storage, id, file);
-    assert_eq!(storage.next_event()?, Some(Event::SnapshotWritten));
+    assert_eq!(storage.next_event()?, Some(StorageEvent::SnapshotWritten));
     storage.install_snapshot().map(drop)
 }
 
@@ -143,7 +143,7 @@ pub(crate) fn install(storage: &mut Storage<SimDisk>, id: SnapshotId, file: &[u8
 pub(crate) fn file_at(index: u64, term: Term) -> (SnapshotId, Vec<u8>) {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
-    storage.persist(&founding().batch()).unwrap();
+    storage.persist(&bootstrap().batch()).unwrap();
     let hard_state = Some(HardState { term, voted_for: None });
     let entries = (2..=index).map(|index| command(index, term.0, 1)).collect();
     storage.persist(&Turn { hard_state, entries, ..Turn::default() }.batch()).unwrap();
@@ -159,7 +159,7 @@ fn script(seed: u64, steps: usize) -> (Vec<Step>, Vec<Model>) {
     while script.len() < steps {
         let model = models.last().unwrap();
         let step = match script.len() {
-            0 => Step::Turn(founding()),
+            0 => Step::Turn(bootstrap()),
             number if number % 11 == 10 => {
                 let index = model.base() + rng.random_range(1..2 * model.entries.len() as u64 + 4);
                 let (id, file) = file_at(index, model.hard_state.term);
@@ -322,7 +322,7 @@ fn snapshot_and_install_with_a_failure_of_each_operation_end_the_process_and_los
 fn snapshot_whose_record_was_read_but_never_synced_leaves_the_one_before_in_place() {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
-    storage.persist(&founding().batch()).unwrap();
+    storage.persist(&bootstrap().batch()).unwrap();
     let entries = (2..20).map(|index| command(index, 0, 10)).collect();
     storage.persist(&Turn { entries, ..Turn::default() }.batch()).unwrap();
     save(&mut storage, 10, Term(0)).unwrap();
@@ -341,8 +341,8 @@ fn snapshot_whose_record_was_read_but_never_synced_leaves_the_one_before_in_plac
         node.end_process(End::PowerCut);
         let (mut storage, _) = open(&node).unwrap();
         node.set_fault(Fault::Crash(operation));
-        let is_told = save(&mut storage, 15, Term(0)).is_err() || storage.next_event().is_err();
-        assert!(is_told || operation + 1 >= saving);
+        let is_reported = save(&mut storage, 15, Term(0)).is_err() || storage.next_event().is_err();
+        assert!(is_reported || operation + 1 >= saving);
         node.end_process(End::Kill);
         for start in 0..40 {
             let node = node.fork(seed + start);
@@ -390,8 +390,8 @@ fn process_that_ends_while_its_disk_is_at_a_snapshot_finds_its_log_and_the_snaps
                 .persist(&Turn { entries: vec![command(index, 0, 700)], ..Turn::default() }.batch())
                 .unwrap();
             assert_eq!(disk.take_begun().len(), 1, "one part at a time");
-            disk.end_job(Kind::Snapshots);
-            is_written = storage.next_event().unwrap() == Some(Event::SnapshotWritten);
+            disk.end_job(JobKind::Snapshots);
+            is_written = storage.next_event().unwrap() == Some(StorageEvent::SnapshotWritten);
         }
         disk.end_process(if seed % 2 == 0 { End::Kill } else { End::PowerCut });
         let (_, recovered) = open(&disk).unwrap();
@@ -407,7 +407,7 @@ fn process_that_ends_while_its_disk_is_at_a_snapshot_finds_its_log_and_the_snaps
 fn small_node() -> Node {
     let mut node = Node::new(1, 1);
     let mut storage = node.start().unwrap();
-    storage.persist(&founding().batch()).unwrap();
+    storage.persist(&bootstrap().batch()).unwrap();
     let entries = (2..=30).map(|index| command(index, 0, 700)).collect();
     storage.persist(&Turn { entries, ..Turn::default() }.batch()).unwrap();
     save(&mut storage, 20, Term(0)).unwrap();
@@ -454,7 +454,7 @@ fn snapshot_that_is_missing_or_cut_or_another_is_refused() {
 fn segment_that_the_snapshot_does_not_replace_is_missed() {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
-    storage.persist(&founding().batch()).unwrap();
+    storage.persist(&bootstrap().batch()).unwrap();
     for index in 2..40 {
         let turn = Turn { entries: vec![command(index, 0, 1500)], ..Turn::default() };
         storage.persist(&turn.batch()).unwrap();
@@ -472,9 +472,9 @@ fn segment_that_the_snapshot_does_not_replace_is_missed() {
 fn snapshot_written_without_syncs_is_durable_once_a_start_with_syncs_has_built_on_it() {
     for seed in 0..20 {
         let disk = SimDisk::new(seed);
-        let unsafe_options = Options { sync: false, ..SMALL };
+        let unsafe_options = StorageOptions { sync: false, ..SMALL };
         let (mut storage, _) = Storage::open(disk.clone(), NODE, unsafe_options, Incarnation(9)).unwrap();
-        storage.persist(&founding().batch()).unwrap();
+        storage.persist(&bootstrap().batch()).unwrap();
         let entries = (2..=30).map(|index| command(index, 0, 1500)).collect();
         storage.persist(&Turn { entries, ..Turn::default() }.batch()).unwrap();
         let id = save(&mut storage, 30, Term(0)).unwrap();
@@ -492,11 +492,11 @@ fn copy_that_is_damaged_or_not_the_announced_one_is_given_up() {
     let (id, file) = file_at(50, Term(0));
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
-    storage.persist(&founding().batch()).unwrap();
+    storage.persist(&bootstrap().batch()).unwrap();
     let is_taken = |storage: &mut Storage<SimDisk>, id, file: &[u8]| {
-        storage.begin_copy(id);
+        storage.begin_receive(id);
         let (first, last) = file.split_at(4098);
-        let written = [first, last].map(|part| storage.write_copy(Bytes::copy_from_slice(part)).is_ok());
+        let written = [first, last].map(|part| storage.write_received(Bytes::copy_from_slice(part)).is_ok());
         assert_eq!(storage.next_event(), Ok(None));
         assert!(!disk.has_unfinished_snapshot());
         written == [true; 2]
@@ -563,8 +563,8 @@ fn snapshot_that_was_damaged_since_the_start_is_found_out_before_its_last_byte_i
         disk.put("0000000020.snap", damaged);
         let error = read(&mut storage).unwrap_err();
         let words = error.to_string();
-        let is_told = words.contains("0000000020.snap") && words.contains("damaged at offset");
-        assert!(is_told || (8..12).contains(&at) && words.contains("version"), "{at}: {words}");
+        let is_reported = words.contains("0000000020.snap") && words.contains("damaged at offset");
+        assert!(is_reported || (8..12).contains(&at) && words.contains("version"), "{at}: {words}");
         assert!(words.contains("start the node again"), "{words}");
         assert_eq!(storage.next_event(), Err(error), "the process must end");
     }
@@ -596,14 +596,14 @@ fn replaced_snapshot_is_closed_beside_the_log_once_nobody_reads_it() {
 fn large_snapshot_that_was_replaced_is_freed_in_parts_once_nobody_reads_it() {
     let directory = tempfile::tempdir().unwrap();
     let disk = FileDisk::open(directory.path()).unwrap();
-    let (mut storage, _) = Storage::open(disk, NODE, Options::default(), Incarnation(9)).unwrap();
-    storage.persist(&founding().batch()).unwrap();
+    let (mut storage, _) = Storage::open(disk, NODE, StorageOptions::default(), Incarnation(9)).unwrap();
+    storage.persist(&bootstrap().batch()).unwrap();
     let entries = (2..=3).map(|index| command(index, 0, 10)).collect();
     storage.persist(&Turn { entries, ..Turn::default() }.batch()).unwrap();
     let save = |storage: &mut Storage<FileDisk>, index| {
         let slices = std::iter::repeat_n(Bytes::from(vec![7; 64 << 10]), 160);
         storage.write_snapshot(snapshot_of(index, Term(0)), 10 << 20, slices);
-        assert_eq!(storage.next_event(), Ok(Some(Event::SnapshotWritten)));
+        assert_eq!(storage.next_event(), Ok(Some(StorageEvent::SnapshotWritten)));
         storage.save_snapshot().unwrap();
         assert_eq!(storage.next_event(), Ok(None));
     };
@@ -628,17 +628,17 @@ fn large_snapshot_that_was_replaced_is_freed_in_parts_once_nobody_reads_it() {
 #[test]
 fn room_for_a_snapshot_is_what_is_left_of_the_disk() {
     let disk = SimDisk::new(1);
-    let options = Options { segment_bytes: 16 << 10, ..SMALL };
+    let options = StorageOptions { segment_bytes: 16 << 10, ..SMALL };
     let (mut storage, _) = Storage::open(disk.clone(), NODE, options, Incarnation(9)).unwrap();
     disk.leave_free(80 << 10);
     assert_eq!(storage.reserve_bytes(50, 2), 50 + (32 << 10));
-    assert!(storage.has_room_for(64 << 10));
-    assert!(!storage.has_room_for((64 << 10) + 1), "one segment must fit besides");
+    assert!(storage.has_space_for(64 << 10));
+    assert!(!storage.has_space_for((64 << 10) + 1), "one segment must fit besides");
     let wake: Wake = Arc::new(|| {});
     storage.start_workers(&wake).unwrap();
     begin(&mut storage, 1, Term(0));
     assert_eq!(storage.reserve_bytes(50 << 10, 2), (49 << 10) + (32 << 10), "a part is being written");
-    disk.end_job(Kind::Snapshots);
+    disk.end_job(JobKind::Snapshots);
     assert_eq!(storage.next_event(), Ok(None));
     assert_eq!(storage.reserve_bytes(50 << 10, 2), (45 << 10) + (32 << 10), "its header page, and the next");
 }

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use kvstore::storage::{Batch, Kind, Options, Storage};
+use kvstore::storage::{Batch, JobKind, Storage, StorageOptions};
 use kvstore::types::{BootNumber, Incarnation, Term};
-use kvstore::wire::entry::{HardState, Reached};
+use kvstore::wire::entry::{HardState, HighWaterMark};
 use kvstore::worker::Wake;
 use proptest::prelude::*;
 use rand::SeedableRng;
@@ -13,7 +13,7 @@ use testkit::sim_disk::{End, Fault, SimDisk};
 
 use super::script::{Model, NODE, SMALL, Turn, bootstrap, command, peer, random_turn};
 
-fn open(disk: &SimDisk, options: Options) -> (Storage<SimDisk>, Model) {
+fn open(disk: &SimDisk, options: StorageOptions) -> (Storage<SimDisk>, Model) {
     let (storage, recovered) = Storage::open(disk.clone(), NODE, options, Incarnation(9)).unwrap();
     (storage, Model::of(&recovered))
 }
@@ -36,9 +36,9 @@ fn commands(entries: impl IntoIterator<Item = (u64, u64)>) -> Turn {
 #[test]
 fn batch_costs_one_write_and_one_sync_and_an_empty_one_nothing() {
     let disk = SimDisk::new(1);
-    let (mut storage, _) = open(&disk, Options::default());
+    let (mut storage, _) = open(&disk, StorageOptions::default());
     disk.set_fault(Fault::None);
-    storage.persist(&founding().batch()).unwrap();
+    storage.persist(&bootstrap().batch()).unwrap();
     assert_eq!(disk.operations(), (2, 1));
     storage.persist(&Batch::default()).unwrap();
     assert_eq!(disk.operations(), (2, 1));
@@ -48,7 +48,7 @@ fn batch_costs_one_write_and_one_sync_and_an_empty_one_nothing() {
 fn marker_is_written_once_after_a_sync_and_never_synced() {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk, SMALL);
-    storage.persist(&founding().batch()).unwrap();
+    storage.persist(&bootstrap().batch()).unwrap();
     disk.set_fault(Fault::None);
     for _ in 0..3 {
         storage.mark_synced().unwrap();
@@ -59,8 +59,8 @@ fn marker_is_written_once_after_a_sync_and_never_synced() {
 #[test]
 fn next_segment_of_a_log_that_grows_little_between_starts_is_made_just_before_it_is_needed() {
     let disk = SimDisk::new(1);
-    let options = Options { segment_bytes: 1 << 20, ..SMALL };
-    open(&disk, options).0.persist(&founding().batch()).unwrap();
+    let options = StorageOptions { segment_bytes: 1 << 20, ..SMALL };
+    open(&disk, options).0.persist(&bootstrap().batch()).unwrap();
     for index in 2..=10 {
         let (mut storage, _) = open(&disk, options);
         storage.persist(&commands_of(index, 100 << 10).batch()).unwrap();
@@ -72,8 +72,8 @@ fn next_segment_of_a_log_that_grows_little_between_starts_is_made_just_before_it
 #[test]
 fn next_segment_is_made_once_and_synced_in_parts() {
     let disk = SimDisk::new(1);
-    let (mut storage, _) = open(&disk, Options { segment_bytes: 1 << 20, ..SMALL });
-    storage.persist(&founding().batch()).unwrap();
+    let (mut storage, _) = open(&disk, StorageOptions { segment_bytes: 1 << 20, ..SMALL });
+    storage.persist(&bootstrap().batch()).unwrap();
     storage.persist(&commands_of(2, 128 << 10).batch()).unwrap();
     disk.set_fault(Fault::None);
     storage.prepare_segment();
@@ -90,11 +90,11 @@ fn next_segment_is_made_once_and_synced_in_parts() {
 #[test]
 fn log_whose_next_segment_is_not_ready_goes_on_in_a_small_one() {
     let disk = SimDisk::new(1);
-    let options = Options { segment_bytes: 4 << 20, ..SMALL };
+    let options = StorageOptions { segment_bytes: 4 << 20, ..SMALL };
     let (mut storage, mut model) = open(&disk, options);
     let wake: Wake = Arc::new(|| {});
     storage.start_workers(&wake).unwrap();
-    for turn in [founding()].into_iter().chain((2..14).map(|index| commands_of(index, 512 << 10))) {
+    for turn in [bootstrap()].into_iter().chain((2..14).map(|index| commands_of(index, 512 << 10))) {
         storage.persist(&turn.batch()).unwrap();
         storage.prepare_segment();
         model.apply(&turn);
@@ -104,7 +104,7 @@ fn log_whose_next_segment_is_not_ready_goes_on_in_a_small_one() {
         segments.map(|name| disk.content(&name).len() >> 20).collect::<Vec<_>>()
     };
     assert_eq!(sizes(&disk), [1; 12], "the disk has not told of a spare");
-    disk.end_job(Kind::Files);
+    disk.end_job(JobKind::Files);
     assert_eq!(storage.next_event(), Ok(None));
     let turn = commands_of(14, 512 << 10);
     storage.persist(&turn.batch()).unwrap();
@@ -118,8 +118,8 @@ fn log_whose_next_segment_is_not_ready_goes_on_in_a_small_one() {
 fn what_was_seen_of_a_removed_member_is_gone_with_the_next_segment() {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk, SMALL);
-    storage.persist(&founding().batch()).unwrap();
-    let seen = Reached { boot: BootNumber(1), ..Reached::default() };
+    storage.persist(&bootstrap().batch()).unwrap();
+    let seen = HighWaterMark { boot: BootNumber(1), ..HighWaterMark::default() };
     storage
         .persist(&Turn { peers: [2, 3].map(|id| (peer(id), seen)).into(), ..Turn::default() }.batch())
         .unwrap();
@@ -134,7 +134,7 @@ fn what_was_seen_of_a_removed_member_is_gone_with_the_next_segment() {
 fn segment_roll_with_a_spare_syncs_data_once() {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk, SMALL);
-    storage.persist(&founding().batch()).unwrap();
+    storage.persist(&bootstrap().batch()).unwrap();
     storage.persist(&Turn { entries: vec![command(2, 0, 7000)], ..Turn::default() }.batch()).unwrap();
     storage.prepare_segment();
     assert_eq!(storage.next_event(), Ok(None));
@@ -150,7 +150,7 @@ fn batch_larger_than_a_segment_gets_a_file_of_its_own() {
     let (mut storage, mut model) = open(&disk, SMALL);
     let large = Turn { entries: vec![command(2, 0, 100_000), command(3, 0, 1)], ..Turn::default() };
     let next = Turn { entries: vec![command(4, 0, 5000)], ..Turn::default() };
-    for turn in [founding(), large, next] {
+    for turn in [bootstrap(), large, next] {
         storage.persist(&turn.batch()).unwrap();
         model.apply(&turn);
     }
@@ -181,10 +181,10 @@ fn segment_size_may_change_between_starts() {
     let mut model = Model::default();
     let mut rng = Rng::seed_from_u64(1);
     for (start, kib) in [16, 64, 1, 32, 17].into_iter().enumerate() {
-        let (mut storage, found) = open(&disk, Options { segment_bytes: kib << 10, ..SMALL });
+        let (mut storage, found) = open(&disk, StorageOptions { segment_bytes: kib << 10, ..SMALL });
         assert_eq!(found, model);
         for turn in 0..20 {
-            let turn = if start + turn == 0 { founding() } else { random_turn(&model, &mut rng, 2000) };
+            let turn = if start + turn == 0 { bootstrap() } else { random_turn(&model, &mut rng, 2000) };
             storage.persist(&turn.batch()).unwrap();
             model.apply(&turn);
             storage.prepare_segment();
@@ -202,9 +202,9 @@ fn log_written_without_syncs_is_durable_after_a_start_with_them() {
     for seed in 0..50 {
         let disk = SimDisk::new(seed);
         let mut rng = Rng::seed_from_u64(seed);
-        let (mut storage, mut model) = open(&disk, Options { sync: false, ..SMALL });
+        let (mut storage, mut model) = open(&disk, StorageOptions { sync: false, ..SMALL });
         for turn in 0..40 {
-            let turn = if turn == 0 { founding() } else { random_turn(&model, &mut rng, 1000) };
+            let turn = if turn == 0 { bootstrap() } else { random_turn(&model, &mut rng, 1000) };
             storage.persist(&turn.batch()).unwrap();
             model.apply(&turn);
         }
@@ -222,9 +222,9 @@ fn log_written_without_syncs_is_a_prefix_after_a_power_cut() {
     let mut lost = 0;
     for seed in 0..60 {
         let disk = SimDisk::new(seed);
-        open(&disk, SMALL).0.persist(&founding().batch()).unwrap();
+        open(&disk, SMALL).0.persist(&bootstrap().batch()).unwrap();
         disk.end_process(End::Kill);
-        let (mut storage, mut model) = open(&disk, Options { sync: false, ..SMALL });
+        let (mut storage, mut model) = open(&disk, StorageOptions { sync: false, ..SMALL });
         let mut models = vec![model.clone()];
         for index in 2..8 {
             let turn = Turn { entries: vec![command(index, 0, 900)], ..Turn::default() };
@@ -257,7 +257,7 @@ fn batch_that_contradicts_the_log_panics_and_writes_nothing() {
     for (reason, turn) in cases {
         let disk = SimDisk::new(1);
         let (mut storage, _) = open(&disk, SMALL);
-        for turn in [founding(), vote(1, None), commands([(2, 1)]), vote(2, Some(0))] {
+        for turn in [bootstrap(), vote(1, None), commands([(2, 1)]), vote(2, Some(0))] {
             storage.persist(&turn.batch()).unwrap();
         }
         disk.set_fault(Fault::None);
@@ -297,8 +297,8 @@ proptest! {
         let disk = SimDisk::new(seed);
         disk.set_short_counts(true);
         let (mut storage, mut model) = open(&disk, SMALL);
-        storage.persist(&founding().batch()).unwrap();
-        model.apply(&founding());
+        storage.persist(&bootstrap().batch()).unwrap();
+        model.apply(&bootstrap());
         for step in steps.into_iter().chain([Step::Restart(false), Step::Restart(true)]) {
             match step {
                 Step::Turn(seed) => {

@@ -10,10 +10,12 @@ use kvstore::types::{
 };
 use kvstore::wire::Writer;
 use kvstore::wire::client::*;
-use kvstore::wire::cluster_version::Levels;
-use kvstore::wire::entry::{Configuration, Entry, HardState, Member, Payload, Reached, SnapshotId};
+use kvstore::wire::cluster_version::VersionRange;
+use kvstore::wire::entry::{Configuration, Entry, HardState, HighWaterMark, Member, Payload, SnapshotId};
 use kvstore::wire::frame::{self, Frame, FrameKind};
-use kvstore::wire::hello::{Confirmation, DialNumber, Inquiry, MemberAddress, PeerHello, Refusal, Welcome};
+use kvstore::wire::hello::{
+    Confirmation, DialBack, DialNumber, MemberAddress, PeerHello, Reject, ServerHello,
+};
 use kvstore::wire::peer::*;
 
 use super::Format;
@@ -64,7 +66,7 @@ fn frame_of_a_get() {
     let body = RequestBody::Get { key: Bytes::from_static(b"a"), stale: false };
     assert_frame(
         FrameKind::Request,
-        &Request { id: 7, time_left_ms: 5000, silent_leader: None, body },
+        &Request { id: 7, time_left_ms: 5000, unresponsive_leader: None, body },
         "4B 56  magic
          01  version
          06  kind: request
@@ -148,12 +150,12 @@ fn chunk_of_a_snapshot_and_its_answer() {
 
 #[test]
 fn status_of_a_member_and_what_it_saw() {
-    let room = Room { free_bytes: 0x0302, reserve_bytes: 0x0303, level: RoomLevel::Low };
-    let reached = Reached { boot: BootNumber(4), before: LogIndex(7), index: LogIndex(258) };
+    let space = DiskSpace { free_bytes: 0x0302, reserve_bytes: 0x0303, level: SpaceLevel::Low };
+    let high_water_mark = HighWaterMark { boot: BootNumber(4), before: LogIndex(7), index: LogIndex(258) };
     assert_bytes(
         &Message::PeerStatus(PeerStatus {
-            room,
-            reached: vec![(member(2, 0xA1B2), reached)],
+            disk_space: space,
+            high_water_mark: vec![(member(2, 0xA1B2), high_water_mark)],
             links: vec![member(1, 10)],
             version: "0.1.0".to_owned(),
         }),
@@ -178,8 +180,8 @@ fn status_of_a_member_and_what_it_saw() {
 fn frame_of_a_refusal() {
     let message = String::from("stranger");
     assert_frame(
-        FrameKind::Refusal,
-        &Refusal::of_removal(LogIndex(258), message),
+        FrameKind::Reject,
+        &Reject::of_removal(LogIndex(258), message),
         "4B 56  magic
          01  version
          04  kind: refusal
@@ -202,10 +204,10 @@ fn hello_of_a_peer_before_the_founding() {
         dial: DialNumber(0xD1A1),
         advertise: String::from("h:9002"),
         met: vec![Member { id: NodeId(2), incarnation: Incarnation(0xA1B2) }],
-        admitted: LogIndex(300),
+        joined: LogIndex(300),
         has_moved: false,
         committed_voters: None,
-        levels: Levels { lowest: 2, highest: 0x1_0000 },
+        versions: VersionRange { lowest: 2, highest: 0x1_0000 },
     };
     assert_bytes(
         &hello,
@@ -230,9 +232,9 @@ fn hello_of_a_peer_before_the_founding() {
 #[test]
 fn inquiry_about_two_dials_and_its_answer() {
     let dials = vec![DialNumber(0xD1A1), DialNumber(0xD1A2)];
-    let inquiry = Inquiry { node: NodeId(3), advertise: "h:9003".to_owned(), dials };
+    let dial_back = DialBack { node: NodeId(3), advertise: "h:9003".to_owned(), dials };
     assert_bytes(
-        &inquiry,
+        &dial_back,
         "03 00 00 00 00 00 00 00  node: 3
          06 00 00 00 68 3A 39 30 30 33  advertise: h:9003
          02 00 00 00  dials: two
@@ -257,7 +259,7 @@ fn inquiry_about_two_dials_and_its_answer() {
 
 #[test]
 fn welcome_of_a_leader() {
-    let welcome = Welcome {
+    let server_hello = ServerHello {
         cluster: Some(ClusterId(0x0102)),
         node: NodeId(1),
         cluster_time: ClusterTime(1000),
@@ -267,7 +269,7 @@ fn welcome_of_a_leader() {
         members: vec![MemberAddress { id: NodeId(1), address: String::from("h:1") }],
     };
     assert_bytes(
-        &welcome,
+        &server_hello,
         "01 02 01 00 00 00 00 00 00 00 00 00 00 00 00 00 00  cluster
          01 00 00 00 00 00 00 00  node: 1
          E8 03 00 00 00 00 00 00  cluster time: 1000 ms
@@ -343,7 +345,7 @@ fn request_vote_of_a_transfer() {
 #[test]
 fn entry_with_the_founding_configuration() {
     let voters = [(member(2, 20), "b:2".to_owned()), (member(1, 10), "a:1".to_owned())];
-    let configuration = Configuration::founding(ClusterId(0xFF), 1, voters);
+    let configuration = Configuration::bootstrap(ClusterId(0xFF), 1, voters);
     let payload = Payload::Configuration(configuration.expect("two distinct members"));
     assert_bytes(
         &Entry::new(LogIndex(1), Term(1), ClusterTime::ZERO, payload),
@@ -393,7 +395,7 @@ fn command_of_a_named_compare_and_set() {
 
 #[test]
 fn command_that_closes_a_library_session() {
-    let client = ClientId::Library { born: ClusterTime(1000), nonce: 0xAB };
+    let client = ClientId::Ephemeral { born: ClusterTime(1000), nonce: 0xAB };
     let operation = Operation::CloseSession { client: client.clone() };
     let write = Write { client, sequence: Sequence(2), acknowledged: Sequence(2), operation };
     assert_bytes(
@@ -414,7 +416,7 @@ fn command_that_closes_a_library_session() {
 #[test]
 fn answer_of_a_node_that_does_not_lead() {
     let leader = Some(MemberAddress { id: NodeId(2), address: String::from("h:2") });
-    let body = ResponseBody::Refused(Refused::NotLeader { term: Term(3), leader });
+    let body = ResponseBody::Error(RequestError::NotLeader { term: Term(3), leader });
     assert_bytes(
         &Response { id: 7, revision: Revision(42), body },
         "07 00 00 00 00 00 00 00  request id: 7

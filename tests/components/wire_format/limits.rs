@@ -6,9 +6,11 @@ use kvstore::types::{
     Sequence, Term,
 };
 use kvstore::wire::client::*;
-use kvstore::wire::cluster_version::Levels;
-use kvstore::wire::entry::{Configuration, Entry, Member, Payload, Reached, SnapshotId};
-use kvstore::wire::hello::{DialNumber, Inquiry, MemberAddress, PeerHello, Refusal, RefusalReason, Welcome};
+use kvstore::wire::cluster_version::VersionRange;
+use kvstore::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload, SnapshotId};
+use kvstore::wire::hello::{
+    DialBack, DialNumber, MemberAddress, PeerHello, Reject, RejectReason, ServerHello,
+};
 use kvstore::wire::peer::{AppendEntries, InstallSnapshot, Message};
 use kvstore::wire::{self, DecodeError, Reader, Writer};
 
@@ -21,13 +23,13 @@ fn put(key_bytes: usize, value_bytes: usize) -> Operation {
 fn write_of(operation: Operation) -> Request {
     let client = ClientId::Named(ClientName::new(&[b'n'; ClientName::MAX_BYTES]).unwrap());
     let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
-    let silent_leader = Some(SilentLeader { id: NodeId(1), term: Term(1) });
-    Request { id: 7, time_left_ms: 5000, silent_leader, body: RequestBody::Write(write) }
+    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1) });
+    Request { id: 7, time_left_ms: 5000, unresponsive_leader, body: RequestBody::Write(write) }
 }
 
 fn get(key_bytes: usize) -> Request {
     let body = RequestBody::Get { key: vec![b'k'; key_bytes].into(), stale: false };
-    Request { id: 7, time_left_ms: 5000, silent_leader: None, body }
+    Request { id: 7, time_left_ms: 5000, unresponsive_leader: None, body }
 }
 
 #[test]
@@ -51,7 +53,7 @@ fn key_or_value_beyond_its_limit_is_refused_and_the_answer_finds_its_request() {
         (write_of(put(wire::MAX_KEY_BYTES + 1, 0)), too_long("key", wire::MAX_KEY_BYTES)),
         (write_of(put(1, wire::MAX_VALUE_BYTES + 1)), too_long("value", wire::MAX_VALUE_BYTES)),
     ] {
-        assert_eq!(Request::decode(request.encoded()), Err(RequestError { id: Some(7), error }));
+        assert_eq!(Request::decode(request.encoded()), Err(RequestDecodeError { id: Some(7), error }));
     }
 }
 
@@ -82,14 +84,14 @@ fn status_without_members() -> NodeStatus {
         security: SecurityStatus::default(),
         version: String::new(),
         members: vec![],
-        bounds: vec![],
+        resources: vec![],
     }
 }
 
 /// The longest welcome with this many members.
-fn welcome(members: usize) -> Welcome {
+fn server_hello(members: usize) -> ServerHello {
     let member = |id| MemberAddress { id: NodeId(id), address: "a".repeat(wire::MAX_ADDRESS_BYTES) };
-    Welcome {
+    ServerHello {
         cluster: Some(ClusterId(1)),
         node: NodeId(1),
         cluster_time: ClusterTime(1),
@@ -112,16 +114,16 @@ fn hello(met: usize) -> PeerHello {
         dial: DialNumber(1),
         advertise: "a".repeat(wire::MAX_ADDRESS_BYTES),
         met: (0..met as u64).map(member).collect(),
-        admitted: LogIndex(1),
+        joined: LogIndex(1),
         has_moved: false,
         committed_voters: None,
-        levels: Levels::OWN,
+        versions: VersionRange::SUPPORTED,
     }
 }
 
 /// Takes a value whose list is empty and ends `after` bytes before its end, and claims 2^32 - 1
 /// members there.
-fn assert_count_is_not_believed<F: Format>(value: &F, after: usize) {
+fn assert_count_is_not_trusted<F: Format>(value: &F, after: usize) {
     let bytes = value.encoded();
     let mut claiming = bytes[..bytes.len() - after - 4].to_vec();
     claiming.extend(u32::MAX.to_le_bytes());
@@ -139,16 +141,16 @@ fn list_with_a_count_far_beyond_its_bytes_is_cut_short_and_allocates_nothing_for
         entries: vec![],
         leader_commit: LogIndex(0),
     });
-    let answer = |body| Response { id: 1, revision: Revision(1), body };
-    let status = answer(ResponseBody::Status(Box::new(status_without_members())));
-    assert_count_is_not_believed(&append, 0);
-    assert_count_is_not_believed(&answer(ResponseBody::Rows { rows: vec![], more: false }), 1);
-    assert_count_is_not_believed(&answer(ResponseBody::Sessions(vec![])), 0);
-    assert_count_is_not_believed(&status, 4); // members
-    assert_count_is_not_believed(&status, 0); // bounds
-    assert_count_is_not_believed(&welcome(0), 0);
-    assert_count_is_not_believed(&hello(0), 18); // admitted, has_moved, committed_voters, levels
-    assert_count_is_not_believed(&inquiry_about(0), 0);
+    let response = |body| Response { id: 1, revision: Revision(1), body };
+    let status = response(ResponseBody::Status(Box::new(status_without_members())));
+    assert_count_is_not_trusted(&append, 0);
+    assert_count_is_not_trusted(&response(ResponseBody::Pairs { pairs: vec![], more: false }), 1);
+    assert_count_is_not_trusted(&response(ResponseBody::Sessions(vec![])), 0);
+    assert_count_is_not_trusted(&status, 4); // members
+    assert_count_is_not_trusted(&status, 0); // bounds
+    assert_count_is_not_trusted(&server_hello(0), 0);
+    assert_count_is_not_trusted(&hello(0), 18); // admitted, has_moved, committed_voters, levels
+    assert_count_is_not_trusted(&dial_back_about(0), 0);
     let before_members = [0; 20];
     let claiming = [&before_members[..], &u32::MAX.to_le_bytes()].concat();
     let read = Configuration::read(claiming.into());
@@ -177,10 +179,10 @@ fn largest_values_fit_into_their_frames() {
     assert!(append.encoded().len() <= wire::MAX_PEER_FRAME_BYTES as usize);
 
     // A page of a scan: as many rows as there may be, or one of the largest size.
-    let row_bytes = MAX_SCAN_BYTES / MAX_SCAN_ROWS as usize;
-    let small = (Bytes::from_static(b"k"), Bytes::from(vec![b'v'; row_bytes]));
-    for rows in [vec![small; MAX_SCAN_ROWS as usize], vec![(key, value())]] {
-        let body = ResponseBody::Rows { rows, more: true };
+    let pair_bytes = MAX_SCAN_BYTES / MAX_SCAN_PAIRS as usize;
+    let small = (Bytes::from_static(b"k"), Bytes::from(vec![b'v'; pair_bytes]));
+    for pairs in [vec![small; MAX_SCAN_PAIRS as usize], vec![(key, value())]] {
+        let body = ResponseBody::Pairs { pairs, more: true };
         let page = Response { id: 1, revision: Revision(1), body };
         assert!(page.encoded().len() <= wire::MAX_CLIENT_FRAME_BYTES as usize);
     }
@@ -188,34 +190,34 @@ fn largest_values_fit_into_their_frames() {
 
 #[test]
 fn largest_greetings_fit_into_their_frames() {
-    let (welcome, hello) = (welcome(wire::MAX_MEMBERS), hello(wire::MAX_MEMBERS));
-    let message = "m".repeat(Refusal::MAX_MESSAGE_BYTES);
-    let refusal = Refusal::of_removal(LogIndex(1), message);
-    assert_decodes_to_itself(&welcome);
+    let (server_hello, hello) = (server_hello(wire::MAX_MEMBERS), hello(wire::MAX_MEMBERS));
+    let message = "m".repeat(Reject::MAX_MESSAGE_BYTES);
+    let rejection = Reject::of_removal(LogIndex(1), message);
+    assert_decodes_to_itself(&server_hello);
     assert_decodes_to_itself(&hello);
-    assert_decodes_to_itself(&refusal);
-    for greeting in [welcome.encoded(), hello.encoded(), refusal.encoded()] {
+    assert_decodes_to_itself(&rejection);
+    for greeting in [server_hello.encoded(), hello.encoded(), rejection.encoded()] {
         assert!(greeting.len() <= wire::MAX_HELLO_BYTES as usize, "{} bytes", greeting.len());
     }
 }
 
 #[test]
 fn inquiry_about_more_dials_than_may_be_is_refused() {
-    let bytes = inquiry_about(Inquiry::MAX_DIALS).encoded();
+    let bytes = dial_back_about(DialBack::MAX_DIALS).encoded();
     assert!(bytes.len() <= wire::MAX_HELLO_BYTES as usize);
-    assert!(Inquiry::read(bytes).is_ok());
-    assert!(Inquiry::read(inquiry_about(Inquiry::MAX_DIALS + 1).encoded()).is_err());
+    assert!(DialBack::read(bytes).is_ok());
+    assert!(DialBack::read(dial_back_about(DialBack::MAX_DIALS + 1).encoded()).is_err());
 }
 
-fn inquiry_about(dials: usize) -> Inquiry {
-    Inquiry { node: NodeId(1), advertise: String::new(), dials: vec![DialNumber(1); dials] }
+fn dial_back_about(dials: usize) -> DialBack {
+    DialBack { node: NodeId(1), advertise: String::new(), dials: vec![DialNumber(1); dials] }
 }
 
 #[test]
 fn refusal_with_line_breaks_in_it_is_logged_as_one_line() {
     let message = "no\n[ERROR] made up\u{1b}[2J".to_owned();
-    let refusal = Refusal::new(RefusalReason::Busy, message);
-    assert_eq!(refusal.line(), "no [ERROR] made up [2J");
+    let rejection = Reject::new(RejectReason::Busy, message);
+    assert_eq!(rejection.line(), "no [ERROR] made up [2J");
 }
 
 #[test]
@@ -235,8 +237,8 @@ fn what_contradicts_itself_is_refused() {
     };
     assert_decodes_to_itself(&append(vec![no_op(5, 2), no_op(6, 3)]));
     for entries in [vec![no_op(6, 3)], vec![no_op(5, 3), no_op(7, 3)], vec![no_op(5, 1)], vec![no_op(5, 4)]] {
-        let refused = Message::decode(append(entries).encoded());
-        assert_eq!(refused, Err(DecodeError::Invalid("order of entries")));
+        let rejected = Message::decode(append(entries).encoded());
+        assert_eq!(rejected, Err(DecodeError::Invalid("order of entries")));
     }
     let chunk = |term, offset| {
         let snapshot = SnapshotId { index: LogIndex(4), term: Term(2), bytes: 100, checksum: 7 };
@@ -244,8 +246,8 @@ fn what_contradicts_itself_is_refused() {
         Message::InstallSnapshot(InstallSnapshot { term: Term(term), snapshot, offset, chunk })
     };
     assert_decodes_to_itself(&chunk(2, 90));
-    for refused in [chunk(2, 91), chunk(2, u64::MAX), chunk(1, 0)] {
-        assert_eq!(Message::decode(refused.encoded()), Err(DecodeError::Invalid("chunk of a snapshot")));
+    for rejected in [chunk(2, 91), chunk(2, u64::MAX), chunk(1, 0)] {
+        assert_eq!(Message::decode(rejected.encoded()), Err(DecodeError::Invalid("chunk of a snapshot")));
     }
     let backup = |offset| {
         let snapshot = SnapshotId { index: LogIndex(4), term: Term(2), bytes: 100, checksum: 7 };
@@ -253,11 +255,11 @@ fn what_contradicts_itself_is_refused() {
         Response { id: 1, revision: Revision(4), body }
     };
     assert_decodes_to_itself(&backup(90));
-    for refused in [backup(91), backup(u64::MAX)] {
-        assert_eq!(Response::decode(refused.encoded()), Err(DecodeError::Invalid("chunk of a snapshot")));
+    for rejected in [backup(91), backup(u64::MAX)] {
+        assert_eq!(Response::decode(rejected.encoded()), Err(DecodeError::Invalid("chunk of a snapshot")));
     }
     let mut out = Writer::new();
-    Reached { boot: BootNumber(1), before: LogIndex(3), index: LogIndex(2) }.encode(&mut out);
-    let refused = Reached::decode(&mut Reader::new(out.into_bytes()));
-    assert_eq!(refused, Err(DecodeError::Invalid("index that was reached")));
+    HighWaterMark { boot: BootNumber(1), before: LogIndex(3), index: LogIndex(2) }.encode(&mut out);
+    let rejected = HighWaterMark::decode(&mut Reader::new(out.into_bytes()));
+    assert_eq!(rejected, Err(DecodeError::Invalid("index that was reached")));
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use kvstore::types::{ClusterTime, LogIndex, Term};
 use kvstore::wire::client::{Command, Outcome, Request, Response};
 use kvstore::wire::entry::{Configuration, ENTRY_HEADER_BYTES, Entry, HardState};
-use kvstore::wire::hello::{ClientHello, Confirmation, Inquiry, PeerHello, Refusal, Welcome};
+use kvstore::wire::hello::{ClientHello, Confirmation, DialBack, PeerHello, Reject, ServerHello};
 use kvstore::wire::peer::Message;
 use kvstore::wire::{DecodeError, Reader, Writer};
 use proptest::collection::vec;
@@ -73,7 +73,7 @@ macro_rules! part {
 }
 
 whole!(Message, Response, Command);
-part!(PeerHello, Inquiry, Confirmation, Welcome, Refusal, Configuration, HardState, Outcome);
+part!(PeerHello, DialBack, Confirmation, ServerHello, Reject, Configuration, HardState, Outcome);
 
 impl Format for Request {
     fn write(&self, out: &mut Writer) {
@@ -81,7 +81,7 @@ impl Format for Request {
     }
 
     fn read(bytes: Bytes) -> Result<Self, DecodeError> {
-        Self::decode(bytes).map_err(|refused| refused.error)
+        Self::decode(bytes).map_err(|rejected| rejected.error)
     }
 }
 
@@ -103,7 +103,7 @@ impl Format for Entry {
 
     fn read(bytes: Bytes) -> Result<Self, DecodeError> {
         // Through the fields: an entry that only gave its bytes back would prove nothing.
-        Self::decode(bytes).map(|entry| Entry::new(entry.index, entry.term, entry.stamp, entry.payload))
+        Self::decode(bytes).map(|entry| Entry::new(entry.index, entry.term, entry.timestamp, entry.payload))
     }
 
     fn indivisible(length: usize) -> usize {
@@ -115,7 +115,7 @@ fn assert_decodes_to_itself<F: Format>(value: &F) {
     assert_eq!(F::read(value.encoded()).as_ref(), Ok(value));
 }
 
-fn assert_cut_anywhere_is_refused<F: Format>(value: &F) {
+fn assert_cut_anywhere_is_rejected<F: Format>(value: &F) {
     let bytes = value.encoded();
     for length in 0..F::indivisible(bytes.len()) {
         let read = F::read(bytes.slice(..length));
@@ -124,18 +124,18 @@ fn assert_cut_anywhere_is_refused<F: Format>(value: &F) {
 }
 
 /// Bytes that decode at all are the only bytes of their value.
-fn assert_refused_or_canonical<F: Format>(bytes: Bytes) {
+fn assert_rejected_or_canonical<F: Format>(bytes: Bytes) {
     if let Ok(value) = F::read(bytes.clone()) {
         assert_eq!(value.encoded(), bytes, "{value:?} has two encodings");
     }
 }
 
-fn assert_flips_are_refused_or_canonical<F: Format>(value: &F) {
+fn assert_flips_are_rejected_or_canonical<F: Format>(value: &F) {
     let bytes = value.encoded();
     for bit in 0..bytes.len() * 8 {
         let mut flipped = bytes.to_vec();
         flipped[bit / 8] ^= 1 << (bit % 8);
-        assert_refused_or_canonical::<F>(flipped.into());
+        assert_rejected_or_canonical::<F>(flipped.into());
     }
 }
 
@@ -165,12 +165,12 @@ macro_rules! promises {
 
                 #[test]
                 fn cut_anywhere_is_refused(value in $values) {
-                    assert_cut_anywhere_is_refused(&value);
+                    assert_cut_anywhere_is_rejected(&value);
                 }
 
                 #[test]
                 fn with_any_bit_flipped_is_refused_or_canonical(value in $values) {
-                    assert_flips_are_refused_or_canonical(&value);
+                    assert_flips_are_rejected_or_canonical(&value);
                 }
 
                 #[test]
@@ -179,12 +179,12 @@ macro_rules! promises {
                     overwritten in vec(any::<(Index, u8)>(), 0..4),
                     appended in vec(any::<u8>(), 0..4),
                 ) {
-                    assert_refused_or_canonical::<$format>(damaged(&value, &overwritten, &appended));
+                    assert_rejected_or_canonical::<$format>(damaged(&value, &overwritten, &appended));
                 }
 
                 #[test]
                 fn from_random_bytes_is_refused_or_canonical(bytes in vec(any::<u8>(), 0..300)) {
-                    assert_refused_or_canonical::<$format>(bytes.into());
+                    assert_rejected_or_canonical::<$format>(bytes.into());
                 }
             }
         }
@@ -198,14 +198,14 @@ promises! {
     command: Command = values::command();
     outcome: Outcome = values::outcome();
     peer_hello: PeerHello = values::peer_hello();
-    inquiry: Inquiry = values::inquiry();
+    dial_back: DialBack = values::dial_back();
     confirmation: Confirmation = values::confirmation();
     client_hello: ClientHello = Just(ClientHello);
-    welcome: Welcome = values::welcome();
-    refusal: Refusal = values::refusal();
+    server_hello: ServerHello = values::server_hello();
+    rejection: Reject = values::rejection();
     entry: Entry = (any::<u64>(), any::<u64>(), any::<u64>(), values::payload())
-        .prop_map(|(index, term, stamp, payload)| {
-            Entry::new(LogIndex(index), Term(term), ClusterTime(stamp), payload)
+        .prop_map(|(index, term, timestamp, payload)| {
+            Entry::new(LogIndex(index), Term(term), ClusterTime(timestamp), payload)
         });
     configuration: Configuration = values::configuration();
     hard_state: HardState = (any::<u64>(), option::of(values::member()))

@@ -11,10 +11,10 @@ use super::values::bytes;
 
 fn frames() -> impl Strategy<Value = Vec<Frame>> {
     use FrameKind::{
-        ClientHello, Confirmation, Inquiry, Message, PeerHello, Refusal, Request, Response, Welcome,
+        ClientHello, Confirmation, DialBack, Message, PeerHello, Reject, Request, Response, ServerHello,
     };
     let kinds =
-        vec![PeerHello, ClientHello, Welcome, Refusal, Message, Request, Response, Inquiry, Confirmation];
+        vec![PeerHello, ClientHello, ServerHello, Reject, Message, Request, Response, DialBack, Confirmation];
     let frame =
         (proptest::sample::select(kinds), bytes(0..60)).prop_map(|(kind, payload)| Frame { kind, payload });
     vec(frame, 0..20)

@@ -7,10 +7,10 @@ use kvstore::types::{
     Sequence, Term,
 };
 use kvstore::wire::client::*;
-use kvstore::wire::cluster_version::Levels;
-use kvstore::wire::entry::{Configuration, Entry, Member, Payload, Reached, SnapshotId};
+use kvstore::wire::cluster_version::VersionRange;
+use kvstore::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload, SnapshotId};
 use kvstore::wire::hello::{
-    Confirmation, DialNumber, Inquiry, MemberAddress, PeerHello, Refusal, RefusalReason, Welcome,
+    Confirmation, DialBack, DialNumber, MemberAddress, PeerHello, Reject, RejectReason, ServerHello,
 };
 use kvstore::wire::peer::*;
 use proptest::collection::vec;
@@ -47,16 +47,17 @@ pub(super) fn configuration() -> impl Strategy<Value = Configuration> {
         members.sort_unstable();
         members.dedup_by_key(|member| member.id);
         let voters = members.into_iter().map(|member| (member, format!("db{}:1", member.id)));
-        Configuration::founding(ClusterId(cluster), Levels::OWN.highest, voters).expect("distinct members")
+        Configuration::bootstrap(ClusterId(cluster), VersionRange::SUPPORTED.highest, voters)
+            .expect("distinct members")
     })
 }
 
 fn client_id() -> impl Strategy<Value = ClientId> {
     let named = vec(any::<u8>(), 1..=ClientName::MAX_BYTES)
         .prop_map(|name| ClientId::Named(ClientName::new(&name).expect("1 to 64 bytes")));
-    let library =
-        any::<(u64, u64)>().prop_map(|(born, nonce)| ClientId::Library { born: ClusterTime(born), nonce });
-    prop_oneof![named, library]
+    let ephemeral =
+        any::<(u64, u64)>().prop_map(|(born, nonce)| ClientId::Ephemeral { born: ClusterTime(born), nonce });
+    prop_oneof![named, ephemeral]
 }
 
 fn operation() -> impl Strategy<Value = Operation> {
@@ -113,9 +114,9 @@ fn append_entries() -> impl Strategy<Value = AppendEntries> {
     let numbers = any::<(u32, u32, u32, u64)>();
     (numbers, entries).prop_map(|((prev_log_index, prev_log_term, newer, leader_commit), rest)| {
         let (mut index, mut term) = (LogIndex(prev_log_index.into()), Term(prev_log_term.into()));
-        let entry = |(later, stamp, payload)| {
+        let entry = |(later, timestamp, payload)| {
             (index, term) = (index.next(), Term(term.0 + later));
-            Entry::new(index, term, ClusterTime(stamp), payload)
+            Entry::new(index, term, ClusterTime(timestamp), payload)
         };
         let entries = rest.into_iter().map(entry).collect();
         AppendEntries {
@@ -184,17 +185,17 @@ fn install_snapshot_response() -> impl Strategy<Value = Message> {
     })
 }
 
-fn room() -> impl Strategy<Value = Room> {
-    let level = prop_oneof![Just(RoomLevel::None), Just(RoomLevel::Low), Just(RoomLevel::Enough)];
-    (any::<(u64, u64)>(), level).prop_map(|((free_bytes, reserve_bytes), level)| Room {
+fn disk_space() -> impl Strategy<Value = DiskSpace> {
+    let level = prop_oneof![Just(SpaceLevel::None), Just(SpaceLevel::Low), Just(SpaceLevel::Enough)];
+    (any::<(u64, u64)>(), level).prop_map(|((free_bytes, reserve_bytes), level)| DiskSpace {
         free_bytes,
         reserve_bytes,
         level,
     })
 }
 
-fn reached() -> impl Strategy<Value = Reached> {
-    any::<(u64, u64, u64)>().prop_map(|(boot, one, other)| Reached {
+fn high_water_mark() -> impl Strategy<Value = HighWaterMark> {
+    any::<(u64, u64, u64)>().prop_map(|(boot, one, other)| HighWaterMark {
         boot: BootNumber(boot),
         before: LogIndex(one.min(other)),
         index: LogIndex(one.max(other)),
@@ -215,10 +216,10 @@ pub(super) fn message() -> impl Strategy<Value = Message> {
             Message::ReadIndexResponse(ReadIndexResponse { term: Term(term), request, read_index })
         }),
         1 => (any::<u64>(), configuration())
-            .prop_map(|(index, configuration)| Message::Admit(Admit { index: LogIndex(index), configuration })),
-        1 => (member(), text()).prop_map(|(member, address)| Message::Knock(Knock { member, address })),
-        1 => (room(), vec((member(), reached()), 0..5), vec(member(), 0..5), text()).prop_map(
-            |(room, reached, links, version)| Message::PeerStatus(PeerStatus { room, reached, links, version }),
+            .prop_map(|(index, configuration)| Message::JoinAccept(JoinAccept { index: LogIndex(index), configuration })),
+        1 => (member(), text()).prop_map(|(member, address)| Message::JoinRequest(JoinRequest { member, address })),
+        1 => (disk_space(), vec((member(), high_water_mark()), 0..5), vec(member(), 0..5), text()).prop_map(
+            |(space, high_water_mark, links, version)| Message::PeerStatus(PeerStatus { disk_space: space, high_water_mark, links, version }),
         ),
     ]
 }
@@ -240,30 +241,33 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
 
 pub(super) fn request() -> impl Strategy<Value = Request> {
     (any::<(u64, u32)>(), option::of(any::<(u64, u64)>()), request_body()).prop_map(
-        |((id, time_left_ms), silent, body)| {
-            let silent_leader = silent.map(|(id, term)| SilentLeader { id: NodeId(id), term: Term(term) });
-            Request { id, time_left_ms, silent_leader, body }
+        |((id, time_left_ms), unresponsive, body)| {
+            let unresponsive_leader =
+                unresponsive.map(|(id, term)| UnresponsiveLeader { id: NodeId(id), term: Term(term) });
+            Request { id, time_left_ms, unresponsive_leader, body }
         },
     )
 }
 
-fn refused() -> impl Strategy<Value = Refused> {
+fn rejected() -> impl Strategy<Value = RequestError> {
     prop_oneof![
         (any::<u64>(), option::of(member_address()))
-            .prop_map(|(term, leader)| Refused::NotLeader { term: Term(term), leader }),
-        Just(Refused::NoLeader),
-        text().prop_map(Refused::Busy),
-        text().prop_map(Refused::TooLarge),
-        text().prop_map(Refused::Malformed),
-        Just(Refused::SequenceReused),
-        (any::<u64>(), any::<bool>())
-            .prop_map(|(time, unused)| Refused::SessionExpired { cluster_time: ClusterTime(time), unused }),
-        Just(Refused::OutcomeForgotten),
-        Just(Refused::LeadershipLost),
-        text().prop_map(Refused::TransferFailed),
-        text().prop_map(Refused::NoSpace),
-        text().prop_map(Refused::NoCluster),
-        text().prop_map(Refused::Forbidden),
+            .prop_map(|(term, leader)| RequestError::NotLeader { term: Term(term), leader }),
+        Just(RequestError::NoLeader),
+        text().prop_map(RequestError::Busy),
+        text().prop_map(RequestError::TooLarge),
+        text().prop_map(RequestError::Malformed),
+        Just(RequestError::SequenceReused),
+        (any::<u64>(), any::<bool>()).prop_map(|(time, unused)| RequestError::SessionExpired {
+            cluster_time: ClusterTime(time),
+            unused
+        }),
+        Just(RequestError::OutcomeForgotten),
+        Just(RequestError::LeadershipLost),
+        text().prop_map(RequestError::TransferFailed),
+        text().prop_map(RequestError::NoSpace),
+        text().prop_map(RequestError::NoCluster),
+        text().prop_map(RequestError::Forbidden),
     ]
 }
 
@@ -274,9 +278,10 @@ fn role_name() -> impl Strategy<Value = RoleName> {
 
 fn node_status() -> impl Strategy<Value = NodeStatus> {
     let numbers = any::<(u64, u64, Option<u64>, [u64; 4], bool, [u64; 2])>();
-    let bound = (text(), any::<(u64, u64)>()).prop_map(|(name, (used, cap))| Bound { name, used, cap });
-    let lists = (vec(member_address(), 0..4), vec(bound, 0..3));
-    (numbers, role_name(), text(), lists).prop_map(|(numbers, role, version, (members, bounds))| {
+    let resource =
+        (text(), any::<(u64, u64)>()).prop_map(|(name, (used, limit))| ResourceUsage { name, used, limit });
+    let lists = (vec(member_address(), 0..4), vec(resource, 0..3));
+    (numbers, role_name(), text(), lists).prop_map(|(numbers, role, version, (members, resources))| {
         let (id, term, leader, indexes, fsync, [free_bytes, reserve_bytes]) = numbers;
         let [commit, applied, first_index, last_index] = indexes.map(LogIndex);
         NodeStatus {
@@ -294,11 +299,11 @@ fn node_status() -> impl Strategy<Value = NodeStatus> {
                 insecure: fsync,
                 certificate_expires: leader,
                 expiring_ca: version.clone(),
-                trouble: version.clone(),
+                last_error: version.clone(),
             },
             version,
             members,
-            bounds,
+            resources,
         }
     })
 }
@@ -319,11 +324,11 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
         (outcome(), any::<bool>()).prop_map(|(outcome, cached)| ResponseBody::Written { outcome, cached }),
         option::of(value()).prop_map(ResponseBody::Value),
         (vec((key(), value()), 0..4), any::<bool>())
-            .prop_map(|(rows, more)| ResponseBody::Rows { rows, more }),
+            .prop_map(|(pairs, more)| ResponseBody::Pairs { pairs, more }),
         node_status().prop_map(|status| ResponseBody::Status(Box::new(status))),
         Just(ResponseBody::Transferred),
         vec(session_info(), 0..4).prop_map(ResponseBody::Sessions),
-        refused().prop_map(ResponseBody::Refused),
+        rejected().prop_map(ResponseBody::Error),
         snapshot_id().prop_map(ResponseBody::SnapshotSaved),
         (snapshot_id(), 0..u64::MAX / 2, bytes(0..30))
             .prop_map(|(snapshot, offset, chunk)| { ResponseBody::BackupChunk { snapshot, offset, chunk } }),
@@ -346,7 +351,7 @@ pub(super) fn peer_hello() -> impl Strategy<Value = PeerHello> {
                 advertise,
                 met,
                 committed_voters,
-                (admitted, has_moved, lowest, highest),
+                (joined, has_moved, lowest, highest),
             )| PeerHello {
                 cluster: cluster.map(ClusterId),
                 node: NodeId(node),
@@ -356,17 +361,17 @@ pub(super) fn peer_hello() -> impl Strategy<Value = PeerHello> {
                 dial: DialNumber(dial),
                 advertise,
                 met,
-                admitted: LogIndex(admitted),
+                joined: LogIndex(joined),
                 has_moved,
                 committed_voters,
-                levels: Levels { lowest, highest },
+                versions: VersionRange { lowest, highest },
             },
         )
 }
 
-pub(super) fn inquiry() -> impl Strategy<Value = Inquiry> {
+pub(super) fn dial_back() -> impl Strategy<Value = DialBack> {
     let dials = vec(any::<u64>().prop_map(DialNumber), 0..5);
-    (any::<u64>(), "[a-z]{0,9}", dials).prop_map(|(node, advertise, dials)| Inquiry {
+    (any::<u64>(), "[a-z]{0,9}", dials).prop_map(|(node, advertise, dials)| DialBack {
         node: NodeId(node),
         advertise,
         dials,
@@ -374,18 +379,18 @@ pub(super) fn inquiry() -> impl Strategy<Value = Inquiry> {
 }
 
 pub(super) fn confirmation() -> impl Strategy<Value = Confirmation> {
-    (any::<(u64, u64, u64)>(), inquiry()).prop_map(|((node, incarnation, boot), inquiry)| Confirmation {
+    (any::<(u64, u64, u64)>(), dial_back()).prop_map(|((node, incarnation, boot), dial_back)| Confirmation {
         node: NodeId(node),
         incarnation: Incarnation(incarnation),
         boot: BootNumber(boot),
-        dials: inquiry.dials,
+        dials: dial_back.dials,
     })
 }
 
-pub(super) fn welcome() -> impl Strategy<Value = Welcome> {
+pub(super) fn server_hello() -> impl Strategy<Value = ServerHello> {
     let numbers = any::<(Option<u128>, [u64; 4], Option<u64>)>();
     (numbers, vec(member_address(), 0..5)).prop_map(
-        |((cluster, [node, time, revision, term], leader), members)| Welcome {
+        |((cluster, [node, time, revision, term], leader), members)| ServerHello {
             cluster: cluster.map(ClusterId),
             node: NodeId(node),
             cluster_time: ClusterTime(time),
@@ -397,11 +402,11 @@ pub(super) fn welcome() -> impl Strategy<Value = Welcome> {
     )
 }
 
-pub(super) fn refusal() -> impl Strategy<Value = Refusal> {
-    (proptest::sample::select(&RefusalReason::ALL[..]), text(), any::<u64>()).prop_map(
+pub(super) fn rejection() -> impl Strategy<Value = Reject> {
+    (proptest::sample::select(&RejectReason::ALL[..]), text(), any::<u64>()).prop_map(
         |(reason, message, index)| match reason {
-            RefusalReason::Removed => Refusal::of_removal(LogIndex(index), message),
-            _ => Refusal::new(reason, message),
+            RejectReason::Removed => Reject::of_removal(LogIndex(index), message),
+            _ => Reject::new(reason, message),
         },
     )
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use kvstore::net::{ConnectionId, Readiness};
 
-use super::{Action, Deed, Dial, End, Pipe, State};
+use super::{Action, ActionKind, Dial, End, Pipe, State};
 use crate::node::Connection;
 use crate::pipe_plan::SocketFault;
 use crate::sockets::{EAGAIN, EMFILE};
@@ -21,8 +21,8 @@ impl State {
         let name = Connection(self.made);
         let mut ends = [End::new(from, id), End::new(self.book.holder(address), None)];
         ends[1].is_gone = true; // until the dial arrives
-        self.pipes.insert(name, Pipe { ends, flows: Default::default(), dial: Dial::UnderWay, address });
-        self.act(name, 0, Deed::Dialled);
+        self.pipes.insert(name, Pipe { ends, flows: Default::default(), dial: Dial::InProgress, address });
+        self.act(name, 0, ActionKind::Dialled);
         name
     }
 
@@ -54,7 +54,7 @@ impl State {
         is_exhausted
     }
 
-    pub(crate) fn act(&mut self, pipe: Connection, side: usize, what: Deed) {
+    pub(crate) fn act(&mut self, pipe: Connection, side: usize, what: ActionKind) {
         let site = self.pipes[&pipe].ends[side].site;
         let syncs = self.sites[site].turn.syncs();
         self.actions.push(Action { pipe, side, syncs, what });
@@ -77,7 +77,7 @@ impl State {
     }
 
     /// Somebody waits at a site's door.
-    pub(crate) fn knock(&mut self, name: Connection) {
+    pub(crate) fn enqueue_connection(&mut self, name: Connection) {
         let end = &mut self.pipes.get_mut(&name).expect("its dial has just arrived").ends[1];
         end.is_gone = false;
         let site = &mut self.sites[end.site];
@@ -98,7 +98,7 @@ impl State {
         let reset = pipe.dial != Dial::Done || incoming.arrived > incoming.read;
         let is_over = end.is_reset || pipe.ends[other].is_gone;
         if self.sites[site].is_on && !is_over {
-            self.act(name, side, Deed::Closed { reset });
+            self.act(name, side, ActionKind::Closed { reset });
         }
         if self.pipes[&name].ends.iter().all(|end| end.is_gone) {
             self.pipes.remove(&name);
@@ -130,9 +130,9 @@ impl State {
         }
         let count = there.min(buffer.len());
         flow.take(&mut buffer[..count]);
-        if flow.is_starved && flow.room(capacity) >= capacity.div_ceil(3) {
+        if flow.is_starved && flow.available(capacity) >= capacity.div_ceil(3) {
             flow.is_starved = false;
-            self.act(name, side, Deed::MadeRoom);
+            self.act(name, side, ActionKind::FreedBuffer);
         }
         Ok(count)
     }
@@ -149,15 +149,15 @@ impl State {
         if end.is_reset {
             return Err(ErrorKind::BrokenPipe);
         }
-        let room = flow.room(self.plan.capacity);
-        if room == 0 {
+        let available = flow.available(self.plan.capacity);
+        if available == 0 {
             flow.is_starved = true;
             end.watch.blocked_in = Some(turn.number);
             self.count(SocketFault::FullBuffer);
             return Err(ErrorKind::WouldBlock);
         }
         let is_short = self.rng.chance(self.plan.oddity_per_million);
-        let limit = if is_short { self.rng.between(1, room as u64) as usize } else { room };
+        let limit = if is_short { self.rng.between(1, available as u64) as usize } else { available };
         let part = &bytes[..bytes.len().min(limit)];
         flow.bytes.extend(part);
         if self.sites[end.site].is_node {
@@ -169,20 +169,20 @@ impl State {
             self.count(SocketFault::ShortWrite);
         }
         self.note_frames(name, side);
-        self.act(name, side, Deed::Wrote(written));
+        self.act(name, side, ActionKind::Wrote(written));
         Ok(part.len())
     }
 
     /// An event that means nothing, of some connection of the site.
     pub(crate) fn spurious(&mut self, site: usize) -> Option<(ConnectionId, Readiness)> {
         let ends = self.pipes.values().flat_map(|pipe| &pipe.ends);
-        let own = ends.filter(|end| end.site == site && !end.is_gone).filter_map(|end| end.id);
-        let own: Vec<ConnectionId> = own.collect();
-        if own.is_empty() {
+        let local = ends.filter(|end| end.site == site && !end.is_gone).filter_map(|end| end.id);
+        let local: Vec<ConnectionId> = local.collect();
+        if local.is_empty() {
             return None;
         }
         self.count(SocketFault::SpuriousEvent);
         let (readable, writable) = (self.rng.chance(700_000), self.rng.chance(700_000));
-        Some((self.rng.pick(&own), Readiness { readable, writable, ..Readiness::default() }))
+        Some((self.rng.pick(&local), Readiness { readable, writable, ..Readiness::default() }))
     }
 }

@@ -2,14 +2,14 @@
 
 use kvstore::time::{Duration, Instant};
 
-use super::{Dial, Door, Pipes};
+use super::{Dial, ListenerState, Pipes};
 use crate::addresses::refuses_when_vacant;
 use crate::node::Connection;
 use crate::pipe_plan::SocketFault;
 
 /// What became of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Arrival {
+pub(crate) enum Delivery {
     /// It is there, or will be.
     Taken,
     /// Nobody knows of this connection.
@@ -76,11 +76,11 @@ impl Pipes {
     }
 
     /// A dial arrives; what it finds. None if that is silence.
-    pub(crate) fn on_syn(&self, name: Connection) -> Option<Door> {
+    pub(crate) fn on_syn(&self, name: Connection) -> Option<ListenerState> {
         let state = &mut *self.state();
         let pipe = state.pipes.get_mut(&name).filter(|pipe| !pipe.ends[0].is_gone)?;
         if state.book.is_vacant(pipe.address) {
-            return refuses_when_vacant(pipe.address).then_some(Door::Closed);
+            return refuses_when_vacant(pipe.address).then_some(ListenerState::Closed);
         }
         // The address may have changed hands since the dial began.
         pipe.ends[1].site = state.book.holder(pipe.address);
@@ -88,13 +88,13 @@ impl Pipes {
         if !site.is_on {
             return None;
         }
-        let door = site.door;
-        match door {
-            Door::Open => state.knock(name),
-            Door::Closed => {}
-            Door::Dying => state.count(SocketFault::DyingListener),
+        let listener = site.listener;
+        match listener {
+            ListenerState::Open => state.enqueue_connection(name),
+            ListenerState::Closed => {}
+            ListenerState::Dying => state.count(SocketFault::DyingListener),
         }
-        Some(door)
+        Some(listener)
     }
 
     /// A dial has succeeded. False if the dialler has gone meanwhile.
@@ -126,15 +126,15 @@ impl Pipes {
         upto: u64,
         fin: bool,
         is_open: bool,
-    ) -> Arrival {
+    ) -> Delivery {
         let state = &mut *self.state();
-        let Some(pipe) = state.pipes.get_mut(&name) else { return Arrival::Taken };
+        let Some(pipe) = state.pipes.get_mut(&name) else { return Delivery::Taken };
         let (end, flow) = (&mut pipe.ends[to], &mut pipe.flows[1 - to]);
         if !is_open || flow.is_stalled || !state.sites[end.site].is_on {
             let (held, is_last) = flow.held.unwrap_or((upto, fin));
             flow.held = Some((held.max(upto), is_last || fin));
             state.count(SocketFault::Held);
-            return Arrival::Taken;
+            return Delivery::Taken;
         }
         if end.is_gone {
             let is_news = upto > flow.arrived;
@@ -142,10 +142,10 @@ impl Pipes {
             if is_news {
                 state.count(SocketFault::HalfOpen);
             }
-            return if is_news { Arrival::Unknown } else { Arrival::Taken };
+            return if is_news { Delivery::Unknown } else { Delivery::Taken };
         }
         if end.is_reset {
-            return Arrival::Taken;
+            return Delivery::Taken;
         }
         flow.arrived = flow.arrived.max(upto);
         flow.has_ended |= fin;
@@ -153,7 +153,7 @@ impl Pipes {
             state.count(SocketFault::Ended);
         }
         state.edge(name, to);
-        Arrival::Taken
+        Delivery::Taken
     }
 
     /// An end is told that its connection is broken. What it had not read may still be read.
@@ -172,7 +172,7 @@ impl Pipes {
     }
 
     /// An end may write again.
-    pub(crate) fn on_room(&self, name: Connection, to: usize) {
+    pub(crate) fn on_window_update(&self, name: Connection, to: usize) {
         self.state().edge(name, to);
     }
 

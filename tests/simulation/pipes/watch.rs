@@ -16,7 +16,7 @@ use crate::node::Connection;
 use crate::open_tls;
 
 /// Cuts what an end writes into frames.
-pub(super) struct Watch {
+pub(super) struct FrameTap {
     /// What was written and is in no frame yet; with TLS, in no record.
     written: BytesMut,
     /// With TLS: what records said and is in no frame yet, and where the last of them ended.
@@ -34,7 +34,7 @@ pub(super) struct Watch {
 }
 
 /// A frame that left a node's socket.
-pub(crate) struct Left {
+pub(crate) struct SentFrame {
     pub(crate) pipe: Connection,
     /// The node at the other end, if it has introduced itself.
     pub(crate) to: Option<Member>,
@@ -101,7 +101,7 @@ impl State {
             && self.is_outlived(site, to, name, side);
         let to = self.pipes[&name].ends[1 - side].watch.hello.map(|(_, (member, _))| member);
         for frame in frames {
-            let left = Left { pipe: name, to, frame, syncs, is_late, is_outlived };
+            let left = SentFrame { pipe: name, to, frame, syncs, is_late, is_outlived };
             self.sites[site].left.push(left);
         }
     }
@@ -118,10 +118,10 @@ impl State {
             let mine = (0..2).find(|end| pipe.ends[*end].site == site && pipe.ends[1 - *end].site == to);
             mine.is_some_and(|end| {
                 let watch = &pipe.ends[end].watch;
-                let is_believed = if end == 0 { watch.is_link } else { watch.hello.is_some() };
+                let is_trusted = if end == 0 { watch.is_link } else { watch.hello.is_some() };
                 let is_later =
                     boot_behind(pipe, end).is_some_and(|(other, boot)| other == member && here < boot);
-                !pipe.ends[end].is_gone && is_believed && is_later
+                !pipe.ends[end].is_gone && is_trusted && is_later
             })
         })
     }
@@ -136,7 +136,7 @@ fn leader_term(payload: &Bytes) -> Option<Term> {
     }
 }
 
-impl Watch {
+impl FrameTap {
     pub(super) fn new() -> Self {
         let (blocked_in, late_in, hello, as_leader) = (None, 0, None, VecDeque::new());
         Self {

@@ -32,7 +32,7 @@ impl World {
         self.checker.transfers.counts.backed_up += 1;
         let mut disk = SimDisk::new(0);
         disk.put("backup", bytes);
-        let mut reader = SnapshotReader::new(self.plan.caps.sessions);
+        let mut reader = SnapshotReader::new(self.plan.limits.sessions);
         let mut fed = Ok(());
         let read = read_backup::<_, BackupError>(&mut disk, "backup", |_, parts| {
             fed = parts.iter().try_fold((), |(), part| reader.feed(part));

@@ -3,14 +3,14 @@
 //! A calm cluster on links with round trips of 30 ms. Each snapshot is many chunks, and what is written while
 //! one of them is under way is soon more than the log keeps for anybody who is not behind.
 
-use kvstore::raft::LogBounds;
+use kvstore::raft::LogLimits;
 use kvstore::replica::SnapshotOptions;
 use kvstore::time::{Duration, Instant};
 use testkit::sim_disk::End;
 
-use super::{Event, World};
+use super::{SimEvent, World};
 use crate::pipe_plan::Mode;
-use crate::plan::{Caps, Plan, Timing};
+use crate::plan::{NodeLimits, Plan, Timing};
 
 /// For so long links are made, the cluster is founded, and the state grows.
 const SETTLING: Duration = Duration::from_secs(8);
@@ -42,7 +42,7 @@ pub(crate) fn run(seed: u64, mode: Mode, slow_disk: Duration) -> Outcome {
     world.run_until(world.now + AWAY);
     let installed = world.checker.transfers.counts.installed;
     world.nodes[follower].slow_until = (Instant::MAX, slow_disk);
-    world.queue.add(world.now, Event::Start { node: follower });
+    world.queue.add(world.now, SimEvent::Start { node: follower });
     let began = world.now;
     while !world.has_caught_up(follower) {
         assert!(world.now.since(began) < LONGEST, "node {} does not catch up", follower + 1);
@@ -61,20 +61,20 @@ fn plan(seed: u64, mode: Mode) -> Plan {
     (plan.nodes, plan.spares) = (3, 0);
     let ms = Duration::from_millis;
     plan.timing = Timing { heartbeat: ms(30), election_min: ms(150), election_max: ms(250) };
-    plan.weather.latency = (ONE_WAY, ONE_WAY);
-    (plan.weather.tail_per_million, plan.weather.loss_per_million) = (0, 0);
-    (plan.weather.duplicate_per_million, plan.weather.in_order) = (0, true);
+    plan.conditions.latency = (ONE_WAY, ONE_WAY);
+    (plan.conditions.tail_per_million, plan.conditions.loss_per_million) = (0, 0);
+    (plan.conditions.duplicate_per_million, plan.conditions.in_order) = (0, true);
     let sync = Duration::from_micros(200);
     (plan.disk.sync, plan.disk.slow_per_million) = ((sync, sync), 0);
     (plan.disk.short_counts, plan.disk.segment_bytes) = (false, 128 << 10);
     (plan.clients.count, plan.clients.asking, plan.clients.keys) = (8, 8, 200);
     plan.clients.think = ms(1);
-    (plan.clients.least_patience, plan.clients.patience) = (Duration::from_secs(60), Duration::from_secs(60));
+    (plan.clients.min_timeout, plan.clients.timeout) = (Duration::from_secs(60), Duration::from_secs(60));
     (plan.clients.mix, plan.clients.named_per_million) = ([1, 0, 0, 0, 0, 0, 0, 0], 0);
     plan.clients.large_per_million = 1_000_000;
-    plan.caps = Caps::default();
-    let log_bounds = LogBounds { trailing_bytes: 0, max_bytes: 0 };
-    plan.snapshots = SnapshotOptions { floor_bytes: 20_000, slice_bytes: CHUNK_BYTES, log_bounds };
+    plan.limits = NodeLimits::default();
+    let log_limits = LogLimits { trailing_bytes: 0, max_bytes: 0 };
+    plan.snapshots = SnapshotOptions { floor_bytes: 20_000, slice_bytes: CHUNK_BYTES, log_limits };
     plan.faults.means.clear();
     plan.clock_error_ppm = 0;
     // Who was ended is started by the run alone.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use kvstore::client::connection::{Connection as Talk, Said};
+use kvstore::client::connection::{NodeConnection as Talk, ServerFrame};
 use kvstore::client::session::LinkId;
 use kvstore::net::{Readiness, Stream};
 use kvstore::time::Duration;
@@ -20,7 +20,7 @@ use crate::sockets::SimSocket;
 const READ_BYTES: usize = 4 << 10;
 
 /// A connection of a client, or of an operator.
-pub(super) struct Line {
+pub(super) struct ClientStream {
     owner: Owner,
     talk: Talk<SimSocket>,
     /// Requests that were sent on it and not answered.
@@ -37,7 +37,7 @@ enum Owner {
     OperatorOfImpostor(usize, Vec<Request>),
 }
 
-impl Line {
+impl ClientStream {
     fn new(owner: Owner, socket: SimSocket, is_secured: bool) -> Self {
         let mut stream = Stream::dialled(socket);
         if is_secured {
@@ -52,10 +52,10 @@ impl Line {
     }
 
     /// The next thing that the node said. It must speak the protocol, and answer what was asked here.
-    fn next_said(&mut self) -> io::Result<Option<Said>> {
+    fn next_said(&mut self) -> io::Result<Option<ServerFrame>> {
         let said = self.talk.next_said();
         match &said {
-            Ok(Some(Said::Response(response))) if !self.asked.remove(&response.id) => {
+            Ok(Some(ServerFrame::Response(response))) if !self.asked.remove(&response.id) => {
                 violated!("answers go to who asked", "nobody asked here for {response:?}");
             }
             Err(error) if is_nonsense(error) => violated!("nodes speak the protocol", "{error}"),
@@ -92,7 +92,7 @@ impl World {
         self.clients.all[client].links.insert(link, ClientLink { node, connection: Some(pipe) });
         self.clients
             .lines
-            .insert(pipe, Line::new(Owner::Client(client, link), socket, self.plan.pipes.is_secured));
+            .insert(pipe, ClientStream::new(Owner::Client(client, link), socket, self.plan.pipes.is_secured));
         self.launch(&[self.now]);
     }
 
@@ -110,7 +110,7 @@ impl World {
 
     /// Writes what a line's socket takes. What an error says is for the next read.
     fn flush_line(&mut self, pipe: Connection) {
-        let Some(Line { owner, talk, .. }) = self.clients.lines.get_mut(&pipe) else { return };
+        let Some(ClientStream { owner, talk, .. }) = self.clients.lines.get_mut(&pipe) else { return };
         let result = talk.flush();
         if let Owner::Client(client, link) = *owner {
             let session = &mut self.clients.all[client].session;
@@ -170,17 +170,17 @@ impl World {
             };
             match owner {
                 Owner::Client(client, link) => self.on_said(*client, *link, said),
-                Owner::Operator(request) => self.on_operator_told(pipe, request, said),
+                Owner::Operator(request) => self.on_operator_response(pipe, request, said),
                 Owner::OperatorOfImpostor(_, requests) => self.on_impostor_said(pipe, requests, &said),
             }
         }
     }
 
-    fn on_said(&mut self, client: usize, link: LinkId, said: Said) {
+    fn on_said(&mut self, client: usize, link: LinkId, said: ServerFrame) {
         let session = &mut self.clients.all[client].session;
         match said {
-            Said::Welcome(welcome) => session.on_connected(self.now, link, &welcome),
-            Said::Response(response) => session.on_response(self.now, link, response),
+            ServerFrame::ServerHello(server_hello) => session.on_connected(self.now, link, &server_hello),
+            ServerFrame::Response(response) => session.on_response(self.now, link, response),
         }
     }
 
@@ -203,7 +203,9 @@ impl World {
     fn dial_as_operator(&mut self, site: usize, owner: Owner) {
         let address = self.network.pipes.book().address(site);
         let socket = SimSocket::dial_from(&self.network.pipes, self.site_of(0), address);
-        self.clients.lines.insert(socket.pipe(), Line::new(owner, socket, self.plan.pipes.is_secured));
+        self.clients
+            .lines
+            .insert(socket.pipe(), ClientStream::new(owner, socket, self.plan.pipes.is_secured));
         self.launch(&[self.now]);
     }
 
@@ -220,9 +222,9 @@ impl World {
         self.launch(&[self.now]);
     }
 
-    fn on_impostor_said(&mut self, pipe: Connection, requests: &[Request], said: &Said) {
+    fn on_impostor_said(&mut self, pipe: Connection, requests: &[Request], said: &ServerFrame) {
         let Some(line) = self.clients.lines.get_mut(&pipe) else { return };
-        if matches!(said, Said::Welcome(_)) {
+        if matches!(said, ServerFrame::ServerHello(_)) {
             requests.iter().for_each(|request| line.queue(request));
             self.flush_line(pipe);
         } else if line.asked.is_empty() {
@@ -232,7 +234,7 @@ impl World {
 
     /// What an operator wanted and no node has read yet comes to nothing.
     pub(super) fn forget_operators(&mut self) {
-        let of_operator = |line: &Line| matches!(line.owner, Owner::Operator(_));
+        let of_operator = |line: &ClientStream| matches!(line.owner, Owner::Operator(_));
         let lines = self.clients.lines.iter().filter(|(_, line)| of_operator(line));
         let pipes: Vec<Connection> = lines.map(|(pipe, _)| *pipe).collect();
         pipes.into_iter().for_each(|pipe| self.hang_up(pipe));
@@ -243,16 +245,16 @@ impl World {
         }
     }
 
-    fn on_operator_told(&mut self, pipe: Connection, request: &Request, said: Said) {
+    fn on_operator_response(&mut self, pipe: Connection, request: &Request, said: ServerFrame) {
         match said {
-            Said::Welcome(_) => {
+            ServerFrame::ServerHello(_) => {
                 if let Some(line) = self.clients.lines.get_mut(&pipe) {
                     line.queue(request);
                     self.flush_line(pipe);
                 }
             }
-            Said::Response(response) => {
-                self.clients.told_operator = Some(response);
+            ServerFrame::Response(response) => {
+                self.clients.operator_response = Some(response);
                 self.hang_up(pipe);
             }
         }
@@ -260,14 +262,14 @@ impl World {
 
     /// Asks a node something over a connection of its own; none if it does not answer.
     pub(super) fn ask_node(&mut self, node: usize, request: &Request) -> Option<Response> {
-        self.clients.told_operator = None;
+        self.clients.operator_response = None;
         self.operate(node, request);
         for _ in 0..1_000 {
             self.run_until(self.now + Duration::from_millis(1));
-            if self.clients.told_operator.is_some() {
+            if self.clients.operator_response.is_some() {
                 break;
             }
         }
-        self.clients.told_operator.take()
+        self.clients.operator_response.take()
     }
 }

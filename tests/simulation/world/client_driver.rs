@@ -1,12 +1,12 @@
 //! Clients: their sessions are driven over simulated connections.
 
-use kvstore::client::session::{Action, Answer, LinkId};
-use kvstore::client::{Error, Identity};
+use kvstore::client::session::{Action, Completion, LinkId};
+use kvstore::client::{Error, WriteId};
 use kvstore::time::{Duration, Instant};
 use kvstore::types::ClientId;
 use kvstore::wire::client::{Operation, Request, RequestBody, Response, ResponseBody};
 
-use super::{ClientEnd, Event, Phase, ToClient, World};
+use super::{ClientEnd, Phase, SimEvent, ToClient, World};
 use crate::clients::ClientLink;
 use crate::message_node::Input;
 use crate::node::{Connection, encoded, node_at};
@@ -20,7 +20,7 @@ impl World {
         let wake_at = &mut self.clients.all[client].wake_at;
         if wake_at.is_none_or(|scheduled| at < scheduled) {
             *wake_at = Some(at);
-            self.queue.add(at, Event::ClientWake { client });
+            self.queue.add(at, SimEvent::ClientWake { client });
         }
     }
 
@@ -51,7 +51,7 @@ impl World {
             }
         };
         this.operation = Some(number);
-        let deadline = self.now + self.clients.workload.patience();
+        let deadline = self.now + self.clients.workload.timeout();
         let asked = self.operations.record(number).asked.clone();
         self.trace.line(self.now, || format!("client {client} asks {number}: {asked:?} as {identity:?}"));
         match asked {
@@ -88,7 +88,7 @@ impl World {
         let life = this.life;
         if self.network.is_open_both_ways(site, node) {
             let at = self.now + self.network.latency();
-            self.queue.add(at, Event::ClientDial { client, life, link, node });
+            self.queue.add(at, SimEvent::ClientDial { client, life, link, node });
         }
     }
 
@@ -97,15 +97,15 @@ impl World {
             let connection = Connection(self.take_number());
             self.clients.ends.insert(connection, ClientEnd { client, life, link, node, process });
             let input = Input::ClientHello { connection };
-            self.queue.add(self.now, Event::Arrive { node, process, input, other: 0 });
+            self.queue.add(self.now, SimEvent::Arrive { node, process, input, other: 0 });
         } else if self.nodes[node].is_on {
-            self.tell_lost(client, life, link, "connection refused");
+            self.report_lost(client, life, link, "connection refused");
         }
     }
 
-    fn tell_lost(&mut self, client: usize, life: u64, link: LinkId, why: &'static str) {
+    fn report_lost(&mut self, client: usize, life: u64, link: LinkId, why: &'static str) {
         let at = self.now + self.network.latency();
-        self.queue.add(at, Event::ToClient { client, life, link, what: ToClient::Lost(why) });
+        self.queue.add(at, SimEvent::ToClient { client, life, link, what: ToClient::Lost(why) });
     }
 
     fn send_request(&mut self, client: usize, link: LinkId, request: &Request) {
@@ -125,14 +125,14 @@ impl World {
         let Some(end) = self.clients.ends.get(&connection).copied() else {
             // The process is gone; its machine says so, if it is there.
             if self.nodes[node].is_on && self.network.is_open_both_ways(site, node) {
-                self.tell_lost(client, self.clients.all[client].life, link, "reset");
+                self.report_lost(client, self.clients.all[client].life, link, "reset");
             }
             return;
         };
         // A connection gives nothing twice: what is sent twice is sent by the session.
         if let [Some(at), _] = self.network.send(site, node, self.now) {
             let input = Input::ClientRequest { connection, bytes: bytes.clone() };
-            self.queue.add(at, Event::Arrive { node, process: end.process, input, other: 0 });
+            self.queue.add(at, SimEvent::Arrive { node, process: end.process, input, other: 0 });
         }
     }
 
@@ -144,7 +144,7 @@ impl World {
         let Some(process) = self.process_number(node) else { return };
         let (connection, bytes) = (Connection(0), encoded(|out| request.encode(out)));
         let input = Input::ClientRequest { connection, bytes };
-        self.queue.add(self.now, Event::Arrive { node, process, input, other: 0 });
+        self.queue.add(self.now, SimEvent::Arrive { node, process, input, other: 0 });
     }
 
     fn close_link(&mut self, client: usize, link: LinkId) {
@@ -163,7 +163,7 @@ impl World {
         if let Some(ClientEnd { node, process, .. }) = self.clients.ends.remove(&connection) {
             let at = self.now + self.network.latency();
             let input = Input::ClientGone { connection };
-            self.queue.add(at, Event::Arrive { node, process, input, other: 0 });
+            self.queue.add(at, SimEvent::Arrive { node, process, input, other: 0 });
         }
     }
 
@@ -173,19 +173,19 @@ impl World {
             return;
         }
         match what {
-            ToClient::Welcome(connection, welcome) => match this.links.get_mut(&link) {
+            ToClient::ServerHello(connection, server_hello) => match this.links.get_mut(&link) {
                 Some(end) if end.connection.is_none() => {
                     end.connection = Some(connection);
-                    this.session.on_connected(self.now, link, &welcome);
+                    this.session.on_connected(self.now, link, &server_hello);
                 }
                 Some(_) => {}
                 None => self.drop_connection(connection),
             },
-            ToClient::Answer(bytes) if this.links.contains_key(&link) => {
+            ToClient::Response(bytes) if this.links.contains_key(&link) => {
                 let response = Response::decode(bytes).expect("what a node answers can be read");
                 this.session.on_response(self.now, link, response);
             }
-            ToClient::Answer(_) => {}
+            ToClient::Response(_) => {}
             ToClient::Lost(why) => {
                 if this.links.remove(&link).is_some() {
                     this.session.on_lost(self.now, link, why);
@@ -195,7 +195,7 @@ impl World {
         self.pull(client);
     }
 
-    fn on_finished(&mut self, client: usize, result: &Result<Answer, Error>) {
+    fn on_finished(&mut self, client: usize, result: &Result<Completion, Error>) {
         let this = &mut self.clients.all[client];
         let number = this.operation.take().expect("an operation was under way");
         self.trace.line(self.now, || format!("client {client} ends {number}: {result:?}"));
@@ -208,21 +208,21 @@ impl World {
     }
 
     /// What a client remembers of an answer, and of a failure.
-    fn learn(&mut self, client: usize, number: usize, result: &Result<Answer, Error>) {
+    fn learn(&mut self, client: usize, number: usize, result: &Result<Completion, Error>) {
         if matches!(result, Err(Error::NoSpace(_))) {
             self.stats.disks.refusing += 1;
         }
         let this = &mut self.clients.all[client];
         let asked = self.operations.record(number).asked.clone();
         match (result, asked) {
-            (Ok(Answer { value: ResponseBody::BackupChunk { snapshot, offset, chunk }, .. }), _) => {
+            (Ok(Completion { value: ResponseBody::BackupChunk { snapshot, offset, chunk }, .. }), _) => {
                 self.on_backup_chunk(client, *snapshot, *offset, chunk);
             }
-            (Ok(Answer { value: ResponseBody::Value(value), .. }), Asked::Get { key, .. }) => {
+            (Ok(Completion { value: ResponseBody::Value(value), .. }), Asked::Get { key, .. }) => {
                 this.see(key, value.clone());
             }
             (
-                Ok(Answer { value: ResponseBody::Written { .. }, .. }),
+                Ok(Completion { value: ResponseBody::Written { .. }, .. }),
                 Asked::Write(Operation::Put { key, value }),
             ) => this.see(key, Some(value)),
             (Err(Error::Unknown { identity, .. }), Asked::Write(_)) => {
@@ -271,12 +271,12 @@ impl World {
         for connection in connections {
             let end = self.clients.ends[&connection];
             self.drop_connection(connection);
-            self.tell_lost(end.client, end.life, end.link, "reset");
+            self.report_lost(end.client, end.life, end.link, "reset");
         }
     }
 }
 
 /// Whether the next process of a client knows the name of a write, too.
-fn is_named(identity: &Identity) -> bool {
+fn is_named(identity: &WriteId) -> bool {
     matches!(identity.client, ClientId::Named(_))
 }

@@ -4,7 +4,7 @@ use kvstore::time::{Duration, Instant};
 use kvstore::wire::client::{Request, RequestBody, RoleName};
 use testkit::sim_disk::{self, End};
 
-use super::{Event, Phase, World};
+use super::{Phase, SimEvent, World};
 use crate::node::id_of;
 use crate::plan::{DueFault, Fault};
 
@@ -13,7 +13,7 @@ impl World {
         let at = self.now + self.streams.faults.around(mean);
         // Where faults are fixed this was drawn for the sake of the draws that follow.
         if at < Instant::ZERO + self.plan.turmoil && self.plan.faults.fixed.is_none() {
-            self.queue.add(at, Event::Fault(fault));
+            self.queue.add(at, SimEvent::Fault(fault));
         }
     }
 
@@ -21,17 +21,17 @@ impl World {
     pub(super) fn schedule_fixed_faults(&mut self) {
         let end = Instant::ZERO + self.plan.turmoil;
         for due in self.plan.faults.fixed.iter().flatten().filter(|due| due.at < end) {
-            self.queue.add(due.at, Event::FixedFault(Box::new(due.clone())));
+            self.queue.add(due.at, SimEvent::FixedFault(Box::new(due.clone())));
         }
     }
 
     /// A fault draws what it drew in the earlier run, whatever became of those before it.
     pub(super) fn on_fixed_fault(&mut self, due: Box<DueFault>) {
-        if self.phase != Phase::Turmoil {
+        if self.phase != Phase::Faults {
             return;
         }
         if self.must_wait(due.fault) {
-            return self.queue.add(self.now + self.plan.timing.heartbeat, Event::FixedFault(due));
+            return self.queue.add(self.now + self.plan.timing.heartbeat, SimEvent::FixedFault(due));
         }
         self.streams.faults = due.draws.clone();
         self.bring_about(due.fault, due.number);
@@ -42,11 +42,11 @@ impl World {
     }
 
     pub(super) fn on_fault(&mut self, fault: Fault) {
-        if self.phase != Phase::Turmoil {
+        if self.phase != Phase::Faults {
             return;
         }
         if self.must_wait(fault) {
-            return self.queue.add(self.now + self.plan.timing.heartbeat, Event::Fault(fault));
+            return self.queue.add(self.now + self.plan.timing.heartbeat, SimEvent::Fault(fault));
         }
         self.bring_about(fault, self.trace.faults.len() as u64 + 1);
     }
@@ -90,14 +90,14 @@ impl World {
             }
             Fault::ClockJump => {
                 // A client's id that is a session's lifetime ahead of the log was made up.
-                let by = self.how_long().min(self.plan.caps.sessions.lifetime / 2);
+                let by = self.how_long().min(self.plan.limits.sessions.lifetime / 2);
                 self.jump_clock(node, by);
             }
             Fault::Isolate | Fault::Split | Fault::Bridge | Fault::Ring | Fault::OneWay => {
                 let ways = self.ways_of(fault, node);
                 let until = self.now + self.how_long();
                 self.block(&ways);
-                self.queue.add(until, Event::Unblock(ways));
+                self.queue.add(until, SimEvent::Unblock(ways));
             }
             Fault::Swizzle => self.swizzle(),
             Fault::LeaderCut => self.cut_leader(),
@@ -110,7 +110,7 @@ impl World {
                 self.reset_link(node, other);
             }
             Fault::ResetClients => self.reset_clients_of(node),
-            Fault::Leave => self.tell_to_leave(node),
+            Fault::Leave => self.request_shutdown(node),
             Fault::ClientExit => {
                 let client = self.streams.faults.index(self.plan.clients.count);
                 self.end_client(client);
@@ -150,7 +150,7 @@ impl World {
         self.nodes[node].disk.set_fault(fault);
         if rng.chance(500_000) {
             let after = rng.duration(Duration::ZERO, Duration::from_millis(60));
-            self.queue.add(self.now + after, Event::PowerCut { node });
+            self.queue.add(self.now + after, SimEvent::PowerCut { node });
         }
     }
 
@@ -159,7 +159,7 @@ impl World {
         let left = self.streams.faults.below(6 * self.plan.disk.segment_bytes);
         let until = self.now + self.how_long();
         self.nodes[node].disk.leave_free(left);
-        self.queue.add(until, Event::FreeDisk { node });
+        self.queue.add(until, SimEvent::FreeDisk { node });
     }
 
     /// The nodes that write a snapshot of their own or receive one.
@@ -191,9 +191,9 @@ impl World {
         }
     }
 
-    fn tell_to_leave(&mut self, node: usize) {
+    fn request_shutdown(&mut self, node: usize) {
         if let Some(process) = self.process_number(node) {
-            self.queue.add(self.now, Event::Leave { node, process });
+            self.queue.add(self.now, SimEvent::Leave { node, process });
         }
     }
 
@@ -246,20 +246,20 @@ impl World {
             .collect();
         let pairs = (0..sites).flat_map(|from| (0..sites).map(move |to| (from, to)));
         let ways: Vec<(usize, usize)> = pairs.filter(|(from, to)| is_near[*from] != is_near[*to]).collect();
-        let patience = self.plan.timing.election_max;
-        let until = self.now + self.streams.faults.duration(patience / 2, patience * 3);
+        let timeout = self.plan.timing.election_max;
+        let until = self.now + self.streams.faults.duration(timeout / 2, timeout * 3);
         for friend in friends {
-            let by = self.streams.faults.duration(patience, patience * 8);
+            let by = self.streams.faults.duration(timeout, timeout * 8);
             self.network.delay((friend, leader), until, by);
         }
         self.block(&ways);
-        self.queue.add(until, Event::Unblock(ways));
+        self.queue.add(until, SimEvent::Unblock(ways));
         let body = RequestBody::Transfer { to: id_of(leader) };
-        let request = Request { id: 1, time_left_ms: 1, silent_leader: None, body };
+        let request = Request { id: 1, time_left_ms: 1, unresponsive_leader: None, body };
         let end = Instant::ZERO + self.plan.turmoil;
-        for at in (1..8).map(|step| until + patience / 2 * step).filter(|at| *at < end) {
+        for at in (1..8).map(|step| until + timeout / 2 * step).filter(|at| *at < end) {
             others.iter().for_each(|node| {
-                self.queue.add(at, Event::Operator { node: *node, request: request.clone() })
+                self.queue.add(at, SimEvent::Operator { node: *node, request: request.clone() })
             });
         }
     }
@@ -284,11 +284,11 @@ impl World {
         let mut at = self.now;
         for node in &chosen {
             at += self.streams.faults.around(step.max(Duration::from_millis(1)));
-            self.queue.add(at, Event::Block(ways_of(*node)));
+            self.queue.add(at, SimEvent::Block(ways_of(*node)));
         }
         for node in self.streams.faults.shuffled(&chosen) {
             at += self.streams.faults.around(step.max(Duration::from_millis(1)));
-            self.queue.add(at, Event::Unblock(ways_of(node)));
+            self.queue.add(at, SimEvent::Unblock(ways_of(node)));
         }
     }
 }

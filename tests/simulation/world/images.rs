@@ -1,6 +1,6 @@
 //! What a power cut would leave on a disk, read back.
 
-use kvstore::kv::{Limits, SnapshotReader, StateMachine};
+use kvstore::kv::{SessionLimits, SnapshotReader, StateMachine};
 use kvstore::storage::{self, OpenError, Recovered, Storage};
 use kvstore::types::LogIndex;
 use kvstore::wire::entry::Member;
@@ -32,8 +32,11 @@ impl World {
         let committed = raft.log().committed().min(raft.log().stable());
         let image = self.nodes[node].disk.fork(self.streams.disks.u64());
         image.end_process(End::PowerCut);
-        let options =
-            storage::Options { segment_bytes: self.plan.disk.segment_bytes, sync: true, levels: NEW };
+        let options = storage::StorageOptions {
+            segment_bytes: self.plan.disk.segment_bytes,
+            sync: true,
+            versions: NEW,
+        };
         let Member { id, incarnation } = self.nodes[node].member();
         let recovered = match Storage::open(image, id, options, incarnation) {
             Ok((_, recovered)) => recovered,
@@ -47,7 +50,7 @@ impl World {
                 node + 1
             );
         }
-        let state = replay(&recovered, committed, self.plan.caps.sessions);
+        let state = replay(&recovered, committed, self.plan.limits.sessions);
         let revision = state.revision().0;
         if revision < committed.0 || state.digest() != self.checker.reference.digest_at(revision) {
             violated!("replay gives the same state", "node {} replays to another at {revision}", node + 1);
@@ -72,8 +75,11 @@ impl World {
         let bit = self.streams.disks.index(content.len() * 8);
         content[bit / 8] ^= 1 << (bit % 8);
         image.put(&name, content);
-        let options =
-            storage::Options { segment_bytes: self.plan.disk.segment_bytes, sync: true, levels: NEW };
+        let options = storage::StorageOptions {
+            segment_bytes: self.plan.disk.segment_bytes,
+            sync: true,
+            versions: NEW,
+        };
         let Member { id, incarnation } = self.nodes[node].member();
         let opened = Storage::open(image, id, options, incarnation);
         self.trace.note(self.now, &[6, node as u64, u64::from(opened.is_ok())]);
@@ -86,7 +92,7 @@ impl World {
             Err(
                 OpenError::Damaged { .. } | OpenError::UnknownVersion { .. } | OpenError::OtherNode { .. },
             ) => {
-                self.stats.disks.refused += 1;
+                self.stats.disks.rejected += 1;
             }
             Err(error) => violated!("damage is called damage", "bit {bit} of {name}: {error}"),
         }
@@ -94,7 +100,7 @@ impl World {
 }
 
 /// The state that a disk holds, up to an index.
-fn replay(recovered: &Recovered, upto: LogIndex, limits: Limits) -> StateMachine {
+fn replay(recovered: &Recovered, upto: LogIndex, limits: SessionLimits) -> StateMachine {
     let mut state = StateMachine::new(limits);
     if let Some(snapshot) = &recovered.snapshot {
         let mut reader = SnapshotReader::new(limits);

@@ -20,13 +20,13 @@ use bytes::Bytes;
 use kvstore::time::Duration;
 use kvstore::types::{BootNumber, ClientId, ClientName, Sequence};
 use kvstore::wire::client::{MemberChange, Operation, Request, RequestBody, Write};
-use kvstore::wire::entry::{Configuration, Member, MemberRow};
+use kvstore::wire::entry::{Configuration, Member, MemberRecord};
 use testkit::sim_disk::{End, SimDisk};
 
-use super::{Event, World};
+use super::{SimEvent, World};
 use crate::checker::violated;
 use crate::node::{Engine, Process, SimNode, Start, TurnEffects, id_of, index_of};
-use crate::pipes::Door;
+use crate::pipes::ListenerState;
 use crate::plan::Fault;
 
 /// The number of directory images that a run keeps.
@@ -93,8 +93,8 @@ impl World {
     /// Keeps an image of a running member's directory, if this run has rollbacks.
     pub(super) fn take_image(&mut self, node: usize) {
         let machine = &self.nodes[node];
-        let is_member = machine.process.is_some() && self.checker.membership.was_admitted(machine.member());
-        if !self.plan.has(Fault::Rollback) || !self.is_founded() || !is_member {
+        let is_member = machine.process.is_some() && self.checker.membership.was_joined(machine.member());
+        if !self.plan.has(Fault::Rollback) || !self.is_bootstrapped() || !is_member {
             return;
         }
         let images = &mut self.impostors.images;
@@ -113,7 +113,7 @@ impl World {
         let original = &self.nodes[node];
         let known = original.process.as_ref().and_then(|process| process.replica().configuration());
         // No other voter could reject a clone of the only voter.
-        if !self.is_founded() || known.is_none_or(|known| known.voters().count() < 2) {
+        if !self.is_bootstrapped() || known.is_none_or(|known| known.voters().count() < 2) {
             return;
         }
         let images = self.impostors.images.iter().filter(|image| image.member() == original.member());
@@ -162,7 +162,7 @@ impl World {
 
     /// Restarts all nodes that bootstrapped the cluster with empty directories and their first command lines.
     pub(super) fn start_empty(&mut self, lasts: Duration) {
-        if self.impostors.displace_any() || !self.is_founded() {
+        if self.impostors.displace_any() || !self.is_bootstrapped() {
             return;
         }
         let first: Vec<usize> = (0..self.plan.nodes - self.plan.spares).collect();
@@ -214,7 +214,7 @@ impl World {
     fn displace(&mut self, kind: Kind, machine: SimNode, lasts: Duration) {
         let site = machine.index;
         let start = self.draw_start(site);
-        self.queue.add(self.now + lasts, Event::ImpostorNoticed { site, process: start.number });
+        self.queue.add(self.now + lasts, SimEvent::ImpostorNoticed { site, process: start.number });
         self.start_impostor(kind, machine, start);
     }
 
@@ -232,8 +232,8 @@ impl World {
             *boot = recovered.boot.max(*boot);
         }
         self.impostors.running.insert(site, Impostor { kind, machine });
-        self.network.pipes.set_door(site, Door::Open);
-        self.queue.add(self.now, Event::UseImpostor { site, process });
+        self.network.pipes.set_listener(site, ListenerState::Open);
+        self.queue.add(self.now, SimEvent::UseImpostor { site, process });
         self.take_turn_of_impostor(site);
         self.release_held(false);
     }
@@ -261,12 +261,12 @@ impl World {
             .line(self.now, || format!("impostor of node {} stops ({how:?})", impostor.machine.index + 1));
         self.network.pipes.set_power(site, how == End::Kill);
         drop(impostor); // closes its sockets
-        self.network.pipes.set_door(site, Door::Closed);
+        self.network.pipes.set_listener(site, ListenerState::Closed);
         self.launch(&[self.now]);
         self.disconnect_operators_of_impostor(site);
         if let Some(node) = self.nodes.get(site) {
             self.network.pipes.set_power(site, node.is_on);
-            self.queue.add(self.now, Event::Start { node: site });
+            self.queue.add(self.now, SimEvent::Start { node: site });
         }
     }
 
@@ -285,18 +285,18 @@ impl World {
         };
         let (replica, rng) = (process.replica(), &mut self.streams.faults);
         let pause = rng.duration(Duration::from_millis(20), Duration::from_millis(300));
-        self.queue.add(self.now + pause, Event::UseImpostor { site, process: number });
+        self.queue.add(self.now + pause, SimEvent::UseImpostor { site, process: number });
         let leads = replica.leader() == Some(replica.raft().config().member);
         let Some(configuration) = replica.configuration().filter(|_| leads) else { return };
         let id = id_of(rng.index(self.plan.nodes + 1));
-        let change = match configuration.row(id) {
+        let change = match configuration.record(id) {
             None => MemberChange::Add { id, read_only: false },
             Some(_) => MemberChange::Remove { ids: vec![id], force: true },
         };
         let next = replica.raft().log().last_index().0 + 1;
         let writes = (next..next + rng.below(MAX_WRITES)).map(put);
         let bodies = writes.chain([RequestBody::ChangeMembers { seen: replica.seen_members(), change }]);
-        let request = |(id, body)| Request { id, time_left_ms: 500, silent_leader: None, body };
+        let request = |(id, body)| Request { id, time_left_ms: 500, unresponsive_leader: None, body };
         self.operate_impostor(site, (1..).zip(bodies).map(request).collect());
     }
 
@@ -340,15 +340,15 @@ impl World {
         }
         let scheduled = process.schedule.turn_at.filter(|at| *at > self.now);
         if let Some(at) = wake.filter(|wake| scheduled.is_none_or(|at| *wake < at)) {
-            let at = at.max(self.now + self.network.weather.latency.0);
+            let at = at.max(self.now + self.network.conditions.latency.0);
             process.schedule.turn_at = Some(at);
-            self.queue.add(at, Event::TurnOfImpostor { site });
+            self.queue.add(at, SimEvent::TurnOfImpostor { site });
         }
     }
 
     /// Returns whether the empty directory at `site` may join the cluster. Then it is no impostor, but a new member.
     fn is_invited(&self, site: usize) -> bool {
-        let awaits = |all: &Configuration| all.row(id_of(site)).is_some_and(MemberRow::is_awaited);
+        let awaits = |all: &Configuration| all.record(id_of(site)).is_some_and(MemberRecord::is_awaited);
         let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
         self.impostors.running.get(&site).is_some_and(|impostor| impostor.kind == Kind::Empty)
             && processes.any(|process| process.replica().configuration().is_some_and(awaits))
@@ -379,7 +379,7 @@ impl World {
                 let recipient = &self.nodes[index_of(to.id)];
                 let stored = recipient.stored_progress_of(member, self.plan.disk.segment_bytes);
                 let stored = stored.filter(|_| recipient.member() == *to);
-                stored.is_some_and(|reached| reached.forgotten_by(boot, last_index).is_some())
+                stored.is_some_and(|high_water_mark| high_water_mark.forgotten_by(boot, last_index).is_some())
             }),
         }
     }

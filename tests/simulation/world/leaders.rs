@@ -10,7 +10,7 @@ use crate::checker::violated;
 use crate::node::{Engine, TurnEffects, index_of};
 
 /// What a node thinks of its leader before a turn, and what it could read of it.
-pub(super) struct Before {
+pub(super) struct LeaderView {
     term: Term,
     leader: Option<Member>,
     /// In which terms that one speaks as a leader in what waits to be read.
@@ -22,7 +22,7 @@ impl World {
         self.nodes[node].process.as_ref().expect("it runs").replica().raft()
     }
 
-    pub(super) fn before_turn(&self, node: usize) -> Before {
+    pub(super) fn before_turn(&self, node: usize) -> LeaderView {
         let raft = self.raft(node);
         let leader = raft.leader().filter(|leader| *leader != self.nodes[node].member());
         let engine = &self.nodes[node].process.as_ref().expect("it runs").engine;
@@ -31,11 +31,11 @@ impl World {
             _ => None,
         };
         let unread = link.map(|link| self.network.pipes.unread_of_leader(node, link)).unwrap_or_default();
-        Before { term: raft.term(), leader, unread }
+        LeaderView { term: raft.term(), leader, unread }
     }
 
     /// Compares what a node thinks of its leader after a turn.
-    pub(super) fn check_leader_of(&mut self, node: usize, before: &Before, effects: &TurnEffects) {
+    pub(super) fn check_leader_of(&mut self, node: usize, before: &LeaderView, effects: &TurnEffects) {
         let raft = self.raft(node);
         let (term, leader, cause) = (raft.term(), raft.leader(), raft.election_cause());
         if leader == Some(self.nodes[node].member()) {

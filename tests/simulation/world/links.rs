@@ -4,10 +4,10 @@ use bytes::Bytes;
 use kvstore::time::{Duration, Instant};
 use kvstore::wire::entry::Member;
 
-use super::{Event, World};
+use super::{SimEvent, World};
 use crate::handshake::Hello;
 use crate::message_node::Input;
-use crate::node::{Connection, Refusal, index_of};
+use crate::node::{Connection, LinkRejection, index_of};
 
 /// How long a dial that gets no answer waits for the next.
 const REDIAL: Duration = Duration::from_millis(100);
@@ -17,7 +17,7 @@ impl World {
     pub(super) fn dial_others(&mut self, node: usize) {
         for other in (0..self.plan.nodes).filter(|other| *other != node) {
             let pause = self.network.latency();
-            self.queue.add(self.now + pause, Event::Dial { one: node, other });
+            self.queue.add(self.now + pause, SimEvent::Dial { one: node, other });
         }
     }
 
@@ -39,19 +39,19 @@ impl World {
         }
         match (self.process_number(one), self.process_number(other)) {
             (Some(_), Some(_)) if self.is_paused(one) || self.is_paused(other) => {
-                self.queue.add(self.now + REDIAL, Event::Dial { one, other });
+                self.queue.add(self.now + REDIAL, SimEvent::Dial { one, other });
             }
             (Some(_), Some(_)) => self.connect(one, other),
-            (Some(number), None) if self.nodes[other].is_on => self.refuse(one, number, other),
-            (None, Some(number)) if self.nodes[one].is_on => self.refuse(other, number, one),
+            (Some(number), None) if self.nodes[other].is_on => self.reject(one, number, other),
+            (None, Some(number)) if self.nodes[one].is_on => self.reject(other, number, one),
             _ => {} // it is tried again when the other starts
         }
     }
 
-    fn refuse(&mut self, node: usize, process: u64, peer: usize) {
+    fn reject(&mut self, node: usize, process: u64, peer: usize) {
         let at = self.now + self.network.latency();
-        let input = Input::Refused { peer, dial: self.take_number() };
-        self.queue.add(at, Event::Arrive { node, process, input, other: 0 });
+        let input = Input::Rejected { peer, dial: self.take_number() };
+        self.queue.add(at, SimEvent::Arrive { node, process, input, other: 0 });
     }
 
     fn connect(&mut self, one: usize, other: usize) {
@@ -63,7 +63,7 @@ impl World {
                 (Hello::of(self.nodes[peer].member(), there.boot, there.replica()), there.number);
             let process = self.process_number(node).expect("it runs");
             let input = Input::LinkUp { hello, connection };
-            self.queue.add(at, Event::Arrive { node, process, input, other });
+            self.queue.add(at, SimEvent::Arrive { node, process, input, other });
         }
     }
 
@@ -81,7 +81,7 @@ impl World {
     ) {
         if let Some(process) = self.process_number(node) {
             let input = Input::LinkDown { peer, connection };
-            self.queue.add(self.now + after, Event::Arrive { node, process, input, other: 0 });
+            self.queue.add(self.now + after, SimEvent::Arrive { node, process, input, other: 0 });
         }
     }
 
@@ -108,26 +108,26 @@ impl World {
             if let Some(process) = self.process_number(peer).filter(|_| self.network.is_open(node, peer)) {
                 let at = self.now + self.network.latency();
                 let input = Input::HelloAgain { hello, connection };
-                self.queue.add(at, Event::Arrive { node: peer, process, input, other: 0 });
+                self.queue.add(at, SimEvent::Arrive { node: peer, process, input, other: 0 });
             }
         }
     }
 
     /// A node tells another that it wants no link with it; they will meet again.
-    pub(super) fn refuse_link(&mut self, node: usize, refusal: Refusal) {
-        let peer = refusal.peer;
+    pub(super) fn reject_link(&mut self, node: usize, rejection: LinkRejection) {
+        let peer = rejection.peer;
         let member = self.nodes[peer].member();
         let process = self.nodes[peer].process.as_ref();
-        let process = process.filter(|process| (member, process.boot) == refusal.process);
+        let process = process.filter(|process| (member, process.boot) == rejection.process);
         if let Some(process) = process.map(|process| process.number)
             && self.network.is_open(node, peer)
         {
-            let input = Input::Unwanted(Refusal { peer: node, ..refusal });
+            let input = Input::Unwanted(LinkRejection { peer: node, ..rejection });
             let at = self.now + self.network.latency();
-            self.queue.add(at, Event::Arrive { node: peer, process, input, other: 0 });
+            self.queue.add(at, SimEvent::Arrive { node: peer, process, input, other: 0 });
         }
         if self.network.to_meet.insert((node.min(peer), node.max(peer))) {
-            self.queue.add(self.now + REDIAL, Event::Dial { one: node, other: peer });
+            self.queue.add(self.now + REDIAL, SimEvent::Dial { one: node, other: peer });
         }
     }
 
@@ -139,7 +139,7 @@ impl World {
         let Some(process) = self.process_number(to) else { return };
         for at in self.network.send(node, to, depart).into_iter().flatten() {
             let input = Input::Peer { from: node, connection, bytes: bytes.clone() };
-            self.queue.add(at, Event::Arrive { node: to, process, input, other: 0 });
+            self.queue.add(at, SimEvent::Arrive { node: to, process, input, other: 0 });
         }
     }
 
@@ -165,7 +165,7 @@ impl World {
             self.network.unblock(from, to);
             if from.max(to) < self.plan.nodes && !self.is_bytes() {
                 let after = self.network.latency() * 3;
-                self.queue.add(self.now + after, Event::Dial { one: from, other: to });
+                self.queue.add(self.now + after, SimEvent::Dial { one: from, other: to });
             }
         }
         self.release_held(false);

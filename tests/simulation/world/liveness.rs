@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kvstore::client::Error;
-use kvstore::client::session::Answer;
+use kvstore::client::session::Completion;
 use kvstore::raft::Raft;
 use kvstore::replica::{ClientConnection, Replica};
 use kvstore::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use kvstore::types::{LogIndex, NodeId, Term};
 use kvstore::wire::client::{Request, RequestBody, ResponseBody, RoleName};
 use testkit::sim_disk::{self, End, SimDisk};
 
-use super::{Event, Phase, World};
+use super::{Phase, SimEvent, World};
 use crate::checker::violated;
 use crate::linear_order;
 use crate::node::{Engine, id_of};
@@ -61,7 +61,7 @@ impl World {
     /// Chooses a majority and heals it; breaks the others for good. Within 20 election timeouts
     /// there must be a leader, then terms must stand still and every request be answered.
     pub(crate) fn check_liveness(&mut self) {
-        if !self.is_founded() {
+        if !self.is_bootstrapped() {
             return; // the founding needs all nodes
         }
         let core = self.choose_core();
@@ -78,7 +78,7 @@ impl World {
             may_lead = may_lead.or((how != Defect::FullDisk).then_some(node));
         }
         if let Some(node) = may_lead {
-            self.ask_for_hand_over(&core, id_of(node));
+            self.request_leadership_transfer(&core, id_of(node));
         }
         self.run_until(self.now + self.plan.timing.election_max * SETTLING_TIMEOUTS);
         if self.is_transferring() {
@@ -105,13 +105,13 @@ impl World {
     }
 
     /// An operator who does not know better wants a broken node to lead.
-    fn ask_for_hand_over(&mut self, core: &[usize], to: NodeId) {
+    fn request_leadership_transfer(&mut self, core: &[usize], to: NodeId) {
         let request =
-            Request { id: 1, time_left_ms: 1, silent_leader: None, body: RequestBody::Transfer { to } };
+            Request { id: 1, time_left_ms: 1, unresponsive_leader: None, body: RequestBody::Transfer { to } };
         for step in 1..SETTLING_TIMEOUTS / 2 {
             let at = self.now + self.plan.timing.election_max * step;
             for node in core {
-                self.queue.add(at, Event::Operator { node: *node, request: request.clone() });
+                self.queue.add(at, SimEvent::Operator { node: *node, request: request.clone() });
             }
         }
     }
@@ -145,10 +145,10 @@ impl World {
                 process.schedule.paused_until = self.now;
                 self.nodes[node].disk.set_fault(sim_disk::Fault::None);
             }
-            self.queue.add(self.now, Event::Start { node });
+            self.queue.add(self.now, SimEvent::Start { node });
             let to_dial = if self.is_bytes() { 0 } else { node };
             for other in 0..to_dial {
-                self.queue.add(self.now + Duration::from_millis(1), Event::Dial { one: node, other });
+                self.queue.add(self.now + Duration::from_millis(1), SimEvent::Dial { one: node, other });
             }
         }
         self.heal_pipes();
@@ -202,7 +202,7 @@ impl World {
             _ => return,
         }
         let next = if how == Defect::Dead { Duration::from_millis(1) } else { next };
-        self.queue.add(self.now + next, Event::Limp { node, how });
+        self.queue.add(self.now + next, SimEvent::Limp { node, how });
     }
 
     /// The term in which somebody leads a majority. That need not be the core: a node that is broken in
@@ -240,7 +240,7 @@ impl World {
     }
 
     /// In a healed cluster no request fails that began after it had settled.
-    pub(super) fn check_liveness_of(&self, number: usize, result: &Result<Answer, Error>) {
+    pub(super) fn check_liveness_of(&self, number: usize, result: &Result<Completion, Error>) {
         let record = self.operations.record(number);
         let is_served = matches!(
             result,
@@ -250,7 +250,7 @@ impl World {
             Err(Error::Unknown { reason, .. }) if !matches!(reason, kvstore::client::UnknownReason::Deadline)
         );
         // A stale read and a status ask one very node, which may be broken; and full is full.
-        let may_fail = self.checker.reference.is_near_caps()
+        let may_fail = self.checker.reference.is_near_limits()
             || !self.clients.all[record.client].knew_core
             || matches!(
                 record.asked,
@@ -339,14 +339,15 @@ impl World {
     }
 
     fn left_over(&mut self, node: usize) -> Vec<String> {
-        let request = Request { id: 1, time_left_ms: 1, silent_leader: None, body: RequestBody::Status };
+        let request =
+            Request { id: 1, time_left_ms: 1, unresponsive_leader: None, body: RequestBody::Status };
         let process = self.nodes[node].process.as_mut().expect("it runs");
         let local = process.clock.at(self.now);
-        let answer = match &mut process.engine {
+        let reply = match &mut process.engine {
             Engine::Messages(messages) => ask_replica(&mut messages.replica, local, request),
             Engine::Bytes(_) => self.ask_node(node, &request).map(|response| response.body),
         };
-        let Some(ResponseBody::Status(status)) = answer else {
+        let Some(ResponseBody::Status(status)) = reply else {
             violated!("status is answered", "node {} does not say how it is", node + 1);
         };
         let tables = [
@@ -356,24 +357,26 @@ impl World {
             "parked_requests",
             "unknown_connections",
         ];
-        let used =
-            status.bounds.iter().filter(|bound| tables.contains(&bound.name.as_str()) && bound.used > 0);
-        used.map(|bound| format!("{} {}", bound.used, bound.name)).collect()
+        let used = status
+            .resources
+            .iter()
+            .filter(|resource| tables.contains(&resource.name.as_str()) && resource.used > 0);
+        used.map(|resource| format!("{} {}", resource.used, resource.name)).collect()
     }
 }
 
 /// Takes what a replica answers to nobody.
 #[derive(Default)]
-struct Answers(Option<ResponseBody>);
+struct ResponseSink(Option<ResponseBody>);
 
 fn ask_replica(replica: &mut Replica<SimDisk>, now: Instant, request: Request) -> Option<ResponseBody> {
-    let mut answers = Answers::default();
+    let mut responses = ResponseSink::default();
     replica.on_request(now, ClientConnection(0), request);
-    replica.process_ready(now, || now, &mut answers).expect("a sound disk takes what is written");
-    answers.0
+    replica.process_ready(now, || now, &mut responses).expect("a sound disk takes what is written");
+    responses.0
 }
 
-impl kvstore::replica::Transport for Answers {
+impl kvstore::replica::Transport for ResponseSink {
     fn send(&mut self, _: kvstore::wire::entry::Member, _: &kvstore::wire::peer::Message) {}
 
     fn reply(&mut self, client: ClientConnection, response: &kvstore::wire::client::Response) {

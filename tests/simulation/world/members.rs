@@ -4,11 +4,11 @@ use kvstore::server::node::membership;
 use kvstore::time::{Duration, Instant};
 use kvstore::types::NodeId;
 use kvstore::wire::client::{MemberChange, Request, RequestBody};
-use kvstore::wire::cluster_version::Levels;
-use kvstore::wire::entry::{Configuration, MemberRole, MemberRow};
+use kvstore::wire::cluster_version::VersionRange;
+use kvstore::wire::entry::{Configuration, MemberRecord, MemberRole};
 use testkit::sim_disk::{End, SimDisk};
 
-use super::{Event, Phase, World};
+use super::{Phase, SimEvent, World};
 use crate::checker::violated;
 use crate::node::{Purpose, SimNode, id_of, index_of};
 
@@ -20,19 +20,21 @@ const LONGEST_CHANGE: Duration = Duration::from_secs(60);
 impl World {
     /// Who is not to found the cluster waits to be invited.
     pub(super) fn set_spares_aside(&mut self) {
-        let founders = self.plan.nodes - self.plan.spares;
-        self.nodes[founders..].iter_mut().for_each(|node| node.purpose = Purpose::Spare);
+        let initial_members = self.plan.nodes - self.plan.spares;
+        self.nodes[initial_members..].iter_mut().for_each(|node| node.purpose = Purpose::Spare);
         if self.plan.spares > 0 {
-            self.clients.workload.known.truncate(founders);
-            self.queue.add(self.now, Event::LookAfterMembers { led_at: self.now });
+            self.clients.workload.known.truncate(initial_members);
+            self.queue.add(self.now, SimEvent::LookAfterMembers { led_at: self.now });
         }
     }
 
     /// The machines of all members; before the founding, of those that are to found.
     pub(super) fn members(&self) -> Vec<usize> {
         let now = self.checker.membership.configuration().filter(|_| self.plan.spares > 0);
-        let founders = || (0..self.plan.nodes - self.plan.spares).collect();
-        now.map_or_else(founders, |now| now.rows().iter().map(|row| index_of(row.id)).collect())
+        let initial_members = || (0..self.plan.nodes - self.plan.spares).collect();
+        now.map_or_else(initial_members, |now| {
+            now.records().iter().map(|record| index_of(record.id)).collect()
+        })
     }
 
     /// The same of those that vote.
@@ -47,7 +49,7 @@ impl World {
         let machine = &self.nodes[node];
         // A list that names only the node itself would make a cluster of one.
         let names_others = machine.peers.iter().any(|(_, address)| *address != self.advertise(node));
-        if names_others && self.checker.membership.was_admitted(machine.member()) {
+        if names_others && self.checker.membership.was_joined(machine.member()) {
             return machine.peers.clone();
         }
         let mut all = self.members();
@@ -77,13 +79,13 @@ impl World {
             let change = self.draw_change(&now);
             self.trace.line(self.now, || format!("an operator, who saw {}, wants {change:?}", seen.index));
             let body = RequestBody::ChangeMembers { seen, change };
-            let request = Request { id: 1, time_left_ms: 500, silent_leader: None, body };
-            self.queue.add(self.now, Event::Operator { node: leader, request: request.clone() });
+            let request = Request { id: 1, time_left_ms: 500, unresponsive_leader: None, body };
+            self.queue.add(self.now, SimEvent::Operator { node: leader, request: request.clone() });
             if self.streams.faults.chance(300_000) {
                 let (node, pause) = (self.streams.faults.index(self.plan.nodes), self.how_long());
                 let at = self.now + pause;
                 if at < Instant::ZERO + self.plan.turmoil {
-                    self.queue.add(at, Event::Operator { node, request });
+                    self.queue.add(at, SimEvent::Operator { node, request });
                 }
             }
         }
@@ -92,11 +94,11 @@ impl World {
     fn draw_change(&mut self, now: &Configuration) -> MemberChange {
         let rng = &mut self.streams.faults;
         let outside: Vec<NodeId> =
-            (0..self.plan.nodes).map(id_of).filter(|id| now.row(*id).is_none()).collect();
-        let of = |is_meant: &dyn Fn(&&MemberRow) -> bool| -> Vec<NodeId> {
-            now.rows().iter().filter(is_meant).map(|row| row.id).collect()
+            (0..self.plan.nodes).map(id_of).filter(|id| now.record(*id).is_none()).collect();
+        let of = |is_meant: &dyn Fn(&&MemberRecord) -> bool| -> Vec<NodeId> {
+            now.records().iter().filter(is_meant).map(|record| record.id).collect()
         };
-        let (all, readers) = (of(&|_| true), of(&|row| row.role == MemberRole::Reader));
+        let (all, readers) = (of(&|_| true), of(&|record| record.role == MemberRole::Reader));
         let id = rng.pick(&all);
         match rng.weighted(&[30, 10, 10, 20, 5, 25]) {
             0 if !outside.is_empty() => {
@@ -123,9 +125,7 @@ impl World {
         let machine = &self.nodes[node];
         let member = machine.member();
         let membership = &self.checker.membership;
-        if machine.purpose != Purpose::Node
-            || !membership.was_admitted(member)
-            || !membership.may_lose(member)
+        if machine.purpose != Purpose::Node || !membership.was_joined(member) || !membership.may_lose(member)
         {
             return;
         }
@@ -133,7 +133,7 @@ impl World {
         self.nodes[node].purpose = Purpose::Doomed;
         let pause = self.plan.timing.election_max * 3 + LATEST_WORDS;
         let at = self.now + pause + self.how_long();
-        self.queue.add(at, Event::DiskLost { node });
+        self.queue.add(at, SimEvent::DiskLost { node });
     }
 
     pub(super) fn on_disk_lost(&mut self, node: usize) {
@@ -147,17 +147,17 @@ impl World {
             self.empty_disk(node);
             if self.streams.starts.chance(300_000) {
                 let pause = self.streams.starts.duration(Duration::ZERO, Duration::from_secs(2));
-                self.queue.add(self.now + pause, Event::DiskBack { node });
+                self.queue.add(self.now + pause, SimEvent::DiskBack { node });
             }
         }
-        self.queue.add(self.now, Event::Start { node });
+        self.queue.add(self.now, SimEvent::Start { node });
     }
 
     /// A disk that was taken for lost is back, while its place may have been given away. Where another directory has
     /// taken that, it stays: it counts now.
     pub(super) fn on_disk_back(&mut self, node: usize) {
-        let is_idle = !self.checker.membership.was_admitted(self.nodes[node].member());
-        if self.phase != Phase::Turmoil || self.nodes[node].purpose != Purpose::Node || !is_idle {
+        let is_idle = !self.checker.membership.was_joined(self.nodes[node].member());
+        if self.phase != Phase::Faults || self.nodes[node].purpose != Purpose::Node || !is_idle {
             return;
         }
         self.end_process(node, End::Kill);
@@ -189,7 +189,7 @@ impl World {
     /// Operators do what commands ask of them: they start who was invited, and say what shall become of members whose
     /// disks are lost.
     pub(super) fn look_after_members(&mut self, led_at: Instant) {
-        let is_turmoil = self.phase == Phase::Turmoil;
+        let is_turmoil = self.phase == Phase::Faults;
         if !is_turmoil && self.phase != Phase::Settling {
             return;
         }
@@ -197,33 +197,33 @@ impl World {
         if let Some(now) = self.checker.membership.configuration().cloned() {
             self.clients.workload.known =
                 self.members().into_iter().map(|node| self.advertise(node)).collect();
-            now.rows().iter().for_each(|row| self.look_after(row));
+            now.records().iter().for_each(|record| self.look_after(record));
             self.restart_the_lost(&now);
             self.look_after_moves(&now, led_at);
         }
         let pause = self.streams.faults.duration(Duration::from_millis(20), Duration::from_millis(400));
-        self.queue.add(self.now + pause, Event::LookAfterMembers { led_at });
+        self.queue.add(self.now + pause, SimEvent::LookAfterMembers { led_at });
     }
 
-    fn look_after(&mut self, row: &MemberRow) {
-        let node = index_of(row.id);
+    fn look_after(&mut self, record: &MemberRecord) {
+        let node = index_of(record.id);
         let present = self.nodes[node].member();
         if self.nodes[node].purpose == Purpose::Doomed {
             return;
         }
         let is_retired = self.nodes[node].purpose == Purpose::Spare;
-        let is_over = is_retired || row.directory.is_none();
-        if row.is_awaited() && is_over && self.checker.membership.was_admitted(present) {
+        let is_over = is_retired || record.directory.is_none();
+        if record.is_awaited() && is_over && self.checker.membership.was_joined(present) {
             self.end_process(node, End::Kill);
             self.empty_disk(node);
         }
-        if row.is_awaited() {
+        if record.is_awaited() {
             self.nodes[node].purpose = Purpose::Node;
-            self.queue.add(self.now, Event::Start { node });
-        } else if row.goal.is_none() && (is_retired || row.member() != Some(present)) {
+            self.queue.add(self.now, SimEvent::Start { node });
+        } else if record.goal.is_none() && (is_retired || record.member() != Some(present)) {
             let change = match self.streams.faults.chance(700_000) || self.phase == Phase::Settling {
-                true => MemberChange::Replace { old: row.id, new: None },
-                false => MemberChange::Remove { ids: vec![row.id], force: true },
+                true => MemberChange::Replace { old: record.id, new: None },
+                false => MemberChange::Remove { ids: vec![record.id], force: true },
             };
             self.ask_leader(change);
         }
@@ -233,8 +233,8 @@ impl World {
         let Some(leader) = self.leader() else { return };
         let seen = self.nodes[leader].process.as_ref().expect("it leads").replica().seen_members();
         let body = RequestBody::ChangeMembers { seen, change };
-        let request = Request { id: 1, time_left_ms: 500, silent_leader: None, body };
-        self.queue.add(self.now, Event::Operator { node: leader, request });
+        let request = Request { id: 1, time_left_ms: 500, unresponsive_leader: None, body };
+        self.queue.add(self.now, SimEvent::Operator { node: leader, request });
     }
 
     /// Whoever knows only nodes that have moved or are members no more is told of others.
@@ -254,10 +254,10 @@ impl World {
             other != node && votes && *address == self.advertise(other)
         };
         let configurations = process.replica().configurations();
-        let rows = configurations.iter().flat_map(Configuration::rows);
-        let rows = rows.filter(|row| row.member() == now.member(row.id));
+        let records = configurations.iter().flat_map(Configuration::records);
+        let records = records.filter(|record| record.member() == now.member(record.id));
         let listed = machine.peers.iter().map(|(other, address)| (*other, address));
-        let mut known = rows.map(|row| (index_of(row.id), &row.address)).chain(listed);
+        let mut known = records.map(|record| (index_of(record.id), &record.address)).chain(listed);
         let is_last = now.voters().all(|voter| index_of(voter.id) == node);
         !is_last && !known.any(is_there)
     }
@@ -275,7 +275,7 @@ impl World {
         self.run_until(self.now + Duration::from_secs(1));
         while !self.is_settled() {
             if self.now.since(began) > LONGEST_CHANGE {
-                let now = self.checker.membership.configuration().map(Configuration::rows);
+                let now = self.checker.membership.configuration().map(Configuration::records);
                 violated!(
                     "what is asked for of the members comes about",
                     "after {LONGEST_CHANGE:?}: {now:?}"
@@ -295,15 +295,15 @@ impl World {
     }
 
     fn is_settled(&self) -> bool {
-        let is_reached = |row: &MemberRow| {
-            let machine = &self.nodes[index_of(row.id)];
+        let is_reached = |record: &MemberRecord| {
+            let machine = &self.nodes[index_of(record.id)];
             let known = machine.process.as_ref().and_then(|process| process.replica().configuration());
             let is_here =
-                row.member() == Some(machine.member()) && known == self.checker.membership.configuration();
+                record.member() == Some(machine.member()) && known == self.checker.membership.configuration();
             is_here
-                && row.address == self.advertise(machine.index)
-                && row.goal.is_none()
-                && row.role != MemberRole::Joining
+                && record.address == self.advertise(machine.index)
+                && record.goal.is_none()
+                && record.role != MemberRole::Joining
         };
         let leader = self.leader().and_then(|leader| self.nodes[leader].process.as_ref());
         let last = leader.and_then(|process| process.replica().configuration());
@@ -313,8 +313,8 @@ impl World {
             (node.purpose != Purpose::Node || node.process.is_some()) && !self.is_lost(node.index, now)
         };
         let is_whole = |now: &Configuration| {
-            now.level == Levels::OWN.highest
-                && now.rows().iter().all(is_reached)
+            now.cluster_version == VersionRange::SUPPORTED.highest
+                && now.records().iter().all(is_reached)
                 && self.nodes.iter().all(|node| is_well(node, now))
         };
         last == now && now.is_some_and(is_whole)
@@ -329,11 +329,12 @@ impl World {
             let known = membership(process.replica());
             let can_report_removal = |other: &usize| {
                 let (machine, member) = (&self.nodes[*other], self.nodes[*other].member());
-                let row = known.configurations.last().and_then(|latest| latest.row(member.id));
+                let record = known.configurations.last().and_then(|latest| latest.record(member.id));
                 let removed = machine.process.as_ref().map(|process| process.replica().removed_members());
                 let index = removed.and_then(|removed| removed.get(&self.nodes[node].member()));
-                row.is_some_and(|row| row.member() == Some(member) && row.address == self.advertise(*other))
-                    && index.zip(known.admission).is_some_and(|(index, joined)| *index > joined.index)
+                record.is_some_and(|record| {
+                    record.member() == Some(member) && record.address == self.advertise(*other)
+                }) && index.zip(known.join_record).is_some_and(|(index, joined)| *index > joined.index)
             };
             if members.iter().any(can_report_removal) {
                 violated!("who was removed learns it", "node {} takes itself for a member", node + 1);

@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 
 use kvstore::time::{Duration, Instant};
 use kvstore::wire::client::MemberChange;
-use kvstore::wire::entry::{Configuration, MemberRow};
+use kvstore::wire::entry::{Configuration, MemberRecord};
 use testkit::sim_disk::End;
 
-use super::pipes::Relief;
-use super::{Event, Phase, World};
+use super::pipes::FaultEnd;
+use super::{Phase, SimEvent, World};
 use crate::addresses::refuses_when_vacant;
 use crate::node::index_of;
 use crate::plan::Fault;
@@ -16,7 +16,7 @@ use crate::plan::Fault;
 /// So many of a million processes start at another address than the last one of their node, under the same name.
 const RELOCATIONS_PER_MILLION: u64 = 200_000;
 /// After so long without a leader, operators correct all start lines.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 impl World {
     /// The `--advertise` of a node.
@@ -37,7 +37,7 @@ impl World {
     fn free_address(&mut self) -> SocketAddr {
         let book = self.network.pipes.book();
         let mut free = vec![book.unused()];
-        if self.plan.has(Fault::Move) && self.is_founded() {
+        if self.plan.has(Fault::Move) && self.is_bootstrapped() {
             free.extend(book.used_by(&self.members()).into_iter().filter(|used| book.is_vacant(*used)));
         }
         self.streams.faults.pick(&free)
@@ -45,7 +45,7 @@ impl World {
 
     /// One node moves, or all do at once, or two take each other's place.
     pub(super) fn move_nodes(&mut self, node: usize) {
-        if !self.is_founded() {
+        if !self.is_bootstrapped() {
             return;
         }
         match self.streams.faults.weighted(&[60, 15, 25]) {
@@ -84,7 +84,7 @@ impl World {
 
     /// For a while the name of a node leads nowhere, to another member, or to where one was.
     pub(super) fn mislead(&mut self, node: usize) {
-        if !self.is_founded() {
+        if !self.is_bootstrapped() {
             return;
         }
         let used = self.network.pipes.book().used_by(&self.members());
@@ -92,7 +92,7 @@ impl World {
         self.trace.line(self.now, || format!("{} leads to {to:?}", self.advertise(node)));
         self.network.pipes.book().mislead(node, to);
         let until = self.now + self.how_long();
-        self.queue.add(until, Event::Relief(Relief::Names));
+        self.queue.add(until, SimEvent::Relief(FaultEnd::Names));
     }
 
     /// Operators help only where nodes cannot know of a move: where nothing answers at the old address, and where there is
@@ -101,22 +101,22 @@ impl World {
         if !self.plan.has(Fault::Move) {
             return;
         }
-        for row in now.rows().iter().filter(|row| row.directory.is_some()) {
-            let node = index_of(row.id);
-            if self.has_left_silence(row) {
-                self.ask_leader(MemberChange::Move { id: row.id, address: self.advertise(node) });
+        for record in now.records().iter().filter(|record| record.directory.is_some()) {
+            let node = index_of(record.id);
+            if self.has_left_silence(record) {
+                self.ask_leader(MemberChange::Move { id: record.id, address: self.advertise(node) });
             }
         }
-        if self.now.since(led_at) > PATIENCE && now.rows().len() > 1 {
+        if self.now.since(led_at) > TIMEOUT && now.records().len() > 1 {
             self.correct_start_lines();
         }
     }
 
-    fn has_left_silence(&self, row: &MemberRow) -> bool {
+    fn has_left_silence(&self, record: &MemberRecord) -> bool {
         let book = self.network.pipes.book();
-        let is_silent = |old| book.is_vacant(old) && !refuses_when_vacant(old);
-        let is_wrong = !row.address.is_empty() && row.address != book.advertise(index_of(row.id));
-        is_wrong && (book.resolve(&row.address).is_none_or(is_silent) || self.phase == Phase::Turmoil)
+        let is_unresponsive = |old| book.is_vacant(old) && !refuses_when_vacant(old);
+        let is_wrong = !record.address.is_empty() && record.address != book.advertise(index_of(record.id));
+        is_wrong && (book.resolve(&record.address).is_none_or(is_unresponsive) || self.phase == Phase::Faults)
     }
 
     fn correct_start_lines(&mut self) {
@@ -124,7 +124,7 @@ impl World {
         let peers = self.with_addresses(members.clone());
         for node in members {
             let machine = &mut self.nodes[node];
-            if machine.peers != peers && self.checker.membership.was_admitted(machine.member()) {
+            if machine.peers != peers && self.checker.membership.was_joined(machine.member()) {
                 machine.peers.clone_from(&peers);
                 self.end_process(node, End::Kill);
             }

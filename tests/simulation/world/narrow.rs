@@ -10,7 +10,7 @@ use kvstore::types::Term;
 use super::World;
 use crate::operations::Ending;
 use crate::pipe_plan::Mode;
-use crate::plan::{Caps, Plan, Timing};
+use crate::plan::{NodeLimits, Plan, Timing};
 
 /// For so long links are made, the cluster is founded, and a leader is found.
 const SETTLING: Duration = Duration::from_secs(10);
@@ -45,16 +45,16 @@ fn plan(seed: u64) -> Plan {
     (plan.nodes, plan.spares) = (3, 0);
     let ms = Duration::from_millis;
     plan.timing = Timing { heartbeat: ms(100), election_min: ms(300), election_max: ms(3_000) };
-    plan.weather.latency = (ms(1), ms(1));
-    (plan.weather.tail_per_million, plan.weather.loss_per_million) = (0, 0);
+    plan.conditions.latency = (ms(1), ms(1));
+    (plan.conditions.tail_per_million, plan.conditions.loss_per_million) = (0, 0);
     let sync = Duration::from_micros(200);
     (plan.disk.sync, plan.disk.slow_per_million) = ((sync, sync), 0);
     (plan.disk.short_counts, plan.disk.segment_bytes) = (false, 1 << 20);
     (plan.clients.count, plan.clients.keys, plan.clients.think) = (1, 1, ms(100));
-    (plan.clients.least_patience, plan.clients.patience) = (Duration::from_secs(60), Duration::from_secs(60));
+    (plan.clients.min_timeout, plan.clients.timeout) = (Duration::from_secs(60), Duration::from_secs(60));
     (plan.clients.mix, plan.clients.named_per_million) = ([1, 0, 0, 0, 0, 0, 0, 0], 0);
     plan.clients.large_per_million = 1_000_000;
-    (plan.caps, plan.snapshots) = (Caps::default(), SnapshotOptions::default());
+    (plan.limits, plan.snapshots) = (NodeLimits::default(), SnapshotOptions::default());
     plan.faults.means.clear();
     plan.clock_error_ppm = 0;
     (plan.pipes.capacity, plan.pipes.bytes_per_second) = (256 << 10, Some(BYTES_PER_SECOND));

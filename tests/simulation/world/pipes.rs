@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use kvstore::time::{Duration, Instant};
 
-use super::{Event, World};
+use super::{SimEvent, World};
 use crate::node::Connection;
 use crate::pipe_plan::SocketFault;
-use crate::pipes::{Action, Arrival, Deed, Door, Flight, Piece};
+use crate::pipes::{Action, ActionKind, Delivery, ListenerState, Packet, Piece};
 use crate::plan::Fault;
 
 /// After a segment was lost the sender waits so long before it sends it again.
@@ -15,13 +15,13 @@ const RETRANSMISSION: Duration = Duration::from_millis(200);
 
 /// Something that is over again.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Relief {
+pub(super) enum FaultEnd {
     /// A flow runs again: that of the bytes to this end.
     Flow(Connection, usize),
     /// A process has descriptors again.
     Descriptors(usize),
     /// A door is opened, or closed for good, as its process lives or not.
-    Door(usize),
+    Listener(usize),
     /// All names lead where they should.
     Names,
 }
@@ -44,82 +44,82 @@ impl World {
     fn launch_one(&mut self, Action { pipe, side, what, .. }: Action, depart: Instant) {
         let to = 1 - side;
         match what {
-            Deed::Dialled => self.fly(pipe, side, depart, Flight::Syn),
-            Deed::Wrote(upto) => {
+            ActionKind::Dialled => self.fly(pipe, side, depart, Packet::Syn),
+            ActionKind::Wrote(upto) => {
                 for Piece { upto, takes } in self.network.pipes.pieces(pipe, side, upto) {
-                    self.fly_for(pipe, side, depart, takes, Flight::Segment { to, upto, fin: false });
+                    self.fly_for(pipe, side, depart, takes, Packet::Segment { to, upto, fin: false });
                 }
             }
-            Deed::MadeRoom => self.fly(pipe, side, depart, Flight::Room { to }),
-            Deed::Closed { reset: true } => self.fly(pipe, side, depart, Flight::Reset { to }),
-            Deed::Closed { reset: false } => {
+            ActionKind::FreedBuffer => self.fly(pipe, side, depart, Packet::WindowUpdate { to }),
+            ActionKind::Closed { reset: true } => self.fly(pipe, side, depart, Packet::Reset { to }),
+            ActionKind::Closed { reset: false } => {
                 let upto = self.network.pipes.written(pipe, side);
-                self.fly(pipe, side, depart, Flight::Segment { to, upto, fin: true });
+                self.fly(pipe, side, depart, Packet::Segment { to, upto, fin: true });
             }
         }
     }
 
     /// Something leaves an end. Of one end, all arrives in the order in which it left.
-    fn fly(&mut self, pipe: Connection, from: usize, depart: Instant, flight: Flight) {
+    fn fly(&mut self, pipe: Connection, from: usize, depart: Instant, flight: Packet) {
         self.fly_for(pipe, from, depart, Duration::ZERO, flight);
     }
 
     /// The same, if it keeps the link busy for so long.
-    fn fly_for(&mut self, pipe: Connection, from: usize, depart: Instant, takes: Duration, flight: Flight) {
+    fn fly_for(&mut self, pipe: Connection, from: usize, depart: Instant, takes: Duration, flight: Packet) {
         let mut at = depart + self.network.latency();
         if self.network.is_lost() {
             at += RETRANSMISSION;
         }
         if let Some(at) = self.network.pipes.in_order(pipe, from, at, takes) {
-            self.queue.add(at, Event::Flight { pipe, flight });
+            self.queue.add(at, SimEvent::Flight { pipe, flight });
         }
     }
 
-    pub(super) fn on_flight(&mut self, pipe: Connection, flight: Flight) {
+    pub(super) fn on_flight(&mut self, pipe: Connection, flight: Packet) {
         let Some(sites) = self.network.pipes.sites_of(pipe) else { return };
         let is_open = |from: usize, to: usize| self.network.is_open(sites[from], sites[to]);
         match flight {
-            Flight::Syn if is_open(0, 1) && self.impostors.occupy(sites[1]) && self.is_for_cluster(pipe) => {
-                self.fly(pipe, 1, self.now, Flight::Refusal);
+            Packet::Syn if is_open(0, 1) && self.impostors.occupy(sites[1]) && self.is_for_cluster(pipe) => {
+                self.fly(pipe, 1, self.now, Packet::ConnectionRefused);
             }
-            Flight::Syn if is_open(0, 1) => self.on_syn(pipe),
-            Flight::SynAck if is_open(1, 0) => {
+            Packet::Syn if is_open(0, 1) => self.on_syn(pipe),
+            Packet::SynAck if is_open(1, 0) => {
                 if !self.network.pipes.on_connected(pipe) {
-                    self.fly(pipe, 0, self.now, Flight::Reset { to: 1 });
+                    self.fly(pipe, 0, self.now, Packet::Reset { to: 1 });
                 }
             }
-            Flight::Refusal if is_open(1, 0) => self.network.pipes.on_refused(pipe),
-            Flight::Syn | Flight::SynAck | Flight::Refusal => {
+            Packet::ConnectionRefused if is_open(1, 0) => self.network.pipes.on_refused(pipe),
+            Packet::Syn | Packet::SynAck | Packet::ConnectionRefused => {
                 self.network.pipes.on_fault(SocketFault::Silence)
             }
-            Flight::Segment { to, upto, fin } => {
+            Packet::Segment { to, upto, fin } => {
                 let arrives = is_open(1 - to, to);
-                if self.network.pipes.on_segment(pipe, to, upto, fin, arrives) == Arrival::Unknown {
-                    self.fly(pipe, to, self.now, Flight::Reset { to: 1 - to });
+                if self.network.pipes.on_segment(pipe, to, upto, fin, arrives) == Delivery::Unknown {
+                    self.fly(pipe, to, self.now, Packet::Reset { to: 1 - to });
                 }
             }
-            Flight::Reset { to } if is_open(1 - to, to) => self.network.pipes.on_reset(pipe, to),
-            Flight::Reset { .. } => {}
-            Flight::Cut { to } => self.network.pipes.on_reset(pipe, to),
-            Flight::Room { to } => self.network.pipes.on_room(pipe, to),
+            Packet::Reset { to } if is_open(1 - to, to) => self.network.pipes.on_reset(pipe, to),
+            Packet::Reset { .. } => {}
+            Packet::Cut { to } => self.network.pipes.on_reset(pipe, to),
+            Packet::WindowUpdate { to } => self.network.pipes.on_window_update(pipe, to),
         }
         self.wake_ends();
     }
 
     fn on_syn(&mut self, pipe: Connection) {
         match self.network.pipes.on_syn(pipe) {
-            Some(Door::Open) => self.fly(pipe, 1, self.now, Flight::SynAck),
-            Some(Door::Dying) => {
-                self.fly(pipe, 1, self.now, Flight::SynAck);
+            Some(ListenerState::Open) => self.fly(pipe, 1, self.now, Packet::SynAck),
+            Some(ListenerState::Dying) => {
+                self.fly(pipe, 1, self.now, Packet::SynAck);
                 let reset = self.streams.faults.chance(500_000);
                 let thrown_out = if reset {
-                    Flight::Reset { to: 0 }
+                    Packet::Reset { to: 0 }
                 } else {
-                    Flight::Segment { to: 0, upto: 0, fin: true }
+                    Packet::Segment { to: 0, upto: 0, fin: true }
                 };
                 self.fly(pipe, 1, self.now, thrown_out);
             }
-            Some(Door::Closed) => self.fly(pipe, 1, self.now, Flight::Refusal),
+            Some(ListenerState::Closed) => self.fly(pipe, 1, self.now, Packet::ConnectionRefused),
             None => self.network.pipes.on_fault(SocketFault::Silence),
         }
     }
@@ -130,7 +130,7 @@ impl World {
             let Some(sites) = self.network.pipes.sites_of(pipe) else { continue };
             match sites[side] {
                 site if self.impostors.occupy(site) => {
-                    self.queue.add(self.now, Event::TurnOfImpostor { site })
+                    self.queue.add(self.now, SimEvent::TurnOfImpostor { site })
                 }
                 node if node < self.plan.nodes => self.schedule_turn_when_free(node),
                 _ => self.on_line_ready(pipe),
@@ -143,7 +143,7 @@ impl World {
         for pipe in self.network.pipes.pipes_between(node, is_other) {
             for to in 0..2 {
                 let at = self.now + self.network.latency();
-                self.queue.add(at, Event::Flight { pipe, flight: Flight::Cut { to } });
+                self.queue.add(at, SimEvent::Flight { pipe, flight: Packet::Cut { to } });
             }
         }
     }
@@ -153,10 +153,10 @@ impl World {
     pub(super) fn release_held(&mut self, at_once: bool) {
         let network = &self.network;
         for (pipe, to, upto, fin) in self.network.pipes.take_held(|from, to| network.is_open(from, to)) {
-            let patience = if at_once { Duration::ZERO } else { RETRANSMISSION };
-            let pause = self.streams.faults.duration(Duration::ZERO, patience) + self.network.latency();
-            let flight = Flight::Segment { to, upto, fin };
-            self.queue.add(self.now + pause, Event::Flight { pipe, flight });
+            let timeout = if at_once { Duration::ZERO } else { RETRANSMISSION };
+            let pause = self.streams.faults.duration(Duration::ZERO, timeout) + self.network.latency();
+            let flight = Packet::Segment { to, upto, fin };
+            self.queue.add(self.now + pause, SimEvent::Flight { pipe, flight });
         }
     }
 
@@ -165,7 +165,7 @@ impl World {
         match fault {
             Fault::StreamStall => self.stall_flow(node),
             Fault::NoDescriptors => self.exhaust(node),
-            Fault::HauntedDoor => self.haunt_door(node),
+            Fault::FaultyListener => self.make_listener_faulty(node),
             other => unreachable!("{other:?} is no fault of sockets"),
         }
     }
@@ -180,64 +180,68 @@ impl World {
         let (pipe, to) = (self.streams.faults.pick(&pipes), self.streams.faults.index(2));
         self.network.pipes.set_stalled(pipe, to, true);
         let until = self.now + self.how_long();
-        self.queue.add(until, Event::Relief(Relief::Flow(pipe, to)));
+        self.queue.add(until, SimEvent::Relief(FaultEnd::Flow(pipe, to)));
     }
 
     fn exhaust(&mut self, node: usize) {
         self.network.pipes.set_exhausted(node, true);
         let until = self.now + self.how_long();
-        self.queue.add(until, Event::Relief(Relief::Descriptors(node)));
+        self.queue.add(until, SimEvent::Relief(FaultEnd::Descriptors(node)));
     }
 
     /// A door lets everybody in and throws everybody out for a while, though its process is well: a
     /// box before it has lost its mind, and perhaps the connections that it knew.
-    fn haunt_door(&mut self, node: usize) {
+    fn make_listener_faulty(&mut self, node: usize) {
         if self.nodes[node].process.is_some() {
             if self.streams.faults.chance(700_000) {
                 self.cut_pipes(node, |_| true);
             }
-            self.network.pipes.set_door(node, Door::Dying);
+            self.network.pipes.set_listener(node, ListenerState::Dying);
             let until = self.now + self.how_long();
-            self.queue.add(until, Event::Relief(Relief::Door(node)));
+            self.queue.add(until, SimEvent::Relief(FaultEnd::Listener(node)));
             self.launch(&[self.now]);
         }
     }
 
-    pub(super) fn on_relief(&mut self, relief: Relief) {
+    pub(super) fn on_relief(&mut self, relief: FaultEnd) {
         match relief {
-            Relief::Flow(pipe, to) => {
+            FaultEnd::Flow(pipe, to) => {
                 self.network.pipes.set_stalled(pipe, to, false);
                 self.release_held(false);
             }
-            Relief::Descriptors(node) => self.network.pipes.set_exhausted(node, false),
-            Relief::Names => self.network.pipes.book().correct(),
-            Relief::Door(node) => self.settle_door(node),
+            FaultEnd::Descriptors(node) => self.network.pipes.set_exhausted(node, false),
+            FaultEnd::Names => self.network.pipes.book().correct(),
+            FaultEnd::Listener(node) => self.settle_listener(node),
         }
     }
 
-    fn settle_door(&mut self, node: usize) {
+    fn settle_listener(&mut self, node: usize) {
         let lives = self.nodes[node].process.is_some() || self.impostors.occupy(node);
-        self.network.pipes.set_door(node, if lives { Door::Open } else { Door::Closed });
+        self.network
+            .pipes
+            .set_listener(node, if lives { ListenerState::Open } else { ListenerState::Closed });
         self.launch(&[self.now]);
     }
 
     /// A process starts to listen.
-    pub(super) fn open_door(&mut self, node: usize) {
+    pub(super) fn open_listener(&mut self, node: usize) {
         self.network.pipes.set_power(node, true);
         self.network.pipes.set_exhausted(node, false);
         self.draw_relocation(node);
-        self.network.pipes.set_door(node, Door::Open);
+        self.network.pipes.set_listener(node, ListenerState::Open);
         self.launch(&[self.now]);
         self.release_held(false);
     }
 
     /// A process has ended with its sockets; its listener may outlive it for a moment.
-    pub(super) fn close_door(&mut self, node: usize, with_power: bool) {
+    pub(super) fn close_listener(&mut self, node: usize, with_power: bool) {
         let lingers = with_power && self.streams.faults.chance(750_000);
-        self.network.pipes.set_door(node, if lingers { Door::Dying } else { Door::Closed });
+        self.network
+            .pipes
+            .set_listener(node, if lingers { ListenerState::Dying } else { ListenerState::Closed });
         if lingers {
             let pause = self.streams.faults.duration(Duration::ZERO, Duration::from_millis(5));
-            self.queue.add(self.now + pause, Event::Relief(Relief::Door(node)));
+            self.queue.add(self.now + pause, SimEvent::Relief(FaultEnd::Listener(node)));
         }
         self.launch(&[self.now]);
     }
@@ -246,7 +250,7 @@ impl World {
     pub(super) fn heal_pipes(&mut self) {
         for node in 0..self.plan.nodes {
             self.network.pipes.set_exhausted(node, false);
-            self.settle_door(node);
+            self.settle_listener(node);
         }
         self.end_impostors();
         self.network.pipes.book().correct();

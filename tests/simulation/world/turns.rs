@@ -1,12 +1,12 @@
 //! Processes: started, taking turns, ended.
 
-use kvstore::storage::{Kind, OpenError};
+use kvstore::storage::{JobKind, OpenError};
 use kvstore::time::{Duration, Instant};
 use kvstore::types::ClusterId;
 use kvstore::wire::entry::Configuration;
 use testkit::sim_disk::End;
 
-use super::{Event, Phase, ToClient, World};
+use super::{Phase, SimEvent, ToClient, World};
 use crate::checker::violated;
 use crate::clock::LocalClock;
 use crate::message_node::Input;
@@ -47,7 +47,7 @@ impl World {
                 }
                 self.schedule_turn(node, self.now);
                 if self.is_bytes() {
-                    self.open_door(node);
+                    self.open_listener(node);
                 } else {
                     self.dial_others(node);
                 }
@@ -55,12 +55,12 @@ impl World {
             Err(error @ (OpenError::Read { .. } | OpenError::Write(_))) => {
                 self.trace.line(self.now, || format!("node {} does not start: {error}", node + 1));
                 self.nodes[node].disk.end_process(End::PowerCut);
-                self.queue.add(self.now + Duration::from_millis(50), Event::Start { node });
+                self.queue.add(self.now + Duration::from_millis(50), SimEvent::Start { node });
             }
-            Err(error @ OpenError::Level { .. }) => {
+            Err(error @ OpenError::ClusterVersion { .. }) => {
                 self.on_unfit(node, self.nodes[node].installed, &error.to_string());
                 self.nodes[node].disk.end_process(End::Kill);
-                self.queue.add(self.now + Duration::from_millis(50), Event::Start { node });
+                self.queue.add(self.now + Duration::from_millis(50), SimEvent::Start { node });
             }
             Err(error) => violated!("a sound disk is not refused", "node {}: {error}", node + 1),
         }
@@ -76,13 +76,13 @@ impl World {
             site: node,
             advertise: self.advertise(node),
             timing: self.plan.timing,
-            caps: self.plan.caps,
+            limits: self.plan.limits,
             snapshots: self.plan.snapshots,
             segment_bytes: self.plan.disk.segment_bytes,
             seed: self.streams.starts.u64(),
             clock: LocalClock::new(self.now, origin, rate),
             pipes: self.is_bytes().then(|| {
-                let limits = self.plan.pipes.limits(&self.plan.caps, &self.plan.snapshots);
+                let limits = self.plan.pipes.limits(&self.plan.limits, &self.plan.snapshots);
                 (self.network.pipes.clone(), limits)
             }),
         }
@@ -128,7 +128,7 @@ impl World {
         let Some(process) = &mut self.nodes[node].process else { return };
         if process.schedule.turn_at.is_none_or(|scheduled| at < scheduled) {
             process.schedule.turn_at = Some(at);
-            self.queue.add(at, Event::Turn { node });
+            self.queue.add(at, SimEvent::Turn { node });
         }
     }
 
@@ -160,7 +160,7 @@ impl World {
         if self.checker.on_turn(member, replica, &effects) && effects.failed.is_none() {
             self.on_snapshot(node);
         }
-        self.check_level(node);
+        self.check_cluster_version(node);
         self.check_leader_of(node, &before, &effects);
         let departures = self.departures(node, &effects);
         self.dispatch(node, &effects, &departures);
@@ -180,8 +180,8 @@ impl World {
             self.trace.line(self.now, || format!("node {} learns that it was removed", node + 1));
             self.end_process(node, End::Kill);
         } else if let Some(why) = process.take_unfit() {
-            let levels = process.levels;
-            self.on_unfit(node, levels, &why);
+            let versions = process.versions;
+            self.on_unfit(node, versions, &why);
             self.end_process(node, End::Kill);
         } else if process.may_exit(process.clock.at(self.now)) {
             self.trace.line(self.now, || format!("node {} has left", node + 1));
@@ -192,7 +192,7 @@ impl World {
                 self.schedule_turn(node, at);
             }
             self.begin_jobs(node);
-            self.found_if_all_met();
+            self.bootstrap_if_all_met();
         }
     }
 
@@ -217,12 +217,12 @@ impl World {
                 // Broken for good is how it syncs. A leader that read as slowly would send a snapshot for ever.
                 took = took.min(self.plan.disk.sync.1);
             }
-            self.queue.add(self.now + took, Event::JobDone { node, process, kind });
+            self.queue.add(self.now + took, SimEvent::JobDone { node, process, kind });
         }
     }
 
     /// The disk of a process has done a job, unless the process has ended meanwhile.
-    pub(super) fn on_job_done(&mut self, node: usize, number: u64, kind: Kind) {
+    pub(super) fn on_job_done(&mut self, node: usize, number: u64, kind: JobKind) {
         if self.process_number(node) == Some(number) {
             self.nodes[node].disk.end_job(kind);
             self.schedule_turn_when_free(node);
@@ -257,13 +257,13 @@ impl World {
     }
 
     fn dispatch(&mut self, node: usize, effects: &TurnEffects, departures: &[Instant]) {
-        for (connection, welcome) in &effects.welcomes {
+        for (connection, server_hello) in &effects.welcomes {
             let Some(end) = self.clients.ends.get(connection).copied() else { continue };
             let site = self.site_of(end.client);
             for at in self.network.send(node, site, departures[0]).into_iter().flatten() {
-                let what = ToClient::Welcome(*connection, Box::new(welcome.clone()));
+                let what = ToClient::ServerHello(*connection, Box::new(server_hello.clone()));
                 self.queue
-                    .add(at, Event::ToClient { client: end.client, life: end.life, link: end.link, what });
+                    .add(at, SimEvent::ToClient { client: end.client, life: end.life, link: end.link, what });
             }
         }
         for Sent { what: (to, message), syncs, bytes, .. } in &effects.sends {
@@ -287,45 +287,45 @@ impl World {
             self.trace.line(self.now, || format!("node {} -> client {}: {response:?}", node + 1, end.client));
             let site = self.site_of(end.client);
             for at in self.network.send(node, site, departures[*syncs as usize]).into_iter().flatten() {
-                let what = ToClient::Answer(bytes.clone());
+                let what = ToClient::Response(bytes.clone());
                 self.queue
-                    .add(at, Event::ToClient { client: end.client, life: end.life, link: end.link, what });
+                    .add(at, SimEvent::ToClient { client: end.client, life: end.life, link: end.link, what });
             }
         }
-        if effects.is_admitted {
+        if effects.is_joined {
             self.introduce_again(node);
         }
-        effects.refused.iter().for_each(|refusal| self.refuse_link(node, *refusal));
+        effects.rejected.iter().for_each(|rejection| self.reject_link(node, *rejection));
         for peer in &effects.lost {
             let pause = self.network.latency() * 2;
-            self.queue.add(self.now + pause, Event::Dial { one: node, other: *peer });
+            self.queue.add(self.now + pause, SimEvent::Dial { one: node, other: *peer });
         }
     }
 
     /// The lowest id founds once every node has met every other and none belongs to a cluster.
-    fn found_if_all_met(&mut self) {
-        let founders = self.plan.nodes - self.plan.spares;
+    fn bootstrap_if_all_met(&mut self) {
+        let initial_members = self.plan.nodes - self.plan.spares;
         let is_ready = |node: &crate::node::SimNode| {
             let process = node.process.as_ref();
             let links = process.filter(|process| process.replica().configuration().is_none());
             let links = links.and_then(crate::node::Process::messages).map(|messages| &messages.links);
             let is_met =
                 |other: usize| other == node.index || links.is_some_and(|links| links.contains_key(&other));
-            links.is_some() && (0..founders).all(is_met)
+            links.is_some() && (0..initial_members).all(is_met)
         };
         // Whose disk was emptied later asks to be let in.
-        let is_founded = self.plan.spares > 0 && self.checker.membership.configuration().is_some();
-        if is_founded || !self.nodes[..founders].iter().all(is_ready) {
+        let is_bootstrapped = self.plan.spares > 0 && self.checker.membership.configuration().is_some();
+        if is_bootstrapped || !self.nodes[..initial_members].iter().all(is_ready) {
             return;
         }
-        let voters = self.nodes[..founders].iter().map(|node| (node.member(), address(node.index)));
+        let voters = self.nodes[..initial_members].iter().map(|node| (node.member(), address(node.index)));
         // The same one again if the first founding never reached a disk.
         let cluster = ClusterId(7);
-        let configuration = Configuration::founding(cluster, 1, voters).expect("distinct ids");
+        let configuration = Configuration::bootstrap(cluster, 1, voters).expect("distinct ids");
         let number = self.process_number(0).expect("it runs");
         self.queue.add(
             self.now,
-            Event::Arrive { node: 0, process: number, input: Input::Found(configuration), other: 0 },
+            SimEvent::Arrive { node: 0, process: number, input: Input::Bootstrap(configuration), other: 0 },
         );
     }
 
@@ -342,16 +342,16 @@ impl World {
         let number = process.number;
         drop(process); // its sockets are closed
         if self.is_bytes() {
-            self.close_door(node, has_power);
+            self.close_listener(node, has_power);
         } else {
             self.lose_connections_of(node, number, how);
         }
         let longest = match self.phase {
-            Phase::Turmoil => self.plan.longest_fault,
+            Phase::Faults => self.plan.longest_fault,
             Phase::Settling | Phase::Liveness { .. } | Phase::Calm => Duration::from_millis(100),
         };
         let downtime = self.streams.faults.duration(Duration::from_millis(5), longest);
-        self.queue.add(self.now + downtime, Event::Start { node });
+        self.queue.add(self.now + downtime, SimEvent::Start { node });
     }
 
     /// Message mode: whoever was connected to a process learns that it ended.
@@ -368,7 +368,7 @@ impl World {
             let end = self.clients.ends.remove(&connection).expect("it was just seen");
             let pause = self.notice_of_end(node, self.site_of(end.client), how);
             let what = ToClient::Lost("reset");
-            let event = Event::ToClient { client: end.client, life: end.life, link: end.link, what };
+            let event = SimEvent::ToClient { client: end.client, life: end.life, link: end.link, what };
             self.queue.add(self.now + pause, event);
         }
     }

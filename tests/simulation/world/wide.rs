@@ -13,7 +13,7 @@ use testkit::sim_disk::End;
 use super::World;
 use crate::operations::Ending;
 use crate::pipe_plan::Mode;
-use crate::plan::{Caps, Plan, Timing};
+use crate::plan::{NodeLimits, Plan, Timing};
 
 /// For so long links are made, the cluster is founded, and a leader is found.
 const SETTLING: Duration = Duration::from_secs(5);
@@ -31,13 +31,13 @@ pub(crate) struct Wide {
 
 /// What was measured, or the least that it could be.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Figures {
+pub(crate) struct Measurements {
     /// A put, median, by a client that is as far away as everybody else.
     pub(crate) put: Duration,
     /// From the death of the leader's process to the first entry that its successor commits.
     pub(crate) killed: Duration,
     /// The same, from the moment at which the leader's machine falls silent.
-    pub(crate) silent: Duration,
+    pub(crate) unresponsive: Duration,
 }
 
 impl Wide {
@@ -55,20 +55,20 @@ impl Wide {
     /// Client to leader and back, around leader to follower and back. After a death: the reset comes
     /// half a round trip later, then redial, pre-vote, vote, and the first entry. In silence: the
     /// shortest election timeout since the last heartbeat, which left one interval before.
-    pub(crate) fn least(&self) -> Figures {
+    pub(crate) fn least(&self) -> Measurements {
         let Timing { heartbeat, election_min, .. } = self.timing();
-        Figures {
+        Measurements {
             put: self.round_trip * 2,
             killed: self.round_trip * 9 / 2,
-            silent: election_min + self.round_trip * 7 / 2 - heartbeat,
+            unresponsive: election_min + self.round_trip * 7 / 2 - heartbeat,
         }
     }
 
     /// Medians over some seeds.
-    pub(crate) fn measure(&self, seeds: u64) -> Figures {
-        let (mut puts, mut killed, mut silent) = (Vec::new(), Vec::new(), Vec::new());
+    pub(crate) fn measure(&self, seeds: u64) -> Measurements {
+        let (mut puts, mut killed, mut unresponsive) = (Vec::new(), Vec::new(), Vec::new());
         for seed in 1..=seeds {
-            for (how, times) in [(End::Kill, &mut killed), (End::PowerCut, &mut silent)] {
+            for (how, times) in [(End::Kill, &mut killed), (End::PowerCut, &mut unresponsive)] {
                 let mut world = World::new(seed, self.plan(seed), false);
                 world.run_until(Instant::ZERO + SETTLING);
                 let first = world.operations.records().len();
@@ -79,22 +79,22 @@ impl Wide {
                 times.push(world.fail_over(how));
             }
         }
-        Figures { put: median(puts), killed: median(killed), silent: median(silent) }
+        Measurements { put: median(puts), killed: median(killed), unresponsive: median(unresponsive) }
     }
 
     fn plan(&self, seed: u64) -> Plan {
         let mut plan = Plan::draw(seed, Mode::Bytes);
         (plan.nodes, plan.spares) = (self.nodes, 0);
         plan.timing = self.timing();
-        plan.weather.latency = (self.round_trip / 2, self.round_trip / 2);
-        (plan.weather.tail_per_million, plan.weather.loss_per_million) = (0, 0);
+        plan.conditions.latency = (self.round_trip / 2, self.round_trip / 2);
+        (plan.conditions.tail_per_million, plan.conditions.loss_per_million) = (0, 0);
         let sync = Duration::from_micros(200);
         (plan.disk.sync, plan.disk.slow_per_million) = ((sync, sync), 0);
         (plan.disk.short_counts, plan.disk.segment_bytes) = (false, 1 << 20);
         (plan.clients.count, plan.clients.keys, plan.clients.think) = (1, 1, Duration::from_millis(1));
-        (plan.clients.least_patience, plan.clients.patience) = (LONGEST, LONGEST);
+        (plan.clients.min_timeout, plan.clients.timeout) = (LONGEST, LONGEST);
         (plan.clients.mix, plan.clients.named_per_million) = ([1, 0, 0, 0, 0, 0, 0, 0], 0);
-        (plan.caps, plan.snapshots) = (Caps::default(), SnapshotOptions::default());
+        (plan.limits, plan.snapshots) = (NodeLimits::default(), SnapshotOptions::default());
         plan.faults.means.clear();
         plan.clock_error_ppm = 0;
         // Who was ended stays away.

@@ -4,18 +4,18 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
 use kvstore::client::LinkId;
-use kvstore::client::connection::{Connection as Line, Said};
+use kvstore::client::connection::{NodeConnection as Line, ServerFrame};
 use kvstore::net::{Stream, TcpSocket};
 use kvstore::time::Instant;
 use kvstore::tls::Credential;
 use kvstore::wire::client::Request;
-use kvstore::wire::hello::Welcome;
+use kvstore::wire::hello::ServerHello;
 use mio::{Registry, Token};
 
 /// A connection to one node. Its requests are numbered so that each lane of its client knows its
 /// own: see [`Numbering`].
 #[derive(Debug)]
-pub(super) struct Connection {
+pub(super) struct BenchConnection {
     pub(super) line: Line<TcpSocket>,
     /// Who its client is, if it speaks TLS, until it is connected: a hello takes arithmetic, and many dials are refused
     /// when a node dies.
@@ -23,7 +23,7 @@ pub(super) struct Connection {
     /// The `HOST:PORT` of its node.
     pub(super) address: String,
     /// What the node said first; before that nobody asks it anything.
-    pub(super) welcome: Option<Welcome>,
+    pub(super) server_hello: Option<ServerHello>,
     /// The client, and the lanes of it that use this connection, each under a name of its own.
     pub(super) client: usize,
     pub(super) links: Vec<(usize, LinkId)>,
@@ -31,7 +31,7 @@ pub(super) struct Connection {
     pub(super) moved: Instant,
 }
 
-impl Connection {
+impl BenchConnection {
     /// Begins to dial `target`, an address of the node called `address`. Events follow under `token`.
     pub(super) fn dial(
         registry: &Registry,
@@ -44,7 +44,7 @@ impl Connection {
     ) -> io::Result<Self> {
         let line = Line::new(Stream::dialled(TcpSocket::connect(registry, token, target)?));
         let (tls, address) = (tls.cloned(), address.to_owned());
-        Ok(Self { line, tls, address, welcome: None, client, links: Vec::new(), moved: now })
+        Ok(Self { line, tls, address, server_hello: None, client, links: Vec::new(), moved: now })
     }
 
     /// Queues a request; whether it is the first since the last flush.
@@ -72,7 +72,7 @@ impl Connection {
         &mut self,
         buffer: &mut [u8],
         now: Instant,
-        arrivals: &mut Vec<Said>,
+        arrivals: &mut Vec<ServerFrame>,
     ) -> io::Result<()> {
         while self.line.stream.is_readable() {
             if self.line.stream.read(buffer)? > 0 {

@@ -12,28 +12,28 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kvstore::client::connection::Said;
-use kvstore::client::session::Trouble;
-use kvstore::client::{Action, Answer, Error, LinkId, Options, Session};
+use kvstore::client::connection::ServerFrame;
+use kvstore::client::session::LastError;
+use kvstore::client::{Action, Completion, Error, LinkId, Options, Session};
 use kvstore::time::{Clock, Duration, Instant};
 use kvstore::types::{ClusterId, NodeId};
 use kvstore::wire::client::{Request, Response};
-use kvstore::wire::hello::Welcome;
+use kvstore::wire::hello::ServerHello;
 
-use super::connection::{Connection, Numbering};
-use super::measurements::{Figures, Interval};
+use super::connection::{BenchConnection, Numbering};
+use super::measurements::{Interval, Measurements};
 use super::pace::Pace;
-use super::sockets::{Pool, SocketPoll};
-use super::workload::{Call, Task, Workload};
+use super::sockets::{ConnectionPool, SocketPoll};
+use super::workload::{Task, TaskKind, Workload};
 
 /// The client of idle connections.
-const NOBODY: usize = usize::MAX;
+const NO_CLIENT: usize = usize::MAX;
 /// Idle connections are dialled so many at a time: a listener's queue is short.
-const DIALS_AT_ONCE: usize = 256;
+const MAX_CONCURRENT_DIALS: usize = 256;
 /// How soon a dial that could not begin is tried again.
 const DIAL_PAUSE: Duration = Duration::from_millis(10);
 /// How long the nodes may take to close the sessions.
-const FAREWELL: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One request in flight, or room for one.
 #[derive(Debug)]
@@ -43,12 +43,12 @@ struct Lane {
     /// The slots of its connections, by the session's names for them.
     links: Vec<(LinkId, usize)>,
     /// The request under way.
-    task: Option<Begun>,
+    task: Option<InFlightRequest>,
 }
 
 /// A request under way.
 #[derive(Debug)]
-struct Begun {
+struct InFlightRequest {
     task: Task,
     /// When it was to be sent.
     intended: Instant,
@@ -60,7 +60,7 @@ pub(super) struct Load<'a> {
     /// Makes the next request.
     pub(super) next: &'a mut dyn FnMut(&mut Workload) -> Task,
     pub(super) pace: &'a mut Pace,
-    pub(super) figures: &'a mut Figures,
+    pub(super) measurements: &'a mut Measurements,
     /// Becomes true if no more requests are wanted.
     pub(super) is_over: &'a AtomicBool,
     pub(super) interval: Duration,
@@ -70,7 +70,7 @@ pub(super) struct Load<'a> {
 
 /// How many clients, and requests in flight of each.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Size {
+pub(super) struct Concurrency {
     pub(super) clients: usize,
     pub(super) pipeline: usize,
 }
@@ -88,11 +88,11 @@ pub(super) struct Driver {
     free: VecDeque<usize>,
     due: Vec<Instant>,
     next_due: Instant,
-    connections: Pool,
+    connections: ConnectionPool,
     /// All answers that arrived.
-    answers: usize,
+    responses: usize,
     /// Requests that ended in this turn.
-    finished: Vec<(Begun, Result<Answer, Error>)>,
+    finished: Vec<(InFlightRequest, Result<Completion, Error>)>,
     timeout: Duration,
     /// The node that led when we heard of it last.
     leader: Option<NodeId>,
@@ -103,7 +103,7 @@ pub(super) struct Driver {
 impl Driver {
     /// Clients that begin with these endpoints, each with another one of them: reads, which any node
     /// answers, are so spread over all that were given.
-    pub(super) fn new(options: &Options, size: Size, seed: u64) -> io::Result<Self> {
+    pub(super) fn new(options: &Options, size: Concurrency, seed: u64) -> io::Result<Self> {
         let Options { endpoints, timeout, tls } = options;
         let lane = |number: usize| {
             let client = number / size.pipeline;
@@ -113,7 +113,7 @@ impl Driver {
             let session = Session::new(&endpoints, seed.wrapping_add(number as u64));
             Lane { session, client, links: Vec::new(), task: None }
         };
-        let mut connections = Pool::new(tls.clone());
+        let mut connections = ConnectionPool::new(tls.clone());
         connections.look_up(endpoints);
         let lanes: Vec<Lane> = (0..size.clients * size.pipeline).map(lane).collect();
         Ok(Self {
@@ -125,7 +125,7 @@ impl Driver {
             lanes,
             numbering: Numbering { lanes: size.pipeline as u64 },
             connections,
-            answers: 0,
+            responses: 0,
             finished: Vec::new(),
             timeout: *timeout,
             leader: None,
@@ -149,14 +149,14 @@ impl Driver {
             // The last answers come a moment after the last request: they belong to its interval.
             let grace = if next_request.is_none() { load.interval / 10 } else { Duration::ZERO };
             if next_interval + grace <= now {
-                (load.on_interval)(load.figures.end_interval(now), self.leader);
+                (load.on_interval)(load.measurements.end_interval(now), self.leader);
                 next_interval += load.interval;
             }
             let all_are_free = self.free.len() == self.lanes.len();
             if next_request.is_none() && all_are_free && self.finished.is_empty() {
-                load.figures.on_end(now);
-                if load.figures.interval_has_answers() {
-                    (load.on_interval)(load.figures.end_interval(now), self.leader);
+                load.measurements.on_end(now);
+                if load.measurements.interval_has_responses() {
+                    (load.on_interval)(load.measurements.end_interval(now), self.leader);
                 }
                 return Ok(());
             }
@@ -172,10 +172,10 @@ impl Driver {
         let mut dialled = 0;
         loop {
             let now = self.clock.now();
-            while dialled < count && self.connections.unwelcome < DIALS_AT_ONCE {
+            while dialled < count && self.connections.unwelcome < MAX_CONCURRENT_DIALS {
                 // No client has this number: nobody listens to what they hear.
                 let address = &endpoints[dialled % endpoints.len()];
-                if self.connections.dial(self.socket_poll.registry(), address, NOBODY, now).is_err() {
+                if self.connections.dial(self.socket_poll.registry(), address, NO_CLIENT, now).is_err() {
                     break; // its name is being looked up, or this process may open no more
                 }
                 dialled += 1;
@@ -189,13 +189,15 @@ impl Driver {
 
     /// How many idle connections are open.
     pub(super) fn idle(&self) -> usize {
-        let is_idle = |connection: &Connection| connection.client == NOBODY && connection.welcome.is_some();
+        let is_idle = |connection: &BenchConnection| {
+            connection.client == NO_CLIENT && connection.server_hello.is_some()
+        };
         self.connections.slots.iter().filter(|(_, connection)| is_idle(connection)).count()
     }
 
     /// Closes the sessions, where that is safe, and waits until the nodes have said so or for a
     /// second: the cluster need not remember for ten minutes what was only a measurement.
-    pub(super) fn say_farewell(&mut self) -> io::Result<()> {
+    pub(super) fn close_sessions(&mut self) -> io::Result<()> {
         let now = self.clock.now();
         let mut said = 0;
         for lane in 0..self.lanes.len() {
@@ -204,9 +206,9 @@ impl Driver {
                 said += 1;
             }
         }
-        let until = now + FAREWELL;
-        let expected = self.answers + said;
-        while self.answers < expected && self.clock.now() < until {
+        let until = now + CLOSE_TIMEOUT;
+        let expected = self.responses + said;
+        while self.responses < expected && self.clock.now() < until {
             let now = self.clock.now();
             self.flush(now);
             self.turn(until, None)?;
@@ -243,25 +245,25 @@ impl Driver {
             let session = &mut self.lanes[lane].session;
             let deadline = now + self.timeout;
             match &task.call {
-                Call::Write(operation) => session.begin_write(now, deadline, operation.clone(), None),
-                Call::Read(body) => session.begin(now, deadline, body.clone()),
+                TaskKind::Write(operation) => session.begin_write(now, deadline, operation.clone(), None),
+                TaskKind::Read(body) => session.begin(now, deadline, body.clone()),
             }
-            self.lanes[lane].task = Some(Begun { task, intended: due });
+            self.lanes[lane].task = Some(InFlightRequest { task, intended: due });
             self.drive(lane, now);
         }
     }
 
     fn report_finished(&mut self, now: Instant, load: &mut Load<'_>) {
-        for (Begun { task, intended }, result) in self.finished.drain(..) {
+        for (InFlightRequest { task, intended }, result) in self.finished.drain(..) {
             match result {
-                Ok(answer) => {
-                    if matches!(task.call, Call::Write(_)) {
-                        self.leader = Some(answer.node);
+                Ok(response) => {
+                    if matches!(task.call, TaskKind::Write(_)) {
+                        self.leader = Some(response.node);
                     }
-                    let outcome = load.workload.on_answer(task, answer.value);
-                    load.figures.on_answer(now, now.since(intended), outcome, answer.attempts);
+                    let outcome = load.workload.on_response(task, response.value);
+                    load.measurements.on_response(now, now.since(intended), outcome, response.attempts);
                 }
-                Err(error) => load.figures.on_error(error),
+                Err(error) => load.measurements.on_error(error),
             }
         }
     }
@@ -303,8 +305,8 @@ impl Driver {
         let connection = &mut self.connections.slots[slot];
         connection.links.push((lane, link));
         self.lanes[lane].links.push((link, slot));
-        if let Some(welcome) = &connection.welcome {
-            self.lanes[lane].session.on_connected(now, link, welcome);
+        if let Some(server_hello) = &connection.server_hello {
+            self.lanes[lane].session.on_connected(now, link, server_hello);
         }
     }
 
@@ -326,7 +328,7 @@ impl Driver {
     }
 
     /// A connection is over: every lane that used it looks for another.
-    fn lose(&mut self, slot: usize, now: Instant, why: &Trouble) {
+    fn lose(&mut self, slot: usize, now: Instant, why: &LastError) {
         for (lane, link) in self.connections.remove(slot).links {
             self.lanes[lane].links.retain(|(own, _)| *own != link);
             self.lanes[lane].session.on_lost(now, link, why.clone());
@@ -365,8 +367,8 @@ impl Driver {
             .and_then(|()| connection.read(&mut self.connections.buffer, now, &mut arrivals));
         for arrival in arrivals.drain(..) {
             match arrival {
-                Said::Welcome(welcome) => self.on_welcome(slot, now, welcome),
-                Said::Response(response) => self.on_response(slot, now, response),
+                ServerFrame::ServerHello(server_hello) => self.on_server_hello(slot, now, server_hello),
+                ServerFrame::Response(response) => self.on_response(slot, now, response),
             }
         }
         self.connections.arrivals = arrivals;
@@ -377,23 +379,23 @@ impl Driver {
         }
     }
 
-    fn on_welcome(&mut self, slot: usize, now: Instant, welcome: Welcome) {
+    fn on_server_hello(&mut self, slot: usize, now: Instant, server_hello: ServerHello) {
         let Some(connection) = self.connections.slots.get_mut(slot) else { return };
-        if welcome.cluster.is_some_and(|cluster| cluster != *self.cluster.get_or_insert(cluster)) {
+        if server_hello.cluster.is_some_and(|cluster| cluster != *self.cluster.get_or_insert(cluster)) {
             return self.lose(slot, now, &"belongs to another cluster".into());
         }
-        self.leader = welcome.leader.or(self.leader);
+        self.leader = server_hello.leader.or(self.leader);
         for (lane, link) in &connection.links {
-            self.lanes[*lane].session.on_connected(now, *link, &welcome);
+            self.lanes[*lane].session.on_connected(now, *link, &server_hello);
         }
         let waiting: Vec<usize> = connection.links.iter().map(|(lane, _)| *lane).collect();
-        self.connections.unwelcome -= usize::from(connection.welcome.replace(welcome).is_none());
+        self.connections.unwelcome -= usize::from(connection.server_hello.replace(server_hello).is_none());
         waiting.into_iter().for_each(|lane| self.drive(lane, now));
     }
 
     fn on_response(&mut self, slot: usize, now: Instant, mut response: Response) {
         let Some(connection) = self.connections.slots.get(slot) else { return };
-        if connection.client == NOBODY {
+        if connection.client == NO_CLIENT {
             return;
         }
         let (place, id) = self.numbering.split(response.id);
@@ -402,7 +404,7 @@ impl Driver {
         let Lane { session, links, .. } = &mut self.lanes[lane];
         let Some((link, _)) = links.iter().find(|(_, own)| *own == slot) else { return };
         session.on_response(now, *link, response);
-        self.answers += 1;
+        self.responses += 1;
         self.drive(lane, now);
     }
 }

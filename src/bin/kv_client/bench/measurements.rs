@@ -52,7 +52,7 @@ pub(super) struct Interval {
     pub(super) at: Duration,
     /// How long it lasted.
     pub(super) length: Duration,
-    pub(super) answers: u64,
+    pub(super) responses: u64,
     pub(super) p50_us: f64,
     pub(super) p99_us: f64,
     pub(super) max_us: f64,
@@ -62,10 +62,10 @@ pub(super) struct Interval {
 
 /// All figures of one load.
 #[derive(Debug, Default)]
-pub(super) struct Figures {
+pub(super) struct Measurements {
     pub(super) latencies: Latencies,
     /// Answers that were no error: of any content.
-    pub(super) answers: u64,
+    pub(super) responses: u64,
     pub(super) not_found: u64,
     pub(super) mismatches: u64,
     /// Requests that ended without any effect, by the word for why.
@@ -76,16 +76,16 @@ pub(super) struct Figures {
     /// Copies sent again, of requests that were answered.
     pub(super) resent: u64,
     pub(super) intervals: Vec<Interval>,
-    clock: Moments,
+    clock: Timestamps,
     recent: Latencies,
 }
 
-/// Invariant: `began` <= `last_answer` <= `ended`.
+/// Invariant: `began` <= `last_response` <= `ended`.
 #[derive(Debug, Default)]
-struct Moments {
+struct Timestamps {
     began: Instant,
     /// The beginning, while there is none.
-    last_answer: Instant,
+    last_response: Instant,
     /// The last answer, while it goes on.
     ended: Instant,
     longest_gap: Duration,
@@ -93,15 +93,20 @@ struct Moments {
     failures_before: u64,
 }
 
-impl Figures {
+impl Measurements {
     pub(super) fn new(now: Instant) -> Self {
-        let clock =
-            Moments { began: now, last_answer: now, ended: now, interval_began: now, ..Moments::default() };
+        let clock = Timestamps {
+            began: now,
+            last_response: now,
+            ended: now,
+            interval_began: now,
+            ..Timestamps::default()
+        };
         Self { clock, ..Self::default() }
     }
 
-    pub(super) fn on_answer(&mut self, now: Instant, latency: Duration, outcome: Outcome, attempts: u32) {
-        self.answers += 1;
+    pub(super) fn on_response(&mut self, now: Instant, latency: Duration, outcome: Outcome, attempts: u32) {
+        self.responses += 1;
         self.resent += u64::from(attempts.saturating_sub(1));
         match outcome {
             Outcome::Done => {}
@@ -111,12 +116,12 @@ impl Figures {
         self.latencies.record(latency);
         self.recent.record(latency);
         self.on_end(now);
-        self.clock.last_answer = now;
+        self.clock.last_response = now;
     }
 
     /// No more is under way: what was not answered since the last answer never will be.
     pub(super) fn on_end(&mut self, now: Instant) {
-        let gap = now.since(self.clock.last_answer);
+        let gap = now.since(self.clock.last_response);
         self.clock.longest_gap = self.clock.longest_gap.max(gap);
         self.clock.ended = now;
     }
@@ -135,7 +140,7 @@ impl Figures {
         let interval = Interval {
             at: now.since(self.clock.began),
             length: now.since(self.clock.interval_began),
-            answers: self.recent.count(),
+            responses: self.recent.count(),
             p50_us: self.recent.at(0.5),
             p99_us: self.recent.at(0.99),
             max_us: self.recent.max(),
@@ -147,7 +152,7 @@ impl Figures {
         &self.intervals[self.intervals.len() - 1]
     }
 
-    pub(super) fn interval_has_answers(&self) -> bool {
+    pub(super) fn interval_has_responses(&self) -> bool {
         self.recent.count() > 0
     }
 
@@ -160,8 +165,8 @@ impl Figures {
         self.clock.ended.since(self.clock.began)
     }
 
-    pub(super) fn answers_per_second(&self) -> f64 {
-        self.answers as f64 / self.duration().as_secs_f64().max(1e-9)
+    pub(super) fn responses_per_second(&self) -> f64 {
+        self.responses as f64 / self.duration().as_secs_f64().max(1e-9)
     }
 
     /// Between two answers, of whatever client; from the beginning to the first; from the last to the
@@ -172,8 +177,8 @@ impl Figures {
 }
 
 impl Interval {
-    pub(super) fn answers_per_second(&self) -> f64 {
-        self.answers as f64 / self.length.as_secs_f64().max(1e-9)
+    pub(super) fn responses_per_second(&self) -> f64 {
+        self.responses as f64 / self.length.as_secs_f64().max(1e-9)
     }
 }
 
@@ -189,31 +194,34 @@ mod tests {
 
     #[test]
     fn longest_gap_is_between_two_answers_of_any_client() {
-        let mut figures = Figures::new(at(1_000));
+        let mut measurements = Measurements::new(at(1_000));
         for millis in [1_010, 1_020, 1_320, 1_330] {
-            figures.on_answer(at(millis), Duration::from_millis(1), Outcome::Done, 1);
+            measurements.on_response(at(millis), Duration::from_millis(1), Outcome::Done, 1);
         }
-        assert_eq!(figures.longest_gap(), Duration::from_millis(300));
-        assert_eq!(figures.duration(), Duration::from_millis(330));
-        figures.on_end(at(2_000));
-        assert_eq!(figures.longest_gap(), Duration::from_millis(670), "nobody was answered any more");
-        assert_eq!(figures.duration(), Duration::from_secs(1));
+        assert_eq!(measurements.longest_gap(), Duration::from_millis(300));
+        assert_eq!(measurements.duration(), Duration::from_millis(330));
+        measurements.on_end(at(2_000));
+        assert_eq!(measurements.longest_gap(), Duration::from_millis(670), "nobody was answered any more");
+        assert_eq!(measurements.duration(), Duration::from_secs(1));
     }
 
     #[test]
     fn intervals_add_up_to_the_whole() {
-        let mut figures = Figures::new(at(0));
-        figures.on_answer(at(10), Duration::from_micros(100), Outcome::NotFound, 3);
-        figures.on_error(Error::Busy(String::new()));
-        let first = figures.end_interval(at(1_000));
-        assert_eq!((first.answers, first.failures), (1, 1));
+        let mut measurements = Measurements::new(at(0));
+        measurements.on_response(at(10), Duration::from_micros(100), Outcome::NotFound, 3);
+        measurements.on_error(Error::Busy(String::new()));
+        let first = measurements.end_interval(at(1_000));
+        assert_eq!((first.responses, first.failures), (1, 1));
         assert!((first.p50_us - 100.0).abs() < 0.1, "{first:?}");
         let unknown = Error::Unknown { identity: None, reason: UnknownReason::Deadline };
-        figures.on_answer(at(1_500), Duration::from_micros(300), Outcome::Done, 1);
-        figures.on_error(unknown);
-        let second = figures.end_interval(at(2_000));
-        assert_eq!((second.answers, second.failures, second.length), (1, 1, Duration::from_secs(1)));
+        measurements.on_response(at(1_500), Duration::from_micros(300), Outcome::Done, 1);
+        measurements.on_error(unknown);
+        let second = measurements.end_interval(at(2_000));
+        assert_eq!((second.responses, second.failures, second.length), (1, 1, Duration::from_secs(1)));
         assert!((second.p50_us - 300.0).abs() < 0.3, "{second:?}");
-        assert_eq!((figures.answers, figures.not_found, figures.resent, figures.failures()), (2, 1, 2, 2));
+        assert_eq!(
+            (measurements.responses, measurements.not_found, measurements.resent, measurements.failures()),
+            (2, 1, 2, 2)
+        );
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! [`arguments`] says what can be asked for. [`workload`], with [`distribution`], makes the requests,
 //! [`pace`] says when they are due, [`driver`], over [`sockets`] and [`connection`], sends them,
-//! [`figures`] counts, and [`report`] prints.
+//! [`measurements`] counts, and [`report`] prints.
 
 pub(crate) mod arguments;
 mod connection;
@@ -23,47 +23,47 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvstore::client::{Error, Options};
 use kvstore::net;
-use kvstore::terminal::{complain, reader_may_leave, stdout};
+use kvstore::terminal::{print_error, reader_may_leave, stdout};
 use kvstore::time::Duration;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use crate::Failure;
 use arguments::BenchArguments;
-use driver::{Driver, Load, Size};
-use measurements::{Figures, Interval};
-use pace::{Pace, Until};
+use driver::{Concurrency, Driver, Load};
+use measurements::{Interval, Measurements};
+use pace::{Pace, StopCondition};
 use workload::{Task, Workload};
 
 /// If no request has succeeded for so many timeouts, the cluster is gone, and the load ends.
-const TIMEOUTS_IN_VAIN: u32 = 12;
+const MAX_FAILED_TIMEOUTS: u32 = 12;
 
 /// So many lanes connect at once. A handshake of TLS takes time on both sides: if all began together, many would not be
 /// over before their sessions give them up and dial anew.
-const CONNECT_AT_ONCE: usize = 64;
+const MAX_CONCURRENT_CONNECTS: usize = 64;
 
 /// Runs the load; whether every request of it was answered.
 pub(crate) fn run(arguments: &BenchArguments, options: &Options, json: bool) -> Result<bool, Failure> {
     net::raise_descriptor_limit(); // where it stays lower, dialling says so
     let is_over = end_early_on_signal().map_err(no_poll)?;
-    let size = Size { clients: arguments.clients as usize, pipeline: arguments.pipeline as usize };
+    let size = Concurrency { clients: arguments.clients as usize, pipeline: arguments.pipeline as usize };
     let endpoints = &options.endpoints;
     let mut driver = Driver::new(options, size, rand::random()).map_err(no_poll)?;
     let workload = Workload::new(arguments.op, &arguments.data, rand::random());
-    let patience = options.timeout * TIMEOUTS_IN_VAIN;
-    let mut bench = Bench { arguments, driver: &mut driver, workload, is_over, patience };
+    let timeout = options.timeout * MAX_FAILED_TIMEOUTS;
+    let mut bench = Bench { arguments, driver: &mut driver, workload, is_over, timeout };
     bench.connect(size.clients * size.pipeline)?;
     bench.open_idle(endpoints)?;
     if arguments.data.fill {
         bench.fill()?;
     }
-    let (figures, unsent) = bench.measure()?;
+    let (measurements, unsent) = bench.measure()?;
     let idle = bench.driver.idle();
-    let result = report::Result { arguments, figures: &figures, unsent, idle };
+    let result = report::Result { arguments, measurements: &measurements, unsent, idle };
     let mut out = stdout();
     let printed = if json { result.write_json(&mut out) } else { result.write_text(&mut out) };
     reader_may_leave(printed.and_then(|()| out.flush()))?;
-    driver.say_farewell().map_err(no_poll)?;
-    Ok(figures.failures() == 0)
+    driver.close_sessions().map_err(no_poll)?;
+    Ok(measurements.failures() == 0)
 }
 
 /// The three loads.
@@ -73,16 +73,16 @@ struct Bench<'a> {
     workload: Workload,
     is_over: Arc<AtomicBool>,
     /// For how long a load goes on though every request fails.
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Bench<'_> {
     /// Every lane once: those that have waited longest are the next.
     fn connect(&mut self, lanes: usize) -> Result<(), Failure> {
-        for begun in (0..lanes).step_by(CONNECT_AT_ONCE) {
-            let pace = (None, Until::Count(CONNECT_AT_ONCE.min(lanes - begun) as u64));
-            let (figures, _) = self.load(pace, &mut Workload::next, &mut |_, _| {})?;
-            all_answered(figures)?;
+        for begun in (0..lanes).step_by(MAX_CONCURRENT_CONNECTS) {
+            let pace = (None, StopCondition::Count(MAX_CONCURRENT_CONNECTS.min(lanes - begun) as u64));
+            let (measurements, _) = self.load(pace, &mut Workload::next, &mut |_, _| {})?;
+            all_answered(measurements)?;
         }
         Ok(())
     }
@@ -108,55 +108,56 @@ impl Bench<'_> {
             next_key += 1;
             workload.put(next_key - 1)
         };
-        let (figures, _) = self.load((None, Until::Count(keys)), &mut put_next, &mut report::progress)?;
-        all_answered(figures)
+        let (measurements, _) =
+            self.load((None, StopCondition::Count(keys)), &mut put_next, &mut report::progress)?;
+        all_answered(measurements)
     }
 
     /// The load that counts, and how many of its requests were never sent.
-    fn measure(&mut self) -> Result<(Figures, u64), Failure> {
+    fn measure(&mut self) -> Result<(Measurements, u64), Failure> {
         let arguments = self.arguments;
         report::heading(&report::describe(arguments));
-        let seconds = Until::Elapsed(Duration::from_secs(arguments.seconds));
-        let until = arguments.count.map_or(seconds, Until::Count);
+        let seconds = StopCondition::Elapsed(Duration::from_secs(arguments.seconds));
+        let until = arguments.count.map_or(seconds, StopCondition::Count);
         self.load((arguments.rate, until), &mut Workload::next, &mut report::progress)
     }
 
     fn load(
         &mut self,
-        (rate, until): (Option<u64>, Until),
+        (rate, until): (Option<u64>, StopCondition),
         next: &mut dyn FnMut(&mut Workload) -> Task,
         on_interval: &mut dyn FnMut(&Interval, Option<kvstore::types::NodeId>),
-    ) -> Result<(Figures, u64), Failure> {
+    ) -> Result<(Measurements, u64), Failure> {
         let now = self.driver.now();
-        let (mut pace, mut figures) = (Pace::new(now, rate, until), Figures::new(now));
-        let mut answered_at = Duration::ZERO;
+        let (mut pace, mut measurements) = (Pace::new(now, rate, until), Measurements::new(now));
+        let mut responded_at = Duration::ZERO;
         let mut on_interval = |interval: &Interval, leader| {
             on_interval(interval, leader);
-            if interval.answers > 0 {
-                answered_at = interval.at;
+            if interval.responses > 0 {
+                responded_at = interval.at;
             }
-            let in_vain = interval.at.saturating_sub(answered_at);
-            if in_vain >= self.patience && !self.is_over.swap(true, Ordering::Relaxed) {
-                complain(format_args!("no request has succeeded for {in_vain:.0?}: the load ends"));
+            let in_vain = interval.at.saturating_sub(responded_at);
+            if in_vain >= self.timeout && !self.is_over.swap(true, Ordering::Relaxed) {
+                print_error(format_args!("no request has succeeded for {in_vain:.0?}: the load ends"));
             }
         };
         let mut load = Load {
             workload: &mut self.workload,
             next,
             pace: &mut pace,
-            figures: &mut figures,
+            measurements: &mut measurements,
             is_over: &self.is_over,
             interval: Duration::from_millis(self.arguments.interval_ms),
             on_interval: &mut on_interval,
         };
         self.driver.run(&mut load).map_err(no_poll)?;
-        Ok((figures, pace.unsent()))
+        Ok((measurements, pace.unsent()))
     }
 }
 
 /// What comes before the measurement must be right, or it measures something else.
-fn all_answered(figures: Figures) -> Result<(), Failure> {
-    match figures.first_error {
+fn all_answered(measurements: Measurements) -> Result<(), Failure> {
+    match measurements.first_error {
         None => Ok(()),
         Some(Error::Forbidden(_)) => {
             let needed = "this needs the right write:bench/, and your certificate does not have it";

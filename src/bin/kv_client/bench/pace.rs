@@ -4,7 +4,7 @@ use kvstore::time::{Duration, Instant};
 
 /// When the load ends.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Until {
+pub(super) enum StopCondition {
     /// So long after its beginning.
     Elapsed(Duration),
     /// After so many requests.
@@ -20,14 +20,14 @@ pub(super) struct Pace {
     began: Instant,
     /// Of an open loop, in requests a second.
     rate: Option<u64>,
-    until: Until,
+    until: StopCondition,
     /// Somebody wanted no more; else it lies beyond every end.
     stopped_at: Instant,
     taken: u64,
 }
 
 impl Pace {
-    pub(super) fn new(began: Instant, rate: Option<u64>, until: Until) -> Self {
+    pub(super) fn new(began: Instant, rate: Option<u64>, until: StopCondition) -> Self {
         Self { began, rate, until, stopped_at: Instant::MAX, taken: 0 }
     }
 
@@ -35,9 +35,9 @@ impl Pace {
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {
         let due = self.rate.map_or(now, |rate| self.intended(rate));
         let goes_on = match self.until {
-            Until::Count(count) => self.taken < count,
+            StopCondition::Count(count) => self.taken < count,
             // Behind the end nothing is sent, though it was due before: see `unsent`.
-            Until::Elapsed(time) => due.max(now) < self.began + time,
+            StopCondition::Elapsed(time) => due.max(now) < self.began + time,
         };
         (goes_on && now < self.stopped_at).then_some(due)
     }
@@ -61,8 +61,8 @@ impl Pace {
             u64::try_from(due).unwrap_or(u64::MAX)
         };
         let due = match self.until {
-            Until::Elapsed(time) => due_within(time.min(until_stopped)),
-            Until::Count(count) => due_within(until_stopped).min(count),
+            StopCondition::Elapsed(time) => due_within(time.min(until_stopped)),
+            StopCondition::Count(count) => due_within(until_stopped).min(count),
         };
         due.saturating_sub(self.taken)
     }
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn open_loop_is_due_at_even_distances_however_late_it_is() {
-        let mut pace = Pace::new(BEGIN, Some(100), Until::Elapsed(Duration::from_secs(1)));
+        let mut pace = Pace::new(BEGIN, Some(100), StopCondition::Elapsed(Duration::from_secs(1)));
         let late = Instant::from_millis(1_700);
         let due: Vec<u64> = std::iter::from_fn(|| {
             let due = pace.due(late)?.as_millis();
@@ -106,16 +106,16 @@ mod tests {
             assert_eq!(pace.due(at), None);
             pace.unsent()
         };
-        assert_eq!(after_70(Until::Elapsed(Duration::from_secs(10))), 30);
-        assert_eq!(after_70(Until::Count(1_000)), 30);
-        assert_eq!(after_70(Until::Count(80)), 10);
-        assert_eq!(after_70(Until::Count(70)), 0, "all were sent before somebody wanted no more");
-        assert_eq!(after_70(Until::Elapsed(Duration::from_millis(800))), 10, "it had ended before");
+        assert_eq!(after_70(StopCondition::Elapsed(Duration::from_secs(10))), 30);
+        assert_eq!(after_70(StopCondition::Count(1_000)), 30);
+        assert_eq!(after_70(StopCondition::Count(80)), 10);
+        assert_eq!(after_70(StopCondition::Count(70)), 0, "all were sent before somebody wanted no more");
+        assert_eq!(after_70(StopCondition::Elapsed(Duration::from_millis(800))), 10, "it had ended before");
     }
 
     #[test]
     fn closed_loop_is_due_at_once_until_the_count_is_taken() {
-        let mut pace = Pace::new(BEGIN, None, Until::Count(2));
+        let mut pace = Pace::new(BEGIN, None, StopCondition::Count(2));
         let now = Instant::from_millis(5_000);
         assert_eq!(pace.due(now), Some(now));
         pace.take();

@@ -4,18 +4,18 @@
 
 use std::io::{self, Write};
 
-use kvstore::terminal::complain;
+use kvstore::terminal::print_error;
 use kvstore::types::NodeId;
 use serde_json::{Value, json};
 
 use super::arguments::{BenchArguments, name_of};
-use super::measurements::{Figures, Interval};
+use super::measurements::{Interval, Measurements};
 
 /// What a load came to, apart from its figures.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Result<'a> {
     pub(super) arguments: &'a BenchArguments,
-    pub(super) figures: &'a Figures,
+    pub(super) measurements: &'a Measurements,
     /// Requests of an open loop that were due, and never sent.
     pub(super) unsent: u64,
     /// Idle connections that were open at the end.
@@ -24,7 +24,7 @@ pub(super) struct Result<'a> {
 
 /// The heading of [`progress`].
 pub(super) fn heading(what: &str) {
-    complain(format_args!(
+    print_error(format_args!(
         "{what}\n{:>8} {:>10} {:>9} {:>9} {:>7} {:>7}",
         "seconds", "per second", "p50 us", "p99 us", "leader", "errors"
     ));
@@ -33,10 +33,10 @@ pub(super) fn heading(what: &str) {
 /// A line of progress.
 pub(super) fn progress(interval: &Interval, leader: Option<NodeId>) {
     let leader = leader.map_or("-".to_owned(), |leader| leader.to_string());
-    complain(format_args!(
+    print_error(format_args!(
         "{:>8.1} {:>10.0} {:>9.0} {:>9.0} {leader:>7} {:>7}",
         interval.at.as_secs_f64(),
-        interval.answers_per_second(),
+        interval.responses_per_second(),
         interval.p50_us,
         interval.p99_us,
         interval.failures,
@@ -46,22 +46,22 @@ pub(super) fn progress(interval: &Interval, leader: Option<NodeId>) {
 impl Result<'_> {
     /// The summary for people.
     pub(super) fn write_text(&self, out: &mut impl Write) -> io::Result<()> {
-        let figures = self.figures;
-        let seconds = figures.duration().as_secs_f64();
-        let (answers, rate) = (figures.answers, figures.answers_per_second());
+        let measurements = self.measurements;
+        let seconds = measurements.duration().as_secs_f64();
+        let (responses, rate) = (measurements.responses, measurements.responses_per_second());
         writeln!(out, "{}", describe(self.arguments))?;
-        writeln!(out, "  {answers} answers in {seconds:.3} s, {rate:.0} a second")?;
-        let latencies = &figures.latencies;
+        writeln!(out, "  {responses} answers in {seconds:.3} s, {rate:.0} a second")?;
+        let latencies = &measurements.latencies;
         let shown = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999)];
         let mut columns: Vec<String> =
             shown.iter().map(|(name, share)| format!("{name} {:.0}", latencies.at(*share))).collect();
         columns.push(format!("max {:.0}", latencies.max()));
         writeln!(out, "  latency in us: {}", columns.join(", "))?;
-        let gap = figures.longest_gap().as_secs_f64() * 1e3;
+        let gap = measurements.longest_gap().as_secs_f64() * 1e3;
         writeln!(out, "  longest gap between two acknowledgements: {gap:.1} ms")?;
-        let errors = figures.errors.iter().map(|(word, count)| format!(" {word} {count}"));
+        let errors = measurements.errors.iter().map(|(word, count)| format!(" {word} {count}"));
         let errors = errors.collect::<Vec<_>>().join(",");
-        let (count, unknown) = (figures.errors.values().sum::<u64>(), figures.unknown);
+        let (count, unknown) = (measurements.errors.values().sum::<u64>(), measurements.unknown);
         writeln!(
             out,
             "  errors: {count}{}{errors}; unknown outcomes: {unknown}",
@@ -76,13 +76,13 @@ impl Result<'_> {
     /// The summary for programs: one object on one line.
     pub(super) fn write_json(&self, out: &mut impl Write) -> io::Result<()> {
         let BenchArguments { op, clients, pipeline, rate, data, .. } = self.arguments;
-        let figures = self.figures;
-        let latencies = &figures.latencies;
+        let measurements = self.measurements;
+        let latencies = &measurements.latencies;
         let curve = curve_shares().map(|share| json!([share, latencies.at(share)])).collect::<Vec<Value>>();
-        let intervals = figures.intervals.iter().map(|interval| {
+        let intervals = measurements.intervals.iter().map(|interval| {
             json!({
                 "at_s": interval.at.as_secs_f64(),
-                "ops_per_s": interval.answers_per_second(),
+                "ops_per_s": interval.responses_per_second(),
                 "p50_us": interval.p50_us,
                 "p99_us": interval.p99_us,
                 "max_us": interval.max_us,
@@ -90,7 +90,7 @@ impl Result<'_> {
             })
         });
         let mut object = json!({
-            "ok": figures.failures() == 0,
+            "ok": measurements.failures() == 0,
             "op": name_of(*op),
             "clients": clients,
             "pipeline": pipeline,
@@ -98,18 +98,18 @@ impl Result<'_> {
             "keys": data.keys,
             "value_bytes": data.value_bytes,
             "distribution": name_of(data.distribution),
-            "answers": figures.answers,
-            "seconds": figures.duration().as_secs_f64(),
-            "ops_per_s": figures.answers_per_second(),
+            "answers": measurements.responses,
+            "seconds": measurements.duration().as_secs_f64(),
+            "ops_per_s": measurements.responses_per_second(),
             "p50_us": latencies.at(0.5),
             "p90_us": latencies.at(0.9),
             "p99_us": latencies.at(0.99),
             "p999_us": latencies.at(0.999),
             "max_us": latencies.max(),
-            "longest_gap_ms": figures.longest_gap().as_secs_f64() * 1e3,
-            "errors": figures.errors.values().sum::<u64>(),
-            "errors_by_word": figures.errors,
-            "unknown": figures.unknown,
+            "longest_gap_ms": measurements.longest_gap().as_secs_f64() * 1e3,
+            "errors": measurements.errors.values().sum::<u64>(),
+            "errors_by_word": measurements.errors,
+            "unknown": measurements.unknown,
             "curve_us": curve,
             "intervals": intervals.collect::<Vec<Value>>(),
         });
@@ -122,9 +122,9 @@ impl Result<'_> {
     /// What else happened, if it did.
     fn remarks(&self) -> [(&'static str, u64); 5] {
         [
-            ("not found", self.figures.not_found),
-            ("mismatches", self.figures.mismatches),
-            ("sent again", self.figures.resent),
+            ("not found", self.measurements.not_found),
+            ("mismatches", self.measurements.mismatches),
+            ("sent again", self.measurements.resent),
             ("due and never sent", self.unsent),
             ("idle connections", self.idle as u64),
         ]

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
 use std::sync::mpsc;
 
-use kvstore::client::connection::Said;
-use kvstore::net::{Names, readiness};
+use kvstore::client::connection::ServerFrame;
+use kvstore::net::{Resolver, readiness};
 use kvstore::time::{Duration, Instant};
 use kvstore::tls::Credential;
 use mio::unix::SourceFd;
@@ -18,7 +18,7 @@ use rustix::time::{
 };
 use slab::Slab;
 
-use super::connection::Connection;
+use super::connection::BenchConnection;
 
 /// The token of the timer. No connection is ever named so: slots are counted from 0.
 const TIMER: Token = Token(usize::MAX);
@@ -28,24 +28,24 @@ const EVENTS: usize = 1024;
 const POLL_GRAIN: Duration = Duration::from_millis(1);
 
 /// Connections by slot, and what they share.
-pub(super) struct Pool {
-    pub(super) slots: Slab<Connection>,
+pub(super) struct ConnectionPool {
+    pub(super) slots: Slab<BenchConnection>,
     /// Those to which something was queued in this turn.
     pub(super) unsent: Vec<usize>,
     /// How many wait for their welcome.
     pub(super) unwelcome: usize,
     /// Room to read into.
     pub(super) buffer: Vec<u8>,
-    pub(super) arrivals: Vec<Said>,
+    pub(super) arrivals: Vec<ServerFrame>,
     /// Where each `HOST:PORT` with a name was found last, or why nowhere.
     addresses: HashMap<String, Result<Vec<SocketAddr>, String>>,
     /// Looks them up beside the load, again if nobody answers there.
-    names: Names,
+    names: Resolver,
     dials: usize,
     tls: Option<Credential>,
 }
 
-impl Pool {
+impl ConnectionPool {
     pub(super) fn new(tls: Option<Credential>) -> Self {
         Self {
             slots: Slab::new(),
@@ -54,7 +54,7 @@ impl Pool {
             buffer: vec![0; READ_BYTES],
             arrivals: Vec::new(),
             addresses: HashMap::new(),
-            names: Names::default(),
+            names: Resolver::default(),
             dials: 0,
             tls,
         }
@@ -63,13 +63,13 @@ impl Pool {
     /// Looks up the names among these, and waits for them as long as answers come within a second: each client shall
     /// begin at the node that is meant for it.
     pub(super) fn look_up(&mut self, endpoints: &[String]) {
-        let (found, answers) = mpsc::channel();
+        let (found, responses) = mpsc::channel();
         let names = endpoints.iter().filter(|endpoint| endpoint.parse::<SocketAddr>().is_err());
         let asked = names.filter(|name| {
             let found = found.clone();
             self.names.look_up((*name).clone(), move || _ = found.send(())).is_ok()
         });
-        (0..asked.count()).all(|_| answers.recv_timeout(Duration::from_secs(1)).is_ok());
+        (0..asked.count()).all(|_| responses.recv_timeout(Duration::from_secs(1)).is_ok());
     }
 
     /// Begins to dial a `HOST:PORT`; another address of the host's with every try. It fails while a name is looked up.
@@ -84,7 +84,7 @@ impl Pool {
         let entry = self.slots.vacant_entry();
         let slot = entry.key();
         let tls = self.tls.as_ref();
-        entry.insert(Connection::dial(registry, Token(slot), address, target, tls, client, now)?);
+        entry.insert(BenchConnection::dial(registry, Token(slot), address, target, tls, client, now)?);
         self.unwelcome += 1;
         Ok(slot)
     }
@@ -106,10 +106,10 @@ impl Pool {
     }
 
     /// Forgets a connection, and so closes it.
-    pub(super) fn remove(&mut self, slot: usize) -> Connection {
+    pub(super) fn remove(&mut self, slot: usize) -> BenchConnection {
         let connection = self.slots.remove(slot);
         self.unsent.retain(|unsent| *unsent != slot);
-        if connection.welcome.is_none() {
+        if connection.server_hello.is_none() {
             self.unwelcome -= 1;
             if connection.address.parse::<SocketAddr>().is_err() {
                 _ = self.names.look_up(connection.address.clone(), || {});
@@ -141,22 +141,22 @@ impl SocketPoll {
         self.poll.registry()
     }
 
-    /// Waits for news of a socket, for `patience` to the millisecond, or for `exactly` to the
+    /// Waits for news of a socket, for `timeout` to the millisecond, or for `exactly` to the
     /// microsecond, whichever is over first.
     pub(super) fn wait(
         &mut self,
-        patience: Duration,
+        timeout: Duration,
         exactly: Option<Duration>,
-        connections: &mut Slab<Connection>,
+        connections: &mut Slab<BenchConnection>,
     ) -> io::Result<()> {
-        let mut patience = patience;
+        let mut timeout = timeout;
         match exactly {
-            Some(Duration::ZERO) => patience = Duration::ZERO,
+            Some(Duration::ZERO) => timeout = Duration::ZERO,
             // The poll rounds up: a patience that ends a little earlier would end later.
-            Some(exactly) if exactly < patience + POLL_GRAIN => self.set_timer(exactly)?,
+            Some(exactly) if exactly < timeout + POLL_GRAIN => self.set_timer(exactly)?,
             _ => {}
         }
-        match self.poll.poll(&mut self.events, Some(patience)) {
+        match self.poll.poll(&mut self.events, Some(timeout)) {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::Interrupted => return Ok(()),
             Err(error) => return Err(error),

@@ -18,12 +18,12 @@ const VALUES: usize = 4096;
 pub(super) struct Task {
     /// Which key, from 0.
     pub(super) key: u64,
-    pub(super) call: Call,
+    pub(super) call: TaskKind,
 }
 
 /// What it asks of that key.
 #[derive(Debug)]
-pub(super) enum Call {
+pub(super) enum TaskKind {
     Write(Operation),
     Read(RequestBody),
 }
@@ -70,14 +70,14 @@ impl Workload {
         if reads {
             let key = self.distribution.read(&mut self.rng);
             let stale = self.op == Op::StaleGet;
-            return Task { key, call: Call::Read(RequestBody::Get { key: name(key), stale }) };
+            return Task { key, call: TaskKind::Read(RequestBody::Get { key: name(key), stale }) };
         }
         let key = self.distribution.write(&mut self.rng);
         match self.op {
             Op::Cas => {
                 let (expected, new) = (self.seen.get(&key).cloned(), self.value());
                 let operation = Operation::CompareAndSet { key: name(key), expected, new };
-                Task { key, call: Call::Write(operation) }
+                Task { key, call: TaskKind::Write(operation) }
             }
             _ => self.put(key),
         }
@@ -86,14 +86,17 @@ impl Workload {
     /// A put of one key.
     pub(super) fn put(&mut self, key: u64) -> Task {
         let operation = Operation::Put { key: name(key), value: self.value() };
-        Task { key, call: Call::Write(operation) }
+        Task { key, call: TaskKind::Write(operation) }
     }
 
     /// Takes note of what came of a request.
-    pub(super) fn on_answer(&mut self, task: Task, body: ResponseBody) -> Outcome {
+    pub(super) fn on_response(&mut self, task: Task, body: ResponseBody) -> Outcome {
         match (task.call, body) {
-            (Call::Read(_), ResponseBody::Value(None)) => Outcome::NotFound,
-            (Call::Write(Operation::CompareAndSet { new, .. }), ResponseBody::Written { outcome, .. }) => {
+            (TaskKind::Read(_), ResponseBody::Value(None)) => Outcome::NotFound,
+            (
+                TaskKind::Write(Operation::CompareAndSet { new, .. }),
+                ResponseBody::Written { outcome, .. },
+            ) => {
                 let current = match &outcome {
                     Outcome::Mismatch { current, truncated } => {
                         current.as_ref().and_then(|current| self.whole(current, *truncated))
@@ -146,7 +149,7 @@ mod tests {
 
     fn expected_of(task: &Task) -> Option<Bytes> {
         match &task.call {
-            Call::Write(Operation::CompareAndSet { expected, .. }) => expected.clone(),
+            TaskKind::Write(Operation::CompareAndSet { expected, .. }) => expected.clone(),
             other => panic!("{other:?} is no comparison"),
         }
     }
@@ -154,7 +157,7 @@ mod tests {
     #[test]
     fn mixed_load_reads_as_often_as_it_was_told() {
         let mut workload = workload(Op::Mixed, 64);
-        let reads = (0..10_000).filter(|_| matches!(workload.next().call, Call::Read(_))).count();
+        let reads = (0..10_000).filter(|_| matches!(workload.next().call, TaskKind::Read(_))).count();
         assert!((1_800..2_200).contains(&reads), "{reads} of 10,000");
     }
 
@@ -165,14 +168,14 @@ mod tests {
         assert_eq!(expected_of(&first), None);
         let current = workload.block.slice(17..17 + 1_024);
         let mismatch = Outcome::Mismatch { current: Some(current), truncated: true };
-        let answer = ResponseBody::Written { outcome: mismatch.clone(), cached: false };
-        assert_eq!(workload.on_answer(first, answer), mismatch);
+        let response = ResponseBody::Written { outcome: mismatch.clone(), cached: false };
+        assert_eq!(workload.on_response(first, response), mismatch);
         let second = workload.next();
         assert_eq!(expected_of(&second), Some(workload.block.slice(17..17 + 5_000)));
-        let Call::Write(Operation::CompareAndSet { new, .. }) = &second.call else { unreachable!() };
+        let TaskKind::Write(Operation::CompareAndSet { new, .. }) = &second.call else { unreachable!() };
         let new = new.clone();
-        let answer = ResponseBody::Written { outcome: Outcome::Done, cached: false };
-        assert_eq!(workload.on_answer(second, answer), Outcome::Done);
+        let response = ResponseBody::Written { outcome: Outcome::Done, cached: false };
+        assert_eq!(workload.on_response(second, response), Outcome::Done);
         assert_eq!(expected_of(&workload.next()), Some(new));
     }
 }

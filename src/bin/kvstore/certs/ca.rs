@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
-use kvstore::types::identity::{Identity, Who};
+use kvstore::types::identity::{Identity, Principal};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, SerialNumber,
@@ -20,7 +20,7 @@ pub(super) const LONG_LIFE: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 pub(super) const NODE_NAME: &str = "node.kvstore";
 
 /// It makes all other certificates of a cluster.
-pub(super) struct Authority {
+pub(super) struct ClusterCa {
     cluster: String,
     issuer: Issuer<'static, KeyPair>,
     /// Its own certificate.
@@ -31,13 +31,13 @@ pub(super) struct Authority {
 }
 
 /// A certificate that was made now.
-pub(super) struct Made {
+pub(super) struct NewCertificate {
     /// All that its owner needs: private key, certificate, and that of the authority.
     pub(super) file: String,
     pub(super) certificate: String,
 }
 
-impl Authority {
+impl ClusterCa {
     /// A new one, for a cluster of this name.
     pub(super) fn new(cluster: &str) -> anyhow::Result<Self> {
         Self::sign_itself(cluster, new_key()?)
@@ -57,7 +57,7 @@ impl Authority {
         Self::read(&(key.serialize_pem() + &certificate))
     }
 
-    /// Takes what [`Authority::pem`] gave.
+    /// Takes what [`ClusterCa::pem`] gave.
     pub(super) fn read(pem: &str) -> anyhow::Result<Self> {
         let key = KeyPair::from_pem(pem).context("its private key cannot be read")?;
         let parts = Pem::iter_from_buffer(pem.as_bytes()).collect::<Result<Vec<_>, _>>()?;
@@ -99,13 +99,13 @@ impl Authority {
         identity: &Identity,
         hosts: &[String],
         life: Duration,
-    ) -> anyhow::Result<Made> {
+    ) -> anyhow::Result<NewCertificate> {
         let mut params = params(&name_of(identity), &self.cluster, life);
         params.subject_alt_names.push(SanType::URI(identity.to_string().try_into()?));
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
-        if matches!(identity.who(), Who::Node(_)) {
+        if matches!(identity.who(), Principal::Node(_)) {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
             params.subject_alt_names.push(SanType::DnsName(NODE_NAME.try_into()?));
             for host in hosts {
@@ -118,7 +118,7 @@ impl Authority {
         let key = new_key()?;
         let certificate = params.signed_by(&key, &self.issuer)?.pem();
         let file = key.serialize_pem() + &certificate + &self.certificate;
-        Ok(Made { file, certificate })
+        Ok(NewCertificate { file, certificate })
     }
 }
 

@@ -9,11 +9,11 @@ use anyhow::{Context, bail, ensure};
 use kvstore::tls::{Certificate, Revoked};
 use tempfile::{Builder, NamedTempFile};
 
-use super::ca::{Authority, Made};
-use super::issued::{self, Issued, now};
+use super::ca::{ClusterCa, NewCertificate};
+use super::issued::{self, IssuedCertificate, now};
 
 /// The key that makes all certificates.
-pub(super) const AUTHORITY: &str = "authority.pem";
+pub(super) const CA_FILE_NAME: &str = "authority.pem";
 /// Every certificate that was made, without its key: whoever got a file away from here can still be revoked.
 const ISSUED: &str = "issued.pem";
 /// The first line of [`ISSUED`] once a certificate was revoked. Readers of PEM skip it.
@@ -22,12 +22,12 @@ const HAS_LIST: &str = "Some of these are revoked: the file \"revoked\" names th
 const DRAFT: &str = ".kvstore-draft-";
 
 /// The directory. Nobody else changes it meanwhile.
-pub(super) struct Folder {
+pub(super) struct CertsDirectory {
     path: PathBuf,
     _lock: File,
 }
 
-impl Folder {
+impl CertsDirectory {
     /// A directory for a new cluster, made if it is missing.
     pub(super) fn create(path: &Path) -> anyhow::Result<Self> {
         let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
@@ -38,10 +38,11 @@ impl Folder {
     /// The directory of a cluster that has an authority.
     pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
         // Without the right to look, the lock fails and says so.
-        if path.join(AUTHORITY).metadata().is_err_and(|error| error.kind() != ErrorKind::PermissionDenied) {
+        if path.join(CA_FILE_NAME).metadata().is_err_and(|error| error.kind() != ErrorKind::PermissionDenied)
+        {
             let dir = path.display();
             bail!(
-                "there is no {AUTHORITY} in {dir}: name its directory with --dir, or begin with `kvstore certs init`"
+                "there is no {CA_FILE_NAME} in {dir}: name its directory with --dir, or begin with `kvstore certs init`"
             );
         }
         Self::lock(path)
@@ -59,19 +60,19 @@ impl Folder {
         Ok(Self { path: path.to_owned(), _lock: lock })
     }
 
-    pub(super) fn authority(&self) -> anyhow::Result<Authority> {
-        Authority::read(&self.read(AUTHORITY)?)
-            .with_context(|| format!("cannot use {}", self.path.join(AUTHORITY).display()))
+    pub(super) fn ca(&self) -> anyhow::Result<ClusterCa> {
+        ClusterCa::read(&self.read(CA_FILE_NAME)?)
+            .with_context(|| format!("cannot use {}", self.path.join(CA_FILE_NAME).display()))
     }
 
     /// All certificates that were made, the oldest first.
-    pub(super) fn issued(&self) -> anyhow::Result<Vec<Issued>> {
+    pub(super) fn issued(&self) -> anyhow::Result<Vec<IssuedCertificate>> {
         issued::read(&self.read(ISSUED)?)
             .with_context(|| format!("cannot use {}", self.path.join(ISSUED).display()))
     }
 
     /// Those of this name that are still valid.
-    pub(super) fn valid(&self, name: &str) -> anyhow::Result<Vec<Issued>> {
+    pub(super) fn valid(&self, name: &str) -> anyhow::Result<Vec<IssuedCertificate>> {
         let (mut issued, revoked) = (self.issued()?, self.revoked()?);
         issued.retain(|issued| {
             let Certificate { expires, serial, .. } = &issued.certificate;
@@ -100,8 +101,8 @@ impl Folder {
     pub(super) fn begin(&self, files: &[(String, String)], issued: &str) -> anyhow::Result<()> {
         let issued = (ISSUED.to_owned(), issued.to_owned());
         // If this ends half way, what is missing can be made by other commands, and what is there can be revoked.
-        let (authority, others) = files.split_at(1);
-        let files = authority.iter().chain([&issued]).chain(others);
+        let (ca, others) = files.split_at(1);
+        let files = ca.iter().chain([&issued]).chain(others);
         // All are on the disk before the first has its name: a full disk leaves nothing behind.
         let drafts = files.map(|(name, text)| Ok((name, self.draft(name, text)?)));
         let drafts = drafts.collect::<anyhow::Result<Vec<_>>>()?;
@@ -115,27 +116,27 @@ impl Folder {
     }
 
     /// Writes the file of somebody who has none.
-    pub(super) fn add(&self, name: &str, made: &Made) -> anyhow::Result<()> {
+    pub(super) fn add(&self, name: &str, made: &NewCertificate) -> anyhow::Result<()> {
         let file = format!("{name}.pem");
         if self.path.join(&file).exists() {
-            let cure =
+            let hint =
                 format!("`kvstore certs renew {name}` replaces it; to change what it says, revoke it first");
-            bail!(self.exists(&file, &cure));
+            bail!(self.exists(&file, &hint));
         }
         self.write(&file, made, false)
     }
 
     /// Writes the file of somebody, in place of the one before.
-    pub(super) fn replace(&self, name: &str, made: &Made) -> anyhow::Result<()> {
+    pub(super) fn replace(&self, name: &str, made: &NewCertificate) -> anyhow::Result<()> {
         self.write(&format!("{name}.pem"), made, true)
     }
 
-    pub(super) fn replace_authority(&self, authority: &Authority) -> anyhow::Result<()> {
-        self.finish(AUTHORITY, self.draft(AUTHORITY, &authority.pem())?, true)
+    pub(super) fn replace_ca(&self, ca: &ClusterCa) -> anyhow::Result<()> {
+        self.finish(CA_FILE_NAME, self.draft(CA_FILE_NAME, &ca.pem())?, true)
     }
 
     /// Notes that these are valid no more, and removes the files that have them.
-    pub(super) fn revoke(&self, meant: &[Issued]) -> anyhow::Result<()> {
+    pub(super) fn revoke(&self, meant: &[IssuedCertificate]) -> anyhow::Result<()> {
         let (known, revoked) = (self.issued()?, self.revoked()?);
         let mut lines: Vec<String> = self.read(Revoked::FILE)?.lines().map(str::to_owned).collect();
         let new = meant.iter().filter(|issued| !revoked.has(&issued.certificate.serial));
@@ -175,7 +176,7 @@ impl Folder {
     }
 
     /// Notes the certificate before anybody can have it, and then writes its file.
-    fn write(&self, file: &str, made: &Made, may_replace: bool) -> anyhow::Result<()> {
+    fn write(&self, file: &str, made: &NewCertificate, may_replace: bool) -> anyhow::Result<()> {
         let draft = self.draft(file, &made.file)?;
         // An editor may have removed the final newline, and the parser would then skip the new certificate.
         let issued = format!("{}\n{}", self.read(ISSUED)?.trim_end(), made.certificate);
@@ -209,7 +210,7 @@ impl Folder {
         named.with_context(|| format!("cannot write {}", path.display()))
     }
 
-    fn exists(&self, name: &str, cure: &str) -> String {
-        format!("{} exists, and is not overwritten: {cure}", self.path.join(name).display())
+    fn exists(&self, name: &str, hint: &str) -> String {
+        format!("{} exists, and is not overwritten: {hint}", self.path.join(name).display())
     }
 }

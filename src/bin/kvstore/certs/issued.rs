@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use kvstore::tls::Certificate;
-use kvstore::types::identity::{Identity, Right, Who};
+use kvstore::types::identity::{Identity, Permission, Principal};
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
 
@@ -12,24 +12,26 @@ use super::DAY;
 use super::ca::NODE_NAME;
 
 /// A certificate that was made here.
-pub(super) struct Issued {
+pub(super) struct IssuedCertificate {
     pub(super) certificate: Certificate,
     /// A node's addresses and names.
     pub(super) hosts: Vec<String>,
 }
 
-impl Issued {
+impl IssuedCertificate {
     /// That of its file, without `.pem`.
     pub(super) fn name(&self) -> String {
         name_of(&self.certificate.identity)
     }
 
     /// For people.
-    pub(super) fn rights(&self) -> String {
+    pub(super) fn permissions(&self) -> String {
         match self.certificate.identity.who() {
-            Who::Node(_) => "node".to_owned(),
-            Who::User { rights, .. } if rights.is_empty() => Right::Observe.to_string(),
-            Who::User { rights, .. } => rights.iter().map(Right::to_string).collect::<Vec<_>>().join(","),
+            Principal::Node(_) => "node".to_owned(),
+            Principal::User { permissions, .. } if permissions.is_empty() => Permission::Observe.to_string(),
+            Principal::User { permissions, .. } => {
+                permissions.iter().map(Permission::to_string).collect::<Vec<_>>().join(",")
+            }
         }
     }
 
@@ -43,13 +45,13 @@ impl Issued {
 /// The name of a file for this one, without `.pem`.
 pub(super) fn name_of(identity: &Identity) -> String {
     match identity.who() {
-        Who::Node(id) => format!("node-{id}"),
-        Who::User { name, .. } => name.clone(),
+        Principal::Node(id) => format!("node-{id}"),
+        Principal::User { name, .. } => name.clone(),
     }
 }
 
 /// The certificates in a PEM file, in order, apart from those of authorities.
-pub(super) fn read(pem: &str) -> anyhow::Result<Vec<Issued>> {
+pub(super) fn read(pem: &str) -> anyhow::Result<Vec<IssuedCertificate>> {
     let mut found = Vec::new();
     for part in Pem::iter_from_buffer(pem.as_bytes()) {
         let part = part?;
@@ -65,7 +67,10 @@ pub(super) fn read(pem: &str) -> anyhow::Result<Vec<Issued>> {
                 GeneralName::IPAddress(bytes) => address(bytes),
                 _ => None,
             });
-            found.push(Issued { certificate: Certificate::read(&part.contents)?, hosts: hosts.collect() });
+            found.push(IssuedCertificate {
+                certificate: Certificate::read(&part.contents)?,
+                hosts: hosts.collect(),
+            });
         }
     }
     Ok(found)

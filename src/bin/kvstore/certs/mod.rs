@@ -11,16 +11,16 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
-use kvstore::terminal::{Part, complain, part_of_list, stdout, write_table};
+use kvstore::terminal::{Part, part_of_list, print_error, stdout, write_table};
 use kvstore::tls::{Certificate, NOTICE_SECONDS, Revoked, day};
 use kvstore::types::NodeId;
-use kvstore::types::identity::{Identity, IdentityError, Right, Who};
+use kvstore::types::identity::{Identity, IdentityError, Permission, Principal};
 use kvstore::wire::address;
 
 use crate::{after_printing, wrong_usage};
-use ca::{Authority, LONG_LIFE};
-use folder::{AUTHORITY, Folder};
-use issued::{Issued, name_of, now};
+use ca::{ClusterCa, LONG_LIFE};
+use folder::{CA_FILE_NAME, CertsDirectory};
+use issued::{IssuedCertificate, name_of, now};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Names of files that are no user's.
@@ -45,11 +45,11 @@ pub(crate) struct CertsFlags {
     #[arg(long, value_name = "DIR", default_value = "certs", global = true)]
     dir: PathBuf,
     #[command(subcommand)]
-    command: Command,
+    command: CertsCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum CertsCommand {
     /// Make an authority for a new cluster, and with it a certificate for each node and one for you
     Init {
         /// The cluster's name, such as `prod`: nodes take only certificates that have it
@@ -71,8 +71,8 @@ enum Command {
         /// Letters, digits and . _ - @
         name: String,
         /// What it may do; may be given several times [default: observe]
-        #[arg(long, value_name = "RIGHT", value_delimiter = ',', value_parser = |right: &str| right.trim_start().parse::<Right>())]
-        can: Vec<Right<'static>>,
+        #[arg(long, value_name = "RIGHT", value_delimiter = ',', value_parser = |permission: &str| permission.trim_start().parse::<Permission>())]
+        can: Vec<Permission<'static>>,
         /// How long it is valid
         #[arg(long, value_name = "N", default_value_t = 365, value_parser = clap::value_parser!(u16).range(1..=3650))]
         days: u16,
@@ -102,12 +102,12 @@ fn host(text: &str) -> Result<String, String> {
 
 /// Does it, and says what came of it.
 pub(crate) fn run(flags: &CertsFlags) -> ExitCode {
-    let mut told = Vec::new();
-    match flags.run(&mut told) {
-        Ok(()) => after_printing(stdout().write_all(&told), ExitCode::SUCCESS),
+    let mut reported = Vec::new();
+    match flags.run(&mut reported) {
+        Ok(()) => after_printing(stdout().write_all(&reported), ExitCode::SUCCESS),
         Err(error) if error.is::<IdentityError>() => wrong_usage(&error.to_string()),
         Err(error) => {
-            complain(format_args!("kvstore: {error:#}"));
+            print_error(format_args!("kvstore: {error:#}"));
             ExitCode::FAILURE
         }
     }
@@ -116,46 +116,49 @@ pub(crate) fn run(flags: &CertsFlags) -> ExitCode {
 impl CertsFlags {
     fn run(&self, out: &mut Vec<u8>) -> anyhow::Result<()> {
         match &self.command {
-            Command::Init { cluster, hosts } => self.init(cluster, &hosts.concat(), out),
-            Command::Node { id, hosts } => self.add(Who::Node(NodeId(*id)), &hosts.concat(), LONG_LIFE, out),
-            Command::User { name, can, days } => {
+            CertsCommand::Init { cluster, hosts } => self.init(cluster, &hosts.concat(), out),
+            CertsCommand::Node { id, hosts } => {
+                self.add(Principal::Node(NodeId(*id)), &hosts.concat(), LONG_LIFE, out)
+            }
+            CertsCommand::User { name, can, days } => {
                 if TAKEN.contains(&name.as_str()) || name.starts_with("node-") {
                     bail!("{name:?} is kept for another file in the directory: choose another name");
                 }
-                let who = Who::User { name: name.clone(), rights: can.clone() };
+                let who = Principal::User { name: name.clone(), permissions: can.clone() };
                 self.add(who, &[], DAY * u32::from(*days), out)
             }
-            Command::List => self.list(out),
-            Command::Renew { name } if name == "authority" => self.renew_authority(out),
-            Command::Renew { name } => self.renew(name, out),
-            Command::Revoke { which } if which == "authority" => bail!(
+            CertsCommand::List => self.list(out),
+            CertsCommand::Renew { name } if name == "authority" => self.renew_ca(out),
+            CertsCommand::Renew { name } => self.renew(name, out),
+            CertsCommand::Revoke { which } if which == "authority" => bail!(
                 "the authority cannot revoke itself: make another one with `kvstore certs --dir NEW init`, and change over \
                  to it as docs/operations.md tells"
             ),
-            Command::Revoke { which } => self.revoke(which, out),
+            CertsCommand::Revoke { which } => self.revoke(which, out),
         }
     }
 
     fn init(&self, cluster: &str, hosts: &[String], out: &mut Vec<u8>) -> anyhow::Result<()> {
-        let nodes = (1..).zip(hosts).map(|(id, host)| (Who::Node(NodeId(id)), std::slice::from_ref(host)));
-        let admin = Who::User { name: "admin".to_owned(), rights: vec![Right::Admin] };
+        let nodes =
+            (1..).zip(hosts).map(|(id, host)| (Principal::Node(NodeId(id)), std::slice::from_ref(host)));
+        let admin = Principal::User { name: "admin".to_owned(), permissions: vec![Permission::Admin] };
         // All names are checked before anything is written.
         let owners = nodes.chain([(admin, &[][..])]);
         let owners = owners.map(|(who, hosts)| Ok((Identity::new(cluster, who)?, hosts)));
         let owners = owners.collect::<Result<Vec<_>, IdentityError>>()?;
-        let folder = Folder::create(&self.dir)?;
-        let authority = Authority::new(cluster)?;
-        let (mut files, mut issued) = (vec![(AUTHORITY.to_owned(), authority.pem())], String::new());
+        let folder = CertsDirectory::create(&self.dir)?;
+        let ca = ClusterCa::new(cluster)?;
+        let (mut files, mut issued) = (vec![(CA_FILE_NAME.to_owned(), ca.pem())], String::new());
         for (identity, hosts) in &owners {
-            let life = if matches!(identity.who(), Who::Node(_)) { LONG_LIFE } else { DAY * 365 };
-            let made = authority.issue(identity, hosts, life)?;
+            let life = if matches!(identity.who(), Principal::Node(_)) { LONG_LIFE } else { DAY * 365 };
+            let made = ca.issue(identity, hosts, life)?;
             issued += &made.certificate;
             files.push((format!("{}.pem", name_of(identity)), made.file));
         }
         folder.begin(&files, &issued)?;
         let purposes = owners.iter().map(|(identity, hosts)| match identity.who() {
-            Who::Node(id) => format!("for node {id} at {}: copy it there, for --tls", hosts.join(", ")),
-            Who::User { .. } => format!(
+            Principal::Node(id) => format!("for node {id} at {}: copy it there, for --tls", hosts.join(", ")),
+            Principal::User { .. } => format!(
                 "for you, who may do everything: export KVSTORE_TLS={}",
                 self.dir.join("admin.pem").display()
             ),
@@ -168,23 +171,23 @@ impl CertsFlags {
     }
 
     /// A new certificate, in a file of its own.
-    fn add(&self, who: Who, hosts: &[String], life: Duration, out: &mut Vec<u8>) -> anyhow::Result<()> {
-        let folder = Folder::open(&self.dir)?;
-        let authority = folder.authority()?;
-        let identity = Identity::new(authority.cluster(), who)?;
+    fn add(&self, who: Principal, hosts: &[String], life: Duration, out: &mut Vec<u8>) -> anyhow::Result<()> {
+        let folder = CertsDirectory::open(&self.dir)?;
+        let ca = folder.ca()?;
+        let identity = Identity::new(ca.cluster(), who)?;
         let before = folder.valid(&name_of(&identity))?;
-        let made = authority.issue(&identity, hosts, life)?;
+        let made = ca.issue(&identity, hosts, life)?;
         folder.add(&name_of(&identity), &made)?;
-        self.tell(&made.certificate, &before, "made", out)?;
+        self.report(&made.certificate, &before, "made", out)?;
         let list = self.dir.join(Revoked::FILE);
-        if matches!(identity.who(), Who::Node(_)) && list.exists() {
+        if matches!(identity.who(), Principal::Node(_)) && list.exists() {
             writeln!(out, "Copy {} beside it, or the node lets in whoever was revoked.", list.display())?;
         }
-        warn_of_end(&authority, out)
+        warn_of_end(&ca, out)
     }
 
     fn renew(&self, name: &str, out: &mut Vec<u8>) -> anyhow::Result<()> {
-        let folder = Folder::open(&self.dir)?;
+        let folder = CertsDirectory::open(&self.dir)?;
         let before = folder.issued()?.into_iter().rfind(|issued| issued.name() == name);
         let before = before.with_context(|| self.unknown(name))?;
         if folder.revoked()?.has(&before.certificate.serial) {
@@ -193,34 +196,40 @@ impl CertsFlags {
             );
         }
         let still_valid = folder.valid(name)?;
-        let authority = folder.authority()?;
-        let made = authority.issue(&before.certificate.identity, &before.hosts, before.life())?;
+        let ca = folder.ca()?;
+        let made = ca.issue(&before.certificate.identity, &before.hosts, before.life())?;
         folder.replace(name, &made)?;
-        self.tell(&made.certificate, &still_valid, "renewed", out)?;
+        self.report(&made.certificate, &still_valid, "renewed", out)?;
         let takes = match before.certificate.identity.who() {
-            Who::Node(_) => "a node takes it within seconds, without a restart",
-            Who::User { .. } => "a client takes it at its next start",
+            Principal::Node(_) => "a node takes it within seconds, without a restart",
+            Principal::User { .. } => "a client takes it at its next start",
         };
         writeln!(out, "Copy it over the old file: {takes}.")?;
-        warn_of_end(&authority, out)
+        warn_of_end(&ca, out)
     }
 
     /// Its key stays, so all that it has signed stays valid, with the old certificate and with the new one.
-    fn renew_authority(&self, out: &mut Vec<u8>) -> anyhow::Result<()> {
-        let folder = Folder::open(&self.dir)?;
-        let authority = folder.authority()?.renewed()?;
-        folder.replace_authority(&authority)?;
+    fn renew_ca(&self, out: &mut Vec<u8>) -> anyhow::Result<()> {
+        let folder = CertsDirectory::open(&self.dir)?;
+        let ca = folder.ca()?.renewed()?;
+        folder.replace_ca(&ca)?;
         writeln!(
             out,
             "{} is renewed, valid until {}: now renew the certificates of the nodes and users",
-            self.dir.join(AUTHORITY).display(),
-            day(authority.expires())
+            self.dir.join(CA_FILE_NAME).display(),
+            day(ca.expires())
         )?;
         Ok(())
     }
 
     /// What was made, and which other certificates of the same name are still good.
-    fn tell(&self, made: &str, before: &[Issued], done: &str, out: &mut Vec<u8>) -> anyhow::Result<()> {
+    fn report(
+        &self,
+        made: &str,
+        before: &[IssuedCertificate],
+        done: &str,
+        out: &mut Vec<u8>,
+    ) -> anyhow::Result<()> {
         let made = issued::read(made)?.remove(0);
         let file = self.dir.join(format!("{}.pem", made.name()));
         writeln!(
@@ -228,28 +237,28 @@ impl CertsFlags {
             "{} is {done}, valid until {} ({})",
             file.display(),
             day(made.certificate.expires),
-            made.rights()
+            made.permissions()
         )?;
         for old in before {
-            let (rights, Certificate { expires, serial, .. }) = (old.rights(), &old.certificate);
+            let (permissions, Certificate { expires, serial, .. }) = (old.permissions(), &old.certificate);
             let expires = day(*expires);
             writeln!(
                 out,
-                "The one before stays valid until {expires} ({rights}); to end that: kvstore certs revoke {serial}"
+                "The one before stays valid until {expires} ({permissions}); to end that: kvstore certs revoke {serial}"
             )?;
         }
         Ok(())
     }
 
     fn list(&self, out: &mut Vec<u8>) -> anyhow::Result<()> {
-        let folder = Folder::open(&self.dir)?;
-        let (authority, revoked) = (folder.authority()?, folder.revoked()?);
+        let folder = CertsDirectory::open(&self.dir)?;
+        let (ca, revoked) = (folder.ca()?, folder.revoked()?);
         let state = |expires: i64, serial: &str| match () {
             () if revoked.has(serial) => "revoked".to_owned(),
             () if expires < now() => format!("{}, expired", day(expires)),
             () => day(expires),
         };
-        let own = (authority.expires(), authority.serial());
+        let own = (ca.expires(), ca.serial());
         let mut rows = vec![vec![
             "authority".to_owned(),
             "makes the others".to_owned(),
@@ -258,13 +267,13 @@ impl CertsFlags {
         ]];
         for issued in folder.issued()? {
             let Certificate { expires, serial, .. } = &issued.certificate;
-            rows.push(vec![issued.name(), issued.rights(), state(*expires, serial), serial.clone()]);
+            rows.push(vec![issued.name(), issued.permissions(), state(*expires, serial), serial.clone()]);
         }
         Ok(write_table(out, &["NAME", "RIGHTS", "EXPIRES", "SERIAL"], rows)?)
     }
 
     fn revoke(&self, which: &str, out: &mut Vec<u8>) -> anyhow::Result<()> {
-        let folder = Folder::open(&self.dir)?;
+        let folder = CertsDirectory::open(&self.dir)?;
         let mut meant = folder.issued()?;
         let serial = Revoked::parse(&format!("{which}\n")).unwrap_or_default();
         meant.retain(|issued| issued.name() == which || serial.has(&issued.certificate.serial));
@@ -291,9 +300,9 @@ impl CertsFlags {
 }
 
 /// Nodes and `kv_client` look at the authority's key alone, but browsers, curl and collectors at its time, too.
-fn warn_of_end(authority: &Authority, out: &mut Vec<u8>) -> anyhow::Result<()> {
-    if authority.expires() - now() < NOTICE_SECONDS {
-        let day = day(authority.expires());
+fn warn_of_end(ca: &ClusterCa, out: &mut Vec<u8>) -> anyhow::Result<()> {
+    if ca.expires() - now() < NOTICE_SECONDS {
+        let day = day(ca.expires());
         writeln!(
             out,
             "Its authority is good until {day}: `kvstore certs renew authority`, then renew this again."

@@ -18,7 +18,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::Args;
 use kvstore::local_cluster::{cleanup, stall_detector};
-use kvstore::terminal::{complain, stdout};
+use kvstore::terminal::{print_error, stdout};
 use thiserror::Error;
 
 /// What the demo is asked to do.
@@ -53,7 +53,7 @@ pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
             let output = error.downcast_ref::<OutputError>();
             // Who has read enough hears no more. But not all was seen that success stands for.
             if output.is_none_or(|OutputError(cause)| cause.kind() != ErrorKind::BrokenPipe) {
-                complain(format_args!("kvstore demo: {error:#}"));
+                print_error(format_args!("kvstore demo: {error:#}"));
             }
             ExitCode::FAILURE
         }
@@ -61,7 +61,7 @@ pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
 }
 
 /// This program's own file.
-fn own_program() -> Result<PathBuf> {
+fn current_program() -> Result<PathBuf> {
     std::env::current_exe().context("cannot find this program's own file")
 }
 

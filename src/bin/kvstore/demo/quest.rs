@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use kvstore::client::{Client, Identity};
+use kvstore::client::{Client, WriteId};
 use kvstore::local_cluster::cleanup::prepare;
-use kvstore::local_cluster::stall_detector::Bystander;
+use kvstore::local_cluster::stall_detector::StallDetector;
 use kvstore::local_cluster::{Cluster, list_of_others, place_of};
 use kvstore::types::{ClientId, ClientName, Sequence};
 use kvstore::wire::client::Operation;
 use rustix::process::Signal;
 
-use super::{OutputError, own_program};
+use super::{OutputError, current_program};
 
 /// Within so long a follower must have become a candidate and won.
 const ELECTION_LIMIT: Duration = Duration::from_millis(500);
@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(75);
 /// What the quest found out.
 pub(super) struct Quest {
     cluster: Cluster,
-    bystander: Bystander,
+    bystander: StallDetector,
     failovers: Vec<Failover>,
 }
 
@@ -40,11 +40,11 @@ struct Failover {
 /// # Errors
 /// The first requirement that was not seen to hold, and why.
 pub(super) fn play() -> Result<()> {
-    let program = own_program()?;
+    let program = current_program()?;
     let (cluster, _cleaner) = prepare(&program, 3, list_of_others)?;
     say!("three nodes, data in {}\n", cluster.directory().display())?;
-    let mut quest = Quest { cluster, bystander: Bystander::start(&program)?, failovers: Vec::new() };
-    let first = quest.found()?;
+    let mut quest = Quest { cluster, bystander: StallDetector::start(&program)?, failovers: Vec::new() };
+    let first = quest.bootstrap()?;
     quest.write_three(first)?;
     let leader = quest.kill_the_leader(first)?;
     quest.read_all_from_the_follower(3 - first - leader)?;
@@ -61,7 +61,7 @@ fn seen(requirement: u32, what: &str, how: impl Display) -> Result<(), OutputErr
 }
 
 impl Quest {
-    fn found(&mut self) -> Result<usize> {
+    fn bootstrap(&mut self) -> Result<usize> {
         let start = Instant::now();
         for node in 0..3 {
             self.cluster.start(node)?;
@@ -158,28 +158,28 @@ impl Quest {
     fn check_all_keys(&mut self, node: usize) -> Result<()> {
         for number in 1..=5 {
             // A client asks another node if its own is silent for a quarter of a second.
-            while !self.answers_itself(node, number)? {}
+            while !self.responds_itself(node, number)? {}
         }
         Ok(())
     }
 
     /// Reads a key, and checks its value. Whether the node that was asked gave it; if not, it was kept from it.
-    fn answers_itself(&mut self, node: usize, number: u32) -> Result<bool> {
+    fn responds_itself(&mut self, node: usize, number: u32) -> Result<bool> {
         let (asked, expected) = (Instant::now(), format!("value{number}"));
         let reply = self.cluster.client_of(node)?.get(format!("key{number}"))?;
         ensure!(reply.value.as_deref() == Some(expected.as_bytes()), "key{number} is {:?}", reply.value);
-        let is_its_own = place_of(reply.node)? == node;
-        if !is_its_own {
+        let is_same = place_of(reply.node)? == node;
+        if !is_same {
             self.blame_the_machine(asked, &format!("node {} answered instead", reply.node))?;
         }
-        Ok(is_its_own)
+        Ok(is_same)
     }
 
     /// The same (client id, sequence) twice, with another client's write between: if it were applied
     /// twice, the other's value would be gone.
     fn write_twice(&mut self) -> Result<()> {
         let name = ClientName::new(b"demo").context("a name of four bytes")?;
-        let identity = Identity { client: ClientId::Named(name), sequence: Sequence(1) };
+        let identity = WriteId { client: ClientId::Named(name), sequence: Sequence(1) };
         let operation =
             Operation::Put { key: Bytes::from_static(b"once"), value: Bytes::from_static(b"first") };
         let mut client: Client = self.cluster.client()?;

@@ -7,13 +7,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use kvstore::client::{Client, Options};
 use kvstore::local_cluster::Cluster;
-use kvstore::local_cluster::cleanup::prepare_with_cables;
-use kvstore::local_cluster::proxy::{Mesh, Weather};
+use kvstore::local_cluster::cleanup::prepare_with_links;
+use kvstore::local_cluster::proxy::{LinkConditions, Mesh};
 use kvstore::server::config::DEFAULT_HEARTBEAT_MS;
 use kvstore::terminal::stdin;
 use rustix::process::Signal;
 
-use super::own_program;
+use super::current_program;
 
 const NODES: usize = 3;
 /// With longer timeouts a node would not start.
@@ -21,7 +21,7 @@ pub(super) const SLOWEST: i64 = 200;
 /// Between two writes of the load, at full speed.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a write may take, at full speed, until the next one is tried.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 const HELP: &str = "  kill N       its process dies; the others find nobody at its port
   start N      it comes back, with the data it had
@@ -31,7 +31,7 @@ const HELP: &str = "  kill N       its process dies; the others find nobody at i
   quit         ends all nodes and removes their data";
 
 /// Three nodes, and the cables between them.
-struct Stage {
+struct Playground {
     cluster: Cluster,
     mesh: Mesh,
     is_dead: [bool; NODES],
@@ -40,12 +40,12 @@ struct Stage {
 
 /// Runs until it is told to quit, or hears no more.
 pub(super) fn play(slow: u32) -> Result<()> {
-    let (cluster, mesh, _cleaner) = prepare_with_cables(&own_program()?, NODES, || timings(slow))?;
-    let mut stage = Stage { cluster, mesh, is_dead: [false; NODES], is_cut: [false; NODES] };
+    let (cluster, mesh, _cleaner) = prepare_with_links(&current_program()?, NODES, || timings(slow))?;
+    let mut stage = Playground { cluster, mesh, is_dead: [false; NODES], is_cut: [false; NODES] };
     for node in 0..NODES {
         stage.cluster.start(node)?;
     }
-    let endpoints: Vec<String> = (0..NODES).map(|node| stage.mesh.door(node)).collect();
+    let endpoints: Vec<String> = (0..NODES).map(|node| stage.mesh.listener(node)).collect();
     say!("three nodes; open one of these in a browser:\n")?;
     endpoints.iter().try_for_each(|endpoint| say!("  http://{endpoint}/"))?;
     say!("\nand then tell here what shall happen:\n\n{HELP}\n")?;
@@ -74,7 +74,7 @@ fn timings(slow: u32) -> Vec<String> {
 
 /// A small load, so that there is something to see.
 fn write_all_the_time(endpoints: &[String], slow: u32) {
-    let options = Options::new(endpoints.to_vec()).with_timeout(PATIENCE * slow);
+    let options = Options::new(endpoints.to_vec()).with_timeout(TIMEOUT * slow);
     // Without a majority nothing is written for a while, as the view shows.
     while let Ok(mut client) = Client::connect(options.clone()) {
         for number in 0_u64.. {
@@ -86,7 +86,7 @@ fn write_all_the_time(endpoints: &[String], slow: u32) {
     }
 }
 
-impl Stage {
+impl Playground {
     fn act(&mut self, act: &str, node: &str) -> Result<()> {
         let place =
             node.parse::<usize>().ok().and_then(|id| id.checked_sub(1)).filter(|place| *place < NODES);
@@ -104,7 +104,7 @@ impl Stage {
             "cut" | "continue" => self.is_cut[node] = act == "cut",
             _ => bail!("{act} is none of these:\n{HELP}"),
         }
-        self.set_cables();
+        self.set_links();
         match act {
             "kill" => {
                 self.cluster.signal(node, Signal::KILL)?;
@@ -118,11 +118,11 @@ impl Stage {
     }
 
     /// Doors have ports of their own: that of a dead node must refuse, as its port does.
-    fn set_cables(&self) {
+    fn set_links(&self) {
         for (from, to) in (0..NODES).flat_map(|from| (0..NODES).map(move |to| (from, to))) {
             let (cut, refuses) = (self.is_cut[from] || self.is_cut[to], self.is_dead[to]);
             if from != to {
-                self.mesh.set(from, to, Weather { cut, refuses, ..Weather::default() });
+                self.mesh.set(from, to, LinkConditions { cut, refuses, ..LinkConditions::default() });
             }
         }
     }

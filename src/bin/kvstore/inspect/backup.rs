@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::Path;
 
-use kvstore::kv::{Limits, SnapshotReader, StateMachine};
+use kvstore::kv::{SessionLimits, SnapshotReader, StateMachine};
 use kvstore::storage::{BackupError, FileDisk, OpenError, RestoreError, SnapshotCheck, read_backup};
 use kvstore::terminal::{stdin, write_table};
 use kvstore::wire::client::SessionInfo;
@@ -34,7 +34,7 @@ impl Backup {
         }
         let (disk, name) = FileDisk::of_file(path)?;
         let _progress = watch_reading();
-        let mut reader = SnapshotReader::new(Limits::STANDARD);
+        let mut reader = SnapshotReader::new(SessionLimits::STANDARD);
         let found = read_backup(&mut disk.for_reading(), &name, |_, parts| {
             parts.iter().try_for_each(|part| reader.feed(part)).map_err(anyhow::Error::from)
         })?;
@@ -45,7 +45,8 @@ impl Backup {
         anyhow::ensure!(!io::stdin().is_terminal(), "it is a terminal");
         anyhow::ensure!(!stdin().was_closed(), "it is closed, or /dev/null");
         let invalid = |cause| BackupError::Content { path: STDIN_NAME.to_owned(), cause };
-        let (mut check, mut reader) = (SnapshotCheck::begin(None), SnapshotReader::new(Limits::STANDARD));
+        let (mut check, mut reader) =
+            (SnapshotCheck::begin(None), SnapshotReader::new(SessionLimits::STANDARD));
         let _progress = watch_reading();
         let mut buffer = vec![0; READ_BYTES];
         loop {
@@ -119,7 +120,7 @@ impl Backup {
 }
 
 /// What is told of a file that is none, or of a place where none can be restored.
-pub(crate) fn refusal(path: &Path, error: &anyhow::Error) -> String {
+pub(crate) fn rejection(path: &Path, error: &anyhow::Error) -> String {
     match error.is::<BackupError>() || error.is::<OpenError>() || error.is::<RestoreError>() {
         true => error.to_string(),
         false if path == Path::new(STDIN_PATH) => format!("{STDIN_NAME} is no whole backup: {error:#}"),

@@ -6,7 +6,7 @@ mod entries;
 mod progress;
 mod report;
 
-pub(crate) use backup::{Backup, STDIN_PATH, refusal};
+pub(crate) use backup::{Backup, STDIN_PATH, rejection};
 pub(crate) use progress::watch_reading;
 
 use std::io::Write;
@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use kvstore::kv::{Limits, StateMachine};
+use kvstore::kv::{SessionLimits, StateMachine};
 use kvstore::replica::{check_commands, state_of};
 use kvstore::server::StartError;
 use kvstore::storage::{FileDisk, FileUse, Inspection, OpenError, RecoveredSnapshot, inspect};
-use kvstore::terminal::{complain, stdout};
+use kvstore::terminal::{print_error, stdout};
 
 use crate::after_printing;
 use entries::Span;
@@ -45,7 +45,7 @@ pub(crate) fn run(flags: &InspectFlags) -> ExitCode {
         return run_on_backup(flags);
     }
     if flags.path.exists() && !flags.path.is_dir() {
-        complain(format_args!(
+        print_error(format_args!(
             "kvstore: {} is neither a directory nor a file: name a node's directory, or a backup",
             flags.path.display()
         ));
@@ -54,7 +54,7 @@ pub(crate) fn run(flags: &InspectFlags) -> ExitCode {
     let findings = match Findings::of_directory(&flags.path) {
         Ok(findings) => findings,
         Err(error) => {
-            complain(format_args!("kvstore: {error}"));
+            print_error(format_args!("kvstore: {error}"));
             if !flags.json {
                 return ExitCode::FAILURE;
             }
@@ -68,7 +68,7 @@ pub(crate) fn run(flags: &InspectFlags) -> ExitCode {
         true => writeln!(stdout(), "{}", report.json()),
         false => report.print(&mut stdout()),
     };
-    after_printing(printed, if findings.refusal.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    after_printing(printed, if findings.rejection.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// The same for a backup. Success is a whole one.
@@ -79,9 +79,9 @@ fn run_on_backup(flags: &InspectFlags) -> ExitCode {
         Ok(backup) if flags.json => (writeln!(out, "{}", backup.json(path)), ExitCode::SUCCESS),
         Ok(backup) => (backup.print(path, &mut out), ExitCode::SUCCESS),
         Err(error) => {
-            let refusal = refusal(path, &error);
-            let object = json!({ "file": path.display().to_string(), "whole": false, "message": refusal });
-            let line = if flags.json { object.to_string() } else { refusal };
+            let rejection = rejection(path, &error);
+            let object = json!({ "file": path.display().to_string(), "whole": false, "message": rejection });
+            let line = if flags.json { object.to_string() } else { rejection };
             (writeln!(out, "{line}"), ExitCode::FAILURE)
         }
     };
@@ -94,7 +94,7 @@ struct Findings {
     /// The state in the snapshot, or why it cannot be read.
     state: Option<Result<StateMachine, String>>,
     /// Why a start would be refused.
-    refusal: Option<String>,
+    rejection: Option<String>,
 }
 
 impl Findings {
@@ -102,7 +102,7 @@ impl Findings {
         let _progress = watch_reading();
         let inspection = inspect(&mut FileDisk::read_only(path)?);
         let read = |found: &RecoveredSnapshot| {
-            let state = state_of(&found.snapshot, found.state.clone(), Limits::STANDARD);
+            let state = state_of(&found.snapshot, found.state.clone(), SessionLimits::STANDARD);
             state.map_err(|error| error.to_string())
         };
         let recovered = inspection.recovered.as_ref();
@@ -110,14 +110,14 @@ impl Findings {
         let commands =
             recovered.map(|found| check_commands(&found.entries).map_err(|error| error.to_string()));
         let writable = FileDisk::check_writable(path, used_files(&inspection));
-        let refusals = [
+        let rejections = [
             inspection.verdict.as_ref().err().map(ToString::to_string),
             recovered.and_then(|found| StartError::of_removed(found, path)).map(|error| error.to_string()),
             state.as_ref().and_then(|state| state.as_ref().err().cloned()),
             commands.and_then(Result::err),
             writable.err().map(|error| error.to_string()),
         ];
-        Ok(Self { inspection, state, refusal: refusals.into_iter().flatten().next() })
+        Ok(Self { inspection, state, rejection: rejections.into_iter().flatten().next() })
     }
 }
 

@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use kvstore::terminal::Progress;
+use kvstore::terminal::ProgressReporter;
 
 /// Tells of it until it is dropped, if that takes long.
-pub(crate) fn watch_reading() -> Progress {
+pub(crate) fn watch_reading() -> ProgressReporter {
     let before = read_bytes();
-    Progress::begin("kvstore", move || match (read_bytes() - before) >> 20 {
+    ProgressReporter::begin("kvstore", move || match (read_bytes() - before) >> 20 {
         0 => "reading".to_owned(),
         mebibytes => format!("{mebibytes} MiB"),
     })

@@ -9,7 +9,7 @@ use kvstore::storage::{FileReport, FileUse, Inspection, Recovered, SegmentReport
 use kvstore::terminal::write_table;
 use kvstore::types::{ClientId, ClusterId, Incarnation};
 use kvstore::wire::client::Command;
-use kvstore::wire::entry::{Configuration, Entry, Member, Payload, Reached};
+use kvstore::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload};
 use serde_json::{Value, json};
 
 use super::Findings;
@@ -55,8 +55,8 @@ impl<'a> Report<'a> {
 
     /// What a start would do, in words.
     fn verdict(&self) -> String {
-        if let Some(refusal) = &self.findings.refusal {
-            return format!("would refuse: {refusal}");
+        if let Some(rejection) = &self.findings.rejection {
+            return format!("would refuse: {rejection}");
         }
         let Some(recovered) = self.recovered() else {
             return "would start as a new node: nothing here is a node's".to_owned();
@@ -132,9 +132,9 @@ impl<'a> Report<'a> {
     }
 
     fn peers_json(&self) -> Value {
-        let reached = |(member, seen): &(Member, Reached)| json!({ "id": member.id.0, "boot": seen.boot.0, "index": seen.index.0 });
+        let high_water_mark = |(member, seen): &(Member, HighWaterMark)| json!({ "id": member.id.0, "boot": seen.boot.0, "index": seen.index.0 });
         let peers = self.recovered().map(|recovered| recovered.peers.as_slice()).unwrap_or_default();
-        peers.iter().map(reached).collect()
+        peers.iter().map(high_water_mark).collect()
     }
 
     fn snapshot_json(&self) -> Value {
@@ -172,7 +172,7 @@ impl<'a> Report<'a> {
             "snapshot": self.snapshot_json(),
             "log_entries": recovered.map(|recovered| recovered.entries.len()),
             "last_index": recovered.map(last_index),
-            "would_start": self.findings.refusal.is_none(),
+            "would_start": self.findings.rejection.is_none(),
             "verdict": self.verdict(),
             "segments": self.inspection().segments.iter().map(segment_json).collect::<Vec<_>>(),
             "files": self.inspection().files.iter().map(file).collect::<Vec<_>>(),
@@ -186,10 +186,10 @@ impl<'a> Report<'a> {
 
     /// The same for people.
     pub(super) fn print(&self, out: &mut impl Write) -> io::Result<()> {
-        let told = self.json();
-        write_table(out, &[], facts(&told))?;
+        let reported = self.json();
+        write_table(out, &[], facts(&reported))?;
         writeln!(out)?;
-        let segments = each(&told["segments"]).map(|segment| match segment.get("error") {
+        let segments = each(&reported["segments"]).map(|segment| match segment.get("error") {
             Some(error) => ["-", "damaged", "-", "-", "-", "-", &cell(error)].map(str::to_owned).into(),
             None => vec![
                 cell(&segment["name"]),
@@ -202,20 +202,20 @@ impl<'a> Report<'a> {
             ],
         });
         let files =
-            each(&told["files"]).map(|file| row(file, &["name", "state", "size_bytes", "", "", "", ""]));
+            each(&reported["files"]).map(|file| row(file, &["name", "state", "size_bytes", "", "", "", ""]));
         let heads = ["FILE", "STATE", "BYTES", "USED", "RECORDS", "INDEXES", "TERMS"];
         write_table(out, &heads, segments.chain(files))?;
-        if each(&told["named_sessions"]).next().is_some() {
+        if each(&reported["named_sessions"]).next().is_some() {
             let heads = ["NAMED SESSION", "LAST SEQ IN SNAPSHOT", "WRITES IN LOG", "LAST SEQ IN LOG"];
             let fields = ["name", "last_seq", "writes_in_log", "last_seq_in_log"];
             writeln!(out)?;
-            write_table(out, &heads, each(&told["named_sessions"]).map(|session| row(session, &fields)))?;
+            write_table(out, &heads, each(&reported["named_sessions"]).map(|session| row(session, &fields)))?;
         }
         if self.span.is_some() {
             writeln!(out)?;
-            self.write_entries(&told["entries"], out)?;
+            self.write_entries(&reported["entries"], out)?;
         }
-        writeln!(out, "\n{}", cell(&told["verdict"]))
+        writeln!(out, "\n{}", cell(&reported["verdict"]))
     }
 
     /// Those that were asked for; if the log has none of them, which it has.
@@ -237,22 +237,23 @@ impl<'a> Report<'a> {
 }
 
 /// Name and value of everything there is one of.
-fn facts(told: &Value) -> Vec<Vec<String>> {
-    let known =
-        ["directory", "node", "incarnation", "boot", "term"].into_iter().filter(|name| !told[name].is_null());
-    let mut facts: Vec<(&str, String)> = known.map(|name| (name, cell(&told[name]))).collect();
-    if !told["boot"].is_null() {
-        facts.push(("vote", cell(&told["vote"])));
+fn facts(reported: &Value) -> Vec<Vec<String>> {
+    let known = ["directory", "node", "incarnation", "boot", "term"]
+        .into_iter()
+        .filter(|name| !reported[name].is_null());
+    let mut facts: Vec<(&str, String)> = known.map(|name| (name, cell(&reported[name]))).collect();
+    if !reported["boot"].is_null() {
+        facts.push(("vote", cell(&reported["vote"])));
     }
-    facts.push(("cluster", cell(&told["cluster"])));
+    facts.push(("cluster", cell(&reported["cluster"])));
     let member = |member: &Value| format!("{} ({})", cell(&member["id"]), cell(&member["incarnation"]));
-    let members: Vec<String> = each(&told["members"]).map(member).collect();
-    let reached =
+    let members: Vec<String> = each(&reported["members"]).map(member).collect();
+    let high_water_mark =
         |peer: &Value| format!("node {}: boot {}, index {}", peer["id"], peer["boot"], peer["index"]);
-    let peers: Vec<String> = each(&told["peers_reached"]).map(reached).collect();
+    let peers: Vec<String> = each(&reported["peers_reached"]).map(high_water_mark).collect();
     let lists = [("members", members.join(", ")), ("peers had reached", peers.join("; "))];
     facts.extend(lists.into_iter().filter(|(_, list)| !list.is_empty()));
-    let snapshot = &told["snapshot"];
+    let snapshot = &reported["snapshot"];
     let content = match (&snapshot["error"], &snapshot["keys"]) {
         (Value::Null, Value::Null) => "not read".to_owned(),
         (Value::Null, keys) => format!("{keys} keys, {} sessions", snapshot["sessions"]),

@@ -7,7 +7,7 @@
 //!
 //! # How it asks
 //!
-//! A write goes to the leader, as far as one is known from a [`Welcome`] or a `NotLeader`; else to
+//! A write goes to the leader, as far as one is known from a [`ServerHello`] or a `NotLeader`; else to
 //! any node, which keeps it for 150 ms and answers when it knows better. A read goes to the first
 //! node of the caller's list that answers. Every copy of a write has the same client id and
 //! sequence number, so it is applied once however many arrive.
@@ -16,8 +16,8 @@
 //! |---|---|
 //! | a redirect that is news (a higher term) | that leader is asked at once |
 //! | a connection breaks, or the leader cannot be dialled | all others are asked at once, and told that this leader is silent |
-//! | the leader is silent for [`LEADER_PATIENCE`], or twice as long as it took lately | the same; its late answer is still welcome |
-//! | a node that does not lead is silent for [`PARKED_PATIENCE`], one that reads for [`READ_PATIENCE`] | all others are asked at once |
+//! | the leader is silent for [`LEADER_HEDGE_DELAY`], or twice as long as it took lately | the same; its late answer is still welcome |
+//! | a node that does not lead is silent for [`PARKED_HEDGE_DELAY`], one that reads for [`READ_HEDGE_DELAY`] | all others are asked at once |
 //! | a node under another address than its own names a leader that cannot be dialled | that address is dialled anew: it may be a load balancer's |
 //! | it goes on asking for [`SPARE_PAUSE_MIN`] and longer | it connects to the others, one by one |
 //! | nobody can be asked, and somebody's certificate is not accepted | the end: more dials would not help |
@@ -54,32 +54,32 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::attempts::{Attempts, NamedBy};
-use super::ephemeral_session::OwnSession;
-use super::error::{Error, Identity};
-use super::known_nodes::{KnownNodes, Link, NO_CLUSTER, Node, Route};
+use super::ephemeral_session::EphemeralSession;
+use super::error::{Error, WriteId};
+use super::known_nodes::{KnownNode, KnownNodes, LinkState, NO_CLUSTER, Route};
 use super::reply::Reply;
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterTime, Revision};
 use crate::wire::client::{Operation, Request, RequestBody, Response, ResponseBody, Write};
-use crate::wire::hello::{MemberAddress, Welcome};
+use crate::wire::hello::{MemberAddress, ServerHello};
 
 pub use super::known_nodes::LinkId;
-pub use super::last_error::Trouble;
+pub use super::last_error::LastError;
 
 /// How long the leader may be silent before others are asked beside it; longer if twice as long as
 /// it took lately is longer. Asking others is cheap only for a leader that is gone: one that is busy
 /// would get busier with the copies, take longer, and be asked for more of them.
-pub const LEADER_PATIENCE: Duration = Duration::from_millis(100);
+pub const LEADER_HEDGE_DELAY: Duration = Duration::from_millis(100);
 /// The longest patience with a leader, however long it took lately.
-pub const LEADER_PATIENCE_MAX: Duration = Duration::from_secs(1);
+pub const LEADER_HEDGE_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The same for another node that was sent what only the leader takes: it may keep it for 150 ms.
-pub const PARKED_PATIENCE: Duration = Duration::from_millis(200);
+pub const PARKED_HEDGE_DELAY: Duration = Duration::from_millis(200);
 /// The same for a read: the node may have to wait for an election to end.
-pub const READ_PATIENCE: Duration = Duration::from_millis(250);
+pub const READ_HEDGE_DELAY: Duration = Duration::from_millis(250);
 /// The same for a hand-over, which lasts until the new leader leads.
-pub const TRANSFER_PATIENCE: Duration = Duration::from_secs(2);
+pub const TRANSFER_HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// The same for the next bytes of a backup: other work may delay them.
-pub const BACKUP_PATIENCE: Duration = Duration::from_secs(2);
+pub const BACKUP_HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// How long a request waits for endpoints that the cluster does not list, at most a quarter of its timeout.
 pub const ENDPOINT_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a connection on which we wait may stay without a byte after that patience ended.
@@ -90,7 +90,7 @@ pub const PAUSE_MIN: Duration = Duration::from_millis(2);
 pub const PAUSE_MAX: Duration = Duration::from_millis(20);
 /// So close to its deadline a write whose copies were all refused is not sent once more: the answer
 /// might come too late, and the definite no that its caller is due would become an unknown outcome.
-const LAST_COPY: Duration = Duration::from_millis(100);
+const LAST_ATTEMPT_MARGIN: Duration = Duration::from_millis(100);
 /// A session that has been connected for so long, or up to twice that, connects to one more node, which it does not need
 /// yet: should the leader die, that one can be asked without a dial and a handshake first.
 pub const SPARE_PAUSE_MIN: Duration = Duration::from_millis(500);
@@ -130,37 +130,37 @@ pub enum Action {
         until: Instant,
     },
     /// The request is over. Pulled once; the next one may begin.
-    Finished(Result<Answer, Error>),
+    Finished(Result<Completion, Error>),
 }
 
 /// A node's answer, never a refusal, and how it came about.
-pub type Answer = Reply<ResponseBody>;
+pub type Completion = Reply<ResponseBody>;
 
 /// What the caller wants.
 #[derive(Clone, Debug)]
-enum Asked {
+enum Call {
     Write(Operation),
     Other(RequestBody),
 }
 
-impl Asked {
+impl Call {
     /// Which nodes may answer.
     fn route(&self) -> Route {
         match self {
-            Asked::Write(_)
-            | Asked::Other(
+            Call::Write(_)
+            | Call::Other(
                 RequestBody::Write(_)
                 | RequestBody::Transfer { .. }
                 | RequestBody::Members
                 | RequestBody::ChangeMembers { .. },
             ) => Route::Leader,
-            Asked::Other(
+            Call::Other(
                 RequestBody::Get { stale: true, .. }
                 | RequestBody::Scan { stale: true, .. }
                 | RequestBody::Status
                 | RequestBody::Snapshot,
             ) => Route::Given,
-            Asked::Other(
+            Call::Other(
                 RequestBody::Get { .. }
                 | RequestBody::Scan { .. }
                 | RequestBody::ListSessions
@@ -173,10 +173,10 @@ impl Asked {
 /// The request under way.
 #[derive(Debug)]
 struct Pending {
-    asked: Asked,
+    asked: Call,
     named_by: NamedBy,
     /// Of a write: its name, from its first copy on.
-    identity: Option<Identity>,
+    identity: Option<WriteId>,
     began: Instant,
     deadline: Instant,
     /// Of what may take long: since when no node is at it.
@@ -189,7 +189,7 @@ struct Pending {
     /// The session was found expired, and was replaced for this request.
     renewed: bool,
     /// The newest definite refusal that was no reason to stop.
-    refusal: Option<Error>,
+    rejection: Option<Error>,
     /// A revision that the cluster had reached before the first copy was sent.
     revision_before: Revision,
 }
@@ -206,9 +206,9 @@ struct Pending {
 #[derive(Debug)]
 pub struct Session {
     known: KnownNodes,
-    own: OwnSession,
+    ephemeral: EphemeralSession,
     pending: Option<Pending>,
-    finished: Option<Result<Answer, Error>>,
+    finished: Option<Result<Completion, Error>>,
     closing: Vec<LinkId>,
     /// The cluster time that was heard last, and when.
     cluster_time: Option<(ClusterTime, Instant)>,
@@ -229,7 +229,7 @@ impl Session {
     pub fn new(endpoints: &[String], seed: u64) -> Self {
         Self {
             known: KnownNodes::new(endpoints),
-            own: OwnSession::new(),
+            ephemeral: EphemeralSession::new(),
             pending: None,
             finished: None,
             closing: Vec::new(),
@@ -251,9 +251,9 @@ impl Session {
         now: Instant,
         deadline: Instant,
         operation: Operation,
-        identity: Option<Identity>,
+        identity: Option<WriteId>,
     ) {
-        self.begin_request(now, deadline, Asked::Write(operation), identity);
+        self.begin_request(now, deadline, Call::Write(operation), identity);
     }
 
     /// Begins a request that is no write.
@@ -262,30 +262,30 @@ impl Session {
     /// While another request is under way, or with [`RequestBody::Write`].
     pub fn begin(&mut self, now: Instant, deadline: Instant, body: RequestBody) {
         assert!(!matches!(body, RequestBody::Write(_)), "writes begin with begin_write, which names them");
-        self.begin_request(now, deadline, Asked::Other(body), None);
+        self.begin_request(now, deadline, Call::Other(body), None);
     }
 
     /// The last word of a client that leaves: a write which closes the session that it made for
     /// itself, where that is safe and the leader is connected. Nobody waits for the answer.
     pub fn farewell(&mut self) -> Option<(LinkId, Request)> {
         let link = self.known.leader_link().filter(|_| self.pending.is_none())?;
-        let Identity { client, sequence } = self.own.take_to_close()?;
+        let WriteId { client, sequence } = self.ephemeral.take_to_close()?;
         let (id, time_left_ms) = (self.take_request_id(), 1_000);
         let operation = Operation::CloseSession { client: client.clone() };
         let body = RequestBody::Write(Write { client, sequence, acknowledged: sequence, operation });
-        Some((link, Request { id, time_left_ms, silent_leader: None, body }))
+        Some((link, Request { id, time_left_ms, unresponsive_leader: None, body }))
     }
 
     /// A dial succeeded and the node said welcome.
-    pub fn on_connected(&mut self, now: Instant, link: LinkId, welcome: &Welcome) {
+    pub fn on_connected(&mut self, now: Instant, link: LinkId, server_hello: &ServerHello) {
         let Some(index) = self.known.by_link(link) else { return };
-        let Some(is_news) = self.known.on_connected(link, index, welcome) else {
-            return match welcome.cluster {
+        let Some(is_news) = self.known.on_connected(link, index, server_hello) else {
+            return match server_hello.cluster {
                 Some(_) => self.give_up(now, link, "belongs to another cluster"),
                 None => self.on_empty_node(now, index),
             };
         };
-        if welcome.cluster.is_some() {
+        if server_hello.cluster.is_some() {
             for link in self.known.links_without_cluster().collect::<Vec<_>>() {
                 self.give_up(now, link, NO_CLUSTER);
             }
@@ -295,10 +295,12 @@ impl Session {
             self.put_off_spare(now);
         }
         // The leader's clock runs; others know the time of what they applied last.
-        if welcome.leader == Some(welcome.node) || self.cluster_time_at(now) < Some(welcome.cluster_time) {
-            self.cluster_time = Some((welcome.cluster_time, now));
+        if server_hello.leader == Some(server_hello.node)
+            || self.cluster_time_at(now) < Some(server_hello.cluster_time)
+        {
+            self.cluster_time = Some((server_hello.cluster_time, now));
         }
-        self.on_revision(welcome.revision);
+        self.on_revision(server_hello.revision);
     }
 
     /// The cluster time now, about: it may have stood still. Nothing but a detour depends on that, since the cluster
@@ -308,15 +310,15 @@ impl Session {
     }
 
     /// A dial failed, or a connection was lost.
-    pub fn on_lost(&mut self, now: Instant, link: LinkId, why: impl Into<Trouble>) {
+    pub fn on_lost(&mut self, now: Instant, link: LinkId, why: impl Into<LastError>) {
         let Some(index) = self.known.by_link(link) else { return };
-        if matches!(self.known.node(index).link, Link::Up { .. }) {
+        if matches!(self.known.node(index).link, LinkState::Up { .. }) {
             self.next_spare.1 = SPARE_PAUSE_MIN;
             self.put_off_spare(now);
         }
-        let had_copy = self.drop_copies_on(link);
+        let had_attempt = self.drop_attempts_on(link);
         self.known.on_lost(index, now, why.into());
-        if let Some(pending) = self.pending.as_mut().filter(|_| had_copy) {
+        if let Some(pending) = self.pending.as_mut().filter(|_| had_attempt) {
             pending.fan_out = true;
         }
     }
@@ -330,7 +332,7 @@ impl Session {
     /// This request could not be written whole; the connection is about to be lost, and the
     /// node is not asked again before that.
     pub fn on_not_sent(&mut self, now: Instant, link: LinkId, request: u64) {
-        self.own.on_not_sent(request, link);
+        self.ephemeral.on_not_sent(request, link);
         if let Some(pending) = &mut self.pending
             && pending.attempts.on_not_sent(request, link)
         {
@@ -354,26 +356,26 @@ impl Session {
         self.on_revision(response.revision);
         let request = response.id;
         let settles = match (&response.body, &self.pending) {
-            (ResponseBody::Refused(refused), _) => refused.is_definite(),
+            (ResponseBody::Error(error), _) => error.is_definite(),
             (body, pending) => pending.as_ref().is_some_and(|pending| pending.asked.is_answered_by(body)),
         };
         let pending = self.pending.as_mut();
         match pending.and_then(|pending| pending.attempts.on_answered(request, link, settles)) {
             Some(attempt) => {
                 self.known.on_answered(index);
-                self.on_answer(now, index, &attempt, settles, response);
+                self.handle_response(now, index, &attempt, settles, response);
                 // Only the welcome of a new connection can tell which cluster the node joins.
                 if self.known.links_without_cluster().any(|other| other == link) {
                     self.give_up(now, link, NO_CLUSTER);
                 }
             }
-            None => self.own.on_stray_answered(request, link, &response.body),
+            None => self.ephemeral.on_stray_response(request, link, &response.body),
         }
     }
 
     /// What to do now. To be called until it says [`Action::Wait`].
     pub fn pull(&mut self, now: Instant) -> Action {
-        self.note_silence(now);
+        self.note_unresponsive(now);
         if let Some(link) = self.closing.pop() {
             return Action::Close { link };
         }
@@ -392,7 +394,7 @@ impl Session {
     /// The members as far as they are known: ids and addresses.
     #[must_use]
     pub fn members(&self) -> Vec<MemberAddress> {
-        let known = |node: &Node| node.id.map(|id| MemberAddress { id, address: node.address.clone() });
+        let known = |node: &KnownNode| node.id.map(|id| MemberAddress { id, address: node.address.clone() });
         self.known.nodes().iter().filter_map(known).collect()
     }
 
@@ -402,17 +404,17 @@ impl Session {
     }
 
     /// Why the first of them could not be asked last time.
-    pub(in crate::client) fn first_trouble(&self) -> Trouble {
-        self.known.node(0).trouble.clone().unwrap_or_else(|| "no answer".into())
+    pub(in crate::client) fn first_error(&self) -> LastError {
+        self.known.node(0).last_error.clone().unwrap_or_else(|| "no answer".into())
     }
 
-    fn begin_request(&mut self, now: Instant, deadline: Instant, asked: Asked, identity: Option<Identity>) {
+    fn begin_request(&mut self, now: Instant, deadline: Instant, asked: Call, identity: Option<WriteId>) {
         assert!(self.pending.is_none() && self.finished.is_none(), "one request at a time");
         self.known.begin_request();
         let named_by = match &asked {
-            Asked::Other(_) => NamedBy::Nobody,
-            Asked::Write(_) if identity.is_some() => NamedBy::Caller,
-            Asked::Write(_) => NamedBy::Session,
+            Call::Other(_) => NamedBy::Unnamed,
+            Call::Write(_) if identity.is_some() => NamedBy::Caller,
+            Call::Write(_) => NamedBy::Session,
         };
         self.pending = Some(Pending {
             asked,
@@ -425,7 +427,7 @@ impl Session {
             fan_out: false,
             pause_until: None,
             renewed: false,
-            refusal: None,
+            rejection: None,
             revision_before: self.revision,
         });
     }

@@ -8,7 +8,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::types::{ClientId, ClusterId, NodeId, Sequence, Term};
-use crate::wire::client::{Outcome, Refused, Write};
+use crate::wire::client::{Outcome, RequestError, Write};
 
 const NODES: u64 = 3;
 
@@ -95,7 +95,7 @@ impl Cluster {
             5 => self.term += 1,
             _ if !self.held.is_empty() => {
                 let (link, id, write) = self.held.swap_remove(self.rng.random_range(0..self.held.len()));
-                let body = self.answer(&write);
+                let body = self.respond(&write);
                 let revision = Revision(self.applied.get(&name(&write)).copied().unwrap_or(self.revision));
                 session.on_response(now, link, Response { id, revision, body });
             }
@@ -110,7 +110,7 @@ impl Cluster {
         }
         self.links.insert(link, node);
         let member = |id| MemberAddress { id: NodeId(id), address: Self::address(id) };
-        let welcome = Welcome {
+        let server_hello = ServerHello {
             cluster: Some(ClusterId(1)),
             node: NodeId(node),
             cluster_time: ClusterTime(self.revision),
@@ -119,7 +119,7 @@ impl Cluster {
             leader: self.rng.random_bool(0.7).then(|| NodeId(self.rng.random_range(1..=NODES))),
             members: (1..=NODES).map(member).collect(),
         };
-        session.on_connected(now, link, &welcome);
+        session.on_connected(now, link, &server_hello);
     }
 
     /// Applies a write unless it was, or its client has expired.
@@ -132,37 +132,37 @@ impl Cluster {
         is_new
     }
 
-    fn answer(&mut self, write: &Write) -> ResponseBody {
+    fn respond(&mut self, write: &Write) -> ResponseBody {
         let id = self.rng.random_range(1..=NODES);
         let leader =
             self.rng.random_bool(0.7).then(|| MemberAddress { id: NodeId(id), address: Self::address(id) });
-        let refused = match self.rng.random_range(0..12) {
-            0..4 => Refused::NotLeader { term: Term(self.term), leader },
-            4 => Refused::NoLeader,
-            5 => Refused::Busy("full".into()),
+        let error = match self.rng.random_range(0..12) {
+            0..4 => RequestError::NotLeader { term: Term(self.term), leader },
+            4 => RequestError::NoLeader,
+            5 => RequestError::Busy("full".into()),
             6 => {
                 self.loose.push(write.clone());
-                Refused::LeadershipLost
+                RequestError::LeadershipLost
             }
             7 if !self.applied.contains_key(&name(write)) => {
                 self.expired.insert(write.client.clone());
-                self.refuse_expired(write)
+                self.reject_expired(write)
             }
-            8 if self.rng.random_bool(0.2) => Refused::TooLarge("by some other measure".into()),
-            _ if self.expired.contains(&write.client) => self.refuse_expired(write),
+            8 if self.rng.random_bool(0.2) => RequestError::TooLarge("by some other measure".into()),
+            _ if self.expired.contains(&write.client) => self.reject_expired(write),
             _ => {
                 let cached = !self.apply(write);
                 return ResponseBody::Written { outcome: Outcome::Done, cached };
             }
         };
-        ResponseBody::Refused(refused)
+        ResponseBody::Error(error)
     }
 
     /// Some nodes remember that a client never wrote, and some forgot it.
-    fn refuse_expired(&mut self, write: &Write) -> Refused {
+    fn reject_expired(&mut self, write: &Write) -> RequestError {
         let wrote = self.applied.keys().any(|(client, _)| *client == write.client);
         let unused = !wrote && self.rng.random_bool(0.5);
-        Refused::SessionExpired { cluster_time: ClusterTime(self.revision), unused }
+        RequestError::SessionExpired { cluster_time: ClusterTime(self.revision), unused }
     }
 
     /// Whether this name can still be applied by a copy that is under way.
@@ -177,7 +177,7 @@ fn name(write: &Write) -> Name {
 }
 
 /// One write under random events; what was reported, and under how many names it was sent.
-fn run_write(session: &mut Session, cluster: &mut Cluster, now: &mut Instant) -> Result<Answer, Error> {
+fn run_write(session: &mut Session, cluster: &mut Cluster, now: &mut Instant) -> Result<Completion, Error> {
     let deadline = *now + Duration::from_secs(2);
     let operation = Operation::Put { key: Bytes::from_static(b"k"), value: Bytes::new() };
     session.begin_write(*now, deadline, operation, None);
@@ -216,10 +216,10 @@ fn random_events_never_lead_to_a_false_report() {
             let open = sent.iter().filter(|name| cluster.may_yet_be_applied(name));
             let open = open.filter(|name| !cluster.applied.contains_key(name)).count();
             match result {
-                Ok(answer) => {
+                Ok(response) => {
                     assert_eq!((applied, open), (1, 0), "seed {seed}: {sent:?}");
-                    assert!(!answer.cached, "seed {seed}: nothing of it was applied before it began");
-                    cached += usize::from(1 < answer.attempts);
+                    assert!(!response.cached, "seed {seed}: nothing of it was applied before it began");
+                    cached += usize::from(1 < response.attempts);
                     done += 1;
                 }
                 Err(error) if error.is_definite() => {

@@ -3,13 +3,13 @@
 use rand::RngExt;
 
 use super::{
-    Action, Asked, BACKUP_PATIENCE, ENDPOINT_CHECK_TIMEOUT, GIVE_UP, LAST_COPY, LEADER_PATIENCE,
-    LEADER_PATIENCE_MAX, LinkId, PARKED_PATIENCE, PAUSE_MAX, PAUSE_MIN, Pending, READ_PATIENCE,
-    SPARE_PAUSE_MAX, Session, TAKEN_WITHIN, TRANSFER_PATIENCE,
+    Action, BACKUP_HEDGE_DELAY, Call, ENDPOINT_CHECK_TIMEOUT, GIVE_UP, LAST_ATTEMPT_MARGIN,
+    LEADER_HEDGE_DELAY, LEADER_HEDGE_DELAY_MAX, LinkId, PARKED_HEDGE_DELAY, PAUSE_MAX, PAUSE_MIN, Pending,
+    READ_HEDGE_DELAY, SPARE_PAUSE_MAX, Session, TAKEN_WITHIN, TRANSFER_HEDGE_DELAY,
 };
 use crate::client::core::attempts::{Attempt, NamedBy};
-use crate::client::core::error::{Error, Identity};
-use crate::client::core::known_nodes::{Link, Route};
+use crate::client::core::error::{Error, WriteId};
+use crate::client::core::known_nodes::{LinkState, Route};
 use crate::time::{Duration, Instant};
 use crate::types::Sequence;
 use crate::wire::client::{Request, RequestBody, Write};
@@ -34,9 +34,9 @@ impl Session {
         }
         let pending = self.pending_mut();
         let (route, patient, fan_out) =
-            (pending.asked.route(), pending.attempts.wait_patiently(), pending.fan_out);
+            (pending.asked.route(), pending.attempts.is_within_hedge_delay(), pending.fan_out);
         let to_leader = route == Route::Leader;
-        let asks_how_it_is = matches!(pending.asked, Asked::Other(RequestBody::Status));
+        let asks_how_it_is = matches!(pending.asked, Call::Other(RequestBody::Status));
         let fan_out = fan_out || to_leader && self.known.leader_is_demoted(now);
         let knows_better =
             |index: usize| to_leader && self.known.is_leader(index) && !self.known.leader_is_awaited();
@@ -79,9 +79,9 @@ impl Session {
     /// Sends to a node, dials it, or waits for the dial that is under way.
     fn turn_to(&mut self, index: usize, now: Instant) -> Action {
         match self.known.node(index).link {
-            Link::Up { link } => Action::Send { link, request: self.next_copy(index, link, now) },
-            Link::Down => self.dial(index, now),
-            Link::Dialling { .. } => self.wait(now),
+            LinkState::Up { link } => Action::Send { link, request: self.next_attempt(index, link, now) },
+            LinkState::Down => self.dial(index, now),
+            LinkState::Dialling { .. } => self.wait(now),
         }
     }
 
@@ -114,7 +114,7 @@ impl Session {
     fn wait(&mut self, now: Instant) -> Action {
         let is_due = self.next_spare.0 <= now;
         let pending = self.pending_mut();
-        if is_due && pending.attempts.wait_patiently() && pending.asked.route() != Route::Given {
+        if is_due && pending.attempts.is_within_hedge_delay() && pending.asked.route() != Route::Given {
             self.put_off_spare(now);
             if let Some(index) = self.known.unconnected(now) {
                 return self.dial(index, now);
@@ -127,15 +127,15 @@ impl Session {
     }
 
     /// One more copy of the request, for this node.
-    fn next_copy(&mut self, index: usize, link: LinkId, now: Instant) -> Request {
+    fn next_attempt(&mut self, index: usize, link: LinkId, now: Instant) -> Request {
         let id = self.take_request_id();
         let body = self.next_body(now);
-        let silent_leader = self.known.silent_leader_for(index, now);
+        let unresponsive_leader = self.known.unresponsive_leader_for(index, now);
         let leads = self.known.is_leader(index);
         self.known.on_asked(index);
         let (usual, leader_term) = (self.usual, self.known.leader_term());
         let pending = self.pending_mut();
-        let patient_until = now + pending.patience(leads, usual);
+        let patient_until = now + pending.timeout(leads, usual);
         pending.attempts.on_sent(Attempt {
             request: id,
             link,
@@ -150,7 +150,7 @@ impl Session {
         Request {
             id,
             time_left_ms: u32::try_from(time_left).unwrap_or(u32::MAX),
-            silent_leader: silent_leader.filter(|_| pending.asked.route() == Route::Leader),
+            unresponsive_leader: unresponsive_leader.filter(|_| pending.asked.route() == Route::Leader),
             body,
         }
     }
@@ -159,31 +159,31 @@ impl Session {
         let cluster_time = self.cluster_time_at(now).expect("a welcome came before");
         let pending = self.pending.as_mut().expect("a request is under way");
         let operation = match &pending.asked {
-            Asked::Other(body) => return body.clone(),
-            Asked::Write(operation) => operation.clone(),
+            Call::Other(body) => return body.clone(),
+            Call::Write(operation) => operation.clone(),
         };
         let identity =
-            pending.identity.get_or_insert_with(|| self.own.next_identity(cluster_time, &mut self.rng));
-        let Identity { client, sequence } = identity.clone();
+            pending.identity.get_or_insert_with(|| self.ephemeral.next_identity(cluster_time, &mut self.rng));
+        let WriteId { client, sequence } = identity.clone();
         let acknowledged = match pending.named_by {
             NamedBy::Session => sequence,
-            NamedBy::Caller | NamedBy::Nobody => Sequence(0),
+            NamedBy::Caller | NamedBy::Unnamed => Sequence(0),
         };
         RequestBody::Write(Write { client, sequence, acknowledged, operation })
     }
 
     /// Notices dials and copies that have waited too long.
-    pub(super) fn note_silence(&mut self, now: Instant) {
+    pub(super) fn note_unresponsive(&mut self, now: Instant) {
         let began = self.pending.as_ref().map(|pending| pending.began);
-        let (mut given_up, silent) = self.known.note_slow_dials(now, began);
+        let (mut given_up, unresponsive) = self.known.note_slow_dials(now, began);
         if let Some(pending) = &mut self.pending {
             // Nobody waits for the dial if a copy is in good hands.
-            pending.fan_out |= silent && !pending.attempts.wait_patiently();
+            pending.fan_out |= unresponsive && !pending.attempts.is_within_hedge_delay();
             for attempt in pending.attempts.in_flight() {
                 if !attempt.overdue && attempt.patient_until <= now {
                     attempt.overdue = true;
                     pending.fan_out = true;
-                    self.known.on_silent(attempt.link, now);
+                    self.known.on_unresponsive(attempt.link, now);
                 }
                 if attempt.give_up_at <= now {
                     given_up.push(attempt.link);
@@ -209,10 +209,10 @@ impl Pending {
     /// When it ends at the latest, as things stand.
     pub(super) fn ends_at(&mut self, now: Instant) -> Instant {
         let takes_long =
-            matches!(self.asked, Asked::Other(RequestBody::Snapshot | RequestBody::Backup { .. }));
+            matches!(self.asked, Call::Other(RequestBody::Snapshot | RequestBody::Backup { .. }));
         // A node that refuses does so earlier; one that is busy may have a place soon.
-        let is_taken = self.attempts.in_flight().iter().any(|copy| copy.sent_at + GIVE_UP <= now);
-        if !takes_long || is_taken || matches!(self.refusal, Some(Error::Busy(_))) {
+        let is_taken = self.attempts.in_flight().iter().any(|attempt| attempt.sent_at + GIVE_UP <= now);
+        if !takes_long || is_taken || matches!(self.rejection, Some(Error::Busy(_))) {
             self.untaken_since = None;
             return self.deadline;
         }
@@ -221,23 +221,23 @@ impl Pending {
 
     /// Whether another copy could only spoil what is certain: that the write was not applied.
     fn must_rest(&self, now: Instant) -> bool {
-        let last_copy = LAST_COPY.min(self.deadline.since(self.began) / 10);
-        let is_refused = self.attempts.sent() > 0 && !self.attempts.perhaps_applied();
-        matches!(self.asked, Asked::Write(_)) && is_refused && self.deadline.since(now) < last_copy
+        let last_attempt_margin = LAST_ATTEMPT_MARGIN.min(self.deadline.since(self.began) / 10);
+        let is_rejected = self.attempts.sent() > 0 && !self.attempts.perhaps_applied();
+        matches!(self.asked, Call::Write(_)) && is_rejected && self.deadline.since(now) < last_attempt_margin
     }
 
     /// How long a node may be silent before others are asked beside it.
-    fn patience(&self, leads: bool, usual: Duration) -> Duration {
+    fn timeout(&self, leads: bool, usual: Duration) -> Duration {
         match (self.asked.route(), &self.asked) {
             // A snapshot takes as long as it takes, and another node would only take one more.
-            (_, Asked::Other(RequestBody::Snapshot | RequestBody::Backup { snapshot: None, .. })) => {
+            (_, Call::Other(RequestBody::Snapshot | RequestBody::Backup { snapshot: None, .. })) => {
                 self.deadline.since(self.began)
             }
-            (_, Asked::Other(RequestBody::Backup { .. })) => BACKUP_PATIENCE,
-            (Route::Any | Route::Given, _) => READ_PATIENCE,
-            (Route::Leader, Asked::Other(RequestBody::Transfer { .. })) if leads => TRANSFER_PATIENCE,
-            (Route::Leader, _) if leads => (usual * 2).clamp(LEADER_PATIENCE, LEADER_PATIENCE_MAX),
-            (Route::Leader, _) => PARKED_PATIENCE,
+            (_, Call::Other(RequestBody::Backup { .. })) => BACKUP_HEDGE_DELAY,
+            (Route::Any | Route::Given, _) => READ_HEDGE_DELAY,
+            (Route::Leader, Call::Other(RequestBody::Transfer { .. })) if leads => TRANSFER_HEDGE_DELAY,
+            (Route::Leader, _) if leads => (usual * 2).clamp(LEADER_HEDGE_DELAY, LEADER_HEDGE_DELAY_MAX),
+            (Route::Leader, _) => PARKED_HEDGE_DELAY,
         }
     }
 }

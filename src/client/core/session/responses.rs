@@ -1,15 +1,15 @@
 //! Answers: what they mean, and how a request ends.
 
-use super::{Answer, Asked, BUSY_FACTOR, LinkId, OwnSession, Pending, Session};
-use crate::client::core::attempts::{Attempt, Meaning, NamedBy, meaning_of};
-use crate::client::core::error::{Error, Identity, UnknownReason};
-use crate::client::core::known_nodes::{ASTRAY, NO_CLUSTER, Route};
+use super::{BUSY_FACTOR, Call, Completion, EphemeralSession, LinkId, Pending, Session};
+use crate::client::core::attempts::{Attempt, NamedBy, RetryDecision, meaning_of};
+use crate::client::core::error::{Error, UnknownReason, WriteId};
+use crate::client::core::known_nodes::{NO_CLUSTER, Route, WRONG_NODE};
 use crate::time::Instant;
 use crate::types::{ClusterTime, Revision, Sequence};
-use crate::wire::client::{Refused, RequestBody, Response, ResponseBody};
+use crate::wire::client::{RequestBody, RequestError, Response, ResponseBody};
 
 impl Session {
-    pub(super) fn on_answer(
+    pub(super) fn handle_response(
         &mut self,
         now: Instant,
         index: usize,
@@ -19,7 +19,7 @@ impl Session {
     ) {
         let Response { revision, body, .. } = response;
         match body {
-            ResponseBody::Refused(refused) => self.on_refused(now, index, refused),
+            ResponseBody::Error(error) => self.on_error_response(now, index, error),
             body if settles => {
                 self.note_leader(now, index, attempt);
                 self.on_result(index, revision, body);
@@ -37,13 +37,13 @@ impl Session {
         let pending = self.pending.as_ref().expect("only called while a request is under way");
         let leader = match &pending.asked {
             // The leader that was answers, once it knows the new one.
-            Asked::Other(RequestBody::Transfer { to }) => Some(*to),
+            Call::Other(RequestBody::Transfer { to }) => Some(*to),
             _ => self.known.node(index).id,
         };
         if let Some(leader) = leader.filter(|_| pending.asked.route() == Route::Leader) {
             self.known.on_led(leader, attempt.leader_term);
         }
-        if matches!(pending.asked, Asked::Write(_)) && attempt.to_leader {
+        if matches!(pending.asked, Call::Write(_)) && attempt.to_leader {
             self.usual = (self.usual * 3 + now.since(attempt.sent_at)) / 4;
         }
     }
@@ -51,71 +51,73 @@ impl Session {
     fn on_result(&mut self, index: usize, revision: Revision, body: ResponseBody) {
         let pending = self.pending.as_ref().expect("only called while a request is under way");
         let known_before = revision <= pending.revision_before || !pending.attempts.perhaps_applied();
-        let answer = Answer {
+        let response = Completion {
             revision,
             node: self.known.node(index).id.expect("its welcome told"),
             attempts: pending.attempts.sent(),
             cached: matches!(body, ResponseBody::Written { cached: true, .. }) && known_before,
             value: body,
         };
-        self.finish(Ok(answer));
+        self.finish(Ok(response));
     }
 
-    fn on_refused(&mut self, now: Instant, index: usize, refused: Refused) {
+    fn on_error_response(&mut self, now: Instant, index: usize, rejection: RequestError) {
         let pending = self.pending.as_mut().expect("only called while a request is under way");
         let doubt = pending.is_in_doubt();
-        match &refused {
-            Refused::Busy(message) => pending.refusal = Some(Error::Busy(message.clone())),
+        match &rejection {
+            RequestError::Busy(message) => pending.rejection = Some(Error::Busy(message.clone())),
             // What a node of a cluster has said goes before it.
-            Refused::NoCluster(message) => {
-                if matches!(pending.refusal, None | Some(Error::NoCluster(_))) {
-                    pending.refusal = Some(Error::NoCluster(message.clone()));
+            RequestError::NoCluster(message) => {
+                if matches!(pending.rejection, None | Some(Error::NoCluster(_))) {
+                    pending.rejection = Some(Error::NoCluster(message.clone()));
                 }
             }
-            _ => pending.refusal = Some(Error::NoLeader),
+            _ => pending.rejection = Some(Error::NoLeader),
         }
         if pending.named_by == NamedBy::Session {
             // Nothing was written under an id of this client yet. It was made of the time that some node told, which may be
             // one that has just been let in, and may be too old for the others.
-            let is_first = |identity: &mut Identity| identity.sequence == Sequence(1);
-            if !refused.is_definite() {
-                self.own.on_copy_lost();
+            let is_first = |identity: &mut WriteId| identity.sequence == Sequence(1);
+            if !rejection.is_definite() {
+                self.ephemeral.on_attempt_lost();
             } else if !doubt && pending.identity.take_if(is_first).is_some() {
-                self.own = OwnSession::new();
+                self.ephemeral = EphemeralSession::new();
             }
         }
-        match &refused {
-            Refused::NoLeader => self.known.on_no_leader(index),
-            Refused::NoCluster(_) => self.known.on_no_cluster(index, now),
+        match &rejection {
+            RequestError::NoLeader => self.known.on_no_leader(index),
+            RequestError::NoCluster(_) => self.known.on_no_cluster(index, now),
             _ => {}
         }
         let meaning =
-            meaning_of(&refused, pending.named_by, doubt, pending.renewed, pending.identity.as_ref());
-        let is_lost = matches!(refused, Refused::NoLeader | Refused::NoCluster(_));
+            meaning_of(&rejection, pending.named_by, doubt, pending.renewed, pending.identity.as_ref());
+        let is_lost = matches!(rejection, RequestError::NoLeader | RequestError::NoCluster(_));
         let is_lost_alone = is_lost && self.known.nodes().len() == 1;
-        if let Refused::NotLeader { term, leader } = &refused {
+        if let RequestError::NotLeader { term, leader } = &rejection {
             let is_news = self.known.on_not_leader(index, *term, leader.clone());
             self.cut_pause_if(is_news);
         }
-        let is_about_one = matches!(refused, Refused::NoCluster(_)) && self.was_last_given(now);
+        let is_about_one = matches!(rejection, RequestError::NoCluster(_)) && self.was_last_given(now);
         match meaning {
-            Meaning::AskOn if is_about_one => {
-                let refusal = self.pending_mut().refusal.take().expect("it was noted above");
-                self.finish(Err(refusal));
+            RetryDecision::RetryNow if is_about_one => {
+                let reject = self.pending_mut().rejection.take().expect("it was noted above");
+                self.finish(Err(reject));
             }
             // It may have just started: its next welcome may name others.
-            Meaning::AskOn if is_lost_alone => self.hang_up(now, index, "it knew no leader"),
+            RetryDecision::RetryNow if is_lost_alone => self.hang_up(now, index, "it knew no leader"),
             // The next dial looks the name up again.
-            Meaning::AskOn if self.known.node(index).hides.is_some() => self.hang_up(now, index, ASTRAY),
-            Meaning::AskOn if self.known.node(index).given => self.try_again_for_leader(now, index),
-            Meaning::AskOn => {}
-            Meaning::AskLater => self.pause(now, BUSY_FACTOR),
-            Meaning::Renew(cluster_time) => self.renew(now, cluster_time),
-            // What is full is one node's disk, and any other will do.
-            Meaning::End(error @ Error::NoSpace(_)) if self.others_may_do(now) => {
-                self.pending_mut().refusal = Some(error);
+            RetryDecision::RetryNow if self.known.node(index).hides.is_some() => {
+                self.hang_up(now, index, WRONG_NODE)
             }
-            Meaning::End(error) => self.finish(Err(error)),
+            RetryDecision::RetryNow if self.known.node(index).given => self.try_again_for_leader(now, index),
+            RetryDecision::RetryNow => {}
+            RetryDecision::RetryLater => self.pause(now, BUSY_FACTOR),
+            RetryDecision::Renew(cluster_time) => self.renew(now, cluster_time),
+            // What is full is one node's disk, and any other will do.
+            RetryDecision::Fail(error @ Error::NoSpace(_)) if self.others_may_do(now) => {
+                self.pending_mut().rejection = Some(error);
+            }
+            RetryDecision::Fail(error) => self.finish(Err(error)),
         }
     }
 
@@ -150,7 +152,7 @@ impl Session {
         if let Some(error @ Error::LeaderUnreachable { .. }) =
             self.known.unreachable_leader().filter(|_| is_alias)
         {
-            self.pending_mut().refusal = Some(error);
+            self.pending_mut().rejection = Some(error);
             self.hang_up(now, index, "it does not lead");
         }
     }
@@ -164,7 +166,7 @@ impl Session {
 
     /// The write was not applied under the id that it had, and cannot be any more: it goes on under a new one.
     fn renew(&mut self, now: Instant, cluster_time: ClusterTime) {
-        self.own = OwnSession::new();
+        self.ephemeral = EphemeralSession::new();
         self.cluster_time = Some((cluster_time, now));
         let pending = self.pending_mut();
         pending.identity = None;
@@ -173,13 +175,13 @@ impl Session {
         self.known.begin_request();
     }
 
-    pub(super) fn finish(&mut self, result: Result<Answer, Error>) {
+    pub(super) fn finish(&mut self, result: Result<Completion, Error>) {
         let mut pending = self.pending.take().expect("only called while a request is under way");
         if pending.named_by == NamedBy::Session {
-            let copies = pending.attempts.in_flight().iter();
-            self.own.leave_behind(copies.map(|copy| (copy.request, copy.link)));
+            let attempts = pending.attempts.in_flight().iter();
+            self.ephemeral.leave_behind(attempts.map(|attempt| (attempt.request, attempt.link)));
             if let Err(error) = &result {
-                self.own.on_failed(error);
+                self.ephemeral.on_failed(error);
             }
         }
         self.finished = Some(result);
@@ -198,9 +200,9 @@ impl Session {
     #[must_use]
     pub fn hindrance(&self) -> Option<Error> {
         let pending = self.pending.as_ref()?;
-        match &pending.refusal {
+        match &pending.rejection {
             Some(Error::NoLeader) => Some(self.known.unreachable_leader().unwrap_or(Error::NoLeader)),
-            Some(refusal) => Some(refusal.clone()),
+            Some(rejection) => Some(rejection.clone()),
             None if 0 < pending.attempts.sent() => None,
             None => Some(self.known.none_reachable()),
         }
@@ -212,21 +214,21 @@ impl Session {
         let error = match pending.is_in_doubt() {
             true => Error::Unknown {
                 identity: pending.identity.clone(),
-                reason: UnknownReason::LaterRefusal(error.to_string()),
+                reason: UnknownReason::LaterRejection(error.to_string()),
             },
             false => error,
         };
         self.finish(Err(error));
     }
 
-    pub(super) fn drop_copies_on(&mut self, link: LinkId) -> bool {
-        self.own.on_link_lost(link);
+    pub(super) fn drop_attempts_on(&mut self, link: LinkId) -> bool {
+        self.ephemeral.on_link_lost(link);
         let Some(pending) = &mut self.pending else { return false };
-        let had_copy = pending.attempts.on_link_lost(link);
-        if had_copy && pending.named_by == NamedBy::Session {
-            self.own.on_copy_lost();
+        let had_attempt = pending.attempts.on_link_lost(link);
+        if had_attempt && pending.named_by == NamedBy::Session {
+            self.ephemeral.on_attempt_lost();
         }
-        had_copy
+        had_attempt
     }
 
     pub(super) fn on_revision(&mut self, revision: Revision) {
@@ -241,27 +243,27 @@ impl Pending {
     /// Whether it may have had an effect. Only what the leader takes can have one, but for a look at the members.
     fn is_in_doubt(&self) -> bool {
         let may_have =
-            self.asked.route() == Route::Leader && !matches!(self.asked, Asked::Other(RequestBody::Members));
+            self.asked.route() == Route::Leader && !matches!(self.asked, Call::Other(RequestBody::Members));
         may_have && self.attempts.perhaps_applied()
     }
 }
 
-impl Asked {
+impl Call {
     pub(super) fn is_answered_by(&self, body: &ResponseBody) -> bool {
         match self {
-            Asked::Write(_) => matches!(body, ResponseBody::Written { .. }),
-            Asked::Other(RequestBody::Get { .. }) => matches!(body, ResponseBody::Value(_)),
-            Asked::Other(RequestBody::Scan { .. }) => matches!(body, ResponseBody::Rows { .. }),
-            Asked::Other(RequestBody::Status) => matches!(body, ResponseBody::Status(_)),
-            Asked::Other(RequestBody::Transfer { .. }) => matches!(body, ResponseBody::Transferred),
-            Asked::Other(RequestBody::ListSessions) => matches!(body, ResponseBody::Sessions(_)),
-            Asked::Other(RequestBody::Snapshot) => matches!(body, ResponseBody::SnapshotSaved(_)),
-            Asked::Other(RequestBody::Backup { .. }) => matches!(body, ResponseBody::BackupChunk { .. }),
-            Asked::Other(RequestBody::Members) => matches!(body, ResponseBody::Members(_)),
-            Asked::Other(RequestBody::ChangeMembers { .. }) => {
+            Call::Write(_) => matches!(body, ResponseBody::Written { .. }),
+            Call::Other(RequestBody::Get { .. }) => matches!(body, ResponseBody::Value(_)),
+            Call::Other(RequestBody::Scan { .. }) => matches!(body, ResponseBody::Pairs { .. }),
+            Call::Other(RequestBody::Status) => matches!(body, ResponseBody::Status(_)),
+            Call::Other(RequestBody::Transfer { .. }) => matches!(body, ResponseBody::Transferred),
+            Call::Other(RequestBody::ListSessions) => matches!(body, ResponseBody::Sessions(_)),
+            Call::Other(RequestBody::Snapshot) => matches!(body, ResponseBody::SnapshotSaved(_)),
+            Call::Other(RequestBody::Backup { .. }) => matches!(body, ResponseBody::BackupChunk { .. }),
+            Call::Other(RequestBody::Members) => matches!(body, ResponseBody::Members(_)),
+            Call::Other(RequestBody::ChangeMembers { .. }) => {
                 matches!(body, ResponseBody::MembersChanged(_))
             }
-            Asked::Other(RequestBody::Write(_)) => unreachable!("writes are kept as Asked::Write"),
+            Call::Other(RequestBody::Write(_)) => unreachable!("writes are kept as Asked::Write"),
         }
     }
 }

@@ -1,9 +1,9 @@
 use super::*;
-use crate::replica::membership::goals::{Plan, plan};
+use crate::replica::membership::goals::{ChangePlan, plan};
 use crate::time::Duration;
 use crate::types::{ClusterId, Incarnation};
 use crate::wire::client::MemberChange;
-use crate::wire::cluster_version::Levels;
+use crate::wire::cluster_version::VersionRange;
 
 mod advice;
 
@@ -13,27 +13,32 @@ fn member(id: u64) -> Member {
 
 fn cluster(voters: &[u64]) -> Configuration {
     let voters = voters.iter().map(|id| (member(*id), format!("db{id}:9001")));
-    Configuration::founding(ClusterId(1), 1, voters).unwrap()
+    Configuration::bootstrap(ClusterId(1), 1, voters).unwrap()
 }
 
 /// Node 1 leads; these others answer, keep up, and are linked to everybody.
-fn facts(now: &Configuration, answering: &[u64]) -> Facts {
+fn facts(now: &Configuration, answering: &[u64]) -> ClusterFacts {
     let links: Vec<Member> = now.members().collect();
     let fact = |id: &u64| {
-        let fact =
-            Fact { answers: true, is_current: true, is_ready: true, links: links.clone(), ..Fact::default() };
+        let fact = MemberFacts {
+            is_responsive: true,
+            is_current: true,
+            is_ready: true,
+            links: links.clone(),
+            ..MemberFacts::default()
+        };
         (member(*id), fact)
     };
     let members = answering.iter().map(fact).collect();
-    let program = Program { levels: Levels { lowest: 1, highest: 1 }, runs_for: Duration::ZERO };
-    let upgrade = Upgrade { own: program, next: None, after: Duration::ZERO };
-    Facts { own: member(1), own_address: None, members, knocks: BTreeMap::new(), upgrade }
+    let program = Program { versions: VersionRange { lowest: 1, highest: 1 }, runs_for: Duration::ZERO };
+    let upgrade = Upgrade { local: program, next: None, after: Duration::ZERO };
+    ClusterFacts { local: member(1), local_address: None, members, join_requests: BTreeMap::new(), upgrade }
 }
 
 fn wish(now: &Configuration, answering: &[u64], change: &MemberChange) -> Result<Configuration, String> {
     match plan(now, &facts(now, answering), change)? {
-        Plan::Change(next) => Ok(next),
-        Plan::Nothing => Ok(now.clone()),
+        ChangePlan::Change(next) => Ok(next),
+        ChangePlan::Nothing => Ok(now.clone()),
     }
 }
 
@@ -46,20 +51,25 @@ fn replace(old: u64, new: Option<u64>) -> MemberChange {
 }
 
 /// What is known if these answer, and each node that is awaited comes, answers and keeps up.
-fn come(now: &Configuration, answering: &[u64]) -> Facts {
+fn come(now: &Configuration, answering: &[u64]) -> ClusterFacts {
     let mut known = facts(now, answering);
-    let awaited = now.rows().iter().filter(|row| row.is_awaited());
-    known.knocks = awaited
-        .map(|row| {
-            let member = Member { id: row.id, incarnation: Incarnation(row.id.0 + 100) };
-            (row.id, Knock { member, address: format!("new{}:9001", row.id) })
+    let awaited = now.records().iter().filter(|record| record.is_awaited());
+    known.join_requests = awaited
+        .map(|record| {
+            let member = Member { id: record.id, incarnation: Incarnation(record.id.0 + 100) };
+            (record.id, JoinRequest { member, address: format!("new{}:9001", record.id) })
         })
         .collect();
     // Who has come answers and keeps up.
     let links: Vec<Member> = now.members().collect();
     for member in now.members().filter(|member| member.incarnation.0 > 100) {
-        let fact =
-            Fact { answers: true, is_current: true, is_ready: true, links: links.clone(), ..Fact::default() };
+        let fact = MemberFacts {
+            is_responsive: true,
+            is_current: true,
+            is_ready: true,
+            links: links.clone(),
+            ..MemberFacts::default()
+        };
         known.members.insert(member, fact);
     }
     known
@@ -73,8 +83,8 @@ fn run(mut now: Configuration, answering: &[u64]) -> (Vec<Vec<u64>>, bool) {
     for _ in 0..100 {
         let known = come(&now, answering);
         match next_step(&now, &known) {
-            Some(Step::Change(next)) => now = next,
-            Some(Step::HandOver) => return (seen, true),
+            Some(MembershipStep::Change(next)) => now = next,
+            Some(MembershipStep::LeadershipTransfer) => return (seen, true),
             None => return (seen, false),
         }
         if seen.last() != Some(&voters(&now)) {
@@ -112,14 +122,14 @@ fn leader_that_is_to_leave_lets_its_successor_in_first() {
 
 #[test]
 fn last_voter_stays_though_it_was_to_leave() {
-    let leaving = with_row(&cluster(&[1]), NodeId(1), |row| row.goal = Some(Goal::Leave)).unwrap();
-    assert_eq!(next_step(&leaving, &facts(&leaving, &[])), Some(Step::Change(cluster(&[1]))));
+    let leaving = with_record(&cluster(&[1]), NodeId(1), |record| record.goal = Some(Goal::Leave)).unwrap();
+    assert_eq!(next_step(&leaving, &facts(&leaving, &[])), Some(MembershipStep::Change(cluster(&[1]))));
 }
 
 #[test]
 fn successor_whose_directory_is_lost_is_replaced_under_its_id() {
     let goal = wish(&cluster(&[1, 2]), &[2], &replace(2, Some(3))).unwrap();
-    let come = with_row(&goal, NodeId(3), |row| row.directory = Some(Incarnation(3))).unwrap();
+    let come = with_record(&goal, NodeId(3), |record| record.directory = Some(Incarnation(3))).unwrap();
     let again = wish(&come, &[2], &replace(3, None)).unwrap();
     assert_eq!(run(again, &[2]).0, [vec![1, 2], vec![1, 2, 3], vec![1, 3]]);
 }
@@ -133,11 +143,11 @@ fn reader_whose_place_is_taken_is_not_promoted_and_goes_once_its_successor_is_re
     assert_eq!(promoted, Err("node 3 takes the place of node 2: member promote 3".to_owned()));
     // As it could stand in a log, too.
     for role in [MemberRole::Reader, MemberRole::Joining] {
-        let mut now = with_row(&goal, NodeId(2), |row| row.role = role).unwrap();
-        while let Some(Step::Change(next)) = next_step(&now, &come(&now, &[])) {
+        let mut now = with_record(&goal, NodeId(2), |record| record.role = role).unwrap();
+        while let Some(MembershipStep::Change(next)) = next_step(&now, &come(&now, &[])) {
             now = next;
         }
-        assert_eq!(now.rows().iter().map(|row| row.id.0).collect::<Vec<_>>(), [1, 3]);
+        assert_eq!(now.records().iter().map(|record| record.id.0).collect::<Vec<_>>(), [1, 3]);
     }
 }
 
@@ -177,7 +187,8 @@ fn successor_of_a_reader_is_a_reader_and_of_a_voter_a_voter() {
     let add = MemberChange::Add { id: NodeId(4), read_only: true };
     let with_reader = |directory: bool| {
         let invited = wish(&cluster(&[1, 2, 3]), &[2, 3], &add).unwrap();
-        let come = with_row(&invited, NodeId(4), |row| row.directory = directory.then_some(Incarnation(4)));
+        let come =
+            with_record(&invited, NodeId(4), |record| record.directory = directory.then_some(Incarnation(4)));
         come.unwrap()
     };
     for replaced in [replace(4, None), replace(4, Some(5))] {
@@ -192,18 +203,18 @@ fn successor_of_a_reader_is_a_reader_and_of_a_voter_a_voter() {
 #[test]
 fn members_are_noted_where_they_were_found_and_nobody_else_is_there_any_more() {
     let now = cluster(&[1, 2, 3]);
-    let noted = |own: Option<&str>, others: &[(u64, &str)]| {
+    let noted = |local: Option<&str>, others: &[(u64, &str)]| {
         let mut known = facts(&now, &[2, 3]);
-        known.own_address = own.map(str::to_owned);
+        known.local_address = local.map(str::to_owned);
         for (id, address) in others {
             known.members.get_mut(&member(*id)).unwrap().address = Some((*address).to_owned());
         }
         let next = match next_step(&now, &known) {
-            Some(Step::Change(next)) => next,
+            Some(MembershipStep::Change(next)) => next,
             None => now.clone(),
             other => panic!("{other:?}"),
         };
-        next.rows().iter().map(|row| row.address.clone()).collect::<Vec<_>>()
+        next.records().iter().map(|record| record.address.clone()).collect::<Vec<_>>()
     };
     assert_eq!(noted(Some("db9:9001"), &[(2, "db2:9001")]), ["db9:9001", "db2:9001", "db3:9001"]);
     let rotated = noted(Some("db2:9001"), &[(2, "db3:9001"), (3, "db1:9001")]);
@@ -215,28 +226,30 @@ fn members_are_noted_where_they_were_found_and_nobody_else_is_there_any_more() {
 fn newcomer_at_the_address_of_a_member_takes_it_only_once_it_was_found_there() {
     let goal = wish(&cluster(&[1, 2, 3]), &[2], &replace(3, Some(4))).unwrap();
     let mut known = come(&goal, &[2]);
-    known.knocks.get_mut(&NodeId(4)).unwrap().address = "db3:9001".to_owned();
-    let Some(Step::Change(filled)) = next_step(&goal, &known) else { panic!("it is not let in") };
-    let addresses = |all: &Configuration| [3, 4].map(|id| all.row(NodeId(id)).unwrap().address.clone());
+    known.join_requests.get_mut(&NodeId(4)).unwrap().address = "db3:9001".to_owned();
+    let Some(MembershipStep::Change(filled)) = next_step(&goal, &known) else { panic!("it is not let in") };
+    let addresses = |all: &Configuration| [3, 4].map(|id| all.record(NodeId(id)).unwrap().address.clone());
     assert_eq!(addresses(&filled), ["db3:9001", ""]);
     let mut known = facts(&filled, &[2]);
-    let found = Fact { answers: true, address: Some("db3:9001".to_owned()), ..Fact::default() };
+    let found =
+        MemberFacts { is_responsive: true, address: Some("db3:9001".to_owned()), ..MemberFacts::default() };
     known.members.insert(filled.member(NodeId(4)).unwrap(), found);
-    let Some(Step::Change(noted)) = next_step(&filled, &known) else { panic!("it is not noted") };
+    let Some(MembershipStep::Change(noted)) = next_step(&filled, &known) else { panic!("it is not noted") };
     assert_eq!(addresses(&noted), ["", "db3:9001"]);
 }
 
 #[test]
 fn members_on_their_way_out_count_no_more_when_others_are_to_leave() {
     let leaving = wish(&cluster(&[1, 2, 3]), &[2, 3], &remove(&[2, 3], true)).unwrap();
-    let refused = wish(&leaving, &[2, 3], &remove(&[1], true)).unwrap_err();
-    assert!(refused.contains("the last voter cannot leave"), "{refused}");
+    let rejected = wish(&leaving, &[2, 3], &remove(&[1], true)).unwrap_err();
+    assert!(rejected.contains("the last voter cannot leave"), "{rejected}");
 }
 
 #[test]
 fn lost_directory_can_be_replaced_or_removed_while_all_others_are_to_leave_and_one_comes() {
     let four = wish(&cluster(&[1, 2, 3]), &[2, 3], &MemberChange::Add { id: NodeId(4), read_only: false });
-    let four = with_row(&four.unwrap(), NodeId(4), |row| row.directory = Some(Incarnation(4))).unwrap();
+    let four =
+        with_record(&four.unwrap(), NodeId(4), |record| record.directory = Some(Incarnation(4))).unwrap();
     let leaving = wish(&four, &[2, 3, 4], &remove(&[1, 3], true)).unwrap();
     for (change, last) in [(replace(2, None), vec![1, 2, 4]), (remove(&[2], true), vec![1, 4])] {
         let (voters, gives_way) = run(wish(&leaving, &[3, 4], &change).unwrap(), &[3, 4]);
@@ -248,19 +261,20 @@ fn lost_directory_can_be_replaced_or_removed_while_all_others_are_to_leave_and_o
 fn who_is_on_the_way_in_or_out_does_not_count_for_those_that_a_removal_leaves() {
     let three = cluster(&[1, 2, 3]);
     let come = |now: &Configuration, role| {
-        with_row(now, NodeId(4), |row| (row.directory, row.role) = (Some(Incarnation(4)), role)).unwrap()
+        with_record(now, NodeId(4), |record| (record.directory, record.role) = (Some(Incarnation(4)), role))
+            .unwrap()
     };
     let added = wish(&three, &[2, 3], &MemberChange::Add { id: NodeId(4), read_only: false }).unwrap();
     let replaced = wish(&three, &[2, 3], &replace(3, Some(4))).unwrap();
-    let refused =
+    let rejected =
         |now: &Configuration| wish(now, &[2, 3, 4], &remove(&[2], false)).expect_err("it is refused");
     for catching_up in [&added, &replaced] {
-        let told = refused(&come(catching_up, MemberRole::Joining));
-        assert_eq!(told, "one of 3 voters may fail now, none of 2 could: add --force if you mean it");
+        let reported = rejected(&come(catching_up, MemberRole::Joining));
+        assert_eq!(reported, "one of 3 voters may fail now, none of 2 could: add --force if you mean it");
     }
     // Node 3 has yet to leave.
-    let told = refused(&come(&replaced, MemberRole::Voter));
-    assert_eq!(told, "one of 4 voters may fail now, none of 2 could: add --force if you mean it");
+    let reported = rejected(&come(&replaced, MemberRole::Voter));
+    assert_eq!(reported, "one of 4 voters may fail now, none of 2 could: add --force if you mean it");
     let voting = come(&added, MemberRole::Voter);
     let shrinking = wish(&voting, &[2, 3, 4], &remove(&[2], false)).unwrap();
     assert_eq!(run(shrinking, &[2, 3, 4]).0, [vec![1, 2, 3, 4], vec![1, 3, 4]]);
@@ -271,8 +285,8 @@ fn forced_removal_names_all_voters_that_leave() {
     let reader = MemberChange::Add { id: NodeId(4), read_only: true };
     let four = wish(&cluster(&[1, 2, 3]), &[2, 3], &reader).unwrap();
     let leaving = wish(&four, &[2, 3], &remove(&[1], true)).unwrap();
-    let told = wish(&leaving, &[2, 3], &remove(&[3], true)).expect_err("somebody agreed to two voters");
-    assert_eq!(told, "others are leaving already: if you mean that, member remove 3 1 --force");
+    let reported = wish(&leaving, &[2, 3], &remove(&[3], true)).expect_err("somebody agreed to two voters");
+    assert_eq!(reported, "others are leaving already: if you mean that, member remove 3 1 --force");
     assert!(wish(&leaving, &[2, 3], &remove(&[1, 3], true)).is_ok());
     assert!(wish(&leaving, &[2, 3], &remove(&[4], false)).is_ok(), "it never voted");
 }
@@ -280,7 +294,7 @@ fn forced_removal_names_all_voters_that_leave() {
 #[test]
 fn vote_waits_until_every_voter_reaches_the_newcomer() {
     let now = wish(&cluster(&[1, 2]), &[2], &MemberChange::Add { id: NodeId(3), read_only: false }).unwrap();
-    let now = with_row(&now, NodeId(3), |row| row.directory = Some(Incarnation(3))).unwrap();
+    let now = with_record(&now, NodeId(3), |record| record.directory = Some(Incarnation(3))).unwrap();
     let mut known = facts(&now, &[2, 3]);
     assert!(next_step(&now, &known).is_some());
     known.members.get_mut(&member(2)).unwrap().links.clear();
@@ -299,49 +313,49 @@ fn reader_never_votes_unless_it_is_promoted() {
 #[test]
 fn change_that_would_stop_the_cluster_or_lock_out_a_member_is_refused_with_the_cure() {
     let (two, three) = (cluster(&[1, 2]), cluster(&[1, 2, 3]));
-    let refused = |now: &Configuration, answering: &[u64], change: &MemberChange| {
+    let rejected = |now: &Configuration, answering: &[u64], change: &MemberChange| {
         wish(now, answering, change).expect_err("it is refused")
     };
     assert_eq!(
-        refused(&three, &[2], &remove(&[2], true)),
+        rejected(&three, &[2], &remove(&[2], true)),
         "would leave voters 1 and 3, and 3 is silent: the cluster would stop. Remove node 3 first"
     );
     assert_eq!(
-        refused(&three, &[2, 3], &remove(&[3], false)),
+        rejected(&three, &[2, 3], &remove(&[3], false)),
         "one of 3 voters may fail now, none of 2 could: add --force if you mean it"
     );
     assert_eq!(
-        refused(&three, &[2, 3], &remove(&[2, 3], false)),
+        rejected(&three, &[2, 3], &remove(&[2, 3], false)),
         "one of 3 voters may fail now, the last one could not: add --force if you mean it"
     );
     assert_eq!(
-        refused(&cluster(&[1, 2, 3, 4, 5]), &[2, 3, 4], &remove(&[4], false)),
+        rejected(&cluster(&[1, 2, 3, 4, 5]), &[2, 3, 4], &remove(&[4], false)),
         "one of 5 voters may fail now, none of 4 could: add --force if you mean it"
     );
     assert_eq!(
-        refused(&three, &[2, 3], &replace(3, None)),
+        rejected(&three, &[2, 3], &replace(3, None)),
         "node 3 answers: if it is the new one, all is done. Else stop it first, or name its successor: member replace 3 4"
     );
     let elsewhere = MemberChange::Move { id: NodeId(2), address: "db9:9001".to_owned() };
     assert_eq!(
-        refused(&three, &[2, 3], &elsewhere),
+        rejected(&three, &[2, 3], &elsewhere),
         "node 2 answers at db2:9001: a wrong address would lock it out"
     );
     let taken = MemberChange::Move { id: NodeId(3), address: "db2:9001".to_owned() };
     assert_eq!(
-        refused(&three, &[2], &taken),
+        rejected(&three, &[2], &taken),
         "node 2 answers at db2:9001: name the address at which others reach node 3"
     );
-    assert_eq!(refused(&two, &[2], &remove(&[1, 2], true)), "the last voter cannot leave: stop it instead");
+    assert_eq!(rejected(&two, &[2], &remove(&[1, 2], true)), "the last voter cannot leave: stop it instead");
     for address in ["db9", "0.0.0.0:9001", "db9:9001\n", "\u{1b}[2J:9001"] {
         let nowhere = MemberChange::Move { id: NodeId(3), address: address.to_owned() };
-        assert!(refused(&three, &[2], &nowhere).ends_with("is no HOST:PORT at which others reach a node"));
+        assert!(rejected(&three, &[2], &nowhere).ends_with("is no HOST:PORT at which others reach a node"));
     }
-    for nobody in [replace(3, Some(0)), MemberChange::Add { id: NodeId(0), read_only: true }] {
-        assert_eq!(refused(&three, &[2], &nobody), "the id of a node is 1 or more");
+    for unused in [replace(3, Some(0)), MemberChange::Add { id: NodeId(0), read_only: true }] {
+        assert_eq!(rejected(&three, &[2], &unused), "the id of a node is 1 or more");
     }
     for mistyped in [replace(7, None), replace(7, Some(2))] {
-        assert!(refused(&two, &[2], &mistyped).starts_with("there is no node 7 in this cluster"));
+        assert!(rejected(&two, &[2], &mistyped).starts_with("there is no node 7 in this cluster"));
     }
 }
 
@@ -349,37 +363,44 @@ fn change_that_would_stop_the_cluster_or_lock_out_a_member_is_refused_with_the_c
 fn second_wish_for_a_member_that_comes_or_leaves_contradicts_none_or_names_the_cure() {
     let three = cluster(&[1, 2, 3]);
     let add = |id, read_only| MemberChange::Add { id: NodeId(id), read_only };
-    let refused = |now: &Configuration, change| wish(now, &[2, 3], &change).expect_err("it is refused");
+    let rejected = |now: &Configuration, change| wish(now, &[2, 3], &change).expect_err("it is refused");
     let replaced = wish(&three, &[2, 3], &replace(3, Some(4))).unwrap();
     assert_eq!(
-        refused(&replaced, replace(2, Some(4))),
+        rejected(&replaced, replace(2, Some(4))),
         "node 4 takes the place of node 3: member replace 2 5"
     );
     let other = "node 4 takes the place of node 3 already: member remove 4 first";
-    assert_eq!(refused(&replaced, replace(3, Some(5))), other);
-    assert_eq!(refused(&replaced, replace(3, None)), other);
+    assert_eq!(rejected(&replaced, replace(3, Some(5))), other);
+    assert_eq!(rejected(&replaced, replace(3, None)), other);
     let keep = "node 4 takes the place of node 3: member remove 4 keeps node 3";
-    assert_eq!(refused(&replaced, add(3, false)), keep);
+    assert_eq!(rejected(&replaced, add(3, false)), keep);
     let undone = wish(&replaced, &[2, 3], &remove(&[4], false)).unwrap();
-    assert_eq!(plan(&undone, &facts(&undone, &[2, 3]), &add(3, false)), Ok(Plan::Nothing));
+    assert_eq!(plan(&undone, &facts(&undone, &[2, 3]), &add(3, false)), Ok(ChangePlan::Nothing));
     assert_eq!(run(undone, &[2, 3]).0, [vec![1, 2, 3]]);
     // Also if the successor votes already, and the other one has not left yet.
-    let votes = |row: &mut MemberRow| (row.directory, row.role) = (Some(Incarnation(4)), MemberRole::Voter);
-    let both = with_row(&replaced, NodeId(4), votes).unwrap();
+    let votes = |record: &mut MemberRecord| {
+        (record.directory, record.role) = (Some(Incarnation(4)), MemberRole::Voter)
+    };
+    let both = with_record(&replaced, NodeId(4), votes).unwrap();
     let undone = wish(&both, &[2, 3, 4], &remove(&[4], true)).unwrap();
     assert_eq!(run(undone, &[2, 3, 4]).0, [vec![1, 2, 3, 4], vec![1, 2, 3]]);
 
     let with_reader = wish(&three, &[2, 3], &add(4, true)).unwrap();
-    assert_eq!(refused(&with_reader, add(4, false)), "node 4 is read-only: member promote 4 gives it a vote");
-    assert!(refused(&with_reader, add(3, true)).starts_with("node 3 was added with a vote: member remove 3"));
+    assert_eq!(
+        rejected(&with_reader, add(4, false)),
+        "node 4 is read-only: member promote 4 gives it a vote"
+    );
+    assert!(
+        rejected(&with_reader, add(3, true)).starts_with("node 3 was added with a vote: member remove 3")
+    );
 
     let leaving = wish(&three, &[2, 3], &remove(&[3], true)).unwrap();
-    assert_eq!(refused(&leaving, replace(2, Some(3))), "node 3 is leaving: member add 3 keeps it");
+    assert_eq!(rejected(&leaving, replace(2, Some(3))), "node 3 is leaving: member add 3 keeps it");
     for stays in [add(3, false), MemberChange::Promote { id: NodeId(3) }] {
         assert_eq!(wish(&leaving, &[2, 3], &stays), Ok(three.clone()));
     }
     let leaving = wish(&with_reader, &[2, 3], &remove(&[4], false)).unwrap();
-    assert!(refused(&leaving, add(4, false)).contains("member promote 4 gives it a vote"));
+    assert!(rejected(&leaving, add(4, false)).contains("member promote 4 gives it a vote"));
     let promoted = wish(&leaving, &[2, 3], &MemberChange::Promote { id: NodeId(4) }).unwrap();
     assert_eq!(run(promoted, &[2, 3]).0, [vec![1, 2, 3], vec![1, 2, 3, 4]]);
 }
@@ -390,13 +411,13 @@ fn what_is_so_already_changes_nothing() {
     let known = facts(&three, &[2]);
     let add = MemberChange::Add { id: NodeId(2), read_only: false };
     for change in [add, remove(&[9], false), MemberChange::Promote { id: NodeId(2) }] {
-        assert_eq!(plan(&three, &known, &change), Ok(Plan::Nothing), "{change:?}");
+        assert_eq!(plan(&three, &known, &change), Ok(ChangePlan::Nothing), "{change:?}");
     }
     let goal = wish(&three, &[2], &replace(3, None)).unwrap();
-    assert_eq!(plan(&goal, &known, &replace(3, None)), Ok(Plan::Nothing));
+    assert_eq!(plan(&goal, &known, &replace(3, None)), Ok(ChangePlan::Nothing));
     // Its new directory has come, and answers: nobody means that one.
-    let come = with_row(&three, NodeId(3), |row| row.role = MemberRole::Joining).unwrap();
-    assert_eq!(plan(&come, &facts(&come, &[2, 3]), &replace(3, None)), Ok(Plan::Nothing));
+    let come = with_record(&three, NodeId(3), |record| record.role = MemberRole::Joining).unwrap();
+    assert_eq!(plan(&come, &facts(&come, &[2, 3]), &replace(3, None)), Ok(ChangePlan::Nothing));
 }
 
 /// No step leads where no majority answers, whatever the goals, and none changes more than one voter.
@@ -405,17 +426,17 @@ fn every_step_from_every_state_of_five_nodes_leaves_a_majority() {
     let goals = [None, Some(Goal::Leave), Some(Goal::ReplacedBy(NodeId(5)))];
     for code in 0..4_usize.pow(4) * 3_usize.pow(4) {
         let digit = |place: u32, base: usize, shift: usize| code / shift / base.pow(place) % base;
-        let rows = (1..=5_u64).map(|id| {
+        let records = (1..=5_u64).map(|id| {
             let place = (id as u32).saturating_sub(2);
             let kind = if id == 1 { 0 } else { digit(place, 4, 1) };
             let role = [MemberRole::Voter, MemberRole::Voter, MemberRole::Joining, MemberRole::Reader][kind];
             let goal = if id == 1 { None } else { goals[digit(place, 3, 256)] };
-            MemberRow { role, goal, ..cluster(&[id]).rows()[0].clone() }
+            MemberRecord { role, goal, ..cluster(&[id]).records()[0].clone() }
         });
-        let now = Configuration::new(ClusterId(1), 1, rows.collect()).unwrap();
+        let now = Configuration::new(ClusterId(1), 1, records.collect()).unwrap();
         let answering: Vec<u64> = (2..=5).filter(|id| (code >> id) % 3 != 0).collect();
         let known = facts(&now, &answering);
-        if let Some(Step::Change(next)) = next_step(&now, &known) {
+        if let Some(MembershipStep::Change(next)) = next_step(&now, &known) {
             let differing = now.voters().filter(|voter| !next.voters().any(|other| other == *voter)).count()
                 + next.voters().filter(|voter| !now.voters().any(|other| other == *voter)).count();
             assert!(differing <= 1, "{now:?} to {next:?}");
@@ -431,16 +452,16 @@ fn member_that_the_others_still_need_holds_up_nobody_who_leaves() {
     for behind in [3, 4] {
         known.members.get_mut(&member(behind)).unwrap().is_current = false;
     }
-    let Some(Step::Change(next)) = next_step(&now, &known) else { panic!("nobody leaves") };
+    let Some(MembershipStep::Change(next)) = next_step(&now, &known) else { panic!("nobody leaves") };
     assert_eq!(next.voters().map(|voter| voter.id.0).collect::<Vec<_>>(), [1, 2, 4]);
 }
 
 fn with_goal(now: &Configuration, id: u64, goal: Goal) -> Configuration {
-    with_row(now, NodeId(id), |row| row.goal = Some(goal)).unwrap()
+    with_record(now, NodeId(id), |record| record.goal = Some(goal)).unwrap()
 }
 
 fn with_joining(ids: &[u64], id: u64) -> Configuration {
-    with_row(&cluster(ids), NodeId(id), |row| row.role = MemberRole::Joining).unwrap()
+    with_record(&cluster(ids), NodeId(id), |record| record.role = MemberRole::Joining).unwrap()
 }
 
 #[test]
@@ -477,10 +498,10 @@ fn new_directory_takes_the_id_of_a_member_only_after_a_replace_command() {
     let now = cluster(&[1, 2, 3]);
     let mut known = facts(&now, &[2]);
     let newcomer = Member { id: NodeId(3), incarnation: Incarnation(103) };
-    known.knocks.insert(NodeId(3), Knock { member: newcomer, address: "new3:9001".to_owned() });
+    known.join_requests.insert(NodeId(3), JoinRequest { member: newcomer, address: "new3:9001".to_owned() });
     assert_eq!(next_step(&now, &known), None);
     let step = next_step(&with_goal(&now, 3, Goal::ReplacedBy(NodeId(3))), &known);
-    let Some(Step::Change(next)) = step else { panic!("{step:?}") };
-    let row = next.row(NodeId(3)).unwrap();
-    assert_eq!((row.member(), row.address.as_str()), (Some(newcomer), "new3:9001"));
+    let Some(MembershipStep::Change(next)) = step else { panic!("{step:?}") };
+    let record = next.record(NodeId(3)).unwrap();
+    assert_eq!((record.member(), record.address.as_str()), (Some(newcomer), "new3:9001"));
 }

@@ -6,22 +6,22 @@ use std::io;
 
 use super::Connections;
 use crate::net::{ConnectionId, Socket};
-use crate::server::conn::{CloseCause, Connection, Party};
+use crate::server::conn::{CloseCause, ConnectionKind, ConnectionSlot};
 use crate::server::tls::Encryption;
 use crate::tls::{self, Certificate, Credential, Tls};
 use crate::types::NodeId;
 use crate::types::account::Account;
 use crate::types::identity::Identity;
-use crate::wire::hello::{Refusal, RefusalReason};
+use crate::wire::hello::{Reject, RejectReason};
 
 /// Who is put out in one turn, at most: each takes a write of its own, and there may be tens of thousands.
-pub(crate) const PUT_OUT_PER_TURN: usize = 64;
+pub(crate) const EVICTIONS_PER_TURN: usize = 64;
 
 /// Why an open connection is no longer accepted.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Unwanted {
     Certificate,
-    Authority,
+    Ca,
     RemovedNode,
 }
 
@@ -40,7 +40,7 @@ impl<S: Socket> Connections<S> {
 
     /// Starts TLS on an accepted connection whose input begins with a TLS hello. Returns whether the connection stays open.
     pub(crate) fn detect_tls(&mut self, id: ConnectionId) -> io::Result<bool> {
-        let Some(Connection { stream, .. }) = self.get(id) else { return Ok(false) };
+        let Some(ConnectionSlot { stream, .. }) = self.get(id) else { return Ok(false) };
         if stream.tls().is_some() || stream.input.first() != Some(&tls::FIRST_BYTE) {
             return Ok(true);
         }
@@ -50,12 +50,12 @@ impl<S: Socket> Connections<S> {
         }
         // The refusal is in plain text, which the other end recognises as that.
         let why = "it speaks TLS, and this node was started without --tls FILE";
-        self.end(id, Refusal::new(RefusalReason::Certificate, why).into());
+        self.end(id, Reject::new(RejectReason::Certificate, why).into());
         Ok(false)
     }
 
     /// Returns the identity of a client or HTTP connection, or `None` in plain text.
-    pub(crate) fn identify(&self, id: ConnectionId) -> Result<Option<Identity>, Refusal> {
+    pub(crate) fn identify(&self, id: ConnectionId) -> Result<Option<Identity>, Reject> {
         let identity = self.encryption.identify(self.tls(id))?;
         self.encryption.check_client(identity.as_ref())?;
         Ok(identity)
@@ -68,7 +68,7 @@ impl<S: Socket> Connections<S> {
     }
 
     /// Checks that the certificate of a connection is that of a node, and of node `claimed` if that is given.
-    pub(crate) fn identify_node(&self, id: ConnectionId, claimed: Option<NodeId>) -> Result<(), Refusal> {
+    pub(crate) fn identify_node(&self, id: ConnectionId, claimed: Option<NodeId>) -> Result<(), Reject> {
         self.encryption.identify_node(self.tls(id), claimed)
     }
 
@@ -78,7 +78,7 @@ impl<S: Socket> Connections<S> {
             return;
         }
         for (_, connection) in &self.slots {
-            if matches!(connection.party, Party::Client | Party::Http)
+            if matches!(connection.kind, ConnectionKind::Client | ConnectionKind::Http)
                 && let Some(Ok(certificate)) = connection.stream.tls().and_then(Tls::peer)
                 && self.encryption.check_client(Some(&certificate.identity)).is_err()
             {
@@ -92,9 +92,9 @@ impl<S: Socket> Connections<S> {
     /// takes its time; but no stranger can cause it.
     pub(crate) fn renew(&mut self, credential: Credential) {
         let before = self.encryption.credential();
-        let is_doubted = before.is_some_and(|before| !credential.believes_all_of(before));
+        let is_doubted = before.is_some_and(|before| !credential.trusts_all_of(before));
         let judge = |tls: &Tls| match tls.peer() {
-            _ if is_doubted => Some(Unwanted::Authority),
+            _ if is_doubted => Some(Unwanted::Ca),
             Some(Ok(Certificate { serial, .. })) if credential.revoked().has(serial) => {
                 Some(Unwanted::Certificate)
             }
@@ -113,15 +113,17 @@ impl<S: Socket> Connections<S> {
     }
 
     /// Makes those connections fail that are unwanted since [`Connections::renew`], as many as one turn may end.
-    pub(crate) fn put_out(&mut self) {
-        let kept = self.unwanted.len().saturating_sub(PUT_OUT_PER_TURN);
+    pub(crate) fn evict_unwanted(&mut self) {
+        let kept = self.unwanted.len().saturating_sub(EVICTIONS_PER_TURN);
         for (id, why) in self.unwanted.split_off(kept) {
             let Some(connection) = self.get(id) else { continue };
-            let cause = match (connection.party, why, self.encryption.identify(connection.stream.tls())) {
-                (_, Unwanted::Authority, _) => CloseCause::Own("an authority is believed no more"),
-                (_, Unwanted::RemovedNode, _) => CloseCause::Own("its certificate is that of a removed node"),
-                (Party::Http, ..) => CloseCause::Own("its certificate was revoked"),
-                (.., Err(refusal)) => refusal.into(),
+            let cause = match (connection.kind, why, self.encryption.identify(connection.stream.tls())) {
+                (_, Unwanted::Ca, _) => CloseCause::Local("an authority is believed no more"),
+                (_, Unwanted::RemovedNode, _) => {
+                    CloseCause::Local("its certificate is that of a removed node")
+                }
+                (ConnectionKind::Http, ..) => CloseCause::Local("its certificate was revoked"),
+                (.., Err(rejection)) => rejection.into(),
                 _ => continue,
             };
             self.fail(id, cause);

@@ -5,15 +5,15 @@ use std::net::SocketAddr;
 
 use log::debug;
 
-use super::{Connections, Timer};
-use crate::net::{self, ConnectionId, Door, Socket, Stream};
-use crate::server::conn::{CloseCause, Connection, Party, Rank, malformed};
+use super::{ConnectionTimer, Connections};
+use crate::net::{self, ConnectionId, ListenerKind, Socket, Stream};
+use crate::server::conn::{CloseCause, ConnectionKind, ConnectionSlot, Priority, malformed};
 use crate::server::metrics::HandshakeEnd;
 use crate::time::Duration;
 use crate::tls::TlsError;
 use crate::types::account::Account;
 use crate::wire::frame::{FrameError, FrameKind};
-use crate::wire::hello::{Refusal, RefusalReason};
+use crate::wire::hello::{Reject, RejectReason};
 
 /// How long a connection may take to introduce itself.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,24 +33,24 @@ impl<S: Socket> Connections<S> {
         ConnectionId { generation: self.next_generation, slot }
     }
 
-    fn insert(&mut self, stream: Stream<S>, party: Party) -> ConnectionId {
+    fn insert(&mut self, stream: Stream<S>, kind: ConnectionKind) -> ConnectionId {
         let id = self.next_id();
         self.next_generation = self.next_generation.wrapping_add(1);
-        self.slots.insert(Connection::new(id, stream, party, self.now));
+        self.slots.insert(ConnectionSlot::new(id, stream, kind, self.now));
         id
     }
 
     /// Begins to dial. An event says when to ask whether that has succeeded.
-    pub(crate) fn dial(&mut self, address: SocketAddr, party: Party) -> io::Result<ConnectionId> {
+    pub(crate) fn dial(&mut self, address: SocketAddr, kind: ConnectionKind) -> io::Result<ConnectionId> {
         let id = self.next_id();
         let stream = Stream::dialled(S::dial(&mut self.driver, id, address)?);
-        Ok(self.insert(stream, party))
+        Ok(self.insert(stream, kind))
     }
 
     /// Somebody waits to be accepted.
-    pub(crate) fn on_listener_ready(&mut self, door: Door) {
-        if !self.waiting.contains(&door) {
-            self.waiting.push_back(door);
+    pub(crate) fn on_listener_ready(&mut self, listener: ListenerKind) {
+        if !self.waiting.contains(&listener) {
+            self.waiting.push_back(listener);
         }
     }
 
@@ -60,16 +60,16 @@ impl<S: Socket> Connections<S> {
     }
 
     /// Accepts a connection, if one waits and can be accepted. Where it came in.
-    pub(crate) fn accept(&mut self) -> Option<(ConnectionId, Door)> {
+    pub(crate) fn accept(&mut self) -> Option<(ConnectionId, ListenerKind)> {
         let now = self.now;
         let accepted = self.accept_socket().unwrap_or_else(|error| {
-            let cure = if net::is_exhausted(&error) { " (raise the limit on open files)" } else { "" };
-            self.log.warn(now, format!("no connections are accepted for now: {error}{cure}"));
+            let hint = if net::is_exhausted(&error) { " (raise the limit on open files)" } else { "" };
+            self.log.warn(now, format!("no connections are accepted for now: {error}{hint}"));
             None
         });
-        let (id, door) = accepted?;
+        let (id, listener) = accepted?;
         self.set_timer(id, now + HANDSHAKE_TIMEOUT);
-        if door == Door::Main {
+        if listener == ListenerKind::Main {
             self.note_unknown(id, "no introduction while others waited");
         }
         accepted
@@ -80,15 +80,15 @@ impl<S: Socket> Connections<S> {
     /// # Errors
     /// The process has run out of descriptors or memory. Those who wait cause no further event: it is tried again after a
     /// pause, or once something was closed.
-    fn accept_socket(&mut self) -> io::Result<Option<(ConnectionId, Door)>> {
-        while let Some(door) = self.waiting.front().copied().filter(|_| !self.is_paused) {
+    fn accept_socket(&mut self) -> io::Result<Option<(ConnectionId, ListenerKind)>> {
+        while let Some(listener) = self.waiting.front().copied().filter(|_| !self.is_paused) {
             let id = self.next_id();
-            match S::accept(&mut self.driver, door, id) {
+            match S::accept(&mut self.driver, listener, id) {
                 Ok(socket) => {
-                    self.insert(Stream::connected(socket), Party::Unknown);
+                    self.insert(Stream::connected(socket), ConnectionKind::Unknown);
                     self.enlist(id);
                     self.waiting.rotate_left(1); // each in its turn
-                    return Ok(Some((id, door)));
+                    return Ok(Some((id, listener)));
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => drop(self.waiting.pop_front()),
                 // Who waited has gone away; the next one may not have.
@@ -96,7 +96,7 @@ impl<S: Socket> Connections<S> {
                     if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::Interrupted) => {}
                 Err(error) => {
                     self.is_paused = true;
-                    self.timers.insert(self.now + ACCEPT_PAUSE, Timer::Accept);
+                    self.timers.insert(self.now + ACCEPT_PAUSE, ConnectionTimer::Accept);
                     return Err(error);
                 }
             }
@@ -112,14 +112,14 @@ impl<S: Socket> Connections<S> {
     /// A connection has not said who it is, or is about to end. The oldest of these makes room if there are too many.
     fn note_unknown(&mut self, id: ConnectionId, why: &'static str) {
         if let Some(oldest) = self.limits.on_unknown(id) {
-            self.close(oldest, &CloseCause::Own(why));
+            self.close(oldest, &CloseCause::Local(why));
         }
     }
 
     /// It is known who is behind a connection: from now on its larger frames are taken.
-    pub(crate) fn recognise(&mut self, id: ConnectionId, party: Party, rank: Rank) {
+    pub(crate) fn recognise(&mut self, id: ConnectionId, kind: ConnectionKind, rank: Priority) {
         let Some(connection) = self.get_mut(id) else { return };
-        (connection.party, connection.rank) = (party, rank);
+        (connection.kind, connection.rank) = (kind, rank);
         self.limits.forget(id);
         self.enlist(id);
     }
@@ -128,17 +128,17 @@ impl<S: Socket> Connections<S> {
     ///
     /// # Errors
     /// The limit on clients, or the account's share of it, is reached.
-    pub(crate) fn recognise_client(&mut self, id: ConnectionId, account: Account) -> Result<(), Refusal> {
-        if !self.limits.admit_client(account) {
+    pub(crate) fn recognise_client(&mut self, id: ConnectionId, account: Account) -> Result<(), Reject> {
+        if !self.limits.accept_client(account) {
             let most = self.limits().clients;
             let message = if self.limits.clients() < most {
                 format!("this identity has used its share of the {most} client connections: close some")
             } else {
                 format!("{most} clients are connected, and no more are allowed: try again later")
             };
-            return Err(Refusal::new(RefusalReason::Busy, message));
+            return Err(Reject::new(RejectReason::Busy, message));
         }
-        self.recognise(id, Party::Client, Rank::Later);
+        self.recognise(id, ConnectionKind::Client, Priority::Later);
         Ok(())
     }
 
@@ -151,7 +151,7 @@ impl<S: Socket> Connections<S> {
     /// oldest such connection, which the caller must end.
     pub(crate) fn recognise_claimant(&mut self, id: ConnectionId, timeout: Duration) -> Option<ConnectionId> {
         let connection = self.get_mut(id)?;
-        (connection.party, connection.rank) = (Party::Claimant, Rank::Never);
+        (connection.kind, connection.rank) = (ConnectionKind::Claimant, Priority::Never);
         self.set_timer(id, self.now + timeout);
         self.limits.on_claim(id)
     }
@@ -164,7 +164,7 @@ impl<S: Socket> Connections<S> {
     /// Marks an HTTP connection as the most recently used. At the limit, closes the one that has been idle longest.
     pub(crate) fn on_http_activity(&mut self, id: ConnectionId) {
         if let Some(idle) = self.limits.on_http(id) {
-            self.close(idle, &CloseCause::Own("idle while others wanted to ask over HTTP"));
+            self.close(idle, &CloseCause::Local("idle while others wanted to ask over HTTP"));
         }
     }
 
@@ -185,10 +185,14 @@ impl<S: Socket> Connections<S> {
 
     /// Ends a connection. An other end that can be told why is told first. Gives who was there, and the cause: the
     /// caller passes both on to whoever looked after that party.
-    pub(crate) fn end(&mut self, id: ConnectionId, cause: CloseCause) -> Option<(Party, CloseCause)> {
+    pub(crate) fn end(
+        &mut self,
+        id: ConnectionId,
+        cause: CloseCause,
+    ) -> Option<(ConnectionKind, CloseCause)> {
         let cause = match cause {
             CloseCause::Frame(error @ FrameError::TooLarge { .. }) => {
-                Refusal::new(RefusalReason::FrameTooLarge, error.to_string()).into()
+                Reject::new(RejectReason::FrameTooLarge, error.to_string()).into()
             }
             CloseCause::Frame(error) if error.header_was_sound() => malformed(error.to_string()).into(),
             // Where both are spoken, that address is dialled in plain text next.
@@ -197,9 +201,9 @@ impl<S: Socket> Connections<S> {
             }
             _ => cause,
         };
-        let party = if let CloseCause::Refusing(refusal) = &cause {
-            self.log_refusing(id, refusal);
-            self.queue(id, FrameKind::Refusal, |out| refusal.encode(out));
+        let kind = if let CloseCause::Rejecting(rejection) = &cause {
+            self.log_rejecting(id, rejection);
+            self.queue(id, FrameKind::Reject, |out| rejection.encode(out));
             self.dismiss(id)
         } else if let Some(error) = cause.tls_error() {
             self.log_tls_error(id, error);
@@ -207,34 +211,34 @@ impl<S: Socket> Connections<S> {
         } else {
             self.close(id, &cause)
         };
-        Some((party?, cause))
+        Some((kind?, cause))
     }
 
     /// Delivers what is queued, ignores what arrives, and lets the other end close. It is written at once, as
     /// far as the socket takes it: the connection may be read to its end, and closed, before this turn's flush.
     /// Gives who was there.
-    pub(crate) fn dismiss(&mut self, id: ConnectionId) -> Option<Party> {
+    pub(crate) fn dismiss(&mut self, id: ConnectionId) -> Option<ConnectionKind> {
         let connection = self.get_mut(id)?;
-        let party = std::mem::replace(&mut connection.party, Party::Closing);
-        connection.rank = Rank::Later;
+        let kind = std::mem::replace(&mut connection.kind, ConnectionKind::Closing);
+        connection.rank = Priority::Later;
         self.set_timer(id, self.now + DRAIN_TIMEOUT);
         self.flush(id);
         self.enlist(id);
         self.note_unknown(id, "closed early to make room for others");
-        Some(party)
+        Some(kind)
     }
 
     /// Ends a connection at once. Gives who was there.
-    pub(crate) fn close(&mut self, id: ConnectionId, cause: &CloseCause) -> Option<Party> {
+    pub(crate) fn close(&mut self, id: ConnectionId, cause: &CloseCause) -> Option<ConnectionKind> {
         self.get(id)?;
-        let Connection { stream, party, timer, .. } = self.slots.remove(id.slot as usize);
+        let ConnectionSlot { stream, kind, timer, .. } = self.slots.remove(id.slot as usize);
         if let Some((_, timer)) = timer {
             self.timers.cancel(timer);
         }
         self.ended.push_back(stream.into_socket());
         debug!("connection {id:?} ended: {cause}");
         self.limits.forget(id);
-        Some(party)
+        Some(kind)
     }
 
     /// Closes the sockets of what has ended, as many as one turn may close.
@@ -250,46 +254,48 @@ impl<S: Socket> Connections<S> {
     }
 
     /// Logs a warning that an unauthenticated peer can cause. These have their own rate limit.
-    pub(crate) fn warn_of_stranger(&mut self, line: String) {
-        self.log.warn_of_stranger(self.now, line);
+    pub(crate) fn warn_of_unauthenticated(&mut self, line: String) {
+        self.log.warn_of_unauthenticated(self.now, line);
     }
 
     /// This node's own dials are logged by `links`, which knows the address.
-    fn log_refusing(&mut self, id: ConnectionId, refusal: &Refusal) {
-        let line = format!("refused a connection{}: {}", self.from(id), refusal.message);
-        match self.party(id) {
-            None | Some(Party::Dialled(_)) => {}
-            Some(Party::Claimant | Party::Peer) => self.log_refusal(Some(refusal.reason), line),
-            _ if refusal.reason == RefusalReason::Early => self.log_refusal(Some(refusal.reason), line),
-            _ => self.log.warn_of_stranger(self.now, line),
+    fn log_rejecting(&mut self, id: ConnectionId, rejection: &Reject) {
+        let line = format!("refused a connection{}: {}", self.from(id), rejection.message);
+        match self.kind(id) {
+            None | Some(ConnectionKind::Dialled(_)) => {}
+            Some(ConnectionKind::Claimant | ConnectionKind::Peer) => {
+                self.log_rejection(Some(rejection.reason), line)
+            }
+            _ if rejection.reason == RejectReason::Early => self.log_rejection(Some(rejection.reason), line),
+            _ => self.log.warn_of_unauthenticated(self.now, line),
         }
     }
 
     /// A refusal between nodes is worth a warning, but for what passes by itself.
-    pub(crate) fn log_refusal(&mut self, reason: Option<RefusalReason>, line: String) {
+    pub(crate) fn log_rejection(&mut self, reason: Option<RejectReason>, line: String) {
         match reason {
-            Some(RefusalReason::Early) => self.log.warn_if_it_lasts(self.now, line),
+            Some(RejectReason::Early) => self.log.warn_if_it_lasts(self.now, line),
             _ => self.log.warn(self.now, line),
         }
     }
 
     fn log_tls_error(&mut self, id: ConnectionId, error: &TlsError) {
         let (now, from) = (self.now, self.from(id));
-        match self.party(id) {
-            None | Some(Party::Dialled(_)) => return,
-            Some(Party::Peer | Party::Claimant) => {
+        match self.kind(id) {
+            None | Some(ConnectionKind::Dialled(_)) => return,
+            Some(ConnectionKind::Peer | ConnectionKind::Claimant) => {
                 return self.log.warn(now, format!("a link has ended: {error}"));
             }
-            Some(Party::Unknown) => self.count_handshake(HandshakeEnd::Failed),
+            Some(ConnectionKind::Unknown) => self.count_handshake(HandshakeEnd::Failed),
             Some(_) => {}
         }
         let line = match error {
-            TlsError::Refused(why) => {
+            TlsError::Rejected(why) => {
                 format!("somebody{from} refuses this node: {why}, unless the wrong file is there")
             }
             error => format!("refused a connection{from}: {error}"),
         };
-        self.log.warn_of_stranger(now, line);
+        self.log.warn_of_unauthenticated(now, line);
     }
 
     /// Where a connection comes from, for a line of the log.

@@ -13,13 +13,13 @@ use std::io;
 use slab::Slab;
 
 #[cfg(test)]
-pub(crate) use self::certificates::PUT_OUT_PER_TURN;
+pub(crate) use self::certificates::EVICTIONS_PER_TURN;
 use self::certificates::Unwanted;
 pub(crate) use self::lifecycle::HANDSHAKE_TIMEOUT;
-use super::connection::{CloseCause, Connection, Party, Rank};
+use super::connection::{CloseCause, ConnectionKind, ConnectionSlot, Priority};
 use super::connection_limits::{ConnectionLimits, Limits};
 use super::rate_limited_log::RateLimitedLog;
-use crate::net::{ConnectionId, Door, Readiness, Socket, Stream};
+use crate::net::{ConnectionId, ListenerKind, Readiness, Socket, Stream};
 use crate::server::metrics::{HandshakeCounts, HandshakeEnd};
 use crate::server::tls::Encryption;
 use crate::time::Instant;
@@ -33,7 +33,7 @@ const SCRATCH_BYTES: usize = 256 << 10;
 
 /// What a timer is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Timer {
+pub(crate) enum ConnectionTimer {
     /// A connection is to be looked at: its time may be over.
     Connection(ConnectionId),
     /// The pause of accepting is over.
@@ -41,9 +41,9 @@ pub(crate) enum Timer {
     /// An entry of `--peers` is to be dialled.
     Redial(usize),
     /// One is to be asked about nodes that came in.
-    Inquiry(usize),
+    DialBack(usize),
     /// The founding is to be looked after.
-    Founding,
+    Bootstrap,
 }
 
 /// The connections, by name.
@@ -55,7 +55,7 @@ pub(crate) struct Connections<S: Socket> {
     driver: S::Driver,
     /// As of the last call that was told.
     now: Instant,
-    slots: Slab<Connection<S>>,
+    slots: Slab<ConnectionSlot<S>>,
     next_generation: u32,
     /// Sockets of connections that have ended.
     ended: VecDeque<S>,
@@ -65,9 +65,9 @@ pub(crate) struct Connections<S: Socket> {
     ready: [VecDeque<ConnectionId>; 2],
     /// Who has output since the last flush, by rank.
     dirty: [Vec<ConnectionId>; 2],
-    timers: TimerWheel<Timer>,
+    timers: TimerWheel<ConnectionTimer>,
     /// Where somebody may be waiting to be accepted.
-    waiting: VecDeque<Door>,
+    waiting: VecDeque<ListenerKind>,
     /// The process has run out of descriptors: nobody is accepted until some are free again.
     is_paused: bool,
     scratch: Box<[u8]>,
@@ -94,7 +94,7 @@ impl<S: Socket> Connections<S> {
             ready: Default::default(),
             dirty: Default::default(),
             timers: TimerWheel::new(now),
-            waiting: VecDeque::from([Door::Main]),
+            waiting: VecDeque::from([ListenerKind::Main]),
             is_paused: false,
             scratch: vec![0; SCRATCH_BYTES].into_boxed_slice(),
             work: 0,
@@ -116,18 +116,18 @@ impl<S: Socket> Connections<S> {
     }
 
     /// The connection of this name, unless it has ended.
-    pub(crate) fn get(&self, id: ConnectionId) -> Option<&Connection<S>> {
+    pub(crate) fn get(&self, id: ConnectionId) -> Option<&ConnectionSlot<S>> {
         self.slots.get(id.slot as usize).filter(|connection| connection.id == id)
     }
 
     /// The same, to change it.
-    pub(crate) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut Connection<S>> {
+    pub(crate) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut ConnectionSlot<S>> {
         self.slots.get_mut(id.slot as usize).filter(|connection| connection.id == id)
     }
 
     /// Who is behind a connection, unless it has ended.
-    pub(crate) fn party(&self, id: ConnectionId) -> Option<Party> {
-        self.get(id).map(Connection::party)
+    pub(crate) fn kind(&self, id: ConnectionId) -> Option<ConnectionKind> {
+        self.get(id).map(ConnectionSlot::kind)
     }
 
     /// The TLS state of a connection that has one.
@@ -167,12 +167,12 @@ impl<S: Socket> Connections<S> {
     }
 
     /// How many of a rank may have input.
-    pub(crate) fn ready(&self, rank: Rank) -> usize {
+    pub(crate) fn ready(&self, rank: Priority) -> usize {
         self.ready[rank as usize].len()
     }
 
     /// Takes the one of a rank that has waited longest to be read.
-    pub(crate) fn next_ready(&mut self, rank: Rank) -> Option<ConnectionId> {
+    pub(crate) fn next_ready(&mut self, rank: Priority) -> Option<ConnectionId> {
         let id = self.ready[rank as usize].pop_front()?;
         if let Some(connection) = self.get_mut(id) {
             connection.is_ready = false;
@@ -222,20 +222,20 @@ impl<S: Socket> Connections<S> {
 
     /// Queues a frame on a connection, if it still exists and is not about to end.
     pub(crate) fn queue(&mut self, id: ConnectionId, kind: FrameKind, write: impl FnOnce(&mut Writer)) {
-        let Some(Connection { stream, party, .. }) = self.get_mut(id) else { return };
-        if matches!(party, Party::Closing) {
+        let Some(ConnectionSlot { stream, kind: connection_kind, .. }) = self.get_mut(id) else { return };
+        if matches!(connection_kind, ConnectionKind::Closing) {
             return;
         }
         frame::encode(kind, stream.output(), write);
         if stream.unsent() > self.limits().peer_output_bytes {
-            self.fail(id, CloseCause::Own("it does not read what it is sent"));
+            self.fail(id, CloseCause::Local("it does not read what it is sent"));
         } else {
             self.note_output(id);
         }
     }
 
     /// Takes those of a rank that have output since the last flush.
-    pub(crate) fn take_dirty(&mut self, rank: Rank) -> Vec<ConnectionId> {
+    pub(crate) fn take_dirty(&mut self, rank: Priority) -> Vec<ConnectionId> {
         std::mem::take(&mut self.dirty[rank as usize])
     }
 
@@ -269,7 +269,7 @@ impl<S: Socket> Connections<S> {
     pub(crate) fn set_timer(&mut self, id: ConnectionId, at: Instant) {
         let connection = self.slots.get_mut(id.slot as usize).filter(|connection| connection.id == id);
         let Some(connection) = connection else { return };
-        let timer = self.timers.insert(at, Timer::Connection(id));
+        let timer = self.timers.insert(at, ConnectionTimer::Connection(id));
         if let Some((_, old)) = connection.timer.replace((at, timer)) {
             self.timers.cancel(old);
         }
@@ -281,7 +281,7 @@ impl<S: Socket> Connections<S> {
     }
 
     /// Starts a timer that [`Connections::advance_timers`] returns once `at` has passed.
-    pub(crate) fn schedule(&mut self, at: Instant, timer: Timer) -> TimerKey {
+    pub(crate) fn schedule(&mut self, at: Instant, timer: ConnectionTimer) -> TimerKey {
         self.timers.insert(at, timer)
     }
 
@@ -295,7 +295,7 @@ impl<S: Socket> Connections<S> {
     }
 
     /// Sets the time, and appends the timers that are due to `fired`.
-    pub(crate) fn advance_timers(&mut self, now: Instant, fired: &mut Vec<(TimerKey, Timer)>) {
+    pub(crate) fn advance_timers(&mut self, now: Instant, fired: &mut Vec<(TimerKey, ConnectionTimer)>) {
         self.now = now;
         self.timers.advance(now, fired);
     }
@@ -309,7 +309,7 @@ impl<S: Socket> Connections<S> {
 
     /// All of them.
     #[cfg(test)]
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (ConnectionId, &Connection<S>)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (ConnectionId, &ConnectionSlot<S>)> {
         self.slots.iter().map(|(_, connection)| (connection.id, connection))
     }
 
@@ -358,21 +358,21 @@ mod tests {
     #[test]
     fn event_for_a_connection_that_has_ended_does_not_reach_its_successor() {
         let mut connections = connections();
-        let first = connections.dial(ADDRESS, Party::Dialled(1)).unwrap();
-        let closed = [(); 2].map(|()| connections.close(first, &CloseCause::Refused));
-        assert_eq!(closed, [Some(Party::Dialled(1)), None]);
-        let second = connections.dial(ADDRESS, Party::Dialled(2)).unwrap();
+        let first = connections.dial(ADDRESS, ConnectionKind::Dialled(1)).unwrap();
+        let closed = [(); 2].map(|()| connections.close(first, &CloseCause::Rejected));
+        assert_eq!(closed, [Some(ConnectionKind::Dialled(1)), None]);
+        let second = connections.dial(ADDRESS, ConnectionKind::Dialled(2)).unwrap();
         assert_eq!(first.slot, second.slot);
         connections.on_event(first, Readiness { readable: true, ..Readiness::default() });
-        assert!(connections.get(first).is_none() && connections.ready(Rank::First) == 0);
+        assert!(connections.get(first).is_none() && connections.ready(Priority::First) == 0);
         connections.on_event(second, Readiness { readable: true, ..Readiness::default() });
-        assert_eq!(connections.next_ready(Rank::First), Some(second));
+        assert_eq!(connections.next_ready(Priority::First), Some(second));
     }
 
     #[test]
     fn timer_that_was_set_anew_fires_once_and_at_its_last_time() {
         let mut connections = connections();
-        let id = connections.dial(ADDRESS, Party::Dialled(1)).unwrap();
+        let id = connections.dial(ADDRESS, ConnectionKind::Dialled(1)).unwrap();
         connections.set_timer(id, Instant::from_millis(10));
         connections.set_timer(id, Instant::from_millis(20));
         let mut fired = Vec::new();

@@ -12,8 +12,8 @@ const ELSEWHERE: ConnectionId = ConnectionId { generation: u32::MAX, slot: u32::
 
 #[test]
 fn client_is_welcomed_asks_and_is_answered() {
-    let mut world = World::founded(1);
-    let (mut client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, name) = world.connected(1);
     client.send_get(5);
     world.settle();
     let inbound = world.inbound(1);
@@ -30,12 +30,12 @@ fn client_is_welcomed_asks_and_is_answered() {
 
 #[test]
 fn large_request_right_behind_the_introduction_is_taken() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     let mut client = world.client(1);
     let mut out = Writer::new();
     frame::encode(FrameKind::ClientHello, &mut out, |_| {});
     let body = RequestBody::Get { key: Bytes::from(vec![7; 4096]), stale: true };
-    let request = Request { id: 1, time_left_ms: 0, silent_leader: None, body };
+    let request = Request { id: 1, time_left_ms: 0, unresponsive_leader: None, body };
     frame::encode(FrameKind::Request, &mut out, |out| request.encode(out));
     client.send_bytes(&out.into_bytes());
     world.settle();
@@ -44,29 +44,29 @@ fn large_request_right_behind_the_introduction_is_taken() {
 
 #[test]
 fn request_that_makes_no_sense_is_answered_and_the_connection_lives_on() {
-    let mut world = World::founded(1);
-    let (mut client, _) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, _) = world.connected(1);
     client.send(FrameKind::Request, |out| {
         out.u64(7);
         out.put(b"nonsense");
     });
     let body = RequestBody::Get { key: Bytes::from(vec![7; 4097]), stale: true };
-    let request = Request { id: 8, time_left_ms: 0, silent_leader: None, body };
+    let request = Request { id: 8, time_left_ms: 0, unresponsive_leader: None, body };
     client.send(FrameKind::Request, |out| request.encode(out));
     client.send_get(9);
     world.settle();
-    let answers: Vec<Response> =
+    let responses: Vec<Response> =
         client.receive().into_iter().map(|frame| Response::decode(frame.payload).unwrap()).collect();
-    assert_eq!((answers[0].id, answers[1].id), (7, 8));
-    assert!(matches!(answers[0].body, ResponseBody::Refused(Refused::Malformed(_))));
-    assert!(matches!(answers[1].body, ResponseBody::Refused(Refused::TooLarge(_))));
+    assert_eq!((responses[0].id, responses[1].id), (7, 8));
+    assert!(matches!(responses[0].body, ResponseBody::Error(RequestError::Malformed(_))));
+    assert!(matches!(responses[1].body, ResponseBody::Error(RequestError::TooLarge(_))));
     assert!(matches!(&world.inbound(1)[..], [Inbound::Request(_, request)] if request.id == 9));
 }
 
 #[test]
 fn frame_beyond_the_limit_is_refused_with_a_word_and_the_client_is_gone_once() {
-    let mut world = World::founded(1);
-    let (mut client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, name) = world.connected(1);
     let mut out = Writer::new();
     frame::encode(FrameKind::Request, &mut out, |_| {});
     let mut bytes = out.into_bytes().to_vec();
@@ -74,7 +74,7 @@ fn frame_beyond_the_limit_is_refused_with_a_word_and_the_client_is_gone_once() {
     bytes.extend([7; 1000]);
     client.send_bytes(&bytes);
     world.settle();
-    assert_eq!(client.refusal(), RefusalReason::FrameTooLarge);
+    assert_eq!(client.rejection(), RejectReason::FrameTooLarge);
     assert_eq!(world.inbound(1), [Inbound::ClientGone(name)]);
     world.pass(1_100);
     client.receive();
@@ -84,20 +84,20 @@ fn frame_beyond_the_limit_is_refused_with_a_word_and_the_client_is_gone_once() {
 
 #[test]
 fn refusal_reaches_whoever_has_closed_his_half_already() {
-    let mut world = World::founded(1);
-    let (mut client, _) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, _) = world.connected(1);
     client.receive();
     for client in [&mut world.client(1), &mut client] {
-        client.send(FrameKind::Welcome, |_| {});
+        client.send(FrameKind::ServerHello, |_| {});
         client.socket.close_half();
         world.settle();
-        assert_eq!(client.refusal(), RefusalReason::Malformed);
+        assert_eq!(client.rejection(), RejectReason::Malformed);
     }
 }
 
 #[test]
 fn foreign_greeting_is_closed_without_a_word() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     let mut client = world.client(1);
     client.send_bytes(b"helo example.org\r\n");
     world.settle();
@@ -107,19 +107,19 @@ fn foreign_greeting_is_closed_without_a_word() {
 
 #[test]
 fn frame_that_has_no_place_is_refused_in_every_role() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     let mut unknown = world.client(1);
     unknown.send_get(1);
-    let (mut client, _) = world.welcomed(1);
+    let (mut client, _) = world.connected(1);
     client.send(FrameKind::Message, |out| heartbeat(1).encode(out));
     world.settle();
-    assert_eq!(unknown.refusal(), RefusalReason::Malformed);
-    assert_eq!(client.refusal(), RefusalReason::Malformed);
+    assert_eq!(unknown.rejection(), RejectReason::Malformed);
+    assert_eq!(client.rejection(), RejectReason::Malformed);
 }
 
 #[test]
 fn message_that_is_none_ends_the_link_without_a_panic() {
-    let mut world = World::founded(2);
+    let mut world = World::bootstrapped(2);
     let link = world.node(2).bus.link(member(1)).unwrap();
     world.node(2).bus.connections.queue(link, FrameKind::Message, |out| out.put(b"\xff\xff"));
     world.node(2).bus.flush();
@@ -130,9 +130,9 @@ fn message_that_is_none_ends_the_link_without_a_panic() {
 #[test]
 fn entry_for_newer_programs_ends_the_node_and_is_never_handed_on() {
     let mut newer = cluster_of(&[1, 2]);
-    newer.level = Levels::OWN.highest + 1;
+    newer.cluster_version = VersionRange::SUPPORTED.highest + 1;
     let unknown = Payload::Command(Bytes::from_static(b"\xff"));
-    for (payload, cure) in
+    for (payload, hint) in
         [(Payload::Configuration(newer), "install kvstore 0.2"), (unknown, "use the kvstore")]
     {
         let entries = vec![Entry::new(LogIndex(2), Term(1), ClusterTime::ZERO, payload)];
@@ -140,44 +140,44 @@ fn entry_for_newer_programs_ends_the_node_and_is_never_handed_on() {
         let term = Term(1);
         let append =
             AppendEntries { term, prev_log_index, prev_log_term, entries, leader_commit: LogIndex(1) };
-        let mut world = World::founded(2);
+        let mut world = World::bootstrapped(2);
         world.node(2).bus.send(member(1), &Message::AppendEntries(append));
         world.node(2).bus.flush();
         world.settle();
         let inbound = world.inbound(1);
-        assert!(matches!(&inbound[0], Inbound::Unfit(told) if told.contains(cure)), "{inbound:?}");
+        assert!(matches!(&inbound[0], Inbound::Unfit(reported) if reported.contains(hint)), "{inbound:?}");
         assert!(inbound.iter().all(|inbound| !matches!(inbound, Inbound::Message(..))));
     }
 }
 
 #[test]
 fn client_beyond_the_cap_is_told_and_may_come_when_one_has_gone() {
-    let mut world = World::founded(1);
-    let first = world.welcomed(1);
-    let _second = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let first = world.connected(1);
+    let _second = world.connected(1);
     let mut third = world.client(1);
     third.send(FrameKind::ClientHello, |_| {});
     world.settle();
-    assert_eq!(third.refusal(), RefusalReason::Busy);
+    assert_eq!(third.rejection(), RejectReason::Busy);
     drop(first);
     world.settle();
     world.inbound(1);
-    world.welcomed(1);
+    world.connected(1);
 }
 
 #[test]
 fn silent_connections_make_room_for_each_other_and_never_keep_a_node_out() {
-    let mut world = World::founded(1);
-    let mut silent: Vec<TestClient> = (0..10).map(|_| world.client(1)).collect();
+    let mut world = World::bootstrapped(1);
+    let mut idle: Vec<TestClient> = (0..10).map(|_| world.client(1)).collect();
     world.settle();
     let mut open = 0;
-    for client in &mut silent {
+    for client in &mut idle {
         client.receive();
         open += usize::from(!client.is_closed);
     }
     assert_eq!(open, LIMITS.unknown);
     world.pass(2_001);
-    for client in &mut silent {
+    for client in &mut idle {
         client.receive();
         assert!(client.is_closed, "nobody stays silent for longer than the handshake may take");
     }
@@ -185,21 +185,21 @@ fn silent_connections_make_room_for_each_other_and_never_keep_a_node_out() {
 
 #[test]
 fn clients_that_are_being_refused_count_as_unknown() {
-    let mut world = World::founded(1);
-    let mut refused = Vec::new();
+    let mut world = World::bootstrapped(1);
+    let mut rejected = Vec::new();
     for _ in 0..10 {
-        let (mut client, _) = world.welcomed(1);
+        let (mut client, _) = world.connected(1);
         client.send(FrameKind::PeerHello, |_| {});
         world.settle();
-        refused.push(client);
+        rejected.push(client);
     }
     assert_eq!(world.node(1).bus.connections.len(), LIMITS.unknown);
 }
 
 #[test]
 fn frame_that_never_ends_is_given_up() {
-    let mut world = World::founded(1);
-    let (mut client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, name) = world.connected(1);
     client.send_bytes(b"KV\x01\x06");
     world.pass(9_000);
     assert_eq!(world.inbound(1), []);
@@ -209,8 +209,8 @@ fn frame_that_never_ends_is_given_up() {
 
 #[test]
 fn idle_client_is_left_alone() {
-    let mut world = World::founded(1);
-    let (mut client, _) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, _) = world.connected(1);
     world.pass(30_000);
     client.send_get(1);
     world.settle();
@@ -219,8 +219,8 @@ fn idle_client_is_left_alone() {
 
 #[test]
 fn client_that_does_not_read_its_answers_is_not_read_and_then_closed() {
-    let mut world = World::founded(1);
-    let (mut client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, name) = world.connected(1);
     world.node(1).bus.reply(name, &response(1, SOFT_OUTPUT_BYTES + (300 << 10)));
     world.node(1).bus.flush();
     client.send_get(2);
@@ -239,8 +239,8 @@ fn client_that_does_not_read_its_answers_is_not_read_and_then_closed() {
 
 #[test]
 fn client_that_reads_its_answers_slowly_but_reads_them_is_not_closed() {
-    let mut world = World::founded(1);
-    let (mut client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, name) = world.connected(1);
     world.node(1).bus.reply(name, &response(1, SOFT_OUTPUT_BYTES));
     world.node(1).bus.flush();
     for _ in 0..8 {
@@ -252,8 +252,8 @@ fn client_that_reads_its_answers_slowly_but_reads_them_is_not_closed() {
 
 #[test]
 fn client_that_is_never_done_with_a_frame_but_sends_many_is_not_closed() {
-    let mut world = World::founded(1);
-    let (mut client, _) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, _) = world.connected(1);
     let mut out = Writer::new();
     frame::encode(FrameKind::Request, &mut out, |out| request(1).encode(out));
     let bytes = out.into_bytes();
@@ -269,8 +269,8 @@ fn client_that_is_never_done_with_a_frame_but_sends_many_is_not_closed() {
 
 #[test]
 fn client_that_waits_for_an_answer_is_not_idle() {
-    let mut world = World::founded(1);
-    let (mut client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, name) = world.connected(1);
     client.send_get(1);
     world.pass(1);
     world.inbound(1).clear();
@@ -287,9 +287,9 @@ fn client_that_waits_for_an_answer_is_not_idle() {
 
 #[test]
 fn client_that_asks_nothing_for_ten_minutes_is_closed_and_one_that_asks_is_not() {
-    let mut world = World::founded(1);
-    let (_silent, silent_name) = world.welcomed(1);
-    let (mut busy, busy_name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (_idle, idle_name) = world.connected(1);
+    let (mut busy, busy_name) = world.connected(1);
     world.now += Duration::from_secs(599);
     busy.send_get(1);
     world.pass(1);
@@ -297,7 +297,7 @@ fn client_that_asks_nothing_for_ten_minutes_is_closed_and_one_that_asks_is_not()
     world.node(1).bus.reply(busy_name, &response(1, 1));
     world.now += Duration::from_secs(2);
     world.pass(1);
-    assert_eq!(world.inbound(1), [Inbound::ClientGone(silent_name)]);
+    assert_eq!(world.inbound(1), [Inbound::ClientGone(idle_name)]);
     world.now += Duration::from_secs(1200);
     world.pass(1);
     assert_eq!(world.inbound(1), [Inbound::ClientGone(busy_name)]);
@@ -305,8 +305,8 @@ fn client_that_asks_nothing_for_ten_minutes_is_closed_and_one_that_asks_is_not()
 
 #[test]
 fn client_that_waits_for_too_many_answers_is_not_read_until_it_has_half_of_them() {
-    let mut world = World::founded(1);
-    let (mut client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, name) = world.connected(1);
     client.send_get(0); // what is left is no whole number of turns' shares
     world.settle();
     (1..1_500).for_each(|id| client.send_get(id));
@@ -327,15 +327,15 @@ fn client_that_waits_for_too_many_answers_is_not_read_until_it_has_half_of_them(
 
 #[test]
 fn answers_to_far_more_than_may_wait_all_reach_a_client_that_reads_in_order() {
-    let mut world = World::founded(1);
-    let (mut client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, name) = world.connected(1);
     for id in 0..=24 {
         world.node(1).bus.reply(name, &response(id, 1 << 20));
     }
     let mut ids = Vec::new();
     while ids.len() <= 24 {
-        let queued = world.node(1).bus.bounds();
-        let queued = queued.iter().find(|bound| bound.name == "client_output_bytes").unwrap();
+        let queued = world.node(1).bus.resources();
+        let queued = queued.iter().find(|resource| resource.name == "client_output_bytes").unwrap();
         assert!(queued.used <= (3 << 20), "{} bytes wait", queued.used);
         let before = ids.len();
         for _ in 0..1000 {
@@ -356,39 +356,39 @@ fn answers_to_far_more_than_may_wait_all_reach_a_client_that_reads_in_order() {
 
 #[test]
 fn answers_withheld_beyond_their_bound_are_refused_as_busy_and_each_request_is_answered_once() {
-    let mut world = World::founded(1);
-    let (mut client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, name) = world.connected(1);
     (0..100).for_each(|id| client.send_get(id));
     world.settle();
     for id in 0..100 {
         world.node(1).bus.reply(name, &response(id, 1 << 20));
     }
-    let bound = |world: &mut World, name: &str| {
-        let bounds = world.node(1).bus.bounds();
-        bounds.into_iter().find(|bound| bound.name == name).unwrap()
+    let resource = |world: &mut World, name: &str| {
+        let resources = world.node(1).bus.resources();
+        resources.into_iter().find(|resource| resource.name == name).unwrap()
     };
-    let withheld = bound(&mut world, "client_withheld_bytes");
-    assert!(withheld.used > withheld.cap / 2 && withheld.used <= withheld.cap, "{withheld:?}");
+    let withheld = resource(&mut world, "client_withheld_bytes");
+    assert!(withheld.used > withheld.limit / 2 && withheld.used <= withheld.limit, "{withheld:?}");
     let (mut ids, mut busy) = (Vec::new(), 0);
     while ids.len() < 100 {
         world.settle();
         for frame in client.receive() {
             let response = Response::decode(frame.payload).unwrap();
             ids.push(response.id);
-            busy += usize::from(matches!(response.body, ResponseBody::Refused(Refused::Busy(_))));
+            busy += usize::from(matches!(response.body, ResponseBody::Error(RequestError::Busy(_))));
         }
     }
     assert!(ids.into_iter().eq(0..100));
     assert!((30..40).contains(&busy), "{busy} busy");
     for name in ["client_withheld_bytes", "all_clients_withheld_bytes", "client_requests"] {
-        assert_eq!(bound(&mut world, name).used, 0, "{name}");
+        assert_eq!(resource(&mut world, name).used, 0, "{name}");
     }
 }
 
 #[test]
 fn answer_to_a_write_for_which_there_is_no_room_is_no_refusal_but_the_end() {
-    let mut world = World::founded(1);
-    let (mut client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, name) = world.connected(1);
     // Two fill the output, then this many what may be withheld, to the last byte.
     let most = (1 << 20) + 64;
     let (whole, rest) = (WITHHELD_BYTES / most, WITHHELD_BYTES % most);
@@ -405,18 +405,18 @@ fn answer_to_a_write_for_which_there_is_no_room_is_no_refusal_but_the_end() {
     world.node(1).bus.reply(name, &Response { id: 199, revision: Revision(2), body });
     world.settle();
     assert_eq!(world.inbound(1), [Inbound::ClientGone(name)], "what was done is never called refused");
-    let answers = client.receive().into_iter().map(|frame| Response::decode(frame.payload).unwrap());
-    assert!(answers.into_iter().all(|answer| matches!(answer.body, ResponseBody::Value(_))));
+    let responses = client.receive().into_iter().map(|frame| Response::decode(frame.payload).unwrap());
+    assert!(responses.into_iter().all(|reply| matches!(reply.body, ResponseBody::Value(_))));
 }
 
 #[test]
 fn flush_writes_no_more_to_clients_than_its_share_and_the_rest_in_their_order() {
-    const ANSWER_BYTES: usize = 200 << 10;
-    let mut world = World { limits: Limits { clients: 50, ..LIMITS }, ..World::new() }.founding(2);
-    let mut clients: Vec<(TestClient, ClientConnection)> = (0..50).map(|_| world.welcomed(1)).collect();
+    const RESPONSE_BYTES: usize = 200 << 10;
+    let mut world = World { limits: Limits { clients: 50, ..LIMITS }, ..World::new() }.bootstrap(2);
+    let mut clients: Vec<(TestClient, ClientConnection)> = (0..50).map(|_| world.connected(1)).collect();
     for (id, (client, name)) in clients.iter_mut().enumerate() {
         client.receive();
-        world.node(1).bus.reply(*name, &response(id as u64, ANSWER_BYTES));
+        world.node(1).bus.reply(*name, &response(id as u64, RESPONSE_BYTES));
     }
     world.node(1).bus.send(member(2), &heartbeat(7));
     let mut answered = Vec::new();
@@ -428,7 +428,7 @@ fn flush_writes_no_more_to_clients_than_its_share_and_the_rest_in_their_order() 
             let frames = client.receive().into_iter();
             answered.extend(frames.map(|frame| Response::decode(frame.payload).unwrap().id));
         }
-        let share = (4 << 20) / ANSWER_BYTES;
+        let share = (4 << 20) / RESPONSE_BYTES;
         assert!(flush == 2 || (answered.len() - before).abs_diff(share) <= 1, "{answered:?}");
     }
     assert!(answered.into_iter().eq(0..50));
@@ -440,11 +440,11 @@ fn flush_writes_no_more_to_clients_than_its_share_and_the_rest_in_their_order() 
 
 #[test]
 fn input_of_incomplete_frames_is_counted_until_they_are_complete_or_closed() {
-    let mut world = World::founded(1);
-    let (mut client, _) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, _) = world.connected(1);
     let used = |world: &mut World| {
-        let bounds = world.node(1).bus.bounds();
-        bounds.iter().find(|bound| bound.name == "all_clients_input_bytes").unwrap().used
+        let resources = world.node(1).bus.resources();
+        resources.iter().find(|resource| resource.name == "all_clients_input_bytes").unwrap().used
     };
     let mut out = Writer::new();
     frame::encode(FrameKind::Request, &mut out, |out| request(1).encode(out));
@@ -464,8 +464,8 @@ fn input_of_incomplete_frames_is_counted_until_they_are_complete_or_closed() {
 
 #[test]
 fn frame_that_comes_byte_by_byte_counts_from_its_first() {
-    let mut world = World::founded(1);
-    let (mut client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, name) = world.connected(1);
     let id = ConnectionId::from_u64(name.0);
     let partial = |world: &mut World| world.node(1).bus.clients.partial_frame(id).unwrap();
     client.send_bytes(b"KV\x01");
@@ -488,14 +488,14 @@ fn frame_that_comes_byte_by_byte_counts_from_its_first() {
 
 #[test]
 fn answers_withheld_for_a_client_that_goes_hold_on_to_nothing_any_more() {
-    let mut world = World::founded(1);
-    let (client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (client, name) = world.connected(1);
     for id in 0..10 {
         world.node(1).bus.reply(name, &response(id, 1 << 20));
     }
     let withheld = |world: &mut World| {
-        let bounds = world.node(1).bus.bounds();
-        bounds.iter().find(|bound| bound.name == "all_clients_withheld_bytes").unwrap().used
+        let resources = world.node(1).bus.resources();
+        resources.iter().find(|resource| resource.name == "all_clients_withheld_bytes").unwrap().used
     };
     assert!(withheld(&mut world) > 0);
     drop(client);
@@ -505,7 +505,7 @@ fn answers_withheld_for_a_client_that_goes_hold_on_to_nothing_any_more() {
 
 #[test]
 fn link_may_have_more_waiting_than_a_client() {
-    let mut world = World::founded(2);
+    let mut world = World::bootstrapped(2);
     let link = world.node(1).bus.link(member(2)).unwrap();
     world
         .node(1)
@@ -525,9 +525,9 @@ fn link_may_have_more_waiting_than_a_client() {
 
 #[test]
 fn client_whose_frame_takes_longest_makes_room_where_memory_is_short() {
-    let mut world = World::founded(1);
-    let (mut slow, slow_name) = world.welcomed(1);
-    let (mut quick, _) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut slow, slow_name) = world.connected(1);
+    let (mut quick, _) = world.connected(1);
     slow.send_bytes(b"KV");
     world.pass(1);
     quick.send_bytes(b"K");
@@ -543,10 +543,10 @@ fn client_whose_frame_takes_longest_makes_room_where_memory_is_short() {
 
 #[test]
 fn client_that_has_introduced_itself_makes_room_for_nobody() {
-    let mut world = World::founded(2);
-    let (mut first, _) = world.welcomed(1);
-    let (mut second, _) = world.welcomed(1);
-    let _silent: Vec<TestClient> = (0..10).map(|_| world.client(1)).collect();
+    let mut world = World::bootstrapped(2);
+    let (mut first, _) = world.connected(1);
+    let (mut second, _) = world.connected(1);
+    let _idle: Vec<TestClient> = (0..10).map(|_| world.client(1)).collect();
     world.settle();
     assert_eq!(world.inbound(1), [], "neither clients nor the link to node 2 are lost");
     for client in [&mut first, &mut second] {
@@ -557,29 +557,29 @@ fn client_that_has_introduced_itself_makes_room_for_nobody() {
 
 #[test]
 fn answers_withheld_for_all_clients_together_are_bounded_too() {
-    let mut world = World::founded(1);
-    let (mut client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, name) = world.connected(1);
     // Answers to clients that are not played here hold on to the rest.
     let others = ALL_WITHHELD_BYTES - response(0, 1 << 20).body.payload_bytes();
     world.node(1).bus.clients.withheld_pool().update(Account::ANONYMOUS, ELSEWHERE, &mut 0, others);
     for id in 0..3 {
         world.node(1).bus.reply(name, &response(id, 1 << 20));
     }
-    let mut answers = Vec::new();
-    while answers.len() < 3 {
+    let mut responses = Vec::new();
+    while responses.len() < 3 {
         world.settle();
-        answers.extend(client.receive().into_iter().map(|frame| Response::decode(frame.payload).unwrap()));
+        responses.extend(client.receive().into_iter().map(|frame| Response::decode(frame.payload).unwrap()));
     }
-    let is_busy = |answer: &Response| matches!(answer.body, ResponseBody::Refused(Refused::Busy(_)));
-    let busy: Vec<bool> = answers.iter().map(is_busy).collect();
+    let is_busy = |reply: &Response| matches!(reply.body, ResponseBody::Error(RequestError::Busy(_)));
+    let busy: Vec<bool> = responses.iter().map(is_busy).collect();
     assert_eq!(busy, [false, false, true], "one is on its way, one just fits, and one does not");
     assert_eq!(world.node(1).bus.clients.withheld_pool().sum(), others);
 }
 
 #[test]
 fn client_that_goes_while_it_is_not_read_is_gone_at_once_and_leaves_nothing_behind() {
-    let mut world = World::founded(1);
-    let (mut client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, name) = world.connected(1);
     world.node(1).bus.reply(name, &response(1, SOFT_OUTPUT_BYTES + (300 << 10)));
     client.send_get(2);
     world.settle();
@@ -593,8 +593,8 @@ fn client_that_goes_while_it_is_not_read_is_gone_at_once_and_leaves_nothing_behi
 
 #[test]
 fn client_that_goes_while_it_waits_for_too_many_answers_is_gone_at_once() {
-    let mut world = World::founded(1);
-    let (mut client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, name) = world.connected(1);
     (0..1_100).for_each(|id| client.send_get(id));
     world.pass(20);
     assert_eq!(world.inbound(1).len(), 1_024);
@@ -605,8 +605,8 @@ fn client_that_goes_while_it_waits_for_too_many_answers_is_gone_at_once() {
 
 #[test]
 fn answer_does_not_overtake_those_that_are_withheld() {
-    let mut world = World::founded(1);
-    let (mut client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, name) = world.connected(1);
     for id in 0..2 {
         world.node(1).bus.reply(name, &response(id, 1 << 20));
     }
@@ -614,17 +614,17 @@ fn answer_does_not_overtake_those_that_are_withheld() {
         let id = ConnectionId::from_u64(name.0);
         world.node(1).bus.connections.get(id).unwrap().stream.unsent()
     };
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     while queued(&mut world) > SOFT_OUTPUT_BYTES {
         world.settle();
-        answers.extend(client.receive());
+        responses.extend(client.receive());
     }
     world.node(1).bus.reply(name, &response(2, 1));
-    while answers.len() < 3 {
+    while responses.len() < 3 {
         world.settle();
-        answers.extend(client.receive());
+        responses.extend(client.receive());
     }
-    let ids = answers.into_iter().map(|frame| Response::decode(frame.payload).unwrap().id);
+    let ids = responses.into_iter().map(|frame| Response::decode(frame.payload).unwrap().id);
     assert!(ids.eq(0..3));
 }
 
@@ -632,8 +632,8 @@ fn answer_does_not_overtake_those_that_are_withheld() {
 fn crowd_that_ends_at_once_is_written_to_and_closed_in_several_turns() {
     const CROWD: usize = 3_000;
     let mut world =
-        World { limits: Limits { clients: CROWD, unknown: 256, ..LIMITS }, ..World::new() }.founding(1);
-    let mut clients: Vec<(TestClient, ClientConnection)> = (0..CROWD).map(|_| world.welcomed(1)).collect();
+        World { limits: Limits { clients: CROWD, unknown: 256, ..LIMITS }, ..World::new() }.bootstrap(1);
+    let mut clients: Vec<(TestClient, ClientConnection)> = (0..CROWD).map(|_| world.connected(1)).collect();
     for (client, name) in &mut clients {
         client.receive();
         world.node(1).bus.reply(*name, &response(1, 1));
@@ -645,7 +645,7 @@ fn crowd_that_ends_at_once_is_written_to_and_closed_in_several_turns() {
     (0..2).for_each(|_| world.node(1).bus.flush());
     assert!(!world.node(1).bus.has_work());
     for (_, name) in &clients {
-        world.node(1).bus.end(ConnectionId::from_u64(name.0), CloseCause::Own("tested"));
+        world.node(1).bus.end(ConnectionId::from_u64(name.0), CloseCause::Local("tested"));
     }
     while world.node(1).bus.next_inbound().is_some() {}
     for is_done in [false, false, true] {
@@ -656,8 +656,8 @@ fn crowd_that_ends_at_once_is_written_to_and_closed_in_several_turns() {
 
 #[test]
 fn client_that_is_given_up_with_responses_withheld_releases_them_once() {
-    let mut world = World::founded(1);
-    let (mut client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (mut client, name) = world.connected(1);
     // The first fills the output. A write's response beyond the limit cannot be `Busy`, so the client is given up.
     for id in 0..3 {
         world.node(1).bus.reply(name, &response(id, 1 << 20));
@@ -681,7 +681,7 @@ fn client_that_is_given_up_with_responses_withheld_releases_them_once() {
 
 #[test]
 fn identity_that_holds_most_input_loses_a_connection_although_another_is_slower() {
-    let mut world = World { authority: Some(Authority::new()), ..World::new() }.founding(1);
+    let mut world = World { ca: Some(TestCa::new()), ..World::new() }.bootstrap(1);
     let mut connect = |name: &str, partial_frame: &[u8]| {
         let mut client = world.tls_client(1, &format!("kvstore://prod/user/{name}"));
         client.send(FrameKind::ClientHello, |_| {});
@@ -701,7 +701,7 @@ fn identity_that_holds_most_input_loses_a_connection_although_another_is_slower(
 
 #[test]
 fn one_identity_cannot_take_the_last_client_connection() {
-    let mut world = World { authority: Some(Authority::new()), ..World::new() }.founding(1);
+    let mut world = World { ca: Some(TestCa::new()), ..World::new() }.bootstrap(1);
     let mut clients = Vec::new();
     for (name, is_accepted) in [("mallory", true), ("mallory", false), ("alice", true)] {
         let mut client = world.tls_client(1, &format!("kvstore://prod/user/{name}"));
@@ -714,12 +714,12 @@ fn one_identity_cannot_take_the_last_client_connection() {
 
 #[test]
 fn withheld_errors_and_mismatches_count_with_their_contents() {
-    let mut world = World::founded(1);
-    let (_client, name) = world.welcomed(1);
+    let mut world = World::bootstrapped(1);
+    let (_client, name) = world.connected(1);
     let bus = &mut world.node(1).bus;
     bus.reply(name, &response(0, 1 << 20));
     let outcome = Outcome::Mismatch { current: Some(vec![7; 1000].into()), truncated: false };
-    let forbidden = ResponseBody::Refused(Refused::Forbidden("x".repeat(1000)));
+    let forbidden = ResponseBody::Error(RequestError::Forbidden("x".repeat(1000)));
     for body in [forbidden, ResponseBody::Written { outcome, cached: false }] {
         let before = bus.clients.withheld_pool().sum();
         bus.reply(name, &Response { id: 1, revision: Revision(1), body });

@@ -12,10 +12,10 @@ fn hello_of(node: u64, boot: u64, dial: u64) -> PeerHello {
         dial: DialNumber(dial),
         advertise: "elsewhere:1".to_owned(),
         met: Vec::new(),
-        admitted: crate::types::LogIndex(1),
+        joined: crate::types::LogIndex(1),
         has_moved: false,
         committed_voters: None,
-        levels: Levels::OWN,
+        versions: VersionRange::SUPPORTED,
     }
 }
 
@@ -34,12 +34,12 @@ fn forged_or_replayed_introduction_of_a_linked_node_disturbs_nothing() {
     // Within the time of a race of dials, and after it.
     for age in [0, 4_000] {
         for boot in [1, 2, u64::MAX] {
-            let mut world = World::founded(2);
+            let mut world = World::bootstrapped(2);
             world.pass(age);
             let mut forger = world.forger(&hello_of(2, boot, 7));
             world.pass(3_000);
             assert_eq!(world.inbound(1), [], "boot {boot} after {age} ms");
-            assert!(forger.receive().iter().all(|frame| frame.kind == FrameKind::Refusal));
+            assert!(forger.receive().iter().all(|frame| frame.kind == FrameKind::Reject));
             world.node(2).bus.send(member(1), &heartbeat(7));
             world.node(2).bus.flush();
             world.settle();
@@ -48,7 +48,8 @@ fn forged_or_replayed_introduction_of_a_linked_node_disturbs_nothing() {
             world.nodes.retain(|node| node.id != 2);
             world.start(2, 2, &[1, 2], Some(cluster_of(&[1, 2])));
             world.pass(10);
-            let up = Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), Levels::OWN);
+            let up =
+                Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), VersionRange::SUPPORTED);
             let mut inbound = world.inbound(1);
             // Once by each of two dials that cross.
             inbound.dedup();
@@ -60,7 +61,7 @@ fn forged_or_replayed_introduction_of_a_linked_node_disturbs_nothing() {
 
 #[test]
 fn forged_introduction_of_a_dead_node_is_no_link_and_the_node_itself_is_when_it_returns() {
-    let mut world = World::founded(2);
+    let mut world = World::bootstrapped(2);
     world.kill(2);
     world.settle();
     assert_eq!(world.inbound(1), [Inbound::LinkDown(member(2)), Inbound::PeerDead(member(2))]);
@@ -69,19 +70,19 @@ fn forged_introduction_of_a_dead_node_is_no_link_and_the_node_itself_is_when_it_
     world.pass(2_100);
     assert_eq!(world.inbound(1), []);
     for forger in &mut forgers {
-        assert_eq!(forger.refusal(), RefusalReason::NotConfirmed);
+        assert_eq!(forger.rejection(), RejectReason::NotConfirmed);
     }
     forgers = [1, 2, 9].iter().map(|boot| world.forger(&hello_of(2, *boot, 200 + boot))).collect();
     world.start(2, 2, &[1, 2], Some(cluster_of(&[1, 2])));
     world.pass(300);
-    let up = Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), Levels::OWN);
+    let up = Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), VersionRange::SUPPORTED);
     assert_eq!(world.inbound(1), [up]);
     drop(forgers);
 }
 
 #[test]
 fn flood_of_forged_introductions_cuts_no_link_and_keeps_no_node_out() {
-    let mut world = World::founded(2);
+    let mut world = World::bootstrapped(2);
     let mut forgers = Vec::new();
     for dial in 0..2_000 {
         if dial == 1_000 {
@@ -93,7 +94,7 @@ fn flood_of_forged_introductions_cuts_no_link_and_keeps_no_node_out() {
         world.pass(1);
         assert!(world.node(1).bus.connections.len() <= 2 + LIMITS.unknown + LIMITS.claims + 2);
     }
-    let up = Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), Levels::OWN);
+    let up = Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), VersionRange::SUPPORTED);
     let mut inbound = world.inbound(1);
     inbound.dedup();
     assert_eq!(inbound, [Inbound::LinkDown(member(2)), Inbound::PeerDead(member(2)), up]);
@@ -101,7 +102,7 @@ fn flood_of_forged_introductions_cuts_no_link_and_keeps_no_node_out() {
 
 #[test]
 fn introduction_as_the_node_itself_is_answered_once_and_not_listened_to() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     let mut forger = world.client(1);
     for _ in 0..3 {
         forger.send(FrameKind::PeerHello, |out| hello_of(1, 1, 7).encode(out));
@@ -121,6 +122,6 @@ fn node_that_can_only_dial_and_not_be_dialled_is_told_why_it_is_no_link() {
     // Nobody listens at node 2's address.
     let mut lonely = world.forger(&hello_of(2, 1, 7));
     world.pass(1_001);
-    assert_eq!(lonely.refusal(), RefusalReason::NotConfirmed);
+    assert_eq!(lonely.rejection(), RejectReason::NotConfirmed);
     assert_eq!(world.inbound(1), []);
 }

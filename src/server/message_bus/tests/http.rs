@@ -1,14 +1,14 @@
 //! Those who speak HTTP: one request after the other, and bounded like everybody.
 
 use super::*;
-use crate::server::http::{Answer, Page};
-use crate::server::metrics::What;
+use crate::server::http::{HttpResponse, HttpRoute};
+use crate::server::metrics::StepKind;
 
 const LIVEZ: &[u8] = b"GET /livez HTTP/1.1\r\nHost: a\r\n\r\n";
 
 /// Node 1 alone, with somebody who has sent these bytes.
 fn asked(bytes: &[u8]) -> (World, TestClient) {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     let mut client = world.client(1);
     client.send_bytes(bytes);
     world.settle();
@@ -16,11 +16,11 @@ fn asked(bytes: &[u8]) -> (World, TestClient) {
 }
 
 /// The pages that were asked for since the last call, each of which is shown now.
-fn show(world: &mut World) -> Vec<Page> {
+fn show(world: &mut World) -> Vec<HttpRoute> {
     let mut pages = Vec::new();
     for inbound in world.inbound(1) {
         let Inbound::Http(id, page) = inbound else { panic!("{inbound:?}") };
-        world.node(1).bus.respond_http(id, &Answer::line("200 OK", "shown"));
+        world.node(1).bus.respond_http(id, &HttpResponse::line("200 OK", "shown"));
         pages.push(page);
     }
     world.node(1).bus.flush();
@@ -43,17 +43,17 @@ fn read(client: &mut TestClient) -> String {
 
 fn note_step(world: &mut World) {
     let now = world.now;
-    world.node(1).bus.steps.note(now, What::Snapshot, None, crate::types::Term(7));
+    world.node(1).bus.steps.note(now, StepKind::Snapshot, None, crate::types::Term(7));
 }
 
 #[test]
 fn next_request_is_read_once_the_answer_to_the_last_one_has_left() {
     let (mut world, mut client) =
         asked(&[LIVEZ, b"HEAD /readyz HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"].concat());
-    assert_eq!(show(&mut world), [Page::Alive]);
+    assert_eq!(show(&mut world), [HttpRoute::Alive]);
     assert!(read(&mut client).ends_with("\r\n\r\nshown\n"));
     world.settle();
-    assert_eq!(show(&mut world), [Page::Ready]);
+    assert_eq!(show(&mut world), [HttpRoute::Ready]);
     world.settle();
     let last = read(&mut client);
     assert!(
@@ -92,7 +92,7 @@ fn request_may_take_two_seconds_however_it_drips_and_a_pause_a_minute() {
     world.pass(59_000);
     client.send_bytes(LIVEZ);
     world.settle();
-    assert_eq!(show(&mut world), [Page::Alive]);
+    assert_eq!(show(&mut world), [HttpRoute::Alive]);
     world.pass(59_000);
     read(&mut client);
     assert!(!client.is_closed);
@@ -132,7 +132,7 @@ fn one_too_many_takes_the_place_of_the_one_that_asked_nothing_for_longest() {
     let mut third = world.client(1);
     third.send_bytes(LIVEZ);
     world.settle();
-    assert_eq!(show(&mut world), [Page::Alive]);
+    assert_eq!(show(&mut world), [HttpRoute::Alive]);
     let closed = [&mut first, &mut second, &mut third].map(|client| {
         read(client);
         client.is_closed
@@ -145,8 +145,10 @@ const EVENTS: &[u8] = b"GET /events HTTP/1.1\r\nHost: a\r\n\r\n";
 /// Node 1 with somebody who watches it.
 fn watched() -> (World, TestClient) {
     let (mut world, mut client) = asked(EVENTS);
-    let Some(Inbound::Http(id, Page::Events(_))) = world.inbound(1).pop() else { panic!("nobody watches") };
-    world.node(1).bus.respond_http(id, &Answer::events(0, None));
+    let Some(Inbound::Http(id, HttpRoute::Events(_))) = world.inbound(1).pop() else {
+        panic!("nobody watches")
+    };
+    world.node(1).bus.respond_http(id, &HttpResponse::events(0, None));
     world.node(1).bus.flush();
     let head = read(&mut client);
     assert!(head.contains("text/event-stream") && !head.contains("Content-Length"), "{head}");
@@ -158,7 +160,7 @@ fn viewer_is_told_of_each_step_once_and_lives_without_a_word() {
     let (mut world, mut client) = watched();
     note_step(&mut world);
     for expected in [1, 0] {
-        world.node(1).bus.tell_viewers(Some("{}"));
+        world.node(1).bus.update_viewers(Some("{}"));
         world.node(1).bus.flush();
         let text = read(&mut client);
         assert_eq!(text.matches("\"what\":\"snapshot\"").count(), expected, "{text}");
@@ -178,12 +180,12 @@ fn viewer_that_reads_nothing_is_told_no_more_than_fits_and_closed() {
     let state = "x".repeat(10 << 10);
     for _ in 0..100 {
         note_step(&mut world);
-        world.node(1).bus.tell_viewers(Some(&state));
+        world.node(1).bus.update_viewers(Some(&state));
         world.node(1).bus.flush();
     }
-    let bounds = world.node(1).bus.bounds();
-    let bound = bounds.iter().find(|bound| bound.name == "viewer_output_bytes").unwrap();
-    assert!(bound.used > 50 << 10 && bound.used <= bound.cap, "{bound:?}");
+    let resources = world.node(1).bus.resources();
+    let resource = resources.iter().find(|resource| resource.name == "viewer_output_bytes").unwrap();
+    assert!(resource.used > 50 << 10 && resource.used <= resource.limit, "{resource:?}");
     world.pass(10_001);
     assert!(world.node(1).bus.connections.viewers().is_empty());
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::wire::peer::Admit;
+use crate::wire::peer::JoinAccept;
 
 #[test]
 fn nodes_that_start_one_after_the_other_found_one_cluster_through_the_lowest_id() {
@@ -12,21 +12,22 @@ fn nodes_that_start_one_after_the_other_found_one_cluster_through_the_lowest_id(
         world.start(id, 1, &[1, 2, 3], None);
         world.pass(300);
     }
-    let founding = world.inbound(1).into_iter().find_map(|inbound| match inbound {
-        Inbound::Found(configuration) => Some(configuration),
+    let bootstrap = world.inbound(1).into_iter().find_map(|inbound| match inbound {
+        Inbound::Bootstrap(configuration) => Some(configuration),
         _ => None,
     });
-    let configuration = founding.expect("node 1 founds");
+    let configuration = bootstrap.expect("node 1 founds");
     assert!(configuration.members().eq([1, 2, 3].map(member)));
     // They are admitted before they hear anything else.
     world.node(1).bus.set_membership(membership_of(&configuration));
     world.node(1).bus.send(member(2), &heartbeat(1));
     world.settle();
-    let told = Inbound::Message(member(1), Message::Admit(Admit { index: LogIndex(1), configuration }));
+    let reported =
+        Inbound::Message(member(1), Message::JoinAccept(JoinAccept { index: LogIndex(1), configuration }));
     let mut heard = world.inbound(2);
     heard.retain(|inbound| matches!(inbound, Inbound::Message(..)));
-    assert_eq!(heard, [told.clone(), Inbound::Message(member(1), heartbeat(1))]);
-    assert!(world.inbound(3).contains(&told));
+    assert_eq!(heard, [reported.clone(), Inbound::Message(member(1), heartbeat(1))]);
+    assert!(world.inbound(3).contains(&reported));
 }
 
 #[test]
@@ -35,8 +36,8 @@ fn node_that_was_told_and_does_not_know_is_told_again() {
     world.start(1, 1, &[1, 2], Some(cluster_of(&[1, 2])));
     world.start(2, 1, &[1, 2], None);
     world.pass(1_000);
-    let is_told = |inbound: &Inbound| matches!(inbound, Inbound::Message(_, Message::Admit(_)));
-    assert!(world.inbound(2).iter().filter(|inbound| is_told(inbound)).count() >= 3);
+    let is_reported = |inbound: &Inbound| matches!(inbound, Inbound::Message(_, Message::JoinAccept(_)));
+    assert!(world.inbound(2).iter().filter(|inbound| is_reported(inbound)).count() >= 3);
     world.node(2).bus.set_membership(membership_of(&cluster_of(&[1, 2])));
     world.settle();
     world.inbound(2);
@@ -46,7 +47,7 @@ fn node_that_was_told_and_does_not_know_is_told_again() {
 
 #[test]
 fn each_pair_of_nodes_ends_with_one_connection() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     for node in &world.nodes {
         assert_eq!(node.bus.connections.len(), 2, "node {}", node.id);
     }
@@ -58,7 +59,7 @@ fn each_pair_of_nodes_ends_with_one_connection() {
 
 #[test]
 fn peer_socket_takes_no_byte_and_the_others_heartbeat_leaves_in_the_same_flush() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     let stuck = world.node(1).bus.link(member(2)).unwrap();
     let bytes = vec![7; 1 << 20];
     world.node(1).bus.connections.queue(stuck, FrameKind::Message, |out| out.put(&bytes));
@@ -91,7 +92,7 @@ fn drip(world: &mut World, bytes: usize) -> bool {
 
 #[test]
 fn frame_that_goes_on_arriving_counts_as_unread_until_it_stops() {
-    let mut world = World::founded(2);
+    let mut world = World::bootstrapped(2);
     assert!(!world.node(2).bus.has_unread(member(1)));
     for _ in 0..20 {
         assert!(drip(&mut world, 10_000));
@@ -108,7 +109,7 @@ fn frame_that_goes_on_arriving_counts_as_unread_until_it_stops() {
 
 #[test]
 fn frame_that_drips_counts_as_unread_for_a_while_only() {
-    let mut world = World::founded(2);
+    let mut world = World::bootstrapped(2);
     let began = world.now;
     while drip(&mut world, 1) {
         assert!(world.now.since(began) < Duration::from_secs(1), "for ever");
@@ -119,7 +120,7 @@ fn frame_that_drips_counts_as_unread_for_a_while_only() {
 
 #[test]
 fn frame_that_follows_others_has_as_much_time_as_they_had() {
-    let mut world = World::founded(2);
+    let mut world = World::bootstrapped(2);
     let link = world.node(2).bus.link(member(1)).unwrap();
     let mut frame = Writer::new();
     frame::encode(FrameKind::Message, &mut frame, |out| heartbeat(1).encode(out));
@@ -177,7 +178,7 @@ fn founding_among_restarts_and_broken_links_ends_in_one_cluster() {
         let mut world = World::new();
         let mut boots = [0; 4];
         let mut durable: [Option<Configuration>; 4] = [None, None, None, None];
-        let mut founded = BTreeSet::new();
+        let mut bootstrapped = BTreeSet::new();
         for step in 0..80 {
             let id = rng.random_range(1..=3_usize);
             match rng.random_range(0..10) {
@@ -192,14 +193,16 @@ fn founding_among_restarts_and_broken_links_ends_in_one_cluster() {
                 // A node may die before what it found or was told is durable.
                 5..7 => {
                     for node in &mut world.nodes {
-                        let told = node.inbound.drain(..).find_map(|inbound| match inbound {
-                            Inbound::Found(configuration) => Some(configuration),
-                            Inbound::Message(_, Message::Admit(admit)) => Some(admit.configuration),
+                        let reported = node.inbound.drain(..).find_map(|inbound| match inbound {
+                            Inbound::Bootstrap(configuration) => Some(configuration),
+                            Inbound::Message(_, Message::JoinAccept(join_accept)) => {
+                                Some(join_accept.configuration)
+                            }
                             _ => None,
                         });
                         let durable = &mut durable[node.id as usize];
-                        if let Some(configuration) = told.filter(|_| durable.is_none()) {
-                            founded.insert(configuration.cluster);
+                        if let Some(configuration) = reported.filter(|_| durable.is_none()) {
+                            bootstrapped.insert(configuration.cluster);
                             node.bus.set_membership(membership_of(&configuration));
                             *durable = Some(configuration);
                         }
@@ -208,7 +211,7 @@ fn founding_among_restarts_and_broken_links_ends_in_one_cluster() {
                 _ => world.pass(rng.random_range(1..300)),
             }
         }
-        assert!(founded.len() <= 1, "seed {seed}: {founded:?}");
+        assert!(bootstrapped.len() <= 1, "seed {seed}: {bootstrapped:?}");
         if world.nodes.len() == 3 {
             assert!(durable[1..].iter().all(Option::is_some), "seed {seed}: {durable:?}");
         }
@@ -217,7 +220,7 @@ fn founding_among_restarts_and_broken_links_ends_in_one_cluster() {
 
 #[test]
 fn killed_node_is_found_dead_by_all_at_once() {
-    let mut world = World::founded(3);
+    let mut world = World::bootstrapped(3);
     world.kill(1);
     world.settle();
     for id in [2, 3] {
@@ -228,7 +231,7 @@ fn killed_node_is_found_dead_by_all_at_once() {
 
 #[test]
 fn dying_node_that_still_accepts_is_found_dead_once_it_refuses() {
-    let mut world = World::founded(2);
+    let mut world = World::bootstrapped(2);
     world.kill(1);
     world.network.begin_to_die(address(1));
     world.pass(20);
@@ -240,20 +243,23 @@ fn dying_node_that_still_accepts_is_found_dead_once_it_refuses() {
 
 #[test]
 fn node_that_comes_back_with_a_later_boot_is_linked_again_and_its_death_is_known() {
-    let mut world = World::founded(2);
+    let mut world = World::bootstrapped(2);
     world.nodes.retain(|node| node.id != 1);
     world.start(1, 2, &[1, 2], Some(cluster_of(&[1, 2])));
     world.pass(10);
     let inbound = world.inbound(2);
     assert_eq!(inbound[..2], [Inbound::LinkDown(member(1)), Inbound::PeerDead(member(1))]);
-    assert_eq!(inbound[2], Inbound::LinkUp(member(1), BootNumber(2), address(1).to_string(), Levels::OWN));
+    assert_eq!(
+        inbound[2],
+        Inbound::LinkUp(member(1), BootNumber(2), address(1).to_string(), VersionRange::SUPPORTED)
+    );
 }
 
 #[test]
 fn nodes_of_two_clusters_refuse_each_other_and_stay_apart() {
     let mut world = World::new();
     let other =
-        Configuration::founding(ClusterId(8), 1, [1, 2].map(|id| (member(id), String::new()))).unwrap();
+        Configuration::bootstrap(ClusterId(8), 1, [1, 2].map(|id| (member(id), String::new()))).unwrap();
     world.start(1, 1, &[1, 2], Some(cluster_of(&[1, 2])));
     world.start(2, 1, &[1, 2], Some(other));
     world.pass(3_000);
@@ -267,7 +273,7 @@ fn nodes_of_two_clusters_refuse_each_other_and_stay_apart() {
 #[test]
 fn node_that_never_answers_is_given_up_and_delays_nobody() {
     let mut world = World::new();
-    let _silent = world.network.listen(address(2));
+    let _idle = world.network.listen(address(2));
     world.start(1, 1, &[1, 2, 3], Some(cluster_of(&[1, 2, 3])));
     world.start(3, 1, &[1, 2, 3], Some(cluster_of(&[1, 2, 3])));
     world.pass(10);
@@ -301,7 +307,7 @@ fn nodes_that_come_back_with_their_addresses_in_any_order_find_each_other() {
     for order in orders(&ids) {
         // Whoever keeps its address may have stayed, and one may be dead.
         for (stays, dead) in [(false, 0), (true, 0), (false, 1), (true, 4)] {
-            let mut world = World::founded(4);
+            let mut world = World::bootstrapped(4);
             let moved = ids.into_iter().zip(&order).filter(|(id, place)| !stays || id != *place);
             let moved: Vec<(u64, u64)> = moved.map(|(id, place)| (id, *place)).collect();
             moved.iter().for_each(|(id, _)| world.kill(*id));
@@ -328,12 +334,13 @@ fn copy_of_the_only_voter_ends_beside_it_and_leads_never() {
         world.start(1, 2, &[], Some(cluster_of(&[1])));
         only_voter_elsewhere(&mut world, list);
         let now = world.now;
-        assert!(world.node(2).bus.may_be_copy(now) && !world.node(1).bus.may_be_copy(now));
+        assert!(world.node(2).bus.may_be_clone(now) && !world.node(1).bus.may_be_clone(now));
         world.pass(10);
         let inbound = world.inbound(2);
-        let is_told =
-            |told: &str| told.contains("node 1 runs at 10.0.0.1:9000") && told.contains("is a copy");
-        assert!(matches!(&inbound[..], [Inbound::Unfit(told)] if is_told(told)), "{inbound:?}");
+        let is_reported = |reported: &str| {
+            reported.contains("node 1 runs at 10.0.0.1:9000") && reported.contains("is a copy")
+        };
+        assert!(matches!(&inbound[..], [Inbound::Unfit(reported)] if is_reported(reported)), "{inbound:?}");
         assert_eq!(world.inbound(1), [], "it goes on");
     }
 }
@@ -345,7 +352,9 @@ fn only_voter_started_where_it_was_before_it_moved_finds_itself_by_the_list_and_
     world.pass(5_000);
     world.start(1, 2, &[2], Some(cluster_of(&[1])));
     world.pass(10);
-    assert!(matches!(&world.inbound(1)[..], [Inbound::Unfit(told)] if told.contains("10.0.0.2:9000")));
+    assert!(
+        matches!(&world.inbound(1)[..], [Inbound::Unfit(reported)] if reported.contains("10.0.0.2:9000"))
+    );
     assert_eq!(world.inbound(2), [], "it goes on");
 }
 
@@ -355,17 +364,19 @@ fn copy_of_the_only_voter_finds_it_by_the_list_where_it_has_moved() {
     world.start_at(3, 1, 2, &[], Some(cluster_of(&[1])));
     only_voter_elsewhere(&mut world, &[3]);
     world.pass(10);
-    assert!(matches!(&world.inbound(2)[..], [Inbound::Unfit(told)] if told.contains("10.0.0.3:9000")));
+    assert!(
+        matches!(&world.inbound(2)[..], [Inbound::Unfit(reported)] if reported.contains("10.0.0.3:9000"))
+    );
 }
 
 #[test]
 fn only_voter_that_has_moved_waits_for_a_refusal_from_its_old_address_or_for_two_seconds() {
-    for (is_silent, wait) in [(false, 0), (true, 2_000)] {
+    for (is_idle, wait) in [(false, 0), (true, 2_000)] {
         let mut world = World::new();
-        let _silent = is_silent.then(|| world.network.listen(address(1)));
+        let _idle = is_idle.then(|| world.network.listen(address(1)));
         only_voter_elsewhere(&mut world, &[]);
         let began = world.now;
-        while world.nodes[0].bus.may_be_copy(world.now) {
+        while world.nodes[0].bus.may_be_clone(world.now) {
             world.pass(1);
         }
         assert_eq!(world.now.since(began).as_millis(), wait);

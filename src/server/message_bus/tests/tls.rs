@@ -2,19 +2,19 @@
 
 use super::*;
 use crate::net::Stream;
-use crate::server::conn::PUT_OUT_PER_TURN;
+use crate::server::conn::EVICTIONS_PER_TURN;
 use crate::tls::Tls;
-use crate::wire::cluster_version::Levels;
+use crate::wire::cluster_version::VersionRange;
 use crate::wire::frame::FrameError;
 
 const ALICE: &str = "kvstore://prod/user/alice?can=read";
 
 fn secured(takes_plain: bool) -> World {
-    World { authority: Some(Authority::new()), takes_plain, ..World::new() }
+    World { ca: Some(TestCa::new()), takes_plain, ..World::new() }
 }
 
-fn with_room_for_a_crowd() -> World {
-    World { limits: Limits { unknown: 100, clients: 100, ..LIMITS }, ..secured(false) }.founding(1)
+fn with_high_connection_limit() -> World {
+    World { limits: Limits { unknown: 100, clients: 100, ..LIMITS }, ..secured(false) }.bootstrap(1)
 }
 
 /// A client that speaks TLS.
@@ -25,7 +25,7 @@ pub(super) struct TlsClient {
 
 impl World {
     fn credential(&self, name: &str) -> Credential {
-        let pem = self.authority.as_ref().unwrap().issue(name);
+        let pem = self.ca.as_ref().unwrap().issue(name);
         Credential::from_pem(pem.as_bytes(), Revoked::default()).unwrap()
     }
 
@@ -91,16 +91,16 @@ impl TlsClient {
         frame::cut(&mut self.stream.input, MAX_CLIENT_FRAME_BYTES)
     }
 
-    fn refusal(&mut self) -> Refusal {
+    fn rejection(&mut self) -> Reject {
         let frame = self.next_frame().unwrap().expect("a frame");
-        assert_eq!(frame.kind, FrameKind::Refusal);
-        Refusal::decode(&mut Reader::new(frame.payload)).unwrap()
+        assert_eq!(frame.kind, FrameKind::Reject);
+        Reject::decode(&mut Reader::new(frame.payload)).unwrap()
     }
 }
 
 #[test]
 fn nodes_with_certificates_link_and_messages_pass() {
-    let mut world = secured(false).founding(3);
+    let mut world = secured(false).bootstrap(3);
     for (from, to) in [(1, 2), (2, 3), (3, 1)] {
         assert!(world.node(from).bus.link(member(to)).is_some(), "from {from} to {to}");
         world
@@ -115,9 +115,9 @@ fn nodes_with_certificates_link_and_messages_pass() {
 
 #[test]
 fn nodes_move_from_plain_text_to_tls_one_by_one_and_never_lose_each_other_for_long() {
-    let mut world = World::founded(3);
-    let authority = Authority::new();
-    world.authority = Some(authority);
+    let mut world = World::bootstrapped(3);
+    let ca = TestCa::new();
+    world.ca = Some(ca);
     for takes_plain in [true, false] {
         world.takes_plain = takes_plain;
         for id in 1..=3 {
@@ -134,7 +134,7 @@ fn nodes_move_from_plain_text_to_tls_one_by_one_and_never_lose_each_other_for_lo
 
 #[test]
 fn client_over_tls_is_welcomed_and_its_requests_in_one_record_all_arrive() {
-    let mut world = secured(false).founding(1);
+    let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     client.send(FrameKind::ClientHello, |_| {});
     (1..=40).for_each(|id| client.send(FrameKind::Request, |out| request(id).encode(out)));
@@ -146,7 +146,7 @@ fn client_over_tls_is_welcomed_and_its_requests_in_one_record_all_arrive() {
 
 #[test]
 fn record_that_does_not_end_counts_and_is_waited_for_like_a_frame() {
-    let mut world = secured(false).founding(1);
+    let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     client.send(FrameKind::ClientHello, |_| {});
     world.talk(&mut client);
@@ -155,15 +155,19 @@ fn record_that_does_not_end_counts_and_is_waited_for_like_a_frame() {
     record.resize(10_000, 0);
     world.network.arrive(address(1), ConnectionId::from_u64(name.0), &record);
     world.settle();
-    let bounds = world.node(1).bus.bounds();
-    assert!(bounds.iter().any(|bound| bound.name == "all_clients_input_bytes" && bound.used == 10_000));
+    let resources = world.node(1).bus.resources();
+    assert!(
+        resources
+            .iter()
+            .any(|resource| resource.name == "all_clients_input_bytes" && resource.used == 10_000)
+    );
     world.pass(10_001);
     assert_eq!(world.inbound(1), [Inbound::ClientGone(name)]);
 }
 
 #[test]
 fn last_request_end_of_tls_and_end_of_the_socket_at_once_are_taken_in_this_order() {
-    let mut world = secured(false).founding(1);
+    let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     client.send(FrameKind::ClientHello, |_| {});
     world.talk(&mut client);
@@ -178,22 +182,22 @@ fn last_request_end_of_tls_and_end_of_the_socket_at_once_are_taken_in_this_order
 #[test]
 fn plain_text_is_refused_in_plain_words_unless_it_is_allowed() {
     for takes_plain in [false, true] {
-        let mut world = secured(takes_plain).founding(1);
+        let mut world = secured(takes_plain).bootstrap(1);
         let mut client = world.client(1);
         client.send(FrameKind::ClientHello, |_| {});
         world.settle();
         let is_in = world.inbound(1).iter().any(|inbound| matches!(inbound, Inbound::ClientHello(..)));
         assert_eq!(is_in, takes_plain);
         if !takes_plain {
-            assert_eq!(client.refusal(), RefusalReason::Certificate);
+            assert_eq!(client.rejection(), RejectReason::Certificate);
         }
     }
 }
 
 #[test]
 fn tls_where_there_is_none_is_answered_in_plain_text() {
-    let mut world = World::founded(1);
-    world.authority = Some(Authority::new());
+    let mut world = World::bootstrapped(1);
+    world.ca = Some(TestCa::new());
     let mut client = world.tls_client(1, ALICE);
     world.talk(&mut client);
     assert!(
@@ -204,7 +208,7 @@ fn tls_where_there_is_none_is_answered_in_plain_text() {
 
 #[test]
 fn certificate_of_another_node_or_a_user_is_refused_to_who_says_it_is_a_node() {
-    let mut world = secured(false).founding(1);
+    let mut world = secured(false).bootstrap(1);
     for (name, why) in [
         ("kvstore://prod/node/3", "it says that it is node 2, and its certificate is that of node 3"),
         (ALICE, "is a user's"),
@@ -220,23 +224,23 @@ fn certificate_of_another_node_or_a_user_is_refused_to_who_says_it_is_a_node() {
                 dial: DialNumber(5),
                 advertise: address(2).to_string(),
                 met: Vec::new(),
-                admitted: LogIndex::ZERO,
+                joined: LogIndex::ZERO,
                 has_moved: false,
                 committed_voters: None,
-                levels: Levels::OWN,
+                versions: VersionRange::SUPPORTED,
             };
             hello.encode(out);
         });
         world.talk(&mut client);
-        let refusal = client.refusal();
-        assert_eq!(refusal.reason, RefusalReason::Certificate);
-        assert!(refusal.message.contains(why), "{name}: {}", refusal.message);
+        let rejection = client.rejection();
+        assert_eq!(rejection.reason, RejectReason::Certificate);
+        assert!(rejection.message.contains(why), "{name}: {}", rejection.message);
     }
 }
 
 #[test]
 fn handshake_ends_though_nobody_has_an_answer_to_send() {
-    let mut world = secured(false).founding(1);
+    let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     world.talk(&mut client);
     assert!(client.stream.tls().unwrap().may_seal() && client.end.is_none());
@@ -247,38 +251,38 @@ fn handshake_ends_though_nobody_has_an_answer_to_send() {
 
 #[test]
 fn over_https_everybody_may_probe_and_only_with_a_certificate_see_more() {
-    let mut world = secured(false).founding(1);
+    let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     client.stream.output().put(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n");
     world.talk(&mut client);
-    assert!(matches!(world.inbound(1)[..], [Inbound::Http(_, crate::server::http::Page::Metrics)]));
+    assert!(matches!(world.inbound(1)[..], [Inbound::Http(_, crate::server::http::HttpRoute::Metrics)]));
 
     let alice = world.credential(ALICE);
     let revoked = Revoked::parse(&format!("{}\n", alice.certificate().serial)).unwrap();
-    let own = world.authority.as_ref().unwrap().issue("kvstore://prod/node/1");
-    world.node(1).bus.renew(Credential::from_pem(own.as_bytes(), revoked).unwrap());
+    let local = world.ca.as_ref().unwrap().issue("kvstore://prod/node/1");
+    world.node(1).bus.renew(Credential::from_pem(local.as_bytes(), revoked).unwrap());
     let mut client = world.begin_tls(1, alice.dial());
     client.stream.output().put(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n");
     world.talk(&mut client);
-    let answer = String::from_utf8_lossy(&client.stream.input);
-    assert!(answer.contains("403 Forbidden") && answer.contains("of alice was revoked"), "{answer}");
+    let response = String::from_utf8_lossy(&client.stream.input);
+    assert!(response.contains("403 Forbidden") && response.contains("of alice was revoked"), "{response}");
 }
 
 #[test]
 fn request_with_which_the_stream_ends_is_read_though_the_handshake_is_not_over() {
-    let mut world = secured(false).founding(1);
+    let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     world.settle(); // the node answers the hello
     client.stream.output().put(b"GET /metrics HTTP/1.0\r\n\r\n");
     client.turn();
     client.stream.socket().close_half();
     world.settle();
-    assert!(matches!(world.inbound(1)[..], [Inbound::Http(_, crate::server::http::Page::Metrics)]));
+    assert!(matches!(world.inbound(1)[..], [Inbound::Http(_, crate::server::http::HttpRoute::Metrics)]));
 }
 
 #[test]
 fn request_without_the_right_to_it_is_refused_before_anybody_looks_for_its_result() {
-    let mut world = secured(false).founding(1);
+    let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, "kvstore://prod/user/alice?can=write:app/");
     client.send(FrameKind::ClientHello, |_| {});
     world.talk(&mut client);
@@ -289,15 +293,15 @@ fn request_without_the_right_to_it_is_refused_before_anybody_looks_for_its_resul
     }
     world.talk(&mut client);
     assert!(matches!(&world.inbound(1)[..], [Inbound::Request(_, Request { id: 2, .. })]));
-    let answer = Response::decode(client.next_frame().unwrap().expect("an answer").payload).unwrap();
-    let ResponseBody::Refused(Refused::Forbidden(why)) = answer.body else { panic!("{answer:?}") };
-    assert!(answer.id == 1 && why.contains("needs the right read:app, and alice"), "{why}");
+    let response = Response::decode(client.next_frame().unwrap().expect("an answer").payload).unwrap();
+    let ResponseBody::Error(RequestError::Forbidden(why)) = response.body else { panic!("{response:?}") };
+    assert!(response.id == 1 && why.contains("needs the right read:app, and alice"), "{why}");
 }
 
 #[test]
 fn who_was_revoked_is_put_out_and_all_others_stay() {
     const BOB: &str = "kvstore://prod/user/bob";
-    let mut world = secured(false).founding(2);
+    let mut world = secured(false).bootstrap(2);
     let mut clients = [ALICE, BOB].map(|name| world.tls_client(1, name));
     for client in &mut clients {
         client.send(FrameKind::ClientHello, |_| {});
@@ -308,37 +312,37 @@ fn who_was_revoked_is_put_out_and_all_others_stay() {
         world.node(1).bus.connections.iter().filter_map(|(_, connection)| connection.stream.tls()?.peer());
     let shown = shown.flatten().find(|certificate| certificate.identity.to_string() == ALICE);
     let revoked = Revoked::parse(&format!("{}\n", shown.unwrap().serial)).unwrap();
-    let own = world.authority.as_ref().unwrap().issue("kvstore://prod/node/1");
-    world.node(1).bus.renew(Credential::from_pem(own.as_bytes(), revoked).unwrap());
+    let local = world.ca.as_ref().unwrap().issue("kvstore://prod/node/1");
+    world.node(1).bus.renew(Credential::from_pem(local.as_bytes(), revoked).unwrap());
     let [mut alice, mut bob] = clients;
     world.talk(&mut alice);
     world.talk(&mut bob);
-    let refusal = alice.refusal();
-    assert!(refusal.message.contains("of alice was revoked"), "{}", refusal.message);
+    let rejection = alice.rejection();
+    assert!(rejection.message.contains("of alice was revoked"), "{}", rejection.message);
     assert!(matches!(world.inbound(1)[..], [Inbound::ClientGone(_)]));
     assert!(bob.end.is_none() && world.node(1).bus.link(member(2)).is_some());
 }
 
 #[test]
 fn who_was_let_in_by_an_authority_that_is_believed_no_more_must_come_anew() {
-    let mut world = secured(false).founding(1);
+    let mut world = secured(false).bootstrap(1);
     let mut connected = world.tls_client(1, ALICE);
     connected.send(FrameKind::ClientHello, |_| {});
     world.talk(&mut connected);
     let mut shaking_hands = world.tls_client(1, ALICE);
     world.settle(); // its hello is answered, by the authorities of now
     world.inbound(1);
-    let successor = Authority::new();
-    let own = successor.issue("kvstore://prod/node/1");
+    let successor = TestCa::new();
+    let local = successor.issue("kvstore://prod/node/1");
     let renew = |world: &mut World, pem: String| {
         let credential = Credential::from_pem(pem.as_bytes(), Revoked::default()).unwrap();
         world.node(1).bus.renew(credential);
         world.settle();
         world.inbound(1).len()
     };
-    let both = own.clone() + &world.authority.as_ref().unwrap().pem();
+    let both = local.clone() + &world.ca.as_ref().unwrap().pem();
     assert_eq!(renew(&mut world, both), 0, "one more authority is no reason to go");
-    assert_eq!(renew(&mut world, own), 1);
+    assert_eq!(renew(&mut world, local), 1);
     for client in [&mut connected, &mut shaking_hands] {
         world.talk(client);
         assert!(client.end.is_some());
@@ -347,16 +351,16 @@ fn who_was_let_in_by_an_authority_that_is_believed_no_more_must_come_anew() {
 
 #[test]
 fn crowd_whose_authority_is_believed_no_more_is_put_out_in_several_turns() {
-    let mut world = with_room_for_a_crowd();
+    let mut world = with_high_connection_limit();
     let mut crowd: Vec<TlsClient> = (0..90).map(|_| world.tls_client(1, ALICE)).collect();
     for client in &mut crowd {
         client.send(FrameKind::ClientHello, |_| {});
         world.talk(client);
     }
     assert_eq!(world.inbound(1).len(), 90);
-    let own = Authority::new().issue("kvstore://prod/node/1");
-    world.node(1).bus.renew(Credential::from_pem(own.as_bytes(), Revoked::default()).unwrap());
-    for left in [90 - PUT_OUT_PER_TURN, 0] {
+    let local = TestCa::new().issue("kvstore://prod/node/1");
+    world.node(1).bus.renew(Credential::from_pem(local.as_bytes(), Revoked::default()).unwrap());
+    for left in [90 - EVICTIONS_PER_TURN, 0] {
         assert!(world.node(1).bus.has_work(), "no event tells of the rest");
         world.turn_of(0);
         assert_eq!(world.node(1).bus.connections.len(), left);
@@ -367,12 +371,12 @@ fn crowd_whose_authority_is_believed_no_more_is_put_out_in_several_turns() {
 
 #[test]
 fn handshake_at_the_second_door_may_take_two_seconds() {
-    let mut world = secured(false).founding(1);
+    let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     world.turn_of(0); // lets it in
     let id = world.node(1).bus.connections.iter().next().unwrap().0;
     let bus = &mut world.node(1).bus;
-    bus.http.begin(&mut bus.connections, id, Door::Side);
+    bus.http.begin(&mut bus.connections, id, ListenerKind::Http);
     world.pass(2_001);
     client.turn();
     assert!(client.end.is_some());
@@ -380,7 +384,7 @@ fn handshake_at_the_second_door_may_take_two_seconds() {
 
 #[test]
 fn of_a_crowd_the_newest_eight_are_answered_in_a_turn_and_a_node_besides() {
-    let mut world = with_room_for_a_crowd();
+    let mut world = with_high_connection_limit();
     let mut crowd = world.crowd(30);
     let mut node = world.begin_tls(1, world.credential("kvstore://prod/node/2").dial_as_node());
     world.turn_of(0);
@@ -401,7 +405,7 @@ fn of_a_crowd_the_newest_eight_are_answered_in_a_turn_and_a_node_besides() {
 #[test]
 fn crowd_that_comes_in_a_short_turn_gets_as_much_time_as_all_else_had() {
     for (others_ms, expected) in [(0, 1), (3, 3), (9, 8)] {
-        let mut world = with_room_for_a_crowd();
+        let mut world = with_high_connection_limit();
         let mut crowd = world.crowd(30);
         let (now, mut passed) = (world.now, others_ms);
         let bus = &mut world.node(1).bus;
@@ -420,17 +424,17 @@ fn crowd_that_comes_in_a_short_turn_gets_as_much_time_as_all_else_had() {
 
 #[test]
 fn second_step_of_a_node_does_not_wait_among_strangers_either() {
-    let mut world = with_room_for_a_crowd();
+    let mut world = with_high_connection_limit();
     let alice = world.credential(ALICE);
     let mut node = world.begin_tls(1, world.credential("kvstore://prod/node/2").dial_as_node());
     world.settle();
     let mut crowd: Vec<_> = (0..20).map(|_| world.network.connect(address(1)).unwrap()).collect();
     world.settle();
     node.turn(); // shows its certificate, and they come right behind
-    for stranger in &mut crowd {
+    for unauthenticated in &mut crowd {
         let mut hello = Vec::new();
         alice.dial().seal(b"", &mut hello);
-        stranger.write(&hello).unwrap();
+        unauthenticated.write(&hello).unwrap();
     }
     world.turn_of(0);
     assert!(world.node(1).bus.handshake_counts().iter().any(|end| end == ("ok", 1)));
@@ -438,7 +442,7 @@ fn second_step_of_a_node_does_not_wait_among_strangers_either() {
 
 #[test]
 fn strangers_who_connect_and_say_nothing_push_out_nobody_whose_handshake_is_under_way() {
-    let mut world = with_room_for_a_crowd();
+    let mut world = with_high_connection_limit();
     let mut client = world.tls_client(1, ALICE);
     world.settle();
     let crowd: Vec<_> = (0..300).map(|_| world.network.connect(address(1)).unwrap()).collect();
@@ -451,9 +455,9 @@ fn strangers_who_connect_and_say_nothing_push_out_nobody_whose_handshake_is_unde
 
 #[test]
 fn handshake_whose_dialler_has_gone_costs_no_step_and_one_that_waited_for_a_second_is_closed() {
-    let mut world = with_room_for_a_crowd();
-    let stranger =
-        Credential::from_pem(Authority::new().issue(ALICE).as_bytes(), Revoked::default()).unwrap();
+    let mut world = with_high_connection_limit();
+    let unauthenticated =
+        Credential::from_pem(TestCa::new().issue(ALICE).as_bytes(), Revoked::default()).unwrap();
     let mut crowd = world.crowd(30);
     crowd.truncate(20); // the newest ten have given up
     world.turn_of(0);
@@ -465,8 +469,8 @@ fn handshake_whose_dialler_has_gone_costs_no_step_and_one_that_waited_for_a_seco
         client.end.is_some().then_some(())
     });
     assert_eq!(waited.count(), 12);
-    let mut stranger = world.begin_tls(1, stranger.dial());
-    world.talk(&mut stranger);
+    let mut unauthenticated = world.begin_tls(1, unauthenticated.dial());
+    world.talk(&mut unauthenticated);
     let ends: Vec<_> = world.node(1).bus.handshake_counts().iter().collect();
     assert_eq!(ends, [("ok", 8), ("failed", 1), ("given up", 12)]);
 }
@@ -478,7 +482,7 @@ fn text_of(world: &mut World) -> usize {
 
 #[test]
 fn request_over_https_in_a_record_for_each_byte_does_not_hold_up_the_turn() {
-    let mut world = secured(false).founding(1);
+    let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     world.talk(&mut client);
     client.drip(&[b'G'; 4_000]);
@@ -490,7 +494,7 @@ fn request_over_https_in_a_record_for_each_byte_does_not_hold_up_the_turn() {
 
 #[test]
 fn strangers_who_send_a_record_for_each_byte_share_what_a_turn_has_for_them() {
-    let mut world = with_room_for_a_crowd();
+    let mut world = with_high_connection_limit();
     let mut crowd: Vec<TlsClient> = (0..60).map(|_| world.tls_client(1, ALICE)).collect();
     for _ in 0..30 {
         crowd.iter_mut().for_each(TlsClient::turn);
@@ -502,14 +506,17 @@ fn strangers_who_send_a_record_for_each_byte_share_what_a_turn_has_for_them() {
     crowd.iter_mut().for_each(|client| client.drip(first));
     world.turn_of(0);
     let opened = text_of(&mut world);
-    assert!((STRANGERS_BYTES / 512..STRANGERS_BYTES / 512 + first.len()).contains(&opened), "{opened}");
+    assert!(
+        (UNAUTHENTICATED_BYTES / 512..UNAUTHENTICATED_BYTES / 512 + first.len()).contains(&opened),
+        "{opened}"
+    );
     world.settle();
     assert_eq!(text_of(&mut world), 60 * first.len());
 }
 
 #[test]
 fn client_who_sends_a_record_for_each_byte_uses_up_the_budget_of_a_turn_by_more_than_bytes() {
-    let mut world = secured(false).founding(1);
+    let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     client.send(FrameKind::ClientHello, |_| {});
     world.talk(&mut client);
@@ -523,7 +530,7 @@ fn client_who_sends_a_record_for_each_byte_uses_up_the_budget_of_a_turn_by_more_
 #[test]
 fn certificate_of_a_node_has_client_permissions_only_while_it_is_a_member() {
     const NODE_2: &str = "kvstore://prod/node/2";
-    let mut world = secured(false).founding(2);
+    let mut world = secured(false).bootstrap(2);
     let mut client = world.tls_client(1, NODE_2);
     client.send(FrameKind::ClientHello, |_| {});
     world.talk(&mut client);
@@ -535,7 +542,7 @@ fn certificate_of_a_node_has_client_permissions_only_while_it_is_a_member() {
     let mut client = world.tls_client(1, NODE_2);
     client.send(FrameKind::ClientHello, |_| {});
     world.talk(&mut client);
-    assert!(client.refusal().message.contains("node 2 is not a member"));
+    assert!(client.rejection().message.contains("node 2 is not a member"));
 }
 
 #[test]
@@ -550,7 +557,7 @@ fn certificate_of_another_cluster_is_rejected_though_it_has_the_same_ca() {
         let (mut to_server, mut to_client) = (Vec::new(), Vec::new());
         client.seal(b"", &mut to_server);
         server.open(&to_server, &mut plain).unwrap();
-        server.answer(&mut plain).unwrap();
+        server.respond(&mut plain).unwrap();
         server.seal(b"", &mut to_client);
         client.open(&to_client, &mut plain).unwrap();
     }

@@ -4,7 +4,7 @@ use super::*;
 use crate::server::peers::bootstrap::Veto;
 
 fn bootstraps(peers: &mut Peers) -> bool {
-    peers.take_effects().iter().any(|effect| matches!(effect, Effect::Found(_)))
+    peers.take_effects().iter().any(|effect| matches!(effect, Effect::Bootstrap(_)))
 }
 
 /// Delivers a dial of node 7, whose address the node does not know, so that it rejects the dial.
@@ -15,7 +15,7 @@ fn dial_with(peers: &mut Peers, hello: PeerHello) {
 /// Returns node 2, which has met node 1, its only peer.
 fn second_of_two() -> Peers {
     let mut peers = just_started(2, vec!["10.0.0.1:9".to_owned()], None);
-    peers.on_hello(at(0), connection(1000), Some(0), hello_before_founding(1, &[1, 2])).unwrap();
+    peers.on_hello(at(0), connection(1000), Some(0), hello_before_bootstrap(1, &[1, 2])).unwrap();
     peers.take_effects();
     peers
 }
@@ -28,7 +28,7 @@ fn agrees_to_bootstrap(peers: &Peers) -> bool {
 fn node_without_peers_bootstraps_only_after_the_delay() {
     let mut peers = just_started(1, Vec::new(), None);
     for _ in 0..discovery::BOOTSTRAP_DELAY_PAUSES {
-        assert!(matches!(peers.waiting(), Some(Waiting::Veto(Veto::Delay(_)))));
+        assert!(matches!(peers.waiting(), Some(WaitReason::Veto(Veto::Delay(_)))));
         assert!(!bootstraps(&mut peers));
         peers.on_redial_pause_elapsed();
     }
@@ -41,12 +41,12 @@ fn node_that_a_cluster_has_dialled_never_bootstraps() {
     dial_with(&mut peers, hello(7, 1));
     pass_bootstrap_delay(&mut peers);
     assert_eq!(peers.take_effects(), [], "an unverified dial must not store anything or stop the node");
-    assert_eq!(peers.waiting(), Some(Waiting::Veto(Veto::Dialled(NodeId(7), ClusterId(9)))));
+    assert_eq!(peers.waiting(), Some(WaitReason::Veto(Veto::Dialled(NodeId(7), ClusterId(9)))));
 }
 
 #[test]
 fn dial_of_a_node_without_a_durable_cluster_does_not_prevent_a_bootstrap() {
-    for hello in [hello_before_founding(7, &[]), PeerHello { last_index: LogIndex::ZERO, ..hello(7, 1) }] {
+    for hello in [hello_before_bootstrap(7, &[]), PeerHello { last_index: LogIndex::ZERO, ..hello(7, 1) }] {
         let mut peers = just_started(1, Vec::new(), None);
         dial_with(&mut peers, hello);
         pass_bootstrap_delay(&mut peers);
@@ -72,29 +72,29 @@ fn node_with_join_neither_bootstraps_nor_agrees_to_a_bootstrap() {
         peers.forbid_bootstrap();
         pass_bootstrap_delay(&mut peers);
         assert!(!bootstraps(&mut peers) && !agrees_to_bootstrap(&peers));
-        assert_eq!(peers.waiting(), Some(Waiting::Veto(Veto::Join)));
+        assert_eq!(peers.waiting(), Some(WaitReason::Veto(Veto::Join)));
     }
 }
 
 #[test]
 fn node_bootstraps_once_and_records_the_advertised_addresses() {
     let mut peers = peers_at(1, vec!["192.0.2.2:9".to_owned()], None);
-    peers.on_hello(at(0), connection(1000), Some(0), hello_before_founding(2, &[1, 2])).unwrap();
+    peers.on_hello(at(0), connection(1000), Some(0), hello_before_bootstrap(2, &[1, 2])).unwrap();
     let configuration = peers.take_effects().into_iter().find_map(|effect| match effect {
-        Effect::Found(configuration) => Some(configuration),
+        Effect::Bootstrap(configuration) => Some(configuration),
         _ => None,
     });
     assert_eq!(
-        configuration.unwrap().rows().iter().map(|row| &row.address).collect::<Vec<_>>(),
+        configuration.unwrap().records().iter().map(|record| &record.address).collect::<Vec<_>>(),
         ["10.0.0.1:9", "10.0.0.2:9"]
     );
-    peers.found_if_ready();
+    peers.bootstrap_if_ready();
     assert!(!bootstraps(&mut peers));
 }
 
 #[test]
 fn node_whose_only_peer_address_leads_to_itself_does_not_bootstrap() {
     let mut peers = peers(1, &[2], None);
-    peers.on_own_hello(at(0), connection(1000), Some(0), DialNumber::NONE).unwrap();
+    peers.on_hello_from_self(at(0), connection(1000), Some(0), DialNumber::NONE).unwrap();
     assert!(!bootstraps(&mut peers));
 }

@@ -1,7 +1,7 @@
 //! The leader hears of an invited node once that was found at the address which it gives.
 
 use super::*;
-use crate::wire::entry::{MemberRole, MemberRow};
+use crate::wire::entry::{MemberRecord, MemberRole};
 
 /// The entry of the address that node 2 gives.
 const CLAIMED: usize = 0;
@@ -9,42 +9,42 @@ const CLAIMED: usize = 0;
 /// Node 1, alone, which has invited node 2.
 fn inviting() -> Peers {
     let (directory, address, role) = (None, String::new(), MemberRole::Joining);
-    let mut rows = cluster_of(&[1]).rows().to_vec();
-    rows.push(MemberRow { id: NodeId(2), directory, address, role, goal: None, level: 0 });
-    peers(1, &[], Configuration::new(ClusterId(9), 1, rows))
+    let mut records = cluster_of(&[1]).records().to_vec();
+    records.push(MemberRecord { id: NodeId(2), directory, address, role, goal: None, cluster_version: 0 });
+    peers(1, &[], Configuration::new(ClusterId(9), 1, records))
 }
 
 /// Node 2 says hello, and is refused for now: with these words.
 fn say_hello(peers: &mut Peers, now: Instant, advertise: &str) -> String {
-    let hello = PeerHello { advertise: advertise.to_owned(), ..hello_before_founding(2, &[]) };
+    let hello = PeerHello { advertise: advertise.to_owned(), ..hello_before_bootstrap(2, &[]) };
     peers.on_hello(now, connection(1), None, dialling(1, hello)).unwrap_err().message
 }
 
 /// An inquiry is wanted, and this node answers it, or nobody listens.
-fn answer(peers: &mut Peers, now: Instant, node: Option<u64>) {
-    assert!(peers.take_effects().contains(&Effect::Inquire(CLAIMED)));
-    peers.on_inquire(CLAIMED);
+fn respond(peers: &mut Peers, now: Instant, node: Option<u64>) {
+    assert!(peers.take_effects().contains(&Effect::DialBack(CLAIMED)));
+    peers.on_dial_back_started(CLAIMED);
     if let Some(node) = node {
-        peers.inquiry(CLAIMED);
+        peers.dial_back(CLAIMED);
         peers.on_confirmation(now, CLAIMED, &confirmation(node, 1, &[]));
     }
-    peers.on_inquiry_ended(now, CLAIMED, node.is_none());
+    peers.on_dial_back_ended(now, CLAIMED, node.is_none());
 }
 
-fn knock(address: &str) -> Effect {
-    Effect::Knock(Knock { member: member(2), address: address.to_owned() })
+fn join_request(address: &str) -> Effect {
+    Effect::JoinRequest(JoinRequest { member: member(2), address: address.to_owned() })
 }
 
 #[test]
 fn invited_node_knocks_only_once_it_answers_at_its_address() {
     let mut peers = inviting();
     say_hello(&mut peers, at(0), "10.0.0.2:9");
-    assert_eq!(peers.effects, [Effect::Inquire(CLAIMED)]);
-    answer(&mut peers, at(1), None);
+    assert_eq!(peers.effects, [Effect::DialBack(CLAIMED)]);
+    respond(&mut peers, at(1), None);
     assert_eq!(peers.take_effects(), []);
     assert!(say_hello(&mut peers, at(100), "10.0.0.2:9").contains("does not find it at 10.0.0.2:9"));
-    answer(&mut peers, at(101), Some(2));
-    assert_eq!(peers.take_effects(), [knock("10.0.0.2:9")]);
+    respond(&mut peers, at(101), Some(2));
+    assert_eq!(peers.take_effects(), [join_request("10.0.0.2:9")]);
 }
 
 #[test]
@@ -56,9 +56,9 @@ fn invited_node_is_found_behind_another_node_at_the_first_address_of_its_name() 
         "db2:9",
         &Ok(["10.0.0.7:9", "10.0.0.2:9"].map(|at| at.parse().unwrap()).to_vec()),
     );
-    answer(&mut peers, at(100), Some(7));
-    answer(&mut peers, at(101), Some(2));
-    assert_eq!(peers.take_effects(), [knock("db2:9")]);
+    respond(&mut peers, at(100), Some(7));
+    respond(&mut peers, at(101), Some(2));
+    assert_eq!(peers.take_effects(), [join_request("db2:9")]);
 }
 
 #[test]

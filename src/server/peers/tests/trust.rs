@@ -4,13 +4,13 @@ use super::*;
 
 #[test]
 fn rejection_names_its_sender_only_if_the_receiver_acts_on_it() {
-    let peers = founded(1);
+    let peers = bootstrapped(1);
     for (rejection, has_sender) in [
-        (Refusal::new(RefusalReason::OldCopy, ""), true),
-        (Refusal::new(RefusalReason::OldBoot, ""), true),
-        (Refusal::of_removal(LogIndex(7), ""), true),
-        (Refusal::of_removal(LogIndex::ZERO, ""), false),
-        (Refusal::new(RefusalReason::Early, ""), false),
+        (Reject::new(RejectReason::StaleDirectory, ""), true),
+        (Reject::new(RejectReason::OldBoot, ""), true),
+        (Reject::of_removal(LogIndex(7), ""), true),
+        (Reject::of_removal(LogIndex::ZERO, ""), false),
+        (Reject::new(RejectReason::Early, ""), false),
     ] {
         let sent = peers.with_sender(connection(1), rejection);
         assert_eq!(sent.sender.is_some(), has_sender, "{sent:?}");
@@ -19,38 +19,38 @@ fn rejection_names_its_sender_only_if_the_receiver_acts_on_it() {
 
 #[test]
 fn removal_on_a_link_counts_only_while_the_sender_is_a_current_member() {
-    let mut peers = founded(1);
+    let mut peers = bootstrapped(1);
     let link = connection(1000);
     peers.on_hello(at(0), link, Some(0), hello(2, 1)).unwrap();
     assert_eq!(peers.on_rejection(at(0), link, None, &removal_by(None)), Some(LogIndex(7)));
     let configurations = vec![cluster_of(&[1, 2, 3]), cluster_of(&[1, 3])];
-    peers.set_membership(at(1), Membership { configurations, ..membership_of(&cluster_of(&[1, 2, 3])) });
+    peers.set_membership(at(1), MembershipView { configurations, ..membership_of(&cluster_of(&[1, 2, 3])) });
     assert_eq!(peers.on_rejection(at(1), link, None, &removal_by(None)), None);
 }
 
 #[test]
 fn only_a_sole_voter_suspects_itself_when_an_unknown_node_claims_a_later_admission() {
-    let admitted_at = |index| PeerHello { admitted: LogIndex(index), ..hello(4, 1) };
+    let joined_at = |index| PeerHello { joined: LogIndex(index), ..hello(4, 1) };
     let mut sole = peers(1, &[], Some(cluster_of(&[1])));
-    assert_eq!(reason(sole.may_link(None, &admitted_at(2))), RefusalReason::Contradiction);
-    assert_eq!(reason(sole.may_link(None, &admitted_at(1))), RefusalReason::Removed);
-    assert_eq!(reason(founded(1).may_link(None, &admitted_at(2))), RefusalReason::Early);
+    assert_eq!(reason(sole.may_link(None, &joined_at(2))), RejectReason::Contradiction);
+    assert_eq!(reason(sole.may_link(None, &joined_at(1))), RejectReason::Removed);
+    assert_eq!(reason(bootstrapped(1).may_link(None, &joined_at(2))), RejectReason::Early);
     let configurations = vec![cluster_of(&[1, 2]), cluster_of(&[1])];
-    sole.set_membership(at(0), Membership { configurations, ..membership_of(&cluster_of(&[1, 2])) });
-    assert_eq!(reason(sole.may_link(None, &admitted_at(2))), RefusalReason::Early);
+    sole.set_membership(at(0), MembershipView { configurations, ..membership_of(&cluster_of(&[1, 2])) });
+    assert_eq!(reason(sole.may_link(None, &joined_at(2))), RejectReason::Early);
 }
 
 #[test]
 fn verified_rejection_for_another_reason_does_not_end_links() {
-    let mut peers = founded(1);
+    let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap();
-    peers.on_rejection(at(0), connection(1000), None, &Refusal::new(RefusalReason::Busy, "busy"));
+    peers.on_rejection(at(0), connection(1000), None, &Reject::new(RejectReason::Busy, "busy"));
     assert_eq!(peers.link(member(2)), Some(connection(1000)));
 }
 
 #[test]
 fn node_with_a_leader_links_to_a_member() {
-    let mut peers = founded(1);
+    let mut peers = bootstrapped(1);
     peers.set_has_leader(at(0), true);
     assert_eq!(peers.may_link(None, &hello(2, 1)), Ok(()));
 }

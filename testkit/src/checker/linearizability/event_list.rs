@@ -4,7 +4,7 @@ use super::{Model, Operation};
 
 /// What happens at a moment: the call of the operation with this number, or a return.
 #[derive(Clone, Copy)]
-pub(super) enum Event {
+pub(super) enum HistoryEvent {
     Call(usize),
     Return,
 }
@@ -17,7 +17,7 @@ pub(super) enum Event {
 /// - The events of an operation that is removed still know their former neighbours. So operations
 ///   can be restored in the opposite order of their removal, and only so.
 pub(super) struct EventList {
-    events: Vec<Event>,
+    events: Vec<HistoryEvent>,
     next: Vec<usize>,
     previous: Vec<usize>,
     call_of: Vec<usize>,
@@ -26,24 +26,24 @@ pub(super) struct EventList {
 
 impl EventList {
     pub(super) fn new<M: Model>(operations: &[Operation<M>]) -> Self {
-        let mut stamped = Vec::new();
+        let mut timestamped = Vec::new();
         for (number, operation) in operations.iter().enumerate() {
-            stamped.push((operation.call, false, number));
-            if let Some(answer) = &operation.answer {
-                assert!(operation.call <= answer.at, "an answer before its question: {operation}");
-                stamped.push((answer.at, true, number));
+            timestamped.push((operation.call, false, number));
+            if let Some(response) = &operation.response {
+                assert!(operation.call <= response.at, "an answer before its question: {operation}");
+                timestamped.push((response.at, true, number));
             }
         }
-        stamped.sort_unstable();
+        timestamped.sort_unstable();
         let (mut call_of, mut return_of) = (vec![0; operations.len()], vec![None; operations.len()]);
         let mut events = Vec::new();
-        for (at, (_, is_return, number)) in stamped.into_iter().enumerate() {
+        for (at, (_, is_return, number)) in timestamped.into_iter().enumerate() {
             if is_return {
                 return_of[number] = Some(at);
-                events.push(Event::Return);
+                events.push(HistoryEvent::Return);
             } else {
                 call_of[number] = at;
-                events.push(Event::Call(number));
+                events.push(HistoryEvent::Call(number));
             }
         }
         let ends = events.len();
@@ -53,7 +53,7 @@ impl EventList {
     }
 
     /// The event at a position, or `None` at the end of the list.
-    pub(super) fn get(&self, at: usize) -> Option<Event> {
+    pub(super) fn get(&self, at: usize) -> Option<HistoryEvent> {
         self.events.get(at).copied()
     }
 

@@ -86,14 +86,14 @@ impl<S: Clone + Eq + std::hash::Hash> Needs<S> {
 /// or not even there: then there is no need to try any order.
 pub(super) fn is_impossible<M: Model>(operations: &[Operation<M>]) -> bool {
     operations.iter().any(|operation| {
-        let Some(answer) = &operation.answer else { return false };
-        let Some(state) = M::needs(&operation.input, &answer.output) else { return false };
+        let Some(response) = &operation.response else { return false };
+        let Some(state) = M::needs(&operation.input, &response.output) else { return false };
         let could_make = |other: &Operation<M>| match M::makes(&other.input, other.output()) {
             Makes::Nothing => false,
-            Makes::State(made) => other.call <= answer.at && made == state,
-            Makes::Anything => other.call <= answer.at,
+            Makes::State(made) => other.call <= response.at && made == state,
+            Makes::Anything => other.call <= response.at,
         };
         let is_there = state == M::State::default() || operations.iter().any(could_make);
-        !is_there || M::step(&state, &operation.input, Some(&answer.output)).is_none()
+        !is_there || M::step(&state, &operation.input, Some(&response.output)).is_none()
     })
 }

@@ -2,20 +2,20 @@
 
 use std::mem;
 
-use super::event_list::{Event, EventList};
+use super::event_list::{EventList, HistoryEvent};
 use super::needs::{Needs, is_impossible};
-use super::visited::{Placed, Tried};
+use super::visited::{Placed, Visited};
 use super::{Model, Operation};
 
 /// What a search has come to.
-pub(super) enum Found {
+pub(super) enum SearchResult {
     /// An order that explains all answers, by the numbers of the operations. Those that were not
     /// answered are in it only if they are needed.
     Order(Vec<usize>),
     /// That there is none.
     NoOrder,
     /// Neither, within the steps that it had.
-    NothingYet,
+    Undecided,
 }
 
 /// The search for an order of one key's operations.
@@ -34,7 +34,7 @@ pub(super) struct Search<M: Model> {
     order: Vec<Placement<M>>,
     placed: Placed,
     needs: Needs<M::State>,
-    tried: Tried<M::State>,
+    tried: Visited<M::State>,
     steps: u64,
 }
 
@@ -53,38 +53,38 @@ impl<M: Model> Search<M> {
         Self {
             twins: twins(&operations),
             events: EventList::new(&operations),
-            waiting: operations.iter().filter(|operation| operation.answer.is_some()).count(),
+            waiting: operations.iter().filter(|operation| operation.response.is_some()).count(),
             state: M::State::default(),
             order: Vec::new(),
             placed: Placed::none(operations.len()),
             needs: Needs::new(&operations),
-            tried: Tried::nothing(),
+            tried: Visited::nothing(),
             steps: 0,
             operations,
         }
     }
 
     /// Looks for an order, within so many steps.
-    pub(super) fn run(mut self, step_limit: u64) -> Found {
+    pub(super) fn run(mut self, step_limit: u64) -> SearchResult {
         self.place_what_only_looks();
         if self.needs.is_hopeless_at(&self.state) || is_impossible(&self.operations) {
-            return Found::NoOrder;
+            return SearchResult::NoOrder;
         }
         let mut at = self.events.first();
         while self.waiting > 0 {
             if self.steps >= step_limit {
-                return Found::NothingYet;
+                return SearchResult::Undecided;
             }
             at = match self.events.get(at).expect("what is waited for has a return in the list") {
-                Event::Call(operation) if self.choose(operation) => self.events.first(),
-                Event::Call(_) => self.events.after(at),
-                Event::Return => match self.take_back() {
+                HistoryEvent::Call(operation) if self.choose(operation) => self.events.first(),
+                HistoryEvent::Call(_) => self.events.after(at),
+                HistoryEvent::Return => match self.take_back() {
                     Some(operation) => self.events.after_call(operation),
-                    None => return Found::NoOrder,
+                    None => return SearchResult::NoOrder,
                 },
             };
         }
-        Found::Order(self.order.iter().map(|placement| placement.operation).collect())
+        SearchResult::Order(self.order.iter().map(|placement| placement.operation).collect())
     }
 
     /// Gives an operation the next place, if it may take it and this leads to anything new.
@@ -110,7 +110,7 @@ impl<M: Model> Search<M> {
     /// in any order from here on, it could as well come first.
     fn place_what_only_looks(&mut self) {
         let mut at = self.events.first();
-        while let Some(Event::Call(operation)) = self.events.get(at) {
+        while let Some(HistoryEvent::Call(operation)) = self.events.get(at) {
             let before = self.events.before(at);
             if self.operations[operation].only_looks() && self.step(operation).is_some() {
                 self.place(operation, self.state.clone(), false);
@@ -131,20 +131,20 @@ impl<M: Model> Search<M> {
         self.mark(operation);
         self.needs.place(operation);
         self.events.remove(operation);
-        self.waiting -= usize::from(self.operations[operation].answer.is_some());
+        self.waiting -= usize::from(self.operations[operation].response.is_some());
         let state_before = mem::replace(&mut self.state, after);
         self.order.push(Placement { operation, state_before, chosen });
     }
 
     /// Notes that an operation is placed, or is no more.
     fn mark(&mut self, operation: usize) {
-        self.placed.flip(operation, self.operations[operation].answer.is_some());
+        self.placed.flip(operation, self.operations[operation].response.is_some());
     }
 
     /// Whether the same is reached with another operation of unknown outcome, or with none: this one
     /// changes nothing, or has a twin that was asked earlier, or hides the effect of the last one.
     fn is_pointless(&self, operation: usize, after: &M::State) -> bool {
-        let unanswered = |operation: usize| self.operations[operation].answer.is_none();
+        let unanswered = |operation: usize| self.operations[operation].response.is_none();
         if unanswered(operation) {
             let waits = |twin| !self.placed.has_unanswered(twin);
             if *after == self.state || self.twins[operation].is_some_and(waits) {
@@ -164,7 +164,7 @@ impl<M: Model> Search<M> {
             self.state = state_before;
             self.mark(operation);
             self.needs.take_back(operation);
-            self.waiting += usize::from(self.operations[operation].answer.is_some());
+            self.waiting += usize::from(self.operations[operation].response.is_some());
             self.events.restore(operation);
             if chosen {
                 return Some(operation);
@@ -176,7 +176,7 @@ impl<M: Model> Search<M> {
 /// For each operation without an answer, the one like it that was asked last before it.
 fn twins<M: Model>(operations: &[Operation<M>]) -> Vec<Option<usize>> {
     let mut unanswered: Vec<usize> = (0..operations.len()).collect();
-    unanswered.retain(|operation| operations[*operation].answer.is_none());
+    unanswered.retain(|operation| operations[*operation].response.is_none());
     unanswered.sort_by_key(|operation| operations[*operation].call);
     let mut twins = vec![None; operations.len()];
     for (at, operation) in unanswered.iter().enumerate() {

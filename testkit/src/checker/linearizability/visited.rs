@@ -15,7 +15,7 @@ pub(super) struct Placed {
 /// Of two ways to place the same answered operations and come to the same state, the one that used
 /// fewer of the others can be completed wherever the other can. So a set of these is remembered
 /// only while none of its subsets is.
-pub(super) struct Tried<S> {
+pub(super) struct Visited<S> {
     unanswered: HashMap<(Bits, S), Vec<Bits>>,
 }
 
@@ -42,7 +42,7 @@ impl Placed {
     }
 }
 
-impl<S: Clone + Eq + Hash> Tried<S> {
+impl<S: Clone + Eq + Hash> Visited<S> {
     pub(super) fn nothing() -> Self {
         Self { unanswered: HashMap::new() }
     }
@@ -62,6 +62,6 @@ impl<S: Clone + Eq + Hash> Tried<S> {
 
 impl Bits {
     fn is_subset(&self, other: &Bits) -> bool {
-        self.0.iter().zip(&other.0).all(|(own, other)| own & !other == 0)
+        self.0.iter().zip(&other.0).all(|(local, other)| local & !other == 0)
     }
 }

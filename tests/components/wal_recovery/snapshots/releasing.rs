@@ -6,7 +6,7 @@ use super::*;
 fn segments_before_a_snapshot_are_released_and_used_again() {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
-    storage.persist(&founding().batch()).unwrap();
+    storage.persist(&bootstrap().batch()).unwrap();
     let (mut index, mut most) = (1, 0);
     for _ in 0..40 {
         for _ in 0..10 {
@@ -38,14 +38,14 @@ fn released_segments_of_another_size_than_the_next_start_wants_are_not_used_agai
         let turn = Turn { entries: vec![command(index, 0, 1500)], ..Turn::default() };
         storage.persist(&turn.batch()).unwrap();
     };
-    storage.persist(&founding().batch()).unwrap();
+    storage.persist(&bootstrap().batch()).unwrap();
     (2..40).for_each(|index| put(&mut storage, index));
     save(&mut storage, 37, Term(0)).unwrap();
     settle(&mut storage);
     let has_recycled = |disk: &SimDisk| disk.names().iter().any(|name| name.starts_with("spare-"));
     assert!(has_recycled(&disk));
     disk.end_process(End::Kill);
-    let larger = Options { segment_bytes: 64 << 10, ..SMALL };
+    let larger = StorageOptions { segment_bytes: 64 << 10, ..SMALL };
     let (mut storage, _) = Storage::open(disk.clone(), NODE, larger, Incarnation(9)).unwrap();
     assert!(!has_recycled(&disk));
     (40..120).for_each(|index| put(&mut storage, index));
@@ -64,14 +64,14 @@ fn power_cut_while_large_segments_are_released_leaves_no_gap() {
     for seed in 0..60 {
         let disk = SimDisk::new(seed);
         let (mut storage, _) = open(&disk).unwrap();
-        storage.persist(&founding().batch()).unwrap();
+        storage.persist(&bootstrap().batch()).unwrap();
         for index in 2..12 {
             // Larger than a segment: it has one to itself, which is no spare for others.
             let turn = Turn { entries: vec![command(index, 0, 20_000)], ..Turn::default() };
             storage.persist(&turn.batch()).unwrap();
         }
         begin(&mut storage, 11, Term(0));
-        assert_eq!(storage.next_event(), Ok(Some(Event::SnapshotWritten)));
+        assert_eq!(storage.next_event(), Ok(Some(StorageEvent::SnapshotWritten)));
         disk.set_fault(Fault::Crash(2 + seed % 20));
         storage.save_snapshot().expect("its record is a write and a sync");
         disk.end_process(End::PowerCut);
@@ -88,7 +88,7 @@ fn power_cut_while_large_segments_are_released_leaves_no_gap() {
 fn many_segments_released_at_once_are_kept_to_a_few() {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
-    storage.persist(&founding().batch()).unwrap();
+    storage.persist(&bootstrap().batch()).unwrap();
     for index in 2..120 {
         let turn = Turn { entries: vec![command(index, 0, 1500)], ..Turn::default() };
         storage.persist(&turn.batch()).unwrap();
@@ -109,7 +109,7 @@ fn spares_are_given_back_for_good_but_for_the_last_one() {
     let spares = |disk: &SimDisk| disk.names().iter().filter(|name| name.starts_with("spare")).count();
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
-    storage.persist(&founding().batch()).unwrap();
+    storage.persist(&bootstrap().batch()).unwrap();
     let fill = |storage: &mut Storage<SimDisk>, indexes: std::ops::Range<u64>| {
         for index in indexes {
             let turn = Turn { entries: vec![command(index, 0, 1500)], ..Turn::default() };
@@ -141,14 +141,14 @@ fn segments_stay_until_the_snapshot_is_recorded() {
     let mut node = Node::new(2, STEPS);
     let disk = node.disk.clone();
     let mut storage = node.start().unwrap();
-    storage.persist(&founding().batch()).unwrap();
+    storage.persist(&bootstrap().batch()).unwrap();
     for index in 2..30 {
         let turn = Turn { entries: vec![command(index, 0, 1500)], ..Turn::default() };
         storage.persist(&turn.batch()).unwrap();
     }
     let before = node.segments();
     begin(&mut storage, 29, Term(0));
-    assert_eq!(storage.next_event(), Ok(Some(Event::SnapshotWritten)));
+    assert_eq!(storage.next_event(), Ok(Some(StorageEvent::SnapshotWritten)));
     assert_eq!(node.segments(), before);
     assert!(disk.names().contains(&"0000000029.snap".to_owned()));
     storage.save_snapshot().unwrap();

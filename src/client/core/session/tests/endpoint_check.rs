@@ -7,7 +7,7 @@ fn checking_b_and_c() -> Script {
     let mut script = Script::new(&[A, B, C]);
     script.put();
     script.pull();
-    script.welcome_of(A, &[A]);
+    script.server_hello_of(A, &[A]);
     assert_eq!(script.pull(), "dial b, dial c, wait 250");
     script
 }
@@ -16,7 +16,7 @@ fn checking_b_and_c() -> Script {
 fn unlisted_endpoint_of_another_cluster_fails_every_request_before_it_is_sent() {
     let mut script = checking_b_and_c();
     script.cluster = Some(2);
-    script.welcome(C);
+    script.server_hello(C);
     assert_eq!(script.pull(), "close c, failed");
     let both = format!("a:1 is in cluster {}, and c:1 is in cluster {}", ClusterId(1), ClusterId(2));
     assert_eq!(script.error(), Error::DifferentClusters(both));
@@ -31,7 +31,7 @@ fn unlisted_endpoint_of_the_same_cluster_or_of_none_does_not_delay_the_request()
         script.lost(B);
         assert_eq!(script.pull(), "wait 250");
         script.cluster = cluster;
-        script.welcome(C);
+        script.server_hello(C);
         assert!(script.pull().ends_with("put a seq 1 ack 1, wait 100"), "{cluster:?}");
     }
 }
@@ -52,7 +52,7 @@ fn check_takes_at_most_a_quarter_of_a_short_timeout() {
     let mut script = Script::new(&[A, B]);
     script.session.begin(script.now, script.now + Duration::from_millis(200), RequestBody::Status);
     script.pull();
-    script.welcome_of(A, &[A]);
+    script.server_hello_of(A, &[A]);
     assert_eq!(script.pull(), "dial b, wait 50");
 }
 
@@ -62,7 +62,7 @@ fn conflict_that_shows_after_the_write_was_sent_leaves_its_outcome_unknown() {
     script.advance(250);
     script.pull();
     script.cluster = Some(2);
-    script.welcome(B);
+    script.server_hello(B);
     assert_eq!(script.pull(), "close b, failed");
     assert!(!script.error().is_definite());
 }
@@ -74,10 +74,10 @@ fn lone_leader_conflicts_with_another_leader_unless_that_is_of_an_earlier_term()
         script.put();
         script.pull();
         (script.term, script.leader) = (5, Some(id(A).0));
-        script.welcome_of(A, &[A]);
+        script.server_hello_of(A, &[A]);
         script.pull();
         (script.term, script.leader) = (term, Some(id(leader).0));
-        script.welcome(B);
+        script.server_hello(B);
         assert_eq!(script.pull() == "close b, failed", is_conflict, "term {term}, leader {leader}");
     }
 }

@@ -7,13 +7,13 @@ fn first_write_learns_the_members_and_goes_to_the_leader() {
     let mut script = Script::new(&[B]);
     script.put();
     assert_eq!(script.pull(), "dial b, wait 100");
-    script.welcome(B);
+    script.server_hello(B);
     assert_eq!(script.pull(), "dial a, wait 100");
-    script.welcome(A);
+    script.server_hello(A);
     assert_eq!(script.pull(), "put a seq 1 ack 1, wait 100");
     script.written(A, 11, false);
-    let answer = script.done();
-    assert_eq!((answer.node, answer.attempts, answer.cached), (NodeId(1), 1, false));
+    let response = script.done();
+    assert_eq!((response.node, response.attempts, response.cached), (NodeId(1), 1, false));
     script.put();
     assert_eq!(script.pull(), "put a seq 2 ack 2, wait 100", "the connection is kept");
 }
@@ -23,7 +23,7 @@ fn leader_reached_at_another_address_than_its_own_gets_one_copy() {
     let mut script = Script::new(&[B]);
     script.put();
     script.pull();
-    script.welcome_from(id(A), B, &[A, B, C]);
+    script.server_hello_from(id(A), B, &[A, B, C]);
     assert_eq!(script.pull(), "put b seq 1 ack 1, wait 100");
     script.written(B, 11, false);
     script.done();
@@ -42,7 +42,7 @@ fn redirect_to_a_newer_leader_is_followed_at_once_under_the_same_name() {
     script.redirect(A, 6, Some(C));
     assert_eq!(script.pull(), "dial c, wait 100");
     (script.term, script.leader) = (6, Some(3));
-    script.welcome(C);
+    script.server_hello(C);
     assert_eq!(script.pull(), "put c seq 2 ack 2, wait 100");
     assert_eq!(script.identity(C), name);
 }
@@ -52,7 +52,7 @@ fn redirects_in_a_circle_end_with_the_round() {
     let mut script = Script::with_put_at_leader();
     script.redirect(A, 5, Some(B));
     assert_eq!(script.pull(), "dial b, wait 100");
-    script.welcome(B);
+    script.server_hello(B);
     assert_eq!(script.pull(), "put b seq 1 ack 1, wait 100");
     script.redirect(B, 5, Some(A));
     assert_eq!(script.pull(), "dial c, wait 100", "a had its turn");
@@ -78,7 +78,7 @@ fn silent_leader_is_named_to_the_others_and_its_late_answer_taken() {
     assert_eq!(script.pull(), "wait 100");
     script.advance(1);
     assert_eq!(script.pull(), "dial b, dial c, wait 200");
-    script.welcome(C);
+    script.server_hello(C);
     assert_eq!(script.pull(), "put c seq 1 ack 1 silent 1@5, wait 200");
     assert_eq!(script.identity(C), script.identity(A));
     script.written(A, 11, false);
@@ -91,11 +91,11 @@ fn highest_term_that_a_node_can_claim_ends_no_client() {
     script.term = u64::MAX;
     script.put();
     script.pull();
-    script.welcome(A);
+    script.server_hello(A);
     script.pull();
     script.advance(100);
     script.pull();
-    script.welcome(B);
+    script.server_hello(B);
     script.pull();
     script.written(B, 11, false);
     assert_eq!(script.done().node, NodeId(2), "it leads, in whatever term");
@@ -116,7 +116,7 @@ fn leader_that_was_slow_lately_is_waited_for_twice_as_long() {
     // Now it is 216.9 ms.
     script.put();
     assert_eq!(script.pull(), "put a seq 3 ack 3, dial b, wait 990", "b is not needed yet");
-    script.welcome(B);
+    script.server_hello(B);
     assert_eq!(script.pull(), "wait 1323");
     for sequence in 4..12 {
         script.written(A, 9 + sequence, false);
@@ -133,16 +133,16 @@ fn only_known_node_without_a_leader_is_asked_for_the_others() {
     script.leader = None;
     script.get(false);
     script.pull();
-    script.welcome_of(A, &[A]);
+    script.server_hello_of(A, &[A]);
     assert!(script.pull().starts_with("ask a, "));
-    script.refused(A, Refused::NoLeader);
+    script.rejected(A, RequestError::NoLeader);
     assert!(script.pull().starts_with("close a, wait "));
     script.advance(20);
     assert!(script.pull().starts_with("dial a, "));
-    script.welcome(A);
+    script.server_hello(A);
     assert!(script.pull().starts_with("ask a, "));
     script.advance(150);
-    script.refused(A, Refused::NoLeader);
+    script.rejected(A, RequestError::NoLeader);
     assert!(script.pull().starts_with("dial b, "), "now it knows others");
 }
 
@@ -151,12 +151,12 @@ fn silent_leader_and_all_others_without_one_are_asked_again_after_a_pause() {
     let mut script = Script::with_put_at_leader();
     script.advance(100);
     script.pull();
-    script.welcome(B);
-    script.welcome(C);
+    script.server_hello(B);
+    script.server_hello(C);
     assert_eq!(script.pull(), "put b seq 1 ack 1 silent 1@5, put c seq 1 ack 1 silent 1@5, wait 300");
     script.advance(150);
-    script.refused(B, Refused::NoLeader);
-    script.refused(C, Refused::NoLeader);
+    script.rejected(B, RequestError::NoLeader);
+    script.rejected(C, RequestError::NoLeader);
     assert!(script.pull().starts_with("wait 2"));
     script.advance(20);
     let words = script.pull();
@@ -172,7 +172,7 @@ fn broken_connection_has_all_others_asked_at_once_and_the_node_redialled() {
     script.lost(A);
     assert_eq!(script.pull(), "dial b, dial c, dial a, wait 100");
     script.lost(A);
-    script.welcome(B);
+    script.server_hello(B);
     assert_eq!(script.pull(), "put b seq 1 ack 1 silent 1@5, wait 100");
     script.written(B, 11, false);
     assert_eq!(script.done().node, NodeId(2));
@@ -185,7 +185,7 @@ fn leader_that_only_closed_the_connection_is_asked_again_in_the_same_round() {
     let mut script = Script::with_put_at_leader();
     script.lost(A);
     assert_eq!(script.pull(), "dial b, dial c, dial a, wait 100");
-    script.welcome(A);
+    script.server_hello(A);
     assert_eq!(script.pull(), "put a seq 1 ack 1, wait 100");
     script.lost(A);
     assert!(!script.pull().contains("dial a"), "but only once a round");
@@ -197,7 +197,7 @@ fn after_a_failover_to_b(term: u64) -> Script {
     let mut script = Script::with_put_at_leader();
     script.lost(A);
     script.pull();
-    script.welcome(B);
+    script.server_hello(B);
     assert!(script.pull().starts_with("put b seq 1 ack 1 silent 1@5"));
     script.written(B, 11, false);
     script.done();
@@ -213,7 +213,7 @@ fn second_failover_names_the_second_leader_in_a_term_of_its_own() {
         script.pull();
         script.lost(B);
         script.pull();
-        script.welcome(C);
+        script.server_hello(C);
         let words = script.pull();
         let expected = format!("put c seq 2 ack 2 silent 2@{term},");
         assert!(words.starts_with(&expected), "what c tells of b is not news: {words}");
@@ -226,7 +226,7 @@ fn late_answer_of_an_old_leader_does_not_hide_the_new_one() {
     script.advance(100);
     script.pull();
     (script.term, script.leader) = (6, Some(3));
-    script.welcome(C);
+    script.server_hello(C);
     assert!(script.pull().starts_with("put c seq 1 ack 1,"));
     script.written(A, 11, false);
     script.done();
@@ -241,12 +241,12 @@ fn write_after_a_transfer_goes_to_the_new_leader_though_the_old_one_answered() {
     script.done();
     script.transfer(B);
     assert!(script.pull().starts_with("ask a, "));
-    script.answer(A, 11, ResponseBody::Transferred);
+    script.respond(A, 11, ResponseBody::Transferred);
     script.done();
     script.put();
     assert!(script.pull().starts_with("dial b, "));
     (script.term, script.leader) = (6, Some(2));
-    script.welcome(B);
+    script.server_hello(B);
     assert!(script.pull().starts_with("put b seq 2 ack 2,"));
 }
 
@@ -261,7 +261,7 @@ fn failover_does_not_make_patience_longer() {
         script.advance(900);
         script.pull();
         (script.leader, script.term) = (Some(leader), term);
-        script.welcome(B);
+        script.server_hello(B);
         assert!(script.pull().contains("put b seq 1"));
         [A, C].into_iter().for_each(|node| script.lost(node));
         script.written(B, 11, false);
@@ -278,7 +278,7 @@ fn copy_that_a_dead_leader_did_not_take_whole_has_the_others_asked_at_once() {
     assert_eq!(script.pull(), "dial b, dial c, wait 100");
     script.lost(A);
     assert_eq!(script.pull(), "dial a, wait 100");
-    script.welcome(C);
+    script.server_hello(C);
     assert_eq!(script.pull(), "put c seq 1 ack 1 silent 1@5, wait 100");
 }
 
@@ -287,7 +287,7 @@ fn with_put_astray() -> Script {
     let mut script = Script::new(&[A]);
     script.put();
     script.pull();
-    script.welcome_from(id(B), A, &[A]);
+    script.server_hello_from(id(B), A, &[A]);
     script.pull();
     script.redirect(A, 5, Some(A));
     assert!(script.pull().starts_with("close a"));
@@ -299,7 +299,7 @@ fn leaders_name_that_has_led_to_a_follower_is_dialled_again() {
     let mut script = with_put_astray();
     script.advance(50);
     assert!(script.pull().starts_with("dial a"));
-    script.welcome(A);
+    script.server_hello(A);
     assert!(script.pull().starts_with("put a"));
     script.written(A, 11, false);
     script.done();
@@ -319,7 +319,7 @@ fn with_put_behind_a_balancer() -> Script {
     let mut script = Script::new(&[C]);
     script.put();
     script.pull();
-    script.welcome_from(id(B), C, &[A, B]);
+    script.server_hello_from(id(B), C, &[A, B]);
     script.pull();
     script.lost(A);
     assert!(script.pull().starts_with("put c"));
@@ -334,7 +334,7 @@ fn balancer_that_has_led_to_a_follower_is_dialled_again_if_the_leader_cannot_be(
     let mut script = with_put_behind_a_balancer();
     script.advance(50);
     assert!(script.pull().contains("dial c"));
-    script.welcome_from(id(A), C, &[A, B]);
+    script.server_hello_from(id(A), C, &[A, B]);
     assert!(script.pull().starts_with("put c"));
     script.written(C, 11, false);
     script.done();

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use super::*;
 use crate::client::core::error::UnknownReason;
 use crate::types::{ClientId, ClientName, ClusterId, NodeId, Sequence, Term};
-use crate::wire::client::{Outcome, Refused};
-use crate::wire::hello::{Refusal, RefusalReason};
+use crate::wire::client::{Outcome, RequestError};
+use crate::wire::hello::{Reject, RejectReason};
 
 mod endpoint_check;
 mod leader;
@@ -25,7 +25,7 @@ struct Script {
     /// The newest link to each node, and the newest request sent to it.
     links: [LinkId; 3],
     sent: [Option<Request>; 3],
-    result: Option<Result<Answer, Error>>,
+    result: Option<Result<Completion, Error>>,
 }
 
 const NAMES: [&str; 3] = ["a:1", "b:1", "c:1"];
@@ -55,7 +55,7 @@ impl Script {
         let mut script = Self::new(&[A, B, C]);
         script.put();
         assert_eq!(script.pull(), "dial a, wait 100");
-        script.welcome(A);
+        script.server_hello(A);
         assert_eq!(script.pull(), "put a seq 1 ack 1, wait 100");
         script
     }
@@ -65,9 +65,9 @@ impl Script {
         let mut script = Self::new(&[A]);
         script.get(false);
         script.pull();
-        script.welcome(A);
+        script.server_hello(A);
         script.pull();
-        script.answer(A, 10, ResponseBody::Value(None));
+        script.respond(A, 10, ResponseBody::Value(None));
         script.done();
         script
     }
@@ -77,7 +77,7 @@ impl Script {
         let mut script = Self::with_put_at_leader();
         script.advance(100);
         script.pull();
-        script.welcome(B);
+        script.server_hello(B);
         script.pull();
         script.written(A, 11, false);
         script.done();
@@ -95,7 +95,7 @@ impl Script {
 
     fn put_as(&mut self, name: &str, sequence: u64) {
         let client = ClientId::Named(ClientName::new(name.as_bytes()).unwrap());
-        let identity = Identity { client, sequence: Sequence(sequence) };
+        let identity = WriteId { client, sequence: Sequence(sequence) };
         let deadline = self.now + Duration::from_secs(5);
         self.session.begin_write(self.now, deadline, Self::operation(), Some(identity));
     }
@@ -145,29 +145,31 @@ impl Script {
             }
             _ => format!("ask {}", &NAMES[node][..1]),
         };
-        let silent = request.silent_leader.map(|silent| format!(" silent {}@{}", silent.id, silent.term));
+        let unresponsive = request
+            .unresponsive_leader
+            .map(|unresponsive| format!(" silent {}@{}", unresponsive.id, unresponsive.term));
         self.sent[node] = Some(request);
-        words + &silent.unwrap_or_default()
+        words + &unresponsive.unwrap_or_default()
     }
 
     fn node_of(&self, link: LinkId) -> usize {
         self.links.iter().position(|known| *known == link).expect("a link that was dialled")
     }
 
-    fn welcome(&mut self, node: usize) {
-        self.welcome_of(node, &[A, B, C]);
+    fn server_hello(&mut self, node: usize) {
+        self.server_hello_of(node, &[A, B, C]);
     }
 
     /// The node knows the addresses of these members; of the others it knows only that they are.
-    fn welcome_of(&mut self, node: usize, known: &[usize]) {
-        self.welcome_from(id(node), node, known);
+    fn server_hello_of(&mut self, node: usize, known: &[usize]) {
+        self.server_hello_from(id(node), node, known);
     }
 
     /// The address of `node` leads to another one.
-    fn welcome_from(&mut self, who: NodeId, node: usize, known: &[usize]) {
+    fn server_hello_from(&mut self, who: NodeId, node: usize, known: &[usize]) {
         let address = |index: usize| if known.contains(&index) { NAMES[index] } else { "" };
         let member = |index: usize| MemberAddress { id: id(index), address: address(index).into() };
-        let welcome = Welcome {
+        let server_hello = ServerHello {
             cluster: self.cluster.map(ClusterId),
             node: who,
             cluster_time: ClusterTime(self.cluster_time),
@@ -176,7 +178,7 @@ impl Script {
             leader: self.leader.map(NodeId),
             members: [A, B, C].map(member).to_vec(),
         };
-        self.session.on_connected(self.now, self.links[node], &welcome);
+        self.session.on_connected(self.now, self.links[node], &server_hello);
     }
 
     fn lost(&mut self, node: usize) {
@@ -184,9 +186,8 @@ impl Script {
     }
 
     /// The node does not accept this client's certificate, or has one that is not accepted here.
-    fn barred(&mut self, node: usize) {
-        let error =
-            std::io::Error::other(Refusal::new(RefusalReason::Certificate, "revoked: ask for another"));
+    fn unauthenticated(&mut self, node: usize) {
+        let error = std::io::Error::other(Reject::new(RejectReason::Certificate, "revoked: ask for another"));
         self.session.on_lost(self.now, self.links[node], &error);
     }
 
@@ -201,28 +202,28 @@ impl Script {
         self.session.begin(self.now, self.now + Duration::from_secs(5), body);
     }
 
-    fn answer(&mut self, node: usize, revision: u64, body: ResponseBody) {
+    fn respond(&mut self, node: usize, revision: u64, body: ResponseBody) {
         let id = self.sent[node].as_ref().expect("it was asked").id;
         let response = Response { id, revision: Revision(revision), body };
         self.session.on_response(self.now, self.links[node], response);
     }
 
     fn written(&mut self, node: usize, revision: u64, cached: bool) {
-        self.answer(node, revision, ResponseBody::Written { outcome: Outcome::Done, cached });
+        self.respond(node, revision, ResponseBody::Written { outcome: Outcome::Done, cached });
     }
 
-    fn refused(&mut self, node: usize, refused: Refused) {
-        self.answer(node, 10, ResponseBody::Refused(refused));
+    fn rejected(&mut self, node: usize, error: RequestError) {
+        self.respond(node, 10, ResponseBody::Error(error));
     }
 
     /// The node says that the client's id is too old, at this time, and perhaps that it was never used.
     fn expired(&mut self, node: usize, cluster_time: u64, unused: bool) {
-        self.refused(node, Refused::SessionExpired { cluster_time: ClusterTime(cluster_time), unused });
+        self.rejected(node, RequestError::SessionExpired { cluster_time: ClusterTime(cluster_time), unused });
     }
 
     fn redirect(&mut self, node: usize, term: u64, leader: Option<usize>) {
         let leader = leader.map(|leader| MemberAddress { id: id(leader), address: NAMES[leader].into() });
-        self.refused(node, Refused::NotLeader { term: Term(term), leader });
+        self.rejected(node, RequestError::NotLeader { term: Term(term), leader });
     }
 
     fn identity(&self, node: usize) -> (ClientId, Sequence) {
@@ -243,7 +244,7 @@ impl Script {
         self.result.take().expect("it is over").expect_err("it failed")
     }
 
-    fn done(&mut self) -> Answer {
+    fn done(&mut self) -> Completion {
         assert!(self.pull().ends_with("done"));
         self.result.take().unwrap().unwrap()
     }

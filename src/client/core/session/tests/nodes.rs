@@ -7,9 +7,9 @@ fn read_is_answered_by_the_first_endpoint_though_another_leads() {
     let mut script = Script::new(&[C, A]);
     script.get(false);
     assert_eq!(script.pull(), "dial c, wait 100");
-    script.welcome(C);
+    script.server_hello(C);
     assert_eq!(script.pull(), "ask c, wait 250");
-    script.answer(C, 10, ResponseBody::Value(None));
+    script.respond(C, 10, ResponseBody::Value(None));
     assert_eq!(script.done().node, NodeId(3));
 }
 
@@ -18,7 +18,7 @@ fn read_of_a_silent_node_is_asked_of_others_and_times_out_definitely() {
     let mut script = Script::new(&[C]);
     script.get(false);
     script.pull();
-    script.welcome(C);
+    script.server_hello(C);
     script.pull();
     script.advance(250);
     assert_eq!(script.pull(), "dial a, dial b, wait 350");
@@ -30,7 +30,7 @@ fn client_that_is_barred_says_so_once_nobody_is_left_who_may_let_it_in() {
     let mut script = Script::new(&[A, B, C]);
     script.put();
     assert_eq!(script.pull(), "dial a, wait 100");
-    script.barred(A);
+    script.unauthenticated(A);
     assert_eq!(script.pull(), "dial b, wait 100");
     script.advance(100);
     assert_eq!(script.pull(), "dial c, wait 200", "b is silent");
@@ -38,10 +38,10 @@ fn client_that_is_barred_says_so_once_nobody_is_left_who_may_let_it_in() {
     assert_eq!(script.pull(), "wait 1000", "b may yet answer, and a would say the same again");
     script.advance(900);
     assert_eq!(script.pull(), "close b, failed");
-    assert_eq!(script.error(), Error::Barred("a:1: revoked: ask for another".into()));
+    assert_eq!(script.error(), Error::Unauthenticated("a:1: revoked: ask for another".into()));
     script.put();
     script.pull();
-    script.welcome(A);
+    script.server_hello(A);
     assert!(script.pull().starts_with("put a "), "somebody has acted");
 }
 
@@ -50,7 +50,7 @@ fn follower_that_bars_a_client_is_done_without_and_a_leader_that_does_ends_the_r
     let mut script = Script::with_put_at_leader();
     script.redirect(A, 6, None);
     assert!(script.pull().starts_with("dial b, "));
-    script.barred(B);
+    script.unauthenticated(B);
     assert!(script.pull().starts_with("dial c, "));
     script.lost(C);
     assert!(script.pull().starts_with("wait "), "a new round begins soon");
@@ -59,23 +59,23 @@ fn follower_that_bars_a_client_is_done_without_and_a_leader_that_does_ends_the_r
     let mut script = Script::with_put_at_leader();
     script.redirect(A, 6, Some(B));
     assert_eq!(script.pull(), "dial b, wait 100");
-    script.barred(B);
+    script.unauthenticated(B);
     assert!(script.pull().starts_with("dial c, "), "it may lead by now");
     script.lost(C);
     assert_eq!(script.pull(), "failed");
-    assert_eq!(script.error(), Error::Barred("b:1: revoked: ask for another".into()));
+    assert_eq!(script.error(), Error::Unauthenticated("b:1: revoked: ask for another".into()));
 }
 
 #[test]
 fn client_that_is_put_out_in_the_middle_of_a_write_leaves_it_in_doubt() {
     let mut script = Script::with_put_at_leader();
-    script.barred(A);
+    script.unauthenticated(A);
     script.pull();
     for node in [B, C, A] {
-        script.barred(node);
+        script.unauthenticated(node);
         script.pull();
     }
-    let Error::Unknown { reason: UnknownReason::LaterRefusal(why), .. } = script.error() else {
+    let Error::Unknown { reason: UnknownReason::LaterRejection(why), .. } = script.error() else {
         panic!("it may have been applied")
     };
     assert!(why.contains("revoked"), "{why}");
@@ -83,22 +83,22 @@ fn client_that_is_put_out_in_the_middle_of_a_write_leaves_it_in_doubt() {
 
 #[test]
 fn backup_for_which_one_disk_has_no_room_is_asked_of_the_others() {
-    let no_space = || Refused::NoSpace("the node's disk has no room for a snapshot".into());
+    let no_space = || RequestError::NoSpace("the node's disk has no room for a snapshot".into());
     let mut script = Script::new(&[A]);
     let body = RequestBody::Backup { snapshot: None, offset: 0 };
     script.session.begin(script.now, script.now + Duration::from_secs(5), body);
     script.pull();
-    script.welcome(A);
+    script.server_hello(A);
     script.pull();
-    script.refused(A, no_space());
+    script.rejected(A, no_space());
     assert!(script.pull().starts_with("dial b, "));
-    script.welcome(B);
+    script.server_hello(B);
     assert!(script.pull().starts_with("ask b, "));
-    script.refused(B, no_space());
+    script.rejected(B, no_space());
     assert!(script.pull().starts_with("dial c, "));
-    script.welcome(C);
+    script.server_hello(C);
     script.pull();
-    script.refused(C, no_space());
+    script.rejected(C, no_space());
     assert_eq!(script.pull(), "failed", "all of them were asked");
     assert_eq!(script.error().word(), "no_space");
 }
@@ -120,11 +120,11 @@ fn snapshot_that_a_node_is_at_is_waited_for() {
     let mut script = Script::new(&[A]);
     script.session.begin(script.now, script.now + Duration::from_secs(60), RequestBody::Snapshot);
     script.pull();
-    script.welcome(A);
+    script.server_hello(A);
     assert_eq!(script.pull(), "ask a, wait 5000");
     script.advance(5_000);
     assert_eq!(script.pull(), "wait 60000");
-    script.refused(A, Refused::Busy("4 backups are under way".into()));
+    script.rejected(A, RequestError::Busy("4 backups are under way".into()));
     script.pull();
     script.advance(10_000);
     assert!(script.pull().starts_with("ask a, "), "there may be a place by now");
@@ -149,7 +149,7 @@ fn stale_read_never_leaves_the_given_endpoints() {
     let mut script = Script::new(&[C]);
     script.get(true);
     script.pull();
-    script.welcome(C);
+    script.server_hello(C);
     script.pull();
     script.lost(C);
     assert_eq!(script.pull(), "dial c, wait 100");
@@ -165,9 +165,9 @@ fn endpoint_that_swallows_the_dial_costs_a_little_once() {
     assert_eq!(script.pull(), "dial a, wait 100");
     script.advance(100);
     assert_eq!(script.pull(), "dial b, wait 200");
-    script.welcome(B);
+    script.server_hello(B);
     script.pull();
-    script.answer(B, 10, ResponseBody::Value(None));
+    script.respond(B, 10, ResponseBody::Value(None));
     script.done();
     script.get(false);
     assert!(script.pull().starts_with("ask b,"), "a stands back now");
@@ -196,7 +196,7 @@ fn connection_without_a_byte_is_given_up_and_dialled_anew() {
     script.leader = None;
     script.get(true);
     script.pull();
-    script.welcome(A);
+    script.server_hello(A);
     assert_eq!(script.pull(), "ask a, wait 250");
     script.advance(250);
     assert_eq!(script.pull(), "wait 1250");
@@ -213,7 +213,7 @@ fn new_id_is_born_when_it_is_made_however_old_the_welcome() {
     script.advance(61_000);
     script.put();
     assert!(script.pull().starts_with("put a seq 1 ack 1"));
-    assert!(matches!(script.identity(A).0, ClientId::Library { born: ClusterTime(1_061_000), .. }));
+    assert!(matches!(script.identity(A).0, ClientId::Ephemeral { born: ClusterTime(1_061_000), .. }));
 }
 
 #[test]
@@ -221,39 +221,41 @@ fn new_id_is_made_of_the_latest_time_that_any_node_told() {
     let mut script = Script::new(&[A, B]);
     script.get(false);
     script.pull();
-    script.welcome(A);
+    script.server_hello(A);
     script.cluster_time -= 900_000;
     script.pull();
     script.advance(250);
     script.pull();
-    script.welcome(B);
+    script.server_hello(B);
     script.pull();
-    script.answer(A, 10, ResponseBody::Value(None));
+    script.respond(A, 10, ResponseBody::Value(None));
     script.done();
     script.put();
     script.pull();
-    let (ClientId::Library { born, .. }, _) = script.identity(A) else { panic!("an id of its own") };
+    let (ClientId::Ephemeral { born, .. }, _) = script.identity(A) else { panic!("an id of its own") };
     assert_eq!(born, ClusterTime(1_000_250), "node b had heard of no entry for long");
 }
 
 #[test]
 fn id_made_of_the_time_of_a_node_that_knows_little_is_given_up_once_that_has_refused() {
-    let no_cluster = Refused::NoCluster("it waits to be let in".to_owned());
-    let let_in = Refused::NotLeader { term: Term(5), leader: None };
-    for refused in [no_cluster, let_in] {
+    let no_cluster = RequestError::NoCluster("it waits to be let in".to_owned());
+    let let_in = RequestError::NotLeader { term: Term(5), leader: None };
+    for error in [no_cluster, let_in] {
         let mut script = Script::new(&[A, B]);
         script.put();
         script.pull();
-        let told = std::mem::replace(&mut script.cluster_time, 0);
-        script.welcome(A);
+        let reported = std::mem::replace(&mut script.cluster_time, 0);
+        script.server_hello(A);
         assert!(script.pull().starts_with("put a seq 1"));
-        assert!(matches!(script.identity(A).0, ClientId::Library { born: ClusterTime(0), .. }));
-        script.refused(A, refused);
+        assert!(matches!(script.identity(A).0, ClientId::Ephemeral { born: ClusterTime(0), .. }));
+        script.rejected(A, error);
         script.pull();
-        script.cluster_time = told;
-        script.welcome(B);
+        script.cluster_time = reported;
+        script.server_hello(B);
         assert!(script.pull().starts_with("put b seq 1"));
-        assert!(matches!(script.identity(B).0, ClientId::Library { born, .. } if born == ClusterTime(told)));
+        assert!(
+            matches!(script.identity(B).0, ClientId::Ephemeral { born, .. } if born == ClusterTime(reported))
+        );
     }
 }
 
@@ -264,7 +266,7 @@ fn node_of_another_cluster_or_of_none_is_not_talked_to() {
         script.lost(A);
         script.pull();
         script.cluster = cluster;
-        script.welcome(B);
+        script.server_hello(B);
         assert!(script.pull().starts_with("close b, wait"), "{cluster:?}");
     }
 }
@@ -275,19 +277,19 @@ fn with_put_at_an_empty_node() -> Script {
     script.put();
     script.pull();
     (script.cluster, script.leader) = (None, None);
-    script.welcome_of(A, &[]);
+    script.server_hello_of(A, &[]);
     assert!(script.pull().starts_with("put a"));
     script
 }
 
 #[test]
 fn connection_whose_welcome_named_no_cluster_is_closed_after_one_answer() {
-    let mut refused = with_put_at_an_empty_node();
-    refused.refused(A, Refused::NoCluster("not invited".into()));
-    assert_eq!(refused.pull(), "close a, dial b, wait 100");
-    let mut founded_meanwhile = with_put_at_an_empty_node();
-    founded_meanwhile.written(A, 11, false);
-    assert_eq!(founded_meanwhile.pull(), "close a, done");
+    let mut error = with_put_at_an_empty_node();
+    error.rejected(A, RequestError::NoCluster("not invited".into()));
+    assert_eq!(error.pull(), "close a, dial b, wait 100");
+    let mut bootstrapped_meanwhile = with_put_at_an_empty_node();
+    bootstrapped_meanwhile.written(A, 11, false);
+    assert_eq!(bootstrapped_meanwhile.pull(), "close a, done");
 }
 
 #[test]
@@ -296,7 +298,7 @@ fn late_answer_of_a_node_that_named_no_cluster_is_ignored_once_another_has_named
     script.advance(500);
     script.pull();
     (script.cluster, script.leader) = (Some(1), Some(2));
-    script.welcome_of(B, &[A, B]);
+    script.server_hello_of(B, &[A, B]);
     script.written(A, 99, false);
     assert!(script.pull().starts_with("close a, put b"));
     script.written(B, 11, false);
@@ -310,7 +312,7 @@ fn stale_read_of_a_node_that_was_emptied_since_the_last_one_fails_at_once() {
     script.get(true);
     script.pull();
     script.cluster = None;
-    script.welcome(A);
+    script.server_hello(A);
     assert_eq!(script.pull(), "close a, failed");
     assert!(matches!(script.error(), Error::NoCluster(_)));
 }
@@ -322,9 +324,9 @@ fn members_are_kept_though_a_node_that_restarted_does_not_know_where_they_are() 
     script.leader = None;
     script.get(false);
     assert!(script.pull().starts_with("dial a, "));
-    script.welcome_of(A, &[A]);
+    script.server_hello_of(A, &[A]);
     assert!(script.pull().starts_with("ask a, "));
-    script.refused(A, Refused::NoLeader);
+    script.rejected(A, RequestError::NoLeader);
     assert!(script.pull().starts_with("dial b, "), "b and c were learned before");
 }
 
@@ -335,7 +337,7 @@ fn words_of_an_old_connection_are_not_listened_to() {
     script.lost(A);
     script.pull();
     let id = script.sent[A].as_ref().unwrap().id;
-    let body = ResponseBody::Refused(Refused::NoLeader);
+    let body = ResponseBody::Error(RequestError::NoLeader);
     script.session.on_response(script.now, old, Response { id, revision: Revision(99), body });
     script.session.on_lost(script.now, old, "again");
     assert!(script.pull().starts_with("wait 100"), "the new dial goes on");
@@ -344,7 +346,7 @@ fn words_of_an_old_connection_are_not_listened_to() {
 #[test]
 fn answer_to_another_question_leaves_a_write_in_doubt() {
     let mut script = Script::with_put_at_leader();
-    script.answer(A, 11, ResponseBody::Transferred);
+    script.respond(A, 11, ResponseBody::Transferred);
     assert!(script.pull().starts_with("close a, dial"));
     assert!(!script.error_at_deadline().is_definite());
 }
@@ -367,7 +369,7 @@ fn farewell_closes_the_session_once_everything_is_answered() {
 fn farewell_is_left_unsaid_while_a_copy_may_still_arrive() {
     let mut script = Script::with_put_answered_and_a_copy_on_its_way();
     assert!(script.session.farewell().is_none(), "the copy at b would open the session again");
-    script.refused(B, Refused::NoLeader);
+    script.rejected(B, RequestError::NoLeader);
     assert!(script.session.farewell().is_some(), "that copy is dead now");
 }
 
@@ -377,7 +379,7 @@ fn farewell_is_said_where_the_copy_was_answered_while_something_else_was_asked()
     script.get(false);
     assert!(script.pull().starts_with("ask a"));
     script.written(B, 11, true);
-    script.answer(A, 11, ResponseBody::Value(None));
+    script.respond(A, 11, ResponseBody::Value(None));
     script.done();
     assert!(script.session.farewell().is_some());
 }
@@ -387,7 +389,7 @@ fn answer_over_another_connection_than_its_request_is_no_answer() {
     let mut script = Script::with_put_at_leader();
     script.advance(100);
     script.pull();
-    script.welcome(B);
+    script.server_hello(B);
     let id = script.sent[A].as_ref().unwrap().id;
     let body = ResponseBody::Written { outcome: Outcome::Done, cached: false };
     script.session.on_response(script.now, script.links[B], Response { id, revision: Revision(11), body });
@@ -415,7 +417,7 @@ fn farewell_is_left_unsaid_after_a_copy_was_lost() {
     let mut script = Script::with_put_at_leader();
     script.lost(A);
     script.pull();
-    script.welcome(B);
+    script.server_hello(B);
     script.pull();
     script.written(B, 11, false);
     script.done();
@@ -427,7 +429,7 @@ fn farewell_of_a_client_that_wrote_nothing_is_nothing() {
     let mut script = Script::new(&[A]);
     script.put_as("billing", 1);
     script.pull();
-    script.welcome(A);
+    script.server_hello(A);
     script.pull();
     script.written(A, 11, false);
     script.done();
@@ -441,9 +443,9 @@ fn dial_that_outlasts_its_request_is_given_up_once() {
     script.pull();
     script.advance(100);
     script.pull();
-    script.welcome(B);
+    script.server_hello(B);
     script.pull();
-    script.answer(B, 10, ResponseBody::Value(None));
+    script.respond(B, 10, ResponseBody::Value(None));
     script.done();
     script.advance(900);
     assert_eq!(script.pull(), format!("close a, wait {}", Instant::MAX.as_millis()));
@@ -456,9 +458,9 @@ fn write_that_was_refused_is_not_sent_again_at_the_last_moment() {
         script.put();
         script.pull();
         script.advance(5_000 - left_ms);
-        script.welcome(A);
+        script.server_hello(A);
         assert!(script.pull().contains("put a"), "a first copy is sent however late it is");
-        script.refused(A, Refused::NoLeader);
+        script.rejected(A, RequestError::NoLeader);
         for node in [B, C] {
             script.pull();
             script.lost(node);
@@ -474,9 +476,9 @@ fn write_with_little_time_is_sent_again_all_the_same() {
     let mut script = Script::new(&[A]);
     script.session.begin_write(script.now, script.now + Duration::from_millis(90), Script::operation(), None);
     script.pull();
-    script.welcome(A);
+    script.server_hello(A);
     script.pull();
-    script.refused(A, Refused::NoLeader);
+    script.rejected(A, RequestError::NoLeader);
     for node in [B, C] {
         script.pull();
         script.lost(node);
@@ -496,7 +498,7 @@ fn client_that_goes_on_connects_to_the_others_and_can_ask_them_at_once_when_the_
         script.put();
         let words = script.pull();
         assert!(words.starts_with("put a ") && words.contains(&format!(", dial {name}, wait")), "{words}");
-        script.welcome(node);
+        script.server_hello(node);
         script.written(A, 11, false);
         script.done();
     }

@@ -19,18 +19,22 @@ fn write_that_was_not_written_whole_is_definite() {
 #[test]
 fn write_whose_connection_broke_is_unknown_whatever_is_refused_later() {
     let (full, key) = ("full".to_owned(), "key".to_owned());
-    let later =
-        [Refused::NoLeader, Refused::Busy(full.clone()), Refused::TooLarge(key), Refused::NoSpace(full)];
-    for refused in later {
+    let later = [
+        RequestError::NoLeader,
+        RequestError::Busy(full.clone()),
+        RequestError::TooLarge(key),
+        RequestError::NoSpace(full),
+    ];
+    for rejection in later {
         let mut script = Script::with_put_at_leader();
         script.lost(A);
         script.pull();
-        script.welcome(B);
+        script.server_hello(B);
         script.pull();
-        script.refused(B, refused.clone());
+        script.rejected(B, rejection.clone());
         let over = script.pull().ends_with("failed");
         let error = if over { script.error() } else { script.error_at_deadline() };
-        assert!(!error.is_definite(), "{refused:?}: {error}");
+        assert!(!error.is_definite(), "{rejection:?}: {error}");
     }
 }
 
@@ -39,9 +43,9 @@ fn write_whose_number_has_the_result_of_another_is_definite_though_a_copy_was_lo
     let mut script = Script::with_put_at_leader();
     script.lost(A);
     script.pull();
-    script.welcome(B);
+    script.server_hello(B);
     script.pull();
-    script.refused(B, Refused::SequenceReused);
+    script.rejected(B, RequestError::SequenceReused);
     assert!(script.pull().ends_with("failed"));
     let error = script.error();
     assert_eq!((&error, error.exit_status()), (&Error::SequenceReused, 4));
@@ -50,7 +54,7 @@ fn write_whose_number_has_the_result_of_another_is_definite_though_a_copy_was_lo
 #[test]
 fn write_without_space_ends_at_once_and_is_definite() {
     let mut script = Script::with_put_at_leader();
-    script.refused(A, Refused::NoSpace("node 2 has 1 MiB of disk left".into()));
+    script.rejected(A, RequestError::NoSpace("node 2 has 1 MiB of disk left".into()));
     assert!(script.pull().ends_with("failed"), "another try would not make room");
     let error = script.error();
     assert_eq!((error.is_definite(), error.word(), error.exit_status()), (true, "no_space", 4));
@@ -73,7 +77,7 @@ fn leader_that_another_node_follows_and_that_cannot_be_reached_is_named_at_the_d
         let mut script = Script::new(&[B]);
         script.put();
         script.pull();
-        script.welcome(B);
+        script.server_hello(B);
         assert_eq!(script.pull(), "dial a, wait 100");
         script.lost(A);
         assert!(script.pull().starts_with("put b seq 1 ack 1 silent 1@5"));
@@ -86,34 +90,38 @@ fn leader_that_another_node_follows_and_that_cannot_be_reached_is_named_at_the_d
         cause: "connection refused".into(),
     };
     assert_eq!(error_after(|script| script.redirect(B, 5, Some(A))), unreachable);
-    assert_eq!(error_after(|script| script.refused(B, Refused::NoLeader)), Error::NoLeader, "it is dead");
+    assert_eq!(
+        error_after(|script| script.rejected(B, RequestError::NoLeader)),
+        Error::NoLeader,
+        "it is dead"
+    );
 }
 
 #[test]
 fn node_in_no_cluster_is_asked_after_the_others_and_ends_what_was_asked_of_it_alone() {
     let mut script = Script::new(&[A, B]);
-    let outside = || Refused::NoCluster("no link yet to c".into());
+    let outside = || RequestError::NoCluster("no link yet to c".into());
     script.get(false);
     script.pull();
-    script.welcome(A);
+    script.server_hello(A);
     assert!(script.pull().starts_with("ask a"));
-    script.refused(A, outside());
+    script.rejected(A, outside());
     assert_eq!(script.pull(), "dial b, wait 100", "at once");
-    script.welcome(B);
+    script.server_hello(B);
     assert!(script.pull().starts_with("ask b"));
-    script.answer(B, 10, ResponseBody::Value(None));
+    script.respond(B, 10, ResponseBody::Value(None));
     script.done();
     script.get(false);
     assert!(script.pull().starts_with("ask b"), "the next one is spared the detour");
-    script.answer(B, 10, ResponseBody::Value(None));
+    script.respond(B, 10, ResponseBody::Value(None));
     script.done();
 
     let mut alone = Script::new(&[A]);
     alone.get(true);
     alone.pull();
-    alone.welcome(A);
+    alone.server_hello(A);
     alone.pull();
-    alone.refused(A, outside());
+    alone.rejected(A, outside());
     assert_eq!(alone.pull(), "failed");
     assert_eq!(alone.error(), Error::NoCluster("no link yet to c".into()));
 }
@@ -123,11 +131,11 @@ fn write_unanswered_at_the_deadline_is_unknown_and_the_next_one_acknowledges_all
     let mut script = Script::with_put_at_leader();
     let (client, sequence) = script.identity(A);
     let error = script.error_at_deadline();
-    let identity = Some(Identity { client: client.clone(), sequence });
+    let identity = Some(WriteId { client: client.clone(), sequence });
     assert_eq!(error, Error::Unknown { identity, reason: UnknownReason::Deadline });
     script.put();
     script.pull();
-    script.welcome(A);
+    script.server_hello(A);
     assert!(script.pull().starts_with("put a seq 1 ack 1,"), "results that nobody wants are kept for nobody");
     assert_ne!(script.identity(A).0, client, "the first one may still be asked about");
 }
@@ -135,7 +143,7 @@ fn write_unanswered_at_the_deadline_is_unknown_and_the_next_one_acknowledges_all
 #[test]
 fn leadership_lost_leaves_the_write_in_doubt_and_has_it_sent_again() {
     let mut script = Script::with_put_at_leader();
-    script.refused(A, Refused::LeadershipLost);
+    script.rejected(A, RequestError::LeadershipLost);
     assert_eq!(script.pull(), "dial b, wait 100");
     script.lost(B);
     script.pull();
@@ -146,13 +154,13 @@ fn leadership_lost_leaves_the_write_in_doubt_and_has_it_sent_again() {
 #[test]
 fn busy_leader_is_asked_again_after_a_longer_pause_and_no_other_node() {
     let mut script = Script::with_put_at_leader();
-    script.refused(A, Refused::Busy("4 MiB wait to be committed".into()));
+    script.rejected(A, RequestError::Busy("4 MiB wait to be committed".into()));
     let words = script.pull();
     let pause: u64 = words.strip_prefix("wait ").unwrap().parse().unwrap();
     assert!((10..=100).contains(&pause), "{words}");
     script.advance(100);
     assert_eq!(script.pull(), "put a seq 1 ack 1, wait 200");
-    script.refused(A, Refused::Busy("4 MiB wait to be committed".into()));
+    script.rejected(A, RequestError::Busy("4 MiB wait to be committed".into()));
     assert_eq!(script.error_at_deadline(), Error::Busy("4 MiB wait to be committed".into()));
 }
 
@@ -164,7 +172,7 @@ fn expired_session_before_any_write_is_replaced_once() {
     assert_eq!(script.pull(), "put a seq 1 ack 1, wait 100");
     let (new, sequence) = script.identity(A);
     assert_ne!(new, old);
-    assert!(matches!(new, ClientId::Library { born: ClusterTime(2_000_000), .. }));
+    assert!(matches!(new, ClientId::Ephemeral { born: ClusterTime(2_000_000), .. }));
     assert_eq!(sequence, Sequence(1));
     script.expired(A, 2_000_000, false);
     assert_eq!(script.pull(), "failed");
@@ -176,7 +184,7 @@ fn expired_session_after_a_copy_may_have_been_applied_is_unknown_and_the_write_n
     let mut script = Script::with_put_at_leader();
     script.lost(A);
     script.pull();
-    script.welcome(B);
+    script.server_hello(B);
     script.pull();
     script.expired(B, 2_000_000, false);
     assert_eq!(script.pull(), "failed");
@@ -190,16 +198,16 @@ fn first_write_whose_id_got_too_old_unused_goes_on_under_another_though_a_copy_i
     let (old, _) = script.identity(A);
     script.advance(100);
     script.pull();
-    script.welcome(B);
+    script.server_hello(B);
     script.pull();
     let late = script.sent[A].clone();
     script.expired(B, 2_000_000, true);
     assert_eq!(script.pull(), "put b seq 1 ack 1 silent 1@5, put a seq 1 ack 1, wait 200");
     let (new, _) = script.identity(B);
     assert!(new != old && new == script.identity(A).0);
-    let answer = Refused::SessionExpired { cluster_time: ClusterTime(2_000_000), unused: true };
+    let reply = RequestError::SessionExpired { cluster_time: ClusterTime(2_000_000), unused: true };
     let response =
-        Response { id: late.unwrap().id, revision: Revision(10), body: ResponseBody::Refused(answer) };
+        Response { id: late.unwrap().id, revision: Revision(10), body: ResponseBody::Error(reply) };
     script.session.on_response(script.now, script.links[A], response);
     script.written(B, 11, false);
     script.done();
@@ -210,7 +218,7 @@ fn id_of_the_caller_that_was_never_used_and_is_too_old_is_definite() {
     let mut script = Script::new(&[A]);
     script.put_as("billing", 1);
     script.pull();
-    script.welcome(A);
+    script.server_hello(A);
     script.pull();
     script.expired(A, 2_000_000, true);
     assert_eq!(script.pull(), "failed");
@@ -222,14 +230,14 @@ fn identity_of_the_caller_is_kept_and_nothing_acknowledged_under_it() {
     let mut script = Script::new(&[A]);
     script.put_as("billing", 42);
     script.pull();
-    script.welcome(A);
+    script.server_hello(A);
     assert_eq!(script.pull(), "put a seq 42 ack 0, wait 100");
-    script.refused(A, Refused::OutcomeForgotten);
+    script.rejected(A, RequestError::OutcomeForgotten);
     assert_eq!(script.pull(), "failed");
     assert!(!script.error().is_definite(), "an earlier process may have applied it");
     script.put_as("billing", 43);
     script.pull();
-    script.refused(A, Refused::SequenceReused);
+    script.rejected(A, RequestError::SequenceReused);
     script.pull();
     assert_eq!(script.error(), Error::SequenceReused);
 }
@@ -238,22 +246,22 @@ fn identity_of_the_caller_is_kept_and_nothing_acknowledged_under_it() {
 fn cached_is_said_only_of_writes_applied_before_the_request() {
     // (how many copies, revision of the result, what the caller is told); the welcome said 10.
     let cases = [(1, 11, true), (1, 9, true), (2, 11, false), (2, 10, true)];
-    for (copies, revision, expected) in cases {
+    for (attempts, revision, expected) in cases {
         let mut script = Script::with_put_at_leader();
-        if copies == 2 {
+        if attempts == 2 {
             script.advance(100);
             script.pull();
-            script.welcome(B);
+            script.server_hello(B);
             script.pull();
         }
         script.written(A, revision, true);
-        assert_eq!(script.done().cached, expected, "{copies} copies, revision {revision}");
+        assert_eq!(script.done().cached, expected, "{attempts} copies, revision {revision}");
     }
     let mut script = Script::with_put_at_leader();
     script.lost(A);
     script.pull();
     script.revision = 50; // this welcome comes after the first copy: it proves nothing
-    script.welcome(B);
+    script.server_hello(B);
     script.pull();
     script.written(B, 11, true);
     assert!(!script.done().cached, "the first copy may be what was applied before the second");
@@ -264,7 +272,7 @@ fn cached_after_definite_refusals_only_is_believed() {
     let mut script = Script::with_put_at_leader();
     script.redirect(A, 6, Some(B));
     script.pull();
-    script.welcome(B);
+    script.server_hello(B);
     script.pull();
     script.written(B, 11, true);
     assert!(script.done().cached);
@@ -276,7 +284,7 @@ fn session_found_expired_while_in_doubt_is_left_for_a_new_one() {
     let client = script.identity(A).0;
     script.lost(A);
     script.pull();
-    script.welcome(B);
+    script.server_hello(B);
     script.pull();
     script.expired(B, 2_000_000, false);
     script.pull();
@@ -294,7 +302,7 @@ fn copy_sent_later_tells_how_little_time_is_left() {
     assert_eq!(time_left(&script, A), 5_000);
     script.advance(700);
     script.pull();
-    script.welcome(B);
+    script.server_hello(B);
     script.pull();
     assert_eq!(time_left(&script, B), 4_300);
 }

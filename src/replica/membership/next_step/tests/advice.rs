@@ -1,14 +1,17 @@
 //! What people are told to do is of use to them.
 
 use super::*;
-use crate::replica::membership::member_list::{held_up, what_comes};
+use crate::replica::membership::member_list::{describe_next_steps, held_up};
 
 #[test]
 fn who_removes_members_is_told_to_let_them_run() {
     let three = cluster(&[1, 2, 3]);
     for (ids, nodes) in [(&[2, 9, 2][..], "node 2"), (&[2, 3], "nodes 2 and 3")] {
-        let told = what_comes(&three, &facts(&three, &[]), &three, &remove(ids, true));
-        assert_eq!(told, format!("on the way out: {nodes}. What runs ends by itself: do not stop it before"));
+        let reported = describe_next_steps(&three, &facts(&three, &[]), &three, &remove(ids, true));
+        assert_eq!(
+            reported,
+            format!("on the way out: {nodes}. What runs ends by itself: do not stop it before")
+        );
     }
 }
 
@@ -17,8 +20,8 @@ fn start_line_names_three_members_and_those_that_answer_first() {
     let all = cluster(&[1, 2, 3, 4, 5]);
     let add = MemberChange::Add { id: NodeId(6), read_only: false };
     let known = facts(&all, &[4, 5]);
-    let told = what_comes(&all, &known, &wish(&all, &[4, 5], &add).unwrap(), &add);
-    assert!(told.ends_with("--id 6 --port PORT --peers db1:9001,db4:9001,db5:9001 --join"), "{told}");
+    let reported = describe_next_steps(&all, &known, &wish(&all, &[4, 5], &add).unwrap(), &add);
+    assert!(reported.ends_with("--id 6 --port PORT --peers db1:9001,db4:9001,db5:9001 --join"), "{reported}");
 }
 
 #[test]
@@ -26,15 +29,18 @@ fn who_removes_a_successor_is_told_of_all_who_stay_because_of_that() {
     let first = wish(&cluster(&[1, 2, 3]), &[2, 3], &replace(2, Some(4))).unwrap();
     let second = wish(&first, &[2, 3], &replace(4, Some(6))).unwrap();
     let undone = wish(&second, &[2, 3], &remove(&[6], false)).unwrap();
-    let told = what_comes(&second, &facts(&second, &[2, 3]), &undone, &remove(&[6], false));
-    assert!(told.ends_with("Not replaced any more: nodes 2 and 4"), "{told}");
+    let reported = describe_next_steps(&second, &facts(&second, &[2, 3]), &undone, &remove(&[6], false));
+    assert!(reported.ends_with("Not replaced any more: nodes 2 and 4"), "{reported}");
 }
 
 #[test]
 fn who_lets_a_cluster_of_one_grow_is_told_to_give_the_first_node_peers() {
     let (one, add) = (cluster(&[1]), MemberChange::Add { id: NodeId(2), read_only: false });
-    let told = what_comes(&one, &facts(&one, &[]), &wish(&one, &[], &add).unwrap(), &add);
-    assert!(told.contains("--peers db1:9001 --join\nAdd --join to the command line of node 1"), "{told}");
+    let reported = describe_next_steps(&one, &facts(&one, &[]), &wish(&one, &[], &add).unwrap(), &add);
+    assert!(
+        reported.contains("--peers db1:9001 --join\nAdd --join to the command line of node 1"),
+        "{reported}"
+    );
 }
 
 /// The first command in a text for people.
@@ -68,8 +74,8 @@ fn command_that_people_are_advised_to_give_is_not_refused() {
         // Whoever is invited comes.
         let after = |now: &Configuration, change: &MemberChange| {
             let next = wish(now, answering, change).ok()?;
-            with_rows(&next, |rows| {
-                rows.iter_mut().for_each(|row| row.directory = Some(Incarnation(row.id.0)))
+            with_records(&next, |records| {
+                records.iter_mut().for_each(|record| record.directory = Some(Incarnation(record.id.0)))
             })
         };
         let start = after(&cluster(&[1, 2, 3]), &reader).unwrap();
@@ -77,9 +83,9 @@ fn command_that_people_are_advised_to_give_is_not_refused() {
         let twice = once.flat_map(|now| changes.iter().filter_map(move |change| after(&now, change)));
         for now in twice {
             let known = facts(&now, answering);
-            let refused = changes.iter().filter_map(|change| plan(&now, &known, change).err());
-            let listed = now.rows().iter().filter_map(|row| held_up(&now, &known, row));
-            for text in refused.chain(listed) {
+            let rejected = changes.iter().filter_map(|change| plan(&now, &known, change).err());
+            let listed = now.records().iter().filter_map(|record| held_up(&now, &known, record));
+            for text in rejected.chain(listed) {
                 let Some(next) = advised(&text) else { continue };
                 let why = plan(&now, &known, &next).err();
                 // What these say holds for the command that was advised, too.
@@ -98,26 +104,26 @@ fn command_that_people_are_advised_to_give_is_not_refused() {
 #[test]
 fn last_voter_is_told_of_whoever_may_take_its_place() {
     let one = cluster(&[1]);
-    let refused = |now: &Configuration| wish(now, &[], &remove(&[1], true)).expect_err("it is refused");
-    assert!(refused(&one).starts_with("the last voter cannot leave"));
+    let rejected = |now: &Configuration| wish(now, &[], &remove(&[1], true)).expect_err("it is refused");
+    assert!(rejected(&one).starts_with("the last voter cannot leave"));
     for read_only in [false, true] {
         let invited = wish(&one, &[], &MemberChange::Add { id: NodeId(2), read_only }).unwrap();
-        let told = "no voter would be left. To let node 2 take the place of node 1: member replace 1 2";
-        assert_eq!(refused(&invited), told);
+        let reported = "no voter would be left. To let node 2 take the place of node 1: member replace 1 2";
+        assert_eq!(rejected(&invited), reported);
     }
 }
 
 #[test]
 fn removal_and_replacement_of_one_member_never_undo_each_other() {
     let three = cluster(&[1, 2, 3]);
-    let refused = |now: &Configuration, change| wish(now, &[2, 3], &change).expect_err("it is refused");
+    let rejected = |now: &Configuration, change| wish(now, &[2, 3], &change).expect_err("it is refused");
     let leaving = wish(&three, &[2, 3], &remove(&[2], true)).unwrap();
     for replaced in [replace(2, Some(4)), replace(2, None)] {
-        assert_eq!(refused(&leaving, replaced), "node 2 is leaving: member add 2 keeps it");
+        assert_eq!(rejected(&leaving, replaced), "node 2 is leaving: member add 2 keeps it");
     }
     let replaced = wish(&three, &[2, 3], &replace(2, Some(4))).unwrap();
-    let told = "node 4 takes the place of node 2, which leaves then: member remove 4 undoes that";
-    assert_eq!(refused(&replaced, remove(&[2], true)), told);
+    let reported = "node 4 takes the place of node 2, which leaves then: member remove 4 undoes that";
+    assert_eq!(rejected(&replaced, remove(&[2], true)), reported);
     assert_eq!(
         run(wish(&replaced, &[2, 3], &remove(&[2, 4], true)).unwrap(), &[2, 3]).0.last(),
         Some(&vec![1, 3])
@@ -130,12 +136,14 @@ fn invited_node_is_told_of_as_such_whatever_was_asked_for_it() {
     for read_only in [false, true] {
         let invited = wish(&three, &[2, 3], &MemberChange::Add { id: NodeId(4), read_only }).unwrap();
         let known = facts(&invited, &[2, 3]);
-        assert_eq!(plan(&invited, &known, &replace(4, None)), Ok(Plan::Nothing));
+        assert_eq!(plan(&invited, &known, &replace(4, None)), Ok(ChangePlan::Nothing));
         let change = replace(2, Some(4));
-        let told = what_comes(&invited, &known, &wish(&invited, &[2, 3], &change).unwrap(), &change);
+        let reported =
+            describe_next_steps(&invited, &known, &wish(&invited, &[2, 3], &change).unwrap(), &change);
         assert!(
-            told.starts_with("node 4 takes the place of node 2. On its machine") && told.contains("--id 4"),
-            "{told}"
+            reported.starts_with("node 4 takes the place of node 2. On its machine")
+                && reported.contains("--id 4"),
+            "{reported}"
         );
     }
 }
@@ -143,11 +151,14 @@ fn invited_node_is_told_of_as_such_whatever_was_asked_for_it() {
 #[test]
 fn voters_that_a_removal_would_leave_are_named_as_in_a_sentence() {
     let five = cluster(&[1, 2, 3, 4, 5]);
-    let refused = |ids: &[u64]| wish(&five, &[2, 3], &remove(ids, true)).expect_err("it is refused");
+    let rejected = |ids: &[u64]| wish(&five, &[2, 3], &remove(ids, true)).expect_err("it is refused");
     let stops = "the cluster would stop. Remove";
-    assert_eq!(refused(&[1, 2, 3, 4]), format!("would leave voter 5, and 5 is silent: {stops} node 5 first"));
     assert_eq!(
-        refused(&[2]),
+        rejected(&[1, 2, 3, 4]),
+        format!("would leave voter 5, and 5 is silent: {stops} node 5 first")
+    );
+    assert_eq!(
+        rejected(&[2]),
         format!("would leave voters 1, 3, 4 and 5, and 4 and 5 are silent: {stops} nodes 4 and 5 first")
     );
 }
