@@ -33,8 +33,7 @@
 // The modules are layers, listed from the lowest up. Each imports only from lower layers, which
 // `tests/repository/layers.rs` checks.
 
-// Layer 0: the types that everything else uses, time as a value, durations that are counted, and a thread for
-// work that takes long.
+// Layer 0: basic types, time, histograms, and worker threads for blocking work.
 #[cfg(feature = "server")]
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod histogram;
@@ -45,7 +44,7 @@ pub mod types;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod worker;
 
-// Layer 1: values and their bytes; encryption; timers.
+// Layer 1: timers, TLS, and the wire format.
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod timer_wheel;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
@@ -53,7 +52,7 @@ pub mod tls;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod wire;
 
-// Layer 2, none of which imports another: consensus, the replicated state, the durable log, sockets.
+// Layer 2: the state machine, sockets, consensus and the durable log. These modules do not import each other.
 #[cfg(feature = "server")]
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod kv;
@@ -66,12 +65,12 @@ pub mod raft;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod storage;
 
-// Layer 3: one node without its sockets, made of raft, kv and storage.
+// Layer 3: a node without networking, built from `raft`, `kv` and `storage`.
 #[cfg(feature = "server")]
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod replica;
 
-// Layer 4: the two ends of a client's connection.
+// Layer 4: the client and the server.
 pub mod client;
 #[cfg(feature = "server")]
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]

@@ -1,8 +1,7 @@
-//! Time as a value.
+//! Time as a plain value.
 //!
-//! Everything that depends on time takes `now` as an argument, so that the simulator can hand in
-//! its own. [`Clock`] is the only reader of the system's clock in the server, and the event loop
-//! is its only caller.
+//! All time-dependent code takes `now` as an argument, so that the simulator can supply simulated time. In
+//! the server, only [`Clock`] reads the system clock, and only the event loop calls it.
 
 use std::cell::Cell;
 use std::fmt;
@@ -11,44 +10,44 @@ use std::ops::{Add, AddAssign};
 pub use std::time::Duration;
 use std::time::SystemTime;
 
-/// A moment: nanoseconds since some origin (for a server, the start of its process).
+/// A point in time, in nanoseconds since an origin. For a server, the origin is the start of its process.
 ///
-/// Instants of two processes have nothing to do with each other. A `u64` of nanoseconds lasts for
-/// 584 years; arithmetic saturates at both ends, so a deadline "never" is simply [`Instant::MAX`].
+/// Instants from different processes are not comparable. A `u64` of nanoseconds covers 584 years. Arithmetic
+/// saturates, so [`Instant::MAX`] can serve as a deadline that never expires.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Instant(u64);
 
 impl Instant {
-    /// The origin.
+    /// The origin, which is the earliest instant.
     pub const ZERO: Instant = Instant(0);
-    /// Later than everything: a deadline that never comes.
+    /// The latest instant, used as a deadline that never expires.
     pub const MAX: Instant = Instant(u64::MAX);
 
-    /// The moment `nanos` nanoseconds after the origin.
+    /// Returns the instant `nanos` nanoseconds after the origin.
     #[must_use]
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos)
     }
 
-    /// The moment `millis` milliseconds after the origin.
+    /// Returns the instant `millis` milliseconds after the origin.
     #[must_use]
     pub const fn from_millis(millis: u64) -> Self {
         Self(millis.saturating_mul(1_000_000))
     }
 
-    /// Nanoseconds since the origin.
+    /// Returns the nanoseconds since the origin.
     #[must_use]
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// Whole milliseconds since the origin, rounded down.
+    /// Returns the milliseconds since the origin, rounded down.
     #[must_use]
     pub const fn as_millis(self) -> u64 {
         self.0 / 1_000_000
     }
 
-    /// How long ago `earlier` was; zero if it lies ahead.
+    /// Returns the time elapsed from `earlier` to `self`, or zero if `earlier` is later.
     #[must_use]
     pub const fn since(self, earlier: Instant) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
@@ -76,9 +75,9 @@ impl fmt::Display for Instant {
     }
 }
 
-/// The system's monotonic clock, read as an [`Instant`] since this clock was made.
+/// The system's monotonic clock, as [`Instant`]s measured from the creation of this value.
 ///
-/// Invariant: `now` never goes back, also where the system's clock does (some virtual machines).
+/// Invariant: `now` never goes backwards, even if the system clock does, as on some virtual machines.
 #[derive(Debug)]
 pub struct Clock {
     origin: std::time::Instant,
@@ -88,20 +87,20 @@ pub struct Clock {
 
 #[expect(clippy::disallowed_methods, reason = "this is the library's only source of time")]
 impl Clock {
-    /// A clock whose origin is now.
+    /// Creates a clock whose origin is the current time.
     #[must_use]
     pub fn start() -> Self {
         let unix_origin = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         Self { origin: std::time::Instant::now(), unix_origin, last: Cell::default() }
     }
 
-    /// The origin as people date it: how long after 1970 it was. Nothing is decided by it.
+    /// Returns the wall-clock time of the origin, as a duration since the Unix epoch. It is for display only.
     #[must_use]
     pub fn unix_origin(&self) -> Duration {
         self.unix_origin
     }
 
-    /// Reads the clock.
+    /// Returns the current time.
     #[must_use]
     pub fn now(&self) -> Instant {
         let elapsed = Instant::ZERO + self.origin.elapsed();
@@ -115,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instant_arithmetic_at_the_ends_saturates() {
+    fn instant_arithmetic_saturates() {
         assert_eq!(Instant::MAX + Duration::from_secs(1), Instant::MAX);
         assert_eq!(Instant::ZERO.since(Instant::MAX), Duration::ZERO);
         assert_eq!(Instant::from_millis(3).since(Instant::from_millis(1)), Duration::from_millis(2));

@@ -1,21 +1,21 @@
-//! A thread beside the event loop, for work that may take long.
+//! Background threads for work that would block the event loop.
 //!
-//! The loop must never wait for a disk that is busy or a name server that is silent, unless what it
-//! does next depends on the answer. Such work is a **job**: it has all that it needs, knows nothing
-//! of the loop's state, and its result comes back as an event. A worker does one job after the other, in
-//! the order in which they came; each kind of work has a worker of its own, so that none waits for another.
+//! The event loop must not wait for a busy disk or an unresponsive name server unless its next step depends
+//! on the result. It submits such work as a **job**, which owns all its inputs and does not touch the loop's
+//! state. The result comes back as an event. A worker runs its jobs one at a time, in order. Each kind of
+//! work has a separate worker, so that one kind cannot delay another.
 
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, SyncSender, TryRecvError, TrySendError};
 use std::thread;
 
-/// Lets the loop look for results: what it waits for returns at once.
+/// A callback that wakes the event loop, so that it checks for results.
 pub type Wake = Arc<dyn Fn() + Send + Sync>;
 
-/// A thread that turns jobs into results.
+/// A thread that runs jobs in order and returns their results.
 ///
-/// It ends when this value is dropped, after the job that it is at; nobody waits for that.
+/// When the `Worker` is dropped, the thread exits after its current job. Dropping does not wait for it.
 #[derive(Debug)]
 pub struct Worker<Job, FinishedJob> {
     jobs: SyncSender<Job>,
@@ -23,11 +23,11 @@ pub struct Worker<Job, FinishedJob> {
 }
 
 impl<Job: Send + 'static, FinishedJob: Send + 'static> Worker<Job, FinishedJob> {
-    /// Starts a thread of this name, for which at most `capacity` jobs wait. `work` does a job; after each,
-    /// `wake` is called from the thread, so that the loop looks for the result.
+    /// Starts a thread called `name` with a queue of up to `capacity` jobs. The thread calls `work` for each
+    /// job and then `wake`, so that the event loop collects the result.
     ///
     /// # Errors
-    /// The system has no room for another thread.
+    /// If the operating system cannot create the thread.
     pub fn start(
         name: &str,
         capacity: usize,
@@ -47,13 +47,13 @@ impl<Job: Send + 'static, FinishedJob: Send + 'static> Worker<Job, FinishedJob> 
         Ok(Self { jobs, done })
     }
 
-    /// Hands a job over. Gives it back if as many wait as may.
+    /// Queues a job without blocking.
     ///
     /// # Errors
-    /// The job.
+    /// Returns the job if the queue is full.
     ///
     /// # Panics
-    /// If the thread panicked: what it was at is in an unknown state.
+    /// If the worker thread has panicked, because its last job is then in an unknown state.
     pub fn submit(&self, job: Job) -> Result<(), Job> {
         match self.jobs.try_send(job) {
             Ok(()) => Ok(()),
@@ -62,10 +62,10 @@ impl<Job: Send + 'static, FinishedJob: Send + 'static> Worker<Job, FinishedJob> 
         }
     }
 
-    /// The next result, if there is one, in the order of the jobs.
+    /// Returns the next result, or `None` if none is ready. Results arrive in the order of their jobs.
     ///
     /// # Panics
-    /// As [`Worker::submit`].
+    /// If the worker thread has panicked.
     pub fn next_done(&self) -> Option<FinishedJob> {
         match self.done.try_recv() {
             Ok(done) => Some(done),
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn jobs_that_are_handed_over_come_back_done_in_their_order() {
+    fn results_arrive_in_submission_order() {
         let (woken, wakes) = mpsc::channel();
         let worker = Worker::start("doubling", 2, |job: u32| 2 * job, move || woken.send(()).unwrap());
         let worker = worker.unwrap();
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn job_beyond_the_capacity_is_given_back() {
+    fn submit_returns_the_job_when_the_queue_is_full() {
         let (begin, begun) = sync_channel::<()>(0);
         let (end, ended) = sync_channel::<()>(0);
         let work = move |_: u32| {

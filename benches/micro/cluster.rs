@@ -1,6 +1,6 @@
-//! A real cluster of three processes on loopback and the real disk, asked by one idle client.
+//! Measures request latency for one client on an idle three-node cluster, over loopback and a real disk.
 //!
-//! How far a put is above what the machine can do at best is told by `floor`.
+//! The `floor` system bench compares a put with the best that the machine can do.
 
 use std::time::Duration;
 

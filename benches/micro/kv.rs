@@ -1,4 +1,4 @@
-//! The state machine: what applying and reading cost once the log and the network are done.
+//! Measures the state machine alone: applying writes, reading, and processing snapshot slices.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -27,7 +27,7 @@ fn key(number: u64) -> Bytes {
     format!("key{number:08}").into()
 }
 
-/// A state machine and the log's end that it was fed to.
+/// A state machine, and the sequence number of the last write applied to it.
 struct Fed {
     state: StateMachine,
     sequence: Sequence,
@@ -40,7 +40,7 @@ impl Fed {
         fed
     }
 
-    /// One put of one client that has the answers to all its puts before.
+    /// Applies a put from a client that has received the responses to all its earlier puts.
     fn put(&mut self, key: Bytes) {
         self.sequence = self.sequence.next();
         let write = Write {
@@ -60,7 +60,7 @@ fn apply(criterion: &mut Criterion) {
     criterion.bench_function("kv/apply a put over 100,000 keys", |bencher| {
         bencher.iter(|| fed.put(key(random.random_range(0..KEYS))));
     });
-    // A snapshot shares its leaves with the state: the first write to each copies it.
+    // A snapshot shares the tree's leaves with the state, so the first write to each leaf copies it.
     criterion.bench_function("kv/apply a put beside a fresh snapshot", |bencher| {
         bencher.iter_custom(|puts| {
             let mut total = Duration::ZERO;
@@ -93,7 +93,7 @@ fn read(criterion: &mut Criterion) {
     });
 }
 
-/// What a turn of the loop spends on a snapshot that is written or received: one slice.
+/// Measures writing and reading one snapshot slice, which is the snapshot work of one event loop turn.
 fn snapshot(criterion: &mut Criterion) {
     let fed = Fed::new();
     let slices = || {
@@ -105,7 +105,7 @@ fn snapshot(criterion: &mut Criterion) {
     group.throughput(Throughput::Bytes(MAX_SNAPSHOT_CHUNK_BYTES as u64));
     group.bench_function("write", |bencher| {
         bencher.iter_custom(|count| {
-            // The last one is shorter.
+            // Skip the last slice, which is shorter.
             let mut endless = std::iter::repeat_with(|| slices().take(whole.len() - 1)).flatten();
             let begin = Instant::now();
             (0..count).for_each(|_| drop(black_box(endless.next())));

@@ -1,8 +1,8 @@
-//! The timer wheel beside the two containers that would do in its place.
+//! Compares the timer wheel with a binary heap and a B-tree.
 //!
-//! A server's timers are mostly moved or cancelled and rarely fire, so those come first: a pair of
-//! set and cancel, a deadline that moves on (a heartbeat arrived), and only then a sweep in which
-//! all fire. Each at 10, 1,000 and 100,000 timers that are set already.
+//! A server's timers are usually rescheduled or cancelled, and rarely fire. The benchmarks therefore measure
+//! setting and cancelling, rescheduling (as after a heartbeat), and finally firing all timers. Each runs with
+//! 10, 1,000 and 100,000 timers already set.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};
@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 const COUNTS: [usize; 3] = [10, 1_000, 100_000];
-/// Deadlines lie up to this far ahead, as those of heartbeats, elections and requests do.
+/// Deadlines are at most this far ahead, like those of heartbeats, elections and requests.
 const HORIZON_MS: u64 = 10_000;
 
 pub(crate) fn run() {
@@ -28,7 +28,7 @@ pub(crate) fn run() {
     criterion.final_summary();
 }
 
-/// What a server asks of its timers.
+/// The timer operations that a server needs.
 trait Timers {
     type Key: Copy;
 
@@ -36,7 +36,7 @@ trait Timers {
     fn set(&mut self, deadline: Instant, value: u32) -> Self::Key;
     fn cancel(&mut self, key: Self::Key);
     fn move_to(&mut self, key: Self::Key, deadline: Instant) -> Self::Key;
-    /// Fires what is due; how many that were.
+    /// Fires all timers that are due, and returns how many fired.
     fn fire(&mut self, now: Instant) -> usize;
 }
 
@@ -67,11 +67,11 @@ impl Timers for TimerWheel<u32> {
     }
 }
 
-/// A binary heap with lazy deletion: a cancelled timer stays until it comes up, and once the heap
-/// holds more of those than of others it is made anew.
+/// A binary heap with lazy deletion. A cancelled timer stays in the heap until it reaches the top, or until
+/// cancelled timers outnumber live ones and the heap is rebuilt.
 struct Heap {
     timers: BinaryHeap<Reverse<(Instant, u64)>>,
-    /// The values of those that are not cancelled, by number.
+    /// The values of the live timers, by timer number.
     values: HashMap<u64, u32>,
     next: u64,
 }
@@ -116,7 +116,7 @@ impl Timers for Heap {
     }
 }
 
-/// A search tree by deadline.
+/// A B-tree ordered by deadline.
 struct Tree {
     timers: BTreeMap<(Instant, u64), u32>,
     next: u64,
@@ -156,7 +156,7 @@ fn compare<T: Timers>(criterion: &mut Criterion, name: &str, count: usize) {
     fire_all::<T>(criterion, &format!("timers/fire all/{count}/{name}"), count);
 }
 
-/// Deadlines of the same sequence in each run.
+/// Random deadlines from a fixed seed.
 struct Deadlines(StdRng);
 
 impl Deadlines {
@@ -196,7 +196,7 @@ fn move_on<T: Timers>(criterion: &mut Criterion, name: &str, count: usize) {
     });
 }
 
-/// In steps of ten milliseconds, as turns of a loop would.
+/// Measures firing all timers while time advances in steps of 10 ms, like turns of an event loop.
 fn fire_all<T: Timers>(criterion: &mut Criterion, name: &str, count: usize) {
     let step = Duration::from_millis(10);
     criterion.bench_function(name, |bencher| {

@@ -1,4 +1,4 @@
-//! The durable log on the real disk: one write and one sync for each batch.
+//! Measures the write-ahead log on a real disk, with one write and one sync per batch.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use kvstore::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term
 use kvstore::wire::entry::{Configuration, Entry, HardState, Member, Payload};
 use tempfile::TempDir;
 
-/// A put of 64 bytes, about.
+/// About the size of an encoded put with a 64-byte value.
 const COMMAND: &[u8] = &[b'c'; 120];
 
 pub(crate) fn run() {
@@ -21,7 +21,7 @@ pub(crate) fn run() {
     criterion.final_summary();
 }
 
-/// A log that goes on and on, as a node's does.
+/// An open log that the benchmark keeps appending to.
 struct Log {
     storage: Storage<FileDisk>,
     last: LogIndex,
@@ -47,7 +47,7 @@ impl Log {
         log
     }
 
-    /// The next segment is always ready, as in a node.
+    /// Prepares the next segment in advance, as a node does.
     fn prepare(&mut self) {
         self.storage.prepare_segment();
         assert_eq!(self.storage.next_event(), Ok(None));

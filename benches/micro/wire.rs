@@ -1,4 +1,4 @@
-//! Values to bytes and back: what every request and every message between nodes costs.
+//! Measures encoding and decoding of client requests, Raft messages and frames.
 
 use std::hint::black_box;
 
@@ -83,7 +83,8 @@ fn messages(criterion: &mut Criterion) {
     });
 }
 
-/// What a loaded connection gives: many small frames, cut where reads happen to end.
+/// Measures splitting a stream of small frames that arrives in reads of various sizes, as on a busy
+/// connection.
 fn frames(criterion: &mut Criterion) {
     let mut stream = Writer::new();
     let value = request();

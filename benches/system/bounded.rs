@@ -1,9 +1,9 @@
-//! What snapshots, compaction, catching up and restarts cost: each number that is to be held, beside its
+//! Measures the cost of snapshots, compaction, catching up and restarts, and prints each result next to its
 //! target.
 //!
-//! `cargo bench --bench system -- bounded` takes about five minutes: three nodes, a million keys of 16 bytes with
-//! values of 100. `--quick` is a look at each with a hundredth of that, and judges nothing. `memory`
-//! runs only the rows whose names begin so: pauses, disk, memory, restart, catch-up.
+//! `cargo bench --bench system -- bounded` takes about five minutes, with three nodes and a million 16-byte
+//! keys with 100-byte values. `--quick` uses a hundredth of the data and does not check the targets. A name
+//! prefix selects parts to run: `pauses`, `disk`, `memory`, `restart` or `catch-up`.
 
 use std::time::{Duration, Instant};
 
@@ -12,14 +12,14 @@ use testkit::load::{Nodes, figure, machine};
 
 const MIB: u64 = 1 << 20;
 
-/// How much is written.
+/// The size of the run.
 struct Extent {
     keys: u64,
     is_quick: bool,
 }
 
 impl Extent {
-    /// A number of requests that goes with a million keys.
+    /// Scales a request count meant for a million keys to this run's number of keys.
     fn scaled(&self, of_a_million: u64) -> u64 {
         of_a_million * self.keys / 1_000_000
     }
@@ -29,7 +29,7 @@ impl Extent {
     }
 }
 
-/// What was measured, and what it must not exceed.
+/// A measurement and the target that it must not exceed.
 struct Row {
     what: &'static str,
     measured: f64,
@@ -67,8 +67,8 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Puts at a rate that leaves room: calm, and then while each node takes a snapshot, three times over. A
-/// disk that others use, too, has pauses of its own, so the ratio in the middle counts.
+/// Compares put latency at a moderate rate with and without snapshots. Reports the median ratio of three
+/// rounds, because a shared disk also stalls for other reasons.
 fn pauses(extent: &Extent) -> Result<Vec<Row>> {
     let mut nodes = Nodes::filled(&extent.data())?;
     let seconds = if extent.is_quick { 2 } else { 15 };
@@ -99,7 +99,7 @@ fn pauses(extent: &Extent) -> Result<Vec<Row>> {
     ])
 }
 
-/// Ten overwrites of each key.
+/// Measures the size of the log after each key has been overwritten ten times.
 fn disk(extent: &Extent) -> Result<Vec<Row>> {
     let nodes = Nodes::start(3)?;
     let count = extent.scaled(10_000_000);
@@ -116,17 +116,17 @@ fn memory(extent: &Extent) -> Result<Vec<Row>> {
     let running = nodes.begin_bench(&format!("--clients 16 --rate 500 --seconds 5 {}", extent.data()))?;
     nodes.snapshot_each()?;
     running.finish()?;
-    // The system counts the peak a little less exactly than the present.
+    // The kernel tracks peak memory less precisely, so it can be slightly below the current value.
     let peak = nodes.peak_resident_mib()?.max(holding);
     let row = |what, measured: u64| Row { what, measured: measured as f64, target: 400.0, unit: "MiB" };
     Ok(vec![row("memory that holds all keys", holding), row("the most of it, with snapshots", peak)])
 }
 
-/// Killed with as much log as there is ever before a snapshot releases it.
+/// Measures restarts after a kill, with the log almost at the size that triggers a snapshot.
 fn restart(extent: &Extent) -> Result<Vec<Row>> {
     let mut nodes = Nodes::filled(&extent.data())?;
     nodes.snapshot_each()?;
-    // 64 MiB of log is when the next snapshot is due, and an entry takes some 250 bytes of it.
+    // A snapshot is triggered at 64 MiB of log, and each entry takes about 250 bytes.
     nodes.bench(&format!(
         "--clients 64 --pipeline 16 --count {} {}",
         extent.scaled(220_000),
@@ -139,7 +139,7 @@ fn restart(extent: &Extent) -> Result<Vec<Row>> {
     ])
 }
 
-/// A follower that was away for five writes of each key, back under load.
+/// Measures how a follower catches up under load after it has missed five writes per key.
 fn catch_up(extent: &Extent) -> Result<Vec<Row>> {
     let mut nodes = Nodes::filled(&extent.data())?;
     let load = |seconds| format!("--clients 16 --rate 500 --seconds {seconds} {}", extent.data());

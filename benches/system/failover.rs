@@ -1,6 +1,7 @@
-//! One kind of fail-over, many times: how long a connected client waits, and where the time goes.
+//! Repeats one kind of failover, and measures how long a connected client waits and where that time goes.
 //!
-//! `cargo bench --bench system -- failover --trials 200 --signal kill`; `--help` lists the options.
+//! Run it with `cargo bench --bench system -- failover --trials 200 --signal kill`; `--help` lists the
+//! options.
 
 use std::io::{self, IsTerminal, Write};
 use std::process::{Command, Stdio};
@@ -21,20 +22,20 @@ const NODES: usize = 3;
 /// What happens to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum LeaderFault {
-    /// SIGKILL: the process dies, its connections are reset.
+    /// SIGKILL: the process dies and its connections are reset.
     Kill,
-    /// SIGTERM: it hands over and leaves.
+    /// SIGTERM: the leader transfers leadership and exits.
     Term,
-    /// SIGSTOP: it falls silent, its connections stay.
+    /// SIGSTOP: the leader stops responding, but its connections stay open.
     Stop,
-    /// Its cables to the other nodes are cut, in both directions, without a word.
+    /// All traffic between the leader and the other nodes is dropped.
     Cut,
-    /// The leader goes deaf: nothing that the other nodes send reaches it, all that it sends reaches them.
+    /// Traffic to the leader is dropped, but traffic from the leader still arrives.
     Deaf,
 }
 
 impl LeaderFault {
-    /// Whether the links between the nodes must lead through cables.
+    /// Returns whether this fault needs proxies between the nodes.
     fn needs_links(self) -> bool {
         matches!(self, LeaderFault::Cut | LeaderFault::Deaf)
     }
@@ -71,8 +72,8 @@ struct Plan {
     quick: bool,
 }
 
-/// One trial's durations since the strike, and as the winner saw them since it last heard the old
-/// leader.
+/// The timings of one trial. `first_write` is measured from the fault. The other fields come from the new
+/// leader's log, and are measured from its last contact with the old leader.
 #[derive(Clone, Copy)]
 struct Trial {
     first_write: Duration,
@@ -92,10 +93,10 @@ impl Trial {
     }
 }
 
-/// Repeats a fail-over and prints the distribution, or every trial as a line of `json`.
+/// Runs the trials, and prints their distribution or, with `--json`, one line per trial.
 ///
 /// # Errors
-/// Whatever went wrong in a trial: a trial that fails is no number to leave out.
+/// Fails if any trial fails, because omitting that trial would distort the result.
 pub(crate) fn run(words: &[String]) -> Result<()> {
     let plan = Plan::parse_from(["failover".to_owned()].iter().chain(words));
     if plan.strike.needs_links() {
@@ -137,7 +138,7 @@ fn repeat(mut cluster: Cluster, mesh: Option<&Mesh>, plan: Plan) -> Result<()> {
     report_size(&cluster, keys)
 }
 
-/// Puts so many keys of 16 bytes with values of 100, as `kv_client bench` does, which tells how far it is.
+/// Writes `keys` 16-byte keys with 100-byte values using `kv_client bench`, which shows its progress.
 fn fill(cluster: &Cluster, keys: u64) -> Result<()> {
     let ports: Vec<String> = (0..NODES).map(|node| cluster.port(node).to_string()).collect();
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
@@ -158,7 +159,7 @@ fn fill(cluster: &Cluster, keys: u64) -> Result<()> {
     Ok(())
 }
 
-/// How large the processes were that died or fell silent.
+/// Prints each node's resident memory.
 fn report_size(cluster: &Cluster, keys: u64) -> Result<()> {
     let nodes = Footprint::of_each(cluster, NODES)?;
     let resident: Vec<String> = nodes.iter().map(|node| node.resident_mib().to_string()).collect();
@@ -208,7 +209,7 @@ fn try_once(cluster: &mut Cluster, mesh: Option<&Mesh>, strike: LeaderFault) -> 
     })
 }
 
-/// Nothing of what the other nodes send reaches a node.
+/// Drops all traffic from the other nodes to `node`.
 fn deafen(mesh: &Mesh, node: usize) {
     (0..NODES).filter(|other| *other != node).for_each(|other| mesh.set(other, node, LinkConditions::cut()));
 }
@@ -240,14 +241,14 @@ fn report(trials: &[Trial]) {
     histogram(&columns[0].1);
 }
 
-/// The values in ascending order.
+/// Returns one value per trial, in ascending order.
 fn column(trials: &[Trial], value: impl Fn(&Trial) -> f64) -> Vec<f64> {
     let mut values: Vec<f64> = trials.iter().map(value).collect();
     values.sort_by(f64::total_cmp);
     values
 }
 
-/// Bars on a scale that doubles, so that a tail is seen beside the bulk.
+/// Prints a histogram with buckets that double in width, so that the tail is visible too.
 fn histogram(ascending: &[f64]) {
     let mut low = 0.0;
     let mut high = 1.0;

@@ -1,11 +1,11 @@
 //! Measures the data for the plots in `docs/performance.md` and writes it as JSON lines. `plot.py` draws it.
 //!
-//! `make figures` does both, into `docs/plots`, and takes about four minutes on two cores.
-//! `cargo bench --bench system -- figures --quick` takes half a minute and writes into `target/plots`: it shows that
-//! the command works, not what the machine can do.
+//! `make figures` does both, writes to `docs/plots`, and takes about four minutes on two cores. `cargo bench
+//! --bench system -- figures --quick` takes half a minute and writes to `target/plots`; it only checks that
+//! the command works.
 //!
-//! A file of JSON lines has the plot's title, axes and conditions in its first line, and a series,
-//! or a mark, in every other.
+//! The first line of each file has the plot's title, axes and conditions. Every following line is a series or
+//! a mark.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use testkit::load::{Nodes, figure, machine};
 
-/// How much is measured.
+/// The size of the run, and its output directory.
 struct Extent {
     seconds: u64,
     trials: u32,
@@ -45,7 +45,7 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
     timeline(&extent, quick)
 }
 
-/// How long single requests last: shares of them, by latency.
+/// Measures the cumulative distribution of request latency.
 fn latency(extent: &Extent) -> Result<()> {
     let nodes = Nodes::filled("")?;
     let mut lines = vec![json!({
@@ -68,7 +68,7 @@ fn latency(extent: &Extent) -> Result<()> {
     write_lines(extent, "latency", &lines)
 }
 
-/// What more clients bring, in a closed loop.
+/// Measures closed-loop throughput for increasing numbers of clients.
 fn throughput(extent: &Extent) -> Result<()> {
     let nodes = Nodes::filled("")?;
     let mut lines = vec![json!({
@@ -89,7 +89,7 @@ fn throughput(extent: &Extent) -> Result<()> {
     write_lines(extent, "throughput", &lines)
 }
 
-/// How long a connected client waits when the leader goes, by kind.
+/// Measures how long a connected client waits after each kind of leader failure.
 fn fail_over(extent: &Extent) -> Result<()> {
     let mut lines = vec![json!({
         "title": format!("From the leader's end to the next acknowledged write, {} trials each", extent.trials),
@@ -120,17 +120,17 @@ fn fail_over(extent: &Extent) -> Result<()> {
     write_lines(extent, "fail-over", &lines)
 }
 
-/// An even stream of puts, while a snapshot is taken and while the leader dies.
+/// Measures latency over time for puts at a constant rate, across a snapshot and a leader kill.
 fn timeline(extent: &Extent, quick: bool) -> Result<()> {
     let mut nodes = Nodes::start(3)?;
-    // 64 MiB of log make a snapshot: at this rate after half of the time, about.
+    // A snapshot is triggered at 64 MiB of log, which this rate reaches about halfway through the full run.
     let (seconds, rate, bytes) = if quick { (4, 1_000, 1_024) } else { (20, 3_000, 2_048) };
     eprintln!("timeline: {seconds} s");
     let words =
         format!("--rate {rate} --clients 16 --value-bytes {bytes} --seconds {seconds} --interval-ms 20");
     let load = nodes.begin_bench(&words)?;
     let began = load.began();
-    // The time from which on the leader is missing is chosen here, not waited for.
+    // Kill the leader three quarters of the way through the run.
     thread::sleep(Duration::from_secs(seconds * 3 / 4).saturating_sub(began.elapsed()));
     let killed = began.elapsed();
     nodes.kill_leader()?;

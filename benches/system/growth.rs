@@ -1,22 +1,22 @@
-//! Growth, and whether there is a cliff: more clients, larger values, more nodes, more keys, and idle
-//! connections beside busy ones.
+//! Measures how performance scales with more clients, larger values, more nodes, more keys and idle
+//! connections.
 //!
-//! `cargo bench --bench system -- growth` prints Markdown tables and takes about six minutes; `--quick` is a
-//! look at each in half a minute; `--keys 10000000` goes on to so many keys (1,000,000 without
-//! it; 10 million take some 10 GB of memory and five minutes more). `clients` runs only the
-//! sweeps whose names begin so: clients, values, nodes, keys, idle.
+//! `cargo bench --bench system -- growth` prints Markdown tables and takes about six minutes, or half a
+//! minute with `--quick`. `--keys N` sets the largest key count (default 1,000,000); 10 million keys need
+//! about 10 GB of memory and five more minutes. A name prefix selects sweeps to run: `clients`, `values`,
+//! `nodes`, `keys` or `idle`.
 //!
-//! Past its peak, throughput must stay above 80 % of it: a row that does not is marked as a cliff.
+//! Beyond its peak, throughput must stay above 80 % of that peak. A row below that is marked as a cliff.
 
 use anyhow::{Context, Result};
 use testkit::load::{Nodes, figure, machine};
 
-/// Bytes of all values together, at most, in the sweep of their size.
+/// The limit on the total size of all values in the value-size sweep, in bytes.
 const MAX_DATA: u64 = 64 << 20;
-/// How much of the peak must be left.
+/// Throughput below this share of the peak counts as a cliff.
 const LEAST_SHARE: f64 = 0.8;
 
-/// How long, and how far.
+/// The duration and size of the run.
 struct Extent {
     seconds: u64,
     is_quick: bool,
@@ -29,12 +29,12 @@ impl Extent {
     }
 }
 
-/// A line of a table.
+/// One row of a result table.
 struct Row {
     what: String,
     put: Measured,
     get: Measured,
-    /// Of the largest node, in MiB.
+    /// The resident memory of the largest node, in MiB.
     memory: u64,
 }
 
@@ -79,14 +79,14 @@ fn clients(extent: &Extent) -> Result<()> {
     Ok(())
 }
 
-/// Of each row, the round that was neither the fastest nor the slowest: a machine that others use, too,
-/// has slow moments, and one of them looks like a cliff.
+/// Returns the median round for each row. A shared machine has slow moments, and a single one would look like
+/// a cliff.
 fn medians(rounds: Vec<Vec<Row>>) -> Vec<Row> {
     let mut rounds: Vec<_> = rounds.into_iter().map(Vec::into_iter).collect();
     let row = || -> Option<Row> {
         let measured: Vec<Row> = rounds.iter_mut().map(Iterator::next).collect::<Option<_>>()?;
         let what = measured[0].what.clone();
-        let memory = measured[0].memory; // what came later rests on what more clients left
+        let memory = measured[0].memory; // later rounds include memory left over from larger loads
         let (puts, gets) = measured.into_iter().map(|row| (row.put, row.get)).unzip();
         Some(Row { what, put: median(puts), get: median(gets), memory })
     };
@@ -112,7 +112,7 @@ fn values(extent: &Extent) -> Result<()> {
         )
     };
     let rows = sizes.iter().map(row).collect::<Result<Vec<_>>>()?;
-    // More bytes cost more: fewer requests are no cliff.
+    // Larger values are expected to lower the request rate, so do not check for a cliff.
     table("values, 16 clients", &rows, false);
     Ok(())
 }
@@ -131,7 +131,7 @@ fn keys(extent: &Extent) -> Result<()> {
         let what = format!("{keys} keys");
         measure(&Nodes::start(3)?, extent, what, &format!("--clients 64 --keys {keys}"))
     };
-    // A tree grows deeper, and its leaves leave the processor's caches: no load is past its peak.
+    // A larger tree is deeper and misses the CPU caches more often, so a slowdown here is not a cliff.
     table("keys", &powers.map(row).collect::<Result<Vec<_>>>()?, false);
     Ok(())
 }
@@ -146,7 +146,7 @@ fn idle(extent: &Extent) -> Result<()> {
     Ok(())
 }
 
-/// Puts, then gets of what was put.
+/// Measures puts, and then gets of the same keys.
 fn measure(nodes: &Nodes, extent: &Extent, what: String, words: &str) -> Result<Row> {
     eprintln!("{what}");
     let run = |op: &str, words: &str| -> Result<Measured> {
@@ -160,12 +160,12 @@ fn measure(nodes: &Nodes, extent: &Extent, what: String, words: &str) -> Result<
         })
     };
     let put = run("put", &format!("--fill {words}"))?;
-    // What was filled in for the puts is still there.
+    // The put run has already filled the keys.
     let get = run("get", words)?;
     Ok(Row { what, put, get, memory: nodes.resident_mib()? })
 }
 
-/// Prints the rows; with `has_peak`, how much is left of the best before, or of a row with less load.
+/// Prints the rows. With `has_peak`, marks each row whose throughput is far below the best earlier row.
 fn table(title: &str, rows: &[Row], has_peak: bool) {
     println!("\n| {title} | put/s | p50 us | p99 us | get/s | p50 us | p99 us | failed | MiB | |");
     println!("|---|---:|---:|---:|---:|---:|---:|---:|---:|---|");

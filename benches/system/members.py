@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""How long changes of members take, and what clients notice of them. Four nodes on this machine, ports 19001 to 19004.
+"""Measures how long membership changes take and how they affect clients. Runs four nodes on ports 19001 to 19004.
 
-    cargo build --release && python3 benches/system/members.py founding joining changes leaving large far
+    cargo build --release && python3 benches/system/members.py bootstrap joining changes leaving large far
 """
 
 import asyncio
@@ -77,7 +77,7 @@ def wait_for_vote():
 def leave():
     client("member", "remove", "4", "--wait")
     running.pop(4).wait()
-    # Not removed yet: that would hold up the syncs of all on this disk.
+    # Do not delete the directory yet, because that would delay the syncs of all nodes on this disk.
     os.rename(f"{PLACE}/4", tempfile.mkdtemp(prefix="left-", dir=PLACE))
 
 
@@ -88,7 +88,7 @@ def tell(what, seconds):
           f"max {times[-1]:.0f}", flush=True)
 
 
-def founding():
+def bootstrap():
     def once():
         empty()
         start(1, (2, 3))
@@ -161,7 +161,7 @@ def large(ports=PORTS):
 
 
 async def relay(node):
-    """Stands before a node, and passes on each byte 15 ms after it came, in both directions."""
+    """A proxy in front of a node that delays traffic by 15 ms in each direction."""
     async def carry(reader, writer):
         queue = asyncio.Queue()
         async def deliver():
@@ -193,7 +193,7 @@ async def relay(node):
 
 
 def far():
-    """The same over links with round trips of 30 ms."""
+    """Repeats the measurement over links with a 30 ms round trip."""
     loop = asyncio.new_event_loop()
     for node in PORTS:
         loop.run_until_complete(relay(node))
@@ -203,6 +203,6 @@ def far():
 
 try:
     for name in sys.argv[1:]:
-        {"founding": founding, "joining": joining, "changes": changes, "leaving": leaving, "large": large, "far": far}[name]()
+        {"bootstrap": bootstrap, "joining": joining, "changes": changes, "leaving": leaving, "large": large, "far": far}[name]()
 finally:
     empty()

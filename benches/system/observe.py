@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""What it costs to be watched: three nodes on this machine, ports 19001 to 19003, with and without viewers by turns.
+"""Measures the overhead of the live view and of metrics scrapes. Runs three nodes on ports 19001 to 19003.
 
     cargo build --release && python3 benches/system/observe.py
 """
@@ -39,7 +39,7 @@ def get(port, path):
 
 
 class Watchers:
-    """Two viewers, who listen to every node as the page does, and a scrape of every node a second."""
+    """Two viewers that stream every node's events like the live view, plus one scrape per node per second."""
 
     def __enter__(self):
         self.end = threading.Event()
@@ -65,7 +65,7 @@ class Watchers:
 
 
 def compare(clients, figure):
-    """The figure of a load with watchers over that without, by turns."""
+    """Prints the ratio of `figure` with watchers to `figure` without, from alternating runs."""
     load = lambda: client("bench", "--clients", str(clients), "--seconds", "3")[figure]
     ratios = []
     for _ in range(ROUNDS):
@@ -77,7 +77,7 @@ def compare(clients, figure):
 
 
 def making_the_text():
-    """Between two scrapes the text is made anew; who asks at once gets the same bytes."""
+    """Measures the time to render /metrics, by comparing a fresh scrape with cached ones right after it."""
     connection = http.client.HTTPConnection("127.0.0.1", PORTS[0])
     def took(path="/metrics"):
         began = time.perf_counter()
@@ -88,14 +88,14 @@ def making_the_text():
     for _ in range(50):
         time.sleep(0.11)
         for _ in range(5):
-            took("/livez")  # what sleeps is slow at first
+            took("/livez")  # warm up after the sleep
         made, kept = took(), statistics.median(took() for _ in range(5))
         differences.append(1e6 * (made - kept))
     print(f"making the text of /metrics: median {statistics.median(differences):.0f} us more than giving it again", flush=True)
 
 
 def steps_of_a_death(nodes):
-    """How long after it happened a step of an election is read."""
+    """Measures the delay between an election step and its arrival at a viewer."""
     leader = next(node["id"] for node in client("status")["nodes"] if node["role"] == "leader")
     streams = {port: get(port, "/events") for port in PORTS if port != 19000 + leader}
     delays = []

@@ -1,10 +1,12 @@
-//! What one put costs each node: system calls, syncs, bytes written, time on a processor, allocations.
+//! Measures what one put costs each node: system calls, syncs, bytes written, CPU time and allocations.
 //!
-//! `cargo bench --bench put_budget` counts at 1, 64 and 256 clients, in a minute; `-- --quick`
-//! with fewer puts. Processor time, switches and bytes are what the kernel counts of each process
-//! (`/proc/PID`). Allocations are counted by the nodes themselves: this program is a node, too, with
-//! an allocator that counts. System calls are counted by `strace` in a run of its own, since it makes
-//! nodes slow, which makes their turns larger; without `strace` they are left out.
+//! `cargo bench --bench put_budget` measures with 1, 64 and 256 clients and takes a minute; `-- --quick` uses
+//! fewer puts.
+//!
+//! - CPU time, context switches and bytes come from `/proc/PID`.
+//! - Allocations are counted by running this binary, which has a counting allocator, as the nodes.
+//! - System calls are counted by `strace`, if it is installed. This is a separate run, because tracing slows
+//!   the nodes down and makes their batches larger.
 //!
 //! It is a separate binary because the counting allocator would slow down the other system benches.
 
@@ -32,9 +34,9 @@ use testkit::load::{Nodes, figure, machine};
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 const CLIENTS: [u64; 3] = [1, 64, 256];
-/// What a node that counts says at its end, before two numbers.
+/// The prefix of the line with the two allocation counts that a node prints when it exits.
 const COUNTED: &str = "allocations and bytes:";
-/// Ticks of the kernel's clock in a second, as `/proc/PID/stat` has them.
+/// Clock ticks per second, the unit of the times in `/proc/PID/stat`.
 const TICKS: f64 = 100.0;
 
 fn main() -> Result<()> {
@@ -56,7 +58,7 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// A node as `kvstore` runs it, but for the allocator and for the log.
+/// Runs a node as `kvstore` does, except with the counting allocator and without logging.
 fn serve(words: &[String]) -> Result<()> {
     let option = |name: &str| {
         let place = words.iter().position(|word| word == name).map(|place| place + 1);
@@ -80,7 +82,7 @@ fn serve(words: &[String]) -> Result<()> {
     })?;
     let ports = take_ports(&config)?;
     let disk = FileDisk::open(&config.data_dir)?;
-    // Seeds of its own, that no other node of this cluster has.
+    // Derive both from the node id, so that they differ between the nodes.
     let (incarnation, seed) = (Incarnation(config.node.0), [config.node.0 as u8; 32]);
     let (storage, recovered) = Storage::open(disk, config.node, StorageOptions::default(), incarnation)?;
     let server = Server::open(&config, ports, storage, recovered, seed)?;
@@ -92,11 +94,12 @@ fn serve(words: &[String]) -> Result<()> {
     Ok(std::io::stdout().flush()?)
 }
 
-/// What the kernel counts of a process, by name.
+/// Returns the kernel's counters for a process, by name.
 fn counters(process: i32) -> Result<BTreeMap<&'static str, f64>> {
     let read = |name: &str| fs::read_to_string(format!("/proc/{process}/{name}"));
     let (stat, status, io) = (read("stat")?, read("status")?, read("io")?);
-    // After the name, which may hold anything; user and system time are the 12th and 13th from there.
+    // Split after the process name, which may contain any character. User and system time are the 12th and
+    // 13th fields from there.
     let (_, stat) = stat.rsplit_once(") ").context("a name in brackets")?;
     let ticks: Vec<f64> = stat.split(' ').skip(11).take(2).map(str::parse).collect::<Result<_, _>>()?;
     let field = |text: &str, name: &str| -> Result<f64> {
@@ -170,12 +173,12 @@ fn by_strace(words: &str, puts: f64) -> Result<()> {
     Ok(())
 }
 
-/// Counts the calls of a process from now on.
+/// Attaches `strace` to count the system calls of a process.
 fn trace(process: i32, summary: &std::path::Path) -> Result<Child> {
     let mut command = Command::new("strace");
     command.args(["-c", "-f", "-p", &process.to_string(), "-o"]).arg(summary);
     let mut tracer = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
-    // It says so once it is attached, to each thread.
+    // `strace` prints a line once it has attached to all threads.
     let mut said = std::io::BufReader::new(tracer.stderr.take().context("no stderr")?);
     let mut line = String::new();
     std::io::BufRead::read_line(&mut said, &mut line)?;
@@ -187,7 +190,8 @@ fn trace(process: i32, summary: &std::path::Path) -> Result<Child> {
     Ok(tracer)
 }
 
-/// Calls by name, of the table of `strace -c`: share, seconds, usecs/call, calls, (errors,) name.
+/// Parses the call counts from the table of `strace -c`. Its columns are % time, seconds, usecs/call, calls,
+/// errors (optional) and name.
 fn read_summary(text: &str) -> BTreeMap<String, f64> {
     let row = |line: &str| {
         let words: Vec<&str> = line.split_whitespace().collect();

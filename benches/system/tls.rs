@@ -1,5 +1,5 @@
-//! What TLS costs: a handshake on each side and the sealing of bytes, alone; then two clusters of three processes, one
-//! with TLS and one without, under the same loads by turns; and what clients with TLS feel of a crowd that begins handshakes.
+//! Measures the cost of TLS in three ways: handshakes and encryption in isolation, a cluster with TLS against
+//! one without, and client latency during a flood of handshakes.
 
 use std::hint::black_box;
 use std::io::{self, Read, Write};
@@ -20,21 +20,21 @@ use testkit::percentile::percentile;
 
 const HANDSHAKES: u32 = 500;
 
-/// Clients that all lose their leader.
+/// The number of clients in the mass failover measurement.
 const CROWD: usize = 1_000;
-/// Connections that say hello, or half of it, and nothing more.
+/// The number of flood connections, each of which sends all or half of a TLS hello and nothing more.
 const UNAUTHENTICATED_PEERS: usize = 4_000;
 
-/// After so many seconds one client is connected to all nodes.
+/// The seconds that a single client needs to connect to all nodes.
 const ONE_CONNECTED: u32 = 1;
-/// After so many seconds each client is connected to all nodes. Loads are measured from then on.
+/// The seconds that a load's clients need to connect to all nodes. Measurements start after this.
 const CONNECTED: u32 = 4;
-/// The same for a crowd: each handshake takes its time, and there are two more for each client.
+/// The seconds that `CROWD` clients need to connect to all nodes, with three handshakes each.
 const CROWD_CONNECTED: u32 = 8;
 
-/// Rounds of each load, the seconds of each that are left out and that are measured, and fail-overs.
+/// The size of a full run: rounds per load, warm-up seconds, measured seconds, and failovers.
 const WHOLE: (usize, u32, u32, usize) = (9, CONNECTED, 3, 100);
-/// The same for a quick look: `cargo bench --bench tls -- --quick`.
+/// The size of a run with `--quick`.
 const QUICK: (usize, u32, u32, usize) = (1, 0, 1, 1);
 
 pub(crate) fn run(words: &[String]) -> Result<()> {
@@ -54,7 +54,8 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
 
     let mut rivals = [Rival::start(None)?, Rival::start(Some(&files))?];
     println!("\n{:<44} {:>10} {:>10} {:>7}", "three nodes", "plain", "TLS", "ratio");
-    // Before the loads: the system frees the memory of a killed process before it closes its sockets.
+    // Measure failover first, while the nodes are small: the kernel frees a killed process's memory before it
+    // closes its sockets.
     let gap = |summary: &Value| summary["longest_gap_ms"].as_f64();
     let one = measure_fail_overs(&mut rivals, fail_overs, 1, warm_up.min(ONE_CONNECTED), gap)?;
     let slow = one.clone().map(|seen| vec![quantile(seen, 0.99)]);
@@ -85,7 +86,7 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// The leader of each cluster is killed, by turns, when so many clients have written for `warm_up` seconds.
+/// Kills the leader of each cluster in turn, after `clients` clients have written for `warm_up` seconds.
 fn measure_fail_overs(
     rivals: &mut [Rival; 2],
     rounds: usize,
@@ -102,8 +103,8 @@ fn measure_fail_overs(
     Ok(seen)
 }
 
-/// The slowest hundredth of the writes of some clients within a second, in quiet and while a crowd comes that says hello
-/// and nothing more, by turns.
+/// Measures the p99 put latency of eight clients, alternately with and without a flood of unfinished
+/// handshakes.
 fn measure_storm(secured: &Rival, rounds: usize) -> Result<()> {
     let file = secured.file.as_deref().context("it has TLS")?;
     let hello = output(&mut Credential::read(file)?.dial());
@@ -113,7 +114,7 @@ fn measure_storm(secured: &Rival, rounds: usize) -> Result<()> {
         for (is_storm, seen) in [false, true].into_iter().zip(&mut seen) {
             let mut load = secured.begin("--clients 8 --seconds 1")?;
             load.stderr.as_mut().context("no stderr")?.read_exact(&mut [0])?;
-            // Every other one stops half way. None goes before the end.
+            // Every second connection sends only half of its hello. All of them stay open until the end.
             let unauthenticated = (0..if is_storm { UNAUTHENTICATED_PEERS } else { 0 }).map(|number| {
                 let mut stream = TcpStream::connect(("127.0.0.1", leader))?;
                 stream.write_all(&hello[..hello.len() / (1 + number % 2)])?;
@@ -125,13 +126,14 @@ fn measure_storm(secured: &Rival, rounds: usize) -> Result<()> {
     }
     let [quiet, storm] = seen.map(median);
     println!(
-        "p99 of 8 clients' puts: {quiet:.0} µs in quiet, {storm:.0} µs while {UNAUTHENTICATED_PEERS} strangers say hello, {:.2} times",
+        "p99 of 8 clients' puts: {quiet:.0} µs normally, {storm:.0} µs during \
+         {UNAUTHENTICATED_PEERS} unfinished handshakes, {:.2} times",
         storm / quiet
     );
     Ok(())
 }
 
-/// The library alone: both ends in this process.
+/// Measures handshakes and encryption without a network, with both ends in this process.
 fn measure_alone(files: &Path) -> Result<()> {
     let node = Credential::read(&files.join("node-1.pem"))?;
     let client = Credential::read(&files.join("admin.pem"))?;
@@ -195,7 +197,7 @@ fn output(tls: &mut Tls) -> Vec<u8> {
     cipher
 }
 
-/// One of the two clusters.
+/// One of the two compared clusters, with or without TLS.
 struct Rival {
     cluster: Cluster,
     file: Option<PathBuf>,
@@ -228,7 +230,7 @@ impl Rival {
         Ok(self.client().arg("bench").args(words.split(' ')).spawn()?)
     }
 
-    /// The place of the node that leads, once all follow it.
+    /// Waits until all nodes follow one leader and have caught up, and returns the leader's index.
     fn leader(&self) -> Result<usize> {
         for _ in 0..1_000 {
             let status: Value = serde_json::from_slice(&self.client().arg("status").output()?.stdout)?;
@@ -239,20 +241,20 @@ impl Rival {
             {
                 return Ok(usize::try_from(leader)? - 1);
             }
-            thread::sleep(Duration::from_millis(10)); // nothing tells when it is so
+            thread::sleep(Duration::from_millis(10)); // poll, because there is no event to wait for
         }
         anyhow::bail!("the cluster does not become whole")
     }
 
-    /// What a load came to whose leader was killed.
+    /// Kills the leader during a load, and returns the load's summary.
     fn fail_over(&mut self, clients: usize, warm_up: u32) -> Result<Value> {
         let leader = self.leader()?;
-        // One client as fast as it can would measure the disk's pauses.
+        // Limit a single client's rate. At full speed, its longest gap would reflect disk stalls.
         let pace = if clients == 1 { " --rate 500" } else { "" };
         let mut load = self.begin(&format!("--clients {clients}{pace} --seconds {}", warm_up + 1))?;
-        // The heading of what it measures: all are connected.
+        // The load prints its heading once all clients are connected.
         load.stderr.as_mut().context("no stderr")?.read_exact(&mut [0])?;
-        // How long the load runs before the kill is chosen here, not waited for.
+        // Let the load warm up before the kill.
         thread::sleep(Duration::from_secs(warm_up.into()));
         self.cluster.signal(leader, Signal::KILL)?;
         self.cluster.wait_for_exit(leader)?;
@@ -268,7 +270,7 @@ fn finish(load: Child) -> Result<Value> {
     Ok(serde_json::from_slice(&ended.stdout)?)
 }
 
-/// A figure of each second of a load, but for so many at its beginning.
+/// Returns `field` from each one-second interval of a load, except the first `second` intervals.
 fn since(second: u32, summary: &Value, field: &str) -> Vec<f64> {
     let intervals = summary["intervals"].as_array().into_iter().flatten();
     let late = intervals.filter(|interval| interval["at_s"].as_f64() > Some(f64::from(second) + 0.5));

@@ -1,11 +1,11 @@
-//! The client: a blocking [`Client`] that finds the leader and retries safely.
+//! A blocking [`Client`] that finds the leader and retries safely.
 //!
-//! Half of every fail-over happens here. Nodes elect a new leader within milliseconds; a client
-//! that waits for a dead connection, backs off, or invents a new name for a write it has sent
-//! already turns that into seconds, or into a write that happens twice. So the client learns all
-//! members from the first answer, asks the others the moment a connection breaks or a leader falls
-//! silent, never pauses for long, and sends a write under one name however often it sends it.
-//! A fail-over is then a slower answer, not an error.
+//! Failover time depends on the client as much as on the nodes, which elect a new leader within milliseconds.
+//! A client that waits on a dead connection or backs off turns that into seconds, and one that retries a
+//! write under a new sequence number may apply it twice. This client learns all members from the first node
+//! it reaches, and tries the others as soon as a connection breaks or the leader stops responding. It never
+//! pauses for long, and every attempt of a write has the same client id and sequence number. To the caller, a
+//! failover is a slower response, not an error.
 //!
 //! ```no_run
 //! use kvstore::client::{Client, Options};
@@ -17,9 +17,9 @@
 //! # Ok::<(), kvstore::client::Error>(())
 //! ```
 //!
-//! Every call ends within its timeout, and every error says truly whether the request can have had
-//! an effect ([`Error::is_definite`]). After [`Error::Unknown`] the same write can be sent again
-//! under the identity in the error, with [`Client::write_as`], by this process or by another:
+//! Every call returns within its timeout, and [`Error::is_definite`] says whether a failed request certainly
+//! had no effect. After [`Error::Unknown`], any process can retry the write by passing the id in the error to
+//! [`Client::write_as`]:
 //!
 //! ```no_run
 //! # use kvstore::client::{Client, Error, Operation, Options};

@@ -1,33 +1,32 @@
-//! The replicated state machine: the data, and the sessions that make writes exactly-once.
+//! The replicated state machine: the key-value data, and the sessions that make writes exactly-once.
 //!
-//! It is a function of the log. Every node applies the same entries in the same order and comes to
-//! the same state, session by session and byte by byte; so nothing here reads a clock, draws a
-//! random number, or depends on the order of a hash map, and time is what the leader stamped on the
-//! entries. [`StateMachine::digest`] tells two nodes at the same revision whether it holds.
+//! The state is a function of the log. Every node applies the same entries in the same order and reaches the
+//! same state, so nothing here reads a clock, draws a random number, or depends on the order of a hash map.
+//! Time comes from the timestamps that the leader puts in the entries. [`StateMachine::digest`] checks that
+//! two nodes at the same revision agree.
 //!
-//! # A write
+//! # Applying a write
 //!
-//! What would come of a write is worked out; its session judges it (`sessions/mod.rs` has the table of answers)
-//! and records that result; and only then is the data changed. Each step before the last may refuse, and a
-//! refused write was certainly not applied.
+//! The state machine first computes the write's outcome. The client's session then checks for a duplicate and
+//! records the outcome (see the table in `sessions/mod.rs`). Only then is the data changed, so a rejected
+//! write has no effect on it.
 //!
-//! "Not done" is a result too: a compare-and-set that found another value, or a delete that found
-//! no key, is recorded and given again, since the very same request must never come to anything
-//! else later on.
+//! A compare-and-set mismatch and a delete of a missing key are recorded too. A retry must get the same
+//! result even if the data has changed since.
 //!
-//! # Before the log
+//! # Responding without a log entry
 //!
-//! A leader may answer a resent write at once if its result is recorded, for a result is committed
-//! state (of a name only after a read round, since a name that was closed may be used anew). Nothing else may be answered from a look-up: an entry that is still on its way could turn
-//! every "no" into a lie. [`StateMachine::recorded`] therefore knows results only, and
-//! [`check_write`] looks at the request alone.
+//! A leader may respond to a retry immediately if its result is recorded, because a recorded result is
+//! committed. (A named session needs a linearizable read first, since a closed name can be reused.) The
+//! leader must not reject a write based on the current state, because an entry that is still in flight could
+//! change that state. So [`StateMachine::recorded`] returns only results, and [`check_write`] inspects only
+//! the request.
 //!
-//! # Point in time
+//! # Snapshots
 //!
-//! Everything lies in trees whose nodes are shared and copied on write. A clone of the state
-//! machine takes a few references whatever its size, and shows no later change: a snapshot is such
-//! a clone, written out beside the event loop while the original goes on ([`SnapshotWriter`]),
-//! and built again of slices as they arrive ([`SnapshotReader`]).
+//! All state is stored in copy-on-write trees. Cloning the state machine takes constant time, and the clone
+//! does not see later changes. [`SnapshotWriter`] serializes such a clone on another thread while the event
+//! loop keeps applying entries. [`SnapshotReader`] rebuilds the state incrementally as the bytes arrive.
 
 mod sessions;
 mod snapshot;
@@ -50,54 +49,54 @@ use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use sessions::{SessionCheck, Sessions};
 use store::{Hash64, Store};
 
-/// Sets the digest of a whole state apart from the hashes that it is made of.
+/// Domain separator for the digest of the whole state.
 const STATE_DOMAIN: u64 = 5;
-/// To end a session takes as long as to look at so many bytes, about.
+/// The approximate cost of expiring one session, expressed as bytes of data processed.
 const SESSION_WORK_BYTES: u64 = 4 << 10;
 
-/// What an entry's command came to. It is the client's answer, where there is one.
+/// The result of applying a command. For a write, it becomes the response to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Applied {
     /// The write was applied, by this entry or by an earlier one.
     Written {
-        /// The revision that the write made when it was applied.
+        /// The revision at which the write was first applied.
         revision: Revision,
-        /// What it came to.
+        /// Whether the write changed the data, and if not, why.
         outcome: Outcome,
-        /// It was an earlier entry that applied it.
+        /// Whether this is a retry that received the result of an earlier entry.
         cached: bool,
     },
     /// The write was not applied.
     Rejected(RequestError),
-    /// Library sessions were forgotten.
+    /// Overdue ephemeral sessions were removed.
     Expired {
-        /// How many.
+        /// The number of sessions and closed ids that were removed.
         count: usize,
     },
 }
 
-/// The state after some entry of the log.
+/// The data and sessions after applying a prefix of the log.
 ///
-/// A clone costs a few references and is a point in time.
+/// Cloning takes constant time, and the clone does not see later changes.
 ///
 /// Invariants:
-/// - `revision` rises by exactly one with each entry: none is skipped, none is applied twice.
-/// - `cluster_time` is the stamp of the last entry, and never falls.
+/// - `revision` increases by exactly one per entry: no entry is skipped or applied twice.
+/// - `cluster_time` is the timestamp of the last entry, and never decreases.
 #[derive(Clone)]
 pub struct StateMachine {
     revision: Revision,
     cluster_time: ClusterTime,
     store: Store,
     sessions: Sessions,
-    /// Sessions that were ever ended here by time.
+    /// The number of sessions that this instance has expired.
     expired: u64,
 }
 
 impl StateMachine {
-    /// The state before the first entry. All nodes of a cluster must be given the same limits.
+    /// Creates an empty state machine. All nodes of a cluster must use the same `limits`.
     ///
     /// # Panics
-    /// If `limits` has an empty window.
+    /// If the window in `limits` is 0, or its grace period is longer than its lifetime.
     #[must_use]
     pub fn new(limits: SessionLimits) -> Self {
         let (revision, cluster_time) = (Revision(0), ClusterTime::ZERO);
@@ -105,13 +104,13 @@ impl StateMachine {
         Self { revision, cluster_time, store: Store::default(), sessions, expired: 0 }
     }
 
-    // Inputs: each takes the next entry of the log.
+    // Inputs. Each method consumes the next log entry.
 
-    /// Applies the next entry, a command.
+    /// Applies the command in the next log entry.
     ///
     /// # Panics
-    /// If `revision` is not the next one, or if `timestamp` lies before the stamp of the last entry:
-    /// then the log is not the one that this state came from.
+    /// If `revision` is not the next revision, or the timestamp is earlier than that of the last entry.
+    /// Either means that this state was built from a different log.
     pub fn apply(&mut self, revision: Revision, timestamp: ClusterTime, command: Command) -> Applied {
         self.advance(revision, timestamp);
         match command {
@@ -125,65 +124,73 @@ impl StateMachine {
         }
     }
 
-    /// Passes the next entry, one that holds no command: a no-op or a configuration. Time goes on.
+    /// Advances the revision and the cluster time past an entry without a command (a no-op or a
+    /// configuration).
     ///
     /// # Panics
-    /// As [`StateMachine::apply`].
+    /// Under the same conditions as [`StateMachine::apply`].
     pub fn advance(&mut self, revision: Revision, timestamp: ClusterTime) {
-        assert_eq!(revision.0, self.revision.0 + 1, "entries are applied one after the other");
-        assert!(timestamp >= self.cluster_time, "stamp {timestamp} lies before {}", self.cluster_time);
+        assert_eq!(revision.0, self.revision.0 + 1, "entries must be applied in order");
+        assert!(
+            timestamp >= self.cluster_time,
+            "timestamp {timestamp} is earlier than the cluster time {}",
+            self.cluster_time
+        );
         self.revision = revision;
         self.cluster_time = timestamp;
     }
 
     // Getters.
 
-    /// The index of the last entry that was applied or passed.
+    /// Returns the index of the last applied log entry.
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// The stamp of that entry.
+    /// Returns the timestamp of the last applied log entry.
     #[must_use]
     pub fn cluster_time(&self) -> ClusterTime {
         self.cluster_time
     }
 
-    /// How much work all entries were that were applied to this value, in bytes that were looked at. One entry may be
-    /// that of thousands: a small one removes a large value, or ends a thousand sessions.
+    /// Returns the total work done by applying entries, measured in bytes processed.
+    ///
+    /// Entry size is a poor measure of work: a small entry can delete a large value or expire a thousand
+    /// sessions.
     #[must_use]
     pub fn work_bytes(&self) -> u64 {
         self.store.changed_bytes() + self.expired * SESSION_WORK_BYTES
     }
 
-    /// The value of a key.
+    /// Returns the value of `key`, or `None` if the key does not exist.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<Bytes> {
         self.store.get_shared(key)
     }
 
-    /// One page of the rows whose keys begin with `prefix` and lie above `after`. It has at most
-    /// `limit` rows, and no more rows and bytes than [`crate::wire::client`] allows in an answer,
-    /// but for a single larger row. It is empty only if nothing is left or `limit` is 0.
+    /// Returns one page of the key-value pairs whose keys start with `prefix` and sort after `after`.
+    ///
+    /// The page has at most `limit` pairs and stays within the response limits of [`crate::wire::client`],
+    /// unless a single pair exceeds them. It is empty only if no pairs are left or `limit` is 0.
     #[must_use]
     pub fn scan(&self, prefix: &[u8], after: Option<&[u8]>, limit: u32) -> StorePage {
         self.store.scan(prefix, after, limit)
     }
 
-    /// How many keys there are.
+    /// Returns the number of keys.
     #[must_use]
     pub fn key_count(&self) -> usize {
         self.store.len()
     }
 
-    /// How many bytes its keys and values have.
+    /// Returns the total size of all keys and values, in bytes.
     #[must_use]
     pub fn data_bytes(&self) -> u64 {
         self.store.bytes()
     }
 
-    /// About how large a snapshot of this state is, and rather more than less.
+    /// Returns a close upper estimate of the size of a snapshot of this state, in bytes.
     #[must_use]
     pub fn snapshot_bytes(&self) -> u64 {
         const PAIR_OVERHEAD_BYTES: u64 = 7;
@@ -196,55 +203,54 @@ impl StateMachine {
         FILE_OVERHEAD_BYTES + pairs + sessions + closed
     }
 
-    /// The result of a write that was applied, if it is kept: the answer to a resend of it, which
-    /// need not go through the log.
+    /// Returns the recorded result of `write`, so that a retry can get its response without a new log entry.
     ///
-    /// `None` says nothing about the write. It may be new, or on its way in the log, or its session
-    /// may refuse it; only [`StateMachine::apply`] tells.
+    /// `None` proves nothing: the write may be new, in flight, or one that its session will reject. Only
+    /// [`StateMachine::apply`] can decide.
     #[must_use]
     pub fn recorded(&self, write: &Write) -> Option<Recorded> {
         self.sessions.recorded(write).cloned()
     }
 
-    /// The named sessions, sorted by name.
+    /// Returns the named sessions, sorted by name.
     #[must_use]
     pub fn sessions(&self) -> Vec<SessionInfo> {
         self.sessions.named()
     }
 
-    /// How many sessions there are, of both kinds.
+    /// Returns the number of open sessions, ephemeral and named.
     #[must_use]
     pub fn session_count(&self) -> usize {
         self.sessions.count()
     }
 
-    /// How many bytes of results the sessions keep, as the caps count them.
+    /// Returns the bytes of recorded results that count towards the session quotas.
     #[must_use]
     pub fn kept_bytes(&self) -> u64 {
         self.sessions.kept_bytes()
     }
 
-    /// What is used of each cap, for `status`.
+    /// Returns the current usage of each session limit, for `status`.
     #[must_use]
     pub fn resources(&self) -> Vec<ResourceUsage> {
         self.sessions.resources()
     }
 
-    /// When, in cluster time, the leader should propose [`Command::ExpireSessions`]: as soon as it
-    /// would end a session, and in an idle cluster every quarter of a session's lifetime all the
-    /// same. It may be due at once.
+    /// Returns the cluster time at which the leader should next propose [`Command::ExpireSessions`]. It may
+    /// be in the past.
     ///
-    /// The idle ones keep the stamps of the log, on which every node and every later leader builds,
-    /// close to the time that a leader tells its clients. Otherwise an id made by the time of a
-    /// leader that died would be too far ahead (see `Sessions::rejection_to_open`).
+    /// A proposal is due as soon as a session is overdue, and also after a quarter of the session lifetime
+    /// without any entry. These idle proposals keep the log's timestamps close to the time that the leader
+    /// reports to clients. A new leader resumes from those timestamps, so without them it could reject ids
+    /// created under the old leader as too far in the future.
     #[must_use]
     pub fn next_expiry(&self) -> ClusterTime {
         let idle = self.cluster_time.plus(self.sessions.lifetime() / 4);
         self.sessions.next_expiry().map_or(idle, |expiry| expiry.min(idle))
     }
 
-    /// A hash of the whole state: data, sessions, revision and time. It is kept up to date with
-    /// each change, so that it costs nothing to compare nodes after every entry.
+    /// Returns a hash of the data, sessions, revision and cluster time. It is maintained incrementally, so
+    /// comparing nodes after every entry is cheap.
     #[must_use]
     pub fn digest(&self) -> u64 {
         Hash64::new(STATE_DOMAIN)
@@ -276,7 +282,7 @@ impl StateMachine {
         }
     }
 
-    /// What a write comes to in this state.
+    /// Returns the outcome that `write` would have, without changing the state.
     fn outcome(&self, write: &Write) -> Outcome {
         match &write.operation {
             Operation::Put { .. } => Outcome::Done,
@@ -288,7 +294,7 @@ impl StateMachine {
                 let current = self.store.get(key);
                 if current == expected.as_deref() { Outcome::Done } else { mismatch(current) }
             }
-            // One's own is there: this very write opens it if none before did.
+            // A client can always close its own session: this write opens the session if necessary.
             Operation::CloseSession { client } if *client == write.client => Outcome::Done,
             Operation::CloseSession { client } => match self.sessions.is_open(client) {
                 true => Outcome::Done,
@@ -297,7 +303,7 @@ impl StateMachine {
         }
     }
 
-    /// Does what came to [`Outcome::Done`].
+    /// Executes an operation whose outcome is [`Outcome::Done`].
     fn perform(&mut self, operation: &Operation) {
         match operation {
             Operation::Put { key, value } | Operation::CompareAndSet { key, new: value, .. } => {
@@ -305,7 +311,7 @@ impl StateMachine {
             }
             Operation::Delete { key } => {
                 let existed = self.store.delete(key);
-                assert!(existed, "a delete is done only if the key is there");
+                assert!(existed, "a successful delete requires an existing key");
             }
             Operation::CloseSession { client } => self.sessions.close(client, self.cluster_time),
         }
@@ -324,32 +330,37 @@ impl fmt::Debug for StateMachine {
     }
 }
 
-/// Whether a write makes sense by itself, whatever the state. A leader asks before it proposes one,
-/// so that nonsense does not fill the log; applying asks again, since entries may be of any leader.
+/// Validates a write without looking at the state.
+///
+/// The leader calls this before proposing, to keep invalid writes out of the log. Applying calls it again,
+/// because the entry may come from any leader.
 ///
 /// # Errors
-/// [`RequestError::Malformed`] for a number 0, an acknowledgement above the write's own number (its
-/// sender would claim to have the answer to what it asks), an empty key, or a name that ends its own
-/// session (a resend would open it anew); [`RequestError::TooLarge`] for a key or value above its limit.
+/// [`RequestError::TooLarge`] if a key or value exceeds its limit. [`RequestError::Malformed`] if:
+/// - the sequence number is 0 or the key is empty,
+/// - the write acknowledges its own response, which the client cannot have received, or
+/// - a named session closes itself (a retry would reopen it).
 pub fn check_write(write: &Write) -> Result<(), RequestError> {
     let malformed = |message: &str| Err(RequestError::Malformed(message.into()));
     if write.sequence == Sequence(0) {
-        return malformed("sequence 0: a client's writes are numbered from 1");
+        return malformed("invalid sequence number 0: number writes from 1");
     }
     if write.acknowledged > write.sequence {
-        return malformed("a write cannot acknowledge itself: lower the acknowledged number");
+        return malformed(
+            "the acknowledged number exceeds the write's sequence number: a write cannot acknowledge itself",
+        );
     }
     match write.operation.key().map(Bytes::len) {
-        Some(0) => return malformed("empty key: it has 1 byte to 4 KiB"),
+        Some(0) => return malformed("the key is empty: use a key of 1 byte to 4 KiB"),
         Some(bytes) if bytes > MAX_KEY_BYTES => {
-            let message = format!("key of {bytes} bytes, at most {MAX_KEY_BYTES} are allowed");
+            let message = format!("the key has {bytes} bytes, but the limit is {MAX_KEY_BYTES}");
             return Err(RequestError::TooLarge(message));
         }
         _ => {}
     }
     let values = match &write.operation {
         Operation::CloseSession { client: local @ ClientId::Named(_) } if *local == write.client => {
-            return malformed("a name cannot end its own session: end it under another client id");
+            return malformed("a named session cannot close itself: close it using a different client id");
         }
         Operation::Put { value, .. } => [Some(value), None],
         Operation::Delete { .. } | Operation::CloseSession { .. } => [None, None],
@@ -357,14 +368,14 @@ pub fn check_write(write: &Write) -> Result<(), RequestError> {
     };
     match values.into_iter().flatten().map(Bytes::len).max() {
         Some(bytes) if bytes > MAX_VALUE_BYTES => {
-            let message = format!("value of {bytes} bytes, at most {MAX_VALUE_BYTES} are allowed");
+            let message = format!("the value has {bytes} bytes, but the limit is {MAX_VALUE_BYTES}");
             Err(RequestError::TooLarge(message))
         }
         _ => Ok(()),
     }
 }
 
-/// The outcome that reports `current`, or the beginning of it.
+/// Returns a mismatch outcome that carries `current`, truncated to `MAX_MISMATCH_BYTES`.
 fn mismatch(current: Option<&[u8]>) -> Outcome {
     let truncated = current.is_some_and(|value| value.len() > MAX_MISMATCH_BYTES);
     let cut = |value: &[u8]| Bytes::copy_from_slice(&value[..value.len().min(MAX_MISMATCH_BYTES)]);

@@ -1,23 +1,27 @@
-//! The whole state as bytes, made and read in slices, so that little of them is in memory at a time.
+//! Serializes and deserializes the state machine incrementally, so that only a small slice of a snapshot is
+//! in memory at a time.
 //!
 //! ```text
 //! snapshot:  item | item | ... | end
-//! item:      u32 bytes of type and content | type u8 | content
-//!   type 1   header   format version u32 | revision u64 | cluster time u64 | forgotten u64      first, once
-//!   type 2   row      bytes of the key u16 | key | value                        keys ascending
-//!   type 3   session  client id | holder | floor u64 | last sequence u64 | last revision u64 | last stamp u64
-//!                     | list of (sequence u64, fingerprint u64, revision u64, outcome)
-//!   type 4   end      rows u64 | sessions u64, closed ones too | digest u64     last, once
-//!   type 5   closed   born u64 | nonce u64 | holder        of a library id whose session was closed
+//! item:      length of type and content u32 | type u8 | content
+//!   type 1   header   format version u32 | revision u64 | cluster time u64 | forgotten u64
+//!   type 2   pair     key length u16 | key | value
+//!   type 3   session  client id | holder | floor u64 | last sequence u64 | last revision u64
+//!                     | last timestamp u64 | list of (sequence u64, fingerprint u64, revision u64, outcome)
+//!   type 4   end      pairs u64 | sessions u64 (including closed ids) | digest u64
+//!   type 5   closed   born u64 | nonce u64 | holder        (the id of a closed ephemeral session)
 //! holder:    account u64 | postdated u8
 //! ```
 //!
-//! `forgotten`: of the library ids that were born after this moment and had a session, none is missing. Library
-//! sessions come before named ones, and these before the closed ids, each kind ascending by client. So two nodes at
-//! one revision make the same bytes. The bytes carry no checksum of their own: whoever stores or sends
-//! them sees to that. The digest at the end tells that what was built equals what was written.
+//! `forgotten` is the latest creation time of any ephemeral id that had a session and is no longer
+//! remembered.
 //!
-//! Writing takes the clone of the state apart, leaf by leaf, so what only it still held is free again soon.
+//! The order is: header, key-value pairs, ephemeral sessions, named sessions, closed ids, end. Each group is
+//! sorted, so two nodes at the same revision produce identical bytes. Checksums are left to the storage and
+//! network layers. The final digest verifies that the rebuilt state equals the original.
+//!
+//! The writer consumes its clone of the state leaf by leaf, so memory that only the clone holds is freed
+//! early.
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -28,9 +32,10 @@ use super::{ClusterTime, Revision, StateMachine};
 use crate::wire::layout::{put, take};
 use crate::wire::{DecodeError, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer};
 
-/// The version of the bytes of a state.
+/// The version of the snapshot's state format.
 const VERSION: u32 = 3;
-/// The largest item: a row, or a session with a full window of the largest results.
+/// The maximum size of an item: the largest key-value pair, or a session with a full window of the largest
+/// results.
 const MAX_ITEM_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES + (64 << 10);
 
 const HEADER: u8 = 1;
@@ -39,18 +44,18 @@ const SESSION: u8 = 3;
 const END: u8 = 4;
 const CLOSED: u8 = 5;
 
-/// Writes a state, a clone at a point in time, in slices of a bounded size.
+/// Serializes a clone of the state machine, one slice at a time.
 pub struct SnapshotWriter {
     pairs: Leaves<KeyValues>,
-    /// What is left of the sessions, the next part last.
+    /// The session trees that remain to be written, in reverse order.
     sessions: Vec<SessionLeaves>,
     written: SnapshotTrailer,
-    /// Encoded, and not given out yet.
+    /// Bytes that have been encoded but not yet returned.
     pending: Writer,
     is_ended: bool,
 }
 
-/// What the end of a snapshot says of all before it.
+/// The counts and digest in a snapshot's end item.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct SnapshotTrailer {
     pairs: u64,
@@ -59,7 +64,7 @@ struct SnapshotTrailer {
 }
 
 impl SnapshotWriter {
-    /// Begins to write `state`, and to take it apart.
+    /// Starts serializing `state`, which is freed piece by piece as it is written.
     #[must_use]
     pub fn new(state: StateMachine) -> Self {
         let written = SnapshotTrailer { digest: state.digest(), ..SnapshotTrailer::default() };
@@ -75,12 +80,13 @@ impl SnapshotWriter {
         Self { pairs: state.store.into_leaves(), sessions, written, pending, is_ended: false }
     }
 
-    /// The next bytes: exactly `slice_bytes` of them, fewer at the end, and `None` after it.
+    /// Returns the next `slice_bytes` bytes, or `None` when the snapshot is complete. Only the last slice may
+    /// be shorter.
     ///
     /// # Panics
     /// If `slice_bytes` is 0.
     pub fn next_slice(&mut self, slice_bytes: usize) -> Option<Bytes> {
-        assert!(slice_bytes > 0, "an empty slice leads nowhere");
+        assert!(slice_bytes > 0, "slice_bytes must be positive");
         while self.pending.len() < slice_bytes && !self.is_ended {
             self.encode_leaf();
         }
@@ -130,39 +136,39 @@ fn put_item<T>(out: &mut Writer, kind: u8, content: impl FnOnce(&mut Writer) -> 
     out.u32(0);
     out.u8(kind);
     content(out);
-    let bytes = u32::try_from(out.len() - start - 4).expect("items are far below 4 GiB");
+    let bytes = u32::try_from(out.len() - start - 4).expect("an item is smaller than 4 GiB");
     out.as_mut_slice()[start..start + 4].copy_from_slice(&bytes.to_le_bytes());
 }
 
-/// Why bytes are no snapshot of a state.
+/// An error in decoding a snapshot of the state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SnapshotError {
-    /// Its format is one that this program does not read.
-    #[error("the snapshot's state has format version {0}, this program reads version {VERSION}")]
+    /// The snapshot has a format version that this program does not support.
+    #[error("the snapshot's state has format version {0}, but this program reads only version {VERSION}")]
     UnknownVersion(u32),
-    /// An item is not understood.
-    #[error("the snapshot's state is not understood: {0}")]
+    /// An item could not be decoded.
+    #[error("cannot decode the snapshot's state: {0}")]
     Item(#[from] DecodeError),
-    /// All items make sense, but not together.
-    #[error("the snapshot's state contradicts itself: {0}")]
+    /// Each item is valid, but the items are inconsistent with each other.
+    #[error("the snapshot's state is inconsistent: {0}")]
     Contradiction(&'static str),
 }
 
-/// Builds a state of the bytes that a [`SnapshotWriter`] made, as they come.
+/// Incrementally rebuilds a state machine from the output of a [`SnapshotWriter`].
 pub struct SnapshotReader {
     state: StateMachine,
     read: SnapshotTrailer,
-    /// The beginning of an item whose end has not come yet.
+    /// The bytes received so far of an incomplete item.
     partial: Vec<u8>,
     is_begun: bool,
     is_ended: bool,
 }
 
 impl SnapshotReader {
-    /// Begins to build. `limits` must be those of the cluster.
+    /// Creates a reader. `limits` must be the cluster's session limits.
     ///
     /// # Panics
-    /// As [`StateMachine::new`].
+    /// Under the same conditions as [`StateMachine::new`].
     #[must_use]
     pub fn new(limits: SessionLimits) -> Self {
         let state = StateMachine::new(limits);
@@ -175,17 +181,17 @@ impl SnapshotReader {
         }
     }
 
-    /// Takes the next bytes, cut anywhere.
+    /// Decodes the next bytes of the snapshot. Slices may be split at any position.
     ///
     /// # Errors
-    /// If they are no snapshot; nothing more may be fed then.
+    /// If the bytes are not a valid snapshot. The reader must not be used after an error.
     pub fn feed(&mut self, slice: &[u8]) -> Result<(), SnapshotError> {
         self.partial.extend_from_slice(slice);
         let bytes = std::mem::take(&mut self.partial);
         let mut rest = &bytes[..];
         while let Some(item) = next_item(&mut rest)? {
             match item.split_first() {
-                // There are many of them: nothing is copied but into the store.
+                // Key-value pairs are the most common item, so copy them directly into the store.
                 Some((&PAIR, pair)) => self.take_pair(pair)?,
                 _ => self.take_item(&mut Reader::new(Bytes::copy_from_slice(item)))?,
             }
@@ -194,13 +200,13 @@ impl SnapshotReader {
         Ok(())
     }
 
-    /// The state, once all bytes were fed.
+    /// Returns the rebuilt state machine.
     ///
     /// # Errors
-    /// If its end is missing.
+    /// If the end item is missing or is followed by more bytes.
     pub fn finish(self) -> Result<StateMachine, SnapshotError> {
         if !self.is_ended || !self.partial.is_empty() {
-            return Err(SnapshotError::Contradiction("it does not end where it should"));
+            return Err(SnapshotError::Contradiction("it is truncated or has trailing bytes"));
         }
         Ok(self.state)
     }
@@ -212,13 +218,13 @@ impl SnapshotReader {
             HEADER => return self.take_header(item),
             SESSION => {
                 if !self.state.sessions.restore(SessionState::decode(item)?) {
-                    return Err(SnapshotError::Contradiction("a session comes twice"));
+                    return Err(SnapshotError::Contradiction("it contains a duplicate session"));
                 }
                 self.read.sessions += 1;
             }
             CLOSED => {
                 if !self.state.sessions.add_closed(take(item, "id")?) {
-                    return Err(SnapshotError::Contradiction("a closed session comes twice"));
+                    return Err(SnapshotError::Contradiction("it contains a duplicate closed session"));
                 }
                 self.read.sessions += 1;
             }
@@ -230,7 +236,7 @@ impl SnapshotReader {
 
     fn check_place(&self, kind: u8) -> Result<(), SnapshotError> {
         match self.is_ended || self.is_begun == (kind == HEADER) {
-            true => Err(SnapshotError::Contradiction("an item stands where it may not")),
+            true => Err(SnapshotError::Contradiction("its items are out of order")),
             false => Ok(()),
         }
     }
@@ -242,7 +248,7 @@ impl SnapshotReader {
         let key_bytes = usize::from(u16::from_le_bytes(*key_bytes));
         let (key, value) = rest.split_at_checked(key_bytes).ok_or(truncated(2 + key_bytes))?;
         if !self.state.store.push(key, value) {
-            return Err(SnapshotError::Contradiction("its keys do not ascend"));
+            return Err(SnapshotError::Contradiction("its keys are not in ascending order"));
         }
         self.read.pairs += 1;
         Ok(())
@@ -273,7 +279,7 @@ impl SnapshotReader {
     }
 }
 
-/// Takes the first item off these bytes; `None` if its end has not come yet.
+/// Splits the first item off `bytes`. Returns `None` if the item is incomplete.
 fn next_item<'a>(bytes: &mut &'a [u8]) -> Result<Option<&'a [u8]>, DecodeError> {
     let Some((length, rest)) = bytes.split_first_chunk() else { return Ok(None) };
     let length = u32::from_le_bytes(*length) as usize;

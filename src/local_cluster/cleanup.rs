@@ -1,7 +1,7 @@
-//! What ends with the demo, however that ends: its nodes, and their directory.
+//! Ensures that the demo's nodes and temporary directory do not outlive it.
 //!
-//! A demo that is killed can see to neither. The system ends the nodes with it; and a process that waits for its
-//! end removes the directory.
+//! A demo that is killed cannot clean up. Instead, the kernel kills the nodes when their parent exits, and a
+//! helper process waits for that exit and removes the directory.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -15,7 +15,8 @@ use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 use super::proxy::Mesh;
 use super::{Cluster, DIRECTORY_PREFIX};
 
-/// A cluster of nodes of `program`, see [`Cluster::new`], that end with this process, and what removes their directory.
+/// Prepares a cluster (see [`Cluster::new`]) whose nodes are killed when this process exits, and starts the
+/// helper that removes its directory.
 pub fn prepare(
     program: &Path,
     nodes: usize,
@@ -28,7 +29,7 @@ pub fn prepare(
     Ok((cluster, cleaner))
 }
 
-/// The same, where nodes reach each other over the cables of a mesh.
+/// Works like `prepare`, but routes the traffic between nodes through fault-injecting proxies.
 pub fn prepare_with_links(
     program: &Path,
     nodes: usize,
@@ -40,42 +41,44 @@ pub fn prepare_with_links(
     Ok((cluster, mesh, cleaner))
 }
 
-/// From now on the system kills this process when `parent` ends, which started it from its first thread.
+/// Asks the kernel to kill this process when `parent` exits. The parent must have spawned it from its main
+/// thread, because the signal is tied to the spawning thread.
 pub fn end_with(parent: i32) -> Result<()> {
     set_parent_process_death_signal(Some(Signal::KILL))?;
-    // It may have ended before that.
-    ensure!(getppid() == Pid::from_raw(parent), "process {parent}, which started this one, has ended");
+    // The parent may have exited before the signal was registered.
+    ensure!(getppid() == Pid::from_raw(parent), "the parent process {parent} has already exited");
     Ok(())
 }
 
-/// What the process does that removes the directory.
+/// Runs the cleanup helper: waits for the demo to exit, then removes `directory`.
 pub fn remove_after_demo(directory: &Path) -> Result<()> {
-    let name = directory.file_name().context("no directory")?.to_string_lossy();
-    ensure!(name.starts_with(DIRECTORY_PREFIX), "{name} is no directory of a demo");
-    io::copy(&mut io::stdin(), &mut io::sink())?; // its other end is the demo's alone
-    // The nodes are ended in the same moment, and may have created a file in it.
+    let name = directory.file_name().context("the path to remove has no directory name")?.to_string_lossy();
+    ensure!(name.starts_with(DIRECTORY_PREFIX), "{name} is not a demo directory, so it is not removed");
+    io::copy(&mut io::stdin(), &mut io::sink())?; // returns when the demo, the pipe's only writer, closes it
+    // Retry, because the nodes are being killed concurrently and may still create a file.
     while fs::remove_dir_all(directory).is_err_and(|error| error.kind() == ErrorKind::DirectoryNotEmpty) {}
     Ok(())
 }
 
-/// That process, seen from the demo. It is dropped after the cluster, and finds nothing to do then.
+/// A handle to the cleanup helper. After a normal exit it is dropped after the cluster, and has nothing left
+/// to remove.
 pub struct Cleaner {
     process: Child,
 }
 
 impl Cleaner {
-    /// Starts it from `program`, where no key of the terminal reaches it.
+    /// Spawns the helper in a separate process group, so that Ctrl-C does not reach it.
     fn start(program: &Path, directory: &Path) -> Result<Self> {
         let mut command = Command::new(program);
         command.args(["demo", "--remove"]).arg(directory).process_group(0);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        Ok(Self { process: command.spawn().context("cannot start a process that cleans up")? })
+        Ok(Self { process: command.spawn().context("cannot start the cleanup process")? })
     }
 }
 
 impl Drop for Cleaner {
     fn drop(&mut self) {
-        // This closes its standard input first.
+        // `wait` first closes the helper's stdin, which lets it finish.
         let _ = self.process.wait();
     }
 }

@@ -1,6 +1,7 @@
-//! Real processes on free ports and a temporary directory, whose logs are read as they come.
+//! Runs a cluster of real node processes on free local ports, in a temporary directory, and collects their
+//! logs.
 //!
-//! Used by `kvstore demo`, and by the tests and benches that run real processes.
+//! Used by `kvstore demo`, and by the tests and benchmarks that run real processes.
 
 pub mod cleanup;
 pub mod proxy;
@@ -26,13 +27,13 @@ use crate::client::{Client, Options};
 use crate::types::{LogIndex, NodeId};
 use crate::wire::client::{NodeStatus, RoleName};
 
-/// How long anything may take before it is given up, on however slow a machine.
+/// The timeout for every wait on the cluster. It is generous enough for very slow machines.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the names of the directories begin with.
+/// The name prefix of each cluster's temporary directory.
 pub const DIRECTORY_PREFIX: &str = "kvstore-demo-";
 
-/// A line of a node's log, and when it was read.
+/// One line of a node's log output.
 #[derive(Clone, Debug)]
 pub struct LogLine {
     /// The index of the node, counted from 0.
@@ -43,35 +44,35 @@ pub struct LogLine {
     pub text: String,
 }
 
-/// A port that was free, and that nobody else takes who asks for ports in this way: a name that
-/// only one process can have at a time stands for it. The system takes the name back with the
-/// process, however that ends.
+/// A reserved TCP port. The reservation is an abstract Unix socket named after the port, which only one
+/// process can bind at a time and which the kernel releases when that process exits. It only excludes
+/// processes that reserve ports in the same way.
 pub struct Port {
     number: u16,
     _claim: UnixListener,
 }
 
-/// One node: how it is started, and its process while it runs.
+/// A node's port and arguments, and its process while it is running.
 struct Node {
     port: Port,
     arguments: Vec<String>,
     child: Option<Child>,
 }
 
-/// The cluster. Dropping it ends every process and removes the directory.
+/// A local cluster of node processes. Dropping it kills them and removes their directory.
 pub struct Cluster {
     program: PathBuf,
     nodes: Vec<Node>,
     directory: TempDir,
     lines: Receiver<LogLine>,
     reports: Sender<LogLine>,
-    /// Every line read so far, for those who look for one that came early.
+    /// All lines received so far, so that a caller can find a line that was logged before it started to wait.
     log: Vec<LogLine>,
 }
 
 impl Cluster {
-    /// Prepares so many nodes of `program`. Given all ports, `arguments` gives what each is started with
-    /// besides its id, port and directory: its `--peers`, and further options.
+    /// Prepares a cluster of `nodes` nodes without starting them. `arguments` receives a node's index and all
+    /// ports, and returns that node's options other than its id, port and directory, such as `--peers`.
     pub fn new(
         program: PathBuf,
         nodes: usize,
@@ -82,7 +83,7 @@ impl Cluster {
         let node = |(node, port)| Node { port, arguments: arguments(node, &numbers), child: None };
         let nodes = ports.into_iter().enumerate().map(node).collect();
         let directory = TempDir::with_prefix(DIRECTORY_PREFIX)
-            .context("no temporary directory can be made: name another place in TMPDIR")?;
+            .context("cannot create a temporary directory: set TMPDIR to a writable location")?;
         let (reports, lines) = mpsc::channel();
         Ok(Self { program, nodes, directory, lines, reports, log: Vec::new() })
     }
@@ -97,17 +98,17 @@ impl Cluster {
         format!("127.0.0.1:{}", self.port(node))
     }
 
-    /// Where all nodes have their data.
+    /// Returns the temporary directory that contains all data directories.
     pub fn directory(&self) -> &Path {
         self.directory.path()
     }
 
-    /// Where a node has its data.
+    /// Returns a node's data directory.
     pub fn data(&self, node: usize) -> PathBuf {
         self.directory().join(format!("node-{}", node + 1))
     }
 
-    /// The command line of a node.
+    /// Builds the command that starts a node.
     pub fn command(&self, node: usize) -> Command {
         let Node { port, arguments, .. } = &self.nodes[node];
         let mut command = Command::new(&self.program);
@@ -120,12 +121,12 @@ impl Cluster {
         command
     }
 
-    /// Starts a node and waits for the line by which it says that it listens, or until it has ended.
+    /// Starts a node and waits until it logs that it is listening. Fails if the node exits first.
     pub fn start(&mut self, node: usize) -> Result<()> {
         self.start_as(node, self.command(node))
     }
 
-    /// The same with a command line of the caller's.
+    /// Starts a node like `start`, but with a custom command.
     pub fn start_as(&mut self, node: usize, mut command: Command) -> Result<()> {
         let since = Instant::now();
         let mut process = command
@@ -134,26 +135,26 @@ impl Cluster {
             .stderr(Stdio::piped())
             .spawn()
             .context("cannot start a node")?;
-        let stdout = process.stdout.take().context("a node without stdout")?;
-        let stderr = process.stderr.take().context("a node without stderr")?;
-        let end = format!("(the end of process {})", process.id());
+        let stdout = process.stdout.take().context("cannot capture the node's stdout")?;
+        let stderr = process.stderr.take().context("cannot capture the node's stderr")?;
+        let end = format!("(process {} exited)", process.id());
         self.nodes[node].child = Some(process);
         let (reports, last_words) = (self.reports.clone(), self.reports.clone());
         let errors = thread::spawn(move || report_lines(node, stderr, &last_words));
         let at_end = end.clone();
         thread::spawn(move || {
             report_lines(node, stdout, &reports);
-            _ = errors.join(); // what it said last comes before its end
+            _ = errors.join(); // deliver all of stderr before the exit line
             reports.send(LogLine { node, at: Instant::now(), text: at_end })
         });
         let line = self.wait_for_line(node, since, |line| line.contains("listening on") || line == end)?;
         let last = self.log.iter().rfind(|line| line.node == node && line.text != end);
-        let last = last.map_or("it said nothing", |line| line.text.as_str());
+        let last = last.map_or("it logged nothing", |line| line.text.as_str());
         ensure!(line.text != end, "node {} did not start: {last}", node + 1);
         Ok(())
     }
 
-    /// Waits for a line of `node` that was read at or after `since`.
+    /// Waits for a log line from `node` that matches `wanted` and was read at or after `since`.
     pub fn wait_for_line(
         &mut self,
         node: usize,
@@ -164,7 +165,7 @@ impl Cluster {
             .with_context(|| format!("the last lines of node {}:\n{}", node + 1, self.tail(node)))
     }
 
-    /// Waits for a line of any node that was read at or after `since`.
+    /// Waits for a log line from any node that matches `wanted` and was read at or after `since`.
     pub fn wait_for(&mut self, since: Instant, wanted: impl Fn(&LogLine) -> bool) -> Result<LogLine> {
         let is_it = |line: &LogLine| line.at >= since && wanted(line);
         if let Some(line) = self.log.iter().find(|line| is_it(line)) {
@@ -179,13 +180,17 @@ impl Cluster {
                         return Ok(line);
                     }
                 }
-                Err(RecvTimeoutError::Timeout) => bail!("nothing was logged as expected within {TIMEOUT:?}"),
-                Err(RecvTimeoutError::Disconnected) => unreachable!("the cluster holds a sender itself"),
+                Err(RecvTimeoutError::Timeout) => {
+                    bail!("the expected log line did not appear within {TIMEOUT:?}")
+                }
+                Err(RecvTimeoutError::Disconnected) => {
+                    unreachable!("the cluster keeps a sender, so the channel stays open")
+                }
             }
         }
     }
 
-    /// All lines that were read at or after `since` so far, of those wanted.
+    /// Returns the log lines that match `wanted` and were read at or after `since`, without waiting.
     pub fn lines_since(&mut self, since: Instant, wanted: impl Fn(&str) -> bool) -> Vec<LogLine> {
         self.log.extend(self.lines.try_iter());
         self.log.iter().filter(|line| line.at >= since && wanted(&line.text)).cloned().collect()
@@ -200,7 +205,7 @@ impl Cluster {
         lines[lines.len().saturating_sub(8)..].join("\n")
     }
 
-    /// What each node said of itself when it was asked, and in its log.
+    /// Formats each node's status and last log lines for an error message.
     fn describe(&self, views: &[NodeStatus]) -> String {
         let unread: Vec<LogLine> = self.lines.try_iter().collect();
         let lines = || self.log.iter().chain(&unread);
@@ -211,15 +216,15 @@ impl Cluster {
                 format!("{role:?} in term {term}, leader {leader:?}, commit {commit}, applied {applied} of {last_index}")
             });
             let tail = Self::last_lines(lines().filter(|line| line.node == node));
-            format!("\nnode {id}: {}\n{tail}", view.unwrap_or_else(|| "no answer".to_owned()))
+            format!("\nnode {id}: {}\n{tail}", view.unwrap_or_else(|| "no response".to_owned()))
         };
         (0..self.nodes.len()).map(of_node).collect()
     }
 
-    /// A node's process, while it runs.
+    /// Returns a node's process id. Fails if the node is not running.
     pub fn pid(&self, node: usize) -> Result<Pid> {
-        let child = self.nodes[node].child.as_ref().context("the node does not run")?;
-        i32::try_from(child.id()).ok().and_then(Pid::from_raw).context("no process id")
+        let child = self.nodes[node].child.as_ref().context("the node is not running")?;
+        i32::try_from(child.id()).ok().and_then(Pid::from_raw).context("the node's process id is invalid")
     }
 
     /// Sends a signal to a node's process.
@@ -227,37 +232,37 @@ impl Cluster {
         kill_process(self.pid(node)?, signal).with_context(|| format!("cannot signal node {}", node + 1))
     }
 
-    /// Waits until a node's process has ended.
+    /// Waits for a node's process to exit, and returns its exit status.
     pub fn wait_for_exit(&mut self, node: usize) -> Result<ExitStatus> {
-        ensure!(has_ended(self.pid(node)?, TIMEOUT)?, "node {} still runs after {TIMEOUT:?}", node + 1);
-        let mut child = self.nodes[node].child.take().context("the node does not run")?;
+        ensure!(has_ended(self.pid(node)?, TIMEOUT)?, "node {} is still running after {TIMEOUT:?}", node + 1);
+        let mut child = self.nodes[node].child.take().context("the node is not running")?;
         Ok(child.wait()?)
     }
 
-    /// A client that knows all nodes.
+    /// Connects a client that has all nodes as endpoints.
     pub fn client(&self) -> Result<Client> {
         let endpoints: Vec<String> = (0..self.nodes.len()).map(|node| self.endpoint(node)).collect();
         Ok(Client::connect(Options::new(endpoints).with_timeout(TIMEOUT))?)
     }
 
-    /// A client that asks this node alone.
+    /// Connects a client whose only initial endpoint is `node`.
     pub fn client_of(&self, node: usize) -> Result<Client> {
         Ok(Client::connect(Options::new([self.endpoint(node)]).with_timeout(Duration::from_secs(5)))?)
     }
 
-    /// A node's own view.
+    /// Requests a node's status.
     pub fn status(&self, node: usize) -> Result<NodeStatus> {
         Ok(self.client_of(node)?.status()?.value)
     }
 
-    /// Waits until, of all nodes that run, one leads, the others follow it, and all have applied the
-    /// same. Gives the leader.
+    /// Waits until all running nodes agree on a leader and have applied everything that it has committed.
+    /// Returns the leader's index.
     pub fn wait_until_whole(&self) -> Result<usize> {
         let deadline = Instant::now() + TIMEOUT;
         let running = || (0..self.nodes.len()).filter(|node| self.nodes[*node].child.is_some());
         loop {
             let views: Vec<NodeStatus> = running().filter_map(|node| self.status(node).ok()).collect();
-            // Before its first commit there is nothing that the others could lack.
+            // Wait for the leader's first commit. Before that, every follower would appear to be caught up.
             let leads = |view: &&NodeStatus| view.role == RoleName::Leader && view.commit > LogIndex::ZERO;
             let leader = views.iter().find(leads);
             if let Some(leader) = leader
@@ -266,8 +271,12 @@ impl Cluster {
             {
                 return place_of(leader.id);
             }
-            ensure!(Instant::now() < deadline, "the cluster did not become whole: {}", self.describe(&views));
-            // Nothing tells when a follower has applied all; asking again soon is the only way.
+            ensure!(
+                Instant::now() < deadline,
+                "the nodes did not converge on one leader and one log: {}",
+                self.describe(&views)
+            );
+            // Poll, because no event signals that a follower has caught up.
             thread::sleep(Duration::from_millis(2));
         }
     }
@@ -276,14 +285,14 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for child in self.nodes.iter_mut().filter_map(|node| node.child.as_mut()) {
-            // A stopped process dies of this too. It may have ended by itself, which is as good.
+            // SIGKILL also works on a stopped process. Ignore errors: the process may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 }
 
-/// Waits until a process has ended, whoever started it, and no longer than this; whether it has.
+/// Waits for a process to exit, up to a timeout, and returns whether it did. The process need not be a child.
 pub fn has_ended(process: Pid, timeout: Duration) -> io::Result<bool> {
     let process = match pidfd_open(process, PidfdFlags::empty()) {
         Err(Errno::SRCH) => return Ok(true),
@@ -303,17 +312,17 @@ fn report_lines(node: usize, stream: impl io::Read, reports: &Sender<LogLine>) {
 }
 
 impl Port {
-    /// The port's number.
+    /// Returns the TCP port number.
     pub fn number(&self) -> u16 {
         self.number
     }
 
-    /// Claims a port, if nobody has claimed it or listens on it.
+    /// Reserves a port. Fails if it is already reserved or in use.
     fn claim(number: u16) -> io::Result<Self> {
         let name = SocketAddr::from_abstract_name(format!("kvstore port {number}"))?;
         let claim = UnixListener::bind_addr(&name)?;
-        // The probe must not listen: a child that another thread is spawning holds a duplicate of it until its exec,
-        // and a listening duplicate would keep the node from binding.
+        // The probe must not listen. A child that another thread is spawning holds a duplicate of the socket
+        // until it calls `exec`, and a listening duplicate would prevent the node from binding.
         let probe = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         probe.set_reuse_address(true)?;
         probe.bind(&std::net::SocketAddr::from(([127, 0, 0, 1], number)).into())?;
@@ -321,19 +330,19 @@ impl Port {
     }
 }
 
-/// The place of the node with this id.
+/// Converts a node id, which starts at 1, to an index, which starts at 0.
 pub fn place_of(id: NodeId) -> Result<usize> {
-    Ok(usize::try_from(id.0.checked_sub(1).context("node ids begin at 1")?)?)
+    Ok(usize::try_from(id.0.checked_sub(1).context("node ids start at 1")?)?)
 }
 
-/// The `--peers` of a node: the ports of the others, if there are any.
+/// Returns a node's `--peers` argument with the other nodes' ports, or nothing for a single node.
 pub fn list_of_others(node: usize, ports: &[u16]) -> Vec<String> {
     let others = ports.iter().enumerate().filter(|(other, _)| *other != node);
     let list = others.map(|(_, port)| port.to_string()).collect::<Vec<_>>().join(",");
     if list.is_empty() { Vec::new() } else { vec!["--peers".to_owned(), list] }
 }
 
-/// Ports that are free, below the range from which outgoing connections take theirs.
+/// Reserves `count` free ports below the ephemeral range that outgoing connections use.
 pub fn free_ports(count: usize) -> Result<Vec<Port>> {
     let start = 15_000 + u16::try_from(std::process::id() % 14_000)?;
     let (mut ports, mut last_rejection) = (Vec::new(), None);
@@ -347,5 +356,5 @@ pub fn free_ports(count: usize) -> Result<Vec<Port>> {
         }
     }
     let why = last_rejection.map(|rejection| rejection.to_string()).unwrap_or_default();
-    bail!("127.0.0.1 has no {count} free ports between 15000 and 30000: {why}")
+    bail!("cannot find {count} free ports on 127.0.0.1 between 15000 and 30000: {why}")
 }

@@ -1,9 +1,11 @@
-//! TCP proxies between nodes, whose cables can be cut, slowed down and torn, each way by itself.
+//! TCP proxies that inject network faults between nodes: partitions, delays and resets, separately for each
+//! direction.
 //!
-//! All nodes know each other by one address each, that of its door here. Who comes to a door says first who he is, and so
-//! on which cable he is. Clients and browsers are on none: nothing disturbs them.
+//! Each node advertises the address of its proxy. The proxy reads the first frame of a connection to learn
+//! which node dialled, and applies the faults for that pair of nodes. Connections from clients and browsers
+//! are relayed without faults.
 //!
-//! Used by `kvstore demo`, and by the tests and benches that run real processes.
+//! Used by `kvstore demo`, and by the tests and benchmarks that run real processes.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -23,34 +25,35 @@ use crate::wire::frame::{self, FrameKind};
 use crate::wire::hello::{DialBack, PeerHello};
 use crate::wire::{MAX_HELLO_BYTES, Reader};
 
-/// Bytes that are read at once.
-const PIECE_BYTES: usize = 64 << 10;
-/// Connections that wait to be relayed.
+/// The maximum size of one read. Each read is delayed and forwarded as one chunk.
+const CHUNK_BYTES: usize = 64 << 10;
+/// The listen backlog of each proxy.
 const BACKLOG: i32 = 128;
-/// Pieces that may be under way in one direction. Who sends more must wait, as on a real cable.
-const PIECES_UNDER_WAY: usize = 64;
+/// The maximum number of chunks in flight in one direction. Beyond it, the sender experiences back-pressure.
+const MAX_CHUNKS_IN_FLIGHT: usize = 64;
 
-/// What becomes of bytes that go one way.
+/// The faults that apply to one direction of the traffic between two nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct LinkConditions {
-    /// Nothing passes and nobody is told. What waits arrives when this is over.
+    /// Holds back all data without reporting an error. The data is delivered when the partition heals.
     pub cut: bool,
-    /// Connections are reset, and new ones as soon as they are made.
+    /// Resets open connections, and new ones as soon as they are established.
     pub resets: bool,
-    /// New connections are refused, as where no process listens any more: once this is so for all who may dial.
+    /// Refuses new connections, as if the process had died. Takes effect only once it is set for all other
+    /// nodes.
     pub refuses: bool,
-    /// The least time that anything takes.
+    /// The minimum delay of each chunk.
     pub delay: Duration,
-    /// What it may take besides, at random.
+    /// The maximum random delay that is added to `delay`.
     pub jitter: Duration,
-    /// How likely a piece, and all behind it, waits for a stall besides, as after a lost packet.
+    /// The probability that a chunk stalls, as after a lost packet. Later chunks wait behind it.
     pub stall_chance: f64,
-    /// How long a stall takes.
+    /// The extra delay of a stalled chunk.
     pub stall: Duration,
 }
 
 impl LinkConditions {
-    /// Nothing passes.
+    /// Returns a partition, which holds back all data.
     pub fn cut() -> Self {
         Self { cut: true, ..Self::default() }
     }
@@ -63,21 +66,21 @@ impl LinkConditions {
     }
 }
 
-/// The two ways of a cable, as its dialler sees them.
+/// A direction of traffic, relative to the node that dialled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Direction {
-    /// From the one who dials to the one who is dialled.
+    /// From the node that dialled to the node that accepted.
     Forward,
-    /// The answers.
+    /// From the node that accepted to the node that dialled.
     Backward,
 }
 
-/// One cable: all connections that one node dials to another.
+/// The simulated link that carries all connections that one node dials to another.
 #[derive(Debug, Default)]
 struct ProxyLink {
     state: Mutex<ProxyLinkState>,
     changed: Condvar,
-    /// Pieces that were held up, slowed down or dropped, and connections that were reset.
+    /// The number of chunks that were held back or delayed, plus the number of connections that were reset.
     disturbed: AtomicU64,
 }
 
@@ -85,7 +88,7 @@ struct ProxyLink {
 struct ProxyLinkState {
     forth: LinkConditions,
     back: LinkConditions,
-    /// Both ends of the connections that are open.
+    /// The inbound and outbound socket of each open connection.
     connections: Vec<[Arc<TcpStream>; 2]>,
 }
 
@@ -118,8 +121,8 @@ impl ProxyLink {
         self.disturbed.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Waits while this way is cut. Gives how it is then.
-    fn wait_until_whole(&self, way: Direction) -> LinkConditions {
+    /// Blocks while this direction is partitioned, then returns its current faults.
+    fn wait_until_healed(&self, way: Direction) -> LinkConditions {
         let mut state = self.lock();
         if state.conditions(way).cut {
             self.disturb();
@@ -131,15 +134,15 @@ impl ProxyLink {
     }
 }
 
-/// Ends a connection without a farewell: closing it, which its threads do once they notice, sends a
-/// reset.
+/// Aborts a connection. The shutdown wakes its relay threads, and with a zero linger time their close sends a
+/// TCP reset.
 fn reset(stream: &TcpStream) {
-    // It may have ended by itself, which is as good.
+    // Ignore errors: the connection may be closed already.
     let _ = socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO));
     let _ = stream.shutdown(Shutdown::Read);
 }
 
-/// Where others reach a node.
+/// The proxy listener through which other nodes reach one node.
 #[derive(Debug, Default)]
 struct ProxyListener {
     state: Mutex<ListenerState>,
@@ -160,7 +163,8 @@ impl ProxyListener {
     fn set(&self, refuses: bool) {
         let mut state = self.lock();
         if let Some(listener) = state.listener.as_ref().filter(|_| state.refuses != refuses) {
-            // A listener that is shut down refuses, keeps its port, and may listen again. If it cannot, nobody is let in.
+            // A listener that is shut down refuses connections but keeps its port, and can listen again
+            // later. If that fails, it keeps refusing.
             let listener = socket2::SockRef::from(listener);
             _ = if refuses { listener.shutdown(Shutdown::Both) } else { listener.listen(BACKLOG) };
         }
@@ -176,39 +180,39 @@ impl ProxyListener {
     }
 }
 
-/// A door for each node, and a cable from each node to each other one.
+/// A proxy for each node, with a simulated link for each ordered pair of nodes.
 ///
-/// Each door is a proxy that listens for as long as the process runs.
+/// The proxies keep listening until the process exits.
 pub struct Mesh {
     ports: Vec<Port>,
     listeners: Vec<Arc<ProxyListener>>,
     links: ProxyLinks,
 }
 
-/// By who dials, and who is dialled.
+/// The links, indexed by the dialling node and then by the accepting node.
 type ProxyLinks = Vec<Vec<Arc<ProxyLink>>>;
 
 impl Mesh {
-    /// Cables between so many nodes, on free ports. They carry nothing before [`Mesh::connect`].
+    /// Reserves a proxy port for each of `nodes` nodes. Nothing is relayed until [`Mesh::connect`] is called.
     pub fn new(nodes: usize) -> Result<Self> {
         let links = (0..nodes).map(|_| (0..nodes).map(|_| Arc::default()).collect()).collect();
         let listeners = (0..nodes).map(|_| Arc::default()).collect();
         Ok(Self { ports: free_ports(nodes)?, listeners, links })
     }
 
-    /// The address at which others reach a node.
+    /// Returns the address of a node's proxy.
     pub fn listener(&self, node: usize) -> String {
         format!("127.0.0.1:{}", self.ports[node].number())
     }
 
-    /// The options by which a node finds the others, and they find it, through the doors.
+    /// Returns the `--peers` and `--advertise` options that route a node's peer traffic through the proxies.
     pub fn options(&self, node: usize) -> Vec<String> {
         let others = (0..self.ports.len()).filter(|other| *other != node).map(|other| self.listener(other));
         let others = others.collect::<Vec<_>>().join(",");
         vec!["--peers".to_owned(), others, "--advertise".to_owned(), self.listener(node)]
     }
 
-    /// Lets the cables lead to where the nodes listen.
+    /// Starts the proxies. `endpoint` returns the address that a node really listens on.
     pub fn connect(&self, endpoint: impl Fn(usize) -> String) -> Result<()> {
         for (node, listener_kind) in self.listeners.iter().enumerate() {
             let listener = TcpListener::bind(self.listener(node)).context("cannot listen on a free port")?;
@@ -219,7 +223,7 @@ impl Mesh {
         Ok(())
     }
 
-    /// Sets what becomes of all that `from` sends to `to`, whoever dialled.
+    /// Sets the faults for all data that `from` sends to `to`, regardless of which node dialled.
     pub fn set(&self, from: usize, to: usize, conditions: LinkConditions) {
         self.links[from][to].set(Direction::Forward, conditions);
         self.links[to][from].set(Direction::Backward, conditions);
@@ -227,7 +231,7 @@ impl Mesh {
         self.listeners[to].set(others.all(|other| self.links[other][to].lock().forth.refuses));
     }
 
-    /// Sets what becomes of all that a node sends and is sent.
+    /// Sets the faults for all data to and from `node`.
     pub fn set_around(&self, node: usize, conditions: LinkConditions) {
         for other in (0..self.ports.len()).filter(|other| *other != node) {
             self.set(node, other, conditions);
@@ -235,13 +239,13 @@ impl Mesh {
         }
     }
 
-    /// How many pieces and connections were disturbed so far.
+    /// Returns how many chunks and connections faults have affected so far.
     pub fn disturbed(&self) -> u64 {
         self.links.iter().flatten().map(|link| link.disturbed.load(Ordering::Relaxed)).sum()
     }
 }
 
-/// Relays every connection to `listener` to `target` over the cable of the one who dialled, until the process ends.
+/// Spawns a thread that relays each connection on `listener` to `target`, using the dialling node's link.
 fn relay(
     listener: TcpListener,
     target: String,
@@ -256,18 +260,19 @@ fn relay(
             };
             let (target, links) = (target.clone(), links.clone());
             thread::spawn(move || {
-                let (dialler, first) = introduction(&inbound);
+                let (dialler, first) = identify_dialler(&inbound);
                 let place = dialler.and_then(|NodeId(id)| usize::try_from(id).ok()?.checked_sub(1));
                 let link = place.and_then(|place| links.get(place)).cloned().unwrap_or_default();
-                // If the target refuses, so does the proxy, by closing.
+                // If the target refuses the connection, the proxy closes the inbound one.
                 let _ = join(inbound, first, &target, &link);
             });
         }
     });
 }
 
-/// Reads until it is known which node has dialled, if it is one. Gives the bytes that were read, too.
-fn introduction(mut inbound: &TcpStream) -> (Option<NodeId>, Vec<u8>) {
+/// Reads a connection's first frame. Returns the id of the dialling node, if it is a node, and all bytes
+/// read.
+fn identify_dialler(mut inbound: &TcpStream) -> (Option<NodeId>, Vec<u8>) {
     let (mut read, mut buffer) = (Vec::new(), [0; 4096]);
     loop {
         match frame::cut(&mut BytesMut::from(&read[..]), MAX_HELLO_BYTES) {
@@ -292,9 +297,10 @@ fn introduction(mut inbound: &TcpStream) -> (Option<NodeId>, Vec<u8>) {
     }
 }
 
-/// `first` was read of `inbound` already.
+/// Connects to `target` and spawns the relay threads for both directions. `first` holds the bytes already
+/// read from `inbound`.
 fn join(inbound: TcpStream, first: Vec<u8>, target: &str, link: &Arc<ProxyLink>) -> Result<()> {
-    link.wait_until_whole(Direction::Forward);
+    link.wait_until_healed(Direction::Forward);
     let outbound = TcpStream::connect(target)?;
     inbound.set_nodelay(true)?;
     outbound.set_nodelay(true)?;
@@ -311,28 +317,35 @@ fn join(inbound: TcpStream, first: Vec<u8>, target: &str, link: &Arc<ProxyLink>)
     for (from, to, way, read) in
         [(inbound, outbound, Direction::Forward, first), (outbound, inbound, Direction::Backward, Vec::new())]
     {
-        let (sender, receiver) = sync_channel(PIECES_UNDER_WAY);
+        let (sender, receiver) = sync_channel(MAX_CHUNKS_IN_FLIGHT);
         let (from, to, forth, back) = (Arc::clone(from), Arc::clone(to), Arc::clone(link), Arc::clone(link));
-        thread::spawn(move || take_in(&from, read, &sender, way, &forth));
-        thread::spawn(move || give_out(&to, &receiver, way, &back));
+        thread::spawn(move || read_chunks(&from, read, &sender, way, &forth));
+        thread::spawn(move || write_chunks(&to, &receiver, way, &back));
     }
     Ok(())
 }
 
-/// A piece, and when it arrives.
+/// A chunk of data and the time at which to deliver it.
 type Chunk = (Instant, Vec<u8>);
 
-/// Reads what one end sends until it closes, after what was `read` of it already.
-fn take_in(from: &TcpStream, read: Vec<u8>, pieces: &SyncSender<Chunk>, way: Direction, link: &ProxyLink) {
-    let mut buffer = vec![0; PIECE_BYTES];
+/// Reads from a socket until it closes, and queues each chunk with its delivery time. The bytes in `read` are
+/// queued first.
+fn read_chunks(
+    from: &TcpStream,
+    read: Vec<u8>,
+    pieces: &SyncSender<Chunk>,
+    way: Direction,
+    link: &ProxyLink,
+) {
+    let mut buffer = vec![0; CHUNK_BYTES];
     let mut last = Instant::now();
     let mut from = read.as_slice().chain(from);
     while let Ok(count @ 1..) = from.read(&mut buffer) {
-        let delay = link.wait_until_whole(way).draw_delay();
+        let delay = link.wait_until_healed(way).draw_delay();
         if !delay.is_zero() {
             link.disturb();
         }
-        // Nothing overtakes what was sent before it.
+        // TCP preserves order, so a chunk must not overtake an earlier one.
         last = last.max(Instant::now() + delay);
         if pieces.send((last, buffer[..count].to_vec())).is_err() {
             return;
@@ -340,23 +353,23 @@ fn take_in(from: &TcpStream, read: Vec<u8>, pieces: &SyncSender<Chunk>, way: Dir
     }
 }
 
-/// Writes what is under way to the other end when its time has come, and passes the end on.
-fn give_out(mut to: &TcpStream, pieces: &Receiver<Chunk>, way: Direction, link: &ProxyLink) {
+/// Writes each queued chunk at its delivery time, then closes the connection.
+fn write_chunks(mut to: &TcpStream, pieces: &Receiver<Chunk>, way: Direction, link: &ProxyLink) {
     for (arrival, piece) in pieces {
-        // The delay is what this proxy is there for.
+        // This sleep is the injected network delay.
         thread::sleep(arrival.saturating_duration_since(Instant::now()));
-        link.wait_until_whole(way);
+        link.wait_until_healed(way);
         if to.write_all(&piece).is_err() {
             break;
         }
     }
-    link.wait_until_whole(way);
+    link.wait_until_healed(way);
     let mut state = link.lock();
     let is_this = |ends: &[Arc<TcpStream>; 2]| ends.iter().any(|end| std::ptr::eq(&**end, to));
-    // A connection that was reset is no longer there, and must not end with a farewell.
+    // A connection that was reset is no longer in the list, and must not be shut down gracefully.
     if let Some(at) = state.connections.iter().position(is_this) {
         let ends = state.connections.swap_remove(at);
-        // Either may be closed already, which is what is wanted.
+        // Ignore errors: either socket may be closed already.
         ends.iter().for_each(|end| drop(end.shutdown(Shutdown::Both)));
     }
 }

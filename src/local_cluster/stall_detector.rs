@@ -1,7 +1,7 @@
-//! A process that does nothing, and notices when it is kept from it.
+//! A helper process that detects when the whole machine stalls.
 //!
-//! It sleeps a millisecond at a time and reports the longest that one took. What keeps the bystander
-//! from running keeps nodes from running too, so a pause of the machine is told from a fault of ours.
+//! It sleeps for one millisecond at a time and reports the longest sleep. A stall that delays this process
+//! also delays the nodes, so its reports distinguish a machine pause from a problem in kvstore.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -12,33 +12,33 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-/// One sleep.
-const NAP: Duration = Duration::from_millis(1);
-/// The time between two reports.
+/// The requested length of each sleep.
+const SLEEP: Duration = Duration::from_millis(1);
+/// The interval between two reports.
 const PERIOD: Duration = Duration::from_millis(100);
 
-/// What the process does until nobody reads its reports any more.
+/// Runs the stall detector: reports the longest sleep of each period in microseconds, until `report` fails.
 pub fn stand_by(report: impl Fn(&str) -> Result<()>) -> Result<()> {
     loop {
         let (begin, mut longest) = (Instant::now(), Duration::ZERO);
         while begin.elapsed() < PERIOD {
             let before = Instant::now();
-            // The sleep is what is measured: how much longer than asked the machine makes it.
-            thread::sleep(NAP);
+            // This sleep is the measurement: any overrun is a scheduling delay.
+            thread::sleep(SLEEP);
             longest = longest.max(before.elapsed());
         }
         report(&longest.as_micros().to_string())?;
     }
 }
 
-/// The process, seen from the one that started it. Dropping it ends it.
+/// A handle to the stall detector process. Dropping it kills the process.
 pub struct StallDetector {
     process: Child,
     reports: Receiver<Gap>,
     gaps: Vec<Gap>,
 }
 
-/// The longest nap of one period, which ended at `reported` at the latest.
+/// The longest sleep in one period, and when its report was received.
 #[derive(Clone, Copy)]
 struct Gap {
     reported: Instant,
@@ -46,12 +46,12 @@ struct Gap {
 }
 
 impl StallDetector {
-    /// Starts it from `program`, the `kvstore` binary.
+    /// Spawns the stall detector process. `program` is the path of the `kvstore` binary.
     pub fn start(program: &Path) -> Result<Self> {
         let mut command = Command::new(program);
         command.args(["demo", "--bystander"]).stdin(Stdio::null()).stdout(Stdio::piped());
-        let mut process = command.spawn().context("cannot start the bystander")?;
-        let stdout = process.stdout.take().context("a bystander without stdout")?;
+        let mut process = command.spawn().context("cannot start the stall detector process")?;
+        let stdout = process.stdout.take().context("cannot capture the stall detector's stdout")?;
         let (sender, reports) = mpsc::channel();
         thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
@@ -64,7 +64,7 @@ impl StallDetector {
         Ok(Self { process, reports, gaps: Vec::new() })
     }
 
-    /// The longest gap that may have touched the time from `since` to `until`.
+    /// Returns the longest stall that may have overlapped the interval from `since` to `until`.
     pub fn longest(&mut self, since: Instant, until: Instant) -> Duration {
         self.gaps.extend(self.reports.try_iter());
         let touches = |gap: &&Gap| gap.reported >= since && gap.reported <= until + PERIOD + gap.length;
@@ -74,7 +74,7 @@ impl StallDetector {
 
 impl Drop for StallDetector {
     fn drop(&mut self) {
-        // It may have ended by itself, which is as good.
+        // Ignore errors: the process may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

@@ -1,4 +1,4 @@
-//! A network within one test: sockets that follow the rules of edge-triggered TCP.
+//! An in-memory network for unit tests. Its sockets behave like edge-triggered TCP sockets.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use super::{ConnectionId, ListenerKind, Readiness, Socket};
 
-/// Bytes that one direction of a connection holds.
+/// The number of bytes that each direction of a connection can buffer.
 const CAPACITY: usize = 256 << 10;
 
 #[derive(Debug, Default)]
@@ -29,13 +29,13 @@ struct SocketEvent {
 struct Listener {
     backlog: VecDeque<usize>,
     is_ready: bool,
-    /// Accepting fails so, once each.
+    /// OS error codes that the next calls to `accept` return, one per call.
     errors: VecDeque<i32>,
-    /// Whoever connects is closed at once, as by a dying process.
+    /// Whether new connections are closed immediately, as by a process that is exiting.
     is_dying: bool,
 }
 
-/// One end: what has arrived for it, and who it is.
+/// One end of a connection: its owner, its unread bytes and its close state.
 #[derive(Debug, Default)]
 struct End {
     owner: Option<(SocketAddr, ConnectionId)>,
@@ -45,11 +45,11 @@ struct End {
     is_gone: bool,
 }
 
-/// The network, shared by all who take part.
+/// A handle to the network, shared by all hosts in a test.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Network(Rc<RefCell<NetworkState>>);
 
-/// One host of it.
+/// A host on the network, identified by its listening address.
 #[derive(Debug)]
 pub(crate) struct Host {
     network: Network,
@@ -64,28 +64,28 @@ pub(crate) struct MemorySocket {
 }
 
 impl Network {
-    /// A host that listens.
+    /// Adds a host that listens on `address`.
     pub(crate) fn listen(&self, address: SocketAddr) -> Host {
         self.0.borrow_mut().listeners.insert(address, Listener::default());
         Host { network: self.clone(), address }
     }
 
-    /// Dials to this address are refused from now on.
+    /// Makes later connections to `address` fail with "connection refused".
     pub(crate) fn stop_listening(&self, address: SocketAddr) {
         self.0.borrow_mut().listeners.remove(&address);
     }
 
-    /// Dials to this address are accepted and closed.
-    pub(crate) fn begin_to_die(&self, address: SocketAddr) {
+    /// Makes later connections to `address` succeed and then close immediately.
+    pub(crate) fn close_new_connections(&self, address: SocketAddr) {
         self.0.borrow_mut().listeners.entry(address).or_default().is_dying = true;
     }
 
-    /// How many connections there ever were.
+    /// Returns the number of connections created so far, including closed ones.
     pub(crate) fn pipes(&self) -> usize {
         self.0.borrow().pipes.len()
     }
 
-    /// Breaks a connection, as a middlebox does: both ends find it reset, what is under way is lost.
+    /// Resets a connection at both ends, as a middlebox might. Data in flight is lost.
     pub(crate) fn reset(&self, pipe: usize) {
         let mut state = self.0.borrow_mut();
         for side in 0..2 {
@@ -97,23 +97,24 @@ impl Network {
         }
     }
 
-    /// Bytes arrive at a host on one of its connections, whoever is at the other end.
+    /// Injects `bytes` into the connection `id` of `host`, as if its peer had sent them.
     pub(crate) fn arrive(&self, host: SocketAddr, id: ConnectionId, bytes: &[u8]) {
         let mut state = self.0.borrow_mut();
         let is_end = |end: &End| end.owner == Some((host, id));
         let mut ends = (0..state.pipes.len()).flat_map(|pipe| [(pipe, 0), (pipe, 1)]);
-        let (pipe, side) =
-            ends.find(|(pipe, side)| is_end(&state.pipes[*pipe][*side])).expect("a connection");
+        let (pipe, side) = ends
+            .find(|(pipe, side)| is_end(&state.pipes[*pipe][*side]))
+            .expect("the host has a connection with this id");
         state.pipes[pipe][side].arrived.extend(bytes);
         state.notify(pipe, side, Readiness { readable: true, ..Readiness::default() });
     }
 
-    /// The next calls of accept at this address fail with these system errors.
+    /// Makes the next calls to `accept` at `address` fail with these OS error codes.
     pub(crate) fn fail_accept(&self, address: SocketAddr, errors: &[i32]) {
         self.0.borrow_mut().listeners.entry(address).or_default().errors.extend(errors);
     }
 
-    /// The events of a host since the last call, and whether somebody waits at its door.
+    /// Returns a host's events since the last call, and whether its listener has become readable.
     pub(crate) fn take_events(&self, host: SocketAddr) -> (Vec<(ConnectionId, Readiness)>, bool) {
         let mut state = self.0.borrow_mut();
         let (local, others) = std::mem::take(&mut state.events).into_iter().partition(|e| e.host == host);
@@ -123,7 +124,7 @@ impl Network {
         (local.into_iter().map(|event| (event.id, event.readiness)).collect(), is_ready)
     }
 
-    /// A connection without a host of its own at the other end: a test's client.
+    /// Opens a connection that belongs to no host and receives no events. Tests use it as a client.
     pub(crate) fn connect(&self, address: SocketAddr) -> io::Result<MemorySocket> {
         let mut state = self.0.borrow_mut();
         let pipe = state.pipes.len();
@@ -140,7 +141,7 @@ impl Network {
 }
 
 impl MemorySocket {
-    /// Closes the sending direction alone.
+    /// Shuts down the sending direction only.
     pub(crate) fn close_half(&self) {
         let mut state = self.network.0.borrow_mut();
         state.pipes[self.pipe][1 - self.side].is_other_gone = true;

@@ -1,23 +1,22 @@
-//! Non-blocking sockets, and the streams of bytes on them.
+//! Non-blocking sockets and buffered byte streams.
 //!
-//! The server lives on edge-triggered readiness: the system says once that a socket has become
-//! readable or writable, and says it again only after the socket was seen to be exhausted. From
-//! that follow the rules that [`Stream`] keeps, each of which was a bug in some well-known
-//! program first:
+//! The server uses edge-triggered readiness: the kernel reports once that a socket has become readable or
+//! writable, and may not report it again until the socket has been drained. [`Stream`] therefore follows
+//! these rules, each of which prevents a classic bug:
 //!
-//! * Readiness is **state**. An event sets it; only a read or write that would block, or a short
-//!   read that proves the socket empty, clears it.
-//! * A short read proves nothing once the other end's close was announced: data and the end of
-//!   the stream may share one event, and stopping early would lose the end for ever.
-//! * Reading has a **budget**. What is left over is remembered by us, since no event repeats it.
-//! * Writing comes first and interest second: both directions are registered once, at birth, and
-//!   never changed.
-//! * Back-pressure is not reading.
-//! * A connection's name carries a **generation**. Events that were fetched for the connection
-//!   which had this slot before are ignored.
+//! * Readiness is **state**. An event sets it. Only a read or write that would block, or a short read that
+//!   proves the socket empty, clears it.
+//! * After the peer has closed, a short read proves nothing. Data and the end of the stream can share one
+//!   event, so stopping early would miss the end forever.
+//! * Reading has a **budget**. The stream remembers that data is left, because no new event will report it.
+//! * Write first, and wait only if the write would block. Read and write interest are registered once, when
+//!   the socket is created, and never changed.
+//! * To apply back-pressure, stop reading.
+//! * A connection id includes a **generation**, so stale events for an earlier connection in the same slot
+//!   are ignored.
 //!
-//! [`Socket`] is a trait for the sake of tests: [`TcpSocket`] is the real one, and the simulator brings
-//! its own, with the same rules, to drive the very same streams.
+//! [`Socket`] is a trait so that it can be replaced in tests. [`TcpSocket`] is the real implementation; the
+//! simulator provides another with the same semantics, and runs the same stream code on it.
 
 mod names;
 mod stream;
@@ -36,114 +35,116 @@ pub use tcp::{
     HTTP_LISTENER, LISTENER, Port, TcpDriver, TcpSocket, above_connections, finish_connect, readiness,
 };
 
-// The token of a connection's events holds all of its name.
+// A mio token must be able to hold a whole 64-bit connection id.
 const _: () = assert!(usize::BITS >= 64);
 
-/// A connection's name: a slot, and which of the connections that had the slot one after another
-/// is meant. Names are never used twice (before 2^32 connections have come and gone).
+/// Identifies a connection by its slot and a generation, which distinguishes successive users of that slot.
+/// An id is not reused until 2^32 connections have been created.
 ///
-/// They are ordered by age.
+/// Ids sort in order of creation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId {
-    /// Counts all connections.
+    /// A counter that increases with every new connection.
     pub generation: u32,
-    /// The place in the slab.
+    /// The connection's index in the slab.
     pub slot: u32,
 }
 
 impl ConnectionId {
-    /// Both numbers in one, as events and other layers carry it.
+    /// Packs the id into one integer, for use as an event token or by other layers.
     #[must_use]
     pub fn to_u64(self) -> u64 {
         u64::from(self.generation) << 32 | u64::from(self.slot)
     }
 
-    /// The name that [`ConnectionId::to_u64`] gave.
+    /// Unpacks an id that [`ConnectionId::to_u64`] produced.
     #[must_use]
     pub fn from_u64(bits: u64) -> Self {
         Self { generation: (bits >> 32) as u32, slot: bits as u32 }
     }
 }
 
-/// Where somebody comes in.
+/// Selects one of a node's listeners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListenerKind {
-    /// The node's port.
+    /// The listener on the node's main port.
     Main,
-    /// A second address, if the node has one.
+    /// The optional second listener, configured with `--http`.
     Http,
 }
 
-/// What an event says about a socket. Each of them is a hint: the read or write decides.
+/// The readiness that an event reports for a socket. Each flag is only a hint; the next read or write gives
+/// the real result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Readiness {
-    /// A read may not block.
+    /// A read is likely to succeed without blocking.
     pub readable: bool,
-    /// A write may not block; or a connect has ended, one way or the other.
+    /// A write is likely to succeed without blocking, or a connection attempt has succeeded or failed.
     pub writable: bool,
-    /// The other end will send no more.
+    /// The peer has closed its sending direction.
     pub read_closed: bool,
-    /// The other end will take no more, or the socket has failed.
+    /// The peer accepts no more data, or the socket has failed.
     pub write_closed: bool,
 }
 
-/// A non-blocking stream of bytes. Dropping it closes it.
+/// A non-blocking stream socket. Dropping it closes the connection.
 pub trait Socket: Sized {
-    /// Where sockets come from: a listener, and the events' destination.
+    /// The shared state needed to create sockets: the listeners and the event registry.
     type Driver;
 
-    /// Starts to connect. An event named `id` says when to ask [`Socket::finish_connect`].
+    /// Starts to connect to `address`. When an event for `id` arrives, call [`Socket::finish_connect`].
     ///
     /// # Errors
-    /// The attempt may fail at once, with the same meaning as later.
+    /// The attempt can fail immediately, with the same errors as `finish_connect`.
     fn dial(driver: &mut Self::Driver, id: ConnectionId, address: SocketAddr) -> io::Result<Self>;
 
-    /// Takes one connection that waits at this door. Its events will be named `id`.
+    /// Accepts one pending connection on the given listener, and registers it for events under `id`.
     ///
     /// # Errors
-    /// `WouldBlock` if none waits. For the rest see [`is_exhausted`].
+    /// Returns `WouldBlock` if no connection is pending. For other errors, see [`is_exhausted`].
     fn accept(driver: &mut Self::Driver, listener: ListenerKind, id: ConnectionId) -> io::Result<Self>;
 
-    /// Whether a dialled socket is connected by now.
+    /// Returns whether the connection attempt has succeeded, or `false` if it is still in progress.
     ///
     /// # Errors
-    /// Why it never will be. See [`finish_connect`] for a socket that reached itself.
+    /// Returns the reason why the attempt failed. See [`finish_connect`] for sockets that connect to
+    /// themselves.
     fn finish_connect(&mut self) -> io::Result<bool>;
 
-    /// From now on, what the other machine does not acknowledge within this time ends the connection.
-    /// Where there is no such machine, nothing does.
+    /// Makes the connection fail if sent data stays unacknowledged for the given time (`TCP_USER_TIMEOUT`).
+    /// The default implementation does nothing.
     ///
     /// # Errors
-    /// The system does not take it.
+    /// Fails if the operating system rejects the option.
     fn set_user_timeout(&self, _timeout: Duration) -> io::Result<()> {
         Ok(())
     }
 
-    /// Whether the other end is on this machine, and came by an address that only programs here can use.
+    /// Returns whether the connection uses a loopback address, which only local processes can reach.
     fn is_at_loopback(&self) -> bool {
         false
     }
 
-    /// The other end, as far as it is known.
+    /// Returns the remote address, if it is known.
     fn peer_address(&self) -> Option<SocketAddr> {
         None
     }
 
-    /// Reads what is there; zero bytes are the end of the stream.
+    /// Reads available bytes into `buffer` and returns their number. Zero means the end of the stream.
     ///
     /// # Errors
-    /// `WouldBlock` if nothing is there yet.
+    /// Returns `WouldBlock` if no data is available yet.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize>;
 
-    /// Writes as much as is taken now.
+    /// Writes as many bytes as the socket accepts without blocking, and returns their number.
     ///
     /// # Errors
-    /// `WouldBlock` if nothing is.
+    /// Returns `WouldBlock` if the send buffer is full.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize>;
 }
 
-/// Whether an error of dial or accept means that this process or machine has run out of
-/// descriptors or memory. Connections that wait then cause no further event: try again later.
+/// Returns whether a dial or accept failed for lack of file descriptors or memory. Pending connections
+/// trigger no new event in that case, so the caller must retry later.
 #[must_use]
 pub fn is_exhausted(error: &io::Error) -> bool {
     use rustix::io::Errno;
@@ -151,7 +152,8 @@ pub fn is_exhausted(error: &io::Error) -> bool {
     Errno::from_io_error(error).is_some_and(|errno| exhausted.contains(&errno))
 }
 
-/// Raises the limit on open files, and so on connections, as far as the system allows. What it is then.
+/// Raises the soft limit on open files, and thus on connections, to the hard limit. Returns the resulting
+/// limit.
 pub fn raise_descriptor_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };

@@ -1,4 +1,4 @@
-//! From names to addresses.
+//! Host name resolution, both blocking and on background threads.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,14 +6,15 @@ use std::net::{SocketAddr, ToSocketAddrs};
 
 use crate::worker::Worker;
 
-/// All addresses of a `HOST:PORT`, in the order that the system prefers.
+/// Resolves `HOST:PORT` to its distinct addresses, in the system's order of preference. This call blocks.
 ///
 /// # Errors
-/// It is no `HOST:PORT`, or the name service has no answer.
+/// Fails if `address` has no valid port or the host cannot be resolved.
 pub fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let port: u16 = port.parse().map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
-    // In brackets stands an address, perhaps with the name of an interface, which only the system can read.
+    // Brackets enclose an IPv6 address. It may include an interface name, which only the system resolver can
+    // parse.
     let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     let mut found = Vec::new();
     let addresses = (host, port).to_socket_addrs();
@@ -28,19 +29,20 @@ pub fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     }
 }
 
-/// What the name service says of an entry.
+/// The addresses that a name resolved to, or an error message.
 type LookupResult = Result<Vec<SocketAddr>, String>;
 
-/// The names that are being looked up, each by a thread of its own, so that one for which nobody answers holds up
-/// no other.
+/// The name lookups in progress. Each runs on a separate thread, so that a slow lookup does not delay the
+/// others.
 #[derive(Debug, Default)]
 pub struct Resolver(BTreeMap<String, Worker<(), LookupResult>>);
 
 impl Resolver {
-    /// Looks up a `HOST:PORT`, unless that is under way. `wake` is called when there is an answer.
+    /// Starts to resolve `HOST:PORT`, unless that lookup is already running. `wake` is called when it
+    /// completes.
     ///
     /// # Errors
-    /// The system has no room for another thread; there will be no answer.
+    /// Fails if a thread cannot be spawned. No result is reported in that case.
     pub fn look_up(&mut self, address: String, wake: impl Fn() + Send + 'static) -> io::Result<()> {
         if self.0.contains_key(&address) {
             return Ok(());
@@ -48,12 +50,12 @@ impl Resolver {
         let name = address.clone();
         let find = move |()| resolve(&name).map_err(|error| error.to_string());
         let worker = Worker::start("name", 1, find, wake)?;
-        worker.submit(()).expect("its first job finds room");
+        worker.submit(()).expect("a new worker's queue is empty");
         self.0.insert(address, worker);
         Ok(())
     }
 
-    /// The answers that have come.
+    /// Removes and returns the completed lookups, each with its name.
     pub fn take_found(&mut self) -> Vec<(String, LookupResult)> {
         let found = self.0.iter().filter_map(|(name, worker)| Some((name.clone(), worker.next_done()?)));
         let found: Vec<(String, LookupResult)> = found.collect();
@@ -62,7 +64,7 @@ impl Resolver {
     }
 }
 
-/// Why a name has no address, without the words that the standard library puts before it.
+/// Returns the resolver's error message without the prefix that the standard library adds.
 fn reason(error: &io::Error) -> String {
     let error = error.to_string();
     error.strip_prefix("failed to lookup address information: ").unwrap_or(&error).to_owned()
@@ -75,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn address_in_brackets_is_found_with_and_without_an_interface() {
+    fn ipv6_address_resolves_with_and_without_an_interface() {
         assert_eq!(resolve("[::1]:9001").unwrap(), ["[::1]:9001".parse().unwrap()]);
         let with_interface = resolve("[fe80::1%lo]:9001").unwrap();
         assert!(with_interface[0].is_ipv6() && with_interface[0].to_string().starts_with("[fe80::1%"));
@@ -83,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_looked_up_beside_the_caller_and_each_once() {
+    fn each_name_is_resolved_once_in_the_background() {
         let (woken, wakes) = mpsc::sync_channel(8);
         let mut names = Resolver::default();
         for name in ["localhost:9002", "localhost:9002", "no-such-name.invalid:9003"] {

@@ -1,4 +1,4 @@
-//! A socket that does what a test tells it.
+//! A mock socket whose results are scripted by a test.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 
 use super::{ConnectionId, ListenerKind, Socket};
 
-/// Plays its scripts from the front; where one has ended, the socket would block.
+/// A socket that returns the queued results in order. When a queue is empty, the operation would block.
 #[derive(Debug, Default)]
 pub(crate) struct ScriptedSocket {
     pub(crate) connects: VecDeque<io::Result<bool>>,

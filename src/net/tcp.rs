@@ -1,8 +1,8 @@
-//! TCP over mio. No other file of this layer names mio.
+//! The TCP implementation of the socket trait. This is the only module in `net` that uses mio.
 //!
-//! mio registers everything edge-triggered. Options are set by `socket2`: no delay, since a turn's
-//! output is written in one piece anyway; keep-alive and the user timeout, which only free what a
-//! vanished machine left behind. Heartbeats are the detector of dead nodes, not these.
+//! mio registers all sockets as edge-triggered. `TCP_NODELAY` is set because each turn already writes its
+//! output in one piece. Keep-alive and the user timeout only clean up connections to machines that have
+//! vanished; Raft heartbeats are what detects a failed node.
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
@@ -16,25 +16,26 @@ use socket2::{Domain, SockRef, TcpKeepalive, Type};
 use super::{ConnectionId, ListenerKind, Readiness, Socket};
 use crate::time::Duration;
 
-/// The token of the listener's events. No connection is ever named so: slots are counted from 0.
+/// The event token of the main listener. It cannot collide with a connection, because slots count up from 0.
 pub const LISTENER: Token = Token(usize::MAX);
-/// The same of the listener at the side door.
+/// The event token of the `--http` listener.
 pub const HTTP_LISTENER: Token = Token(usize::MAX - 3);
 
-// Events carry a connection's whole name, with its generation.
+// A token must hold a whole connection id, including its generation.
 const _: () = assert!(usize::BITS >= u64::BITS);
 
-/// Connections that the system completes before we accept them.
+/// The number of connections that the kernel queues until they are accepted.
 const BACKLOG: i32 = 1024;
-/// Where the listener's descriptor may begin: the first place that the limit on open files allows.
+/// The minimum descriptor numbers to try for the listener. The first that the open file limit allows is used.
 const LISTENER_DESCRIPTORS: [i32; 3] = [65_000, 4_000, 1_000];
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 const KEEPALIVE_PROBES: u32 = 3;
-/// The user timeout overrides the number of probes, so it is what they come to.
+/// The user timeout overrides the probe count, so it is set to the same total: 5 s idle plus 3 probes 4 s
+/// apart.
 const USER_TIMEOUT: Duration = Duration::from_secs(17);
 
-/// The listeners, and the registry that all sockets are put in.
+/// The node's listeners, and the mio registry that all sockets are registered with.
 #[derive(Debug)]
 pub struct TcpDriver {
     registry: Registry,
@@ -47,15 +48,15 @@ pub struct TcpDriver {
 pub struct Port(socket2::Socket);
 
 impl Port {
-    /// Listens on `address`.
+    /// Binds to `address` and starts listening.
     ///
     /// # Errors
-    /// The address is taken (`AddrInUse`) or is not this machine's (`AddrNotAvailable`), or may
-    /// not be used (`PermissionDenied`).
+    /// Fails if the address is in use (`AddrInUse`), is not local (`AddrNotAvailable`), or is not permitted
+    /// (`PermissionDenied`).
     pub fn take(address: SocketAddr) -> io::Result<Self> {
         let socket = socket2::Socket::new(Domain::for_address(address), Type::STREAM, None)?;
         socket.set_nonblocking(true)?;
-        // A restarted node takes its port back though old connections still linger on it.
+        // Let a restarted node bind its port while old connections are still in TIME-WAIT.
         socket.set_reuse_address(true)?;
         socket.bind(&address.into())?;
         socket.listen(BACKLOG)?;
@@ -112,27 +113,28 @@ impl TcpDriver {
     }
 }
 
-/// The same file under a descriptor above those of connections, if there may be one.
+/// Duplicates `file` to a descriptor number above those of connections. Returns `None` if the open file limit
+/// is too low.
 ///
-/// Linux closes what a killed process had open from the highest descriptor down. Were the listener the last of
-/// them, the other nodes would lose their links first and redial at once; and a dial that meets a listener in the
-/// moment of its end is dropped without a word, and repeated by the system only after a second. Closed first, it
-/// refuses them, by which they know that the process is dead.
+/// Linux closes a killed process's descriptors from the highest number down. If the listener were closed
+/// last, peers would lose their connections first and redial immediately. A SYN that reaches a closing
+/// listener is dropped silently and only retransmitted after one second. If the listener is closed first, the
+/// redial is refused, and peers know immediately that the process is dead.
 pub fn above_connections(file: impl AsFd) -> Option<OwnedFd> {
     LISTENER_DESCRIPTORS.iter().find_map(|least| rustix::io::fcntl_dupfd_cloexec(&file, *least).ok())
 }
 
-/// A TCP connection.
+/// A non-blocking TCP connection.
 #[derive(Debug)]
 pub struct TcpSocket {
     stream: TcpStream,
 }
 
 impl TcpSocket {
-    /// Begins to dial. Events follow under `token`.
+    /// Starts to connect to `address`, and registers the socket for events under `token`.
     ///
     /// # Errors
-    /// The attempt may fail at once, with the same meaning as later.
+    /// The attempt can fail immediately, with the same errors as `finish_connect`.
     pub fn connect(registry: &Registry, token: Token, address: SocketAddr) -> io::Result<Self> {
         Self::register(registry, token, TcpStream::connect(address)?)
     }
@@ -151,7 +153,7 @@ impl TcpSocket {
     }
 }
 
-/// One that is connected and does not block.
+/// Wraps a socket that is already connected and non-blocking.
 impl From<std::net::TcpStream> for TcpSocket {
     fn from(stream: std::net::TcpStream) -> Self {
         Self { stream: TcpStream::from_std(stream) }
@@ -209,15 +211,16 @@ fn token(id: ConnectionId) -> Token {
     Token(id.to_u64() as usize)
 }
 
-/// Whether a dialled socket is connected by now. "Writable" also comes when the connect failed, and may come
-/// early, so two questions are asked, as mio's documentation of `TcpStream::connect` has it.
+/// Returns whether a non-blocking connect has succeeded. A writable event can also mean failure, or be
+/// spurious, so this checks both the socket error and the peer address, as mio's `TcpStream::connect`
+/// documentation recommends.
 ///
-/// A dial to a port of this machine where nobody listens can connect to itself, if the system chooses that port as
-/// its source. Such a dial is refused, and its socket is closed without a TIME-WAIT: that would hold the port for a
-/// minute against the node that belongs there.
+/// A connection to an unused local port can connect to itself if the kernel picks that port as the source
+/// port. This is reported as "connection refused", and the socket is set to close without TIME-WAIT.
+/// Otherwise it would block the node that needs the port for a minute.
 ///
 /// # Errors
-/// Why it never will be connected.
+/// Returns the reason why the attempt failed.
 pub fn finish_connect(socket: &impl AsFd) -> io::Result<bool> {
     let socket = SockRef::from(socket);
     if let Some(error) = socket.take_error()? {
@@ -234,7 +237,8 @@ pub fn finish_connect(socket: &impl AsFd) -> io::Result<bool> {
     }
 }
 
-/// What mio's event says.
+/// Converts a mio event to readiness flags. Errors set both `readable` and `writable`, so that the next call
+/// reports them.
 #[must_use]
 pub fn readiness(event: &Event) -> Readiness {
     Readiness {
@@ -269,15 +273,17 @@ mod tests {
         address_where(|address| StdListener::bind(address).is_ok())
     }
 
-    /// A socket that listens to nobody, and whose address no other test can take meanwhile.
+    /// Returns a bound socket that is not listening, and its address. No other test can take the address
+    /// while the socket exists.
     fn bound() -> (socket2::Socket, SocketAddr) {
         let socket = socket2::Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-        // Not every address that a listener finds free: connections that have ended there keep others out for a minute.
+        // Probe with this socket itself. Without `SO_REUSEADDR`, it cannot bind a port that has connections
+        // in TIME-WAIT.
         let address = address_where(|address| socket.bind(&(*address).into()).is_ok());
         (socket, address)
     }
 
-    /// A listener with its poll, and the streams that events are for.
+    /// A minimal event loop with one listener and its streams.
     struct Loop {
         poll: Poll,
         driver: TcpDriver,
@@ -286,7 +292,7 @@ mod tests {
     }
 
     impl Loop {
-        /// Between the probe of a port and its use another test may take it: then the next one.
+        /// Listens on a free port, retrying if another test takes the port between the probe and the bind.
         fn new() -> Self {
             for _ in 0..20 {
                 let poll = Poll::new().unwrap();
@@ -303,12 +309,12 @@ mod tests {
             ConnectionId { generation: 0, slot: self.streams.vacant_key() as u32 }
         }
 
-        /// Waits for events until `done`; the listener's are left to the caller.
+        /// Dispatches events to the streams until `done` returns true. Listener events only wake the loop.
         fn wait(&mut self, mut done: impl FnMut(&mut Self) -> bool) {
             let mut events = Events::with_capacity(16);
             while !done(self) {
                 self.poll.poll(&mut events, Some(TIMEOUT)).unwrap();
-                assert!(!events.is_empty(), "nothing happened");
+                assert!(!events.is_empty(), "timed out waiting for an event");
                 for event in events.iter().filter(|event| event.token() != LISTENER) {
                     let id = ConnectionId::from_u64(event.token().0 as u64);
                     if let Some(stream) = self.streams.get_mut(id.slot as usize) {
@@ -318,7 +324,7 @@ mod tests {
             }
         }
 
-        /// The place of a stream that was accepted.
+        /// Accepts a connection and returns its slot.
         fn accept(&mut self) -> usize {
             let mut place = None;
             self.wait(|this| {
@@ -330,7 +336,7 @@ mod tests {
             place.unwrap()
         }
 
-        /// The same of one that was dialled.
+        /// Connects to `address` and returns the connection's slot.
         fn dial(&mut self, address: SocketAddr) -> io::Result<usize> {
             let id = self.next_id();
             let socket = TcpSocket::dial(&mut self.driver, id, address)?;
@@ -343,7 +349,7 @@ mod tests {
             end.map(|_| place)
         }
 
-        /// Reads until the stream ends; why.
+        /// Reads until the stream ends, and returns the error that ended it.
         fn read_to_the_end(&mut self, place: usize) -> io::Error {
             let mut end = None;
             self.wait(|this| {
@@ -357,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_through_a_real_socket_arrive_whole_and_before_the_end() {
+    fn real_socket_delivers_all_bytes_before_eof() {
         const BYTES: usize = 8 << 20;
         let mut this = Loop::new();
         let dialled = this.dial(this.address).unwrap();
@@ -378,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn sockets_send_at_once_and_notice_a_machine_that_vanished() {
+    fn sockets_have_nodelay_keepalive_and_a_user_timeout() {
         let mut this = Loop::new();
         let id = this.next_id();
         let dialled = TcpSocket::dial(&mut this.driver, id, this.address).unwrap();
@@ -397,14 +403,14 @@ mod tests {
     }
 
     #[test]
-    fn dial_to_a_port_where_nobody_listens_is_refused() {
+    fn dial_to_a_closed_port_is_refused() {
         let mut this = Loop::new();
-        let (_nobody, address) = bound();
+        let (_reserved, address) = bound();
         assert_eq!(this.dial(address).unwrap_err().kind(), ErrorKind::ConnectionRefused);
     }
 
     #[test]
-    fn reset_by_the_other_end_is_an_error_and_not_the_end_of_the_stream() {
+    fn reset_by_the_peer_is_an_error_and_not_eof() {
         let mut this = Loop::new();
         let client = StdStream::connect(this.address).unwrap();
         let accepted = this.accept();
@@ -414,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn accept_with_nobody_waiting_would_block() {
+    fn accept_without_a_pending_connection_would_block() {
         let mut this = Loop::new();
         let id = this.next_id();
         let error = TcpSocket::accept(&mut this.driver, ListenerKind::Main, id).unwrap_err();
@@ -422,17 +428,21 @@ mod tests {
     }
 
     #[test]
-    fn address_that_is_taken_says_so() {
+    fn listening_on_an_address_in_use_fails() {
         let this = Loop::new();
         assert_eq!(Port::take(this.address).unwrap_err().kind(), ErrorKind::AddrInUse);
     }
 
     #[test]
-    fn dial_that_reached_itself_is_refused_and_leaves_its_port_free() {
+    fn self_connected_dial_is_refused_and_frees_its_port() {
         let (socket, address) = bound();
         socket.connect(&address.into()).unwrap();
         assert_eq!(finish_connect(&socket).unwrap_err().kind(), ErrorKind::ConnectionRefused);
-        assert_eq!(Port::take(address).unwrap_err().kind(), ErrorKind::AddrInUse, "it is still open");
+        assert_eq!(
+            Port::take(address).unwrap_err().kind(),
+            ErrorKind::AddrInUse,
+            "the socket holds the port until it is dropped"
+        );
         drop(socket);
         Port::take(address).unwrap();
     }

@@ -1,4 +1,4 @@
-//! Candidates (section 5.2), and those who ask first whether they would win (thesis 9.6).
+//! The candidate role (paper section 5.2), including the pre-vote phase (thesis 9.6).
 
 use super::core::Core;
 use super::log::Position;
@@ -9,58 +9,60 @@ use crate::time::{Duration, Instant};
 use crate::wire::entry::Member;
 use crate::wire::peer::{Message, PreVoteResponse, RequestVote, RequestVoteResponse};
 
-/// A candidate's own state.
+/// The state of a candidate or pre-candidate.
 ///
-/// Invariant: `votes` holds answers of the current term only. They outlive a retry, which begins by
-/// a pre-vote in the same term: where disks are slower than this node is patient, the votes of its
-/// last try come in while it asks whether to try again, and they are as good as ever.
+/// Invariant: `votes` only holds responses from the current term. It is kept when the candidate retries,
+/// because a retry starts with a pre-vote in the same term. If the voters' disks are slower than the
+/// candidate's timeout, their votes arrive during that pre-vote and are still valid.
 #[derive(Debug)]
 pub(super) struct Candidate {
     phase: Phase,
-    /// What was answered to the pre-vote of this phase.
+    /// Responses to the current pre-vote round.
     pre_votes: Tally,
-    /// What was answered to this node's RequestVote in the current term, if it sent one.
+    /// Responses to this node's RequestVote, or `None` if it has not sent one in the current term.
     votes: Option<Tally>,
     campaign: Campaign,
-    /// When to try again. Shorter than a follower's timeout: nobody leads meanwhile.
+    /// When to retry the election. The timeout starts out shorter than a follower's, because the cluster has
+    /// no leader in the meantime.
     retry_deadline: Instant,
 }
 
-/// What a candidate asks for.
+/// The phase of an election that a candidate is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Whether it would get votes. Changes nothing at anybody, its own term included.
+    /// The node asks whether the voters would elect it. This changes no node's term or vote.
     PreVote {
-        /// Which of this node's pre-votes the answers must name.
+        /// The number of this pre-vote round. Responses to other rounds are ignored.
         round: u64,
     },
-    /// Votes.
+    /// The node has incremented its term and is requesting votes.
     Vote,
 }
 
-/// How a campaign began and went so far, handed from one phase to the next.
+/// The cause and history of an attempt to become leader, carried across phases and retries.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Campaign {
     pub(super) cause: Cause,
-    /// When the old leader was last heard.
+    /// When this node last heard from the previous leader.
     pub(super) last_heard: Instant,
-    /// When this node began to ask.
+    /// When this node started campaigning.
     pub(super) noticed: Instant,
-    /// In how many terms it asked for votes.
+    /// The number of terms in which this node has requested votes during the campaign.
     pub(super) tries: u32,
 }
 
 impl Campaign {
-    /// Each try in vain doubles the patience, three times at most: where votes take longer than it
-    /// lasts (slow disks), rivals would split the votes of each term anew.
+    /// Returns a random timeout for the next attempt. It doubles after each failed election, up to three
+    /// times. Otherwise, if slow disks make voting take longer than the timeout, competing candidates would
+    /// split the vote in every term.
     fn timeout(&self, core: &mut Core) -> Duration {
         core.candidate_timeout() * (1 << self.tries.saturating_sub(1).min(3))
     }
 }
 
 impl Candidate {
-    /// Asks everybody whether they would vote for this node in the next term. `votes` are those of
-    /// its last try, if that was in this term.
+    /// Starts a pre-vote: asks the other voters whether they would vote for this node in the next term.
+    /// `votes` holds the votes of the previous attempt, if that attempt was in the current term.
     pub(super) fn pre_vote(core: &mut Core, now: Instant, campaign: Campaign, votes: Option<Tally>) -> Self {
         let message = core.next_pre_vote();
         for peer in core.other_voters() {
@@ -72,12 +74,12 @@ impl Candidate {
         candidate
     }
 
-    /// "On conversion to candidate, start election: increment currentTerm, vote for self, reset
-    /// election timer, send RequestVote RPCs to all other servers" (Figure 2). The requests are
-    /// promises too: this node's own vote must be durable before anybody can count on it.
+    /// Starts an election. "On conversion to candidate, start election: increment currentTerm, vote for self,
+    /// reset election timer, send RequestVote RPCs to all other servers" (Figure 2). The requests are sent
+    /// only after this node's vote for itself is durable.
     ///
-    /// `is_transfer`: the leader of the term that ends here asked for it. The mark that says so to
-    /// the voters is for this term only, not for later tries.
+    /// If the previous leader asked for this election, the requests carry the leadership transfer flag.
+    /// Retries in later terms do not carry it.
     pub(super) fn vote(core: &mut Core, now: Instant, mut campaign: Campaign, is_transfer: bool) -> Self {
         campaign.tries += 1;
         core.begin_term(core.term().next());
@@ -106,7 +108,7 @@ impl Candidate {
         self.phase
     }
 
-    /// The votes of this term, for a retry to go on with.
+    /// Takes the votes received in this term, so that a retry can keep counting them.
     pub(super) fn take_votes(&mut self) -> Option<Tally> {
         self.votes.take()
     }
@@ -119,7 +121,8 @@ impl Candidate {
         self.retry_deadline
     }
 
-    /// "If election timeout elapses: start new election" (Figure 2), beginning with a pre-vote.
+    /// Starts a new pre-vote if the deadline has passed. "If election timeout elapses: start new election"
+    /// (Figure 2).
     pub(super) fn tick(&mut self, now: Instant) -> Transition {
         if now < self.retry_deadline {
             return Transition::Stay;
@@ -127,7 +130,7 @@ impl Candidate {
         Transition::PreCandidate(self.campaign.cause)
     }
 
-    /// Counts the answers so far: where they lead to.
+    /// Counts the responses received so far and returns the resulting role transition.
     pub(super) fn count(&self, core: &Core) -> Transition {
         if !core.is_voter() {
             return Transition::Follower;
@@ -138,13 +141,14 @@ impl Candidate {
         }
         match (self.phase, self.pre_votes.result(core.voters())) {
             (Phase::PreVote { .. }, VoteResult::Won) => Transition::Candidate { cause: self.campaign.cause },
-            // A majority prefers its leader, or has newer logs: theirs is the next move.
+            // Too many voters still follow a leader or have newer logs, so this node cannot win.
             (Phase::PreVote { .. }, VoteResult::Lost) => Transition::Follower,
             (Phase::PreVote { .. }, VoteResult::Pending) | (Phase::Vote, _) => Transition::Stay,
         }
     }
 
-    /// This node's own vote became durable: its requests leave now, so its patience begins now.
+    /// Counts this node's vote for itself once it is durable. The vote requests are sent only now, so the
+    /// timeout restarts.
     pub(super) fn on_local_vote_durable(&mut self, core: &mut Core, now: Instant) -> Transition {
         if let Some(votes) = &mut self.votes
             && votes.record(core.config.member, true)
@@ -161,7 +165,7 @@ impl Candidate {
         message: PreVoteResponse,
     ) -> Transition {
         if self.phase != (Phase::PreVote { round: message.round }) {
-            return Transition::Stay; // an answer to an earlier question
+            return Transition::Stay; // a response to an earlier pre-vote round
         }
         self.pre_votes.record(from, message.vote_granted);
         self.count(core)
@@ -174,11 +178,12 @@ impl Candidate {
         message: RequestVoteResponse,
     ) -> Transition {
         let Some(votes) = &mut self.votes else {
-            return Transition::Stay; // this node asked for none in this term
+            return Transition::Stay; // this node has not requested votes in this term
         };
-        // The question leaves when this node's own vote is durable, and not before.
+        // Vote requests are sent only after this node's vote is durable, so no valid response can arrive
+        // before that.
         if !votes.has(core.config.member) {
-            core.violation(from, "a vote that was not asked for yet");
+            core.violation(from, "a vote response before the request was sent");
             return Transition::Stay;
         }
         votes.record(from, message.vote_granted);

@@ -1,36 +1,38 @@
-//! What a node is told about itself and about time.
+//! Raft settings: the node's identity, timeouts and flow-control limits.
 
 use crate::time::Duration;
 use crate::wire::MAX_APPEND_BYTES;
 use crate::wire::entry::Member;
 
-/// Settings of one node. They may differ between nodes: no safety property depends on them.
+/// The Raft settings of one node. Timeouts and limits may differ between nodes, because safety does not
+/// depend on them.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// This node.
+    /// The identity of this node.
     pub member: Member,
-    /// Time between a leader's heartbeats.
+    /// The interval between a leader's heartbeats.
     pub heartbeat: Duration,
-    /// The shortest election timeout: for so long a follower is loyal to a leader that it heard.
+    /// The minimum election timeout. A follower also rejects candidates for this long after it hears from its
+    /// leader.
     pub election_min: Duration,
-    /// The longest election timeout; a leader without a quorum for so long gives way.
+    /// The maximum election timeout. A leader steps down if it has not heard from a quorum for this long.
     pub election_max: Duration,
-    /// Bytes of entries in one AppendEntries, but for a single larger entry.
+    /// The maximum number of entry bytes in one AppendEntries. A larger entry is sent on its own.
     pub max_append_bytes: usize,
-    /// AppendEntries under way to one follower, at most.
+    /// The maximum number of AppendEntries messages in flight to one follower.
     pub window_messages: usize,
-    /// Bytes of entries under way to one follower, at most, but for a single larger entry. Where its
-    /// answers to heartbeats are late, it is given less.
+    /// The maximum number of entry bytes in flight to one follower, unless a single entry is larger. The
+    /// leader uses a smaller window for a follower whose heartbeat responses are late.
     pub window_bytes: usize,
-    /// Bytes of entries that a leader takes before they are committed.
+    /// The leader rejects proposals while its uncommitted entries take up at least this many bytes.
     pub max_uncommitted_bytes: usize,
-    /// Seed of the election jitter.
+    /// The seed for randomized election timeouts.
     pub seed: u64,
 }
 
 impl Config {
-    /// Settings for a node on a local network: 30 ms heartbeats, elections after 150 to 250 ms of
-    /// silence.
+    /// Returns settings for a local network: heartbeats every 30 ms, and an election timeout of 150 to 250
+    /// ms.
     #[must_use]
     pub fn new(member: Member, seed: u64) -> Self {
         Self {
@@ -46,28 +48,32 @@ impl Config {
         }
     }
 
-    /// How far apart survivors that saw the same leader die begin to ask, by their rank. If the
-    /// question of the second reaches the first before that one has voted for itself, both win their
-    /// pre-votes and split the votes. The first votes one round trip after it began, and the question is
-    /// under way for half of one; where heartbeats were chosen for the links, they are no closer
-    /// together than a round trip. So two thirds of a heartbeat are enough.
+    /// Returns the delay between the pre-votes of successive followers after they detect that the leader has
+    /// died.
+    ///
+    /// If the second follower's pre-vote reaches the first before the first has voted for itself, both win
+    /// their pre-votes and split the vote. The first votes one round trip after it starts, and the second's
+    /// pre-vote takes half a round trip to arrive, so the delay must exceed half a round trip. A suitable
+    /// heartbeat interval is at least one round trip, so two thirds of it is enough.
     pub(super) fn stagger(&self) -> Duration {
         self.heartbeat * 2 / 3
     }
 
-    /// How long followers wait to hear what was committed if no entry follows that tells them: so much
-    /// older may stale reads be. Reads that must see it do not wait for this.
+    /// Returns how long the leader waits for another AppendEntries to carry a new commit index before it
+    /// sends the index in a separate message. Stale reads can lag by this long. Linearizable reads do not
+    /// wait for it.
     pub(super) fn commit_delay(&self) -> Duration {
         self.heartbeat / 3
     }
 
-    /// After how long without an answer to what it is sent a follower holds nothing back: 10 seconds with the usual
-    /// timing, in which most links and disks recover.
+    /// Returns how long a follower may leave entries or snapshot chunks unacknowledged before the leader
+    /// stops retaining log entries for it. The default is 10 seconds, enough for most links and disks to
+    /// recover.
     pub(super) fn stall(&self) -> Duration {
         self.election_max * 40
     }
 
-    /// How long a voter whose link to the leader is lost keeps a pre-vote unanswered, at most,
-    /// while its redial is undecided.
+    /// The maximum time that a follower delays its response to a pre-vote while it redials the leader to find
+    /// out whether the leader is dead.
     pub(super) const HOLD: Duration = Duration::from_millis(10);
 }

@@ -1,4 +1,4 @@
-//! What a node has in every role, and why its commands may be refused.
+//! The state shared by all roles, and the errors of proposals and leadership transfers.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use crate::types::{LogIndex, Term};
 use crate::wire::entry::{Entry, HardState, Member, Payload, Snapshot, SnapshotId};
 use crate::wire::peer::{Message, PreVote, ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse};
 
-/// What a node has in every role.
+/// The state that a node keeps in every role.
 #[derive(Debug)]
 pub(super) struct Core {
     pub(super) config: Config,
@@ -24,65 +24,67 @@ pub(super) struct Core {
     pub(super) durable: Durable,
     pub(super) log: Log,
     pub(super) outbox: Outbox,
-    /// The peers to which there is a link.
+    /// The peers that this node is currently connected to.
     pub(super) links: BTreeSet<Member>,
     pub(super) reads: Vec<ReadState>,
     pub(super) events: Vec<RaftEvent>,
     pub(super) numbers: UniqueCounter,
 }
 
-/// What is known to be on disk, and what is being written.
+/// Tracks the state that is on disk and the batch that is being written.
 #[derive(Debug)]
 pub(super) struct Durable {
     pub(super) hard_state: HardState,
     pub(super) in_flight: Option<Mark>,
     pub(super) batches: u64,
-    /// The last snapshot: the log is held from its index on, or from before.
+    /// The latest durable snapshot. The in-memory log starts at or before its index.
     pub(super) snapshot: Option<Snapshot>,
-    /// The term that this node led before it stopped, until people were told that it is over.
+    /// The term that this node was leading before it restarted. Cleared when the node reports stepping down
+    /// or wins another election.
     pub(super) led_before: Option<Term>,
 }
 
-/// Numbers that are never used twice by this node: they start at random and rise.
+/// Counters for request numbers. They start at a random value and only increase, so a response from before a
+/// restart does not match a new request.
 #[derive(Debug)]
 pub(super) struct UniqueCounter {
     pub(super) pre_vote_round: u64,
     pub(super) read_request: u64,
 }
 
-/// Why a proposal was not taken. It is in no log.
+/// The reason that a proposal was rejected. A rejected proposal is not in any log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ProposeError {
-    /// Only leaders take proposals.
-    #[error("this node does not lead")]
+    /// Only the leader accepts proposals.
+    #[error("this node is not the leader")]
     NotLeader,
-    /// Leadership is being handed over; ask again in a moment.
-    #[error("leadership is being handed over")]
+    /// A leadership transfer is in progress. Retry shortly.
+    #[error("a leadership transfer is in progress")]
     Transferring,
-    /// Too much is uncommitted; ask again in a moment.
-    #[error("the uncommitted log is full")]
+    /// The uncommitted entries have reached their size limit. Retry shortly.
+    #[error("too many log entries are uncommitted")]
     Full,
 }
 
-/// Why leadership is not handed over.
+/// The reason that a leadership transfer could not start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum TransferError {
-    /// Only leaders can.
-    #[error("this node does not lead")]
+    /// Only the leader can transfer leadership.
+    #[error("this node is not the leader")]
     NotLeader,
-    /// The target has no vote.
-    #[error("the target is no other voter")]
+    /// The target is not a voter, or is the leader itself.
+    #[error("the target must be a voter other than the leader")]
     NotAVoter,
-    /// The target cannot be reached.
-    #[error("there is no link to the target")]
+    /// The leader is not connected to the target.
+    #[error("the leader is not connected to the target")]
     NoLink,
-    /// One at a time.
-    #[error("leadership is being handed over to node {0} already")]
+    /// A transfer to the given member is already in progress.
+    #[error("a leadership transfer to node {0} is already in progress")]
     InProgress(Member),
 }
 
 impl Core {
-    /// What storage recovered.
+    /// Builds the core from the state that storage recovered.
     pub(super) fn recover(
         config: Config,
         hard_state: HardState,
@@ -90,7 +92,7 @@ impl Core {
         entries: Vec<Entry>,
     ) -> Self {
         let mut rng = StdRng::seed_from_u64(config.seed);
-        // Below 2^63, so that they can rise for ever.
+        // Start below 2^63, so that the counters never overflow.
         let mut start = || rng.random::<u64>() >> 1;
         let numbers = UniqueCounter { pre_vote_round: start(), read_request: start() };
         let led_before = term_led(config.member, &entries);
@@ -123,17 +125,17 @@ impl Core {
         self.log.voters()
     }
 
-    /// Only voters ask for votes.
+    /// Returns whether this node is a voter. Only voters may start elections.
     pub(super) fn is_voter(&self) -> bool {
         self.voters().contains(self.config.member)
     }
 
-    /// The other voters.
     pub(super) fn other_voters(&self) -> Vec<Member> {
         self.voters().iter().filter(|voter| *voter != self.config.member).collect()
     }
 
-    /// Whether this member is on its way out: if it led, it would have to hand over again.
+    /// Returns whether `member` is due to leave the cluster. Such a member is a poor choice of leader,
+    /// because it would have to transfer leadership again.
     pub(super) fn is_to_leave(&self, member: Member) -> bool {
         self.log
             .configuration()
@@ -141,12 +143,13 @@ impl Core {
             .is_some_and(|record| record.goal.is_some())
     }
 
-    /// This node's place among the voters if `dead` is not counted. Who is to leave comes last.
+    /// Returns this node's zero-based rank among the voters other than `dead`. Voters are ordered by id, and
+    /// those that are leaving come last.
     pub(super) fn rank_without(&self, dead: Member) -> u32 {
         let place = |voter: Member| (self.is_to_leave(voter), voter);
         let local = place(self.config.member);
         let before = self.voters().iter().filter(|voter| place(*voter) < local && *voter != dead);
-        u32::try_from(before.count()).expect("members are few")
+        u32::try_from(before.count()).expect("the number of voters fits in a u32")
     }
 
     /// "Election timeouts are chosen randomly from a fixed interval" (section 5.2).
@@ -154,7 +157,8 @@ impl Core {
         self.random_between(self.config.election_min, self.config.election_max)
     }
 
-    /// A candidate waits for answers only, so it tries again sooner.
+    /// Returns a candidate's base timeout. It is shorter than the election timeout, because a candidate only
+    /// waits for responses.
     pub(super) fn candidate_timeout(&mut self) -> Duration {
         self.random_between(self.config.election_min / 4, self.config.election_min / 2)
     }
@@ -164,21 +168,20 @@ impl Core {
         Duration::from_nanos(self.rng.random_range(nanos(low)..=nanos(high)))
     }
 
-    /// After how long a follower asks for a read index again.
+    /// Returns how long a follower waits for a read index before it repeats the request.
     pub(super) fn read_retry(&self) -> Duration {
         self.config.heartbeat * 2
     }
 
-    /// A new term: nobody was voted for in it yet, both in one record, and promises of older terms
-    /// serve nobody any more.
+    /// Enters a higher term and clears the vote; both are persisted in one record. Drops the messages of the
+    /// old term that are still waiting for the next disk write.
     pub(super) fn begin_term(&mut self, term: Term) {
-        assert!(term > self.term(), "term {term} after term {}", self.term());
+        assert!(term > self.term(), "new term {term} is not higher than current term {}", self.term());
         self.hard_state = HardState { term, voted_for: None };
         self.outbox.forget_promises();
     }
 
-    /// A node that led before it stopped sees a later term, or the leader of one: it gives way now,
-    /// and it is logged.
+    /// Reports `SteppingDown` if this node was the leader before it restarted and has now seen a higher term.
     pub(super) fn end_old_leadership(&mut self) {
         let to = self.term();
         if let Some(from) = self.durable.led_before.take_if(|led| *led < to) {
@@ -190,10 +193,13 @@ impl Core {
         self.log.commit_to(index.max(self.log.committed()));
     }
 
-    /// A message that promises nothing but its term: it may leave at once if the term is durable. It
-    /// also waits for a vote, so as not to overtake it: a candidate that is told "I would vote
-    /// for you" while the vote itself is being written would try again, and again.
-    pub(super) fn speak(&mut self, to: Member, message: Message) {
+    /// Sends a message that depends only on the current term: immediately if the hard state is durable,
+    /// otherwise after the next write.
+    ///
+    /// The message also waits for a pending vote, so that it cannot overtake that vote. A candidate that
+    /// received granted pre-votes while the real votes were still being written would keep starting new
+    /// elections.
+    pub(super) fn send_in_term(&mut self, to: Member, message: Message) {
         if self.durable.hard_state == self.hard_state {
             self.outbox.send(to, message);
         } else {
@@ -201,7 +207,7 @@ impl Core {
         }
     }
 
-    /// The question whether this node would be elected, in a round of its own.
+    /// Starts a new pre-vote round and returns its request.
     pub(super) fn next_pre_vote(&mut self) -> PreVote {
         self.numbers.pre_vote_round += 1;
         let Position { index, term } = self.log.last();
@@ -213,7 +219,7 @@ impl Core {
         }
     }
 
-    /// Whether a snapshot has what this log is not known to have.
+    /// Returns whether the snapshot covers entries that this log is not known to contain.
     pub(super) fn needs_snapshot(&self, id: &SnapshotId) -> bool {
         id.index > self.log.committed() && self.log.term_at(id.index) != Some(id.term)
     }
@@ -230,21 +236,21 @@ impl Core {
         is_free && self.log.is_up_to_date(candidate)
     }
 
-    /// This node does not lead: whoever asked for a read index must ask somebody else.
+    /// Rejects a ReadIndex request because this node is not the leader.
     pub(super) fn reject_read(&mut self, from: Member, message: ReadIndex) {
         let (term, request) = (self.term(), message.request);
         let rejection = ReadIndexResponse { term, request, read_index: None };
-        self.speak(from, Message::ReadIndexResponse(rejection));
+        self.send_in_term(from, Message::ReadIndexResponse(rejection));
     }
 
     pub(super) fn reject_vote(&mut self, from: Member) {
         let rejection = RequestVoteResponse { term: self.term(), vote_granted: false };
-        self.speak(from, Message::RequestVoteResponse(rejection));
+        self.send_in_term(from, Message::RequestVoteResponse(rejection));
     }
 }
 
-/// The term that this node led when it stopped, as far as its log knows: that of the last no-op, if
-/// the no-op is its own.
+/// Returns the term of the last no-op entry if this node appended it, which means that this node was the most
+/// recent leader in the log.
 fn term_led(local: Member, entries: &[Entry]) -> Option<Term> {
     let is_no_op = |entry: &&Entry| matches!(entry.payload, Payload::NoOp { .. });
     let last = entries.iter().rev().find(is_no_op)?;

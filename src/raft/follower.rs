@@ -1,4 +1,4 @@
-//! Followers: "respond to RPCs from candidates and leaders" (Figure 2).
+//! The follower role: "respond to RPCs from candidates and leaders" (Figure 2).
 
 use super::config::Config;
 use super::core::Core;
@@ -15,33 +15,35 @@ use crate::wire::peer::{
     ReadIndexResponse, RequestVote, RequestVoteResponse,
 };
 
-/// A follower's own state.
+/// The state of a follower.
 ///
-/// Invariant: without a leader there is no link whose redial is waited for, no order to campaign,
-/// and no read that waits for an answer.
+/// Invariant: a follower without a leader has no pending redial, no pending TimeoutNow and no forwarded
+/// reads.
 #[derive(Debug)]
 pub(super) struct Follower {
     /// The leader of the current term, if known.
     leader: Option<Member>,
-    /// When a valid message of the leader was last accepted; before the first, when this node
-    /// began to listen.
+    /// When this node last accepted a message from the leader or, if it never has, when it started waiting
+    /// for one.
     heard_at: Instant,
-    /// When to ask for an election.
+    /// When to start a pre-vote.
     election_deadline: Instant,
-    /// Why that would be.
+    /// The cause to report if the election deadline is reached.
     cause: Cause,
-    /// The link to the leader is lost, and its redial undecided, until then at most.
+    /// Set while the link to the leader is down and the redial has no result yet: the time until which
+    /// pre-votes are held.
     undecided_until: Option<Instant>,
-    /// Pre-votes that wait for the decision.
+    /// Pre-vote requests that are held until the redial shows whether the leader is dead.
     held: Vec<(Member, PreVote)>,
-    /// The leader ordered this node to campaign; it is asked, by this round of pre-votes, whether it
-    /// still means it.
-    order: Option<u64>,
+    /// The pre-vote round that this node sent to the leader after a TimeoutNow, to confirm that the transfer
+    /// is still wanted.
+    transfer_round: Option<u64>,
     reads: ForwardedReads,
 }
 
 impl Follower {
-    /// A follower that begins to listen now, and heard a leader at `heard_at` for the last time.
+    /// Creates a follower whose election timer starts now. `heard_at` is when the node last heard from a
+    /// leader.
     pub(super) fn new(core: &mut Core, now: Instant, heard_at: Instant) -> Self {
         Self {
             leader: None,
@@ -50,22 +52,27 @@ impl Follower {
             cause: Cause::Timeout,
             undecided_until: None,
             held: Vec::new(),
-            order: None,
+            transfer_round: None,
             reads: ForwardedReads::default(),
         }
     }
 
-    /// There may be a leader from now on. Before, nobody could have been heard, so that time is not
-    /// counted as silence.
+    /// Restarts the election timer when the cluster is bootstrapped. No leader could exist before then, so
+    /// the earlier time does not count.
     pub(super) fn begin_to_wait(&mut self, core: &mut Core, now: Instant) {
         self.heard_at = now;
         self.election_deadline = now + core.election_timeout();
     }
 
-    /// Asserts the invariant.
+    /// Asserts the invariant documented on the type.
     pub(super) fn check(&self) {
-        let waits = self.undecided_until.is_some() || self.order.is_some() || self.reads.asked_at().is_some();
-        assert!(self.leader.is_some() || !waits, "without a leader nothing is waited for: {self:?}");
+        let waits = self.undecided_until.is_some()
+            || self.transfer_round.is_some()
+            || self.reads.asked_at().is_some();
+        assert!(
+            self.leader.is_some() || !waits,
+            "a follower without a leader is still waiting for one to respond: {self:?}"
+        );
     }
 
     pub(super) fn leader(&self) -> Option<Member> {
@@ -80,12 +87,13 @@ impl Follower {
         self.heard_at
     }
 
-    /// Whether this follower heard its leader so recently that it helps nobody to depose it.
+    /// Returns whether this follower heard from its leader within the minimum election timeout, and therefore
+    /// rejects candidates.
     pub(super) fn is_sticky(&self, now: Instant, config: &Config) -> bool {
         self.leader.is_some() && now.since(self.heard_at) < config.election_min
     }
 
-    /// Whether a pre-vote should wait: the link to the leader is lost, and soon it will be known
+    /// Returns whether pre-votes should be held: the link to the leader is down, and a redial will soon show
     /// whether the leader is dead.
     pub(super) fn is_undecided(&self) -> bool {
         self.undecided_until.is_some()
@@ -103,9 +111,9 @@ impl Follower {
         election.min(self.undecided_until.unwrap_or(Instant::MAX)).min(retry)
     }
 
-    /// "If election timeout elapses without receiving AppendEntries RPC from current leader or
-    /// granting vote to candidate: convert to candidate" (Figure 2), by way of a pre-vote. Who does not vote asks for no
-    /// votes either, but must not take the silent one for the leader any more.
+    /// "If election timeout elapses without receiving AppendEntries RPC from current leader or granting vote
+    /// to candidate: convert to candidate" (Figure 2), starting with a pre-vote. A non-voter does not
+    /// campaign, but it does forget the unresponsive leader.
     pub(super) fn tick(&mut self, core: &mut Core, now: Instant) -> Transition {
         match now >= self.election_deadline {
             true if core.is_voter() => return Transition::PreCandidate(self.cause),
@@ -115,14 +123,14 @@ impl Follower {
         Transition::Stay
     }
 
-    /// This follower was a candidate until it learned of a later term: it goes on with the patience
-    /// that was left, and with the cause.
+    /// Carries over the deadline and the cause of a candidate that became a follower because it saw a higher
+    /// term.
     pub(super) fn resume(&mut self, election_deadline: Instant, cause: Cause) {
         self.election_deadline = election_deadline;
         self.cause = cause;
     }
 
-    /// Takes the pre-votes that were held if the decision is made, or has taken too long.
+    /// Takes the held pre-votes, unless the redial is still pending and the hold time has not expired.
     pub(super) fn take_decided(&mut self, now: Instant) -> Vec<(Member, PreVote)> {
         match self.undecided_until {
             Some(until) if now < until => Vec::new(),
@@ -133,7 +141,7 @@ impl Follower {
         }
     }
 
-    /// The leader's bytes wait to be read: whatever they say, it is alive.
+    /// Postpones the election because unread bytes from the leader show that it is alive.
     pub(super) fn on_unread(&mut self, now: Instant, from: Option<Member>, config: &Config) {
         if self.leader == from {
             self.election_deadline = self.election_deadline.max(now + config.heartbeat);
@@ -146,8 +154,8 @@ impl Follower {
         }
     }
 
-    /// Who has just introduced itself is alive. Its words may have been lost with a link that this
-    /// one replaces; a leader speaks anew at once.
+    /// Handles a new link to `peer`. If `peer` is the leader, it is alive, so the election is postponed: its
+    /// messages may have been lost with the previous link, and it sends a heartbeat on every new link.
     pub(super) fn on_link_up(&mut self, now: Instant, peer: Member, config: &Config) {
         if self.leader == Some(peer) {
             self.undecided_until = None;
@@ -155,8 +163,8 @@ impl Follower {
         }
     }
 
-    /// Evidence that the leader's process is dead: forget it, and ask for an election at once, one
-    /// survivor after the other.
+    /// Handles evidence that `peer`'s process has died. If it was the leader, schedules a pre-vote without
+    /// waiting for the election timeout. The surviving voters are staggered by rank to avoid a split vote.
     pub(super) fn on_peer_dead(&mut self, core: &mut Core, now: Instant, peer: Member) {
         if self.leader != Some(peer) {
             return;
@@ -167,17 +175,18 @@ impl Follower {
         self.cause = Cause::LostConnection;
     }
 
-    /// There is no leader (any more). Reads that waited for it ask again.
+    /// Forgets the current leader and fails the reads that were waiting for it, so that the caller retries
+    /// them.
     pub(super) fn forget_leader(&mut self, core: &mut Core) {
         self.leader = None;
         self.undecided_until = None;
-        self.order = None;
+        self.transfer_round = None;
         let unread = self.reads.abandon();
         core.reads.extend(unread.into_iter().map(|batch| ReadState { batch, read_index: None }));
     }
 
-    /// A valid message of `from`, the leader of the current term, was accepted. Whatever spoke
-    /// against it is void. False if it cannot be the leader.
+    /// Accepts `from` as the leader of the current term, restarts the election timer and drops any suspicion
+    /// that the leader is dead. Returns `false` if this term already has a different leader.
     pub(super) fn follow(&mut self, core: &mut Core, now: Instant, from: Member) -> bool {
         match self.leader {
             Some(leader) if leader != from => return false,
@@ -195,13 +204,15 @@ impl Follower {
         true
     }
 
-    /// Steps 2 to 5 of AppendEntries (Figure 2); step 1, the term, was seen to.
+    /// Performs receiver steps 2 to 5 of AppendEntries (Figure 2). The caller has done step 1, the term
+    /// check.
     pub(super) fn on_append_entries(&mut self, core: &mut Core, from: Member, message: AppendEntries) {
         let prev = Position { index: message.prev_log_index, term: message.prev_log_term };
         match core.log.splice(prev, message.entries) {
             Ok(match_index) => {
-                // "If leaderCommit > commitIndex, set commitIndex = min(leaderCommit, index of
-                // last new entry)": of this message's entries, since ours beyond them may be stale.
+                // "If leaderCommit > commitIndex, set commitIndex = min(leaderCommit, index of last new
+                // entry)". Local entries beyond this message's last entry may be stale, so they must not be
+                // committed.
                 core.commit_to(message.leader_commit.min(match_index));
                 core.outbox.promise_match(from, core.term(), match_index);
             }
@@ -212,17 +223,19 @@ impl Follower {
                     hint_term: hint.term,
                 };
                 let term = core.term();
-                core.speak(from, Message::AppendEntriesResponse(AppendEntriesResponse { term, result }));
+                core.send_in_term(
+                    from,
+                    Message::AppendEntriesResponse(AppendEntriesResponse { term, result }),
+                );
             }
             Err(Mismatch::Contradiction) => {
-                core.violation(from, "entries that would change what is committed");
+                core.violation(from, "entries that contradict the committed log");
             }
         }
     }
 
-    /// A chunk of a snapshot. If this log has all that the snapshot stands for, nothing need be
-    /// installed: what is committed, and what follows an entry like its last one, is the same
-    /// (Figure 13, step 6).
+    /// Handles a snapshot chunk. If the log already has the snapshot's last entry, or has committed past it,
+    /// there is nothing to install (Figure 13, step 6). Otherwise the chunk is passed to the caller.
     pub(super) fn on_install_snapshot(&mut self, core: &mut Core, from: Member, message: InstallSnapshot) {
         if core.needs_snapshot(&message.snapshot) {
             core.outbox.pass_to_caller(SnapshotInput::Chunk(from, message));
@@ -235,22 +248,23 @@ impl Follower {
         core.outbox.promise(from, Message::InstallSnapshotResponse(response));
     }
 
-    /// A heartbeat is answered at once and says nothing about the log.
+    /// Updates the commit index and responds without waiting for entries to be written. The response does not
+    /// acknowledge any entries.
     pub(super) fn on_heartbeat(&mut self, core: &mut Core, from: Member, message: Heartbeat) {
-        // The leader names no more than what it knows to match here.
+        // A correct leader limits the commit index to this follower's match index.
         if message.commit > core.log.last_index() {
-            core.violation(from, "a commit index beyond what this node acknowledged");
+            core.violation(from, "a commit index beyond the end of this node's log");
             return;
         }
         core.commit_to(message.commit);
         if message.round > 0 {
             let response = HeartbeatResponse { term: core.term(), round: message.round };
-            core.speak(from, Message::HeartbeatResponse(response));
+            core.send_in_term(from, Message::HeartbeatResponse(response));
         }
     }
 
-    /// A vote is a promise. Once this node knows the term's leader it gives none any more: the election
-    /// of the term is over. The vote that it gave is given again, as the answer may have been lost.
+    /// Grants or rejects a vote. A grant is sent only after it is durable. Once the term has a known leader,
+    /// no new vote is granted, but an existing vote is repeated in case the first response was lost.
     pub(super) fn on_request_vote(
         &mut self,
         core: &mut Core,
@@ -269,38 +283,40 @@ impl Follower {
         core.outbox.promise(from, Message::RequestVoteResponse(grant));
     }
 
-    /// A granted vote leaves only now: the candidate gets the whole timeout to make use of it.
+    /// Restarts the election timer when a granted vote becomes durable. The vote is sent only now, and the
+    /// candidate needs a full timeout to use it.
     pub(super) fn on_vote_durable(&mut self, core: &mut Core, now: Instant) {
         self.election_deadline = self.election_deadline.max(now + core.election_timeout());
     }
 
-    /// Thesis 3.10: "this is equivalent to the server's election timer firing", but the order may have
-    /// lain in a socket for long, while this node was stopped or its link was cut, and be given up.
-    /// Who obeyed it then would depose a leader that went on. So the leader alone is asked first, by
-    /// a pre-vote; meanwhile this node goes on following.
+    /// Handles TimeoutNow by sending a pre-vote to the leader alone, while continuing to follow it.
+    ///
+    /// In thesis 3.10, TimeoutNow "is equivalent to the server's election timer firing". But the message may
+    /// have been delayed while this node was paused or partitioned, and the leader may have abandoned the
+    /// transfer since. Campaigning then would depose a healthy leader.
     pub(super) fn on_timeout_now(&mut self, core: &mut Core, from: Member) {
         if !core.is_voter() {
             return;
         }
         let question = core.next_pre_vote();
-        self.order = Some(question.round);
+        self.transfer_round = Some(question.round);
         core.outbox.send(from, Message::PreVote(question));
     }
 
-    /// The leader stands by its order, or does not. It campaigns at once, since the leader's word
-    /// counts for more than a majority's, and with the mark that sets loyalty aside.
+    /// Handles the leader's response to the pre-vote that followed a TimeoutNow. If it is granted, this node
+    /// starts an election immediately, with the transfer flag that overrides leader stickiness.
     pub(super) fn on_pre_vote_response(&mut self, from: Member, message: PreVoteResponse) -> Transition {
-        if self.leader != Some(from) || self.order != Some(message.round) {
-            return Transition::Stay; // an answer to an earlier question
+        if self.leader != Some(from) || self.transfer_round != Some(message.round) {
+            return Transition::Stay; // a response to an earlier pre-vote round
         }
-        self.order = None;
+        self.transfer_round = None;
         match message.vote_granted {
             true => Transition::Candidate { cause: Cause::LeadershipTransfer },
             false => Transition::Stay,
         }
     }
 
-    /// Reads of this node: its leader will tell the index. Without a leader they must ask again.
+    /// Queues a batch of local reads for the next ReadIndex request. Fails the batch if no leader is known.
     pub(super) fn read_index(&mut self, core: &mut Core, batch: u64) {
         if self.leader.is_some() {
             self.reads.register(batch);
@@ -309,26 +325,27 @@ impl Follower {
         }
     }
 
-    /// All reads of the turn go to the leader in one request.
+    /// Sends the leader one ReadIndex request for all waiting reads, if a request is due.
     pub(super) fn send_read_index(&mut self, core: &mut Core, now: Instant) {
         let Some(leader) = self.leader else { return };
         if self.wants_request(core, now) {
             core.numbers.read_request += 1;
             let request = core.numbers.read_request;
             self.reads.on_asked(now, request);
-            core.speak(leader, Message::ReadIndex(ReadIndex { term: core.term(), request }));
+            core.send_in_term(leader, Message::ReadIndex(ReadIndex { term: core.term(), request }));
         }
     }
 
-    /// Whether a request for a read index is due.
+    /// Returns whether a ReadIndex request is due, either for new reads or as a retry.
     pub(super) fn wants_request(&self, core: &Core, now: Instant) -> bool {
         let retry = core.read_retry();
         let is_late = self.reads.asked_at().is_some_and(|asked| now >= asked + retry);
         self.reads.wants_request(if is_late { now } else { Instant::ZERO })
     }
 
-    /// The leader's answer. If the leader itself says that it does not lead, it gave way for good:
-    /// nobody leads twice in one term. What it was asked in an earlier term it refuses though it leads.
+    /// Handles a ReadIndex response. A rejection means that the leader has stepped down, and it cannot lead
+    /// again in this term, so the follower forgets it. Responses to requests from an earlier term are
+    /// ignored, because even an active leader rejects those.
     pub(super) fn on_read_index_response(
         &mut self,
         core: &mut Core,

@@ -1,34 +1,34 @@
-//! What must hold of one node in every state, and from each state to the next, in one place.
+//! The invariants of a single Raft node.
 //!
-//! [`check`] is cheap and runs after every turn, in release builds too. [`check_step`] compares two
-//! [`InvariantState`]s of the same node; every test and the simulator run it around every step.
+//! [`check`] is cheap and runs after every turn, even in release builds. [`check_step`] compares two
+//! [`View`]s of the same node; the tests and the simulator run it around every step.
 
 use super::node::{Raft, Role};
 use crate::types::{LogIndex, Term};
 use crate::wire::client::RoleName;
 use crate::wire::entry::Member;
 
-/// What of a node's state is compared over a step.
+/// The parts of a node's state that [`check_step`] compares before and after a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InvariantState {
-    /// The role.
+    /// The node's current role.
     pub role: RoleName,
-    /// The term.
+    /// The node's current term.
     pub term: Term,
-    /// The vote in it.
+    /// The candidate that the node voted for in the current term, if any.
     pub voted_for: Option<Member>,
-    /// The commit index.
+    /// The highest index known to be committed.
     pub committed: LogIndex,
-    /// The last entry's index.
+    /// The index of the last log entry.
     pub last_index: LogIndex,
-    /// The highest index given out to be applied.
+    /// The highest index handed to the state machine.
     pub applied: LogIndex,
     /// The term of the entry at the commit index.
     pub committed_term: Option<Term>,
 }
 
 impl InvariantState {
-    /// Takes a view of a node.
+    /// Captures the current state of `raft`.
     #[must_use]
     pub fn of(raft: &Raft) -> Self {
         let log = raft.log();
@@ -44,63 +44,68 @@ impl InvariantState {
     }
 }
 
-/// What a leader counts of another node: the index up to which that one's log is known to match, and
-/// the last round that it answered. Whoever sees both nodes can tell whether it is so.
+/// Returns the match index and the last acknowledged heartbeat round that a leader has recorded for `peer`,
+/// so that tests can compare them with the peer's real state. Returns `None` if `raft` is not the leader or
+/// does not track `peer`.
 #[must_use]
 pub fn counted_of(raft: &Raft, peer: Member) -> Option<(LogIndex, u64)> {
     raft.leading()?.counted_of(peer)
 }
 
-/// Holds of every state.
+/// Asserts the invariants that hold in every state.
 ///
 /// # Panics
-/// If it does not: the node must stop before it does harm.
+/// If an invariant is violated. The node must stop before it does any damage.
 pub fn check(raft: &Raft) {
     let log = raft.log();
     let (applied, committed, last) = (log.applied(), log.committed(), log.last());
-    assert!(applied <= committed, "applied {applied}, committed {committed}");
-    assert!(committed <= last.index, "committed {committed}, last entry {}", last.index);
-    assert!(log.stable() <= last.index, "durable to {}, last entry {}", log.stable(), last.index);
+    assert!(applied <= committed, "applied index {applied} exceeds commit index {committed}");
+    assert!(committed <= last.index, "commit index {committed} exceeds last index {}", last.index);
+    assert!(log.stable() <= last.index, "durable index {} exceeds last index {}", log.stable(), last.index);
     let snapshot = raft.snapshot().map_or(LogIndex::ZERO, |snapshot| snapshot.index);
-    assert!(
-        log.base().index <= snapshot,
-        "the log begins after {}, the snapshot {snapshot}",
-        log.base().index
-    );
-    assert!(snapshot <= applied, "snapshot {snapshot}, applied {applied}");
-    assert!(last.term <= raft.term(), "an entry of term {} in term {}", last.term, raft.term());
+    assert!(log.base().index <= snapshot, "log base {} exceeds snapshot index {snapshot}", log.base().index);
+    assert!(snapshot <= applied, "snapshot index {snapshot} exceeds applied index {applied}");
+    assert!(last.term <= raft.term(), "last entry's term {} exceeds current term {}", last.term, raft.term());
     let durable = raft.core.durable.hard_state;
-    assert!(durable.term <= raft.term(), "durable term {} in term {}", durable.term, raft.term());
+    assert!(
+        durable.term <= raft.term(),
+        "durable term {} exceeds current term {}",
+        durable.term,
+        raft.term()
+    );
     if let Role::Follower(follower) = &raft.role {
         follower.check();
     }
     if let Role::Leader(_) = &raft.role {
         let local = Some(raft.config().member);
-        assert_eq!(raft.hard_state().voted_for, local, "a leader voted for itself");
-        assert!(log.voters().contains(raft.config().member), "a leader has a vote, and never removes itself");
-        assert_eq!(durable, raft.hard_state(), "a leader's term and vote are durable");
-        assert_eq!(last.term, raft.term(), "a leader's log ends in its own term");
+        assert_eq!(raft.hard_state().voted_for, local, "a leader must have voted for itself");
+        assert!(log.voters().contains(raft.config().member), "a leader must be a voter");
+        assert_eq!(durable, raft.hard_state(), "a leader's term and vote must be durable");
+        assert_eq!(last.term, raft.term(), "a leader's last entry must be from its current term");
     }
 }
 
-/// Holds from a state to each later one of the same boot.
+/// Asserts the invariants that relate a state to any later state of the same process.
 ///
 /// # Panics
-/// If it does not.
+/// If an invariant is violated.
 pub fn check_step(before: &InvariantState, after: &InvariantState) {
-    assert!(before.term <= after.term, "the term falls from {} to {}", before.term, after.term);
-    assert!(before.committed <= after.committed, "the commit index falls");
-    assert!(before.applied <= after.applied, "the applied index falls");
+    assert!(before.term <= after.term, "the term decreased from {} to {}", before.term, after.term);
+    assert!(before.committed <= after.committed, "the commit index decreased");
+    assert!(before.applied <= after.applied, "the applied index decreased");
     if before.term == after.term {
         let kept = before.voted_for.is_none() || before.voted_for == after.voted_for;
-        assert!(kept, "the vote of term {} changes: {before:?} to {after:?}", before.term);
+        assert!(kept, "the vote changed within term {}: {before:?} to {after:?}", before.term);
         let led = before.role == RoleName::Leader && after.role == RoleName::Leader;
         let append_only = !led || before.last_index <= after.last_index;
-        assert!(append_only, "a leader removed entries of its log (section 5.3)");
+        assert!(append_only, "a leader removed entries from its log (paper section 5.3)");
         let to_leader = before.role != RoleName::Leader && after.role == RoleName::Leader;
-        // A pre-candidate too, by late votes of its last try in the same term.
+        // A pre-candidate can also win, through late votes from its previous attempt in the same term.
         let asks = matches!(before.role, RoleName::Candidate | RoleName::PreCandidate);
         let has_asked = asks && before.voted_for.is_some();
-        assert!(!to_leader || has_asked, "only a candidate is elected: {before:?} to {after:?}");
+        assert!(
+            !to_leader || has_asked,
+            "a node became leader without being a candidate: {before:?} to {after:?}"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Leaders: replication, commitment, heartbeats, and handing over.
+//! The leader role: log replication, commitment and heartbeats.
 
 use std::collections::BTreeMap;
 
@@ -21,31 +21,33 @@ use crate::wire::peer::{
     InstallSnapshotResponse, Message, ReadIndex, ReadIndexResponse, TimeoutNow,
 };
 
-/// A leader's own state: "volatile state on leaders" (Figure 2), and its rounds.
+/// The state of a leader: the "volatile state on leaders" of Figure 2, plus heartbeat rounds.
 ///
-/// Invariants: `progress` holds every other member to whom something is sent, and says who of them votes by the last
-/// configuration; `no_op` is the index of the first entry of the leader's own term, and nothing is committed by
-/// counting below it (section 5.4.2).
+/// Invariants: `progress` has an entry for every other member that the leader sends to, and marks the voters
+/// of the latest configuration. `no_op` is the index of the first entry of this leader's term; earlier
+/// entries are never committed by counting replicas (section 5.4.2).
 #[derive(Debug)]
 pub(super) struct Leader {
     pub(super) progress: BTreeMap<Member, Progress>,
     rounds: Rounds,
     heartbeat_deadline: Instant,
-    /// By when followers to whom nothing is under way hear what was committed last.
+    /// When to send the latest commit index to followers that have no entries in flight.
     commit_deadline: Instant,
-    /// What was committed at the last few heartbeats, and when the next one is. Rounds for reads come between.
+    /// The commit index at each of the last three heartbeat intervals, oldest first. Extra rounds started for
+    /// reads do not count.
     committed_before: [LogIndex; 3],
-    judgement_deadline: Instant,
+    readiness_deadline: Instant,
     no_op: LogIndex,
     term: Term,
-    /// How it was won; taken when the first entry of the term commits and it is logged.
+    /// The timings of the election. Taken and reported when the first entry of the term commits.
     timeline: Option<Timeline>,
     pub(super) transfer: Option<Transfer>,
 }
 
 impl Leader {
-    /// "Upon election": begins with an entry that does nothing (section 8), since it may only
-    /// commit entries of its own term by counting, and with them all before.
+    /// Creates the state of a newly elected leader and appends a no-op entry (section 8). A leader can only
+    /// commit entries of its current term by counting replicas, and committing the no-op also commits all
+    /// earlier entries.
     pub(super) fn new(core: &mut Core, now: Instant, timeline: Timeline) -> Self {
         let mut leader = Self {
             progress: BTreeMap::new(),
@@ -53,7 +55,7 @@ impl Leader {
             heartbeat_deadline: now,
             commit_deadline: now,
             committed_before: [LogIndex::ZERO; 3],
-            judgement_deadline: now,
+            readiness_deadline: now,
             no_op: core.log.last_index().next(),
             term: core.term(),
             timeline: Some(timeline),
@@ -65,7 +67,7 @@ impl Leader {
         leader
     }
 
-    /// The other voters, by the last configuration.
+    /// Returns the progress of the other voters in the latest configuration.
     fn voters(&self) -> impl Iterator<Item = &Progress> {
         self.progress.values().filter(|progress| progress.is_voter)
     }
@@ -102,37 +104,38 @@ impl Leader {
         self.heartbeat_deadline.min(commit).min(transfer).min(quorum_lost)
     }
 
-    /// Gives way after a maximum election timeout without a quorum (thesis 6.2), ends a hand-over
-    /// that takes too long, and makes the next heartbeat due.
+    /// Advances or times out a leadership transfer, and steps down if no quorum has responded within the
+    /// maximum election timeout (thesis 6.2).
     pub(super) fn tick(&mut self, core: &mut Core, now: Instant) -> Transition {
         self.tick_transfer(core, now);
         let has_quorum = self.has_fresh_quorum(now, core.config.election_max);
         if has_quorum { Transition::Stay } else { Transition::Follower }
     }
 
-    /// Whether a majority was heard to follow this leader within `window`.
+    /// Returns whether this leader has heard from a majority within `window`.
     pub(super) fn has_fresh_quorum(&self, now: Instant, window: Duration) -> bool {
         now.since(self.heard_quorum_at()) < window
     }
 
-    /// When a majority was last heard, this node always among it.
+    /// Returns the latest time at which a majority, including this node, was known to follow this leader.
     fn heard_quorum_at(&self) -> Instant {
         let heard = self.voters().map(|progress| progress.heard_at);
         quorum::reached(heard.chain([Instant::MAX]))
     }
 
-    /// A follower answered what this leader sent in this term, and not in a round. On a slow link or at
-    /// a slow disk many entries lie ahead of a heartbeat, and its answer may take longer than this
-    /// leader is patient, though others come all the time. That they came says enough here, where only
-    /// patience depends on it; what a read is told depends on rounds alone.
+    /// Records an AppendEntries or InstallSnapshot response as contact with a follower.
+    ///
+    /// On a slow link or disk, a heartbeat queues behind many entries, so its response may miss the quorum
+    /// timeout even though other responses keep arriving. Counting those responses is safe because it only
+    /// affects when the leader steps down. Reads are confirmed by heartbeat rounds alone.
     pub(super) fn note_response(&mut self, now: Instant, from: Member) {
         if let Some(progress) = self.progress.get_mut(&from) {
             progress.note_response(now);
         }
     }
 
-    /// The end of a turn: a round for the reads that wait or because a heartbeat is due, then the
-    /// turn's entries.
+    /// Queues the messages for this turn: a heartbeat round if one is due or reads are waiting, then new
+    /// entries and commit indexes.
     pub(super) fn fill_messages(&mut self, core: &mut Core, now: Instant) {
         if self.wants_round(core, now) {
             self.begin_round(core, now);
@@ -142,7 +145,7 @@ impl Leader {
         self.send_commit(core, now);
     }
 
-    /// Whether `fill_messages` would send anything.
+    /// Returns whether `fill_messages` would send anything.
     pub(super) fn has_work(&self, core: &Core, now: Instant) -> bool {
         let is_due = now >= self.commit_deadline;
         let wants = |progress: &Progress| {
@@ -156,8 +159,8 @@ impl Leader {
         is_read_ready || now >= self.heartbeat_deadline
     }
 
-    /// Once an entry of its own is committed; until then earlier leaders may have committed more than
-    /// this one knows of (section 8).
+    /// Returns whether the leader has committed an entry of its current term. Until then, its commit index
+    /// may be behind that of an earlier leader, so it cannot serve reads (section 8).
     pub(super) fn may_read(&self, core: &Core) -> bool {
         core.log.committed() >= self.no_op
     }
@@ -166,9 +169,9 @@ impl Leader {
         let committed = core.log.committed();
         let read_index = self.may_read(core).then_some(committed);
         let round = self.rounds.begin(now, read_index);
-        if now >= self.judgement_deadline {
-            self.judgement_deadline = now + core.config.heartbeat;
-            // A round trip may take as long as a heartbeat.
+        if now >= self.readiness_deadline {
+            self.readiness_deadline = now + core.config.heartbeat;
+            // Compare with an older commit index, because a round trip may take a whole heartbeat interval.
             let [oldest, before, last] = self.committed_before;
             self.committed_before = [before, last, committed];
             self.progress.values_mut().for_each(|progress| progress.note_whether_ready(oldest));
@@ -181,7 +184,7 @@ impl Leader {
             let heartbeat = Heartbeat { term: core.term(), commit, round };
             core.outbox.send(*id, Message::Heartbeat(heartbeat));
         }
-        self.confirm_rounds(core); // a leader without followers is a majority
+        self.confirm_rounds(core); // a single voter is a majority by itself
     }
 
     fn wants_append(core: &Core, progress: &Progress) -> bool {
@@ -190,8 +193,8 @@ impl Leader {
         progress.may_have_lost || (may_send(core, progress) && (has_entries || is_probe))
     }
 
-    /// At most one AppendEntries for each follower and turn, with all that fits; the rest follows
-    /// within the follower's [window](super::window).
+    /// Queues at most one AppendEntries per follower, with as many entries as fit in the follower's
+    /// [window](super::window). The remaining entries are sent in later turns.
     fn fill_appends(&mut self, core: &mut Core) {
         for (id, progress) in &mut self.progress {
             if !Self::wants_append(core, progress) {
@@ -200,13 +203,13 @@ impl Leader {
             let prev_log_index = progress.next_index().prev();
             let Some(prev_log_term) = core.log.term_at(prev_log_index) else {
                 let snapshot =
-                    core.durable.snapshot.as_ref().expect("only what a snapshot has is not in the log");
+                    core.durable.snapshot.as_ref().expect("a snapshot covers every compacted entry");
                 progress.begin_snapshot(snapshot.index);
                 continue;
             };
             let mut entries = match may_send(core, progress) {
                 true => core.log.entries_from(progress.next_index(), progress.window.available(&core.config)),
-                false => Vec::new(), // only to find out whether the full window was lost
+                false => Vec::new(), // an empty message detects whether the entries in flight were lost
             };
             if !progress.is_voter {
                 entries.retain(|entry| entry.index <= core.log.committed());
@@ -222,13 +225,13 @@ impl Leader {
         }
     }
 
-    /// Who takes nothing of its snapshot is sent the last one, if it comes back: so an older one need not be kept.
+    /// Switches stalled followers to the latest snapshot, so that older snapshots need not be kept for them.
     fn renew_snapshots(&mut self, core: &Core, now: Instant) {
         let Some(last) = &core.durable.snapshot else { return };
         for progress in self.progress.values_mut() {
             let is_older =
                 matches!(progress.state(), ProgressState::Snapshot { index, .. } if index < last.index);
-            if is_older && !progress.is_moving(&core.config, now) {
+            if is_older && !progress.is_responsive(&core.config, now) {
                 progress.begin_snapshot(last.index);
             }
         }
@@ -254,19 +257,20 @@ impl Leader {
                 if prev_log_index <= last_index =>
             {
                 let hint = Position { index: hint_index, term: hint_term };
-                // Nothing is known of what lies below the log's base: a snapshot must go there.
+                // Entries below the log's base are compacted, so a follower that needs them will get a
+                // snapshot.
                 let next_index = match hint_index < core.log.base().index {
                     true => hint_index.next(),
                     false => core.log.last_possible_match(hint).index.next(),
                 };
                 progress.on_conflict(prev_log_index, next_index);
             }
-            _ => core.violation(from, "an acknowledgement of what was never sent"),
+            _ => core.violation(from, "a response for entries that were never sent"),
         }
     }
 
-    /// A follower tells how far it is with a snapshot. It matches up to its index when it is
-    /// installed durably, and not before.
+    /// Handles a follower's snapshot progress. Its match index advances to the snapshot's index only once the
+    /// snapshot is durably installed.
     pub(super) fn on_install_snapshot_response(
         &mut self,
         core: &mut Core,
@@ -285,11 +289,13 @@ impl Leader {
                     self.continue_transfer(core, now);
                 }
             }
-            InstallResult::Installed => core.violation(from, "a snapshot that was never sent"),
+            InstallResult::Installed => {
+                core.violation(from, "an acknowledgement of a snapshot that was never sent")
+            }
         }
     }
 
-    /// The followers to whom a snapshot is to be sent.
+    /// Returns the followers that need a snapshot.
     pub(super) fn snapshot_receivers(&self, core: &Core) -> impl Iterator<Item = SnapshotReceiver> {
         self.progress.iter().filter_map(|(id, progress)| match progress.state() {
             ProgressState::Snapshot { index, .. } => Some(SnapshotReceiver {
@@ -302,24 +308,24 @@ impl Leader {
         })
     }
 
-    /// So many bytes of its snapshot are under way to a follower.
+    /// Records that `bytes` bytes of snapshot data are in flight to follower `to`.
     pub(super) fn on_chunks(&mut self, to: Member, bytes: usize) {
         if let Some(progress) = self.progress.get_mut(&to) {
             progress.on_chunks(bytes);
         }
     }
 
-    /// How far each follower has come with what is committed. What it acknowledged beyond, it may yet
-    /// have to give up.
+    /// Returns each follower's match index, limited to the commit index. Uncommitted entries do not count,
+    /// because the follower may still have to truncate them.
     pub(super) fn acknowledged(&self, core: &Core) -> impl Iterator<Item = (Member, LogIndex)> {
         let committed = core.log.committed();
         self.progress.iter().map(move |(id, progress)| (*id, progress.match_index().min(committed)))
     }
 
-    /// The lowest index that a follower is known to have, or will have by the snapshot that is being sent:
-    /// the entries after it are still wanted. Who takes nothing does not count.
+    /// Returns the index after which followers still need entries: the lowest match index or, for a follower
+    /// that is receiving a snapshot, that snapshot's index. Stalled and dead followers are ignored.
     pub(super) fn wanted_after(&self, core: &Core, now: Instant) -> LogIndex {
-        let moving = self.progress.values().filter(|progress| progress.is_moving(&core.config, now));
+        let moving = self.progress.values().filter(|progress| progress.is_responsive(&core.config, now));
         let after = moving.map(|progress| match progress.state() {
             ProgressState::Snapshot { index, .. } => index,
             _ => progress.match_index(),
@@ -335,17 +341,17 @@ impl Leader {
         message: HeartbeatResponse,
     ) {
         if message.round == 0 {
-            return; // an answer to a heartbeat of an earlier term
+            return; // a response to a heartbeat from an earlier term
         }
         if message.round > self.rounds.current() {
-            core.violation(from, "an answer to a round that never began");
+            core.violation(from, "a response to a heartbeat round that was never started");
             return;
         }
         let Some(progress) = self.progress.get_mut(&from) else { return };
         progress.acked_round = progress.acked_round.max(message.round);
         progress.heard_at = self.rounds.begun_at(message.round).unwrap_or_default().max(progress.heard_at);
         progress.seen_at = now;
-        progress.window.on_heartbeat_answered(&core.config, now, message.round);
+        progress.window.on_heartbeat_response(&core.config, now, message.round);
         progress.on_heard(last_for(core, progress));
         self.confirm_rounds(core);
     }
@@ -372,19 +378,19 @@ impl Leader {
         }
     }
 
-    /// A follower's reads (thesis 6.4, last paragraph).
+    /// Queues a follower's ReadIndex request for the next heartbeat round (thesis 6.4, last paragraph).
     pub(super) fn on_read_index(&mut self, from: Member, message: ReadIndex) {
         self.rounds.register(ReadOrigin::Remote { follower: from, request: message.request });
     }
 
-    /// This node's own reads.
+    /// Queues a batch of local reads for the next heartbeat round.
     pub(super) fn read_index(&mut self, batch: u64) {
         self.rounds.register(ReadOrigin::Local { batch });
     }
 
-    /// "If there exists an N such that N > commitIndex, a majority of matchIndex[i] ≥ N, and
-    /// log[N].term == currentTerm: set commitIndex = N" (Figure 2, sections 5.3 and 5.4). This
-    /// node counts with what is on its own disk.
+    /// "If there exists an N such that N > commitIndex, a majority of matchIndex[i] ≥ N, and log[N].term ==
+    /// currentTerm: set commitIndex = N" (Figure 2, sections 5.3 and 5.4). The leader counts itself only for
+    /// entries that are on its disk.
     pub(super) fn advance_commit(&mut self, core: &mut Core, now: Instant) {
         let matched = self.voters().map(Progress::match_index);
         let reached = quorum::reached(matched.chain([core.log.stable()]));
@@ -402,8 +408,8 @@ impl Leader {
         }
     }
 
-    /// Tells followers what they would not [hear soon](owed_commit) otherwise. The heartbeats are of no
-    /// round: they ask for no answer.
+    /// Sends the commit index to each follower that [needs a separate message](owed_commit) for it. These
+    /// heartbeats have round 0, so followers do not respond.
     pub(super) fn send_commit(&mut self, core: &mut Core, now: Instant) {
         let is_due = now >= self.commit_deadline;
         for (id, progress) in &mut self.progress {
@@ -415,21 +421,22 @@ impl Leader {
         }
     }
 
-    /// A round begins at once: over links that flap, the next heartbeat due may find none again, and
-    /// a leader that is followed would give way for want of answers. If the link replaces another one, an
-    /// order to campaign may have been lost with that.
+    /// Handles a new link by making a heartbeat due immediately. A flapping link may be down again at the
+    /// next regular heartbeat, and a healthy leader would then step down for lack of responses. Also resends
+    /// a pending TimeoutNow, which may have been lost with the previous link.
     pub(super) fn on_link_up(&mut self, core: &mut Core, now: Instant, peer: Member) {
         self.heartbeat_deadline = self.heartbeat_deadline.min(now);
         if let Some(progress) = self.progress.get_mut(&peer) {
             progress.on_link_up(&core.config, now);
         }
-        if self.has_ordered(peer) {
+        if self.has_sent_timeout_now(peer) {
             core.outbox.send(peer, Message::TimeoutNow(TimeoutNow { term: core.term() }));
         }
     }
 
-    /// What was under way may be lost. A hand-over to this peer is over: unless its order was
-    /// confirmed it cannot win, and if it was, this node hears the new term soon.
+    /// Handles a lost link: messages in flight may be lost, and a leadership transfer to `peer` is abandoned.
+    /// If the transfer was not confirmed, the target will not campaign. If it was, this node will soon see
+    /// the new term.
     pub(super) fn on_link_down(&mut self, peer: Member) {
         if let Some(progress) = self.progress.get_mut(&peer) {
             progress.on_link_down();
@@ -439,14 +446,14 @@ impl Leader {
         }
     }
 
-    /// The process of a follower is dead.
+    /// Records that a follower's process has died.
     pub(super) fn on_peer_dead(&mut self, peer: Member) {
         if let Some(progress) = self.progress.get_mut(&peer) {
             progress.on_dead();
         }
     }
 
-    /// Bytes of entries under way to the follower to whom most are.
+    /// Returns the largest number of entry bytes in flight to any one follower.
     pub(super) fn in_flight_bytes(&self) -> usize {
         self.progress.values().map(|progress| progress.window.in_flight_bytes()).max().unwrap_or(0)
     }
@@ -455,8 +462,8 @@ impl Leader {
         self.progress.get(&peer).map(|progress| (progress.match_index(), progress.acked_round))
     }
 
-    /// Leadership is over: whoever waits for a read index must ask again.
-    pub(super) fn give_way(self, core: &mut Core) {
+    /// Steps down and fails all pending reads, so that they are retried with the next leader.
+    pub(super) fn step_down(self, core: &mut Core) {
         let term = core.term();
         core.events.push(RaftEvent::SteppingDown { from: self.term, to: term });
         for reader in self.rounds.abandon() {
@@ -464,32 +471,36 @@ impl Leader {
                 ReadOrigin::Local { batch } => core.reads.push(ReadState { batch, read_index: None }),
                 ReadOrigin::Remote { follower, request } => {
                     let response = ReadIndexResponse { term, request, read_index: None };
-                    core.speak(follower, Message::ReadIndexResponse(response));
+                    core.send_in_term(follower, Message::ReadIndexResponse(response));
                 }
             }
         }
     }
 }
 
-/// Entries of earlier terms are committed by one of this term only (Figure 8).
+/// Returns whether the entry at `index` is from the current term. Entries from earlier terms are only
+/// committed indirectly (Figure 8).
 fn may_commit(core: &Core, index: LogIndex) -> bool {
     core.log.term_at(index) == Some(core.term())
 }
 
-/// The last entry that may be sent to a member: to one that does not vote, the last that is committed.
+/// Returns the last index that may be sent to a member. Non-voters only receive committed entries.
 fn last_for(core: &Core, progress: &Progress) -> LogIndex {
     if progress.is_voter { core.log.last_index() } else { core.log.committed() }
 }
 
-/// Whether the next entries may be sent within the follower's window.
+/// Returns whether the follower's state and window allow sending its next entry.
 fn may_send(core: &Core, progress: &Progress) -> bool {
     let entry = core.log.entry(progress.next_index());
     progress.may_send(&core.config, entry.map_or(0, |entry| entry.encoded().len()))
 }
 
-/// The commit index that a follower must be told by a message of its own, as far as it is known to match.
-/// Its reads wait for it, or it `is_due`: as long as puts follow each other closely, the entries of
-/// the next tell what became of the last, and each costs the leader and its followers a message less.
+/// Returns the commit index to send to a follower in a separate message, limited to its match index, or
+/// `None` if no message is needed.
+///
+/// A message is needed if the follower's reads are waiting for the index, or if it `is_due` and no entries
+/// are in flight. Under steady writes the next AppendEntries carries the commit index, which saves one
+/// message per write.
 fn owed_commit(core: &Core, progress: &Progress, is_due: bool) -> Option<LogIndex> {
     let commit = core.log.committed().min(progress.match_index());
     let has_waiting_reads = progress.sent_commit < progress.read_index;

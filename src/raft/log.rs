@@ -1,4 +1,4 @@
-//! The log in memory: what Figure 2 calls `log[]`, with `commitIndex` and `lastApplied`.
+//! The in-memory log: `log[]`, `commitIndex` and `lastApplied` in Figure 2 of the Raft paper.
 
 use std::collections::VecDeque;
 
@@ -6,16 +6,16 @@ use super::membership::{Voters, may_follow};
 use crate::types::{ClusterTime, LogIndex, Term};
 use crate::wire::entry::{Configuration, Entry, Member, Payload};
 
-/// The entries above `base`: zero, or an entry that a snapshot stands for.
+/// The log entries after `base`, which is either index 0 or an entry covered by a snapshot.
 ///
-/// Invariants, asserted where they could break:
-/// 1. Entries are contiguous: the first has the index after `base`, each next one the next.
-/// 2. Terms and stamps never fall from an entry to the next.
+/// Invariants, asserted wherever they could break:
+/// 1. Entries are contiguous, starting at the index after `base`.
+/// 2. Terms and timestamps never decrease from one entry to the next.
 /// 3. `base` ≤ `applied` ≤ `committed` ≤ last index.
-/// 4. An entry at or below `committed` is never changed nor removed from the end.
-/// 5. `stable` ≤ last index, and what lies at or below it is on this node's disk.
-/// 6. `held_bytes` is the size of all entries, `uncommitted_bytes` of those above `committed`.
-/// 7. `configured_at` has the indexes of all configurations that are held, and `voters` are those of the last one.
+/// 4. An entry at or below `committed` is never changed or truncated.
+/// 5. `stable` ≤ last index, and all entries up to `stable` are on this node's disk.
+/// 6. `held_bytes` is the size of all entries, and `uncommitted_bytes` that of the entries above `committed`.
+/// 7. `configured_at` lists the index of every configuration entry, and `voters` matches the latest one.
 #[derive(Clone, Debug)]
 pub struct Log {
     entries: VecDeque<Entry>,
@@ -26,19 +26,20 @@ pub struct Log {
     stable: LogIndex,
     held_bytes: usize,
     uncommitted_bytes: usize,
-    /// The configuration as of `base`, and the index of its entry if that was here, else of the base.
+    /// The configuration in effect at `base`. `base_configured_at` is the index of its entry, or of the
+    /// snapshot that it came from.
     base_configuration: Option<Configuration>,
     base_configured_at: LogIndex,
     configured_at: Vec<LogIndex>,
     voters: Voters,
-    /// Rises whenever there is another configuration, or one is committed.
+    /// Incremented whenever a configuration is appended, truncated or committed.
     configuration_version: u64,
-    /// What a reset removed, to be freed a few at a time.
+    /// Entries removed by a reset. They are freed gradually, so that the event loop does not stall.
     discarded: VecDeque<Entry>,
 }
 
-/// An entry's index and term. By the Log Matching Property (section 5.3) two logs that have one
-/// position in common are equal up to it.
+/// An entry's index and term. By the Log Matching Property (section 5.3), two logs that share a position are
+/// identical up to that position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Position {
     /// Index of the entry.
@@ -47,33 +48,35 @@ pub struct Position {
     pub term: Term,
 }
 
-/// Why entries of a leader were not appended.
+/// The reason that a leader's entries were not appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mismatch {
-    /// There is no entry like `prev`. Nothing above `hint` can match the sender's log there.
+    /// The log has no entry that matches `prev`. No entry above `hint` can match the leader's log up to
+    /// `prev`.
     Conflict {
-        /// The highest position of ours that may match.
+        /// The highest local position that could match the leader's log.
         hint: Position,
     },
-    /// The entries would change what is committed: the sender breaks the protocol.
+    /// The entries would change committed entries or break a log invariant, so the sender is violating the
+    /// protocol.
     Contradiction,
 }
 
 impl Log {
-    /// A log as storage recovered it. Nothing of it is known to be committed.
+    /// Builds a log from the entries that storage recovered. The commit index starts at 0.
     ///
     /// # Panics
-    /// If the entries are not contiguous from 1 on or their terms fall, which storage excludes.
+    /// If the entries are not contiguous from index 1 or their terms decrease. Storage rules out both.
     #[must_use]
     pub fn recover(entries: Vec<Entry>) -> Self {
         Self::recover_after(Position::default(), ClusterTime::ZERO, None, entries)
     }
 
-    /// A log as storage recovered it after a snapshot whose last entry is `base`, with this stamp and this
-    /// configuration. All that the snapshot stands for is committed, and applied.
+    /// Builds a log from a snapshot and the entries that follow it. `base` is the snapshot's last entry;
+    /// everything up to it counts as committed and applied.
     ///
     /// # Panics
-    /// If the entries are not contiguous after `base` or their terms fall.
+    /// If the entries are not contiguous after `base` or their terms decrease.
     #[must_use]
     pub fn recover_after(
         base: Position,
@@ -104,13 +107,17 @@ impl Log {
         log
     }
 
-    /// Removes the oldest entry, if it is at or below `upto`; frees a discarded one instead while
-    /// there are any. Gives its bytes, if there was one.
+    /// Frees one entry and returns its size: a discarded entry if there is one, otherwise the oldest entry if
+    /// its index is at most `upto`. Returns `None` if there is nothing to free.
     ///
     /// # Panics
-    /// If an entry to be removed is not applied here, or not on this node's disk.
+    /// If `upto` is beyond the applied index or the durable index.
     pub fn compact_one(&mut self, upto: LogIndex) -> Option<usize> {
-        assert!(upto <= self.applied.min(self.stable), "to be compacted to {upto}, applied {}", self.applied);
+        assert!(
+            upto <= self.applied.min(self.stable),
+            "cannot compact to {upto}, which is not both durable and applied (applied index {})",
+            self.applied
+        );
         if let Some(entry) = self.discarded.pop_front() {
             return Some(entry.encoded().len());
         }
@@ -126,18 +133,22 @@ impl Log {
         Some(bytes)
     }
 
-    /// Begins anew after a snapshot whose last entry is `base`: whatever was held conflicts with it
-    /// or lies before it.
+    /// Discards all entries and restarts the log after a snapshot whose last entry is `base`.
     ///
     /// # Panics
-    /// If that entry is committed here already: then nothing needs to be replaced.
+    /// If `base` is already committed, in which case the snapshot is not needed.
     pub fn reset(&mut self, base: Position, base_timestamp: ClusterTime, configuration: Configuration) {
-        assert!(base.index > self.committed, "snapshot {}, {} committed", base.index, self.committed);
+        assert!(
+            base.index > self.committed,
+            "snapshot index {} is not beyond commit index {}",
+            base.index,
+            self.committed
+        );
         let discarded = std::mem::take(&mut self.entries);
         let recovered = Self::recover_after(base, base_timestamp, Some(configuration), Vec::new());
         let before = std::mem::replace(self, recovered);
         self.configuration_version = before.configuration_version + 1;
-        // There may be millions: the fewer ones move.
+        // There may be millions of entries, so move the shorter queue into the longer one.
         let mut both = [before.discarded, discarded];
         both.sort_by_key(VecDeque::len);
         let [fewer, more] = both;
@@ -145,13 +156,14 @@ impl Log {
         self.discarded.extend(fewer);
     }
 
-    /// The last configuration, which counts; none before entry 1.
+    /// Returns the latest configuration, which is in effect even if uncommitted. Returns `None` before the
+    /// log has its first entry.
     #[must_use]
     pub fn configuration(&self) -> Option<&Configuration> {
         self.configuration_at(self.last_index())
     }
 
-    /// The configuration as of the entry at `index`, which is not below the base.
+    /// Returns the configuration in effect at `index`, which must not be below the base.
     #[must_use]
     pub fn configuration_at(&self, index: LogIndex) -> Option<&Configuration> {
         let last = self.configured_at.iter().rev().find(|at| **at <= index);
@@ -165,31 +177,31 @@ impl Log {
         }
     }
 
-    /// Index of the last configuration, or of the snapshot that it came with.
+    /// Returns the index of the latest configuration's entry, or of the snapshot that it came from.
     #[must_use]
     pub fn configured_at(&self) -> LogIndex {
         self.configured_by(self.last_index())
     }
 
-    /// The same as of the entry at `index`.
+    /// Returns the index of the entry or snapshot that holds the configuration in effect at `index`.
     #[must_use]
     pub fn configured_by(&self, index: LogIndex) -> LogIndex {
         self.configured_at.iter().rev().find(|at| **at <= index).copied().unwrap_or(self.base_configured_at)
     }
 
-    /// Who votes, by the last configuration.
+    /// Returns the voters of the latest configuration.
     #[must_use]
     pub fn voters(&self) -> &Voters {
         &self.voters
     }
 
-    /// Whether the last configuration is not known to be committed.
+    /// Returns whether the latest configuration is not yet known to be committed.
     #[must_use]
     pub fn has_uncommitted_configuration(&self) -> bool {
         self.configured_at.last().is_some_and(|at| *at > self.committed)
     }
 
-    /// The last configuration that is known to be committed, and all later ones.
+    /// Returns the latest committed configuration, followed by all later ones.
     pub fn configurations(&self) -> impl Iterator<Item = &Configuration> {
         let later = self.configured_at.iter().filter(|at| **at > self.committed);
         self.configuration_at(self.committed)
@@ -209,7 +221,8 @@ impl Log {
         indexes.filter_map(|index| Some((index, self.configuration_at(index)?)))
     }
 
-    /// All members that have come by one of [these](Log::configurations).
+    /// Returns the members of the [committed and later configurations](Log::configurations), sorted and
+    /// without duplicates.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
         let mut members: Vec<Member> = self.configurations().flat_map(Configuration::members).collect();
@@ -218,7 +231,7 @@ impl Log {
         members
     }
 
-    /// Rises whenever one of [these](Log::configurations) has come or gone.
+    /// Returns a counter that increases whenever [`Log::configurations`] changes.
     #[must_use]
     pub fn configuration_version(&self) -> u64 {
         self.configuration_version
@@ -229,25 +242,26 @@ impl Log {
         self.configuration_version += 1;
     }
 
-    /// Whether entries that were removed wait to be freed.
+    /// Returns whether entries discarded by a reset are still waiting to be freed.
     #[must_use]
     pub fn has_discarded(&self) -> bool {
         !self.discarded.is_empty()
     }
 
-    /// Bytes of all entries.
+    /// Returns the total encoded size of the entries in the log.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.held_bytes
     }
 
-    /// Position of the entry before the first that is held.
+    /// Returns the position just before the first entry in memory.
     #[must_use]
     pub fn base(&self) -> Position {
         self.base
     }
 
-    /// The stamp of the entry at `index`; `None` where [`Log::term_at`] gives none.
+    /// Returns the timestamp of the entry at `index`, or `None` if `index` is below the base or beyond the
+    /// last entry.
     #[must_use]
     pub fn timestamp_at(&self, index: LogIndex) -> Option<ClusterTime> {
         if index == self.base.index {
@@ -256,64 +270,64 @@ impl Log {
         self.entry(index).map(|entry| entry.timestamp)
     }
 
-    /// Position of the last entry.
+    /// Returns the position of the last entry, or the base if the log is empty.
     #[must_use]
     pub fn last(&self) -> Position {
         let last = self.entries.back();
         last.map_or(self.base, |entry| Position { index: entry.index, term: entry.term })
     }
 
-    /// Index of the last entry.
+    /// Returns the index of the last entry, or of the base if the log is empty.
     #[must_use]
     pub fn last_index(&self) -> LogIndex {
         self.last().index
     }
 
-    /// Index of the first entry that is held, or the one that would be.
+    /// Returns the index after the base: that of the first entry in memory, if there is one.
     #[must_use]
     pub fn first_index(&self) -> LogIndex {
         self.base.index.next()
     }
 
-    /// Stamp of the last entry.
+    /// Returns the timestamp of the last entry, or of the base if the log is empty.
     #[must_use]
     pub fn last_timestamp(&self) -> ClusterTime {
         self.entries.back().map_or(self.base_timestamp, |entry| entry.timestamp)
     }
 
-    /// Highest index known to be committed.
+    /// Returns the highest index known to be committed.
     #[must_use]
     pub fn committed(&self) -> LogIndex {
         self.committed
     }
 
-    /// Highest index that was given out to be applied.
+    /// Returns the highest index handed to the state machine.
     #[must_use]
     pub fn applied(&self) -> LogIndex {
         self.applied
     }
 
-    /// Highest index that is on this node's disk.
+    /// Returns the highest index that is durable on this node's disk.
     #[must_use]
     pub fn stable(&self) -> LogIndex {
         self.stable
     }
 
-    /// Bytes of the entries that are not committed.
+    /// Returns the total encoded size of the uncommitted entries.
     #[must_use]
     pub fn uncommitted_bytes(&self) -> usize {
         self.uncommitted_bytes
     }
 
-    /// The entry at `index`, if it is held.
+    /// Returns the entry at `index`, if it is in memory.
     #[must_use]
     pub fn entry(&self, index: LogIndex) -> Option<&Entry> {
         let offset = index.0.checked_sub(self.first_index().0)?;
         self.entries.get(usize::try_from(offset).ok()?)
     }
 
-    /// The term of the entry at `index`; `None` if it lies beyond either end. (Never a zero that
-    /// could match another log's missing entry.)
+    /// Returns the term of the entry at `index`, or `None` if `index` is below the base or beyond the last
+    /// entry. Returning term 0 instead could make two missing entries appear to match.
     #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index == self.base.index {
@@ -322,23 +336,38 @@ impl Log {
         self.entry(index).map(|entry| entry.term)
     }
 
-    /// "Candidate's log is at least as up-to-date as receiver's log" (sections 5.2 and 5.4.1): the
-    /// later last term wins, then the longer log.
+    /// Returns whether the "candidate's log is at least as up-to-date as receiver's log" (sections 5.2 and
+    /// 5.4.1). The last terms are compared first, then the lengths.
     #[must_use]
     pub fn is_up_to_date(&self, candidate: Position) -> bool {
         let local = self.last();
         (candidate.term, candidate.index) >= (local.term, local.index)
     }
 
-    /// Appends one entry after the last.
+    /// Appends an entry to the end of the log.
     ///
     /// # Panics
-    /// If it does not follow it.
+    /// If the entry does not have the next index, or its term or timestamp is lower than the last entry's.
     pub fn append(&mut self, entry: Entry) {
         let last = self.last();
-        assert_eq!(entry.index, last.index.next(), "entry {} after entry {}", entry.index, last.index);
-        assert!(entry.term >= last.term, "entry of term {} after term {}", entry.term, last.term);
-        assert!(entry.timestamp >= self.last_timestamp(), "the stamp of entry {} falls", entry.index);
+        assert_eq!(
+            entry.index,
+            last.index.next(),
+            "entry {} cannot follow entry {}",
+            entry.index,
+            last.index
+        );
+        assert!(
+            entry.term >= last.term,
+            "an entry of term {} cannot follow one of term {}",
+            entry.term,
+            last.term
+        );
+        assert!(
+            entry.timestamp >= self.last_timestamp(),
+            "the timestamp of entry {} is lower than that of the previous entry",
+            entry.index
+        );
         self.held_bytes += entry.encoded().len();
         self.uncommitted_bytes += entry.encoded().len();
         let is_configuration = matches!(entry.payload, Payload::Configuration(_));
@@ -349,11 +378,11 @@ impl Log {
         }
     }
 
-    /// The receiver's steps 2 to 4 of AppendEntries (Figure 2): refuses entries without a match
-    /// for `prev`, removes what conflicts with them, and appends what is new. Gives the index up
-    /// to which this log now equals the sender's: `prev` plus the entries, never more.
+    /// Performs receiver steps 2 to 4 of AppendEntries (Figure 2): checks that the log contains `prev`,
+    /// truncates conflicting entries and appends the new ones. Returns the match index, which is the index of
+    /// `prev` plus the number of entries.
     ///
-    /// `entries` are contiguous after `prev` (the decoder saw to it).
+    /// `entries` must be contiguous after `prev`, which the decoder guarantees.
     pub fn splice(&mut self, prev: Position, entries: Vec<Entry>) -> Result<LogIndex, Mismatch> {
         let match_index = prev.index.plus(entries.len() as u64);
         if prev.index >= self.base.index && self.term_at(prev.index) != Some(prev.term) {
@@ -362,9 +391,9 @@ impl Log {
             }
             return Err(Mismatch::Conflict { hint: self.last_possible_match(prev) });
         }
-        // "If an existing entry conflicts with a new one (same index but different terms), delete
-        // the existing entry and all that follow it": only then. An old or empty message
-        // (a prefix of what we have) must not shorten the log.
+        // "If an existing entry conflicts with a new one (same index but different terms), delete the
+        // existing entry and all that follow it". Truncate only on a conflict: a delayed or empty message
+        // must not shorten the log.
         let is_new =
             |entry: &Entry| entry.index > self.base.index && self.term_at(entry.index) != Some(entry.term);
         let Some(first_new) = entries.iter().position(is_new) else { return Ok(match_index) };
@@ -377,8 +406,9 @@ impl Log {
         Ok(match_index)
     }
 
-    /// Whether `new` may stand from its first index on without breaking invariants 2 and 4, and with configurations that
-    /// may follow each other. Bytes from outside must not reach the assertions of `append`.
+    /// Returns whether `new` can replace the end of the log without breaking invariants 2 and 4 or making an
+    /// invalid configuration change. This keeps input from the network from triggering the assertions in
+    /// `append`.
     fn may_replace_from(&self, new: &[Entry]) -> bool {
         let first = &new[0];
         let before = first.index.prev();
@@ -401,9 +431,9 @@ impl Log {
     }
 
     fn truncate_from(&mut self, index: LogIndex) {
-        assert!(index > self.committed, "entry {index} to be removed, {} committed", self.committed);
+        assert!(index > self.committed, "cannot truncate entry {index} with commit index {}", self.committed);
         while self.last_index() >= index {
-            let removed = self.entries.pop_back().expect("entries above the base are held");
+            let removed = self.entries.pop_back().expect("entries above the base are in memory");
             self.held_bytes -= removed.encoded().len();
             self.uncommitted_bytes -= removed.encoded().len();
         }
@@ -414,9 +444,9 @@ impl Log {
         self.stable = self.stable.min(self.last_index());
     }
 
-    /// The highest position of ours, at or below `other`, whose term does not exceed the other's:
-    /// since terms never fall within a log, nothing above it can match (section 5.3, the last
-    /// paragraphs; one round trip for each term instead of each entry).
+    /// Returns the highest local position whose index and term are both at most those of `other`. Terms never
+    /// decrease within a log, so no later entry can match. This lets the leader find the match with one round
+    /// trip per term instead of one per entry (end of section 5.3).
     #[must_use]
     pub fn last_possible_match(&self, other: Position) -> Position {
         let mut index = other.index.min(self.last_index());
@@ -429,7 +459,8 @@ impl Log {
         self.base
     }
 
-    /// Entries from `from` on, up to `max_bytes` of them but at least one if there is one.
+    /// Returns the entries starting at `from`, up to `max_bytes` in total. The first entry is included even
+    /// if it is larger.
     #[must_use]
     pub fn entries_from(&self, from: LogIndex, max_bytes: usize) -> Vec<Entry> {
         let start = from.0.saturating_sub(self.first_index().0);
@@ -440,24 +471,28 @@ impl Log {
             bytes += entry.encoded().len();
             first || bytes <= max_bytes
         };
-        // Counted first, so that the copies get their place at once.
+        // Count first, so that the vector is allocated only once.
         let count = self.entries.range(start..).take_while(fits).count();
         self.entries.range(start..start + count).cloned().collect()
     }
 
-    /// Raises the commit index; never lowers it.
+    /// Raises the commit index to `index`. A lower `index` is ignored.
     ///
     /// # Panics
-    /// Beyond the last entry.
+    /// If `index` is beyond the last entry.
     pub fn commit_to(&mut self, index: LogIndex) {
-        assert!(index <= self.last_index(), "commit {index} beyond the last entry {}", self.last_index());
+        assert!(
+            index <= self.last_index(),
+            "cannot commit {index}, which is beyond last index {}",
+            self.last_index()
+        );
         if self.configured_at.iter().any(|at| *at > self.committed && *at <= index) {
             self.configuration_version += 1;
         }
         if index <= self.committed {
             return;
         }
-        // After a restart there may be millions below, and few above.
+        // Sum the shorter range. After a restart, millions of entries may be committed in one step.
         let (newly, above) = (index.distance_from(self.committed), self.last_index().distance_from(index));
         self.uncommitted_bytes = match newly <= above {
             true => self.uncommitted_bytes - self.bytes_between(self.committed, index),
@@ -466,30 +501,30 @@ impl Log {
         self.committed = index;
     }
 
-    /// Bytes of the entries after `from`, up to `to`.
+    /// Returns the size of the entries after `from`, up to and including `to`.
     fn bytes_between(&self, from: LogIndex, to: LogIndex) -> usize {
         let entries = (from.0 + 1..=to.0).filter_map(|index| self.entry(LogIndex(index)));
         entries.map(|entry| entry.encoded().len()).sum()
     }
 
-    /// "If commitIndex > lastApplied: increment lastApplied, apply `log[lastApplied]`" (Figure 2):
-    /// gives that entry out.
+    /// Returns the next committed entry and marks it as applied. "If commitIndex > lastApplied: increment
+    /// lastApplied, apply `log[lastApplied]`" (Figure 2).
     pub fn next_to_apply(&mut self) -> Option<Entry> {
         if self.applied == self.committed {
             return None;
         }
         self.applied = self.applied.next();
         let entry = self.entry(self.applied);
-        Some(entry.expect("committed entries above the base are held").clone())
+        Some(entry.expect("committed entries above the base are in memory").clone())
     }
 
-    /// The entries that are not on disk yet.
+    /// Returns the entries that are not yet on disk.
     #[must_use]
     pub fn unstable(&self) -> Vec<Entry> {
         self.entries_from(self.stable.next(), usize::MAX)
     }
 
-    /// Notes that the log is on disk up to `position`, if it still holds that entry.
+    /// Records that the log is durable up to `position`, unless that entry has since been truncated.
     pub fn stable_to(&mut self, position: Position) {
         if self.term_at(position.index) == Some(position.term) {
             self.stable = self.stable.max(position.index);
@@ -524,29 +559,29 @@ mod tests {
     }
 
     #[test]
-    fn splice_of_what_is_there_already_changes_nothing() {
+    fn splice_of_existing_entries_changes_nothing() {
         let mut log = log(&[0, 1, 1, 2]);
         assert_eq!(log.splice(position(1, 0), vec![entry(2, 1), entry(3, 1)]), Ok(LogIndex(3)));
-        assert_eq!(log.splice(position(2, 1), vec![]), Ok(LogIndex(2)), "a heartbeat's prefix");
+        assert_eq!(log.splice(position(2, 1), vec![]), Ok(LogIndex(2)), "an empty message matches at `prev`");
         assert_eq!(terms(&log), [0, 1, 1, 2]);
     }
 
     #[test]
-    fn splice_with_a_conflict_removes_it_and_all_that_follow() {
+    fn splice_truncates_from_the_first_conflict() {
         let mut log = log(&[0, 1, 1, 1]);
         assert_eq!(log.splice(position(2, 1), vec![entry(3, 2)]), Ok(LogIndex(3)));
         assert_eq!(terms(&log), [0, 1, 2]);
-        assert_eq!(log.stable(), LogIndex(2), "what replaced the durable entry is not durable yet");
+        assert_eq!(log.stable(), LogIndex(2), "the replacement entry is not durable yet");
     }
 
     #[test]
-    fn splice_without_a_match_gives_the_last_possible_one() {
+    fn splice_without_a_match_returns_a_hint() {
         let mut log = log(&[0, 1, 1, 4, 4]);
         let hint = |log: &mut Log, prev| match log.splice(prev, vec![]) {
             Err(Mismatch::Conflict { hint }) => hint,
             other => panic!("{other:?}"),
         };
-        assert_eq!(hint(&mut log, position(9, 4)), position(5, 4), "beyond the end");
+        assert_eq!(hint(&mut log, position(9, 4)), position(5, 4), "`prev` is beyond the end of the log");
         assert_eq!(hint(&mut log, position(5, 2)), position(3, 1), "terms above 2 cannot match");
         assert_eq!(hint(&mut log, position(5, 0)), position(1, 0));
     }
@@ -561,7 +596,7 @@ mod tests {
     }
 
     #[test]
-    fn splice_of_what_no_leader_appends_is_a_contradiction() {
+    fn splice_of_invalid_entries_is_a_contradiction() {
         let timestamped =
             |index, timestamp, payload| Entry::new(LogIndex(index), Term(2), ClusterTime(timestamp), payload);
         let command = || Payload::Command(Bytes::from_static(b"x"));
@@ -588,7 +623,7 @@ mod tests {
         assert_eq!(log.splice(position(2, 2), vec![timestamped(3, 7, command())]), Ok(LogIndex(3)));
     }
 
-    /// Terms 0, 1, 1, 2 with all committed and applied, compacted up to entry 3.
+    /// Returns a log with terms 0, 1, 1, 2 that is fully applied and compacted up to entry 3.
     fn compacted() -> Log {
         let mut log = log(&[0, 1, 1, 2]);
         log.commit_to(LogIndex(4));
@@ -598,16 +633,16 @@ mod tests {
     }
 
     #[test]
-    fn compacted_log_knows_the_term_of_its_base_and_of_nothing_below() {
+    fn compacted_log_has_no_terms_below_its_base() {
         let log = compacted();
         assert_eq!((log.first_index(), log.last_index()), (LogIndex(4), LogIndex(4)));
         let known: Vec<_> = (0..6).map(|index| log.term_at(LogIndex(index)).map(|term| term.0)).collect();
-        assert_eq!(known, [None, None, None, Some(1), Some(2), None], "never a zero that could match");
+        assert_eq!(known, [None, None, None, Some(1), Some(2), None], "missing entries have no term");
         assert_eq!(log.held_bytes(), log.entry(LogIndex(4)).unwrap().encoded().len());
     }
 
     #[test]
-    fn compacted_log_takes_what_overlaps_it_and_deletes_nothing() {
+    fn compacted_log_accepts_entries_that_overlap_its_base() {
         let mut log = compacted();
         assert_eq!(log.splice(position(1, 0), vec![entry(2, 1)]), Ok(LogIndex(2)));
         let overlapping = vec![entry(2, 1), entry(3, 1), entry(4, 2), entry(5, 2)];
@@ -617,7 +652,7 @@ mod tests {
     }
 
     #[test]
-    fn compacted_to_its_tip_the_log_still_has_a_last_position() {
+    fn fully_compacted_log_still_has_a_last_position() {
         let mut log = compacted();
         while log.compact_one(LogIndex(4)).is_some() {}
         assert_eq!(log.last(), position(4, 2));
@@ -625,14 +660,14 @@ mod tests {
     }
 
     #[test]
-    fn reset_leaves_nothing_of_a_divergent_tail() {
+    fn reset_discards_a_divergent_tail() {
         let mut log = log(&[0, 1, 1, 1, 1, 1]);
         let bootstrap = Configuration::bootstrap(ClusterId(1), 1, [(Member::default(), String::new())]);
         log.reset(position(4, 3), ClusterTime(7), bootstrap.unwrap());
         assert_eq!((log.last(), log.base()), (position(4, 3), position(4, 3)));
         assert_eq!((log.stable(), log.committed(), log.applied()), (LogIndex(4), LogIndex(4), LogIndex(4)));
         assert_eq!((log.held_bytes(), log.uncommitted_bytes(), log.last_timestamp()), (0, 0, ClusterTime(7)));
-        assert!(log.next_to_apply().is_none(), "its last entry is not applied again");
+        assert!(log.next_to_apply().is_none(), "the snapshot's last entry is not applied again");
         let freed = (0..).find(|_| log.compact_one(LogIndex(4)).is_none()).unwrap();
         assert_eq!(freed, 6);
     }
@@ -647,7 +682,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_from_under_any_limit_are_contiguous_and_at_least_one() {
+    fn entries_from_returns_a_contiguous_nonempty_batch_for_any_limit() {
         let log = log(&[0, 1, 1, 1, 1]);
         for limit in 0..200 {
             let batch = log.entries_from(LogIndex(2), limit);
@@ -657,11 +692,11 @@ mod tests {
         assert!(log.entries_from(LogIndex(6), 100).is_empty());
         let two =
             log.entries_from(LogIndex(2), usize::MAX)[..2].iter().map(|entry| entry.encoded().len()).sum();
-        assert_eq!(log.entries_from(LogIndex(2), two).len(), 2, "as many as fit");
+        assert_eq!(log.entries_from(LogIndex(2), two).len(), 2, "the batch has as many entries as fit");
     }
 
     #[test]
-    fn uncommitted_bytes_at_rest_are_none() {
+    fn uncommitted_bytes_are_zero_when_everything_is_committed() {
         let mut log = log(&[0, 1, 1]);
         assert!(log.uncommitted_bytes() > 0);
         log.splice(position(2, 1), vec![entry(3, 2), entry(4, 2)]).unwrap();
@@ -670,7 +705,7 @@ mod tests {
     }
 
     #[test]
-    fn apply_gives_each_committed_entry_once_and_in_order() {
+    fn apply_returns_each_committed_entry_once_in_order() {
         let mut log = log(&[0, 1, 1]);
         log.commit_to(LogIndex(2));
         let mut applied = Vec::new();

@@ -1,16 +1,16 @@
-//! Who votes, and how that changes (thesis 4).
+//! Cluster membership changes (thesis chapter 4).
 //!
-//! The configuration is an entry of the log, and **takes effect when it is appended**, committed or not, on the leader
-//! and on followers alike. The [log](super::log) has them all: if the last one is truncated, the one before
-//! counts again. One configuration differs from the one before by **one voter at most**. So any majority of the one
-//! shares a member with any majority of the other, and no two leaders can be elected side by side.
+//! A configuration is a log entry. It **takes effect when it is appended**, whether or not it is committed,
+//! on both leaders and followers. The [log](super::log) tracks all configurations, so truncating the latest
+//! one restores the previous one. Consecutive configurations differ by **at most one voter**. Their
+//! majorities therefore always overlap, and two leaders cannot be elected in the same term.
 //!
-//! That holds only between neighbours. So a leader begins a change when the last one is committed, and when an
-//! entry of its own term is: otherwise two leaders in turn could each add a change to a common log that the other does
-//! not know of (Ongaro's correction of 2015).
+//! That argument only holds for consecutive configurations. A leader therefore starts a change only after it
+//! has committed both the previous change and an entry of its current term. Otherwise two successive leaders
+//! could each append a different change to the same log prefix (Ongaro's 2015 correction).
 //!
-//! Members without a vote (**learners**) get the log, too, but only what is committed: one with more could refuse its
-//! vote, once it has one, to the only node that can win. They count for nothing.
+//! Non-voting members (**learners**) do not count towards any quorum, and only receive committed entries. A
+//! learner with uncommitted entries could, once promoted, deny its vote to the only node that can win.
 
 use smallvec::SmallVec;
 use thiserror::Error;
@@ -24,76 +24,77 @@ use crate::time::Instant;
 use crate::types::LogIndex;
 use crate::wire::entry::{Configuration, Member, Payload};
 
-/// The members that vote, by one configuration. Ids are ascending.
+/// The voting members of one configuration, in ascending order of id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Voters(SmallVec<[Member; 4]>);
 
 impl Voters {
-    /// Those of a configuration; none without one.
+    /// Returns the voters of `configuration`, or an empty set if it is `None`.
     #[must_use]
     pub fn of(configuration: Option<&Configuration>) -> Self {
         Self(configuration.into_iter().flat_map(Configuration::voters).collect())
     }
 
-    /// Whether this member votes.
+    /// Returns whether `member` is a voter.
     #[must_use]
     pub fn contains(&self, member: Member) -> bool {
         self.0.contains(&member)
     }
 
-    /// All of them.
+    /// Iterates over the voters in ascending order of id.
     pub fn iter(&self) -> impl Iterator<Item = Member> {
         self.0.iter().copied()
     }
 
-    /// How many of them are a majority.
+    /// Returns the number of voters that form a majority.
     #[must_use]
     pub fn majority(&self) -> usize {
         majority(self.0.len())
     }
 
-    /// How many there are.
+    /// Returns the number of voters.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none: before the first configuration.
+    /// Returns whether there are no voters, which is the case before the first configuration.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether one step leads from here to `next`: one voter more, or one less.
+    /// Returns whether `next` adds or removes at most one voter.
     fn may_become(&self, next: &Voters) -> bool {
         let missing = |from: &Voters, of: &Voters| from.iter().filter(|voter| !of.contains(*voter)).count();
         missing(self, next) + missing(next, self) <= 1
     }
 }
 
-/// Whether a configuration may follow another one in a log.
+/// Returns whether `next` may directly follow `before` in a log: the cluster is the same and at most one
+/// voter changes.
 #[must_use]
 pub(super) fn may_follow(before: &Configuration, next: &Configuration) -> bool {
     before.cluster == next.cluster && Voters::of(Some(before)).may_become(&Voters::of(Some(next)))
 }
 
-/// Why a configuration is not appended now. Nothing has changed.
+/// The reason that a configuration change was rejected. The log is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ChangeError {
-    /// Only leaders can.
-    #[error("this node does not lead")]
+    /// Only the leader can change the configuration.
+    #[error("this node is not the leader")]
     NotLeader,
-    /// Something else must be committed, or end, before; ask again in a moment.
+    /// An earlier entry must commit or a leadership transfer must finish first. Retry shortly.
     #[error("{0}")]
     NotYet(&'static str),
-    /// No step leads there: more than one voter would change, or the leader would remove itself.
-    #[error("no single step leads to this configuration")]
+    /// The change affects more than one voter, or removes the leader's vote.
+    #[error("a configuration change may add or remove only one voter, and not the leader")]
     NoStep,
 }
 
 impl Leader {
-    /// Keeps progress of exactly those members to whom something is sent: all that have come by the last committed
-    /// configuration or by a later one. Who is about to leave gets heartbeats until that is committed.
+    /// Updates `progress` to track exactly the other members of the committed and later configurations. A
+    /// member that is being removed keeps receiving heartbeats until its removal is committed.
     pub(super) fn follow_configuration(&mut self, core: &Core, now: Instant) {
         let local = core.config.member;
         let members: Vec<Member> = core.log.members().into_iter().filter(|member| *member != local).collect();
@@ -110,10 +111,10 @@ impl Leader {
 }
 
 impl Raft {
-    /// Appends a configuration, which counts from now on.
+    /// Appends a configuration entry, which takes effect immediately, and returns its index.
     ///
     /// # Errors
-    /// If it may not be appended, or not yet.
+    /// If this node is not the leader, the change is invalid, or the change must wait. See [`ChangeError`].
     pub fn change_configuration(
         &mut self,
         now: Instant,
@@ -122,13 +123,13 @@ impl Raft {
         let core = &mut self.core;
         let Role::Leader(leader) = &mut self.role else { return Err(ChangeError::NotLeader) };
         if !leader.may_read(core) {
-            return Err(ChangeError::NotYet("no entry of this leader is committed yet"));
+            return Err(ChangeError::NotYet("the leader has not committed an entry in its term yet"));
         }
         if core.log.has_uncommitted_configuration() {
-            return Err(ChangeError::NotYet("the last change of the members is not committed yet"));
+            return Err(ChangeError::NotYet("the previous membership change is not committed yet"));
         }
         if leader.transfer.is_some() {
-            return Err(ChangeError::NotYet("leadership is being handed over"));
+            return Err(ChangeError::NotYet("a leadership transfer is in progress"));
         }
         let before = core.log.configuration().expect("a leader has a configuration");
         let is_voter = configuration.voters().any(|voter| voter == core.config.member);
@@ -141,8 +142,8 @@ impl Raft {
         Ok(index)
     }
 
-    /// What a leader knows of how far another member has come with the log; none if this node does not lead, or
-    /// sends it nothing.
+    /// Returns the replication progress of `member`, or `None` if this node is not the leader or does not
+    /// replicate to it.
     #[must_use]
     pub fn progress_of(&self, member: Member) -> Option<MemberProgress> {
         let progress = self.leading()?.progress.get(&member)?;
@@ -151,13 +152,13 @@ impl Raft {
     }
 }
 
-/// How far a member has come, as its leader knows it.
+/// A member's replication progress, as seen by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberProgress {
-    /// Its log is known to match up to here.
+    /// The highest index known to be replicated on the member.
     pub match_index: LogIndex,
-    /// When it was last heard to follow.
+    /// When the leader last received a response from the member.
     pub heard_at: Instant,
-    /// It has had all that was committed a moment before, for three heartbeats in a row.
+    /// Whether the member has kept up with the commit index for three consecutive heartbeats.
     pub is_ready: bool,
 }

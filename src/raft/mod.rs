@@ -1,60 +1,62 @@
-//! Consensus: Raft as a pure state machine.
+//! The Raft consensus algorithm, implemented as a pure state machine.
 //!
-//! "Raft is a consensus algorithm for managing a replicated log" (Ongaro and Ousterhout, *In
-//! Search of an Understandable Consensus Algorithm*, extended version, 2014: "the paper"; Ongaro,
-//! *Consensus: Bridging Theory and Practice*, 2014: "the thesis"). Have the paper's Figure 2 in
-//! hand: names are its names, and each rule stands as a quotation above the line that obeys it.
+//! Comments refer to two sources. "The paper" is Ongaro and Ousterhout, *In Search of an Understandable
+//! Consensus Algorithm* (extended version, 2014); bare section and figure numbers refer to it. "The thesis"
+//! is Ongaro, *Consensus: Bridging Theory and Practice* (2014). Keep the paper's Figure 2 at hand: the code
+//! uses its names and quotes each rule where it is implemented.
 //!
-//! # The shape
+//! # Structure
 //!
-//! [`Raft`] owns no clock, socket or file. Messages and the time come in by [`Raft::step`] and
-//! [`Raft::tick`]; once a turn [`Raft::ready`] gives what shall be sent and stored, and
-//! [`Raft::advance`], called when it is stored, gives what could only be promised then.
+//! [`Raft`] has no clock, socket or file. The caller passes in messages with [`Raft::step`] and time with
+//! [`Raft::tick`]. Once per turn (one iteration of the event loop), [`Raft::ready`] returns the messages to
+//! send and the state to persist. When that state is durable, [`Raft::advance`] returns the messages that had
+//! to wait for it.
 //!
-//! | file | what it answers |
+//! | file | contents |
 //! |---|---|
-//! | `config.rs` `core.rs` | settings; what a node has in every role |
-//! | `node.rs` | the rules for all servers, and the only changes of role (Figure 4) |
-//! | `follower.rs` `candidate.rs` `leader.rs` | a role's own state, and one `on_<message>` for each message |
-//! | `log.rs` | the log, and the Log Matching Property |
-//! | `membership.rs` | who votes, and how that changes |
-//! | `progress.rs` `window.rs` `quorum.rs` | what a leader knows of its followers; how much is under way to each; majorities |
+//! | `config.rs` `core.rs` | settings; state shared by all roles |
+//! | `node.rs` | the rules for all servers, and all role transitions (Figure 4) |
+//! | `follower.rs` `candidate.rs` `leader.rs` | each role's state, with one `on_<message>` handler per message |
+//! | `log.rs` | the log and the Log Matching Property |
+//! | `membership.rs` | voters and membership changes |
+//! | `progress.rs` `window.rs` `quorum.rs` | replication progress; flow control; majorities |
 //! | `read_index.rs` | linearizable reads without a log entry |
-//! | `loyalty.rs` | who refuses candidates, and what proves that a leader is dead |
-//! | `transfer.rs` | a leader that hands over |
-//! | `snapshots.rs` | what stands for the log before its base, and who is sent it |
-//! | `ready.rs` | what comes out, and when it may be acted on |
-//! | `invariants.rs` | what must hold in every state and over every step |
+//! | `stickiness.rs` | leader stickiness and detection of a dead leader |
+//! | `transfer.rs` | leadership transfer |
+//! | `snapshots.rs` | log compaction, and which followers need a snapshot |
+//! | `ready.rs` | outputs, and when the caller may act on them |
+//! | `invariants.rs` | assertions on every state and every step |
 //!
-//! # Departures from Figure 2
+//! # Differences from Figure 2
 //!
-//! - **Pre-vote** (thesis 9.6): who would not win does not disturb. **Check-quorum** (6.2): a
-//!   leader that hears no majority gives way. **Loyalty** (4.2.3): who hears its leader helps
-//!   nobody to depose it.
-//! - **Heartbeats** are messages of their own, answered before the disk is touched, and they are
-//!   the rounds by which reads are confirmed (6.4). Their answers say nothing about the log.
-//! - **Conflict hints** and **pipelining**: one round trip for each conflicting term, and many
-//!   AppendEntries under way. A leader sends entries before its own disk has them (10.2.1) and
-//!   counts itself only once it has.
-//! - **Leadership transfer** (3.10). Who is ordered to campaign asks first whether that still holds.
-//! - **InstallSnapshot** (section 7): chunks name the very file that they are of, and are
-//!   acknowledged one by one. The core knows which entries a snapshot stands for and who needs
-//!   one; bytes are its caller's.
-//! - **Patience.** A candidate's begins when its requests leave, doubles with each try in vain, and a
-//!   new try begins with a pre-vote in the same term, in which late votes still count: disks slower
-//!   than a retry delay an election, but do not prevent it.
+//! - **Pre-vote** (thesis 9.6): a node that cannot win an election does not increment its term.
+//! - **Check-quorum** (thesis 6.2): a leader steps down if it does not hear from a majority.
+//! - **Leader stickiness** (thesis 4.2.3): a node that recently heard from its leader rejects candidates.
+//! - **Heartbeats** are a separate message type. Followers respond without waiting for entries to be written,
+//!   so the responses do not acknowledge entries. Heartbeats also confirm reads (thesis 6.4).
+//! - **Conflict hints** take one round trip per conflicting term, and **pipelining** keeps several
+//!   AppendEntries in flight. A leader sends entries before writing them to its disk (thesis 10.2.1), and
+//!   counts itself only after the write.
+//! - **Leadership transfer** (thesis 3.10): the target confirms a TimeoutNow with the leader before it
+//!   campaigns.
+//! - **InstallSnapshot** (section 7): each chunk identifies its snapshot file and is acknowledged separately.
+//!   This module tracks which entries a snapshot covers and which followers need one; the caller handles the
+//!   data.
+//! - **Candidate timeouts** start when the vote requests are sent, and double after a failed election. A
+//!   retry starts with a pre-vote in the same term, during which late votes still count. Slow disks therefore
+//!   delay an election but do not prevent it.
 //!
-//! # What is left out
+//! # Not implemented
 //!
-//! - Clock leases. They would make reads one round trip cheaper and every pause of a machine a
-//!   question of safety, and they contradict acting on evidence of a dead leader.
-//! - Joint consensus (section 6). Members change one at a time, and learners catch up before they count, so a
-//!   configuration in between would stand for a millisecond and cost a second majority in every rule.
+//! - Clock leases. They would save a round trip per read, but a paused machine could then violate safety.
+//!   They also rule out electing a new leader as soon as the old one is known to be dead.
+//! - Joint consensus (section 6). Members change one at a time, and learners catch up before they vote. A
+//!   joint configuration would last about a millisecond, yet add a second majority to every rule.
 //!
-//! # How it is tested
+//! # Tests
 //!
-//! `tests.rs` has an index of which golden script (`testscripts/`) tests which rule of the paper and
-//! the thesis. Beside the scripts, random networks, disks and deaths, and peers that say anything.
+//! `tests/mod.rs` maps each rule of the paper and the thesis to a golden script in `testscripts/`. Other
+//! tests inject random network faults, slow disks, crashes and invalid messages.
 
 mod config;
 mod core;

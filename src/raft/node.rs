@@ -1,4 +1,4 @@
-//! One node: the rules for all servers, and the changes of role (Figure 4).
+//! A Raft node: the rules for all servers (Figure 2) and the role transitions (Figure 4).
 
 use bytes::Bytes;
 
@@ -18,19 +18,19 @@ use crate::wire::peer::{
     ReadIndexResponse, RequestVoteResponse,
 };
 
-/// No honest node is further ahead than this many terms; whoever claims to be would make the
-/// terms run out.
+/// The furthest that a message's term may be ahead of the local term. No correct node is that far ahead, and
+/// adopting such terms could exhaust the term counter.
 const MAX_TERM_JUMP: u64 = 1 << 32;
 
-/// One node's consensus state. It knows no clock, socket or file: time and messages come in, and
-/// what shall be done comes out.
+/// The consensus state of one node. It does no I/O and reads no clock: the caller passes in time and
+/// messages, and carries out the resulting actions.
 ///
-/// **Inputs**: [`step`](Raft::step), [`tick`](Raft::tick), and the `on_link_…` and `on_peer_…`
-/// calls. **Commands**: [`bootstrap`](Raft::bootstrap), [`propose`](Raft::propose),
-/// [`read_index`](Raft::read_index), [`transfer_leadership`](Raft::transfer_leadership).
-/// **Outputs**, once a turn: [`ready`](Raft::ready), then, when that is durable,
-/// [`advance`](Raft::advance); [`next_to_apply`](Raft::next_to_apply), `take_reads` and
-/// `take_events` at any time. Everything else only looks.
+/// - **Inputs**: [`step`](Raft::step), [`tick`](Raft::tick), and the `on_link_…` and `on_peer_…` methods.
+/// - **Commands**: [`bootstrap`](Raft::bootstrap), [`propose`](Raft::propose),
+///   [`read_index`](Raft::read_index) and [`transfer_leadership`](Raft::transfer_leadership).
+/// - **Outputs**: once per turn, call [`ready`](Raft::ready), persist its result, then call
+///   [`advance`](Raft::advance). Call [`next_to_apply`](Raft::next_to_apply), `take_reads` and `take_events`
+///   at any time.
 #[derive(Debug)]
 pub struct Raft {
     pub(super) core: Core,
@@ -45,7 +45,7 @@ pub(super) enum Role {
     Leader(Leader),
 }
 
-/// Where a handler wants the node to go. Only [`Raft::transition`] goes there.
+/// A role change requested by a message or timer handler. Only [`Raft::transition`] performs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transition {
     Stay,
@@ -56,20 +56,20 @@ pub(super) enum Transition {
 }
 
 impl Raft {
-    /// A node as storage recovered it; without entries it belongs to no cluster yet. It begins as a
-    /// follower ("when servers start up, they begin as followers", section 5.2).
+    /// Creates a node from the state that storage recovered. A node without entries does not belong to a
+    /// cluster yet. "When servers start up, they begin as followers" (section 5.2).
     ///
     /// # Panics
-    /// If entries exist and the first is not a configuration, which storage excludes.
+    /// If there are entries but no configuration among them. Storage rules this out.
     #[must_use]
     pub fn new(config: Config, hard_state: HardState, entries: Vec<Entry>, now: Instant) -> Self {
         Self::recover(config, hard_state, None, entries, now)
     }
 
-    /// The same, after a snapshot: the entries are those that follow it.
+    /// Creates a node like [`Raft::new`], but from an optional snapshot and the entries that follow it.
     ///
     /// # Panics
-    /// As [`Raft::new`], where there is no snapshot.
+    /// If there is no snapshot, and there are entries but no configuration among them.
     #[must_use]
     pub fn recover(
         config: Config,
@@ -80,18 +80,22 @@ impl Raft {
     ) -> Self {
         let mut core = Core::recover(config, hard_state, snapshot, entries);
         let is_empty = core.log.last_index() == LogIndex::ZERO;
-        assert!(is_empty || core.log.configuration().is_some(), "entry 1 is no configuration");
+        assert!(is_empty || core.log.configuration().is_some(), "the first log entry is not a configuration");
         let role = Role::Follower(Follower::new(&mut core, now, now));
         Self { core, role }
     }
 
-    /// Founds the cluster: the configuration becomes entry 1, and this node campaigns at once. The others get the
-    /// entry from their leader, like every other.
+    /// Bootstraps the cluster: appends `configuration` as entry 1 and campaigns immediately. The other nodes
+    /// receive that entry through normal replication.
     ///
     /// # Panics
-    /// If this node belongs to a cluster already.
+    /// If this node already belongs to a cluster.
     pub fn bootstrap(&mut self, now: Instant, configuration: Configuration) {
-        assert_eq!(self.core.log.last_index(), LogIndex::ZERO, "a cluster is founded once");
+        assert_eq!(
+            self.core.log.last_index(),
+            LogIndex::ZERO,
+            "cannot bootstrap a node whose log is not empty"
+        );
         let payload = Payload::Configuration(configuration);
         self.core.log.append(Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, payload));
         if let Role::Follower(follower) = &mut self.role {
@@ -100,9 +104,11 @@ impl Raft {
         self.transition(now, Transition::PreCandidate(Cause::Bootstrap));
     }
 
-    /// A message of `from` arrived on its link. To be called only once this node belongs to the cluster of `from`.
+    /// Processes a message from peer `from`. Call this only once this node belongs to the same cluster as
+    /// `from`.
     pub fn step(&mut self, now: Instant, from: Member, message: Message) {
-        // Whoever is linked is heard, also one of whom this log does not know yet: only term and log decide.
+        // Accept messages from any connected peer, even one that is not in the local configuration yet: the
+        // local log may be behind.
         if from == self.core.config.member || self.is_implausible(from, &message) {
             return;
         }
@@ -133,7 +139,7 @@ impl Raft {
         let is_implausible =
             claimed.is_some_and(|term| term.0 > self.core.term().0.saturating_add(MAX_TERM_JUMP));
         if is_implausible {
-            self.core.violation(from, "a term far beyond all others");
+            self.core.violation(from, "a term that is implausibly far ahead");
         }
         is_implausible
     }
@@ -143,8 +149,8 @@ impl Raft {
     fn adopt_term(&mut self, now: Instant, term: Term) {
         self.core.begin_term(term);
         self.core.end_old_leadership();
-        // The election timer goes on: to learn of a term, without giving a vote in it, is no reason to
-        // wait longer.
+        // Keep the election timer running. Seeing a higher term without voting in it is no reason to wait
+        // longer.
         match &mut self.role {
             Role::Follower(follower) => follower.forget_leader(&mut self.core),
             Role::Candidate(candidate) => {
@@ -158,8 +164,8 @@ impl Raft {
         }
     }
 
-    /// "Reply false if term < currentTerm" (Figure 2): the answer's term tells the sender that it
-    /// is behind. Answers of older terms are dropped.
+    /// "Reply false if term < currentTerm" (Figure 2). The term in the response shows the sender that it is
+    /// behind. Responses from older terms are dropped.
     fn respond_to_stale(&mut self, from: Member, message: &Message) {
         let term = self.core.term();
         let response = match message {
@@ -185,24 +191,24 @@ impl Raft {
             }),
             _ => return,
         };
-        self.core.speak(from, response);
+        self.core.send_in_term(from, response);
     }
 
-    /// A message of the current term, to the role that it is for.
+    /// Passes a message of the current term to the handler for the current role.
     fn dispatch(&mut self, now: Instant, from: Member, message: Message) -> Transition {
-        let speaks_as_leader = matches!(
+        let is_leader_message = matches!(
             message,
             Message::AppendEntries(_)
                 | Message::Heartbeat(_)
                 | Message::InstallSnapshot(_)
                 | Message::TimeoutNow(_)
         );
-        if speaks_as_leader && !self.follow(now, from) {
-            self.core.violation(from, "two leaders in one term");
+        if is_leader_message && !self.follow(now, from) {
+            self.core.violation(from, "a claim to lead a term that already has a leader");
             return Transition::Stay;
         }
-        // A pre-candidate that has not voted in this term may give its vote away, and follows then. A
-        // candidate has: it voted for itself.
+        // A pre-candidate that has not voted in this term can grant its vote, and becomes a follower to do
+        // so. A real candidate has already voted for itself.
         if let (Role::Candidate(_), Message::RequestVote(request)) = (&self.role, &message)
             && self.core.would_grant(from, request)
         {
@@ -246,7 +252,7 @@ impl Raft {
             Message::TimeoutNow(_) => follower.on_timeout_now(core, from),
             Message::PreVoteResponse(m) => return follower.on_pre_vote_response(from, m),
             Message::ReadIndex(m) => core.reject_read(from, m),
-            _ => {} // answers to what this node asked in a role that is over
+            _ => {} // responses to requests that this node sent in a previous role
         }
         Transition::Stay
     }
@@ -266,15 +272,15 @@ impl Raft {
             Message::HeartbeatResponse(m) => leader.on_heartbeat_response(core, now, from, m),
             Message::InstallSnapshotResponse(m) => leader.on_install_snapshot_response(core, now, from, m),
             Message::ReadIndex(m) => leader.on_read_index(from, m),
-            // A leader voted for itself.
+            // A leader has already voted for itself in this term.
             Message::RequestVote(_) => core.reject_vote(from),
-            _ => {} // answers to what this node asked in a role that is over
+            _ => {} // responses to requests that this node sent in a previous role
         }
         Transition::Stay
     }
 
-    /// `from` speaks as the leader of the current term: a candidate recognises it as legitimate and
-    /// returns to follower state (section 5.2). False if it cannot be.
+    /// Recognizes `from` as the leader of the current term; a candidate returns to follower state (section
+    /// 5.2). Returns `false` if the term already has a different leader.
     fn follow(&mut self, now: Instant, from: Member) -> bool {
         if let Role::Candidate(_) = self.role {
             self.transition(now, Transition::Follower);
@@ -286,12 +292,12 @@ impl Raft {
         }
     }
 
-    /// Fires what is due by `now`.
+    /// Handles all timeouts that have expired by `now`.
     pub fn tick(&mut self, now: Instant) {
         self.respond_to_held(now);
         let transition = match &mut self.role {
             Role::Follower(follower) => follower.tick(&mut self.core, now),
-            // A snapshot may have taken its vote away.
+            // An installed snapshot may have removed this node from the voters.
             Role::Candidate(_) if !self.core.is_voter() => Transition::Follower,
             Role::Candidate(candidate) => candidate.tick(now),
             Role::Leader(leader) => leader.tick(&mut self.core, now),
@@ -299,7 +305,7 @@ impl Raft {
         self.transition(now, transition);
     }
 
-    /// When `tick` must be called next; extra calls are harmless.
+    /// Returns the time by which `tick` must be called next. Calling it earlier is harmless.
     #[must_use]
     pub fn next_deadline(&self) -> Instant {
         match &self.role {
@@ -309,7 +315,8 @@ impl Raft {
         }
     }
 
-    /// Appends a command to the log and gives the entry's index. `timestamp` is the cluster time.
+    /// Appends a command to the log, with the given cluster time as its timestamp, and returns the entry's
+    /// index.
     pub fn propose(&mut self, timestamp: ClusterTime, command: Bytes) -> Result<LogIndex, ProposeError> {
         match &mut self.role {
             Role::Leader(leader) => leader.propose(&mut self.core, timestamp, command),
@@ -317,8 +324,8 @@ impl Raft {
         }
     }
 
-    /// Asks for a read index for a batch of reads, to be confirmed by a round that begins from now
-    /// on. The answer comes by `take_reads`.
+    /// Requests a read index for a batch of reads. A heartbeat round that starts after this call confirms it,
+    /// and `take_reads` returns the result.
     pub fn read_index(&mut self, batch: u64) {
         match &mut self.role {
             Role::Leader(leader) => leader.read_index(batch),
@@ -327,8 +334,8 @@ impl Raft {
         }
     }
 
-    /// The only place where the role changes: the paper's Figure 4, with pre-candidates between
-    /// followers and candidates (thesis 9.6).
+    /// Performs a role transition and any that follow from it. This is the only place where the role changes.
+    /// It implements Figure 4, with a pre-candidate state between follower and candidate (thesis 9.6).
     pub(super) fn transition(&mut self, now: Instant, mut next: Transition) {
         loop {
             next = match next {
@@ -343,22 +350,22 @@ impl Raft {
 
     fn become_follower(&mut self, now: Instant) -> Transition {
         let heard_at = match &self.role {
-            Role::Follower(_) => unreachable!("a follower that stays one is no transition"),
+            Role::Follower(_) => unreachable!("a follower cannot transition to follower"),
             Role::Candidate(candidate) => candidate.campaign().last_heard,
             Role::Leader(_) => now,
         };
         let follower = Follower::new(&mut self.core, now, heard_at);
         if let Role::Leader(leader) = std::mem::replace(&mut self.role, Role::Follower(follower)) {
-            leader.give_way(&mut self.core);
+            leader.step_down(&mut self.core);
         }
         Transition::Stay
     }
 
     fn become_pre_candidate(&mut self, now: Instant, cause: Cause) -> Transition {
         let (campaign, votes) = match &mut self.role {
-            Role::Follower(_) => (self.end_following(now, cause), None),
+            Role::Follower(_) => (self.stop_following(now, cause), None),
             Role::Candidate(candidate) => (candidate.campaign(), candidate.take_votes()),
-            Role::Leader(_) => unreachable!("a leader asks nobody whether it would be elected"),
+            Role::Leader(_) => unreachable!("a leader cannot start a pre-vote"),
         };
         let candidate = Candidate::pre_vote(&mut self.core, now, campaign, votes);
         let counted = candidate.count(&self.core);
@@ -372,22 +379,22 @@ impl Raft {
                 assert_eq!(
                     cause,
                     Cause::LeadershipTransfer,
-                    "only for a hand-over the leader's word is enough"
+                    "a follower may skip the pre-vote only for a leadership transfer"
                 );
-                (self.end_following(now, cause), true)
+                (self.stop_following(now, cause), true)
             }
             Role::Candidate(candidate) => (candidate.campaign(), false),
-            Role::Leader(_) => unreachable!("a leader does not campaign"),
+            Role::Leader(_) => unreachable!("a leader cannot start an election"),
         };
         self.role = Role::Candidate(Candidate::vote(&mut self.core, now, campaign, is_transfer));
         self.core.events.push(RaftEvent::ElectionStarted { term: self.core.term(), cause });
         Transition::Stay
     }
 
-    /// A follower is about to campaign: it has no leader any more, and answers what it held back.
-    fn end_following(&mut self, now: Instant, cause: Cause) -> Campaign {
+    /// Prepares a follower to campaign: forgets its leader and responds to the held pre-votes.
+    fn stop_following(&mut self, now: Instant, cause: Cause) -> Campaign {
         let Role::Follower(follower) = &mut self.role else {
-            unreachable!("only a follower ends to follow");
+            unreachable!("the node must be a follower");
         };
         follower.forget_leader(&mut self.core);
         let last_heard = follower.heard_at();
@@ -397,13 +404,13 @@ impl Raft {
 
     fn become_leader(&mut self, now: Instant) -> Transition {
         let Role::Candidate(candidate) = &self.role else {
-            unreachable!("only a candidate is elected");
+            unreachable!("only a candidate can become leader");
         };
-        // Pre-votes elect nobody: it asked for votes in this term, by its own first.
+        // Pre-votes cannot elect a leader, so this node must have voted for itself in this term.
         assert_eq!(
             self.core.hard_state.voted_for,
             Some(self.core.config.member),
-            "a leader voted for itself"
+            "a leader must have voted for itself"
         );
         self.core.durable.led_before = None;
         self.core.events.push(RaftEvent::Won { term: self.core.term() });
@@ -413,7 +420,7 @@ impl Raft {
         Transition::Stay
     }
 
-    /// What people call the node's role.
+    /// Returns the node's role as shown to operators, which also distinguishes learners and pre-candidates.
     #[must_use]
     pub fn role_name(&self) -> RoleName {
         match &self.role {
@@ -427,12 +434,12 @@ impl Raft {
         }
     }
 
-    /// What this node does as a leader, if it is one.
+    /// Returns the leader state, or `None` if this node is not the leader.
     pub(super) fn leading(&self) -> Option<&Leader> {
         if let Role::Leader(leader) = &self.role { Some(leader) } else { None }
     }
 
-    /// The leader of the current term, if known; possibly this node.
+    /// Returns the leader of the current term, if known. It may be this node.
     #[must_use]
     pub fn leader(&self) -> Option<Member> {
         match &self.role {
@@ -454,38 +461,38 @@ impl Raft {
         self.core.config.member
     }
 
-    /// Whether this follower has heard its leader within two heartbeats: that one is well.
+    /// Returns whether this node is a follower that has heard from its leader within two heartbeat intervals.
     #[must_use]
     pub fn hears_leader(&self, now: Instant) -> bool {
         let Role::Follower(follower) = &self.role else { return false };
         follower.leader().is_some() && now.since(follower.heard_at()) < self.core.config.heartbeat * 2
     }
 
-    /// The current term and the vote in it.
+    /// Returns the current term and vote, which may not be durable yet.
     #[must_use]
     pub fn hard_state(&self) -> HardState {
         self.core.hard_state
     }
 
-    /// The current term.
+    /// Returns the current term.
     #[must_use]
     pub fn term(&self) -> Term {
         self.core.term()
     }
 
-    /// The log, to look at.
+    /// Returns the in-memory log.
     #[must_use]
     pub fn log(&self) -> &Log {
         &self.core.log
     }
 
-    /// The settings.
+    /// Returns this node's Raft settings.
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.core.config
     }
 
-    /// The members, by the last configuration of the log; none before the founding.
+    /// Returns the latest configuration in the log, or `None` if this node does not belong to a cluster yet.
     #[must_use]
     pub fn configuration(&self) -> Option<&Configuration> {
         self.core.log.configuration()

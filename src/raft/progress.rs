@@ -1,69 +1,74 @@
-//! What a leader knows of one follower: Figure 2's `nextIndex` and `matchIndex`, and what is under
-//! way to it.
+//! A leader's view of one follower: `nextIndex` and `matchIndex` from Figure 2, and the messages in flight.
 
 use super::config::Config;
 use super::window::Window;
 use crate::time::Instant;
 use crate::types::LogIndex;
 
-/// How a leader sends to a follower.
+/// The mode in which a leader replicates to a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProgressState {
-    /// It is not known where the logs part: one message at a time, until one matches.
+    /// The leader does not know where the logs diverge, so it sends one message at a time until one matches.
     Probe {
-        /// A message is under way, or there is no link to send one on.
+        /// Set while a probe is in flight or the link is down.
         paused: bool,
     },
-    /// The logs match so far: messages are pipelined, `next_index` runs ahead.
+    /// The logs match, so the leader pipelines messages and advances `next_index` without waiting for
+    /// responses.
     Replicate,
-    /// It lacks what the log no longer holds: it is sent a snapshot, and no entries meanwhile.
+    /// The follower needs compacted entries, so the leader sends it a snapshot instead of entries.
     Snapshot {
-        /// The last index that the snapshot stands for.
+        /// The last index that the snapshot covers.
         index: LogIndex,
-        /// Bytes of it that are under way.
+        /// Snapshot bytes sent but not yet acknowledged.
         in_flight: usize,
     },
 }
 
-/// So many heartbeats in a row a learner must keep up to be ready for a vote.
+/// The number of consecutive heartbeats for which a learner must keep up before it can be promoted to voter.
 const STEADY_HEARTBEATS: u32 = 3;
 
-/// One follower, as its leader sees it.
+/// The replication progress of one follower.
 ///
-/// Invariants: `match_index` < `next_index`; `match_index` never falls within a term; the
-/// messages under way lie between the two, in order.
+/// Invariants: `match_index` < `next_index`; `match_index` never decreases within a term; the messages in
+/// flight lie between the two indexes, in order.
 #[derive(Clone, Debug)]
 pub(super) struct Progress {
     match_index: LogIndex,
     next_index: LogIndex,
     state: ProgressState,
-    /// What it has counts, by the last configuration.
+    /// Whether the follower is a voter in the latest configuration.
     pub(super) is_voter: bool,
-    /// For so many heartbeats in a row it has had all that was committed three before.
+    /// The number of consecutive heartbeats at which the follower had every entry that was committed three
+    /// heartbeats earlier.
     steady_heartbeats: u32,
     pub(super) window: Window,
-    /// Highest round of heartbeats that it answered in this term.
+    /// The highest heartbeat round that the follower has acknowledged in this term.
     pub(super) acked_round: u64,
-    /// At this time it followed this leader, for certain.
+    /// The latest time at which the follower is known to have followed this leader. Used for check-quorum.
     pub(super) heard_at: Instant,
-    /// When its last answer came, however old that was.
+    /// When the follower's latest response arrived, regardless of how old the request was.
     pub(super) seen_at: Instant,
-    /// When it last answered entries or chunks of a snapshot, or could have begun to; none if it is dead.
+    /// When the follower last responded to entries or snapshot chunks, or when tracking or its link started.
+    /// `None` if its process has died.
     responded_at: Option<Instant>,
-    /// The highest commit index that it was told.
+    /// The highest commit index sent to the follower.
     pub(super) sent_commit: LogIndex,
-    /// What its last reads must see: they wait until it is told so much.
+    /// The latest read index sent to the follower. Its reads wait until it learns that this index is
+    /// committed.
     pub(super) read_index: LogIndex,
-    /// What is under way to it may be lost: an empty message shall find out.
+    /// Whether messages in flight may have been lost. If so, the leader sends an AppendEntries, empty if
+    /// necessary, to find out.
     pub(super) may_have_lost: bool,
-    /// It was told that its order to campaign holds: in later terms it may win, at any time.
+    /// Whether the leader has confirmed a TimeoutNow to this follower, which may then win a later term at any
+    /// time.
     pub(super) may_win: bool,
 }
 
 impl Progress {
-    /// "nextIndex: initialized to leader last log index + 1; matchIndex: initialized to 0"
-    /// (Figure 2). `paused` if there is no link to the follower. The votes of its election, `now`, are
-    /// what the leader heard of its followers first.
+    /// "nextIndex: initialized to leader last log index + 1; matchIndex: initialized to 0" (Figure 2). Pass
+    /// `paused` if the link to the follower is down. `now` counts as the first contact, because a new leader
+    /// has just received a majority of votes.
     #[must_use]
     pub(super) fn new(config: &Config, last_index: LogIndex, paused: bool, now: Instant) -> Self {
         Self {
@@ -84,37 +89,37 @@ impl Progress {
         }
     }
 
-    /// A heartbeat is due, and three before so much was committed.
+    /// Records whether the follower is keeping up. Called once per heartbeat interval with the commit index
+    /// from three intervals earlier.
     pub(super) fn note_whether_ready(&mut self, committed: LogIndex) {
         let keeps_up = self.match_index >= committed && committed > LogIndex::ZERO;
         self.steady_heartbeats = if keeps_up { self.steady_heartbeats.saturating_add(1) } else { 0 };
     }
 
-    /// Whether it keeps up so well that a vote of its own would hold up no commit.
+    /// Returns whether the follower keeps up well enough that making it a voter would not delay commits.
     #[must_use]
     pub(super) fn is_ready(&self) -> bool {
         self.steady_heartbeats >= STEADY_HEARTBEATS
     }
 
-    /// Index of highest log entry known to be replicated on the follower.
+    /// Returns the highest index known to be replicated on the follower.
     #[must_use]
     pub(super) fn match_index(&self) -> LogIndex {
         self.match_index
     }
 
-    /// Index of the next log entry to send to it.
+    /// Returns the index of the next entry to send to the follower.
     #[must_use]
     pub(super) fn next_index(&self) -> LogIndex {
         self.next_index
     }
 
-    /// How it is sent to.
     #[must_use]
     pub(super) fn state(&self) -> ProgressState {
         self.state
     }
 
-    /// Whether an AppendEntries may be sent that begins with an entry of so many bytes.
+    /// Returns whether the leader may send an AppendEntries whose first entry has `entry_bytes` bytes.
     #[must_use]
     pub(super) fn may_send(&self, config: &Config, entry_bytes: usize) -> bool {
         match self.state {
@@ -124,8 +129,8 @@ impl Progress {
         }
     }
 
-    /// Notes that a message with entries up to `last_index` was sent (empty: `last_index` is the
-    /// one before `next_index`).
+    /// Records that an AppendEntries with entries up to `last_index` was sent. For an empty message,
+    /// `last_index` is `next_index` - 1.
     pub(super) fn on_sent(&mut self, last_index: LogIndex, bytes: usize) {
         self.may_have_lost = false;
         match self.state {
@@ -139,8 +144,8 @@ impl Progress {
         self.check();
     }
 
-    /// "If successful: update nextIndex and matchIndex for follower" (Figure 2). Whether the match
-    /// is news.
+    /// "If successful: update nextIndex and matchIndex for follower" (Figure 2). Returns whether the match
+    /// index advanced.
     pub(super) fn on_match(&mut self, match_index: LogIndex) -> bool {
         let is_news = match_index > self.match_index;
         self.match_index = self.match_index.max(match_index);
@@ -159,9 +164,9 @@ impl Progress {
         is_news
     }
 
-    /// "If AppendEntries fails because of log inconsistency: decrement nextIndex and retry"
-    /// (Figure 2), with the follower's hint for how far. Late refusals of messages sent before the
-    /// current ones are told by `rejected`, the `prev_log_index` they answer, and ignored.
+    /// "If AppendEntries fails because of log inconsistency: decrement nextIndex and retry" (Figure 2), using
+    /// the follower's hint to skip back. The first argument is the `prev_log_index` of the rejected message;
+    /// it identifies late rejections of earlier messages, which are ignored.
     pub(super) fn on_conflict(&mut self, rejected: LogIndex, next_index: LogIndex) {
         let is_late = match self.state {
             ProgressState::Probe { .. } => rejected.next() != self.next_index,
@@ -175,58 +180,60 @@ impl Progress {
         self.check();
     }
 
-    /// The log does not reach back to `next_index`: a snapshot up to `index` is sent instead.
+    /// Switches to sending a snapshot up to `index`, because the entries that the follower needs are
+    /// compacted.
     pub(super) fn begin_snapshot(&mut self, index: LogIndex) {
         self.probe(false);
         self.state = ProgressState::Snapshot { index, in_flight: 0 };
         self.may_have_lost = false;
     }
 
-    /// So many bytes of its snapshot are under way.
+    /// Records the number of snapshot bytes in flight to the follower.
     pub(super) fn on_chunks(&mut self, bytes: usize) {
         if let ProgressState::Snapshot { in_flight, .. } = &mut self.state {
             *in_flight = bytes;
         }
     }
 
-    /// There is another link to it, of which nothing is known.
+    /// Resets flow control for a new link, whose speed is not known yet.
     pub(super) fn on_link_up(&mut self, config: &Config, now: Instant) {
         self.on_link_changed(false);
         self.window = Window::new(config);
         self.responded_at = Some(now);
     }
 
-    /// The link to it is lost.
+    /// Pauses replication until the link is back.
     pub(super) fn on_link_down(&mut self) {
         self.on_link_changed(true);
     }
 
-    /// A snapshot goes on where it was. Whatever else was under way may be lost.
+    /// Returns to probing, because entries in flight may have been lost. A snapshot transfer continues where
+    /// it left off.
     fn on_link_changed(&mut self, paused: bool) {
         if !matches!(self.state, ProgressState::Snapshot { .. }) {
             self.probe(paused);
         }
     }
 
-    /// It answered what it was sent, and not only a heartbeat.
+    /// Records a response to entries or to a snapshot chunk.
     pub(super) fn note_response(&mut self, now: Instant) {
         self.heard_at = self.heard_at.max(now);
         self.seen_at = now;
         self.responded_at = Some(now);
     }
 
-    /// Its process is dead: what it lacks need not be kept for it.
+    /// Records that the follower's process has died, so that the leader stops retaining entries for it.
     pub(super) fn on_dead(&mut self) {
         self.responded_at = None;
     }
 
-    /// Whether it takes what it is sent, as far as is known.
+    /// Returns whether the follower has responded to entries or snapshot chunks within the stall timeout.
     #[must_use]
-    pub(super) fn is_moving(&self, config: &Config, now: Instant) -> bool {
+    pub(super) fn is_responsive(&self, config: &Config, now: Instant) -> bool {
         self.responded_at.is_some_and(|then| now.since(then) < config.stall())
     }
 
-    /// A heartbeat leaves for it.
+    /// Records that a heartbeat was sent, and how many bytes are in flight ahead of it.
     pub(super) fn on_heartbeat(&mut self, config: &Config, now: Instant, round: u64) {
         let behind = match self.state {
             ProgressState::Snapshot { in_flight, .. } => in_flight,
@@ -235,7 +242,7 @@ impl Progress {
         self.window.on_heartbeat(config, now, round, behind);
     }
 
-    /// Back to one message at a time: what is under way may be lost.
+    /// Returns to sending one message at a time, and treats the messages in flight as lost.
     pub(super) fn probe(&mut self, paused: bool) {
         self.state = ProgressState::Probe { paused };
         self.next_index = match self.window.is_empty() {
@@ -246,9 +253,9 @@ impl Progress {
         self.check();
     }
 
-    /// The follower answered a heartbeat, so it lives. Behind messages that have no answer, an empty one
-    /// is sent, which the follower refuses if they were lost: they may as well be on their way, and must
-    /// not be there twice.
+    /// Handles a heartbeat response. If earlier AppendEntries are still unacknowledged, schedules an empty
+    /// one, which the follower rejects if they were lost. The entries are not resent yet, because they may
+    /// still be in flight.
     pub(super) fn on_heard(&mut self, last_index: LogIndex) {
         self.may_have_lost = match self.state {
             ProgressState::Probe { paused } => paused,
@@ -259,9 +266,9 @@ impl Progress {
 
     fn check(&self) {
         let (matched, next) = (self.match_index, self.next_index);
-        assert!(matched < next, "match index {matched}, next index {next}");
+        assert!(matched < next, "match index {matched} is not below next index {next}");
         let bytes = self.window.in_flight_bytes();
-        assert!(!self.window.is_empty() || bytes == 0, "{bytes} bytes under way in none");
+        assert!(!self.window.is_empty() || bytes == 0, "an empty window has {bytes} bytes in flight");
     }
 }
 
@@ -271,7 +278,7 @@ mod tests {
     use crate::wire::entry::Member;
 
     #[test]
-    fn refusal_of_an_earlier_probe_changes_nothing() {
+    fn rejection_of_an_earlier_probe_is_ignored() {
         let config = Config::new(Member::default(), 0);
         let mut progress = Progress::new(&config, LogIndex(9), false, Instant::ZERO);
         progress.on_sent(LogIndex(9), 0);
@@ -279,6 +286,10 @@ mod tests {
         progress.on_sent(LogIndex(4), 0);
         progress.on_conflict(LogIndex(9), LogIndex(2));
         assert_eq!(progress.next_index(), LogIndex(5));
-        assert_eq!(progress.state(), ProgressState::Probe { paused: true }, "one at a time");
+        assert_eq!(
+            progress.state(),
+            ProgressState::Probe { paused: true },
+            "only one probe is in flight at a time"
+        );
     }
 }

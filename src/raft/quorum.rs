@@ -1,4 +1,4 @@
-//! Majorities.
+//! Majority calculations and vote counting.
 
 use std::collections::BTreeMap;
 
@@ -7,56 +7,56 @@ use smallvec::SmallVec;
 use super::membership::Voters;
 use crate::wire::entry::Member;
 
-/// How many of `voters` are a majority: two majorities of the same voters always share one.
+/// Returns the size of a majority of `voters`. Any two majorities of the same voters overlap.
 #[must_use]
 pub(super) fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// The highest value that a majority has reached, given each voter's own (match indexes, acked
-/// rounds, moments). This is the paper's "a majority of matchIndex[i] ≥ N" solved for the largest N.
+/// Returns the highest value that a majority has reached, given one value per voter (a match index, heartbeat
+/// round or time). This is the largest N for which "a majority of matchIndex[i] ≥ N" (Figure 2).
 ///
 /// # Panics
-/// Without voters.
+/// If `values` is empty.
 #[must_use]
 pub(super) fn reached<T: Ord + Copy>(values: impl Iterator<Item = T>) -> T {
     let mut values: SmallVec<[T; 8]> = values.collect();
-    assert!(!values.is_empty(), "a quorum needs voters");
+    assert!(!values.is_empty(), "a quorum needs at least one voter");
     values.sort_unstable_by(|a, b| b.cmp(a));
     values[majority(values.len()) - 1]
 }
 
-/// What voters answered in one election or pre-vote. Each voter counts once, by its first answer.
+/// The responses in one election or pre-vote. Only the first response from each voter counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tally {
     votes: BTreeMap<Member, bool>,
 }
 
-/// What came of an election or pre-vote, so far.
+/// The result of an election or pre-vote so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum VoteResult {
     /// A majority granted its vote.
     Won,
-    /// So many refused that no majority is left.
+    /// Too many voters rejected the request for a majority to be possible.
     Lost,
-    /// Both are still possible.
+    /// The outcome depends on responses that have not arrived yet.
     Pending,
 }
 
 impl Tally {
-    /// Notes a voter's answer; whether it is its first.
+    /// Records a voter's response. Returns `false` if the voter had already responded.
     pub(super) fn record(&mut self, voter: Member, granted: bool) -> bool {
         let is_first = !self.votes.contains_key(&voter);
         self.votes.entry(voter).or_insert(granted);
         is_first
     }
 
-    /// Whether this voter has answered.
+    /// Returns whether `voter` has responded.
     pub(super) fn has(&self, voter: Member) -> bool {
         self.votes.contains_key(&voter)
     }
 
-    /// What came of it among `voters`, so far; answers of anybody else do not count.
+    /// Returns the result so far. Responses from nodes outside `voters` are ignored.
     #[must_use]
     pub(super) fn result(&self, voters: &Voters) -> VoteResult {
         let count = |response| voters.iter().filter(|voter| self.votes.get(voter) == Some(&response)).count();
@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn reached_for_one_to_seven_voters_equals_brute_force() {
         for voters in 1..=7_usize {
-            // All vectors over {0, 1, 2}: enough to order any three values in any way.
+            // Try every assignment of the values 0, 1 and 2 to the voters.
             for code in 0..3_usize.pow(u32::try_from(voters).unwrap()) {
                 let values: Vec<u64> =
                     (0..voters).map(|place| (code / 3_usize.pow(place as u32) % 3) as u64).collect();
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn tally_of_every_answer_pattern_equals_brute_force() {
+    fn tally_of_every_response_pattern_equals_brute_force() {
         for voters in 1..=5_u64 {
             let ids: Vec<Member> = (1..=voters).map(member).collect();
             for code in 0..3_u64.pow(voters as u32) {
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn tally_counts_neither_strangers_nor_second_answers() {
+    fn tally_ignores_non_voters_and_repeated_responses() {
         let voters = of(&[1, 2, 3].map(member));
         let mut tally = Tally::default();
         tally.record(member(1), true);

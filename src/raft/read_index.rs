@@ -1,11 +1,12 @@
-//! Linearizable reads without a log entry (thesis 6.4), by numbered rounds.
+//! Linearizable reads without a log entry (ReadIndex, thesis 6.4).
 //!
-//! A leader notes its commit index, begins a round of heartbeats *after* that, and once a majority
-//! answered that round it knows that it still led when the round began: whatever was committed
-//! before is at or below the noted index. Rounds are numbered by the leader within its term, so an
-//! answer to an older round, however late, confirms nothing newer; and what is answered to a heartbeat
-//! of an earlier term names no round. All reads of a turn share one round, and every heartbeat is a
-//! round.
+//! The leader records its commit index as the read index and *then* starts a round of heartbeats. Once a
+//! majority has acknowledged that round, the leader knows that it was still the leader when the round
+//! started. Every write committed before the read is therefore at or below the read index.
+//!
+//! Rounds are numbered within a term, so a late response to an older round cannot confirm a newer read. A
+//! response to a heartbeat from an earlier term carries round 0 and confirms nothing. All reads in a turn
+//! share one round, and every periodic heartbeat starts a round.
 
 use std::collections::VecDeque;
 
@@ -13,41 +14,41 @@ use crate::time::Instant;
 use crate::types::LogIndex;
 use crate::wire::entry::Member;
 
-/// Who waits for a read index.
+/// The origin of a request for a read index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReadOrigin {
-    /// This node, for a batch of its own reads.
+    /// A batch of reads on the leader itself.
     Local {
         /// The caller's number for the batch.
         batch: u64,
     },
-    /// A follower.
+    /// A follower's ReadIndex request.
     Remote {
-        /// The follower.
+        /// The follower that sent the request.
         follower: Member,
-        /// Its number for the request.
+        /// The follower's number for the request.
         request: u64,
     },
 }
 
-/// A leader's rounds in its term.
+/// A leader's heartbeat rounds in its current term, and the reads that wait for them.
 ///
-/// Invariants: `confirmed` ≤ `current`; `open` holds the rounds above `confirmed`, in order; each
-/// reader under way waits for a round above `confirmed`.
+/// Invariants: `confirmed` ≤ `current`; `open` holds the rounds above `confirmed`, in order; each in-flight
+/// read waits for a round above `confirmed`.
 #[derive(Debug)]
 pub(super) struct Rounds {
     current: u64,
     confirmed: u64,
-    /// When the confirmed round began: then, for certain, this node led.
+    /// When the latest confirmed round started. This node was certainly the leader at that time.
     confirmed_at: Instant,
-    /// When each round above it began.
+    /// The start time of each unconfirmed round, oldest first.
     open: VecDeque<Instant>,
     waiting: Vec<ReadOrigin>,
     in_flight: VecDeque<(u64, LogIndex, ReadOrigin)>,
 }
 
 impl Rounds {
-    /// A leader just won.
+    /// Creates the state for a newly elected leader.
     pub(super) fn new(now: Instant) -> Self {
         Self {
             current: 0,
@@ -59,12 +60,13 @@ impl Rounds {
         }
     }
 
-    /// The number of the last round that began.
+    /// Returns the number of the most recently started round.
     pub(super) fn current(&self) -> u64 {
         self.current
     }
 
-    /// When this round began, unless that was before the last confirmed one.
+    /// Returns when `round` started, or `None` if it has not started or is older than the latest confirmed
+    /// round.
     pub(super) fn begun_at(&self, round: u64) -> Option<Instant> {
         match round.checked_sub(self.confirmed)? {
             0 => Some(self.confirmed_at),
@@ -72,18 +74,18 @@ impl Rounds {
         }
     }
 
-    /// A read that the next round shall confirm.
+    /// Queues a read to be confirmed by the next round.
     pub(super) fn register(&mut self, reader: ReadOrigin) {
         self.waiting.push(reader);
     }
 
-    /// Whether reads wait for a round to begin.
+    /// Returns whether any reads are waiting for a round to start.
     pub(super) fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// Begins a round and gives its number. `read_index` is the commit index, or `None` while no
-    /// entry of the term is committed: then the reads go on waiting.
+    /// Starts a round and returns its number. `read_index` is the commit index, or `None` if no entry of this
+    /// term is committed yet, in which case the reads keep waiting.
     pub(super) fn begin(&mut self, now: Instant, read_index: Option<LogIndex>) -> u64 {
         self.current += 1;
         self.open.push_back(now);
@@ -94,73 +96,77 @@ impl Rounds {
         self.current
     }
 
-    /// A majority answered `round` or a later one: gives the reads that this confirms, each with
-    /// its read index.
+    /// Records that a majority has acknowledged `round` or a later one. Returns the reads that this confirms,
+    /// each with its read index.
     pub(super) fn confirm(&mut self, round: u64) -> Vec<(LogIndex, ReadOrigin)> {
-        assert!(round <= self.current, "round {round} confirmed, {} begun", self.current);
+        assert!(round <= self.current, "cannot confirm round {round}: the latest round is {}", self.current);
         while self.confirmed < round {
             self.confirmed += 1;
-            self.confirmed_at = self.open.pop_front().expect("open rounds lie above the confirmed one");
+            self.confirmed_at = self.open.pop_front().expect("every unconfirmed round has a start time");
         }
         let open = self.open.len() as u64;
-        assert_eq!(self.confirmed + open, self.current, "{open} rounds are open");
+        assert_eq!(
+            self.confirmed + open,
+            self.current,
+            "the number of unconfirmed rounds, {open}, is inconsistent"
+        );
         let count = self.in_flight.iter().take_while(|(needed, ..)| *needed <= round).count();
         self.in_flight.drain(..count).map(|(_, index, reader)| (index, reader)).collect()
     }
 
-    /// Leadership is over: everyone who still waits must ask again.
+    /// Returns all unconfirmed reads when the leader steps down, so that they can be retried.
     pub(super) fn abandon(self) -> impl Iterator<Item = ReadOrigin> {
         let in_flight = self.in_flight.into_iter().map(|(_, _, reader)| reader);
         in_flight.chain(self.waiting)
     }
 }
 
-/// A follower's reads that wait for its leader's answer.
+/// A follower's reads that are waiting for a read index from the leader.
 ///
-/// Request numbers only rise, also over changes of leader, so no late answer is taken for another.
-/// An answer to request `r` serves every batch that was first asked for at or before `r`: the
-/// leader noted its index after that.
+/// Request numbers keep increasing across leader changes, so a late response is never mistaken for a newer
+/// one. The response to request `r` serves every batch first sent in `r` or earlier, because the leader chose
+/// the read index after those reads arrived.
 #[derive(Debug, Default)]
 pub(super) struct ForwardedReads {
-    /// Batches with the number of the request that first asked for them; zero: not asked yet.
+    /// Pairs of (number of the first request that covered the batch, batch). Request 0 means not sent yet.
     batches: Vec<(u64, u64)>,
-    /// Requests up to this one were asked of earlier leaders, or of this one in an earlier term.
+    /// Requests up to this number were sent to an earlier leader or in an earlier term.
     before: u64,
     last_request: u64,
     asked_at: Instant,
 }
 
 impl ForwardedReads {
-    /// There is a leader; so far this node has sent so many requests.
+    /// Records that a new leader is known. `requests` is the number of the last request sent before that.
     pub(super) fn begin(&mut self, requests: u64) {
         self.before = requests;
     }
 
-    /// Whether a request was asked of the present leader in its term.
+    /// Returns whether `request` was sent to the current leader in its current term.
     pub(super) fn was_asked(&self, request: u64) -> bool {
         self.before < request && request <= self.last_request
     }
 
-    /// Adds a batch, to be asked for at the end of the turn.
+    /// Adds a batch to the request that is sent at the end of the turn.
     pub(super) fn register(&mut self, batch: u64) {
         self.batches.push((0, batch));
     }
 
-    /// Whether a request should be sent: batches are new, or the last request is unanswered since
-    /// `retry_before`.
+    /// Returns whether to send a request: there are new batches, or batches are waiting and the last request
+    /// was sent before `retry_before`.
     pub(super) fn wants_request(&self, retry_before: Instant) -> bool {
         let is_new = self.batches.iter().any(|(request, _)| *request == 0);
         is_new || (!self.batches.is_empty() && self.asked_at < retry_before)
     }
 
-    /// When the oldest request began, if one is unanswered.
+    /// Returns when the latest request was sent, or `None` if no batches are waiting.
     pub(super) fn asked_at(&self) -> Option<Instant> {
         (!self.batches.is_empty()).then_some(self.asked_at)
     }
 
-    /// Notes that `request` is sent for all that wait.
+    /// Records that `request` was sent for all waiting batches.
     pub(super) fn on_asked(&mut self, now: Instant, request: u64) {
-        assert!(request > self.last_request, "request numbers rise");
+        assert!(request > self.last_request, "request numbers must increase");
         self.last_request = request;
         self.asked_at = now;
         for (first_request, _) in self.batches.iter_mut().filter(|(first_request, _)| *first_request == 0) {
@@ -168,7 +174,7 @@ impl ForwardedReads {
         }
     }
 
-    /// Takes the batches that an answer to `request` serves.
+    /// Removes and returns the batches that a response to `request` serves.
     pub(super) fn answered(&mut self, request: u64) -> Vec<u64> {
         let serves = |asked: u64| asked != 0 && asked <= request && request <= self.last_request;
         let (served, waiting) =
@@ -178,7 +184,7 @@ impl ForwardedReads {
         served.into_iter().map(|(_, batch)| batch).collect()
     }
 
-    /// The leader changed: takes all batches.
+    /// Removes and returns all batches. Called when the leader changes.
     pub(super) fn abandon(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.batches).into_iter().map(|(_, batch)| batch).collect()
     }
@@ -198,11 +204,11 @@ mod tests {
         let after = rounds.begin(Instant::from_millis(1), Some(LogIndex(4)));
         assert_eq!(rounds.confirm(before), []);
         assert_eq!(rounds.confirm(after), [(LogIndex(4), LOCAL)]);
-        assert_eq!(rounds.begun_at(before), None, "long ago");
+        assert_eq!(rounds.begun_at(before), None, "the round is older than the confirmed one");
         assert_eq!(rounds.begun_at(after), Some(Instant::from_millis(1)));
         let next = rounds.begin(Instant::from_millis(2), None);
         assert_eq!(rounds.begun_at(next), Some(Instant::from_millis(2)));
-        assert_eq!(rounds.begun_at(next + 1), None, "not yet");
+        assert_eq!(rounds.begun_at(next + 1), None, "the round has not started");
     }
 
     #[test]
@@ -222,11 +228,11 @@ mod tests {
         reads.on_asked(Instant::ZERO, 10);
         reads.register(2);
         reads.on_asked(Instant::ZERO, 11);
-        assert!(reads.answered(9).is_empty(), "an answer from before");
+        assert!(reads.answered(9).is_empty(), "a response to an older request serves nothing");
         assert_eq!(reads.answered(10), [1]);
-        assert!(reads.answered(99).is_empty(), "a request that was never sent");
+        assert!(reads.answered(99).is_empty(), "a response to a request that was never sent serves nothing");
         reads.register(3);
-        assert_eq!(reads.answered(11), [2], "batch 3 was not asked for yet");
+        assert_eq!(reads.answered(11), [2], "batch 3 has not been requested yet");
         assert_eq!(reads.abandon(), [3]);
     }
 }

@@ -1,4 +1,4 @@
-//! What the core wants done, and when each part of it may be done.
+//! The outputs of the Raft state machine, and the order in which the caller must act on them.
 
 use crate::time::{Duration, Instant};
 use crate::types::{LogIndex, Term};
@@ -11,29 +11,29 @@ use super::log::Position;
 use super::node::{Raft, Role, Transition};
 use super::snapshots::SnapshotInput;
 
-/// A turn's output, pulled by [`super::Raft::ready`].
+/// The output of one turn, returned by [`super::Raft::ready`].
 #[derive(Debug)]
 pub struct Ready {
-    /// Promise nothing: to be sent before the disk is touched.
+    /// Messages that do not depend on this write. Send them before writing to disk.
     pub messages: Vec<Envelope>,
-    /// To be made durable, if it changed.
+    /// The term and vote to persist, or `None` if they are unchanged.
     pub hard_state: Option<HardState>,
-    /// To be made durable; the first of them replaces the log from its index on.
+    /// The entries to persist. They replace any stored entries from the first one's index onwards.
     pub entries: Vec<Entry>,
-    /// To be given back to [`super::Raft::advance`] once both are durable.
+    /// The token to pass to [`super::Raft::advance`] once the hard state and entries are durable.
     pub mark: Mark,
 }
 
-/// A message and where it goes.
+/// An outgoing message and its destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope {
-    /// The receiver.
+    /// The peer to send the message to.
     pub to: Member,
-    /// What it gets.
+    /// The message to send.
     pub message: Message,
 }
 
-/// Names what a [`Ready`] asked to be made durable.
+/// A token that identifies the state that a [`Ready`] asked the caller to persist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
     pub(super) number: u64,
@@ -41,30 +41,31 @@ pub struct Mark {
     pub(super) last: Position,
 }
 
-/// A batch of reads got its answer.
+/// The result of a read index request for one batch of reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadState {
     /// The number that the caller gave the batch.
     pub batch: u64,
-    /// What must be applied before the state is read; `None`: the leader changed, ask again.
+    /// The index that must be applied before the reads run. `None` means that the leader is unknown or has
+    /// changed, and the caller must retry.
     pub read_index: Option<LogIndex>,
 }
 
-/// Why a node asks for votes.
+/// The reason that a node starts an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// No leader was heard for an election timeout.
+    /// The node did not hear from a leader for an election timeout.
     Timeout,
-    /// The leader's process is dead: its link is gone and a redial proved it.
+    /// The link to the leader was lost, and a redial proved that its process has died.
     LostConnection,
-    /// The leader handed over (thesis 3.10).
+    /// The leader is transferring leadership to this node (thesis 3.10).
     LeadershipTransfer,
-    /// The cluster was just founded.
+    /// This node has just bootstrapped the cluster.
     Bootstrap,
 }
 
 impl Cause {
-    /// The words for a log line.
+    /// Returns the name of the cause as it appears in log lines.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -76,101 +77,102 @@ impl Cause {
     }
 }
 
-/// When a fail-over's steps happened, on the winner's clock.
+/// The times of the steps of a failover, on the new leader's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeline {
-    /// Why it began.
+    /// The reason that the election started.
     pub cause: Cause,
-    /// The old leader was heard for the last time; the start of the node if there was none.
+    /// When the node last heard from the previous leader, or when the node started if there was none.
     pub last_heard: Instant,
-    /// The node began to ask whether it would be elected.
+    /// When the node started its first pre-vote.
     pub noticed: Instant,
-    /// It had a majority of votes.
+    /// When the node received a majority of votes.
     pub won: Instant,
 }
 
 impl Timeline {
-    /// Durations from `last_heard` to noticing, winning, and `committed`.
+    /// Returns the time from `last_heard` to each of `noticed`, `won` and `committed`.
     #[must_use]
     pub fn steps(&self, committed: Instant) -> [Duration; 3] {
         [self.noticed, self.won, committed].map(|moment| moment.since(self.last_heard))
     }
 }
 
-/// A change that people follow in the log.
+/// A Raft event for the caller to log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RaftEvent {
-    /// This node asks for votes.
+    /// This node has started an election.
     ElectionStarted {
-        /// The term it campaigns in.
+        /// The term of the election.
         term: Term,
-        /// Why.
+        /// The reason for the election.
         cause: Cause,
     },
-    /// This node has the votes of a majority. It serves once the first entry of its term is committed.
+    /// This node has won an election. It can serve requests once the first entry of its term is committed.
     Won {
-        /// Its term.
+        /// The term that the node won.
         term: Term,
     },
-    /// This node won, and committed the first entry of its term.
+    /// This node has won an election and committed the first entry of its term.
     Elected {
-        /// Its term.
+        /// The term that the node won.
         term: Term,
-        /// How it went.
+        /// The cause and timings of the election.
         timeline: Timeline,
         /// When the first entry of the term was committed.
         committed: Instant,
     },
     /// This node learned of a leader.
     NewLeader {
-        /// The leader.
+        /// The node that is now the leader.
         leader: Member,
-        /// Its term.
+        /// The new leader's term.
         term: Term,
     },
-    /// This node led and gives way.
+    /// This node is no longer the leader.
     SteppingDown {
-        /// The term that it led.
+        /// The term in which this node was the leader.
         from: Term,
-        /// The term that it saw, or the same if it lost its quorum.
+        /// The higher term that this node saw, or the same term if it lost its quorum.
         to: Term,
     },
-    /// A peer broke the protocol; its message was dropped.
+    /// A peer violated the protocol, and its message was dropped.
     ProtocolViolation {
-        /// The peer.
+        /// The peer that sent the message.
         from: Member,
-        /// What it did.
+        /// A description of the invalid message.
         what: &'static str,
     },
 }
 
-/// Messages on their way out of the core.
+/// Outgoing messages that the caller has not collected yet.
 ///
-/// A promise (a vote, an acknowledgement, a request for votes by which a node votes for itself)
-/// must not leave before the disk has what it promises. So nobody holds it before: it waits in
-/// `promises`, and only [`Outbox::release`] makes it a message.
+/// A *promise* is a message that depends on durable state: a granted vote, an acknowledgement of entries, or
+/// a RequestVote (which implies a vote for the sender). It must not be sent before that state is on disk.
+/// Promises are queued separately, and the caller only sees them after [`Outbox::release`].
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     messages: Vec<Envelope>,
     promises: Vec<Envelope>,
-    /// The promises that wait for the batch under way.
+    /// The promises that wait for the batch that is currently being written.
     in_batch: Vec<Envelope>,
-    /// What arrived for the caller alone.
+    /// Received snapshot messages for the caller to handle.
     snapshot_inputs: Vec<SnapshotInput>,
 }
 
 impl Outbox {
-    /// A message that promises nothing.
+    /// Queues a message that can be sent without waiting for the disk.
     pub(super) fn send(&mut self, to: Member, message: Message) {
         self.messages.push(Envelope { to, message });
     }
 
-    /// A message that may leave only after the next batch is durable.
+    /// Queues a message that may be sent only after the next batch is durable.
     pub(super) fn promise(&mut self, to: Member, message: Message) {
         self.promises.push(Envelope { to, message });
     }
 
-    /// Promises to acknowledge entries: one answer a turn, with the highest match.
+    /// Queues an acknowledgement of entries, to be sent once they are durable. Acknowledgements in the same
+    /// turn are merged into one with the highest match index.
     pub(super) fn promise_match(&mut self, to: Member, term: Term, match_index: LogIndex) {
         for promise in &mut self.promises {
             if let Message::AppendEntriesResponse(AppendEntriesResponse {
@@ -188,51 +190,51 @@ impl Outbox {
         self.promise(to, message);
     }
 
-    /// What arrived about a snapshot's bytes, which are the caller's.
+    /// Queues a received snapshot message for the caller, which handles the snapshot data.
     pub(super) fn pass_to_caller(&mut self, input: SnapshotInput) {
         self.snapshot_inputs.push(input);
     }
 
-    /// Takes what arrived for the caller.
+    /// Takes the received snapshot messages that the caller must handle.
     pub(super) fn take_snapshot_inputs(&mut self) -> Vec<SnapshotInput> {
         std::mem::take(&mut self.snapshot_inputs)
     }
 
-    /// A new term began: a promise of an older one serves nobody.
+    /// Drops the queued promises. Called when a new term makes them obsolete.
     pub(super) fn forget_promises(&mut self) {
         self.promises.clear();
     }
 
-    /// Takes what may leave now.
+    /// Takes the messages that can be sent now.
     pub(super) fn take_messages(&mut self) -> Vec<Envelope> {
         std::mem::take(&mut self.messages)
     }
 
-    /// The batch is about to be written: what was promised so far waits for it.
+    /// Attaches the promises queued so far to the batch that is about to be written.
     pub(super) fn begin_batch(&mut self) {
         self.in_batch.append(&mut self.promises);
     }
 
-    /// The batch is durable: its promises become messages.
+    /// Releases the promises of the current batch for sending, now that the batch is durable.
     pub(super) fn release(&mut self) {
         self.messages.append(&mut self.in_batch);
     }
 
-    /// Whether nothing waits to leave: now, after the disk, or to the caller.
+    /// Returns whether no messages, promises or snapshot inputs are queued.
     pub(super) fn is_empty(&self) -> bool {
         self.messages.is_empty() && self.promises.is_empty() && self.snapshot_inputs.is_empty()
     }
 }
 
 impl Raft {
-    /// What shall be done at the end of a turn. Its messages may be sent at once; its hard state
-    /// and entries must be made durable and its mark given to `advance` before the next call.
+    /// Returns the work to do at the end of a turn. The caller may send the messages immediately. Before
+    /// calling this again, it must persist the hard state and entries and pass the mark to `advance`.
     ///
     /// # Panics
-    /// If the last mark was not given back.
+    /// If the previous mark has not been passed to `advance`.
     #[must_use]
     pub fn ready(&mut self, now: Instant) -> Ready {
-        assert_eq!(self.core.durable.in_flight, None, "advance() comes before the next ready()");
+        assert_eq!(self.core.durable.in_flight, None, "ready() was called again before advance()");
         match &mut self.role {
             Role::Leader(leader) => leader.fill_messages(&mut self.core, now),
             Role::Follower(follower) => follower.send_read_index(&mut self.core, now),
@@ -252,15 +254,16 @@ impl Raft {
         }
     }
 
-    /// What `mark` names is durable: gives the messages that promised it, counts this node's own
-    /// vote and entries, and tells followers of what that committed. `now` is read after the write:
-    /// the patience for answers begins when the questions leave.
+    /// Reports that the state identified by `mark` is durable, and returns the messages that were waiting for
+    /// it. Also counts this node's vote and entries, which may win an election or advance the commit index.
+    ///
+    /// Read `now` after the write, because timeouts for responses start when the requests are sent.
     ///
     /// # Panics
-    /// If `mark` is not the one of the last `ready`.
+    /// If `mark` is not from the latest call to `ready`.
     #[must_use]
     pub fn advance(&mut self, now: Instant, mark: Mark) -> Vec<Envelope> {
-        assert_eq!(self.core.durable.in_flight.take(), Some(mark), "the mark of another turn");
+        assert_eq!(self.core.durable.in_flight.take(), Some(mark), "the mark is not from the latest ready()");
         let before = std::mem::replace(&mut self.core.durable.hard_state, mark.hard_state);
         self.core.log.stable_to(mark.last);
         self.core.outbox.release();
@@ -283,8 +286,8 @@ impl Raft {
         self.core.outbox.take_messages()
     }
 
-    /// Whether the end of a turn has anything to do: to send, to write, or to apply. What waits only
-    /// for time or for somebody's answer is not among it.
+    /// Returns whether there is anything to send, persist or apply now. Work that waits for a timeout or a
+    /// response does not count.
     #[must_use]
     pub fn has_ready(&self, now: Instant) -> bool {
         let core = &self.core;
@@ -300,29 +303,30 @@ impl Raft {
             || core.log.applied() < core.log.committed()
     }
 
-    /// The next committed entry to apply, each once and in order.
+    /// Returns the next committed entry to apply. Each entry is returned once, in log order.
     pub fn next_to_apply(&mut self) -> Option<Entry> {
         self.core.log.next_to_apply()
     }
 
-    /// The answers to `read_index` since the last call.
+    /// Takes the results of the `read_index` requests that completed since the last call.
     pub fn take_reads(&mut self) -> Vec<ReadState> {
         std::mem::take(&mut self.core.reads)
     }
 
-    /// How far each follower of this leader is known to have come: durably there, and committed. Empty
-    /// if this node does not lead.
+    /// Returns, for each follower, the highest committed index known to be durable on it. Empty if this node
+    /// is not the leader.
     pub fn acknowledged(&self) -> impl Iterator<Item = (Member, LogIndex)> {
         self.leading().into_iter().flat_map(|leader| leader.acknowledged(&self.core))
     }
 
-    /// Bytes of entries under way to the follower to whom most are; none unless this node leads.
+    /// Returns the largest number of entry bytes in flight to any one follower, or 0 if this node is not the
+    /// leader.
     #[must_use]
     pub fn in_flight_bytes(&self) -> usize {
         self.leading().map_or(0, Leader::in_flight_bytes)
     }
 
-    /// What people should be told since the last call.
+    /// Takes the events that occurred since the last call.
     pub fn take_events(&mut self) -> Vec<RaftEvent> {
         std::mem::take(&mut self.core.events)
     }

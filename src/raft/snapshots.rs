@@ -1,8 +1,9 @@
-//! Snapshots, as far as consensus knows them: what stands for the log before its base (section 7).
+//! Log compaction and snapshots (paper section 7).
 //!
-//! The caller saves a snapshot of what is applied and says so; then the log in memory may lose what
-//! it stands for. A follower that needs an entry which is gone is sent the snapshot. Its chunks
-//! pass through here only so that terms and leadership are seen to.
+//! The caller saves a snapshot of the applied state and reports it. The in-memory log can then drop the
+//! entries that the snapshot covers. A follower that needs a dropped entry receives the snapshot instead.
+//! Snapshot chunks pass through this module only for the term and leadership checks; the caller handles the
+//! data.
 
 use super::log::Position;
 use super::node::{Raft, Role};
@@ -11,51 +12,52 @@ use crate::types::LogIndex;
 use crate::wire::entry::{Member, Snapshot, SnapshotId};
 use crate::wire::peer::{InstallResult, InstallSnapshot, InstallSnapshotResponse, Message};
 
-/// To free more at once takes longer than a turn may.
+/// The limit on bytes freed by one `compact` call. Freeing more would block the event loop for too long.
 const MAX_FREED_BYTES: usize = 64 << 20;
 
-/// What arrived about a snapshot's bytes, for the caller.
+/// A received snapshot message that the caller must handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotInput {
     /// The leader sent a chunk of a snapshot that this node needs.
     Chunk(Member, InstallSnapshot),
-    /// A follower says how far it is with what this leader sends.
+    /// A follower reported how much of this leader's snapshot it has received.
     Response(Member, InstallSnapshotResponse),
 }
 
-/// How much of the log is held in memory although a snapshot stands for it, so that followers a
-/// little behind need no snapshot.
+/// Limits on the entries kept in memory after a snapshot covers them. Keeping some lets a slightly lagging
+/// follower catch up without a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogLimits {
-    /// So many bytes of entries are held, whether anybody wants them or not.
+    /// The log is never compacted while it has at most this many bytes of entries.
     pub trailing_bytes: usize,
-    /// Up to so many bytes, entries are held as long as a follower lacks them that takes what it is sent: above
-    /// all those that follow a snapshot on its way to one. (What no snapshot stands for is held in any case.)
+    /// Up to this log size in bytes, entries are kept while a responsive follower still needs them, in
+    /// particular those after a snapshot that it is receiving. Entries that no snapshot covers are always
+    /// kept.
     pub max_bytes: usize,
 }
 
-/// A follower that lacks what the log no longer has.
+/// A follower that needs a snapshot because the entries it lacks have been compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotReceiver {
-    /// The follower.
+    /// The follower's identity.
     pub id: Member,
-    /// The index up to which its snapshot must reach.
+    /// The minimum index that the snapshot must cover.
     pub at_least: LogIndex,
-    /// Whether it can be reached now.
+    /// Whether the leader is currently connected to the follower.
     pub is_linked: bool,
-    /// Bytes of the snapshot that may be under way, but for a single chunk that is larger.
+    /// The maximum number of snapshot bytes in flight, unless a single chunk is larger.
     pub window_bytes: usize,
 }
 
 impl Raft {
-    /// The last snapshot that is durable here.
+    /// Returns the metadata of this node's latest durable snapshot.
     #[must_use]
     pub fn snapshot(&self) -> Option<&Snapshot> {
         self.core.durable.snapshot.as_ref()
     }
 
-    /// What a snapshot of the state as it is now would stand for; `None` if nothing was applied
-    /// since the last, or if the last applied entry is not on this node's own disk yet.
+    /// Returns the metadata for a snapshot of the currently applied state. Returns `None` if nothing was
+    /// applied since the last snapshot, or if the last applied entry is not on this node's disk yet.
     #[must_use]
     pub fn next_snapshot(&self) -> Option<Snapshot> {
         let log = &self.core.log;
@@ -64,7 +66,7 @@ impl Raft {
         if index <= known || index > log.stable() {
             return None;
         }
-        // That of this very entry: a later one may still be undone.
+        // Use the configuration at this index, because a later one may still be truncated.
         let configuration = log.configuration_at(index)?.clone();
         Some(Snapshot {
             index,
@@ -74,19 +76,27 @@ impl Raft {
         })
     }
 
-    /// A snapshot of this node's own is durable.
+    /// Reports that a snapshot taken by this node is durable.
     ///
     /// # Panics
-    /// If it does not lie between the last one and what is applied.
+    /// If the snapshot is not newer than the previous one, is beyond the applied index, or does not match the
+    /// log.
     pub fn on_snapshot_saved(&mut self, snapshot: Snapshot) {
         let known = self.core.durable.snapshot.as_ref().map_or(LogIndex::ZERO, |snapshot| snapshot.index);
-        assert!(known < snapshot.index && snapshot.index <= self.core.log.applied(), "a snapshot of nothing");
-        assert_eq!(self.core.log.term_at(snapshot.index), Some(snapshot.term), "a snapshot of another log");
+        assert!(
+            known < snapshot.index && snapshot.index <= self.core.log.applied(),
+            "the snapshot is outdated or beyond the applied index"
+        );
+        assert_eq!(
+            self.core.log.term_at(snapshot.index),
+            Some(snapshot.term),
+            "the snapshot's term does not match the log"
+        );
         self.core.durable.snapshot = Some(snapshot);
     }
 
-    /// Removes from memory at most `max_entries` of those that the snapshot stands for and nobody
-    /// wants. Whether any may be left to remove.
+    /// Frees up to `max_entries` entries that the snapshot covers and that are no longer needed. Returns
+    /// whether more entries can be freed.
     pub fn compact(&mut self, now: Instant, max_entries: usize, limits: LogLimits) -> bool {
         let mut freed_bytes = 0;
         for _ in 0..max_entries {
@@ -99,7 +109,7 @@ impl Raft {
         self.compactable(now, limits).is_some()
     }
 
-    /// Whether [`Raft::compact`] would remove anything.
+    /// Returns whether [`Raft::compact`] would free any entries.
     #[must_use]
     pub fn has_compactable(&self, now: Instant, limits: LogLimits) -> bool {
         self.compactable(now, limits).is_some()
@@ -118,45 +128,51 @@ impl Raft {
         is_compactable.then_some(upto)
     }
 
-    /// The followers to which this leader must send a snapshot.
+    /// Returns the followers that need a snapshot. Empty if this node is not the leader.
     pub fn snapshot_receivers(&self) -> impl Iterator<Item = SnapshotReceiver> {
         self.leading().into_iter().flat_map(|leader| leader.snapshot_receivers(&self.core))
     }
 
-    /// So many bytes of a snapshot are under way to a follower: heartbeats wait behind them.
+    /// Reports that `bytes` bytes of snapshot data are in flight to follower `to`. Flow control needs this
+    /// because heartbeats queue behind that data.
     pub fn on_chunks(&mut self, to: Member, bytes: usize) {
         if let Role::Leader(leader) = &mut self.role {
             leader.on_chunks(to, bytes);
         }
     }
 
-    /// What arrived about snapshots since the last call.
+    /// Takes the snapshot messages received since the last call.
     pub fn take_snapshot_inputs(&mut self) -> Vec<SnapshotInput> {
         self.core.outbox.take_snapshot_inputs()
     }
 
-    /// Whether a snapshot has what this log is not known to have.
+    /// Returns whether the snapshot covers entries that this node's log is not known to contain.
     #[must_use]
     pub fn needs_snapshot(&self, id: &SnapshotId) -> bool {
         self.core.needs_snapshot(id)
     }
 
-    /// A snapshot of the leader's is durable here and took the place of the whole log.
+    /// Reports that a snapshot from the leader is durably installed, and replaces the whole log with it.
     ///
     /// # Panics
-    /// If this node did not need it (see [`Raft::needs_snapshot`]), or while a batch is written.
+    /// If this node is the leader, has already committed the snapshot's index (see [`Raft::needs_snapshot`]),
+    /// or is writing a batch.
     pub fn on_snapshot_installed(&mut self, snapshot: Snapshot) {
-        assert_eq!(self.core.durable.in_flight, None, "a batch of the log before is being written");
-        assert!(!matches!(self.role, Role::Leader(_)), "a leader has all that is committed");
+        assert_eq!(
+            self.core.durable.in_flight, None,
+            "cannot install a snapshot while a batch is being written"
+        );
+        assert!(!matches!(self.role, Role::Leader(_)), "a leader never installs a snapshot");
         let Snapshot { index, term, timestamp, .. } = snapshot;
         self.core.log.reset(Position { index, term }, timestamp, snapshot.configuration.clone());
         self.core.durable.snapshot = Some(snapshot);
     }
 
-    /// Answers a chunk. [`InstallResult::Installed`] may be said only of what is durable.
+    /// Sends the response to a snapshot chunk. Pass [`InstallResult::Installed`] only once the snapshot is
+    /// durable.
     pub fn respond_to_chunk(&mut self, to: Member, snapshot: SnapshotId, result: InstallResult) {
         let term = self.core.term();
         let response = InstallSnapshotResponse { term, snapshot, result };
-        self.core.speak(to, Message::InstallSnapshotResponse(response));
+        self.core.send_in_term(to, Message::InstallSnapshotResponse(response));
     }
 }

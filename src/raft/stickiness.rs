@@ -1,10 +1,9 @@
-//! Loyalty: when a node helps to depose its leader, and what it takes for evidence of a death.
+//! Leader stickiness and fast failure detection: when a node supports an election against its leader.
 //!
-//! A connection that is lost is only a hint. It starts a redial, and until that is decided a voter
-//! keeps pre-votes unanswered. The redial decides: a refusal, or an answer from a higher boot,
-//! proves that the leader's process is dead; then its followers forget it and one after the other
-//! asks for an election, by a pre-vote. No clock lease is ever relied on, so this endangers
-//! nothing: it only saves the wait.
+//! A lost connection does not prove that the leader has died. It triggers a redial, and the follower holds
+//! pre-votes until the redial has a result. If the connection is refused, or the peer responds with a higher
+//! boot number, the leader's process is dead. Its followers then forget it and start pre-votes one after
+//! another, without waiting for the election timeout. This is safe because no read relies on a clock lease.
 
 use super::log::Position;
 use super::node::{Raft, Role};
@@ -14,7 +13,7 @@ use crate::wire::entry::Member;
 use crate::wire::peer::{Message, PreVote, PreVoteResponse};
 
 impl Raft {
-    /// There is a link to `peer` (again).
+    /// Reports that a link to `peer` has been established.
     pub fn on_link_up(&mut self, now: Instant, peer: Member) {
         self.core.links.insert(peer);
         match &mut self.role {
@@ -27,7 +26,8 @@ impl Raft {
         }
     }
 
-    /// The link to `peer` is lost; a redial will tell whether its process is dead.
+    /// Reports that the link to `peer` is down. The caller then redials to find out whether the peer's
+    /// process has died.
     pub fn on_link_down(&mut self, now: Instant, peer: Member) {
         self.core.links.remove(&peer);
         match &mut self.role {
@@ -37,7 +37,7 @@ impl Raft {
         }
     }
 
-    /// Evidence that the process behind the lost link to `peer` is dead.
+    /// Reports evidence that the process at the other end of the lost link to `peer` has died.
     pub fn on_peer_dead(&mut self, now: Instant, peer: Member) {
         match &mut self.role {
             Role::Follower(follower) => {
@@ -49,7 +49,7 @@ impl Raft {
         }
     }
 
-    /// Answers the pre-votes that were held, once it is decided whether the leader is dead.
+    /// Responds to the held pre-votes once the redial has a result or the hold time has expired.
     pub(super) fn respond_to_held(&mut self, now: Instant) {
         if let Role::Follower(follower) = &mut self.role {
             for (from, pre_vote) in follower.take_decided(now) {
@@ -58,15 +58,16 @@ impl Raft {
         }
     }
 
-    /// Bytes of the leader `from` wait to be read or, if none is known, of somebody who may be it: no election may begin
-    /// for want of them.
+    /// Reports that bytes from the leader `from` are waiting to be read, which postpones an election. If no
+    /// leader is known, pass `None` for bytes from a peer that might be the leader.
     pub fn on_unread(&mut self, now: Instant, from: Option<Member>) {
         if let Role::Follower(follower) = &mut self.role {
             follower.on_unread(now, from, &self.core.config);
         }
     }
 
-    /// Why this node asks for an election, or would once its patience ends; none while it leads.
+    /// Returns the cause of this node's campaign or, for a follower, of its next one. Returns `None` on a
+    /// leader.
     #[must_use]
     pub fn election_cause(&self) -> Option<Cause> {
         match &self.role {
@@ -76,10 +77,12 @@ impl Raft {
         }
     }
 
-    /// Who is loyal refuses candidates without adopting their term (thesis 4.2.3): it heard its
-    /// leader within the minimum election timeout, or leads itself with a fresh quorum. Exceptions
-    /// are the mark of a hand-over, and a follower's own evidence, by which it forgot the leader; and
-    /// a leader grants the pre-vote of whom it ordered to campaign.
+    /// Returns whether this node rejects candidates without adopting their term (leader stickiness, thesis
+    /// 4.2.3). A follower does so if it heard from its leader within the minimum election timeout, and a
+    /// leader if it heard from a quorum within that time.
+    ///
+    /// There are three exceptions: a RequestVote with the leadership transfer flag, a follower that has
+    /// evidence of its leader's death, and a pre-vote from the target of this leader's transfer.
     #[must_use]
     pub fn is_sticky(&self, now: Instant) -> bool {
         match &self.role {
@@ -89,8 +92,8 @@ impl Raft {
         }
     }
 
-    /// Thesis 9.6: would this node vote for the sender? Nothing changes by the answer, timers
-    /// included.
+    /// Responds to a pre-vote with whether this node would vote for the sender (thesis 9.6). The response
+    /// changes neither the term, the vote nor the election timer.
     pub(super) fn on_pre_vote(&mut self, now: Instant, from: Member, message: PreVote) {
         let is_sticky = self.is_sticky(now);
         if let Role::Follower(follower) = &mut self.role
@@ -103,13 +106,13 @@ impl Raft {
         let candidate = Position { index: message.last_log_index, term: message.last_log_term };
         let would_win = message.term > self.core.term() && self.core.log.is_up_to_date(candidate);
         let vote_granted = match &mut self.role {
-            Role::Leader(leader) if leader.has_ordered(from) => {
-                leader.on_order_questioned(&self.core, now, would_win)
+            Role::Leader(leader) if leader.has_sent_timeout_now(from) => {
+                leader.on_target_pre_vote(&self.core, now, would_win)
             }
             _ => !is_sticky && would_win,
         };
         let term = if vote_granted { message.term } else { self.core.term() };
         let response = PreVoteResponse { term, round: message.round, vote_granted };
-        self.core.speak(from, Message::PreVoteResponse(response));
+        self.core.send_in_term(from, Message::PreVoteResponse(response));
     }
 }

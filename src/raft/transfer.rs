@@ -1,9 +1,9 @@
-//! Handing leadership over (thesis 3.10).
+//! Leadership transfer (thesis 3.10).
 //!
-//! The leader takes no new entries, waits until the target has all, and orders it to campaign. The
-//! target asks whether the order still holds, since it may have lain in a socket for long; told yes,
-//! it campaigns at once (`follower.rs` has its half). Until then a hand-over can be given up for
-//! certain; from then on the target may win whatever the leader does.
+//! The leader stops accepting proposals, waits for the target to catch up, and sends it TimeoutNow. That
+//! message may be delayed, so the target first sends a pre-vote to the leader to confirm the transfer, and
+//! campaigns as soon as it is granted (see `follower.rs`). Until it grants the pre-vote, the leader can
+//! safely abandon the transfer. After that, the target may win regardless of what the leader does.
 
 use std::cmp::Reverse;
 
@@ -15,24 +15,26 @@ use crate::time::Instant;
 use crate::wire::entry::Member;
 use crate::wire::peer::{Message, TimeoutNow};
 
-/// A hand-over under way. Meanwhile no new entry is taken, so that the target catches up.
+/// A leadership transfer in progress. The leader rejects proposals during it, so that the target can catch
+/// up.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transfer {
     to: Member,
     deadline: Instant,
-    /// When the target is told to campaign though it has not caught up.
+    /// When to send TimeoutNow even if the target has not caught up.
     stage_deadline: Instant,
     stage: TransferStage,
 }
 
-/// How far a hand-over is.
+/// The stage of a leadership transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TransferStage {
-    /// The target is behind.
+    /// The leader is waiting for the target's log to catch up.
     CatchingUp,
-    /// It was told to campaign, and will ask whether that still holds when it reads it.
-    Ordered,
-    /// It asked, and may win from now on, whatever becomes of this.
+    /// The leader has sent TimeoutNow and is waiting for the target's pre-vote.
+    TimeoutNowSent,
+    /// The leader has granted the target's pre-vote. The target may now win even if the transfer is
+    /// abandoned.
     Confirmed,
 }
 
@@ -41,17 +43,17 @@ impl Transfer {
         self.to
     }
 
-    /// When a leader must look at it again.
+    /// Returns when the transfer next needs a tick.
     pub(super) fn next_deadline(&self) -> Instant {
         match self.stage {
             TransferStage::CatchingUp => self.deadline.min(self.stage_deadline),
-            TransferStage::Ordered | TransferStage::Confirmed => self.deadline,
+            TransferStage::TimeoutNowSent | TransferStage::Confirmed => self.deadline,
         }
     }
 }
 
 impl Leader {
-    /// Ends a hand-over that takes too long, or goes on with it.
+    /// Abandons the transfer if its deadline has passed, and otherwise continues it.
     pub(super) fn tick_transfer(&mut self, core: &mut Core, now: Instant) {
         if self.transfer.is_some_and(|transfer| now >= transfer.deadline) {
             self.transfer = None;
@@ -59,8 +61,9 @@ impl Leader {
         self.continue_transfer(core, now);
     }
 
-    /// Of the linked followers that may lead, the best to hand over to: one that keeps up and is not to leave itself or,
-    /// of several or none, the one whose log matches furthest, and that was heard last of these.
+    /// Returns the best transfer target among the connected voters that satisfy `may_lead`. Prefers one that
+    /// keeps up and is not leaving, then the highest match index, then the latest acknowledged heartbeat
+    /// round, then the lowest id.
     fn successor(&self, core: &Core, may_lead: impl Fn(Member) -> bool) -> Option<Member> {
         let may_win = |id: Member, progress: &Progress| progress.is_voter && core.links.contains(&id);
         let linked = self.progress.iter().filter(|(id, progress)| may_win(**id, progress) && may_lead(**id));
@@ -71,8 +74,8 @@ impl Leader {
         best.map(|(id, _)| *id)
     }
 
-    /// Stops taking entries, lets the target catch up, tells it to campaign; after an election timeout,
-    /// goes on as before.
+    /// Starts a transfer to `to`. If it does not finish within the maximum election timeout, the leader
+    /// abandons it and accepts proposals again.
     fn transfer_leadership(
         &mut self,
         core: &mut Core,
@@ -95,10 +98,12 @@ impl Leader {
         Ok(())
     }
 
-    /// Hands over because this node is about to leave. The target is given one heartbeat to catch up.
-    /// After that it is told to campaign all the same: what it was sent before lies ahead of that word on
-    /// its link. One that has not asked whether the order holds another heartbeat later may be stopped,
-    /// and another one's turn comes. Gives the target; `None` if no other voter is linked.
+    /// Starts or speeds up a transfer because this node is about to leave. Returns the target, or `None` if
+    /// no other voter is connected.
+    ///
+    /// The target gets one heartbeat interval to catch up. Then TimeoutNow is sent anyway, since it arrives
+    /// after the entries already sent on the same link. A target that has not confirmed after another
+    /// interval may be paused, so the transfer is abandoned and can be tried with another voter.
     fn resign(&mut self, core: &mut Core, now: Instant) -> Option<Member> {
         let (timeout, deadline) = (now + core.config.heartbeat, now + core.config.heartbeat * 2);
         match &mut self.transfer {
@@ -125,29 +130,30 @@ impl Leader {
         let Some(transfer) = &mut self.transfer else { return };
         let caught_up = self.progress[&transfer.to].match_index() == core.log.last_index();
         if transfer.stage == TransferStage::CatchingUp && (caught_up || now >= transfer.stage_deadline) {
-            transfer.stage = TransferStage::Ordered;
+            transfer.stage = TransferStage::TimeoutNowSent;
             core.outbox.send(transfer.to, Message::TimeoutNow(TimeoutNow { term: core.term() }));
         }
     }
 
-    /// Whether `peer` was told to campaign.
-    pub(super) fn has_ordered(&self, peer: Member) -> bool {
+    /// Returns whether the current transfer has sent TimeoutNow to `peer`.
+    pub(super) fn has_sent_timeout_now(&self, peer: Member) -> bool {
         self.transfer
             .is_some_and(|transfer| transfer.to == peer && transfer.stage != TransferStage::CatchingUp)
     }
 
-    /// The target of the hand-over read the order, and asks whether it still holds: it does, if the
-    /// target can win. It then has an election timeout to do so. One that lacks entries is told
-    /// again when it has caught up.
-    pub(super) fn on_order_questioned(&mut self, core: &Core, now: Instant, would_win: bool) -> bool {
+    /// Handles the pre-vote with which the target confirms a TimeoutNow, and returns whether to grant it. A
+    /// target that can win gets one election timeout to do so. A target that lacks entries gets another
+    /// TimeoutNow once it has caught up.
+    pub(super) fn on_target_pre_vote(&mut self, core: &Core, now: Instant, would_win: bool) -> bool {
         let Some(transfer) = &mut self.transfer else { return false };
         match (would_win, transfer.stage) {
-            (true, TransferStage::Ordered) => {
+            (true, TransferStage::TimeoutNowSent) => {
                 transfer.stage = TransferStage::Confirmed;
                 transfer.deadline = now + core.config.election_max;
-                self.progress.get_mut(&transfer.to).expect("a target is a follower").may_win = true;
+                self.progress.get_mut(&transfer.to).expect("the leader tracks the transfer target").may_win =
+                    true;
             }
-            (false, TransferStage::Ordered) => {
+            (false, TransferStage::TimeoutNowSent) => {
                 transfer.stage = TransferStage::CatchingUp;
                 transfer.stage_deadline = Instant::MAX;
             }
@@ -158,12 +164,12 @@ impl Leader {
 }
 
 impl Raft {
-    /// Hands leadership over to `to`. It is done when `to` leads; it failed when
-    /// [`transferring_to`](Raft::transferring_to) is `None` and this node still leads, unless the order
-    /// was [confirmed](Raft::has_confirmed_order).
+    /// Starts transferring leadership to `to`. The transfer has succeeded once `to` is the leader. It has
+    /// failed if [`transferring_to`](Raft::transferring_to) returns `None` and this node is still the leader,
+    /// unless it was [confirmed](Raft::has_confirmed_order), in which case it may still succeed.
     ///
     /// # Errors
-    /// If it cannot begin: nothing changed.
+    /// If the transfer cannot start. The node's state is then unchanged.
     pub fn transfer_leadership(&mut self, now: Instant, to: Member) -> Result<(), TransferError> {
         match &mut self.role {
             Role::Leader(leader) => leader.transfer_leadership(&mut self.core, now, to),
@@ -171,8 +177,8 @@ impl Raft {
         }
     }
 
-    /// Hands leadership over because this node is about to leave, to the follower that is best
-    /// prepared. Gives that follower; `None` if this node does not lead, or no other voter is linked.
+    /// Transfers leadership to the most suitable follower because this node is about to leave. Returns that
+    /// follower, or `None` if this node is not the leader or no other voter is connected.
     pub fn resign(&mut self, now: Instant) -> Option<Member> {
         match &mut self.role {
             Role::Leader(leader) => leader.resign(&mut self.core, now),
@@ -180,22 +186,22 @@ impl Raft {
         }
     }
 
-    /// Of the followers that may lead, the one that is best prepared to: linked, furthest, heard last.
-    /// `None` if this node does not lead, or there is none.
+    /// Returns the most up-to-date connected voter that satisfies `may_lead`, preferring voters that are not
+    /// leaving. Returns `None` if there is none or this node is not the leader.
     pub fn successor(&self, may_lead: impl Fn(Member) -> bool) -> Option<Member> {
         self.leading()?.successor(&self.core, may_lead)
     }
 
-    /// To whom leadership is being handed over.
+    /// Returns the target of the leadership transfer in progress, if any.
     #[must_use]
     pub fn transferring_to(&self) -> Option<Member> {
         self.leading()?.transfer.map(|transfer| transfer.to)
     }
 
-    /// Whether this node told `peer`, in the term that it leads, that its order to campaign holds: a
-    /// hand-over to it may succeed even after it was given up here.
+    /// Returns whether this leader has confirmed a TimeoutNow to `peer` in the current term. If so, the
+    /// transfer may succeed even after the leader has abandoned it.
     #[must_use]
-    pub fn has_confirmed_order(&self, peer: Member) -> bool {
+    pub fn has_confirmed_transfer(&self, peer: Member) -> bool {
         let progress = self.leading().and_then(|leader| leader.progress.get(&peer));
         progress.is_some_and(|progress| progress.may_win)
     }

@@ -1,4 +1,4 @@
-//! What is counted of this node's part in the cluster, for those who watch it.
+//! Metrics about this node's elections, commits and disk syncs.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,29 +7,31 @@ use crate::raft::Cause;
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
 
-/// Turns of which entries wait to be applied are kept apart up to this many; further ones count with the last.
+/// The maximum number of turns whose unapplied entries are timed separately. Later turns are merged into the
+/// last.
 const MAX_TURNS: usize = 4096;
 
-/// Counted since the start of the process.
+/// The replica's metrics, accumulated since the process started.
 #[derive(Debug)]
 pub struct Counters {
-    /// Elections that this node began, by the words for their causes.
+    /// The number of elections that this node started, by cause.
     pub elections: BTreeMap<&'static str, u64>,
-    /// How often this node learned that another node leads than before, or the same one in a later term.
+    /// How often this node learned of a new leader, including the same leader in a later term.
     pub leader_changes: u64,
-    /// The steps of fail-overs that this node won, from the last word of the old leader on.
+    /// The duration of each phase of the failovers that this node won, starting at the old leader's last
+    /// message.
     pub failovers: [(&'static str, Histogram); 3],
-    /// On a leader: from the turn in which an entry was proposed to the moment at which it is applied and answered.
+    /// The commit latency on the leader: the time from proposing an entry to applying it.
     pub commits: Histogram,
-    /// Writes of the log, each with its sync.
+    /// The duration of each log write, including its sync.
     pub syncs: Histogram,
-    /// Entries that this leader has proposed and not applied.
+    /// The entries that this leader has proposed but not yet applied, grouped by turn.
     proposed: VecDeque<Proposed>,
-    /// The last index that was looked at.
+    /// The last log index at the previous call to `on_log`.
     last: LogIndex,
 }
 
-/// The entries of one turn.
+/// The entries that were proposed in one turn of the event loop.
 #[derive(Clone, Copy, Debug)]
 struct Proposed {
     last: LogIndex,
@@ -53,7 +55,7 @@ impl Default for Counters {
 }
 
 impl Counters {
-    /// The log ends here in this turn.
+    /// Starts timing the entries that this leader appended in the current turn, up to index `last`.
     pub(super) fn on_log(&mut self, now: Instant, leads: bool, last: LogIndex) {
         let count = last.0.saturating_sub(std::mem::replace(&mut self.last, last).0);
         if !leads {
@@ -69,14 +71,14 @@ impl Counters {
         }
     }
 
-    /// All up to here is applied, and who waited for it is about to be answered.
+    /// Records the commit latency of each turn whose entries are all at or below `applied`.
     pub(super) fn on_applied(&mut self, now: Instant, applied: LogIndex) {
         while let Some(turn) = self.proposed.pop_front_if(|turn| turn.last <= applied) {
             self.commits.record(now.since(turn.at), turn.count);
         }
     }
 
-    /// This node won after a leader had been lost.
+    /// Records the phases of a failover that this node won.
     pub(super) fn on_failover(&mut self, steps: [Duration; 3]) {
         for ((_, histogram), step) in self.failovers.iter_mut().zip(steps) {
             histogram.record(step, 1);
@@ -103,6 +105,6 @@ mod tests {
         counters.on_log(at(20), true, LogIndex(10));
         counters.on_log(at(21), false, LogIndex(10));
         counters.on_applied(at(22), LogIndex(10));
-        assert_eq!(counters.commits.count(), 4, "another leader answered, or nobody");
+        assert_eq!(counters.commits.count(), 4, "entries applied after losing leadership are not counted");
     }
 }

@@ -1,7 +1,8 @@
-//! What becomes of a client's request: answered, referred to the leader, proposed, or parked.
+//! Routes each client request: responds to it, redirects it to the leader, proposes it, or parks it until a
+//! leader is known.
 //!
-//! Each handler either responds, hands the request to the part of the replica in which it waits, or returns the error
-//! to send to the client.
+//! Each handler either responds, passes the request to the part of the replica where it waits, or returns the
+//! error to send to the client.
 
 use super::Replica;
 use super::membership::is_joining;
@@ -15,13 +16,15 @@ use crate::timer_wheel::TimerKey;
 use crate::types::{ClientId, LogIndex};
 use crate::wire::client::{Command, RequestBody, RequestError, ResponseBody, UnresponsiveLeader, Write};
 
-/// Reads answered in one step of a turn; the rest follows. Many more may be confirmed at once.
+/// The maximum number of reads served in one step of a turn. The rest wait for the next step, which keeps
+/// turns short.
 const MAX_ANSWERED_READS: usize = 4096;
 
-/// Bytes that reads give in one step of a turn, but for a single larger answer; the rest follows.
+/// A step of a turn stops serving reads once their responses reach this size. The rest wait for the next
+/// step.
 const MAX_READ_BYTES: usize = 4 << 20;
 
-/// Whether a request is answered from what this node has itself, however old that is.
+/// Returns whether a request is served from this node's local state, however stale that is.
 fn is_local_read(body: &RequestBody) -> bool {
     match body {
         RequestBody::Get { stale, .. } | RequestBody::Scan { stale, .. } => *stale,
@@ -31,7 +34,7 @@ fn is_local_read(body: &RequestBody) -> bool {
 }
 
 impl<D: Disk> Replica<D> {
-    /// Serves a request that has just arrived, or was parked and is looked at again.
+    /// Serves a new request, or retries one that was parked.
     pub(super) fn serve(&mut self, now: Instant, pending: PendingRequest) {
         let waiter = pending.waiter();
         if let Err(error) = self.route(now, waiter, pending) {
@@ -46,7 +49,7 @@ impl<D: Disk> Replica<D> {
                 self.respond(waiter, ResponseBody::Status(Box::new(self.status())));
                 Ok(())
             }
-            // It has nothing to answer from, and others may have: nobody shall wait for it.
+            // This node has no data yet. Reject immediately, so that the client tries another node.
             body if self.join_record().is_none() || is_local_read(body) && self.configuration().is_none() => {
                 Err(RequestError::NoCluster(String::new()))
             }
@@ -67,7 +70,7 @@ impl<D: Disk> Replica<D> {
             | RequestBody::ListSessions
             | RequestBody::Backup { .. } => self.on_read(pending),
 
-            _ if !self.has_news(now, pending.request.unresponsive_leader) => {
+            _ if !self.knows_better_leader(now, pending.request.unresponsive_leader) => {
                 self.requests.park(now, pending, &mut self.timers)
             }
             _ if !self.raft.is_leader() => Err(self.not_leader()),
@@ -98,10 +101,12 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Whether the leader is news to a client that found one silent: this node itself, or one of a later
-    /// term. A client may not know in which term the leader that it found silent was elected last, so the
-    /// same node is news only if it is heard here.
-    fn has_news(&self, now: Instant, unresponsive: Option<UnresponsiveLeader>) -> bool {
+    /// Returns whether this node knows a better leader than the one that the client reported as unresponsive:
+    /// either this node itself, or a leader of a later term.
+    ///
+    /// The client may not know that the unresponsive node was re-elected. So the same node in a later term
+    /// counts only if this node has heard from it recently.
+    fn knows_better_leader(&self, now: Instant, unresponsive: Option<UnresponsiveLeader>) -> bool {
         let is_news = |unresponsive: UnresponsiveLeader| {
             unresponsive.term < self.raft.term()
                 && (self.leader().is_none_or(|leader| leader.id != unresponsive.id)
@@ -118,13 +123,14 @@ impl<D: Disk> Replica<D> {
         self.requests.push_read(pending)
     }
 
-    /// A write at the leader. Only a recorded result may be answered at once, since that is
-    /// committed; a write that the log holds already is waited for; any other goes into the log,
-    /// and applying it tells what it comes to.
+    /// Handles a write on the leader.
     ///
-    /// A name that was closed may be used anew, for other writes under the same numbers, and a leader that
-    /// was deposed knows of no close since. So a name's result is given only after a read round, and its
-    /// writes wait for no entry but their own.
+    /// If the result is already recorded, it is committed and is returned immediately. If an earlier attempt
+    /// is in the log, the client waits for that entry. Otherwise the write is proposed.
+    ///
+    /// Named sessions are an exception. A closed name can be reused with the same sequence numbers, and a
+    /// deposed leader may not know about the close. So their recorded results are returned only after a
+    /// linearizable read, and their retries never wait for an earlier attempt's entry.
     fn on_write(
         &mut self,
         now: Instant,
@@ -157,14 +163,18 @@ impl<D: Disk> Replica<D> {
             }
             Err(ProposeError::NotLeader) => Err(self.not_leader()),
             Err(ProposeError::Transferring) => self.requests.park(now, pending, &mut self.timers),
-            Err(ProposeError::Full) => Err(busy("the log waits for a majority of disks")),
+            Err(ProposeError::Full) => {
+                Err(busy("too many log entries are waiting for a majority of nodes to store them"))
+            }
         }
     }
 
-    /// A parked request's time is over. If the leader that the client found silent is heard here, it lives, and
-    /// the client shall know: what is broken is its own way there. One of an earlier term is another matter: it is
-    /// about to be deposed.
-    pub(super) fn on_parking_over(&mut self, now: Instant, slot: usize, timer: TimerKey) {
+    /// Rejects a parked request whose timer has fired.
+    ///
+    /// If this node still hears from the leader, it redirects the client there: the leader is alive, so the
+    /// fault is in the client's connection to it. That does not apply if the client has seen a later term,
+    /// because this node's leader is then about to be deposed.
+    pub(super) fn on_parking_timeout(&mut self, now: Instant, slot: usize, timer: TimerKey) {
         let Some(pending) = self.requests.take_timed_out(slot, timer) else { return };
         let is_outdated = pending
             .request
@@ -176,7 +186,8 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Reads whose leader is gone before it told their index ask the next one, or wait for it.
+    /// Collects read indexes from Raft. Reads that lost their leader before getting an index are routed
+    /// again.
     pub(super) fn take_read_indexes(&mut self, now: Instant) {
         for state in self.raft.take_reads() {
             for read in self.requests.on_read_state(state) {
@@ -185,7 +196,7 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Answers a bounded number of the reads that the state answers by now.
+    /// Serves the reads whose read index has been applied, up to the limits for one step.
     pub(super) fn respond_to_reads(&mut self, now: Instant) {
         let applied = self.raft.log().applied();
         let mut bytes = 0;
@@ -196,13 +207,13 @@ impl<D: Disk> Replica<D> {
                 break;
             }
         }
-        // However many others there are.
+        // Serve at least one scan per step, so that other reads cannot starve scans.
         if let Some(scan) = self.requests.next_scan(applied) {
             self.respond_to_read(now, scan);
         }
     }
 
-    /// Answers a read from the state as it is, which suffices by now. Gives the bytes of the answer.
+    /// Serves a read whose read index has been applied. Returns the size of the response in bytes.
     fn respond_to_read(&mut self, now: Instant, pending: PendingRequest) -> usize {
         let waiter = pending.waiter();
         let body = match pending.request.body {
@@ -223,14 +234,15 @@ impl<D: Disk> Replica<D> {
                 ResponseBody::Pairs { pairs: page.pairs, more: page.more }
             }
             RequestBody::ListSessions => ResponseBody::Sessions(self.state.sessions()),
-            _ => unreachable!("only reads come here"),
+            _ => unreachable!("only reads are queued as reads"),
         };
         let bytes = body.payload_bytes();
         self.respond(waiter, body);
         bytes
     }
 
-    /// A read round has confirmed what is recorded, unless the name was closed meanwhile.
+    /// Returns a named session's recorded result after a linearizable read. If the session was closed in the
+    /// meantime, routes the write again.
     fn on_write_looked_up(&mut self, now: Instant, pending: PendingRequest, write: Write) {
         match self.state.recorded(&write) {
             Some(recorded) => self.respond_with_recorded(pending.waiter(), recorded),
@@ -242,7 +254,8 @@ impl<D: Disk> Replica<D> {
         self.responses.at(revision).respond(waiter, ResponseBody::Written { outcome, cached: true });
     }
 
-    /// The cluster has removed this node, and nobody tells it anything any more: whoever waits here is sent to the others.
+    /// Rejects all waiting reads, writes and parked requests, so that their clients try other nodes. Call
+    /// this after the cluster has removed this node, since it will receive no more entries.
     pub fn dismiss_clients(&mut self, transport: &mut impl Transport) {
         let writes = self.requests.take_overwritten(LogIndex(u64::MAX));
         self.reject_lost(writes);
@@ -253,7 +266,8 @@ impl<D: Disk> Replica<D> {
         self.responses.send(transport);
     }
 
-    /// Rejects the clients whose entries this node can no longer report on.
+    /// Rejects clients with `LeadershipLost`, because this node can no longer report the outcome of their
+    /// entries.
     pub(super) fn reject_lost(&mut self, waiters: Vec<Waiter>) {
         for waiter in waiters {
             self.membership.finish_change(waiter);

@@ -1,4 +1,4 @@
-//! What people follow in the log: one line for each change of role, in fixed words.
+//! Logs one line for each change of Raft role. Scripts and tests depend on the wording of these lines.
 
 use super::counters::Counters;
 use super::membership::Membership;
@@ -7,7 +7,7 @@ use crate::time::{Duration, Instant};
 use crate::types::Term;
 use crate::wire::entry::Member;
 
-/// A broken protocol is told of once in this time.
+/// The minimum interval between log lines about protocol violations.
 const WARNING_PERIOD: Duration = Duration::from_secs(1);
 
 /// Logs and counts Raft's events.
@@ -15,9 +15,9 @@ const WARNING_PERIOD: Duration = Duration::from_secs(1);
 pub(super) struct EventLog {
     /// When this process started.
     started: Instant,
-    /// A broken protocol is not told of again before this.
+    /// The earliest time at which another protocol violation is logged.
     no_warning_before: Instant,
-    /// What changed in the last turn, as it was logged.
+    /// The Raft events of the last turn.
     events: Vec<RaftEvent>,
 }
 
@@ -31,7 +31,7 @@ impl EventLog {
         &self.events
     }
 
-    /// Logs the changes of this turn.
+    /// Takes this turn's events from Raft, logs them, and updates `counters`.
     pub(super) fn record(
         &mut self,
         now: Instant,
@@ -63,17 +63,17 @@ impl EventLog {
                     let port = membership.port(id, raft);
                     log::info!("stepping down id={id} port={port} term={from} new_term={to}");
                 }
-                // Who breaks it once may do so in every message.
+                // Rate-limit the log line, because a faulty peer may violate the protocol in every message.
                 RaftEvent::ProtocolViolation { .. } if now < self.no_warning_before => {}
                 RaftEvent::ProtocolViolation { from, what } => {
                     self.no_warning_before = now + WARNING_PERIOD;
-                    log::error!("node {from} broke the protocol, its message was dropped: {what}");
+                    log::error!("dropped a message from node {from} that violates the protocol: {what}");
                 }
             }
         }
     }
 
-    /// The winner's line, with the time line of the fail-over as the winner saw it.
+    /// Logs the `elected leader` line, with the duration of each failover phase as this node measured it.
     fn announce_elected(
         &self,
         id: Member,

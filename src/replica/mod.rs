@@ -1,14 +1,14 @@
-//! One node of the cluster, without its sockets: introduces consensus, the state machine and the
-//! durable log to each other.
+//! One cluster node without its sockets: connects Raft, the state machine and the durable log.
 //!
-//! Inputs are the `on_…` calls, [`Replica::bootstrap`], [`Replica::begin_leadership_transfer`] and
-//! [`Replica::tick`]. All effects leave once a turn, by [`Replica::process_ready`], in an order that
-//! is written there and nowhere else. The server and the simulator run this very code.
+//! The inputs are the `on_…` methods, [`Replica::bootstrap`], [`Replica::begin_leadership_transfer`] and
+//! [`Replica::tick`]. All effects happen in [`Replica::process_ready`], which runs once per turn (one
+//! iteration of the event loop) and alone defines their order. The server and the simulator both run this
+//! code.
 //!
 //! # Layout
 //!
-//! Each folder owns a part of the state and borrows whatever else it needs. A folder imports only from folders below it
-//! in this table, and none of them knows [`Replica`].
+//! Each folder owns a part of the state and borrows whatever else it needs. A folder imports only from
+//! folders below it in this table, and none of them depends on [`Replica`].
 //!
 //! | folder | owns |
 //! |---|---|
@@ -19,8 +19,8 @@
 //! | `time/` | timers, the cluster clock and session expiry |
 //! | `transport/` | the [`Transport`] trait and the queue of responses |
 //!
-//! [`Replica`] connects them: this file has its inputs and the order of effects, `dispatch.rs` routes client requests,
-//! and `queries.rs` has its read-only views.
+//! [`Replica`] connects them: this file has its inputs and the order of effects, `dispatch.rs` routes client
+//! requests, and `queries.rs` has its read-only views.
 
 mod counters;
 mod dispatch;
@@ -57,29 +57,32 @@ use space::Space;
 use time::{ClusterClock, Deadlines, ReplicaTimer, SessionExpiry, Timers};
 use transport::Responses;
 
-/// What a replica is told at its start.
+/// The settings for creating a replica.
 #[derive(Clone, Debug)]
 pub struct ReplicaOptions {
     /// The `HOST:PORT` at which clients reach this node.
     pub address: String,
-    /// Timing and caps of consensus. (Its member is the one whose directory this is.)
+    /// Raft's timeouts and limits. Its `member` field is ignored: the identity comes from the data directory.
     pub raft: raft::Config,
-    /// The caps of sessions. They are a part of the format: equal on all nodes.
+    /// The session limits. They are part of the format, so they must be equal on all nodes.
     pub sessions: SessionLimits,
-    /// The levels that this program supports.
+    /// The cluster versions that this program supports.
     pub versions: VersionRange,
-    /// How long all members must have run a new release before the cluster uses what it brings.
+    /// How long all members must have run a new release before the cluster version is raised.
     pub upgrade_after: Duration,
-    /// Whether acknowledged writes are on disk (not with `--unsafe-no-fsync`).
+    /// Whether writes are synced to disk (`false` with `--unsafe-no-fsync`). The replica only reports this in
+    /// `status`.
     pub fsync: bool,
-    /// When snapshots are taken.
+    /// When to take snapshots, and how much of the log to keep in memory.
     pub snapshots: SnapshotOptions,
 }
 
-/// One node of the cluster without its sockets.
+/// One cluster node without its sockets.
 ///
-/// Invariants: the state machine's revision is the log's applied index; every answer goes through
-/// `responses` and leaves in `process_ready`, never before what it tells is durable on a majority.
+/// Invariants:
+/// - The state machine's revision equals the log's applied index.
+/// - Every response is queued in `responses`, and is sent only after the state that it reports is durable on
+///   a majority.
 pub struct Replica<D: Disk> {
     raft: Raft,
     state: StateMachine,
@@ -100,18 +103,20 @@ pub struct Replica<D: Disk> {
     event_log: EventLog,
 }
 
-/// Entries applied in one step of a turn; the rest follows in the next turn. After a turn's disk it may be twice what
-/// that stored: a node that has much to store would else fall behind with what it applies, further and further.
+/// The maximum number of entries applied in one step of a turn. The step after a disk write may apply up to
+/// twice the number just written, so that applying keeps up on a node that is catching up.
 const MAX_APPLY_ENTRIES: usize = 1024;
-/// So much work, at most, is what one step applies, but for a single larger entry: some milliseconds.
+/// A step of a turn stops applying entries after this many bytes of work, which takes a few milliseconds.
 const MAX_APPLY_BYTES: u64 = 16 << 20;
 
 // Inputs.
 impl<D: Disk> Replica<D> {
-    /// Takes what storage recovered. `clock` is asked once that is read, which may take seconds: timers begin then.
+    /// Creates a replica from the state that storage has recovered.
+    ///
+    /// Loading the snapshot can take seconds, so `clock` is read afterwards and timers start from that time.
     ///
     /// # Errors
-    /// If the state in its snapshot, or a command in its log, is of another format.
+    /// If the snapshot or a command in the log has an unsupported format.
     pub fn new(
         options: ReplicaOptions,
         storage: Storage<D>,
@@ -155,15 +160,15 @@ impl<D: Disk> Replica<D> {
         })
     }
 
-    /// Founds a cluster of these members: this node stores the configuration, and admits the others.
+    /// Bootstraps a new cluster: stores `configuration` as the first entry, and lets the other members join.
     ///
     /// # Panics
-    /// If this node has entries already.
+    /// If this node's log is not empty.
     pub fn bootstrap(&mut self, now: Instant, configuration: Configuration) {
         self.membership.bootstrap(now, configuration, &mut self.raft);
     }
 
-    /// A message of a member arrived on its link.
+    /// Handles a message from the member `from`.
     pub fn on_message(&mut self, now: Instant, from: Member, message: Message) {
         match message {
             Message::JoinAccept(join_accept) => self.membership.on_join_accept(from, join_accept, &self.raft),
@@ -179,7 +184,8 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Bytes of the leader wait to be read, or of somebody who may be it: no election may begin for want of them.
+    /// Reports unread data from the leader, or from a peer that may be the leader. This delays elections,
+    /// because the data may contain a heartbeat.
     pub fn on_unread(&mut self, now: Instant, from: Option<Member>) {
         self.raft.on_unread(now, from);
     }
@@ -189,12 +195,13 @@ impl<D: Disk> Replica<D> {
         self.requests.on_client_hello(client, account);
     }
 
-    /// A client's request arrived.
+    /// Handles a client request. The response is sent by `process_ready`, in this turn or a later one.
     pub fn on_request(&mut self, now: Instant, client: ClientConnection, request: Request) {
         self.serve(now, self.requests.accept(now, client, request));
     }
 
-    /// A client's connection is closed: what waits for a leader, or for its word, dies with it.
+    /// Drops the reads, parked requests and backups of a closed connection. Writes that are already in the
+    /// log are still applied.
     pub fn on_client_gone(&mut self, client: ClientConnection) {
         self.requests.on_client_gone(client, &mut self.timers);
         self.leadership_transfer.on_client_gone(client);
@@ -202,7 +209,7 @@ impl<D: Disk> Replica<D> {
         self.membership.on_client_gone(client);
     }
 
-    /// There is a link to this member (again), whose program supports these levels.
+    /// Handles a new or re-established link to `peer`.
     pub fn on_link_up(
         &mut self,
         now: Instant,
@@ -218,30 +225,32 @@ impl<D: Disk> Replica<D> {
         self.leadership_transfer.resign_again(now, &mut self.raft, &self.membership);
     }
 
-    /// The link to this member was lost; a redial will tell whether the member is dead.
+    /// Handles the loss of the link to `peer`. The next connection attempt shows whether the peer is dead.
     pub fn on_link_down(&mut self, now: Instant, peer: Member) {
         self.membership.on_link_down(peer);
         self.space.on_link_down(now, peer);
         self.raft.on_link_down(now, peer);
     }
 
-    /// Evidence that the process behind the lost link is dead: the redial was refused, or was
-    /// answered by a higher boot.
+    /// Handles evidence that a disconnected peer's process is dead: reconnecting was refused, or reached a
+    /// process with a higher boot number.
     pub fn on_peer_dead(&mut self, now: Instant, peer: Member) {
         self.raft.on_peer_dead(now, peer);
     }
 
-    /// Somebody who was invited asks this node to be let in. The leader learns of it in this turn.
+    /// Queues a join request from an invited node. It is handled, or forwarded to the leader, in this turn.
     pub fn on_join_request(&mut self, now: Instant, join_request: JoinRequest) {
         self.membership.on_join_request(now, join_request);
     }
 
-    /// The configuration at this index lacks this node. If it was let in before, that is final: the process must end, and
-    /// none starts from this directory any more. Gives the index then. A node that has nothing of the cluster yet may
-    /// come into it again, or into another one.
+    /// Handles a notification that the configuration at `index` does not contain this node.
+    ///
+    /// Returns `Some(index)` if the removal is permanent: the process must exit, and the data directory
+    /// cannot be used again. Returns `None` if the notification is outdated, or if this node has stored
+    /// nothing yet and so may join again.
     ///
     /// # Errors
-    /// A failed write.
+    /// If writing the removal to disk fails.
     pub fn on_removed(&mut self, index: LogIndex) -> Result<Option<LogIndex>, WriteError> {
         match self.membership.on_removed(index, &mut self.storage)? {
             Removal::Ignored => Ok(None),
@@ -253,27 +262,28 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// SIGTERM: hands leadership over if this node leads, so that nobody waits for an election.
+    /// Starts a graceful shutdown. A leader transfers leadership first, so that clients do not have to wait
+    /// for an election.
     pub fn begin_leadership_transfer(&mut self, now: Instant) {
         self.leadership_transfer.begin_shutdown(now, &mut self.raft, &self.membership);
     }
 
-    /// Fires what is due.
+    /// Fires all timers that are due at `now`.
     pub fn tick(&mut self, now: Instant) {
         for (key, timer) in self.timers.advance(now) {
             match timer {
                 ReplicaTimer::Raft => self.raft.tick(now),
-                ReplicaTimer::Parked { slot } => self.on_parking_over(now, slot, key),
+                ReplicaTimer::Parked { slot } => self.on_parking_timeout(now, slot, key),
                 ReplicaTimer::Expiry => {
                     self.session_expiry.propose(now, &self.clock, &mut self.raft, &self.state)
                 }
-                // Only to wake: whether there is news is looked at in every turn.
+                // These timers only wake the event loop. `process_ready` checks for their work in every turn.
                 ReplicaTimer::Announcements | ReplicaTimer::Snapshot => {}
             }
         }
     }
 
-    /// The turn has ended by `now`; the server knows the clock.
+    /// Reports when the turn ended, so that the replica can measure how long snapshot work delayed it.
     pub fn on_turn_end(&mut self, now: Instant) {
         self.snapshots.end_turn(now);
     }
@@ -281,27 +291,25 @@ impl<D: Disk> Replica<D> {
 
 // Effects.
 impl<D: Disk> Replica<D> {
-    /// The effects of a turn, in this order and for these reasons:
+    /// Performs all effects of one turn, in this order:
     ///
-    /// 1. Send what promises nothing (entries, heartbeats, rounds of reads, pre-votes): followers
-    ///    write to their disks while this node writes to its own.
-    /// 2. Apply what is committed already and answer the clients who wait for it. Their entries are durable
-    ///    on a majority; they need not wait for this turn's disk. Where nobody waits, as on most followers, the
-    ///    disk comes first: the leader waits for that.
-    /// 3. Make the hard state and the new entries durable: one write, one sync, and an unsynced marker
-    ///    that says so; only if there is something.
-    /// 4. Send what that allows to promise (votes, acknowledgements, requests for votes). Nobody
-    ///    held these messages before.
-    /// 5. Apply and answer what that committed, and tell followers of it.
-    /// 6. What others should know of this node, and what there is to do for snapshots: nobody waits for
-    ///    either, and they wait for nobody.
+    /// 1. Send the messages that make no durability promise (entries, heartbeats, read confirmations,
+    ///    pre-votes). Followers can then write to their disks in parallel with this node.
+    /// 2. If clients are waiting, apply the committed entries and respond. These entries are already durable
+    ///    on a majority, so they need not wait for this turn's sync. Otherwise skip this step, because the
+    ///    leader may be waiting for the sync.
+    /// 3. Store any new hard state and entries with one write and one sync. Then append an unsynced marker
+    ///    that records the sync.
+    /// 4. Send the messages that depend on that sync (votes, acknowledgements, vote requests). Raft creates
+    ///    them only now.
+    /// 5. Apply the newly committed entries, respond to their clients, and notify followers.
+    /// 6. Do background work: membership, disk space, peer status and snapshots.
     ///
-    /// `now` is when the turn began. A sync may take long, and what leaves after it begins to wait for
-    /// its answer only then: `clock` tells the time again. It is asked before and after a sync, and where work for a
-    /// snapshot begins, since it is told how long these take.
+    /// `now` is the start of the turn. A sync can be slow, so `clock` is read again after it, and timeouts
+    /// for later messages count from then. `clock` is also used to time syncs and snapshot work.
     ///
     /// # Errors
-    /// A failed write. It is never retried: the process must end.
+    /// If a disk write fails. The write is never retried, and the process must exit.
     pub fn process_ready(
         &mut self,
         mut now: Instant,
@@ -309,7 +317,7 @@ impl<D: Disk> Replica<D> {
         transport: &mut impl Transport,
     ) -> Result<(), WriteError> {
         self.requests.drop_abandoned_reads();
-        self.look_for_leader(now);
+        self.check_leader_change(now);
         self.requests.request_read_index(&mut self.raft);
         self.counters.on_log(now, self.raft.is_leader(), self.raft.log().last_index());
         let ready = self.raft.ready(now);
@@ -332,7 +340,8 @@ impl<D: Disk> Replica<D> {
             if has_entries {
                 self.membership.on_join_record_stored();
             }
-            // Before anything is said of it: what was promised must not pass for a torn write.
+            // Write the marker before sending any acknowledgement, so that recovery cannot mistake damage to
+            // acknowledged entries for a torn write.
             self.storage.mark_synced()?;
             now = now.max(clock());
             self.counters.syncs.record(now.since(began), 1);
@@ -343,12 +352,12 @@ impl<D: Disk> Replica<D> {
         send(transport, &promised);
         transport.flush();
 
-        self.look_for_leader(now);
+        self.check_leader_change(now);
         self.apply_committed(now, MAX_APPLY_ENTRIES.max(2 * ready.entries.len()));
         self.responses.send(transport);
 
         self.membership.step(now, &mut self.raft, &self.space);
-        self.look_at_space(now);
+        self.check_disk_space(now);
         self.space.prepare_segment(now, &self.raft, &mut self.storage);
         self.membership.note_acknowledged(&self.raft);
         self.membership.forward_join_requests(&self.raft, transport);
@@ -362,14 +371,14 @@ impl<D: Disk> Replica<D> {
         Ok(())
     }
 
-    /// Which members were seen to have come further since the last call: by this, links to them are
-    /// to be judged.
+    /// Takes the members' high-water marks that have risen since the last call. The server checks new links
+    /// against them.
     pub fn take_high_water_marks(&mut self) -> Vec<(Member, HighWaterMark)> {
-        self.membership.take_unjudged_progress()
+        self.membership.take_unpublished_progress()
     }
 
-    /// Applies at most so many committed entries, answers who waited for them, and the reads
-    /// that their state answers.
+    /// Applies at most `most` committed entries, responds to the clients that wait for them, and serves the
+    /// reads that are now ready.
     fn apply_committed(&mut self, now: Instant, most: usize) {
         let end = self.state.work_bytes() + MAX_APPLY_BYTES;
         for _ in 0..most {
@@ -390,7 +399,8 @@ impl<D: Disk> Replica<D> {
         match entry.payload {
             Payload::NoOp { .. } => {
                 self.state.advance(revision, entry.timestamp);
-                // Not if this node gave way between the entry's commitment and now.
+                // Start the cluster clock, unless this node has lost leadership since the no-op was
+                // committed.
                 if self.raft.is_leader() && entry.term == self.raft.term() {
                     self.clock.start(entry.timestamp, now);
                 }
@@ -404,7 +414,8 @@ impl<D: Disk> Replica<D> {
                 }
             }
             Payload::Command(command) => {
-                let command = Command::decode(command).expect("it is looked at before it is stored");
+                let command =
+                    Command::decode(command).expect("commands are validated before they are stored");
                 self.requests.on_applying(&command);
                 let applied = self.state.apply(revision, entry.timestamp, command);
                 if let Applied::Expired { .. } = applied {
@@ -417,12 +428,11 @@ impl<D: Disk> Replica<D> {
         self.reject_lost(overwritten);
     }
 
-    /// Notices that the leader or the term changed: a node that was elected looks for writes that
-    /// its log holds already, one that lost its leadership forgets them, and requests that wait for
-    /// a leader are looked through.
-    fn look_for_leader(&mut self, now: Instant) {
-        // Reads whose leader is gone are parked by this. It comes first, as the next leader may be known
-        // by now: they would not be looked through again.
+    /// Reacts to a change of leader or term, or to the end of a leadership transfer: updates the index of
+    /// in-flight writes, rejects truncated writes, and retries parked requests.
+    fn check_leader_change(&mut self, now: Instant) {
+        // This parks the reads that lost their leader. It must come first: if the next leader is already
+        // known, reads parked later would not be retried.
         self.take_read_indexes(now);
         let is_new = self.requests.observe_leader(&self.raft);
         if !self.raft.is_leader() {
@@ -445,7 +455,7 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    fn look_at_space(&mut self, now: Instant) {
+    fn check_disk_space(&mut self, now: Instant) {
         let offered_bytes = self.snapshots.offered_bytes(now);
         if self.space.measure(now, offered_bytes, &mut self.raft, &mut self.storage, &self.state) {
             self.snapshots.on_space_changed();
@@ -456,8 +466,8 @@ impl<D: Disk> Replica<D> {
         self.snapshots.has_work(now, &self.raft, &self.storage, &self.state, &self.space)
     }
 
-    /// Handles what the disk has finished in the background, moves each snapshot transfer on, and starts a snapshot if
-    /// one is due.
+    /// Handles completed background disk work, advances each snapshot transfer, and starts a snapshot if one
+    /// is due.
     fn work_on_snapshots(
         &mut self,
         now: Instant,

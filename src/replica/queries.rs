@@ -14,37 +14,37 @@ use crate::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member};
 use crate::wire::hello::ServerHello;
 
 impl<D: Disk> Replica<D> {
-    /// The consensus state, to look at.
+    /// Returns the Raft state.
     #[must_use]
     pub fn raft(&self) -> &Raft {
         &self.raft
     }
 
-    /// The state machine, to look at.
+    /// Returns the key-value state machine.
     #[must_use]
     pub fn state(&self) -> &StateMachine {
         &self.state
     }
 
-    /// The leader of the current term, if known (possibly this node).
+    /// Returns the leader of the current term, if known. It may be this node.
     #[must_use]
     pub fn leader(&self) -> Option<Member> {
         self.raft.leader()
     }
 
-    /// The members; none before the founding.
+    /// Returns the latest cluster configuration, or `None` if this node has none yet.
     #[must_use]
     pub fn configuration(&self) -> Option<&Configuration> {
         self.raft.configuration()
     }
 
-    /// When `tick` must be called at the latest.
+    /// Returns the deadline for the next call to `tick`, or `None` if no timer is set.
     #[must_use]
     pub fn next_wake(&self) -> Option<Instant> {
         self.timers.next_wake()
     }
 
-    /// Whether `process_ready` has work left that waits for nothing.
+    /// Returns whether `process_ready` has work that it can do immediately.
     #[must_use]
     pub fn has_work(&self, now: Instant) -> bool {
         let log = self.raft.log();
@@ -55,17 +55,20 @@ impl<D: Disk> Replica<D> {
             || self.raft.has_ready(now)
     }
 
-    /// Whether clients should be read: not while the uncommitted log is at its cap, since it will
-    /// have room in a moment. If it gets none for long, they are read all the same, and told so.
+    /// Returns whether the server should read requests from its clients.
+    ///
+    /// Reading pauses while the uncommitted log is full, since a commit usually frees space quickly. After
+    /// 150 ms without a commit, reading resumes so that clients get a `Busy` response.
     #[must_use]
     pub fn takes_requests(&self, now: Instant) -> bool {
         self.requests.takes_requests(now)
     }
 
-    /// After `begin_leadership_transfer`: whether the process may exit now. A leader waits until it has given
-    /// way (links that are lost at this moment may be back at the next) and whoever waits here is
-    /// answered or referred to its successor, for one maximum election timeout at most; what is
-    /// unanswered then stays so, since nobody knows what becomes of it.
+    /// Returns whether a process that is shutting down may exit now.
+    ///
+    /// A leader waits until it has transferred leadership, even if no follower is connected at the moment,
+    /// and until all waiting clients have a response or a redirect. It waits at most one maximum election
+    /// timeout. Requests still pending then get no response, because their outcome is unknown.
     #[must_use]
     pub fn may_exit(&self, now: Instant) -> bool {
         self.leadership_transfer.may_exit(
@@ -75,32 +78,35 @@ impl<D: Disk> Replica<D> {
         )
     }
 
-    /// When a leaving process must look at `may_exit` again, at the latest.
+    /// Returns the shutdown deadline, at which `may_exit` becomes true, or `None` if this node is not
+    /// shutting down.
     #[must_use]
     pub fn exit_at(&self) -> Option<Instant> {
         self.leadership_transfer.exit_at()
     }
 
-    /// To which cluster this node belongs; none before it is admitted.
+    /// Returns the cluster that this node belongs to, or `None` before it has joined one.
     #[must_use]
     pub fn join_record(&self) -> Option<JoinRecord> {
         self.membership.join_record()
     }
 
-    /// The configurations by which links are kept: the last that is known to be committed, and all later ones; among
-    /// them that by which this node was admitted, as long as its log is older.
+    /// Returns the configurations whose members this node keeps links to: the last committed one and all
+    /// later ones. Includes the configuration received when joining, until the log reaches it.
     #[must_use]
     pub fn configurations(&self) -> Vec<Configuration> {
         self.membership.configurations(&self.raft)
     }
 
-    /// To whom others have links, as they say: the members of the last configuration, and whoever is linked.
+    /// Returns the nodes to which other members report having a link. Only reports from current members and
+    /// connected peers count.
     #[must_use]
     pub fn vouched(&self) -> BTreeSet<Member> {
         self.membership.vouched(&self.raft)
     }
 
-    /// Rises whenever [these](Replica::configurations) or [those](Replica::vouched) change.
+    /// Returns a number that increases whenever the result of [`Replica::configurations`] or
+    /// [`Replica::vouched`] changes.
     #[must_use]
     pub fn configuration_version(&self) -> u64 {
         self.membership.version(&self.raft)
@@ -112,34 +118,36 @@ impl<D: Disk> Replica<D> {
         self.membership.removed_members()
     }
 
-    /// What whoever looks at the members now names when asking for others.
+    /// Returns the version of the current configuration, which a client must include in a membership change.
     #[must_use]
     pub fn seen_members(&self) -> SeenMembers {
         seen_members(&self.raft)
     }
 
-    /// How far this node itself has come.
+    /// Returns this node's high-water mark: its boot number, and the last index that is both committed and on
+    /// its disk.
     #[must_use]
     pub fn high_water_mark(&self) -> HighWaterMark {
         self.membership.high_water_mark(&self.raft)
     }
 
-    /// How far a member was seen to come.
+    /// Returns the high-water mark that this node has recorded for `member`.
     #[must_use]
     pub fn seen(&self, member: Member) -> HighWaterMark {
         self.membership.seen(member)
     }
 
-    /// The last index of the log that this node's disk has.
+    /// Returns the last log index that is synced to this node's disk.
     #[must_use]
     pub fn durable_index(&self) -> LogIndex {
         self.raft.log().stable()
     }
 
-    /// What a client is told first.
+    /// Returns the hello message that the server sends to a new client.
     #[must_use]
     pub fn server_hello(&self, now: Instant) -> ServerHello {
-        // After a start all entries are still to be applied, and an id of the time before them would be too old at once.
+        // Use the log's last timestamp: after a restart the state machine lags behind, and a session id based
+        // on its time would soon be too old.
         let timestamp = self.raft.log().last_timestamp().max(self.state.cluster_time());
         ServerHello {
             cluster: self.configuration().map(|configuration| configuration.cluster),
@@ -152,13 +160,14 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// This node's own view; the transport knows more bounds, and why there is no cluster.
+    /// Returns this node's status. The transport later adds its limits, its security settings and, if there
+    /// is no cluster, the reason.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
         let log = self.raft.log();
         NodeStatus {
             id: self.raft.member().id,
-            // The transport knows why there is none.
+            // The transport fills in the reason why there is no cluster.
             cluster: self.join_record().map(|join_record| join_record.cluster).ok_or_else(String::new),
             role: self.raft.role_name(),
             term: self.raft.term(),
@@ -168,14 +177,14 @@ impl<D: Disk> Replica<D> {
             first_index: log.first_index(),
             last_index: log.last_index(),
             disk: self.space.disk_status(),
-            security: SecurityStatus::default(), // the transport knows
+            security: SecurityStatus::default(), // filled in by the transport
             version: env!("CARGO_PKG_VERSION").to_owned(),
             members: self.membership.addresses(&self.raft),
             resources: self.resources(),
         }
     }
 
-    /// What is bounded here, its present use, and its cap.
+    /// Returns the current usage and maximum of each of the replica's limits.
     fn resources(&self) -> Vec<ResourceUsage> {
         let config = self.raft.config();
         let raft = [
@@ -193,31 +202,31 @@ impl<D: Disk> Replica<D> {
             .collect()
     }
 
-    /// What was counted.
+    /// Returns the metrics accumulated since the process started.
     #[must_use]
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// What changed in the last turn.
+    /// Returns the Raft events of the last turn.
     #[must_use]
     pub fn events(&self) -> &[RaftEvent] {
         self.event_log.events()
     }
 
-    /// The log after the last snapshot, about as it lies on disk.
+    /// Returns the approximate on-disk size of the entries applied since the last snapshot.
     #[must_use]
     pub fn log_bytes(&self) -> u64 {
         self.snapshots.log_bytes()
     }
 
-    /// The last entry that the snapshot stands for after which the log begins on disk; 0 if there is none.
+    /// Returns the last log index covered by the snapshot on disk, or 0 if there is no snapshot.
     #[must_use]
     pub fn snapshot_index(&self) -> LogIndex {
         self.storage.snapshot_id().map_or(LogIndex(0), |snapshot| snapshot.index)
     }
 
-    /// The size of the last snapshot; 0 if there is none.
+    /// Returns the size of the last snapshot in bytes, or 0 if there is none.
     #[must_use]
     pub fn snapshot_bytes(&self) -> u64 {
         self.snapshots.last_bytes()

@@ -1,4 +1,4 @@
-//! The state at the start of a node, built of the snapshot that its disk has.
+//! Rebuilds the state machine from the snapshot and log on disk.
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -10,36 +10,35 @@ use crate::wire::DecodeError;
 use crate::wire::client::Command;
 use crate::wire::entry::{Entry, Payload, Snapshot};
 
-/// Bytes that are intact, but that this program does not understand.
+/// Data on disk that passed its checksum, but that this program cannot decode.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum StateError {
-    /// The state in a snapshot.
+    /// The state in a snapshot cannot be decoded.
     #[error(
-        "the state in the snapshot at index {index} cannot be read ({cause}): use the kvstore that wrote it"
+        "cannot read the state in the snapshot at index {index} ({cause}): use the kvstore version \
+         that wrote it"
     )]
     Snapshot {
-        /// What the snapshot stands for.
+        /// The last log index that the snapshot covers.
         index: LogIndex,
-        /// What is not understood.
+        /// Why decoding failed.
         cause: SnapshotError,
     },
-    /// The command in an entry of the log.
-    #[error(
-        "the command in entry {index} of the log cannot be read ({cause}): use the kvstore that wrote it"
-    )]
+    /// The command in a log entry cannot be decoded.
+    #[error("cannot read the command in log entry {index} ({cause}): use the kvstore version that wrote it")]
     Command {
-        /// The entry.
+        /// The index of the entry.
         index: LogIndex,
-        /// What is not understood.
+        /// Why decoding failed.
         cause: DecodeError,
     },
 }
 
-/// Whether all commands of a log can be applied once they are committed. One that cannot must not be
-/// skipped, so it is better found at the start.
+/// Checks that every command in `entries` can be decoded. A committed command cannot be skipped, so it is
+/// better to fail at startup.
 ///
 /// # Errors
-/// The first that cannot.
+/// Returns an error for the first command that cannot be decoded.
 pub fn check_commands(entries: &[Entry]) -> Result<(), StateError> {
     entries.iter().try_for_each(|entry| match &entry.payload {
         Payload::Command(command) => match Command::decode(command.clone()) {
@@ -50,7 +49,8 @@ pub fn check_commands(entries: &[Entry]) -> Result<(), StateError> {
     })
 }
 
-/// The state at the start of a node: that of its snapshot.
+/// Returns the state machine and metadata from the recovered snapshot, or an empty state machine if there is
+/// no snapshot.
 pub(super) fn state_and_snapshot(
     recovered: Option<RecoveredSnapshot>,
     limits: SessionLimits,
@@ -62,10 +62,10 @@ pub(super) fn state_and_snapshot(
     Ok((state, Some(snapshot)))
 }
 
-/// The state in a snapshot that was recovered, built of its slices with the cluster's limits.
+/// Builds a state machine from the slices of a recovered snapshot, using the cluster's session `limits`.
 ///
 /// # Errors
-/// If its bytes, which are intact, are of another format, or not the state at its index.
+/// If the state has an unsupported format, or its revision differs from the snapshot's index.
 pub fn state_of(
     snapshot: &Snapshot,
     state: Vec<Bytes>,
@@ -77,16 +77,16 @@ pub fn state_of(
         let is_correct = state.revision() == snapshot.index.into();
         is_correct
             .then_some(state)
-            .ok_or(SnapshotError::Contradiction("the state has another revision than the header"))
+            .ok_or(SnapshotError::Contradiction("its revision differs from the index in the header"))
     });
     state.map_err(|cause| StateError::Snapshot { index: snapshot.index, cause })
 }
 
-/// The state of a stopped node with its whole log applied, also what it does not know to be committed, and what a
-/// snapshot of it would stand for. `None` if it has no entry.
+/// Applies a stopped node's entire log, including entries not known to be committed. Returns the resulting
+/// state and the metadata for a snapshot of it, or `None` if the node has no data.
 ///
 /// # Errors
-/// If its state or a command is of another format.
+/// If the snapshot or a command has an unsupported format.
 pub fn whole_state(
     snapshot: Option<RecoveredSnapshot>,
     entries: Vec<Entry>,
@@ -106,7 +106,7 @@ pub fn whole_state(
                 configuration
             }
             Payload::Command(command) => {
-                let command = Command::decode(command).expect("it was checked");
+                let command = Command::decode(command).expect("check_commands has validated the command");
                 state.apply(index.into(), timestamp, command);
                 configuration
             }

@@ -15,32 +15,33 @@ use crate::wire::peer::{JoinRequest, Message};
 /// Events that the node has not handled yet, in the order in which they happened.
 pub(super) type Inbox = VecDeque<Inbound>;
 
-/// What has happened, for the replica.
+/// An event that the message bus delivers to the node.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Inbound {
     /// A member sent a message.
     Message(Member, Message),
-    /// A client asks something.
+    /// A client sent a request.
     Request(ClientConnection, Request),
-    /// A client has introduced itself and waits for its welcome.
+    /// A client sent its hello and waits for the server's hello.
     ClientHello(ClientConnection, Account),
-    /// A client's connection is closed.
+    /// A client's connection was closed.
     ClientGone(ClientConnection),
-    /// Somebody wants to see a page over HTTP, and waits for it.
+    /// An HTTP client requested a page and waits for the response.
     Http(ConnectionId, HttpRoute),
-    /// There is a (new) link to a member, with this boot, whose program supports these levels. The address is empty
-    /// unless the member was found where it says that it is.
+    /// A link to a member was established or replaced. Carries the member's boot number, its advertised
+    /// address (empty unless verified), and the cluster versions that it supports.
     LinkUp(Member, BootNumber, String, VersionRange),
     /// The link to a member was lost.
     LinkDown(Member),
-    /// The process behind the lost link is dead.
+    /// The process of a member whose link was lost is known to have exited.
     PeerDead(Member),
-    /// The cluster is to be founded.
+    /// This node must bootstrap a new cluster with this configuration.
     Bootstrap(Configuration),
-    /// Somebody who was invited wants to come in.
+    /// An invited node asks to join the cluster.
     JoinRequest(JoinRequest),
-    /// The cluster has removed this node, by the configuration at this index.
+    /// The configuration at this log index removed this node from the cluster.
     Removed(LogIndex),
-    /// This node's program does not support the level of its cluster, or it is a copy: the cure.
+    /// This node must exit, because it does not support the cluster version or runs on a cloned data
+    /// directory. Carries the message for the operator.
     Unfit(String),
 }

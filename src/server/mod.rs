@@ -1,18 +1,17 @@
-//! A node as a process: one thread, one poll, one port.
+//! The server process: a single-threaded event loop around one poll.
 //!
-//! [`Server::run`] is the loop. Everything in it happens in **turns** ([`Node::turn`]): what has
-//! arrived is read, timers are fired, and then the replica's effects leave in one order, with one
-//! write and one sync for all of them. Three rules keep a turn honest:
+//! [`Server::run`] is the loop, and one iteration of it is a **turn** ([`Node::turn`]). A turn reads the
+//! input that has arrived, fires timers, and then carries out the replica's effects in a fixed order, with
+//! one write and one sync for all of them. Every turn follows three rules:
 //!
-//! * **Sockets before timers.** After a pause of our own (a slow disk, a stopped process) the
-//!   leader's heartbeats wait in a socket; an election timer that fired first would depose a living
-//!   leader. So timers are fired only when everything that had arrived was read, and after a stall
-//!   the sockets are polled once more.
-//! * **A turn is bounded.** Each connection has a budget, and all clients together have one; what is
-//!   left over is remembered, and the next poll does not sleep. Turns that take longer than a
-//!   heartbeat are counted and logged.
-//! * **Nothing else waits.** The poll sleeps, and the sync of the log blocks. All else that the disk has to do, and
-//!   looking up host names, is done by threads that wake the poll when they are done.
+//! * **Read sockets before firing timers.** After a local stall, such as a slow disk or a stopped process,
+//!   the leader's heartbeats are waiting in a socket. An election timer that fired first would depose a
+//!   healthy leader. After a stall, the sockets are also polled a second time.
+//! * **Limit the work per turn.** Each connection has a read budget, and all clients share another. If work
+//!   is left over, the next poll does not block. Turns that take longer than the heartbeat interval are
+//!   counted and logged.
+//! * **Block only in the poll and in the log sync.** Other disk work and DNS lookups run on threads that wake
+//!   the poll when they finish.
 //!
 //! # Map
 //!
@@ -32,7 +31,8 @@
 //! | `tls` | the node's credential, and which certificates are accepted |
 //! | `metrics` | counters, election steps, and the Prometheus text |
 //!
-//! `node` and the modules below it receive readiness and the time as arguments, so the simulator runs the same code.
+//! `node` and the modules below it receive readiness and the time as arguments, so the simulator runs the
+//! same code.
 
 mod clients;
 pub mod conn;
@@ -71,38 +71,38 @@ use crate::time::{Clock, Duration, Instant};
 use crate::wire::cluster_version::VersionRange;
 use crate::worker::Wake;
 
-/// The token of signals; connections and the listener never have it.
+/// The poll token for signals. No connection or listener uses this value.
 const SIGNALS: Token = Token(usize::MAX - 1);
-/// The token of what was done beside the loop.
+/// The poll token with which background threads wake the event loop.
 const WAKER: Token = Token(usize::MAX - 2);
-/// Events taken from one poll, at most. More than there can be connections: else those of thousands of
-/// clients could hide those of a leader, and its heartbeats be late.
+/// The maximum number of events per poll. It exceeds the number of connections, so that events from thousands
+/// of clients cannot crowd out a leader's event and delay its heartbeats.
 const EVENTS_PER_POLL: usize = 1 << 17;
 
-/// A node that listens.
+/// A node together with its real sockets, clock and signal handling.
 pub struct Server<D: Disk> {
     clock: Clock,
-    world: World,
+    reactor: Reactor,
     directory: String,
     node: Node<D, TcpSocket>,
 }
 
-/// What comes from outside: events and signals.
-struct World {
+/// The event loop's sources of events: the poll, signals and background threads.
+struct Reactor {
     poll: Poll,
     events: Events,
     signals: Signals,
-    /// Ends the poll that waits, or the next one.
+    /// Wakes the current poll or, if none is blocked, the next one.
     wake: Wake,
     names: Resolver,
-    /// With TLS.
+    /// Reloads the credential files. `None` without TLS.
     renewal: Option<Renewal>,
-    /// The node was told to leave.
+    /// Whether a shutdown signal has been received.
     is_leaving: bool,
 }
 
 impl<D: Disk> Server<D> {
-    /// Listens on its ports, and begins to look for the other nodes. `seed` is random.
+    /// Creates the node, listens on its ports and starts dialling the other nodes. `seed` must be random.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -121,19 +121,20 @@ impl<D: Disk> Server<D> {
         if let Some(removed) = StartError::of_removed(&recovered, &config.data_dir) {
             return Err(removed);
         }
-        // Before the port is listened on: the listener wants a descriptor above all others.
+        // Raise the limit before listening, because the listener needs a higher file descriptor than any
+        // connection.
         let descriptors = net::raise_descriptor_limit();
-        let mut world = World::new()?;
-        let renewal = ports.files.map(|files| Renewal::start(files, &world.wake, now));
-        world.renewal = renewal.transpose()?;
-        storage.start_workers(&world.wake)?;
+        let mut reactor = Reactor::new()?;
+        let renewal = ports.files.map(|files| Renewal::start(files, &reactor.wake, now));
+        reactor.renewal = renewal.transpose()?;
+        storage.start_workers(&reactor.wake)?;
         let replica =
             Replica::new(replica_options(config, random.random()), storage, recovered, || clock.now())?;
         drop(ports.responder);
         let now = clock.now();
         peers::warn_of_list(&config.peers, replica.configuration());
         let entries = config.peers.clone();
-        let registry = world.poll.registry().try_clone()?;
+        let registry = reactor.poll.registry().try_clone()?;
         let mut driver = TcpDriver::listen(registry, ports.main)?;
         if let Some(side) = ports.side {
             driver.listen_for_http(side)?;
@@ -163,61 +164,65 @@ impl<D: Disk> Server<D> {
         let steps = ElectionSteps::new(boot, clock.unix_origin());
         let bus = MessageBus::new(driver, peers, limits, ports.encryption, now).with_steps(steps);
         let node = Node::new(bus, replica, config.timing.heartbeat, now);
-        Ok(Self { clock, world, directory: config.data_dir.display().to_string(), node })
+        Ok(Self { clock, reactor, directory: config.data_dir.display().to_string(), node })
     }
 
-    /// Runs until a signal has ended it and leadership was handed over.
+    /// Runs the event loop until the node is removed from the cluster, or has received a shutdown signal and
+    /// transferred its leadership.
     ///
     /// # Errors
-    /// See [`RunError`]. The process must end: what is in memory may be ahead of the disk.
+    /// See [`RunError`]. The process must then exit, because its state in memory may be ahead of the disk.
     pub fn run(self) -> Result<(), RunError> {
-        let Self { clock, mut world, directory, mut node } = self;
+        let Self { clock, mut reactor, directory, mut node } = self;
         loop {
             let now = clock.now();
             for address in node.bus_mut().take_look_ups() {
-                let wake = Arc::clone(&world.wake);
-                if let Err(error) = world.names.look_up(address.clone(), move || wake()) {
+                let wake = Arc::clone(&reactor.wake);
+                if let Err(error) = reactor.names.look_up(address.clone(), move || wake()) {
                     node.bus_mut().on_looked_up(
                         now,
                         &address,
-                        &Err(format!("no thread to look it up: {error}")),
+                        &Err(format!("cannot start a thread for the DNS lookup: {error}")),
                     );
                 }
             }
-            let renewal = world.renewal.as_mut().zip(node.bus().credential());
+            let renewal = reactor.renewal.as_mut().zip(node.bus().credential());
             let renewal = renewal
                 .map(|(renewal, credential)| renewal.on_time(now, unix_seconds(&clock, now), credential));
             let wake = node.end_turn(now).into_iter().chain(renewal).min();
-            let now = world.poll(&mut node, &clock, wake.map(|wake| wake.since(now)))?;
-            let poll_again = |node: &mut _| world.poll(node, &clock, Some(Duration::ZERO)).map(drop);
+            let now = reactor.poll(&mut node, &clock, wake.map(|wake| wake.since(now)))?;
+            let poll_again = |node: &mut _| reactor.poll(node, &clock, Some(Duration::ZERO)).map(drop);
             node.turn(now, poll_again, || clock.now())?;
             if let Some(index) = node.take_removal()? {
-                warn!("removed from the cluster at revision {index}; its data stay in {directory}");
+                warn!(
+                    "this node was removed from the cluster at revision {index}; its data remains in \
+                     {directory}"
+                );
                 return Ok(());
             }
             if let Some(hint) = node.take_unfit() {
                 return Err(RunError::Unfit(hint));
             }
-            if world.is_leaving && node.may_exit(now) {
+            if reactor.is_leaving && node.may_exit(now) {
                 return Ok(());
             }
         }
     }
 }
 
-impl World {
+impl Reactor {
     fn new() -> io::Result<Self> {
         let poll = Poll::new()?;
         let mut signals = startup::leave_signals()?;
         poll.registry().register(&mut signals, SIGNALS, Interest::READABLE)?;
         let events = Events::with_capacity(EVENTS_PER_POLL);
         let waker = Waker::new(poll.registry(), WAKER)?;
-        let wake: Wake = Arc::new(move || waker.wake().expect("the loop can be woken"));
+        let wake: Wake = Arc::new(move || waker.wake().expect("failed to wake the event loop"));
         Ok(Self { poll, events, signals, wake, names: Resolver::default(), renewal: None, is_leaving: false })
     }
 
-    /// The only call that waits. Tells connections what their events say; nothing is read yet.
-    /// Gives the time at which it returned.
+    /// Waits up to `timeout` for events and records each connection's readiness, without reading yet. Returns
+    /// the time at which the wait ended.
     fn poll<D: Disk>(
         &mut self,
         node: &mut Node<D, TcpSocket>,
@@ -226,8 +231,8 @@ impl World {
     ) -> Result<Instant, RunError> {
         match self.poll.poll(&mut self.events, timeout) {
             Ok(()) => {}
-            // A signal, or the process was stopped and continues. There are no events, but what
-            // arrived meanwhile must be read before any timer fires.
+            // The poll was interrupted by a signal, or the process was stopped and resumed. No events are
+            // reported, but input that arrived meanwhile must be read before any timer fires.
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {
                 self.events.clear();
                 node.on_interrupted();
@@ -240,12 +245,12 @@ impl World {
                 net::LISTENER => node.bus_mut().on_listener_ready(ListenerKind::Main),
                 net::HTTP_LISTENER => node.bus_mut().on_listener_ready(ListenerKind::Http),
                 SIGNALS if self.signals.pending().count() > 0 && !self.is_leaving => {
-                    info!("told to end; a second signal ends this process at once");
+                    info!("received a signal, shutting down (send it again to exit immediately)");
                     self.is_leaving = true;
                     node.begin_leadership_transfer(now);
                 }
                 SIGNALS => {}
-                // What the disk has done is looked at in every turn.
+                // Finished disk work needs no handling here, because every turn checks for it.
                 WAKER => {
                     for (address, found) in self.names.take_found() {
                         node.bus_mut().on_looked_up(now, &address, &found);
@@ -267,7 +272,7 @@ impl World {
     }
 }
 
-/// The time as certificates have it, in seconds since 1970.
+/// Converts `now` to seconds since the Unix epoch, for comparison with a certificate's validity period.
 fn unix_seconds(clock: &Clock, now: Instant) -> i64 {
     0_i64.saturating_add_unsigned((clock.unix_origin() + now.since(Instant::ZERO)).as_secs())
 }

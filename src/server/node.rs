@@ -1,7 +1,7 @@
-//! One node: its replica and its connections, and what passes between them in a turn.
+//! A node: its replica, its connections, and the order in which they run in one turn of the event loop.
 //!
-//! Everything is here but the sleep, the clock and the signals, so that a simulator can run the
-//! very same node over its own sockets, disk and time.
+//! Polling, the clock and signals are left to the caller, so that the simulator can run the same node with
+//! simulated sockets, disk and time.
 
 use super::http::Pages;
 use super::message_bus::{Inbound, MessageBus, ReadBudget};
@@ -15,8 +15,9 @@ use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
 use crate::wire::hello::VotersAt;
 
-/// What is read of all clients in one turn, but for the last one's; the rest waits for the next turn. With
-/// many thousands of requests in flight, turns are as long as this allows, and heartbeats wait for their end.
+/// The read budget that all clients share in one turn. The last read may exceed it, and remaining input waits
+/// for the next turn. Under heavy load this determines how long a turn takes, and so how long a heartbeat can
+/// be delayed.
 const CLIENTS_BUDGET: ReadBudget = ReadBudget { bytes: 8 << 20, frames: 1024 };
 
 /// A replica and the message bus that serves it.
@@ -25,46 +26,47 @@ pub struct Node<D: Disk, S: Socket> {
     replica: Replica<D>,
     turns: Turns,
     pages: Pages,
-    /// The version of the membership by which links are kept.
+    /// The configuration version that was last passed to the message bus.
     configured: u64,
-    /// The cluster has removed this node, by the configuration at this index.
+    /// The log index of the configuration that removed this node from the cluster, once that is known.
     removed_at: Option<LogIndex>,
-    /// This node's program does not support what its cluster uses, or it is a copy: the cure.
+    /// The message to exit with if this node does not support the cluster version or runs on a cloned data
+    /// directory.
     unfit: Option<String>,
 }
 
 impl<D: Disk, S: Socket> Node<D, S> {
-    /// Puts the two together. Turns shall be shorter than `heartbeat`.
+    /// Creates a node from its message bus and replica. Turns that take longer than `heartbeat` are logged.
     pub fn new(bus: MessageBus<S>, replica: Replica<D>, heartbeat: Duration, now: Instant) -> Self {
         let configured = replica.configuration_version();
         let (turns, pages) = (Turns::new(heartbeat, now), Pages::default());
         Self { bus, replica, turns, pages, configured, removed_at: None, unfit: None }
     }
 
-    /// Where events go.
+    /// Returns the message bus, to which the caller passes readiness events and DNS results.
     pub fn bus_mut(&mut self) -> &mut MessageBus<S> {
         &mut self.bus
     }
 
-    /// The message bus, to look at.
+    /// Returns the message bus, which owns the node's connections.
     #[must_use]
     pub fn bus(&self) -> &MessageBus<S> {
         &self.bus
     }
 
-    /// The replica, to look at.
+    /// Returns the replica, which owns the Raft state and the store.
     #[must_use]
     pub fn replica(&self) -> &Replica<D> {
         &self.replica
     }
 
-    /// A poll was interrupted: it told of no event, though there may be some.
+    /// Records that a poll was interrupted and may have missed events, so that the next turn polls again.
     pub fn on_interrupted(&mut self) {
         self.turns.on_interrupted();
     }
 
-    /// The turn before has ended by `now`. When the next must begin at the latest: at once, if it
-    /// would find something to do without any event; else at the next timer.
+    /// Ends the current turn and returns the deadline for the next one: `now` if work is pending, otherwise
+    /// the next timer, or `None` if there is no timer.
     pub fn end_turn(&mut self, now: Instant) -> Option<Instant> {
         let wake = if self.has_work(now) { Some(now) } else { self.next_wake() };
         self.turns.end(now, wake);
@@ -72,13 +74,15 @@ impl<D: Disk, S: Socket> Node<D, S> {
         wake
     }
 
-    /// A turn, once the events of a poll were told: everything that has arrived is read, then timers
-    /// are fired, then the effects of both leave. Handshakes come last, when all
-    /// answers have left. `poll_again` tells of the events that came meanwhile, without waiting; it is asked
-    /// after a stall. `clock` tells the time once more; it is asked where something has taken some.
+    /// Runs one turn, after the caller has passed in the events from a poll.
+    ///
+    /// The turn reads the input that has arrived, fires timers, and carries out the resulting effects. TLS
+    /// handshakes run last, so that they do not delay responses. After a stall, `poll_again` is called to
+    /// collect new events without blocking. `clock` returns the current time, and is called after slow
+    /// operations.
     ///
     /// # Errors
-    /// A failed write or poll: the process must end.
+    /// Fails if a disk write or the poll fails. The process must then exit.
     pub fn turn<E: From<WriteError>>(
         &mut self,
         now: Instant,
@@ -107,8 +111,8 @@ impl<D: Disk, S: Socket> Node<D, S> {
         wakes.into_iter().flatten().min()
     }
 
-    /// Reads every connection that may have input, once and within its budget: nodes before
-    /// clients, and who wants to connect last.
+    /// Reads once from each connection that may have input, within the budgets: nodes first, then clients.
+    /// Then accepts new connections.
     fn read_sockets(&mut self, now: Instant) {
         self.deliver(now);
         for _ in 0..self.bus.ready_peers() {
@@ -127,8 +131,8 @@ impl<D: Disk, S: Socket> Node<D, S> {
         self.deliver(now);
     }
 
-    /// Fires what is due, sockets first: a leader of whom something is still to be read is alive. So may be the node of which
-    /// this is a copy.
+    /// Fires the timers that are due. An election is postponed while the leader's link has unread input,
+    /// which shows that the leader is alive, and while this node may be a clone of a running node.
     fn fire_timers(&mut self, now: Instant) {
         self.bus.fire_timers(now);
         self.deliver(now);
@@ -145,8 +149,8 @@ impl<D: Disk, S: Socket> Node<D, S> {
         }
     }
 
-    /// Lets the replica's effects of this turn happen, in its order. What they make durable about
-    /// the cluster decides from then on who is a member.
+    /// Carries out the replica's effects for this turn, then passes its new state and membership to the
+    /// message bus and flushes the output.
     fn process_ready(&mut self, now: Instant, clock: impl FnMut() -> Instant) -> Result<(), WriteError> {
         self.replica.process_ready(now, clock, &mut self.bus)?;
         let committed = self.replica.raft().log().committed();
@@ -159,9 +163,9 @@ impl<D: Disk, S: Socket> Node<D, S> {
         Ok(())
     }
 
-    /// Notes the steps of this turn, and tells those who watch.
+    /// Records this turn's election and snapshot steps, and sends updates to the viewers.
     fn update_viewers(&mut self, now: Instant) {
-        // Later than `now` if the disk has taken some time.
+        // The bus's time is later than `now` if this turn has synced the log.
         let (at, steps) = (self.bus.now(), self.bus.steps_mut());
         for event in self.replica.events() {
             steps.on_role_event(at, self.replica.raft().config().member.id, *event);
@@ -176,7 +180,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
         }
     }
 
-    /// Links go by what the log says of the members.
+    /// Passes the membership to the message bus if the configuration has changed.
     fn follow_membership(&mut self) {
         let version = self.replica.configuration_version();
         if version != self.configured {
@@ -185,16 +189,17 @@ impl<D: Disk, S: Socket> Node<D, S> {
         }
     }
 
-    /// Begins to leave: a leader hands over.
+    /// Starts a graceful shutdown. If this node is the leader, it transfers its leadership first.
     pub fn begin_leadership_transfer(&mut self, now: Instant) {
         self.replica.begin_leadership_transfer(now);
     }
 
-    /// The index of the configuration by which the cluster has removed this node, if it has. From then on its directory
-    /// says so, all clients have their answers, and the process must end.
+    /// Returns the log index of the configuration that removed this node, if it was removed. In that case the
+    /// removal has been recorded in the data directory, all clients have their responses, and the process
+    /// must exit.
     ///
     /// # Errors
-    /// A failed write.
+    /// Fails if the removal cannot be written to disk.
     pub fn take_removal(&mut self) -> Result<Option<LogIndex>, WriteError> {
         let Some(index) = self.removed_at.take() else { return Ok(None) };
         let removal = self.replica.on_removed(index)?;
@@ -204,12 +209,13 @@ impl<D: Disk, S: Socket> Node<D, S> {
         Ok(removal)
     }
 
-    /// The cure, if this node's program does not support what its cluster uses, or if it is a copy. The process must end.
+    /// Takes the message to exit with if this node does not support the cluster version or runs on a cloned
+    /// data directory.
     pub fn take_unfit(&mut self) -> Option<String> {
         self.unfit.take()
     }
 
-    /// Whether it has left.
+    /// Returns whether the graceful shutdown has finished, so that the process may exit.
     #[must_use]
     pub fn may_exit(&self, now: Instant) -> bool {
         self.replica.may_exit(now)
@@ -248,7 +254,8 @@ impl<D: Disk, S: Socket> Node<D, S> {
                 Inbound::Bootstrap(configuration) => {
                     if self.replica.join_record().is_none() {
                         self.replica.bootstrap(now, configuration);
-                        // The others are admitted before they are asked for their votes.
+                        // The other nodes must receive the configuration before they are asked for their
+                        // votes.
                         self.follow_membership();
                     }
                 }
@@ -266,11 +273,11 @@ fn view<'a, D: Disk, S: Socket>(
     NodeRef { replica, network: bus, turn_durations: turns.durations(), long_turns: turns.long() }
 }
 
-/// What a replica's log says of the members, for its links.
+/// Builds the [`MembershipView`] that the link rules need from a replica's log.
 pub fn membership<D: Disk>(replica: &Replica<D>) -> MembershipView {
     let log = replica.raft().log();
     MembershipView {
-        // Without an entry it may yet come into another cluster.
+        // A node with an empty log may still join a different cluster.
         join_record: replica.join_record().filter(|_| log.last_index() > LogIndex::ZERO),
         configurations: replica.configurations(),
         committed: log.committed(),

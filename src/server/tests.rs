@@ -12,10 +12,11 @@ use crate::wire::Writer;
 use crate::wire::client::{Request, RequestBody};
 use crate::wire::frame::{self, FrameKind};
 
-/// More than any round number of events that a poll might be limited to.
+/// More clients than 1,024, a common limit on the number of events per poll.
 const CLIENTS: usize = 1_100;
 
-/// On the first port that is free, and in a directory that no attempt before has used.
+/// Starts a server on the first free port, in a new temporary directory. Returns it with its address and
+/// directory.
 fn open() -> (Server<FileDisk>, String, TempDir) {
     let first = 15_000 + u16::try_from(std::process::id() % 10_000).unwrap();
     let flags = |port| Flags {
@@ -44,14 +45,14 @@ fn open() -> (Server<FileDisk>, String, TempDir) {
         let server = Server::open(&config, ports, storage, recovered, [7; 32]).ok()?;
         Some((server, config.listen, directory))
     };
-    (first..30_000).find_map(start).expect("a free port")
+    (first..30_000).find_map(start).expect("no free port was found")
 }
 
 impl Server<FileDisk> {
-    /// Polls; how many clients it told of. The turn follows.
+    /// Polls and runs one turn. Returns how many clients were ready after the poll.
     fn turn(&mut self) -> usize {
-        let Self { clock, world, node, .. } = self;
-        let now = world.poll(node, clock, Some(Duration::from_millis(10))).unwrap();
+        let Self { clock, reactor, node, .. } = self;
+        let now = reactor.poll(node, clock, Some(Duration::from_millis(10))).unwrap();
         let ready = node.bus().ready_clients();
         node.turn::<RunError>(now, |_| Ok(()), || now).unwrap();
         ready
@@ -63,7 +64,7 @@ impl Server<FileDisk> {
     }
 }
 
-/// Connects this many clients.
+/// Connects `count` clients and waits until the server has accepted each one's hello.
 fn connect(server: &mut Server<FileDisk>, address: &str, count: usize) -> Vec<TcpStream> {
     let mut hello = Writer::new();
     frame::encode(FrameKind::ClientHello, &mut hello, |_| {});
@@ -76,13 +77,13 @@ fn connect(server: &mut Server<FileDisk>, address: &str, count: usize) -> Vec<Tc
             server.turn();
             server.used("client_connections") == clients.len()
         });
-        assert!(is_joined, "no more than {} clients are admitted", clients.len() - 1);
+        assert!(is_joined, "the server accepted only {} clients", clients.len() - 1);
     }
     clients
 }
 
 #[test]
-fn turn_reads_no_more_of_all_clients_than_its_share() {
+fn turn_reads_at_most_the_shared_client_byte_budget() {
     const CLIENTS: usize = 200;
     const BYTES: usize = 80 << 10;
     let (mut server, address, _directory) = open();
@@ -92,7 +93,7 @@ fn turn_reads_no_more_of_all_clients_than_its_share() {
     let begun = begun.into_bytes();
     clients.iter_mut().for_each(|client| client.write_all(&begun[..BYTES]).unwrap());
     let arrived = |server: &mut Server<FileDisk>| {
-        server.world.poll(&mut server.node, &server.clock, Some(Duration::from_millis(10))).unwrap();
+        server.reactor.poll(&mut server.node, &server.clock, Some(Duration::from_millis(10))).unwrap();
         server.node.bus().ready_clients() == CLIENTS
     };
     assert!((0..1_000).any(|_| arrived(&mut server)));
@@ -105,13 +106,14 @@ fn turn_reads_no_more_of_all_clients_than_its_share() {
     }));
 }
 
-/// A node with its crowd, if so many files may be open.
+/// Starts a server with `CLIENTS` connected clients. Returns `None` if the limit on open files is too low.
 fn crowded() -> Option<(Server<FileDisk>, Vec<TcpStream>, TempDir)> {
     let (mut server, address, directory) = open();
-    // Each has two ends here. The server has raised the limit as far as it may.
+    // Both ends of each connection are in this process. The server has already raised the limit as far as it
+    // can.
     let most = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     if most.is_some_and(|most| most < 2 * CLIENTS as u64 + 300) {
-        testkit::skip(&format!("no more than {most:?} files may be open"));
+        testkit::skip(&format!("the limit on open files is too low: {most:?}"));
         return None;
     }
     let clients = connect(&mut server, &address, CLIENTS);
@@ -119,11 +121,11 @@ fn crowded() -> Option<(Server<FileDisk>, Vec<TcpStream>, TempDir)> {
 }
 
 #[test]
-fn turn_reads_no_more_than_its_share_of_a_crowd_of_whom_each_sent_a_byte() {
+fn one_byte_reads_count_against_the_shared_client_frame_budget() {
     let Some((mut server, mut clients, _directory)) = crowded() else { return };
     clients.iter_mut().for_each(|client| client.write_all(b"K").unwrap());
     assert!((0..1_000).any(|_| {
-        server.world.poll(&mut server.node, &server.clock, Some(Duration::from_millis(10))).unwrap();
+        server.reactor.poll(&mut server.node, &server.clock, Some(Duration::from_millis(10))).unwrap();
         server.node.bus().ready_clients() == CLIENTS
     }));
     server.turn();
@@ -133,14 +135,14 @@ fn turn_reads_no_more_than_its_share_of_a_crowd_of_whom_each_sent_a_byte() {
 }
 
 #[test]
-fn one_poll_tells_of_all_who_are_ready_however_many_they_are() {
+fn one_poll_reports_every_ready_connection() {
     let Some((mut server, mut clients, _directory)) = crowded() else { return };
     let mut request = Writer::new();
     let body = RequestBody::Get { key: "key".into(), stale: true };
     let get = Request { id: 1, time_left_ms: 1_000, unresponsive_leader: None, body };
     frame::encode(FrameKind::Request, &mut request, |out| get.encode(out));
     let request = request.into_bytes();
-    // The system may deliver some of it a moment later: then the next time.
+    // The kernel may deliver some requests slightly later, so retry until one poll reports them all.
     let has_sent_all = (0..100).any(|_| {
         clients.iter_mut().for_each(|client| client.write_all(&request).unwrap());
         server.turn() == CLIENTS

@@ -1,4 +1,4 @@
-//! How long turns take, and whether the loop is late.
+//! Measures how long turns take, and detects stalls of the event loop.
 
 use log::warn;
 
@@ -8,15 +8,15 @@ use crate::time::{Duration, Instant};
 /// Long turns are logged at most this often.
 const LINE_PERIOD: Duration = Duration::from_secs(1);
 
-/// The loop's own pulse.
+/// Timing state and statistics for the turns of the event loop.
 #[derive(Debug)]
 pub(super) struct Turns {
     heartbeat: Duration,
-    /// When the current turn began: when its poll returned, as far as is known.
+    /// When the current turn began, which is when its poll returned.
     began: Instant,
-    /// When the poll before it meant to return at the latest.
+    /// The deadline of the poll that preceded the current turn.
     wake: Instant,
-    /// The last turn took longer than a heartbeat, or the poll was interrupted.
+    /// Whether the last turn took longer than the heartbeat interval, or the poll was interrupted.
     is_stalled: bool,
     durations: Histogram,
     long: u64,
@@ -24,7 +24,7 @@ pub(super) struct Turns {
 }
 
 impl Turns {
-    /// Turns that shall be shorter than `heartbeat`.
+    /// Creates a tracker that counts a turn as long if it takes more than `heartbeat`.
     #[must_use]
     pub(super) fn new(heartbeat: Duration, now: Instant) -> Self {
         Self {
@@ -38,30 +38,29 @@ impl Turns {
         }
     }
 
-    /// How long turns took.
+    /// Returns the histogram of turn durations.
     pub(super) fn durations(&self) -> &Histogram {
         &self.durations
     }
 
-    /// How many took longer than a heartbeat.
+    /// Returns how many turns took longer than the heartbeat interval.
     pub(super) fn long(&self) -> u64 {
         self.long
     }
 
-    /// A poll was interrupted: by a signal, or since this process was stopped for a while.
+    /// Records that a poll was interrupted by a signal, or because the process was stopped and resumed.
     pub(super) fn on_interrupted(&mut self) {
         self.is_stalled = true;
     }
 
-    /// A turn begins at `now`. Whether there was a stall: then more may have arrived than one poll
-    /// has told of.
+    /// Starts a turn at `now`. Returns whether the loop has stalled, in which case more input may have
+    /// arrived than the poll reported.
     pub(super) fn is_late(&mut self, now: Instant) -> bool {
         self.began = now;
         std::mem::take(&mut self.is_stalled) || now.since(self.wake) > self.heartbeat
     }
 
-    /// The turn has ended; the next poll shall return at `wake` at the latest. Counts and logs the
-    /// turn if it was long.
+    /// Ends the current turn, and counts and logs it if it was long. `wake` is the deadline of the next poll.
     pub(super) fn end(&mut self, now: Instant, wake: Option<Instant>) {
         self.wake = wake.map_or(Instant::MAX, |wake| wake.max(now));
         let took = now.since(self.began);
@@ -74,8 +73,8 @@ impl Turns {
         if self.last_line.is_none_or(|then| now.since(then) >= LINE_PERIOD) {
             self.last_line = Some(now);
             warn!(
-                "a turn took {} ms, longer than a heartbeat of {} ms (turns like that so far: {}): \
-                 the disk or the machine is slow",
+                "an event loop turn took {} ms, longer than the heartbeat interval of {} ms ({} long \
+                 turns so far); check for a slow disk or an overloaded machine",
                 took.as_millis(),
                 self.heartbeat.as_millis(),
                 self.long
@@ -105,8 +104,8 @@ mod tests {
         assert!(!is_late(0, Some(at(100)), 100));
         assert!(!is_late(100, Some(at(200)), 230));
         assert!(is_late(230, Some(at(300)), 331));
-        assert!(is_late(400, Some(at(350)), 431), "what was due already is due now");
-        assert!(!is_late(431, None, 900), "nothing was due");
+        assert!(is_late(400, Some(at(350)), 431), "a deadline in the past counts from the end of the turn");
+        assert!(!is_late(431, None, 900), "a poll without a deadline is never late");
     }
 
     #[test]

@@ -1,14 +1,14 @@
-//! Backups as files: written by who makes one, read by who checks or restores one.
+//! Writes and reads backup files.
 //!
-//! A backup is the file of a snapshot (`snapshot_file.rs` has its bytes), under a name of the user's.
-//! So it has magic, version and a checksum over the whole, and a snapshot's file out of a directory
-//! is a backup, too.
+//! A backup is a snapshot file (see `snapshot_file` for the format) under a name that the user chose. It
+//! therefore has a magic number, a version and a checksum, and any snapshot file from a data directory is a
+//! valid backup.
 //!
-//! The order: (1) the bytes go to a temporary name beside the wanted one, each checked as it
-//! comes; (2) the file is synced; (3) it gets its name, and the directory is synced. So a file with
-//! the wanted name is a whole backup, whatever a crash leaves. What it leaves under a temporary name is
-//! removed by the next backup into that directory: nobody else gives files such names, and who lives has
-//! his locked.
+//! A backup is written in three steps: (1) each chunk is verified and written to a temporary file in the
+//! target directory; (2) the file is synced; (3) it is renamed and the directory is synced. A file with the
+//! final name is thus always complete, even after a crash. The next backup into the directory removes
+//! leftover temporary files. That is safe because no other program uses their suffix, and a running writer
+//! keeps its file locked.
 
 use std::io;
 
@@ -20,51 +20,51 @@ use super::error::io_error_hint;
 use super::snapshot_file::{SnapshotCheck, SnapshotFileError};
 use crate::wire::entry::{Snapshot, SnapshotId};
 
-/// What is read of a backup at once.
+/// The number of bytes to read from a backup at a time.
 const SLICE_BYTES: u64 = 256 << 10;
 
-/// Why a backup cannot be written, or is none.
+/// An error from writing, reading or restoring a backup.
 #[derive(Debug, Error)]
 pub enum BackupError {
-    /// There is such a file already.
-    #[error("{path} exists: choose another name, or --force to replace it")]
+    /// The target file already exists.
+    #[error("{path} exists: choose another name, or use --force to replace it")]
     Exists {
-        /// The file.
+        /// The path of the existing file.
         path: String,
     },
-    /// Another process writes it.
+    /// Another process is writing a backup with the same name.
     #[error(
-        "{path} is being written by another backup: wait until that is done, or choose another name \
-         (if nobody writes it, remove it)"
+        "{path} is being written by another backup: wait for it to finish, or choose another name \
+         (if no backup is running, remove the file)"
     )]
     InUse {
-        /// The file.
+        /// The path of the other backup's temporary file.
         path: String,
     },
-    /// The system refused.
+    /// A file system operation failed.
     #[error("cannot {action} {path}: {cause}{}", hint(cause))]
     File {
-        /// What was tried.
+        /// The operation that failed, as a verb such as "write".
         action: &'static str,
-        /// The file.
+        /// The path of the file or directory.
         path: String,
-        /// What the system said.
+        /// The error from the operating system.
         cause: io::Error,
     },
-    /// Nothing can be restored where something is.
-    #[error("{path} is not empty, it holds {holds}: restore into a new directory")]
+    /// The target directory of a restore is not empty.
+    #[error("{path} is not empty (it contains {holds}): restore into a new directory")]
     NotEmpty {
-        /// The directory.
+        /// The path of the directory.
         path: String,
-        /// A file in it.
+        /// The name of one file in the directory.
         holds: String,
     },
-    /// The bytes are no whole backup.
+    /// The file is damaged, truncated or not a backup.
     #[error("{path} {}", describe(cause))]
     Content {
-        /// The file.
+        /// The path of the invalid file.
         path: String,
-        /// What is wrong.
+        /// The reason why the file is invalid.
         cause: SnapshotFileError,
     },
 }
@@ -75,24 +75,26 @@ fn describe(cause: &SnapshotFileError) -> String {
             "is not a kvstore backup. Use the output of `kv_client backup`, decompressed and decrypted"
                 .to_owned()
         }
-        _ => format!("is no whole backup: {cause}; use another one"),
+        _ => format!("is not a complete backup: {cause}; use another backup"),
     }
 }
 
 fn hint(cause: &io::Error) -> String {
     let hint = match cause.kind() {
-        io::ErrorKind::IsADirectory => Some("name a backup, or a snapshot's file in it"),
+        io::ErrorKind::IsADirectory => {
+            Some("specify a backup file, or a snapshot file inside this directory")
+        }
         io::ErrorKind::InvalidFilename => Some("rename it: a backup's name must be UTF-8"),
         io::ErrorKind::UnexpectedEof => Some(
-            "it became shorter while it was read, as a snapshot does that a running node has replaced: make a hard link \
-             first (`ln`), or use `kv_client backup`",
+            "the file shrank while it was read, which happens when a running node replaces its \
+             snapshot: make a hard link first (`ln`), or use `kv_client backup`",
         ),
         _ => io_error_hint(cause),
     };
     hint.map(|hint| format!("; {hint}")).unwrap_or_default()
 }
 
-/// A backup that is being written.
+/// Writes a backup to a temporary file, verifies it, and renames it when it is complete.
 #[derive(Debug)]
 pub struct BackupWriter<D: Disk> {
     disk: D,
@@ -102,24 +104,24 @@ pub struct BackupWriter<D: Disk> {
     check: SnapshotCheck,
 }
 
-/// What stands behind the name of an unfinished backup. No other program gives such names.
+/// The file name suffix of an unfinished backup. No other program uses it.
 const UNFINISHED: &str = ".kvstore.part";
 
-/// The name under which a backup is written.
+/// Returns the temporary file name for the backup `name`.
 fn unfinished(name: &str) -> String {
     format!("{name}{UNFINISHED}")
 }
 
-/// The name that the unfinished backup in the file of this name was to get, if it is one.
+/// Returns the final name of an unfinished backup, or `None` if `name` is not such a file.
 pub(super) fn finished(name: &str) -> Option<&str> {
     name.strip_suffix(UNFINISHED)
 }
 
 impl<D: Disk> BackupWriter<D> {
-    /// Whether a backup may get this name: not that of a file that is there, unless it shall be replaced.
+    /// Checks that no file is called `name`, unless `replace` is set.
     ///
     /// # Errors
-    /// If it may not.
+    /// Fails if the file exists or the directory cannot be listed.
     pub fn check_name(disk: &mut D, name: &str, replace: bool) -> Result<(), BackupError> {
         let names = disk.list().map_err(|cause| failed(disk, "list the directory of", name, cause))?;
         match !replace && names.iter().any(|other| other == name) {
@@ -128,11 +130,12 @@ impl<D: Disk> BackupWriter<D> {
         }
     }
 
-    /// Begins to write a backup, in the place of another if it may replace one: that of the snapshot `id`, or
-    /// `None` if its bytes alone tell. What earlier attempts left under temporary names goes.
+    /// Starts a backup, and removes temporary files that interrupted backups left behind. If `id` is given,
+    /// the bytes must match that snapshot. If `may_replace` is set, the finished backup replaces an existing
+    /// file.
     ///
     /// # Errors
-    /// If another process writes a backup of this name, or the system refuses.
+    /// Fails if another process is writing a backup with this name, or on an I/O error.
     pub fn begin(
         mut disk: D,
         name: &str,
@@ -143,27 +146,27 @@ impl<D: Disk> BackupWriter<D> {
         remove_leftovers(&mut disk, &part);
         let claimed = disk.claim(&part).map_err(|cause| failed(&disk, "create", &part, cause))?;
         let Some(file) = claimed else { return Err(BackupError::InUse { path: disk.path_of(&part) }) };
-        // What is unfinished shall be known to be so after a loss of power, too.
+        // Make the temporary name durable, so that the file is recognizable as unfinished after a power loss.
         disk.sync_dir().map_err(|cause| failed(&disk, "sync the directory of", &part, cause))?;
         Ok(Self { disk, name: name.to_owned(), may_replace, file, check: SnapshotCheck::begin(id) })
     }
 
-    /// What has come so far.
+    /// Returns the verifier, which tracks how many bytes have been written.
     #[must_use]
     pub fn check(&self) -> &SnapshotCheck {
         &self.check
     }
 
-    /// Where the unfinished backup is.
+    /// Returns the path of the temporary file.
     #[must_use]
     pub fn path(&self) -> String {
         self.disk.path_of(&unfinished(&self.name))
     }
 
-    /// Writes the next bytes, after checking them; gives the parts of the state that they complete.
+    /// Verifies and writes the next bytes. Returns the state chunks that these bytes complete.
     ///
     /// # Errors
-    /// If they cannot be a part of a backup, or the system refuses.
+    /// Fails if the bytes are not valid backup data, or on an I/O error.
     pub fn write(&mut self, bytes: &[u8]) -> Result<Vec<Bytes>, BackupError> {
         let offset = self.check.fed_bytes();
         let parts = self.check.feed(bytes);
@@ -173,20 +176,21 @@ impl<D: Disk> BackupWriter<D> {
         Ok(parts)
     }
 
-    /// Ends the backup: it is checked as a whole, and from then on has its name for good.
+    /// Verifies that the backup is complete, syncs it, and gives it its final name.
     ///
     /// # Errors
-    /// If it is not whole, or somebody has taken the name meanwhile, or the system refuses.
+    /// Fails if the backup is incomplete, if another file has taken the name in the meantime, or on an I/O
+    /// error.
     pub fn finish(mut self) -> Result<(Snapshot, SnapshotId), BackupError> {
-        let result = self.give_name();
+        let result = self.verify_and_rename();
         if result.is_err() {
-            // What was fetched is of no use; why is the news.
+            // Remove the useless file, but report the original error even if the removal fails.
             _ = self.abandon();
         }
         result
     }
 
-    fn give_name(&mut self) -> Result<(Snapshot, SnapshotId), BackupError> {
+    fn verify_and_rename(&mut self) -> Result<(Snapshot, SnapshotId), BackupError> {
         Self::check_name(&mut self.disk, &self.name, self.may_replace)?;
         let part = unfinished(&self.name);
         let check = std::mem::replace(&mut self.check, SnapshotCheck::begin(None));
@@ -199,10 +203,10 @@ impl<D: Disk> BackupWriter<D> {
         Ok(found)
     }
 
-    /// Gives the backup up, and gives the disk back.
+    /// Removes the temporary file and returns the disk.
     ///
     /// # Errors
-    /// If the system refuses.
+    /// Fails if the file cannot be removed.
     pub fn abandon(mut self) -> Result<D, BackupError> {
         let part = unfinished(&self.name);
         let removed = self.disk.remove(&part);
@@ -211,7 +215,7 @@ impl<D: Disk> BackupWriter<D> {
     }
 }
 
-/// Removes unfinished backups of other names whose writers were killed. What cannot be removed stays.
+/// Removes other unfinished backups whose writers have exited. Errors are ignored.
 fn remove_leftovers<D: Disk>(disk: &mut D, local: &str) {
     let names = disk.list().unwrap_or_default();
     for name in names.iter().filter(|name| finished(name).is_some() && *name != local) {
@@ -221,11 +225,11 @@ fn remove_leftovers<D: Disk>(disk: &mut D, local: &str) {
     }
 }
 
-/// Reads a backup from its beginning to its end, checks all of it, and hands its bytes, and the parts
-/// of the state in them, to `take`.
+/// Reads and verifies a whole backup. Calls `take` with each slice of bytes and the state chunks that it
+/// completes.
 ///
 /// # Errors
-/// If it is no whole backup, or the system refuses, or `take` does.
+/// Fails if the backup is damaged or incomplete, on an I/O error, or if `take` fails.
 pub fn read_backup<D: Disk, E: From<BackupError>>(
     disk: &mut D,
     name: &str,

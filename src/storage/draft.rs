@@ -1,4 +1,5 @@
-//! The file of a snapshot that is being written. Nothing builds on it yet, so it may find the disk full.
+//! A snapshot file that is still being written. The log does not depend on it yet, so a full disk is not
+//! fatal here.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,73 +11,78 @@ use super::jobs::{JobOutcome, free};
 use super::{Disk, StorageOptions, WriteError, wal};
 use crate::wire::entry::{Snapshot, SnapshotId};
 
-/// The name of a snapshot's file until all of it is written and synced.
+/// The temporary name of a snapshot file until it is complete and synced.
 pub(super) const UNFINISHED_SNAPSHOT: &str = "snapshot.tmp";
 
-/// What a snapshot's file is made of, piece by piece.
+/// An iterator over the bytes of a snapshot file.
 pub(super) type DraftSource = Box<dyn Iterator<Item = Bytes> + Send>;
 
-/// A snapshot's file that no record names.
+/// A snapshot file that no log record refers to yet.
 pub(super) struct Draft<F> {
-    /// Missing until something is written.
+    /// `None` until the first write.
     file: Option<Arc<F>>,
     written_bytes: u64,
-    /// The last four bytes of the last piece: at the end of this node's own snapshot, the checksum of all of it.
+    /// The last four bytes written. When a locally created snapshot is complete, they are the checksum of the
+    /// whole file.
     checksum: u32,
-    /// What is still to be written.
+    /// The bytes that remain to be written.
     source: Option<DraftSource>,
-    /// The name that it gets once that is written.
+    /// The final file name, set when `source` contains the end of the file.
     name: Option<String>,
 }
 
 impl<F> Draft<F> {
-    /// A file of which nothing is written yet.
+    /// Returns an empty draft. The file is created by the first write.
     pub(super) fn new() -> Self {
         Self { file: None, written_bytes: 0, checksum: 0, source: None, name: None }
     }
 
-    /// Gives it more to write; with a name, the rest.
+    /// Queues more bytes to write. Pass the final `name` together with the last bytes of the file.
     pub(super) fn give(&mut self, source: DraftSource, name: Option<String>) {
-        assert!(self.source.is_none() && self.name.is_none(), "what was given before is written first");
+        assert!(
+            self.source.is_none() && self.name.is_none(),
+            "the draft must have written its earlier bytes and must not be complete"
+        );
         (self.source, self.name) = (Some(source), name);
     }
 
-    /// Whether something of what it was given is to be written.
+    /// Returns whether queued bytes remain to be written.
     pub(super) fn has_more(&self) -> bool {
         self.source.is_some()
     }
 
-    /// Whether it is whole, and durable under its name.
+    /// Returns whether the file is complete and durable under its final name.
     pub(super) fn is_named(&self) -> bool {
         self.source.is_none() && self.name.is_some()
     }
 
-    /// Its file, once something is written.
+    /// Returns the file, or `None` before the first write.
     pub(super) fn file(&self) -> Option<&Arc<F>> {
         self.file.as_ref()
     }
 
-    /// How much is written.
     pub(super) fn written_bytes(&self) -> u64 {
         self.written_bytes
     }
 
-    /// What the whole file of this node's own snapshot is known by.
+    /// Returns the id of a locally created snapshot. The file must be complete.
     pub(super) fn id(&self, snapshot: &Snapshot) -> SnapshotId {
         let Snapshot { index, term, .. } = *snapshot;
         SnapshotId { index, term, bytes: self.written_bytes, checksum: self.checksum }
     }
 
-    /// Writes and syncs the next part, a small one: a sync of the log may have to wait for it. With the last
-    /// one the file gets its name. `needed_bytes` must be free, for the rest and for the log: other programs write
-    /// to this disk, too.
+    /// Writes and syncs the next part, and renames the file after the last one. Parts are small because a log
+    /// sync may have to wait for this sync.
+    ///
+    /// Removes the draft if fewer than `needed_bytes` are free for the rest of the snapshot and the log. This
+    /// is checked for every part, because other programs write to the same disk.
     pub(super) fn write<D: Disk<File = F>>(
         mut self,
         disk: &mut D,
         options: StorageOptions,
         needed_bytes: u64,
     ) -> Result<JobOutcome<F>, WriteError> {
-        // A disk that does not say is believed to have room.
+        // If the free space is unknown, assume that there is enough.
         let has_space = disk.free_space().map_or(true, |free| free >= needed_bytes);
         let written = if has_space { self.write_part(disk, options) } else { Ok(false) };
         match written {
@@ -106,7 +112,7 @@ impl<F> Draft<F> {
         while let Some(source) = self.source.as_mut().filter(|_| self.written_bytes < upto) {
             match source.next() {
                 Some(bytes) => {
-                    let offset = usize::try_from(self.written_bytes).expect("files are addressable");
+                    let offset = usize::try_from(self.written_bytes).expect("a file offset fits in usize");
                     wal::write(disk, UNFINISHED_SNAPSHOT, file, offset, &bytes)?;
                     self.written_bytes += bytes.len() as u64;
                     self.checksum = bytes.last_chunk().map_or(0, |end: &[u8; 4]| LittleEndian::read_u32(end));
@@ -118,7 +124,7 @@ impl<F> Draft<F> {
         Ok(true)
     }
 
-    /// Removes the file, and drops what it was made of.
+    /// Removes the file and drops the bytes that were not written.
     pub(super) fn discard<D: Disk<File = F>>(
         self,
         disk: &mut D,

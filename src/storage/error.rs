@@ -1,4 +1,4 @@
-//! Why a directory is not opened, and why a node can store nothing more.
+//! Errors from opening a data directory and from writing to it.
 
 use std::io;
 
@@ -9,133 +9,135 @@ use crate::types::NodeId;
 use crate::wire::DecodeError;
 use crate::wire::cluster_version::ClusterVersionError;
 
-/// A write or sync that failed. It is never retried: the process must end, and start again once
-/// the operator has seen to the cause.
+/// A failed write or sync. It is never retried: the process must exit, and be restarted after the operator
+/// has fixed the cause.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("cannot {action} {path}: {cause}; nothing can be stored safely until the node is started again")]
+#[error("cannot {action} {path}: {cause}; nothing can be stored safely until the node is restarted")]
 pub struct WriteError {
-    /// What was tried.
+    /// The operation that failed, as a verb such as "sync".
     pub action: &'static str,
-    /// The file.
+    /// The path of the affected file.
     pub path: String,
-    /// What the system said.
+    /// The error from the operating system, with a hint if there is one.
     pub cause: String,
-    /// Whether it said that the disk, or a quota of it, is full.
+    /// Whether the cause is a full disk or an exceeded quota.
     pub is_full: bool,
 }
 
-/// Why a directory cannot be used. The operator can act on each.
+/// The reason why a data directory cannot be opened. Each message says what the operator should do.
 #[derive(Debug, Error)]
 pub enum OpenError {
-    /// Another process has it open.
-    #[error("{path} is in use by {}: stop that first; a second node needs a --data-dir of its own", process(*.pid))]
+    /// Another process has locked the directory.
+    #[error("{path} is in use by {}: stop that process first, or give this node a different --data-dir", process(*.pid))]
     Locked {
-        /// The directory.
+        /// The path of the locked directory.
         path: String,
-        /// The process, where it could be learned.
+        /// The id of the process that holds the lock, if known.
         pid: Option<u32>,
     },
-    /// The path is no directory, or not ours to read and write.
+    /// The path is not a directory, or cannot be read and written.
     #[error("cannot use the directory {path}: {cause}; {hint}, or choose another directory (--data-dir)")]
     Directory {
-        /// The directory.
+        /// The path of the data directory.
         path: String,
-        /// What the system said.
+        /// The error from the operating system.
         cause: String,
-        /// What helps.
+        /// A suggested fix.
         hint: &'static str,
     },
-    /// What has the name of one of a node's files is none.
+    /// Something other than a regular file has the name of a data file.
     #[error(
-        "{path} is {found}, where a node keeps a file: move it away, or choose another directory (--data-dir)"
+        "{path} is {found}, but must be a regular file: move it away, or choose another directory \
+         (--data-dir)"
     )]
     NoFile {
-        /// Its path.
+        /// The path of the directory entry.
         path: String,
-        /// What it is.
+        /// A description of its type, such as "a directory".
         found: &'static str,
     },
-    /// It was created by a node of another id.
+    /// The directory was created by a node with a different id.
     #[error("{path} belongs to node {found}, not to node {asked}: choose another --data-dir or --id {found}")]
     OtherNode {
-        /// A file that says so.
+        /// The path of the segment that contains the id.
         path: String,
-        /// Whose it is.
+        /// The node id stored in the directory.
         found: NodeId,
-        /// Who asked.
+        /// The id of the node that tried to open the directory.
         asked: NodeId,
     },
-    /// A restore into the directory did not come to its end.
+    /// A restore into this directory was interrupted.
     #[error(
         "{path} was left by an unfinished restore: run `kvstore restore` again, or move the directory aside"
     )]
     UnfinishedRestore {
-        /// The file.
+        /// The path of the directory.
         path: String,
     },
-    /// The format is one that this program does not read.
+    /// A file has a format version that this build cannot read.
     #[error(
-        "{path} has format version {version}, this program reads version {read}: use the kvstore that wrote it"
+        "{path} has format version {version}, this program reads version {read}: use the kvstore \
+         release that wrote it"
     )]
     UnknownVersion {
-        /// The file.
+        /// The path of the unreadable file.
         path: String,
-        /// Its version.
+        /// The format version found in the file.
         version: u32,
-        /// The version of such files that this program reads.
+        /// The format version that this build supports.
         read: u32,
     },
-    /// The cluster has gone on to what newer programs understand.
+    /// This build does not support the cluster version stored in the directory.
     #[error("cannot start from {path}: {cause}")]
     ClusterVersion {
-        /// The file that says so.
+        /// The path of the file in which the mismatch was detected.
         path: String,
-        /// What to install.
+        /// The mismatch, including which release to install.
         cause: ClusterVersionError,
     },
-    /// A record is intact, but holds what this program does not know.
+    /// A record has a valid checksum, but this build cannot decode it.
     #[error(
-        "{path} has a record at offset {offset} that is intact but not understood ({cause}): \
-        use the kvstore that wrote it"
+        "{path} has a record at offset {offset} that is intact but cannot be decoded ({cause}): use \
+         the kvstore release that wrote it"
     )]
     NotUnderstood {
-        /// The file.
+        /// The path of the file that contains the record.
         path: String,
-        /// Where the record begins, in bytes.
+        /// The byte offset of the record.
         offset: u64,
-        /// What is not understood.
+        /// The decoding error.
         cause: DecodeError,
     },
-    /// Something that was stored cannot be read any more.
+    /// Data that was durable is now corrupt or missing.
     #[error(
-        "{path} is damaged at offset {offset}: {what}. Acknowledged writes may be lost in it, so this node \
-        must not start; nothing was changed. The others go on while they are a majority. Keep the directory, \
-        check the disk, and replace this node. If no majority is left, `kvstore restore` recovers the data from this \
-        directory, with --up-to-damage if some is lost (see \"Damage\" in docs/formats.md)"
+        "{path} is damaged at offset {offset}: {what}. Acknowledged writes may be lost, so this node \
+         must not start; nothing was changed. Keep the directory, check the disk, and replace this \
+         node. If the other nodes are not a majority, `kvstore restore` recovers the data from this \
+         directory, with --up-to-damage if some is lost (see \"Damage\" in docs/formats.md)"
     )]
     Damaged {
-        /// The file.
+        /// The path of the damaged file.
         path: String,
-        /// Where the first damage was found, in bytes.
+        /// The byte offset of the first damage.
         offset: u64,
-        /// What is wrong there.
+        /// A description of the damage.
         what: String,
     },
-    /// A file cannot be read.
+    /// A file cannot be opened or read.
     #[error("cannot use {path}: {cause}; {}", io_error_hint(cause).unwrap_or("check the disk"))]
     Read {
-        /// The file.
+        /// The path of the inaccessible file.
         path: String,
-        /// What the system said.
+        /// The error from the operating system.
         cause: io::Error,
     },
-    /// The directory was read well, but this boot cannot be stored in it.
+    /// Recovery read the directory, but a write during startup failed.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
 
 impl OpenError {
-    /// What stands at `offset` is intact, and this program does not read it.
+    /// Returns the error for intact data at `offset` that this build cannot decode.
     pub(super) fn not_understood(path: String, offset: u64, cause: DecodeError) -> Self {
         match cause {
             DecodeError::ClusterVersion(cause) => Self::ClusterVersion { path, cause },
@@ -144,7 +146,7 @@ impl OpenError {
     }
 }
 
-/// What helps against an error of the system, where that is plain.
+/// Returns a suggested fix for an I/O error, if there is an obvious one.
 pub(super) fn io_error_hint(cause: &io::Error) -> Option<&'static str> {
     match cause.kind() {
         io::ErrorKind::PermissionDenied => Some("run as the user who owns it"),

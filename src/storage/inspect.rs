@@ -1,8 +1,7 @@
-//! What a directory holds, and what a start would make of it, without changing a byte.
+//! Reports what a data directory contains and whether a node could start from it, without modifying it.
 //!
-//! The judgement is that of recovery itself: [`inspect`] runs the part of it that a start runs before
-//! its first write. Only the description of single files is made here, of the same bytes by the same
-//! parsers, so that the files behind a damaged one are looked at too.
+//! [`inspect`] gets its verdict by running the read-only part of recovery. It also parses each file
+//! separately, with the same parsers, so that the report covers the files after a damaged one.
 
 use bytes::Bytes;
 
@@ -17,91 +16,91 @@ use super::{OpenError, Recovered, StorageOptions, recovered};
 use crate::types::{ClusterId, Incarnation, LogIndex, NodeId, Term};
 use crate::wire::entry::SnapshotId;
 
-/// What [`inspect`] found.
+/// The report that [`inspect`] returns.
 #[derive(Debug)]
 pub struct Inspection {
-    /// The segments in their order; what is wrong with one by itself stands in its place.
+    /// A report for each segment in order, or the error that prevented reading it.
     pub segments: Vec<Result<SegmentReport, OpenError>>,
-    /// All other files, by name.
+    /// All files that are not segments, sorted by name.
     pub files: Vec<FileReport>,
-    /// What the log adds up to, as far as it can be read; none in a new directory. Its boot is the
-    /// last one that was begun.
+    /// The state replayed from the readable part of the log, or `None` if there is no log. Its boot number is
+    /// that of the most recent start.
     pub recovered: Option<Recovered>,
-    /// The snapshot that the log names.
+    /// The current snapshot according to the log, if there is one.
     pub snapshot: Option<SnapshotId>,
-    /// What a start would come to.
+    /// The result that starting a node in this directory would have.
     pub verdict: Result<Start, OpenError>,
 }
 
-/// One segment of the log.
+/// A summary of one log segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentReport {
-    /// The file's name.
+    /// The file name, without the directory.
     pub name: String,
-    /// Its size in bytes.
+    /// The file size in bytes.
     pub size_bytes: u64,
-    /// How many of them records take, the header page included.
+    /// The bytes used by the header page and the records.
     pub used_bytes: u64,
-    /// How many records it has.
+    /// The number of valid records.
     pub records: usize,
-    /// The first and the last index of the entries in it.
+    /// The lowest and highest entry index, or `None` if the segment has no entries.
     pub indexes: Option<(LogIndex, LogIndex)>,
-    /// Their lowest and highest term.
+    /// The lowest and highest entry term, or `None` if the segment has no entries.
     pub terms: Option<(Term, Term)>,
-    /// Whose it is.
+    /// The id of the node that wrote the segment.
     pub node: NodeId,
-    /// The directory's incarnation.
+    /// The random id that the data directory was given when it was created.
     pub incarnation: Incarnation,
-    /// The cluster, if the node belonged to one when the segment began.
+    /// The cluster id, if the node belonged to a cluster when the segment was created.
     pub cluster: Option<ClusterId>,
 }
 
-/// A file that is no segment.
+/// A summary of a file that is not a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileReport {
-    /// Its name.
+    /// The file name, without the directory.
     pub name: String,
-    /// Its size in bytes; none if it cannot be opened.
+    /// The file size in bytes, or `None` if the file cannot be opened.
     pub size_bytes: Option<u64>,
-    /// What a start makes of it.
+    /// How a starting node would treat the file.
     pub used_as: FileUse,
 }
 
-/// What a start makes of a file that is no segment.
+/// How a starting node treats a file that is not a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileUse {
-    /// The snapshot after which the log begins.
+    /// The file is loaded as the snapshot that precedes the log.
     Snapshot,
-    /// A blank segment, kept for use.
+    /// The file is a preallocated blank segment, and is kept for later use.
     Spare,
-    /// What was a segment, kept to be used again.
+    /// The file is a former segment, and is kept for reuse.
     Recycled,
-    /// Nothing: a crash left it unfinished, or it is not needed. It is removed.
+    /// The file is removed, because it is obsolete or a crash left it unfinished.
     Removed,
-    /// Nothing: it is left alone.
+    /// The file is neither used nor modified.
     Ignored,
 }
 
-/// A start that would succeed.
+/// Details of a start that would succeed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Start {
-    /// What it would drop of the last segment.
+    /// The incomplete write that recovery would drop from the last segment, if any.
     pub torn: Option<TornTail>,
 }
 
-/// The traces of a write that never became durable, promised to nobody.
+/// The remains of a write that a crash interrupted. The write was never acknowledged, so it is safe to drop.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
-    /// The segment's file.
+    /// The path of the segment.
     pub path: String,
-    /// Where they begin, in bytes.
+    /// The byte offset at which the incomplete write starts.
     pub offset: u64,
-    /// How many bytes they are.
+    /// The length of the incomplete write, in bytes.
     pub bytes: u64,
 }
 
-/// Reads a whole directory as a start would, and says what it would come to. Nothing is written: a
-/// disk that can only be read will do. The start is one with the size of segments that the last one had.
+/// Reads a data directory as recovery would, and reports the result. Writes nothing, so `disk` may be
+/// read-only. Assumes the same segment size as the previous start.
 pub fn inspect<D: Disk>(disk: &mut D) -> Inspection {
     let numbers = recovery::segment_numbers(disk).unwrap_or_default();
     let segments = numbers.into_iter().map(|number| {
@@ -121,8 +120,8 @@ pub fn inspect<D: Disk>(disk: &mut D) -> Inspection {
     Inspection { segments, files, recovered, snapshot, verdict }
 }
 
-/// The options of the last start, as far as a directory shows them: it removed all spares of another size.
-/// (Segments may be larger than usual, for one large batch each.)
+/// Infers the previous start's segment size from the spare files, since a start removes spares of any other
+/// size. Segments are no guide, because one may be enlarged for a big batch.
 fn last_options<D: Disk>(disk: &mut D) -> StorageOptions {
     let mut names = disk.list().unwrap_or_default();
     names.retain(|name| name == SPARE || is_recycled_name(name));
@@ -133,7 +132,7 @@ fn last_options<D: Disk>(disk: &mut D) -> StorageOptions {
     })
 }
 
-/// What a start does before it writes anything.
+/// Runs the read-only part of recovery.
 fn begin_start<D: Disk>(
     disk: &mut D,
     options: StorageOptions,
@@ -155,7 +154,7 @@ fn begin_start<D: Disk>(
 fn report<F>(segment: &Segment<F>) -> SegmentReport {
     let Segment { name, header, bytes, scan, .. } = segment;
     let batches = scan.records.iter().filter(|record| record.header.kind == RecordKind::Batch);
-    // A batch that is not understood is what the verdict is about.
+    // Skip batches that cannot be decoded; the verdict reports them.
     let batches = batches.filter_map(|record| {
         StoredBatch::decode(Bytes::copy_from_slice(&bytes[record.payload.clone()])).ok()
     });
@@ -182,7 +181,7 @@ fn widen<T: Ord + Copy>(range: &mut Option<(T, T)>, value: T) {
     *range = Some((low.min(value), high.max(value)));
 }
 
-/// All files but the segments.
+/// Returns a report for each file that is not a segment.
 fn files<D: Disk>(
     disk: &mut D,
     options: StorageOptions,
@@ -198,7 +197,7 @@ fn files<D: Disk>(
         let is_useless = useless.as_ref().is_ok_and(|useless| useless.contains(&name));
         let is_useless = is_useless || recovery::UNFINISHED.contains(&name.as_str());
         let used_as = match name.as_str() {
-            // What is refused is left as it is.
+            // A start that fails removes nothing.
             _ if is_useless && !would_start => FileUse::Ignored,
             _ if is_useless => FileUse::Removed,
             SPARE => FileUse::Spare,

@@ -1,8 +1,8 @@
-//! Work on the disk for which the event loop does not wait.
+//! Disk work that runs in the background, so that the event loop does not block on it.
 //!
-//! A [`Job`] has all that it needs, and touches only what the log does not: files on which nothing builds
-//! yet, or on which nothing builds any more. So whatever a crash leaves of one, the next start removes or
-//! finishes. The code is the same whoever runs it: a thread beside the loop, or a simulator.
+//! A [`Job`] owns all the data that it needs, and only modifies files that the log does not depend on yet, or
+//! no longer depends on. If a crash interrupts a job, the next start removes or finishes its work. Worker
+//! threads and the simulator run the same job code.
 
 use std::fmt;
 
@@ -16,67 +16,68 @@ use super::reading::SnapshotRead;
 use super::wal::{self, Obsolete};
 use super::{Disk, StorageOptions, WriteError, spares};
 
-/// What is freed of a large file at once. Where the file system tells the device of each freed block, syncs of the log
-/// wait for that: up to 70 ms for a whole GiB, and 5 ms in such parts.
+/// A large file is freed in steps of this many bytes. On file systems that discard each freed block on the
+/// device, log syncs wait for the discard: up to 70 ms for 1 GiB in one step, but 5 ms with steps of this
+/// size.
 const FREED_BYTES: u64 = 4 << 20;
 
-/// A piece of work, for [`Disk::begin`].
+/// A unit of background work, started with [`Disk::begin`].
 #[derive(Debug)]
 pub struct Job<F> {
     pub(super) options: StorageOptions,
     pub(super) work: JobWork<F>,
 }
 
-/// Jobs of one kind are done one after the other, and wait for none of another kind.
+/// The queue that a job runs in. Jobs of one kind run in order; different kinds run independently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobKind {
-    /// Writing snapshots.
+    /// Writes and frees snapshot files.
     Snapshots,
-    /// Making segments for the log, and removing files on which it builds no more.
+    /// Creates spare segments and removes obsolete files.
     Files,
-    /// Reading snapshots for others.
+    /// Reads snapshots for followers and backups.
     Reads,
 }
 
-/// What came of a [`Job`].
+/// The result of a completed [`Job`].
 #[derive(Debug)]
 pub struct FinishedJob<F>(pub(super) Result<JobOutcome<F>, WriteError>);
 
 pub(super) enum JobWork<F> {
-    /// Makes a spare segment, and syncs it each time that so many bytes are written.
+    /// Creates a spare segment, syncing after every `part_bytes`.
     MakeSpare { part_bytes: u64 },
-    /// Removes files, or makes spares of them.
+    /// Removes obsolete files, or recycles them as spares.
     Clear(Vec<Obsolete>),
-    /// Writes the next part of a snapshot, if so many bytes are free.
+    /// Writes the next part of a snapshot if at least `needed_bytes` are free.
     Write { draft: Draft<F>, needed_bytes: u64 },
-    /// Removes what was written of a snapshot that is not wanted any more.
+    /// Removes the file of an abandoned snapshot.
     Discard(Draft<F>),
-    /// Reads a part of a snapshot.
+    /// Reads one chunk of a snapshot file.
     Read(SnapshotRead<F>),
-    /// Takes the name from a snapshot that was replaced. It stays open, so the system frees nothing yet.
+    /// Unlinks a replaced snapshot. The file stays open, so its blocks are not freed yet.
     Unlink(String, Arc<F>),
-    /// Frees and closes a snapshot that has lost its name.
+    /// Frees and closes an unlinked snapshot file.
     Close(Arc<F>),
-    /// Drops something large.
+    /// Drops a large value, which would take too long on the event loop.
     Drop(Box<dyn Send>),
 }
 
 #[derive(Debug)]
 pub(super) enum JobOutcome<F> {
-    /// Of so many spares that were to be made there are these: where some are missing, the disk is full.
+    /// The names of the new spares. Fewer than `expected` means that the disk is full.
     Spares { expected: usize, made: Vec<String> },
-    /// A part of a snapshot is durable.
+    /// One more part of the snapshot is durable.
     Written(Draft<F>),
-    /// There is no room for the rest of a snapshot, and it is removed.
+    /// The rest of the snapshot does not fit on the disk, so its file was removed.
     NoSpaceForSnapshot,
-    /// Bytes of a snapshot, and who waits for them.
+    /// A chunk of a snapshot file, and the channel to deliver it on.
     Read(Sender<Bytes>, Bytes),
-    /// Nothing that anybody waits for.
+    /// The job has no result to report.
     Nothing,
 }
 
 impl<F> Job<F> {
-    /// Which jobs it waits for.
+    /// Returns the queue that this job runs in.
     #[must_use]
     pub fn kind(&self) -> JobKind {
         match self.work {
@@ -88,7 +89,7 @@ impl<F> Job<F> {
         }
     }
 
-    /// Does the work.
+    /// Runs the job on the calling thread, blocking until it completes.
     pub fn run<D: Disk<File = F>>(self, disk: &mut D) -> FinishedJob<F> {
         let options = self.options;
         FinishedJob(match self.work {
@@ -111,7 +112,7 @@ impl<F> Job<F> {
     }
 }
 
-/// Gives back what a snapshot takes that has lost its name, part by part.
+/// Frees the blocks of an unlinked snapshot file in small steps.
 pub(super) fn free<D: Disk>(disk: &mut D, options: StorageOptions, file: &D::File) -> Result<(), WriteError> {
     while disk.shorten(file, FREED_BYTES) {
         match wal::sync(disk, options, "", file) {

@@ -1,34 +1,34 @@
-//! What is durable, and how it is found again.
+//! Durable storage: the write-ahead log, snapshots and crash recovery.
 //!
-//! Raft's promises are only as good as its memory: "persistent state on all servers" must be
-//! "updated on stable storage before responding to RPCs" (the paper's Figure 2). Everything of that
-//! kind is a record in one **log**: the directory's identity and boot number, term and vote, the
-//! entries, how far peers were seen to come. One turn of the loop makes one record, one write and
-//! one sync, whatever is in it; no second file can disagree with the first.
+//! Raft requires that "persistent state on all servers" is "updated on stable storage before responding to
+//! RPCs" (Figure 2 of the Raft paper). All such state is stored as records in a single **log**: the
+//! directory's identity and boot number, the term and vote, the entries, and the peers' high-water marks.
+//! Each turn of the event loop needs at most one record, one write and one sync, and there is no second file
+//! that could disagree with the log.
 //!
-//! The log lies in numbered **segments** of a fixed size (`segment.rs` has their bytes). They are
-//! made of spares, files full of zeroes (`spares.rs`), so that a sync of the log stores data and nothing
-//! else. A record replaces what earlier ones said: its entries replace the log
-//! from the first of them on, its hard state replaces the one before. Truncating is appending.
+//! The log is split into numbered, fixed-size **segments** (see `segment` for the format). A segment is made
+//! from a **spare**, a preallocated file (`spares`), so that a sync never has to update file metadata. Later
+//! records override earlier ones: new entries replace the log from their first index on, and a new hard state
+//! replaces the old one. Even a truncation is therefore an append.
 //!
-//! Opening reads all of it (`recovery.rs`). What a crash tore is told from damage by what the log
-//! itself says about its syncs. A torn tail was promised to nobody and is dropped; damage ends the
-//! attempt, since a node that forgot part of its log can vote away what others were told is
-//! stored.
+//! Opening a directory reads the whole log (`recovery`). The log records how far it has been synced, which
+//! distinguishes a torn write from damage. A torn tail was never acknowledged and is dropped. Damage prevents
+//! the start, because a node that has lost part of its log could help to elect a leader that lacks committed
+//! entries.
 //!
-//! **The first write or sync that fails is the last.** After a failed sync Linux takes the pages
-//! for clean, and the next sync returns success without having stored them. So [`Storage`] refuses
-//! all that follows, the caller must end the process, and the next process writes again whatever
-//! it can read but cannot prove to be stored. Only what nothing builds on yet, a snapshot or a spare that
-//! is not finished, may find the disk full: it is removed, and the log goes on.
+//! **A failed write or sync is fatal.** After a failed sync, Linux marks the pages as clean, and the next
+//! sync succeeds without storing them. [`Storage`] therefore rejects all later calls and the process must
+//! exit. The next process rewrites every record that it can read but cannot prove to be durable. The one
+//! exception is a full disk during the write of a snapshot or a spare: the unfinished file is removed and the
+//! log continues.
 //!
-//! A **snapshot** stands for the log up to an index (`snapshot_file.rs` has its bytes). Once a
-//! record names it, the segments before are released and used again (`snapshots.rs`): every segment
-//! repeats the state it begins with, so that any can be the oldest, and checksums begin with the
-//! segment's number and the record before it, so that nothing that lay in a file before passes for a record.
+//! A **snapshot** replaces the log up to an index (see `snapshot_file` for the format). Once a record refers
+//! to it, the older segments are released and reused (`snapshots`). Every segment starts with a state record,
+//! so any segment can be the oldest. Checksums are salted with the segment number and the preceding record,
+//! so old data in a reused file is never mistaken for a record.
 //!
-//! What no log can notice: damage to the very last record, on a disk that lost power before the
-//! next write or marker, looks like a torn write: then safety rests on the other copies.
+//! One kind of damage cannot be detected. If power is lost before the next write or sync marker, damage to
+//! the last record looks like a torn write. Safety then depends on the other nodes.
 
 mod backup;
 mod disk;
@@ -76,18 +76,18 @@ use crate::wire::cluster_version::VersionRange;
 use crate::wire::entry::{Entry, HardState, HighWaterMark, JoinRecord, Member, Snapshot};
 use crate::worker::Wake;
 
-/// The size of segments, unless the whole log is to be small.
+/// The default segment size. Segments are smaller only if the log size limit is small.
 const MAX_SEGMENT_BYTES: u64 = 16 << 20;
 
-/// What an operator may choose.
+/// Settings for the storage layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StorageOptions {
-    /// The size of new segments, rounded up to whole pages, at least four of them.
+    /// The size of new segments in bytes. It is rounded up to whole pages, with a minimum of four.
     pub segment_bytes: u64,
-    /// Whether anything is synced at all: false for `--unsafe-no-fsync` alone. A crash of the
-    /// machine may then leave a directory that is refused as damaged, or that lost its end.
+    /// Whether writes are synced; false only with `--unsafe-no-fsync`. Without syncs, a machine crash can
+    /// damage the log or lose its end.
     pub sync: bool,
-    /// The levels that this program supports: a log of another one is refused.
+    /// The cluster versions that this build supports. A log with any other version is rejected.
     pub versions: VersionRange,
 }
 
@@ -98,14 +98,15 @@ impl Default for StorageOptions {
 }
 
 impl StorageOptions {
-    /// For a log that is released once it has so many bytes: in segments of a quarter of it, so that there
-    /// are whole ones to release.
+    /// Returns options for a log that is compacted at `log_bytes`. A segment is at most a quarter of that
+    /// size, so that compaction can release whole segments.
     #[must_use]
     pub fn for_log(log_bytes: u64) -> Self {
         Self { segment_bytes: (log_bytes / 4).min(MAX_SEGMENT_BYTES), ..Self::default() }
     }
 
-    /// What a job of the disk writes before it syncs: syncs of the log may have to wait for it.
+    /// Returns how many bytes of a snapshot to write between syncs. This is kept small because log syncs may
+    /// have to wait.
     fn part_bytes(self) -> u64 {
         self.segment_bytes / 16
     }
@@ -117,63 +118,63 @@ impl StorageOptions {
     }
 }
 
-/// What `open` found.
+/// The durable state that was read from a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
-    /// The node that the directory belongs to.
+    /// The id of the node that owns the directory.
     pub node: NodeId,
-    /// The directory's incarnation.
+    /// The random id that the directory was given when it was created.
     pub incarnation: Incarnation,
-    /// The number of this boot, already durable.
+    /// The boot number of this start, which is already durable.
     pub boot: BootNumber,
-    /// The last hard state that was stored.
+    /// The most recently stored term and vote.
     pub hard_state: HardState,
-    /// The snapshot after which the log begins.
+    /// The snapshot that precedes the entries, if there is one.
     pub snapshot: Option<RecoveredSnapshot>,
-    /// The log, contiguous from the entry after the snapshot on, or from entry 1.
+    /// The log entries, without gaps. They start after the snapshot, or at index 1 if there is none.
     pub entries: Vec<Entry>,
-    /// How far each peer was seen to come, ids ascending.
+    /// The high-water mark of each peer, sorted by id.
     pub peers: Vec<(Member, HighWaterMark)>,
-    /// The cluster to which the directory belongs.
+    /// The directory's cluster membership, or `None` if it has not joined a cluster.
     pub join_record: Option<JoinRecord>,
 }
 
-/// A snapshot that was found, whole and intact.
+/// A complete, verified snapshot that was read from disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveredSnapshot {
-    /// What it stands for.
+    /// The snapshot's last index, term, timestamp and configuration.
     pub snapshot: Snapshot,
-    /// The state, in the slices in which it was written.
+    /// The serialized state machine, in the chunks in which it was written.
     pub state: Vec<Bytes>,
 }
 
-/// What came of work on the disk for which nobody has waited.
+/// A result of background disk work that the caller must handle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StorageEvent {
-    /// The snapshot that was begun is durable, all of it. It counts once it is recorded, by
-    /// [`Storage::save_snapshot`] or [`Storage::install_snapshot`].
+    /// The pending snapshot is complete and durable. It takes effect once [`Storage::save_snapshot`] or
+    /// [`Storage::install_snapshot`] records it in the log.
     SnapshotWritten,
-    /// The disk has no room for the snapshot that was begun: it is given up.
+    /// The pending snapshot does not fit on the disk and was abandoned.
     NoSpaceForSnapshot,
-    /// The disk has no room for the log's next segment.
+    /// The next log segment does not fit on the disk.
     NoSpaceForSegment,
 }
 
-/// What one turn makes durable.
+/// The changes that one turn of the event loop stores atomically.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Batch<'a> {
-    /// The hard state, if it changed.
+    /// The new term and vote, or `None` if they are unchanged.
     pub hard_state: Option<HardState>,
-    /// The cluster to which the directory belongs, if that is news.
+    /// The directory's new cluster membership, or `None` if it is unchanged.
     pub join_record: Option<JoinRecord>,
-    /// New entries; the first of them replaces the log from its index on.
+    /// New entries. They replace any stored entries from their first index on.
     pub entries: &'a [Entry],
-    /// Peers that were seen to have come further.
+    /// The peers' high-water marks that have advanced.
     pub peers: &'a [(Member, HighWaterMark)],
 }
 
 impl Batch<'_> {
-    /// Whether there is nothing to store.
+    /// Returns whether the batch contains nothing to store.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         let has_state = self.hard_state.is_some() || self.join_record.is_some();
@@ -181,7 +182,7 @@ impl Batch<'_> {
     }
 }
 
-/// Whether a node gives this name to a file of its own.
+/// Returns whether `name` is a file name that the storage layer uses.
 fn is_node_file_name(name: &str) -> bool {
     recovery::UNFINISHED.contains(&name)
         || name == spares::SPARE
@@ -191,39 +192,39 @@ fn is_node_file_name(name: &str) -> bool {
         || name == restore::UNFINISHED_RESTORE
 }
 
-/// The durable log of one node, open.
+/// The open write-ahead log and snapshots of one node.
 ///
-/// Invariant: once a call has failed, nothing is written any more and every call fails.
+/// Invariant: after one write has failed, nothing more is written and all later writes fail.
 #[derive(Debug)]
 pub struct Storage<D: Disk> {
     disk: D,
     wal: Wal<D::File>,
     summary: LogSummary,
-    /// The snapshot that is being written or received.
+    /// The snapshot that is being created locally or received from the leader.
     writing: Option<SnapshotInProgress<D::File>>,
-    /// The disk is at a part of a snapshot, perhaps of one that was given up since.
+    /// Whether a job is writing part of a snapshot, possibly one that has since been abandoned.
     is_disk_writing: bool,
-    /// Jobs that the disk has done at once.
+    /// The results of jobs that the disk ran synchronously.
     done: VecDeque<FinishedJob<D::File>>,
-    /// Files of snapshots that somebody reads or has read, by index.
+    /// The open snapshot files, each with its snapshot's index.
     opened: Vec<(LogIndex, Arc<D::File>)>,
-    /// Parts of them that the disk is to read.
+    /// The number of snapshot reads in flight.
     reads: usize,
-    /// Files of snapshots that nobody needs any more, as long as the disk is freeing them.
+    /// Obsolete snapshot files whose blocks are still being freed.
     freeing: Vec<Weak<D::File>>,
     failed: Option<WriteError>,
 }
 
 impl<D: Disk> Storage<D> {
-    /// Opens the directory of `node`, creating what is missing, and makes the new boot number, and
-    /// all that was recovered, durable.
+    /// Opens and recovers the data directory of `node`, initializing it if it is new. On return, the
+    /// recovered state and the new boot number are durable.
     ///
-    /// `incarnation` is random. A new directory takes it for its own; in any other it only decides by
-    /// how much the boot number rises (see [`BootNumber::next`]). A crash at any moment, also during the
-    /// first boot, leaves what the next call finishes by itself.
+    /// `incarnation` must be random. A new directory adopts it as its id; otherwise it only determines how
+    /// much the boot number increases (see [`BootNumber::next`]). If this call is interrupted by a crash,
+    /// even on the first start, the next call completes the work.
     ///
     /// # Errors
-    /// See [`OpenError`]. A directory that is refused was not changed.
+    /// See [`OpenError`]. A directory that fails validation is not modified.
     pub fn open(
         mut disk: D,
         node: NodeId,
@@ -234,7 +235,7 @@ impl<D: Disk> Storage<D> {
         Self::open_any(disk, node, options, incarnation)
     }
 
-    /// The same, also while the directory is being restored.
+    /// Opens a directory like `open`, but also accepts one with an unfinished restore.
     fn open_any(
         mut disk: D,
         node: NodeId,
@@ -246,8 +247,8 @@ impl<D: Disk> Storage<D> {
         recovery::survey(&mut disk, Some(node), options.versions, &mut survey)?;
         let snapshot = survey.as_ref().and_then(recovery::Survey::snapshot_id);
         let ClassifiedFiles { spares, useless } = recovery::sort_files(&mut disk, options, snapshot)?;
-        // A snapshot that the log no longer names is removed last: the record that names its successor could be
-        // read, but `resume` makes sure that it is on the disk.
+        // Remove replaced snapshots last. The record of the newer snapshot is readable, but may not be
+        // durable until `resume` has synced it.
         let is_last = |name: &String| is_snapshot_name(name);
         let (replaced, unfinished): (Vec<_>, Vec<_>) = useless.into_iter().partition(is_last);
         recovery::remove(&mut disk, &unfinished)?;
@@ -276,20 +277,20 @@ impl<D: Disk> Storage<D> {
             reads: 0,
             failed: None,
         };
-        // A crash may have come before that.
+        // The previous process may have crashed between recording a snapshot and releasing the old segments.
         storage.release_log();
         Ok((storage, recovered))
     }
 
-    /// Makes one turn's batch durable: one write and one sync; nothing at all if it is empty.
-    /// All of it survives a crash, or none. Once this has returned, what it holds may be promised.
+    /// Stores a batch atomically, with one write and one sync. Does nothing if the batch is empty. Once this
+    /// returns, the batch is durable and may be acknowledged.
     ///
     /// # Errors
-    /// The first write or sync that fails; the process must end then.
+    /// Fails if this or any earlier write or sync failed. The process must then exit.
     ///
     /// # Panics
-    /// If the batch contradicts what is stored: entries that leave a gap, a term that falls, an
-    /// entry of a later term than the hard state's, a second vote in a term, an entry 1 that is no
+    /// Panics if the batch contradicts the stored state: a gap in the entries, a decreasing term, an entry
+    /// with a term above the hard state's, a second vote in one term, or an entry 1 that is not a
     /// configuration.
     pub fn persist(&mut self, batch: &Batch<'_>) -> Result<(), WriteError> {
         if batch.is_empty() {
@@ -303,23 +304,23 @@ impl<D: Disk> Storage<D> {
         Ok(())
     }
 
-    /// The cluster has removed this member: from the next segment on, nothing is kept of how far it came.
+    /// Drops the high-water mark of a removed member. The change reaches the disk with the next segment.
     pub fn forget(&mut self, member: Member) {
         self.summary.state.peers.remove(&member);
     }
 
-    /// Notes in the log that all of it is synced, unless it says so already. Not synced itself and
-    /// cheap; to be called before anything is said of what was stored, so that damage to what was promised
-    /// is never taken for a torn write.
+    /// Writes a marker that says how far the log is synced, unless the log already says so. This is cheap
+    /// because the marker is not synced. Call it before acknowledging stored data, so that recovery does not
+    /// mistake damage to that data for a torn write.
     ///
     /// # Errors
-    /// As [`Storage::persist`].
+    /// The same as for [`Storage::persist`].
     pub fn mark_synced(&mut self) -> Result<(), WriteError> {
         self.write(|wal, disk, _| wal.mark_synced(disk))
     }
 
-    /// Has the disk make the log's next segment, unless one is ready or being made, or the log has hardly grown since
-    /// the start. To be called in every turn; an [`StorageEvent`] tells if there is no room for it.
+    /// Starts to preallocate the next segment, unless a spare is ready or in progress, or the log has barely
+    /// grown since startup. Call this in every turn. An [`StorageEvent`] reports a full disk.
     pub fn prepare_segment(&mut self) {
         if self.wal.wants_spare() {
             self.wal.spares().expect_one();
@@ -328,7 +329,7 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// Removes the spares beyond the one that the log needs next, for a disk that is nearly full.
+    /// Removes all spares except one, to free space on a nearly full disk.
     pub fn give_back(&mut self) {
         let surplus = self.wal.spares().take_surplus();
         if !surplus.is_empty() {
@@ -336,25 +337,26 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// Has the disk do its jobs beside the caller from now on, if it can. `wake` is called when something has
-    /// come of one: [`Storage::next_event`] tells what.
+    /// Moves disk jobs to background threads, if the disk supports that. `wake` is called when a job
+    /// completes; call [`Storage::next_event`] to get the result.
     ///
     /// # Errors
-    /// The system has no room for more threads.
+    /// Fails if a thread cannot be spawned.
     pub fn start_workers(&mut self, wake: &Wake) -> io::Result<()> {
         self.disk.start_workers(wake)
     }
 
-    /// Whether [`Storage::next_event`] has something to look at without being woken for it.
+    /// Returns whether a job has completed synchronously. No wake-up announces such a job, so call
+    /// [`Storage::next_event`] before sleeping.
     #[must_use]
     pub fn has_news(&self) -> bool {
         !self.done.is_empty()
     }
 
-    /// What came of work for which nobody has waited; to be asked in every turn.
+    /// Processes completed disk jobs and returns the next event, if any. Call this in every turn.
     ///
     /// # Errors
-    /// As [`Storage::persist`].
+    /// The same as for [`Storage::persist`].
     pub fn next_event(&mut self) -> Result<Option<StorageEvent>, WriteError> {
         self.usable()?;
         self.close_replaced();
@@ -370,7 +372,7 @@ impl<D: Disk> Storage<D> {
                 }
                 JobOutcome::Read(to, bytes) => {
                     self.reads -= 1;
-                    // Unless nobody wants them any more.
+                    // Sending fails if the reader has gone away, which is harmless.
                     _ = to.send(bytes);
                     None
                 }
@@ -383,7 +385,7 @@ impl<D: Disk> Storage<D> {
         Ok(None)
     }
 
-    /// Hands work to the disk. After a failure nothing more is done.
+    /// Starts a disk job, unless an earlier write has failed.
     fn begin(&mut self, work: JobWork<D::File>) {
         if self.failed.is_none() {
             let job = Job { options: self.wal.options(), work };
@@ -391,7 +393,7 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// The size of the log's segments.
+    /// Returns the configured size of a log segment, in bytes.
     #[must_use]
     pub fn segment_bytes(&self) -> u64 {
         self.wal.segment_bytes()

@@ -1,4 +1,4 @@
-//! Reading the recorded snapshot, for followers and for backups.
+//! Reads the current snapshot file in the background, for followers and backups.
 
 use std::io;
 use std::sync::Arc;
@@ -13,23 +13,23 @@ use super::{Storage, WriteError, wal};
 use crate::types::LogIndex;
 use crate::wire::entry::SnapshotId;
 
-/// So many parts may wait for a slow disk. There are fewer followers and backups, but whoever asks for a part may leave
-/// before it is read, and ask anew.
+/// The maximum number of snapshot reads in flight. There are fewer readers than this, but on a slow disk a
+/// reader can disconnect and request another chunk before its first one has been read.
 const MAX_READS: usize = 64;
 
-/// A snapshot's file, open for reading. It can be read to its end also when it was replaced by
-/// another. What is read in its order, from the beginning on, is checked once more: who gets it could
-/// do nothing about damage.
+/// A snapshot file that is open for reading. It remains readable after a newer snapshot has replaced it.
+/// Sequential reads from offset 0 are verified against the checksums, because the receiver could not repair
+/// any damage.
 #[derive(Debug)]
 pub struct OpenSnapshot<F> {
     file: Arc<F>,
     id: SnapshotId,
-    /// Where the bytes begin that the disk is reading, and where they come from.
+    /// The offset of the read in flight, and the channel that will deliver its bytes.
     awaited: Option<(u64, Receiver<Bytes>)>,
     checked: SnapshotCheck,
 }
 
-/// What the disk is to read of a snapshot.
+/// A request to read a range of a snapshot file.
 pub(super) struct SnapshotRead<F> {
     file: Arc<F>,
     index: LogIndex,
@@ -48,20 +48,20 @@ impl<F> SnapshotRead<F> {
 }
 
 impl<F> OpenSnapshot<F> {
-    /// The snapshot whose bytes these are.
+    /// Returns the id of the snapshot in this file.
     #[must_use]
     pub fn id(&self) -> SnapshotId {
         self.id
     }
 
-    /// Whether bytes were asked for that the disk has not read yet, or that nobody has taken.
+    /// Returns whether a chunk has been requested but not yet returned to the caller.
     #[must_use]
     pub fn is_awaited(&self) -> bool {
         self.awaited.is_some()
     }
 
-    /// Checks bytes that go on where the last ones ended. Others were asked for again, or are part of a
-    /// file of which the reader has had the beginning elsewhere.
+    /// Verifies `bytes` if they directly follow the bytes verified so far. Other ranges are skipped: they are
+    /// retransmissions, or belong to a transfer that was resumed in the middle of the file.
     fn check(&mut self, offset: u64, bytes: &[u8]) -> Result<(), SnapshotFileError> {
         if offset == 0 {
             self.checked = SnapshotCheck::begin(Some(self.id));
@@ -78,11 +78,11 @@ impl<F> OpenSnapshot<F> {
 }
 
 impl<D: Disk> Storage<D> {
-    /// Opens the recorded snapshot to be read, part by part.
+    /// Opens the current snapshot for reading in chunks. Returns `None` if there is no snapshot.
     ///
     /// # Errors
-    /// If that fails. The process should end, as after a failed write: what the log builds on is
-    /// gone.
+    /// Fails if the file cannot be opened. The log depends on this file, so the process must exit as after a
+    /// failed write.
     pub fn open_snapshot(&mut self) -> Result<Option<OpenSnapshot<D::File>>, WriteError> {
         let Some(id) = self.summary.state.snapshot else { return Ok(None) };
         let file = self.snapshot_file(id.index);
@@ -92,7 +92,8 @@ impl<D: Disk> Storage<D> {
         Ok(Some(OpenSnapshot { file, id, awaited: None, checked: SnapshotCheck::default() }))
     }
 
-    /// The file of a snapshot, which all who need it share until [`Storage::close_replaced`].
+    /// Returns the shared handle to a snapshot file. It stays open until [`Storage::close_replaced`] closes
+    /// it.
     pub(super) fn snapshot_file(&mut self, index: LogIndex) -> io::Result<Arc<D::File>> {
         if let Some((_, file)) = self.opened.iter().find(|(opened, _)| *opened == index) {
             return Ok(Arc::clone(file));
@@ -102,11 +103,11 @@ impl<D: Disk> Storage<D> {
         Ok(file)
     }
 
-    /// Gives at most `max_bytes` of a snapshot's file from `offset` on; none at its end. `None` as long as the disk
-    /// reads them, or others: the same is to be asked again in a later turn, and the disk wakes for it.
+    /// Returns up to `max_bytes` of a snapshot file from `offset`, or an empty chunk at the end of the file.
+    /// Returns `None` while the read is pending; repeat the call after the disk's next wake-up.
     ///
     /// # Errors
-    /// As [`Storage::open_snapshot`]; also if the file is damaged, as the next start would say.
+    /// Fails if the file is damaged, or if an earlier disk operation has failed.
     pub fn read_snapshot(
         &mut self,
         snapshot: &mut OpenSnapshot<D::File>,
@@ -125,7 +126,7 @@ impl<D: Disk> Storage<D> {
                 snapshot.awaited = Some((offset, coming));
                 return Ok(None);
             }
-            // It is asked for the first time, or there was no room for it before.
+            // This is the first request for this offset, or the read queue was full last time.
             None | Some((Err(TryRecvError::Disconnected), _)) => {
                 let (to, coming) = mpsc::channel();
                 let (file, index) = (Arc::clone(&snapshot.file), snapshot.id.index);
@@ -140,7 +141,8 @@ impl<D: Disk> Storage<D> {
         let checked = snapshot.check(offset, &bytes);
         self.write(|_, disk, _| {
             checked.map_err(|damage| {
-                let hint = "start the node again: it says whether its disk has it so, and what to do";
+                let hint = "restart the node: it checks whether the file on disk is damaged, and reports what \
+                     to do";
                 let name = snapshot_name(snapshot.id.index);
                 wal::failed(disk, "send", &name, &io::Error::other(format!("{damage} ({hint})")))
             })
@@ -148,8 +150,8 @@ impl<D: Disk> Storage<D> {
         Ok(Some(bytes))
     }
 
-    /// Closes a snapshot that was replaced and that no reader and no job holds any more. Freeing what it took is slow:
-    /// no work for the loop.
+    /// Closes one replaced snapshot that no reader or job uses any more. Freeing its blocks is slow, so a
+    /// background job does it.
     pub(super) fn close_replaced(&mut self) {
         let current = self.summary.state.snapshot.map(|snapshot| snapshot.index);
         let is_unread = |(index, file): &(LogIndex, Arc<D::File>)| {

@@ -1,8 +1,9 @@
-//! A directory that is made of a state: that of a whole cluster with one member, which serves as soon as it is
-//! started.
+//! Creates a data directory from restored state. The result is a one-member cluster that can serve as soon as
+//! it starts.
 //!
-//! It is made as a node makes its own: a new log, and a snapshot that a record names. Until that is done, a
-//! mark stands beside it. A start refuses a directory with the mark, and the next restore begins anew there.
+//! The directory is written through the normal storage code: a new log, and a snapshot that a record refers
+//! to. A marker file exists until the restore is complete. A node does not start in a directory with that
+//! marker, and another restore into it starts from scratch.
 
 use std::io;
 
@@ -15,33 +16,34 @@ use super::{Batch, OpenError, Storage, StorageEvent, StorageOptions, WriteError,
 use crate::types::{Incarnation, NodeId};
 use crate::wire::entry::{HardState, JoinRecord, Snapshot};
 
-/// The mark of a restore that is not done.
+/// The name of the marker file that exists while a restore is incomplete.
 pub(super) const UNFINISHED_RESTORE: &str = "restore.part";
-/// What a directory may hold that is empty to us: what a new file system has, and the lock.
+/// Names that a directory may contain and still count as empty.
 const NOTHING: [&str; 2] = ["lock", "lost+found"];
 
-/// Why a directory was not made.
+/// The reason why a restore failed.
 #[derive(Debug, Error)]
 pub enum RestoreError {
-    /// It is not empty, or the system refuses.
+    /// The target directory is not empty or not accessible.
     #[error(transparent)]
     Place(#[from] BackupError),
-    /// What an earlier attempt has left is in the way.
+    /// The storage layer cannot open the target directory.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The disk fails.
+    /// A write or sync failed.
     #[error("cannot {} {}: {}", .0.action, .0.path, .0.cause)]
     Write(#[from] WriteError),
-    /// The disk is full.
-    #[error("there is no room for the state in {0}: free some space, and restore again")]
+    /// The restored state does not fit on the disk. Contains the directory's path.
+    #[error("not enough space for the restored data in {0}: free some space, and restore again")]
     Full(String),
 }
 
-/// Makes an empty directory that of node `node`, the only member of the cluster that `snapshot` names. `state` are
-/// the slices of its state. `incarnation` is that of the member in the snapshot.
+/// Turns an empty directory into the data directory of `node`, which must be the only member in the
+/// configuration of `snapshot` and have `incarnation` there. `state` yields the chunks of the serialized
+/// state machine.
 ///
 /// # Errors
-/// See [`RestoreError`]. What was written is no node's directory then.
+/// See [`RestoreError`]. A node cannot start from a partially restored directory.
 pub fn restore<D: Disk>(
     mut disk: D,
     node: NodeId,
@@ -73,7 +75,8 @@ pub fn restore<D: Disk>(
     Ok(done.map_err(|cause| backup::failed(&disk, "remove", UNFINISHED_RESTORE, cause))?)
 }
 
-/// Sets the mark in an empty directory, or in one where it stands; there, what was written so far is removed.
+/// Creates the marker file in an empty directory. If the marker already exists, removes the files of the
+/// interrupted restore.
 fn clear<D: Disk>(disk: &mut D) -> Result<(), BackupError> {
     let names = disk.list().map_err(|cause| backup::failed(disk, "list", "", cause))?;
     let is_begun = names.iter().any(|name| name == UNFINISHED_RESTORE);

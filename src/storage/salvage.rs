@@ -53,7 +53,7 @@ pub struct Damage {
     pub offset: u64,
 }
 
-/// What one record, or its absence, says about the entries of the log.
+/// The effect that one record, or its loss, has on the log entries.
 #[derive(Debug)]
 enum Change {
     /// These entries replace the log from the first one's index on. Never empty.
@@ -69,7 +69,7 @@ enum Change {
 struct ReadableLog {
     /// The changes in the order written, each with the place to report if the replay cannot continue there.
     changes: Vec<(Change, Damage)>,
-    /// The snapshots that records name.
+    /// The ids of all snapshots that readable records refer to.
     named: Vec<SnapshotId>,
     /// The number of the last record whose header was readable.
     last_record: u64,
@@ -131,7 +131,7 @@ impl Salvaged {
         self.entries.last().map_or(self.base().0, |entry| entry.index)
     }
 
-    /// Returns a key by which the better of two results is the greater.
+    /// Returns a sort key that prefers more entries, and then no loss.
     fn rank(&self) -> (LogIndex, bool) {
         (self.last_index(), self.loss.is_none())
     }
@@ -263,7 +263,8 @@ impl ReadableLog {
             };
             gap = if follows { None } else { gap.or(Some(place)) };
         }
-        // A leader's snapshot replaces such entries, but the record that says so may be lost or never written.
+        // Entries with a term below the snapshot's are stale. Installing the snapshot discarded them, but the
+        // record of that may be lost or was never written.
         if log.entries.first().is_some_and(|first| first.term < base_term) {
             log.entries.clear();
         }

@@ -1,14 +1,18 @@
-//! Saving a snapshot, taking over one that was sent, and releasing the log before it.
+//! Saves local snapshots, installs received ones, and releases the log that they replace.
 //!
-//! The order is the whole point. (1) The file is written and synced under a temporary name, part by
-//! part. (2) It gets its name, and the directory is synced. (3) A record in the log says that this
-//! very file, by size and checksum, stands for the log up to its index. (4) Only then are the
-//! segments before it, and the snapshot before it, released. A crash between any two leaves a file
-//! that no record names, which the next start removes, or segments that nobody needs, which it
-//! releases.
+//! Crash safety depends on this order:
 //!
-//! The loop waits for the record alone. The first two steps are jobs of the disk ([`super::jobs`]), and
-//! [`StorageEvent::SnapshotWritten`] tells of their end.
+//! 1. The file is written and synced in parts, under a temporary name.
+//! 2. The file is renamed and the directory is synced.
+//! 3. A log record identifies the file by size and checksum, and says that it replaces the log up to its
+//!    index.
+//! 4. The older segments and the previous snapshot are released.
+//!
+//! A crash between two steps leaves either an unreferenced file or obsolete segments, and the next start
+//! cleans up both.
+//!
+//! The event loop blocks only for step 3. Steps 1 and 2 are background jobs ([`super::jobs`]) whose
+//! completion is reported by [`StorageEvent::SnapshotWritten`].
 
 use std::sync::{Arc, Weak};
 
@@ -25,31 +29,31 @@ use crate::types::LogIndex;
 use crate::wire::entry::{Snapshot, SnapshotId};
 use crate::wire::layout::to_bytes;
 
-/// So much of a snapshot that is received may wait for the disk, and one piece more.
+/// Receiving a snapshot pauses once this many bytes are queued for the disk. One chunk may exceed the limit.
 const MAX_WAITING_BYTES: usize = 4 << 20;
 
-/// The snapshot that is being written or received.
+/// The snapshot that is being created locally or received from the leader.
 ///
-/// Invariant: the draft is missing exactly while the disk is at it.
+/// Invariant: `draft` is `None` exactly while a disk job owns it.
 #[derive(Debug)]
 pub(super) struct SnapshotInProgress<F> {
     content: Content,
-    /// How large the file will be, at least about.
+    /// The expected file size, which is an estimate for a local snapshot.
     expected_bytes: u64,
-    /// What it has taken of the disk, or will have in a moment.
+    /// The disk space used so far, including the part that is being written.
     taken_bytes: u64,
-    /// What was received and the disk has not been given yet.
+    /// Received bytes that have not been passed to a disk job yet.
     waiting: Vec<Bytes>,
     draft: Option<Draft<F>>,
 }
 
 #[derive(Debug)]
 enum Content {
-    /// This node's own state.
+    /// A snapshot of the local state machine.
     Local(Snapshot),
-    /// The bytes of another node's file, which are checked as they come.
+    /// A snapshot that is still being received, and is verified as it arrives.
     Partial(SnapshotId, SnapshotCheck),
-    /// All of them have come.
+    /// A snapshot that has been received completely.
     Whole(SnapshotId, Snapshot),
 }
 
@@ -58,9 +62,11 @@ impl<F> SnapshotInProgress<F> {
         Self { content, expected_bytes, taken_bytes: 0, waiting: Vec::new(), draft: Some(draft) }
     }
 
-    /// Takes in the next bytes of another node's file, if they can be that. Gives the payloads that they complete.
+    /// Verifies and queues the next received bytes. Returns the payloads of the chunks that they complete.
     fn receive(&mut self, bytes: Bytes) -> Result<Vec<Bytes>, SnapshotFileError> {
-        let Content::Partial(id, check) = &mut self.content else { panic!("more of a copy is expected") };
+        let Content::Partial(id, check) = &mut self.content else {
+            panic!("received snapshot bytes while no transfer is in progress")
+        };
         let payloads = check.feed(&bytes)?;
         if check.fed_bytes() >= id.bytes {
             let (snapshot, id) = std::mem::take(check).finish()?;
@@ -70,7 +76,7 @@ impl<F> SnapshotInProgress<F> {
         Ok(payloads)
     }
 
-    /// Gives the draft what has come since it was given the last. Takes it, if it has something to write.
+    /// Moves the queued bytes into the draft, and takes the draft if it has something to write.
     fn take_draft(&mut self) -> Option<Draft<F>> {
         let draft = self.draft.as_mut()?;
         if !draft.has_more() && !draft.is_named() && !self.waiting.is_empty() {
@@ -85,15 +91,15 @@ impl<F> SnapshotInProgress<F> {
 }
 
 impl<D: Disk> Storage<D> {
-    /// The snapshot after which the log begins, if there is one.
+    /// Returns the id of the current snapshot, if there is one.
     #[must_use]
     pub fn snapshot_id(&self) -> Option<SnapshotId> {
         self.summary.state.snapshot
     }
 
-    /// Begins to write a snapshot of this node's own, of entries that are all durable here. `state` gives
-    /// its slices, and is dropped, where the disk does its jobs; together they have about `expected_bytes`.
-    /// An [`StorageEvent`] tells how it ends. What was begun before and not recorded is given up.
+    /// Starts to write a snapshot of the local state, abandoning any pending snapshot. All entries that it
+    /// covers must be durable. `state` yields about `expected_bytes` in chunks, and is iterated and dropped
+    /// by the disk worker. An [`StorageEvent`] reports the result.
     pub fn write_snapshot(
         &mut self,
         snapshot: Snapshot,
@@ -105,41 +111,44 @@ impl<D: Disk> Storage<D> {
         let name = snapshot_name(snapshot.index);
         draft.give(Box::new(snapshot_file::encode(&snapshot, state)), Some(name));
         self.writing = Some(SnapshotInProgress::new(Content::Local(snapshot), expected_bytes, draft));
-        self.go_on_writing();
+        self.continue_writing();
     }
 
-    /// Begins to receive another node's snapshot. What was begun before and not recorded is given up.
+    /// Starts to receive the snapshot `id` from another node, abandoning any pending snapshot.
     pub fn begin_receive(&mut self, id: SnapshotId) {
         self.abandon_snapshot();
         let content = Content::Partial(id, SnapshotCheck::begin(Some(id)));
         self.writing = Some(SnapshotInProgress::new(content, id.bytes, Draft::new()));
     }
 
-    /// Whether more bytes of a copy may be handed over: not while too many wait for the disk.
+    /// Returns whether more received snapshot bytes can be queued. This applies back-pressure when the disk
+    /// is slow.
     #[must_use]
     pub fn can_receive(&self) -> bool {
         let waiting = self.writing.iter().flat_map(|writing| &writing.waiting);
         waiting.map(Bytes::len).sum::<usize>() < MAX_WAITING_BYTES
     }
 
-    /// Hands over the next bytes of a copy, and waits for nothing. Gives the parts of the state that they
-    /// complete, each found intact. An [`StorageEvent`] tells when the last bytes are durable, or that there is no room.
+    /// Queues the next bytes of a received snapshot without blocking, and returns the verified state chunks
+    /// that they complete. An [`StorageEvent`] reports when the whole file is durable, or that the disk is
+    /// full.
     ///
     /// # Errors
-    /// If these bytes can be no part of the snapshot that was announced: then it is given up.
+    /// Fails, and abandons the snapshot, if the bytes are damaged or do not match the announced snapshot.
     ///
     /// # Panics
-    /// If no copy was begun, or if all of it was handed over.
+    /// Panics if no snapshot is being received, or if it is already complete.
     pub fn write_received(&mut self, bytes: Bytes) -> Result<Vec<Bytes>, SnapshotFileError> {
-        let received = self.writing.as_mut().expect("a copy was begun").receive(bytes);
+        let received = self.writing.as_mut().expect("a snapshot transfer is in progress").receive(bytes);
         match received {
-            Ok(_) => self.go_on_writing(),
+            Ok(_) => self.continue_writing(),
             Err(_) => self.abandon_snapshot(),
         }
         received
     }
 
-    /// What the copy says of itself, once its header page was handed over.
+    /// Returns the metadata of the snapshot being received, once its header page and first chunk have
+    /// arrived.
     #[must_use]
     pub fn received_snapshot(&self) -> Option<&Snapshot> {
         match &self.writing.as_ref()?.content {
@@ -149,28 +158,29 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// Records the snapshot of this node's own that was written: from now on the log begins after it.
+    /// Records the completed local snapshot in the log, and releases the entries that it covers.
     ///
     /// # Errors
-    /// As [`Storage::persist`].
+    /// The same as for [`Storage::persist`].
     ///
     /// # Panics
-    /// If no [`StorageEvent::SnapshotWritten`] told of it, or if it is not of this log.
+    /// Panics if [`StorageEvent::SnapshotWritten`] has not been reported, or if the snapshot does not match
+    /// this log.
     pub fn save_snapshot(&mut self) -> Result<(SnapshotId, Snapshot), WriteError> {
         let (id, snapshot) = self.take_written();
         self.record_snapshot(id, false)?;
         Ok((id, snapshot))
     }
 
-    /// Records the snapshot that was written and takes it for the whole log: nothing of the log before is left,
-    /// and the next entry is the one after the snapshot.
+    /// Records the completed snapshot and discards the whole log. The next entry is the one after the
+    /// snapshot.
     ///
     /// # Errors
-    /// As [`Storage::persist`].
+    /// The same as for [`Storage::persist`].
     ///
     /// # Panics
-    /// If no [`StorageEvent::SnapshotWritten`] told of it, if it lies before the snapshot that is recorded, or if its
-    /// term is above the hard state's.
+    /// Panics if [`StorageEvent::SnapshotWritten`] has not been reported, if the snapshot is not newer than
+    /// the current one, or if its term is above the hard state's.
     pub fn install_snapshot(&mut self) -> Result<(SnapshotId, Snapshot), WriteError> {
         let (id, snapshot) = self.take_written();
         self.record_snapshot(id, true)?;
@@ -179,19 +189,19 @@ impl<D: Disk> Storage<D> {
 
     fn take_written(&mut self) -> (SnapshotId, Snapshot) {
         let Some(SnapshotInProgress { content, draft: Some(draft), .. }) = self.writing.take() else {
-            panic!("a snapshot was begun");
+            panic!("there is no written snapshot to record");
         };
-        assert!(draft.is_named(), "a snapshot was written");
+        assert!(draft.is_named(), "the snapshot must be completely written before it is recorded");
         match content {
             Content::Local(snapshot) => (draft.id(&snapshot), snapshot),
             Content::Whole(id, snapshot) => (id, snapshot),
-            Content::Partial(..) => unreachable!("only what is whole has a name"),
+            Content::Partial(..) => unreachable!("a partial snapshot never has its final file name"),
         }
     }
 
-    /// Gives up what was begun and not recorded, if anything was.
+    /// Abandons the pending snapshot, if any, and removes its file.
     pub fn abandon_snapshot(&mut self) {
-        // What the disk is at is discarded when it comes back.
+        // If a job owns the draft, it is discarded when that job completes.
         if let Some(draft) = self.writing.take().and_then(|writing| writing.draft) {
             self.discard(draft);
         }
@@ -204,8 +214,8 @@ impl<D: Disk> Storage<D> {
         self.begin(JobWork::Discard(draft));
     }
 
-    /// Has the disk write what there is, unless it is at a part.
-    fn go_on_writing(&mut self) {
+    /// Starts a job for the next part of the snapshot, unless one is running or there is nothing to write.
+    fn continue_writing(&mut self) {
         let Some(writing) = self.writing.as_mut().filter(|_| !self.is_disk_writing) else { return };
         let Some(draft) = writing.take_draft() else { return };
         let expected_bytes = writing.expected_bytes;
@@ -217,7 +227,7 @@ impl<D: Disk> Storage<D> {
         self.begin(JobWork::Write { draft, needed_bytes });
     }
 
-    /// The disk has written a part, or has no room for it.
+    /// Handles the completion of a snapshot write job. `draft` is `None` if the disk was full.
     pub(super) fn on_part_written(&mut self, draft: Option<Draft<D::File>>) -> Option<StorageEvent> {
         self.is_disk_writing = false;
         let event = match (self.writing.as_mut().filter(|writing| writing.draft.is_none()), draft) {
@@ -230,30 +240,30 @@ impl<D: Disk> Storage<D> {
                 self.writing = None;
                 Some(StorageEvent::NoSpaceForSnapshot)
             }
-            // It was given up meanwhile.
+            // The snapshot was abandoned while the job was running.
             (None, Some(draft)) => {
                 self.discard(draft);
                 None
             }
             (None, None) => None,
         };
-        self.go_on_writing();
+        self.continue_writing();
         event
     }
 
-    /// Drops something large where the disk does its jobs.
-    pub fn drop_aside(&mut self, unwanted: impl Send + 'static) {
+    /// Drops a large value on a disk worker, so that freeing it does not stall the event loop.
+    pub fn drop_in_background(&mut self, unwanted: impl Send + 'static) {
         self.begin(JobWork::Drop(Box::new(unwanted)));
     }
 
-    /// Whether a snapshot of about so many bytes fits on the disk, and one more segment of the log. A
-    /// disk that does not say is believed to have room.
+    /// Returns whether a snapshot of `bytes` and one more log segment fit on the disk. Returns `true` if the
+    /// free space is unknown.
     pub fn has_space_for(&mut self, bytes: u64) -> bool {
         let needed_bytes = self.reserve_bytes(bytes, 1);
         self.free_bytes().is_none_or(|free| free >= needed_bytes)
     }
 
-    /// Bytes that can still be stored on the disk, if it says so.
+    /// Returns the free disk space in bytes, or `None` if it is unknown.
     pub fn free_bytes(&mut self) -> Option<u64> {
         self.disk.free_space().ok()
     }
@@ -264,7 +274,8 @@ impl<D: Disk> Storage<D> {
         self.wal.capacity_bytes(free_bytes)
     }
 
-    /// Bytes that will be free in a moment: what is left of snapshots that were replaced or given up, and that nobody reads.
+    /// Returns the disk space that is about to be freed: the remaining size of replaced or abandoned
+    /// snapshots that have no readers.
     pub fn freeing_bytes(&mut self) -> u64 {
         let files = self.freeing.iter().filter_map(Weak::upgrade);
         files.filter_map(|file| self.disk.size(&file).ok()).sum()
@@ -277,8 +288,8 @@ impl<D: Disk> Storage<D> {
         self.freeing.push(file);
     }
 
-    /// What a snapshot of so many bytes and so many more segments will take: what was made of spares and of the
-    /// snapshot takes nothing any more, nor does what is being made.
+    /// Returns the additional disk space needed for a snapshot of `snapshot_bytes` and for `segments` more
+    /// segments. Space that spares and the pending snapshot already use, or are about to use, is not counted.
     #[must_use]
     pub fn reserve_bytes(&self, snapshot_bytes: u64, segments: u64) -> u64 {
         let missing_bytes = (segments * self.wal.segment_bytes()).saturating_sub(self.wal.spare_bytes());
@@ -286,7 +297,8 @@ impl<D: Disk> Storage<D> {
         snapshot_bytes.saturating_sub(taken_bytes).saturating_add(missing_bytes)
     }
 
-    /// Its file is durable under its name: records it, and removes what it replaces.
+    /// Appends the record for a snapshot whose file is durable, and releases the previous snapshot and the
+    /// covered segments.
     fn record_snapshot(&mut self, id: SnapshotId, resets_log: bool) -> Result<(), WriteError> {
         let contradiction = self.summary.snapshot_contradiction(&id, resets_log);
         assert!(
@@ -300,13 +312,15 @@ impl<D: Disk> Storage<D> {
             let name = snapshot_name(before.index);
             let work = match self.snapshot_file(before.index) {
                 Ok(file) => {
-                    let has_readers = Arc::strong_count(&file) > 2; // besides this one and that of `opened`
+                    // two references are `file` and the one in `opened`
+                    let has_readers = Arc::strong_count(&file) > 2;
                     if !has_readers {
                         self.note_freeing(&file);
                     }
                     JobWork::Unlink(name, file)
                 }
-                Err(_) => JobWork::Clear(vec![Obsolete::File(name)]), // then it is freed all at once
+                // without an open handle, the file is freed in one step
+                Err(_) => JobWork::Clear(vec![Obsolete::File(name)]),
             };
             self.begin(work);
         }
@@ -314,7 +328,8 @@ impl<D: Disk> Storage<D> {
         Ok(())
     }
 
-    /// Releases the segments before the recorded snapshot: some become spares, the others are removed.
+    /// Releases the segments that the current snapshot covers. Some are recycled as spares, and the rest are
+    /// removed.
     pub(super) fn release_log(&mut self) {
         let Some(SnapshotId { index, .. }) = self.summary.state.snapshot else { return };
         let released = self.wal.release(index);
@@ -324,7 +339,7 @@ impl<D: Disk> Storage<D> {
     }
 }
 
-/// The entries that a snapshot at `index` leaves of a log.
+/// Returns whether `snapshot` covers the entry at index `entry`.
 pub(super) fn is_replaced(entry: LogIndex, snapshot: Option<SnapshotId>) -> bool {
     snapshot.is_some_and(|snapshot| entry <= snapshot.index)
 }

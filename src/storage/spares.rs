@@ -1,96 +1,97 @@
-//! The files that segments are made of: blank ones, and segments that a snapshot has replaced.
+//! Spares: preallocated files that become log segments. A spare is either blank or a recycled segment.
 //!
-//! The next segment is made ready beside the loop, long before the log needs it ([`super::jobs`]).
+//! A background job ([`super::jobs`]) prepares the next spare long before the log needs it.
 
 use super::wal::{create, remove, rename, sync, write};
 use super::{Disk, StorageOptions, WriteError};
 
-/// A blank spare.
+/// The file name of a blank spare.
 pub(super) const SPARE: &str = "spare.wal";
-/// A blank spare that is not finished.
+/// The temporary file name of a blank spare while it is being written.
 pub(super) const UNFINISHED_SPARE: &str = "spare.tmp";
-/// So many spares are kept; released segments beyond them are removed.
+/// The maximum number of spares. Further released segments are removed instead of recycled.
 const MAX_SPARES: usize = 4;
-/// What is written of a spare before it is synced, as long as spares are ready in time. A sync of the log may have to wait for it, also for that of another node
-/// on the same disk: with 1 MiB, one put in a hundred took half as long again while nodes joined.
+/// The number of bytes written to a spare between syncs, as long as spares are ready in time. Log syncs,
+/// including those of other nodes on the same disk, may have to wait for such a sync: with 1 MiB, one put in
+/// a hundred took 50% longer while nodes joined.
 const PART_BYTES: u64 = 256 << 10;
-/// See [`Spares`]: at the most a spare takes four syncs.
+/// The maximum of `Spares::hurry`. At this value, a 16 MiB spare needs four syncs.
 const MAX_HURRY: u32 = 4;
 pub(super) static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
-/// The name of a spare that was this segment.
+/// Returns the file name that `segment` gets when it is recycled as a spare.
 pub(super) fn recycled_name(segment: u64) -> String {
     format!("spare-{segment:010}.wal")
 }
 
-/// Whether a file of this name is a spare that was a segment.
+/// Returns whether `name` is the name of a recycled segment.
 pub(super) fn is_recycled_name(name: &str) -> bool {
     let number = name.strip_prefix("spare-").and_then(|name| name.strip_suffix(".wal"));
     number.and_then(|number| number.parse().ok()).is_some_and(|number| recycled_name(number) == name)
 }
 
-/// The spares of a directory, by name.
+/// Tracks the spare files of a data directory.
 #[derive(Debug, Default)]
 pub(super) struct Spares {
     ready: Vec<String>,
-    /// The disk is making so many more.
+    /// The number of spares that disk jobs are still preparing.
     coming: usize,
-    /// The next ones are made with [`PART_BYTES`] shifted by so much between two syncs. It grows when the log needs a
-    /// spare that is not ready: then a sync takes longer than the bytes before it.
+    /// New spares are synced every [`PART_BYTES`] shifted left by this value. It increases when a spare is
+    /// not ready in time, which indicates that the syncs are the bottleneck.
     hurry: u32,
 }
 
 impl Spares {
-    /// How many there are, or will be in a moment.
+    /// Returns the number of spares, including those still being prepared.
     pub(super) fn len(&self) -> usize {
         self.ready.len() + self.coming
     }
 
-    /// Whether one more is worth keeping.
-    pub(super) fn has_place(&self) -> bool {
+    /// Returns whether the number of spares is below the limit.
+    pub(super) fn is_below_limit(&self) -> bool {
         self.len() < MAX_SPARES
     }
 
-    /// The disk begins to make one.
+    /// Records that a job has started to prepare a spare.
     pub(super) fn expect_one(&mut self) {
         self.coming += 1;
     }
 
-    /// What is written of the next one before each sync.
+    /// Returns how many bytes of the next spare to write between syncs.
     pub(super) fn part_bytes(&self) -> u64 {
         PART_BYTES << self.hurry
     }
 
-    /// The disk was to make so many, and has made these.
+    /// Records that a job for `expected` spares has completed and produced the files in `made`.
     pub(super) fn on_made(&mut self, expected: usize, made: Vec<String>) {
         self.coming -= expected;
         self.ready.extend(made);
     }
 
-    /// Adds one that is there.
+    /// Adds an existing spare file.
     pub(super) fn add(&mut self, name: String) {
         self.ready.push(name);
     }
 
-    /// The log has filled a segment, and needs the next one.
+    /// Adjusts the sync interval when the log moves to a new segment, depending on whether a spare was ready.
     pub(super) fn on_roll(&mut self) {
         let is_late = self.ready.is_empty();
         self.hurry = if is_late { MAX_HURRY.min(self.hurry + 2) } else { self.hurry.saturating_sub(1) };
     }
 
-    /// One that is ready.
+    /// Takes a ready spare, if there is one.
     pub(super) fn take(&mut self) -> Option<String> {
         self.ready.pop()
     }
 
-    /// All that are ready but the one that the log needs next.
+    /// Takes all ready spares except one, which is kept for the next segment.
     pub(super) fn take_surplus(&mut self) -> Vec<String> {
         self.ready.split_off(self.ready.len().min(1))
     }
 }
 
-/// Makes a blank spare: all of it is written and synced, so that later syncs store data and nothing else. Gives
-/// nothing if the disk is full.
+/// Creates a blank spare and returns its name, or `None` if the disk is full. The whole file is written and
+/// synced, so that later syncs do not have to allocate blocks or update its size.
 pub(super) fn make<D: Disk>(
     disk: &mut D,
     options: StorageOptions,
@@ -101,7 +102,7 @@ pub(super) fn make<D: Disk>(
             rename(disk, options, UNFINISHED_SPARE, SPARE)?;
             Ok(Some(SPARE.to_owned()))
         }
-        // No log is in it yet, and what it took may be what the log needs now.
+        // The partial file holds no log data, and the log may need its space.
         Err(full) if full.is_full => remove(disk, UNFINISHED_SPARE).map(|()| None),
         Err(error) => Err(error),
     }
@@ -127,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spares_that_come_too_late_are_made_with_fewer_syncs_until_they_are_in_time() {
+    fn late_spares_use_fewer_syncs_until_they_catch_up() {
         let mut spares = Spares::default();
         let usual = spares.part_bytes();
         for _ in 0..10 {

@@ -1,15 +1,14 @@
-//! The writing end of the log: one write and one sync a turn.
+//! Appends to the write-ahead log, with one write and one sync per turn of the event loop.
 //!
-//! Files are prepared before they are needed, since a sync is cheap only when nothing but data
-//! changes: no size, no block, no name. A segment begins as a **spare** (`spares.rs`): its header page, the
-//! state carried over and the record that did not fit into the segment before are written and synced, and only
-//! then does the file get the segment's name. So a file with that name always has what it began with, and
-//! whatever is found wrong there is damage, never the trace of a crash. A segment that a snapshot has replaced
-//! becomes a spare again.
+//! Segment files are preallocated, because a sync is cheap only if no size, block allocation or name changes.
+//! A new segment starts as a **spare** (see `spares`). Its header page, a state record and the record that
+//! did not fit into the previous segment are written and synced, and only then is the file renamed. The start
+//! of a segment is therefore always complete, and any error there is damage rather than a torn write. A
+//! segment that a snapshot covers is recycled as a spare.
 //!
-//! The next spare is asked for as soon as the last is taken. If none is ready when it is needed all the same, the disk
-//! is very slow, and the loop would stand still for as long as that takes for a whole segment. So the log goes on in a small
-//! segment then, which is made at once: as good as any, and the next spare has time to get ready.
+//! The next spare is requested as soon as the last one is used. If it is still not ready in time, the disk is
+//! very slow, and allocating a full segment would stall the event loop. The log then continues in a small
+//! segment that is created synchronously, which gives the spare time to finish.
 
 use std::collections::VecDeque;
 use std::io;
@@ -26,83 +25,82 @@ use super::{StorageOptions, WriteError};
 use crate::types::LogIndex;
 use crate::wire::Writer;
 
-/// A segment that is made at once and not finished: for a batch larger than a usual one, or where no spare is ready.
+/// The temporary name of a segment that is created synchronously, because no spare is ready or a batch is too
+/// large for one.
 pub(super) const UNFINISHED_SEGMENT: &str = "large.tmp";
-/// The size of a segment where no spare is ready.
+/// The size of a segment that is created when no spare is ready.
 const SMALL_BYTES: u64 = 1 << 20;
-/// After a start no spare is made until the log has grown by this much, or has no more than this left. Starts come together with
-/// elections and changes of members, whose syncs would wait for those of the spare.
+/// After a start, the first spare is delayed until the log has grown by this many bytes, or the segment has
+/// only this many left. Starts often coincide with elections and membership changes, whose syncs should not
+/// wait for the spare's.
 const GROWTH_BYTES: usize = 128 << 10;
 
-/// The name of a segment's file.
+/// Returns the file name for a segment number.
 pub(super) fn segment_name(segment: u64) -> String {
     format!("{segment:010}.wal")
 }
 
-/// The number of the segment in the file of this name, if it is one.
+/// Returns the segment number in a file name, or `None` if it is not a segment's name.
 pub(super) fn segment_number(name: &str) -> Option<u64> {
     let number = name.strip_suffix(".wal")?.parse().ok()?;
     (segment_name(number) == name).then_some(number)
 }
 
-/// The end of the records.
+/// The end of the checksum chain, which the next record links to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordChain {
-    /// The checksum of the last record.
+    /// The header checksum of the last record.
     pub(super) checksum: u32,
-    /// Its number.
+    /// The number of the last record.
     pub(super) last: u64,
 }
 
-/// The segment that is written to.
+/// The segment that records are appended to.
 ///
-/// Invariant: `tail` is what the page in which `offset` lies holds before `offset`. Every write
-/// begins with it, at the start of that page, so nothing ever has to be read back and what stood
-/// behind the records disappears page by page.
+/// Invariant: `tail` holds the bytes between the last page boundary and `offset`. Every write starts with
+/// them and covers whole pages, so nothing has to be read back, and stale data after the records is
+/// overwritten page by page.
 #[derive(Debug)]
 pub(super) struct Active<F> {
-    /// Its file.
     pub(super) file: F,
-    /// The name of that: every write has it at hand for its error, so it is put together once.
+    /// The file name, cached because every write needs it for a possible error message.
     pub(super) name: String,
-    /// Its first page.
     pub(super) header: SegmentHeader,
-    /// Where the next record goes.
+    /// The byte offset of the next record.
     pub(super) offset: usize,
-    /// The bytes before it, from the start of the page on.
+    /// The bytes of the current page that precede `offset`.
     pub(super) tail: Vec<u8>,
 }
 
-/// A segment of the log, as its release needs to know it.
+/// The facts about a segment that decide when it can be released, and whether it can be recycled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RetainedSegment {
-    /// Its number.
+    /// The segment number, which determines the file name.
     pub(super) segment: u64,
-    /// The size of its file.
+    /// The file size. Only segments of the configured size are recycled.
     pub(super) size_bytes: u64,
-    /// The index that the next entry had when it began.
+    /// The next log index at the time the segment was created.
     pub(super) first_index: LogIndex,
 }
 
 impl RetainedSegment {
-    /// The segment with this header.
     pub(super) fn of(header: &SegmentHeader) -> Self {
         let SegmentHeader { segment, size_bytes, first_index, .. } = *header;
         Self { segment, size_bytes, first_index }
     }
 }
 
-/// A file on which the log does not build any more.
+/// A file that the log no longer depends on.
 #[derive(Debug)]
 pub(super) enum Obsolete {
-    /// A segment that becomes a spare.
+    /// A segment to recycle as a spare.
     Segment(u64),
-    /// Any file that is to be removed.
+    /// A file to remove.
     File(String),
 }
 
-/// Removes files for good, one after the other, so that the segments that a crash leaves follow each other. Gives the
-/// spares that became of some.
+/// Removes or recycles obsolete files, and returns the names of the new spares. Syncs the directory after
+/// each file, so that a crash cannot leave a gap in the segment numbers.
 pub(super) fn clear<D: Disk>(
     disk: &mut D,
     options: StorageOptions,
@@ -125,12 +123,12 @@ pub(super) fn clear<D: Disk>(
     Ok(spares)
 }
 
-/// The log's end, open for writing.
+/// The write-ahead log, open for appending.
 ///
 /// Invariants:
-/// - At most one record is unsynced, and only while `append` runs (if syncing is on at all).
-/// - `marked <= synced <= chain.last`, and no record says more than `synced` did when it was made.
-/// - A page for a marker is left at the end of every segment.
+/// - With syncing enabled, at most one record is unsynced, and only while `append` runs.
+/// - `marked <= synced <= chain.last`, and the log never claims that an unsynced record is durable.
+/// - Every segment keeps its last page free for a marker, which records how far the log is synced.
 #[derive(Debug)]
 pub(super) struct Wal<F> {
     options: StorageOptions,
@@ -138,19 +136,19 @@ pub(super) struct Wal<F> {
     chain: RecordChain,
     /// All records up to this number are durable.
     synced: u64,
-    /// The highest number that the log itself says is durable.
+    /// The highest record number that a record or marker in the log reports as durable.
     marked: u64,
-    /// A page of zeroes, but for the last marker at its beginning. They are all of one length.
+    /// A reusable page for markers. All markers have the same length, so the rest of the page stays zero.
     marker_page: Vec<u8>,
     spares: Spares,
-    /// The offset in the active segment from which on a spare is wanted.
+    /// A spare is requested once the active segment has reached this offset.
     spare_wanted_from: usize,
-    /// All segments, the active one last.
+    /// All segments, from the oldest to the active one.
     held: VecDeque<RetainedSegment>,
 }
 
 impl<F> Wal<F> {
-    /// Begins the log of a new directory with its first segment.
+    /// Creates the first segment of a new directory.
     pub(super) fn bootstrap<D: Disk<File = F>>(
         disk: &mut D,
         options: StorageOptions,
@@ -164,7 +162,8 @@ impl<F> Wal<F> {
         Ok(Self::resume(options, active, chain, synced, (spares, held)))
     }
 
-    /// Goes on with a log that was read; `synced` is what it proves, `held` its segments.
+    /// Reopens a log for appending. `synced` is the last record known to be durable, and `held` lists the
+    /// segments.
     pub(super) fn resume(
         options: StorageOptions,
         active: Active<F>,
@@ -179,27 +178,26 @@ impl<F> Wal<F> {
         Self { options, active, chain, synced, marked: synced, marker_page, spares, spare_wanted_from, held }
     }
 
-    /// What the operator chose.
     pub(super) fn options(&self) -> StorageOptions {
         self.options
     }
 
-    /// The size of a segment.
+    /// Returns the configured segment size in bytes.
     pub(super) fn segment_bytes(&self) -> u64 {
         self.options.segment_bytes
     }
 
-    /// The spares, those that the disk is making included.
+    /// Returns the spares, including those still being prepared.
     pub(super) fn spares(&mut self) -> &mut Spares {
         &mut self.spares
     }
 
-    /// Whether it is time to make a spare.
+    /// Returns whether a new spare should be requested now.
     pub(super) fn wants_spare(&self) -> bool {
         self.spares.len() == 0 && self.active.offset >= self.spare_wanted_from
     }
 
-    /// What segments to come have taken of the disk.
+    /// Returns the disk space used by spares, including those still being prepared.
     pub(super) fn spare_bytes(&self) -> u64 {
         self.spares.len() as u64 * self.options.segment_bytes
     }
@@ -208,18 +206,20 @@ impl<F> Wal<F> {
     pub(super) fn capacity_bytes(&self, free_bytes: u64) -> u64 {
         let active_bytes =
             self.active.header.size_bytes.saturating_sub((self.active.offset + PAGE_BYTES) as u64);
-        // Without a spare the log grows by small segments, and cannot use a remainder.
+        // Without a spare file, the log grows one small segment at a time, so round the free space down to
+        // whole segments.
         let usable_bytes = free_bytes - free_bytes % self.options.segment_bytes.min(SMALL_BYTES);
         usable_bytes.saturating_add(active_bytes + self.spare_bytes())
     }
 
-    /// Releases the segments in which no entry above `upto` can lie: all of those were written when the
-    /// next one had begun. Some are worth keeping as spares.
+    /// Releases the oldest segments that hold no live entry above `upto`, and decides which of them to
+    /// recycle. A segment qualifies if its successor started at index `upto + 1` or earlier.
     pub(super) fn release(&mut self, upto: LogIndex) -> Vec<Obsolete> {
         let mut released = Vec::new();
         while self.held.get(1).is_some_and(|next| next.first_index <= upto.next()) {
-            let RetainedSegment { segment, size_bytes, .. } = self.held.pop_front().expect("there are two");
-            let is_kept = size_bytes == self.options.segment_bytes && self.spares.has_place();
+            let RetainedSegment { segment, size_bytes, .. } =
+                self.held.pop_front().expect("the loop condition found two segments");
+            let is_kept = size_bytes == self.options.segment_bytes && self.spares.is_below_limit();
             released.push(match is_kept {
                 true => Obsolete::Segment(segment),
                 false => Obsolete::File(segment_name(segment)),
@@ -231,22 +231,27 @@ impl<F> Wal<F> {
         released
     }
 
-    /// Writes again, and syncs, the `records` that stand in the active segment from `from` on.
+    /// Rewrites and syncs `records`, the bytes of the active segment from offset `from` to the end of the
+    /// log.
     ///
-    /// A process before this one may have seen its sync fail. Its bytes are then in the page cache
-    /// and read well, but the kernel holds them for stored: only writing them makes them so.
+    /// The previous process may have exited after a failed sync. Its bytes are then readable from the page
+    /// cache, but the kernel considers them clean. Only writing them again makes them durable.
     pub(super) fn rewrite<D: Disk<File = F>>(
         &mut self,
         disk: &mut D,
         from: usize,
         records: &[u8],
     ) -> Result<(), WriteError> {
-        assert_eq!(from + records.len(), self.active.offset, "rewriting must end where the records do");
+        assert_eq!(
+            from + records.len(),
+            self.active.offset,
+            "the rewritten range must end at the end of the log"
+        );
         write(disk, &self.active.name, &self.active.file, from, records)?;
         self.sync_active(disk)
     }
 
-    /// Appends one record and makes it durable, in the next segment if this one is full.
+    /// Appends and syncs one record, starting a new segment if it does not fit.
     pub(super) fn append<D: Disk<File = F>>(
         &mut self,
         disk: &mut D,
@@ -278,7 +283,8 @@ impl<F> Wal<F> {
         self.sync_active(disk)
     }
 
-    /// Writes a marker, unsynced, unless the log says already what is durable.
+    /// Writes an unsynced marker with the current sync position, unless the log already contains that
+    /// position.
     pub(super) fn mark_synced<D: Disk<File = F>>(&mut self, disk: &mut D) -> Result<(), WriteError> {
         if self.marked == self.synced {
             return Ok(());
@@ -322,7 +328,7 @@ impl<F> Wal<F> {
     }
 }
 
-/// The beginning of a segment: where the log stands, and the file to be made of.
+/// The parameters for starting a new segment.
 struct Opening {
     options: StorageOptions,
     segment: u64,
@@ -331,8 +337,8 @@ struct Opening {
 }
 
 impl Opening {
-    /// Writes header page, state and `record` into the spare, makes them durable, and then gives the
-    /// file its name. Without a spare, or if they do not fit into one, a file is made for them.
+    /// Writes the header page, a state record and `record` to a spare, syncs it, and renames it to the
+    /// segment's name. Creates a new file if no spare is ready or the data does not fit.
     fn begin<D: Disk>(
         &self,
         disk: &mut D,
@@ -437,7 +443,7 @@ pub(super) fn sync<D: Disk>(
     synced.map_err(|cause| failed(disk, "sync", name, &cause))
 }
 
-/// Removes a file on which nothing builds, if it is there.
+/// Removes a file that the log does not depend on. A missing file is not an error.
 pub(super) fn remove<D: Disk>(disk: &mut D, name: &str) -> Result<(), WriteError> {
     match disk.remove(name) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(failed(disk, "remove", name, &cause)),
@@ -445,7 +451,7 @@ pub(super) fn remove<D: Disk>(disk: &mut D, name: &str) -> Result<(), WriteError
     }
 }
 
-/// Makes all names durable.
+/// Syncs the directory, unless syncing is disabled.
 pub(super) fn sync_names<D: Disk>(disk: &mut D, options: StorageOptions) -> Result<(), WriteError> {
     let synced = if options.sync { disk.sync_dir() } else { Ok(()) };
     synced.map_err(|cause| failed(disk, "sync the directory of", SPARE, &cause))
@@ -462,7 +468,7 @@ pub(super) fn rename<D: Disk>(
     sync_names(disk, options)
 }
 
-/// The error that ends the process.
+/// Builds the error for a failed disk operation, with a hint if the cause has an obvious fix.
 pub(super) fn failed<D: Disk>(disk: &D, action: &'static str, name: &str, cause: &io::Error) -> WriteError {
     let is_full = matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
     let hint = io_error_hint(cause).map(|hint| format!(" ({hint} first)")).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! What both programs say to people in the same way.
+//! Terminal input and output helpers shared by `kvstore` and `kv_client`.
 
 mod progress;
 mod streams;
@@ -16,32 +16,31 @@ use signal_hook::flag;
 pub use progress::ProgressReporter;
 pub use streams::{stderr, stdin, stdout};
 
-/// From now on a write that would make a file larger than is allowed fails, and the error names the file. Else a signal
-/// would end the process without a word.
-pub fn take_limit_as_error() {
+/// Handles `SIGXFSZ`, so that exceeding the file size limit makes the write fail with an error. By default
+/// the signal would kill the process without a message.
+pub fn ignore_file_size_signal() {
     _ = flag::register(SIGXFSZ, Arc::default());
 }
 
-/// One line on stderr. If nobody reads that any more the line is lost, and nothing else: the exit status
-/// tells what came of it, and `eprintln` would panic.
+/// Prints a line to stderr and ignores write errors. `eprintln!` would panic if stderr were closed, which
+/// would change the exit status.
 pub fn print_error(line: impl Display) {
     _ = stderr().write_all(format!("{line}\n").as_bytes());
 }
 
-/// What came of writing to standard output, flushed. A reader may leave when it has seen enough, as `head` does:
-/// that is no failure, and the command ends with the status that it would have had. Any other error is one,
-/// such as that of a full disk.
-pub fn reader_may_leave(written: io::Result<()>) -> io::Result<()> {
+/// Treats a broken pipe as success. A reader such as `head` may close stdout early, and that should not
+/// change the exit status. Other errors, such as a full disk, are returned.
+pub fn ignore_broken_pipe(written: io::Result<()>) -> io::Result<()> {
     written.or_else(|error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
 }
 
-/// Prints what clap has to say when it is asked for help or the version.
+/// Prints the help or version text that clap has generated.
 pub fn print_help(asked: &clap::Error) -> io::Result<()> {
-    reader_may_leave(asked.print().and_then(|()| stdout().flush()))
+    ignore_broken_pipe(asked.print().and_then(|()| stdout().flush()))
 }
 
-/// Columns that line up below their heads, if they have some, two spaces between them; nothing behind the last, which
-/// may be a sentence. A dash stands where there is nothing. Names are whatever somebody chose: what would move the cursor or begin a line of its own is replaced.
+/// Writes a table with aligned columns two spaces apart, and a header line unless `heads` is empty. An empty
+/// cell is shown as a dash. Control characters are replaced, because cells can contain untrusted text.
 pub fn write_table(
     out: &mut impl Write,
     heads: &[&str],
@@ -64,23 +63,24 @@ pub fn write_table(
     Ok(())
 }
 
-/// What clap says on several lines, in one: without the usage and the hints behind it, which the
-/// program gives in its own words.
+/// Formats a clap error as one line. Omits clap's usage text and help hint, because the caller prints its
+/// own.
 pub fn one_line(error: &clap::Error) -> String {
     if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
-        return "a subcommand is missing".to_owned(); // all that clap has to say is its help
+        return "a subcommand is missing".to_owned(); // clap would print the whole help text
     }
     let text = error.to_string();
     let is_hint = |line: &&str| line.starts_with("Usage:") || line.starts_with("For more information");
     let lines = text.lines().map(str::trim).take_while(|line| !is_hint(line));
     let words: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
     let line = words.join(" ").replace(" tip: ", "; ");
-    let hint = if is_torn_list(error) { "; put a list with blanks in quotes" } else { "" };
+    let hint = if is_split_list(error) { "; put a list that contains spaces in quotes" } else { "" };
     format!("{}{hint}", line.trim_start_matches("error: ").trim_end_matches('.'))
 }
 
-/// Whether the word that clap does not understand is the rest of a list, as in `--port 9001, 9002`.
-fn is_torn_list(error: &clap::Error) -> bool {
+/// Returns whether the unexpected argument is the rest of a list that the shell split, as in `--port 9001,
+/// 9002`.
+fn is_split_list(error: &clap::Error) -> bool {
     let context = [ContextKind::InvalidSubcommand, ContextKind::InvalidArg];
     let Some(ContextValue::String(rest)) = context.iter().find_map(|kind| error.get(*kind)) else {
         return false;
@@ -89,15 +89,15 @@ fn is_torn_list(error: &clap::Error) -> bool {
     words.windows(2).any(|pair| pair[0].as_encoded_bytes().ends_with(b",") && pair[1] == **rest)
 }
 
-/// What one argument holds of a list that people type with blanks, with commas or with both.
+/// The items in one argument of a list that may be separated by spaces, commas or both.
 pub type Part<T> = Vec<T>;
 
-/// Reads such an argument: `2,3`, or the `2,` of `2, 3`.
+/// Parses one argument of a list with `read`, such as `2,3`, or the `2,` of `2, 3`.
 pub fn part_of_list<T, E>(text: &str, read: impl Fn(&str) -> Result<T, E>) -> Result<Part<T>, E> {
     text.trim_matches(',').split(',').map(|item| read(item.trim())).collect()
 }
 
-/// An argument of any bytes as a shell takes it.
+/// Quotes arbitrary bytes as one shell word, if they need quoting.
 pub fn shell_word(bytes: &[u8]) -> String {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_./:,=@%+".contains(byte);
     match str::from_utf8(bytes) {
@@ -114,12 +114,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn argument_of_any_bytes_is_quoted_so_that_a_shell_gives_them_back() {
+    fn quoted_bytes_round_trip_through_a_shell() {
         for bytes in
             [&b"data/node-1"[..], b"", b"a b", b"it's $HOME\\", "\u{e9} \"".as_bytes(), b"\xff'\n\"\\"]
         {
             let script = format!("printf %s {}", shell_word(bytes));
-            let printed = Command::new("bash").args(["-c", &script]).output().expect("a shell");
+            let printed = Command::new("bash").args(["-c", &script]).output().expect("bash is installed");
             assert_eq!(printed.stdout, bytes, "{script}");
         }
     }

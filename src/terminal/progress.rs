@@ -1,4 +1,4 @@
-//! What is said while a command takes long.
+//! Progress messages for long-running commands.
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
@@ -7,21 +7,22 @@ use std::time::{Duration, Instant};
 
 use super::stderr;
 
-/// More than one word a second is worth nothing.
-const PACE: Duration = Duration::from_secs(1);
+/// The interval between progress messages.
+const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Tells on stderr, once a second after the first two, how far it is, until it is dropped.
+/// Prints progress to stderr once per second, starting after two seconds, until it is dropped.
 pub struct ProgressReporter {
-    /// Dropped first: the thread ends with it.
+    /// Dropping this sender stops the thread.
     end: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl ProgressReporter {
-    /// What takes less than this is not worth a word.
+    /// The delay before the first message, so that fast commands print nothing.
     pub const TIMEOUT: Duration = Duration::from_secs(2);
 
-    /// `program` begins what takes long; `words` say how far it has come, or what it waits for.
+    /// Starts reporting progress. Each message is prefixed with `program`, and `words` returns the current
+    /// status.
     #[expect(clippy::disallowed_methods, reason = "progress is reported in real time")]
     pub fn begin(program: &'static str, words: impl Fn() -> String + Send + 'static) -> Self {
         let (end, ended) = mpsc::channel();
@@ -29,13 +30,13 @@ impl ProgressReporter {
             let (began, is_terminal) = (Instant::now(), io::stderr().is_terminal());
             let mut pause = Self::TIMEOUT;
             while ended.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-                pause = PACE;
-                // On a terminal one line that changes; in a file a line each.
+                pause = INTERVAL;
+                // On a terminal, overwrite a single line. Otherwise, print one line per update.
                 let (begin, end) = if is_terminal { ("\r", " ") } else { ("", "\n") };
                 let seconds = began.elapsed().as_secs();
                 _ = write!(stderr(), "{begin}{program}: {}, {seconds} s{end}", words());
             }
-            if pause == PACE && is_terminal {
+            if pause == INTERVAL && is_terminal {
                 _ = writeln!(stderr());
             }
         });

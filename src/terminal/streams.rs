@@ -1,5 +1,5 @@
-//! The standard streams. Whoever starts a program may hand down pipes that do not block; a command has nothing else to
-//! do than to wait for them.
+//! Blocking wrappers for the standard streams. A parent process may pass in non-blocking pipes, on which
+//! reads and writes would otherwise fail with `WouldBlock`.
 
 use std::io::{self, ErrorKind, Read, Stderr, Stdin, Stdout, Write};
 use std::os::fd::AsFd;
@@ -7,7 +7,7 @@ use std::os::fd::AsFd;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{OFlags, fcntl_getfl, fstat, stat};
 
-/// A stream that waits until it can go on.
+/// A standard stream that waits for readiness instead of returning `WouldBlock`.
 pub struct BlockingStream<S>(S);
 
 /// Returns standard input, which blocks even if its descriptor is non-blocking.
@@ -26,9 +26,11 @@ pub fn stderr() -> BlockingStream<Stderr> {
 }
 
 impl<S: AsFd> BlockingStream<S> {
-    /// Whether the program was started with this stream closed. Rust's runtime then opens `/dev/null` in its place, for
-    /// reading and writing; a shell's `</dev/null` or `>/dev/null` opens it for one of the two. Some programs, such as
-    /// Python, hand down `/dev/null` as the runtime does: that cannot be told apart, so messages name both.
+    /// Returns whether the program was started with this stream closed.
+    ///
+    /// Rust's runtime replaces a closed stream with `/dev/null`, opened for both reading and writing, whereas
+    /// a shell redirection opens it for only one. Some programs, such as Python, also pass a read-write
+    /// `/dev/null`. The two cases are indistinguishable, so error messages mention both.
     pub fn was_closed(&self) -> bool {
         let is_both = fcntl_getfl(&self.0).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
         let devices = fstat(&self.0).and_then(|local| Ok((local.st_rdev, stat("/dev/null")?.st_rdev)));
@@ -39,7 +41,8 @@ impl<S: AsFd> BlockingStream<S> {
         loop {
             match act(&mut self.0) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    _ = poll(&mut [PollFd::new(&self.0, ready)], None); // a signal only makes it try again
+                    // if a signal interrupts the poll, just retry
+                    _ = poll(&mut [PollFd::new(&self.0, ready)], None);
                 }
                 done => return done,
             }

@@ -1,8 +1,7 @@
-//! A hierarchical timer wheel: every timeout of a server, started and cancelled in constant time.
+//! A hierarchical timer wheel, which starts and cancels the server's timers in constant time.
 //!
-//! Time is cut into ticks of one millisecond. Four wheels of 64 slots each turn inside one another:
-//! a slot of level 0 is one tick wide, and a slot of each further level is as wide as the whole
-//! wheel below it.
+//! Time is divided into ticks of one millisecond. There are four wheels (levels) of 64 slots each. A level 0
+//! slot spans one tick, and a slot on each higher level spans the entire level below it.
 //!
 //! ```text
 //!  level 3   |  0 |  1 | .. | 63 |    one slot is  4.4 min,  the wheel  4.66 h     -> far list
@@ -15,9 +14,9 @@
 //!                   ^ now
 //! ```
 //!
-//! Read a tick as a number with base-64 digits, and the wheels are its digits: `now` points at
-//! one slot in each of them, and a deadline belongs to the level of the highest digit in which it
-//! differs from `now`, into the slot that this digit names.
+//! Think of a tick as a base-64 number with one digit per level. A timer is stored on the level of the
+//! highest digit in which its deadline differs from `now`. The deadline's value for that digit selects the
+//! slot.
 //!
 //! ```text
 //!                 level:     3  2  1  0
@@ -25,80 +24,81 @@
 //!     deadline = .. 00 : 00 07 43 05      differs first in level 1: slot 43 of level 1
 //! ```
 //!
-//! When `now` reaches that slot, the digit is equal, and the timer moves down to the level of the
-//! next digit that differs ("cascades"), at the latest to level 0, where a slot is a single tick.
-//! So a timer is moved at most three times, and fires in exactly its tick. A deadline that differs
-//! from `now` above level 3 waits in one more list, the far list, which is looked through whenever
-//! level 3 has turned once, every 4.66 hours.
+//! When `now` reaches that slot, the timer moves down ("cascades") to the level of the next digit that
+//! differs. A timer thus cascades at most three times and fires exactly on its tick. A deadline that differs
+//! from `now` above level 3 goes on the *far list*, which is scanned each time level 3 wraps around, every
+//! 4.66 hours.
 //!
-//! A bit for each slot says whether it is occupied. [`TimerWheel::advance`] looks at the occupied
-//! slots that `now` has passed, not at the ticks, so that a jump of a day costs no more than one
-//! of a millisecond: 256 bits and the timers that are due.
+//! A bitmap records which slots are occupied. [`TimerWheel::advance`] visits only the occupied slots that
+//! `now` has passed, not every tick. Advancing by a day therefore checks the same 256 bits as advancing by a
+//! millisecond.
 //!
-//! The wheel knows no clock. After G. Varghese and T. Lauck, "Hashed and Hierarchical Timing
-//! Wheels" (SOSP 1987), scheme 7; the choice of the level by digits is that of tokio's wheel.
+//! The wheel never reads a clock. It follows scheme 7 of G. Varghese and T. Lauck, "Hashed and Hierarchical
+//! Timing Wheels" (SOSP 1987), and selects the level by digits as tokio does.
 
 use slab::Slab;
 
 use crate::time::Instant;
 
-/// Digits of a tick that have a wheel of their own.
+/// The number of wheels. Each covers one base-64 digit of a tick.
 const LEVELS: usize = 4;
-/// Slots of one wheel, and bits of one word of occupancy.
+/// The number of slots per wheel, which is also the number of bits in a word of the occupancy bitmap.
 const SLOTS: usize = 64;
-/// Bits of a tick that one level stands for.
+/// The number of bits of a tick that one level covers.
 const LEVEL_BITS: u32 = SLOTS.ilog2();
-/// Bits of a tick below those that only the far list tells apart.
+/// The number of bits of a tick that all levels cover together.
 const WHEEL_BITS: u32 = LEVEL_BITS * LEVELS as u32;
 
-/// The list of timers whose deadline was past already when they were set.
+/// The index of the list of timers whose deadline had already passed when they were set.
 const OVERDUE: usize = LEVELS * SLOTS;
-/// The list of timers beyond the top wheel.
+/// The index of the list of timers whose deadline is beyond the top level.
 const FAR: usize = OVERDUE + 1;
-/// All lists: slot `s` of level `l` is the list `l * SLOTS + s`.
+/// The total number of lists. Slot `s` of level `l` is list `l * SLOTS + s`.
 const LISTS: usize = FAR + 1;
 
-/// Names a timer for as long as it is set. Once it has fired or was cancelled, its key is stale
-/// and stays so: it never names another timer.
+/// Identifies a pending timer. Once the timer fires or is cancelled, the key is stale and never refers to
+/// another timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct TimerKey {
     slot: u32,
     generation: u64,
 }
 
-/// Timers, each with a deadline and a value that is given back when it fires.
+/// A set of timers, each with a deadline and a value that is returned when it fires.
 ///
-/// Invariants, with `now` as the tick of the last advance:
+/// Invariants, where `now` is the tick of the last advance:
 ///
-/// 1. `now` never goes back.
-/// 2. A timer in slot `s` of level `l` has a deadline whose digit `l` is `s` and above that of
-///    `now`, and whose higher digits are those of `now`. Hence every timer of a level is due
-///    before every timer of the levels above it, and in a level lower slots are due first.
-/// 3. A timer in the far list has a deadline that differs from `now` above the highest digit, so
-///    it is due after those in the slots. A timer in the overdue list has one at or before `now`.
+/// 1. `now` never decreases.
+/// 2. For a timer in slot `s` of level `l`, digit `l` of the deadline is `s` and is greater than that digit
+///    of `now`; all higher digits equal those of `now`. So lower levels expire before higher levels, and
+///    lower slots before higher slots.
+/// 3. A deadline in the far list differs from `now` above the top level, so it expires after all timers in
+///    slots. A deadline in the overdue list is at or before `now`.
 /// 4. Bit `s` of `occupied[l]` is set if and only if slot `s` of level `l` holds a timer.
 #[derive(Debug)]
 pub struct TimerWheel<T> {
     /// The tick of the last advance.
     now: u64,
-    /// Which slots of each level hold a timer.
+    /// One bitmap per level, with a bit set for each slot that holds a timer.
     occupied: [u64; LEVELS],
-    /// The first timer of each list. The order within a list means nothing.
+    /// The slab index of the first timer in each list. The lists are unordered.
     heads: [Option<u32>; LISTS],
     timers: Slab<TimerEntry<T>>,
-    /// Counts insertions and reschedulings; it gives generations as well as the order of timers
-    /// with one deadline. At one a nanosecond it lasts for 584 years.
+    /// Counts insertions and reschedules. It provides key generations and orders timers with equal deadlines.
+    /// At one increment per nanosecond, it would take 584 years to overflow.
     sequence: u64,
-    /// Slots of the timers that an advance found due; empty between advances, kept for its memory.
+    /// Slab indexes of the timers that expire in the current advance. Empty between advances, and kept to
+    /// reuse its allocation.
     due: Vec<u32>,
 }
 
 #[derive(Debug)]
 struct TimerEntry<T> {
     deadline: Instant,
-    /// Orders timers of one deadline: when it was set.
+    /// The sequence number from when the deadline was last set. Orders timers with equal deadlines.
     sequence: u64,
-    /// The sequence at its insertion: tells it from other tenants of its slot in the slab.
+    /// The sequence number at insertion. Distinguishes this timer from others that use the same slab slot
+    /// before or after it.
     generation: u64,
     value: T,
     list: usize,
@@ -107,7 +107,7 @@ struct TimerEntry<T> {
 }
 
 impl<T> TimerWheel<T> {
-    /// A wheel without timers that stands at `now`.
+    /// Creates an empty wheel whose current time is `now`.
     #[must_use]
     pub fn new(now: Instant) -> Self {
         Self {
@@ -120,24 +120,24 @@ impl<T> TimerWheel<T> {
         }
     }
 
-    /// How many timers are set.
+    /// Returns the number of pending timers.
     #[must_use]
     pub fn len(&self) -> usize {
         self.timers.len()
     }
 
-    /// Whether no timer is set.
+    /// Returns whether no timers are pending.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.timers.is_empty()
     }
 
-    /// Sets a timer. It fires at the first advance whose whole milliseconds reach `deadline`,
-    /// hence never early and less than a millisecond late; with a deadline in the past it fires
-    /// at the next advance, and with [`Instant::MAX`] never.
+    /// Adds a timer. It fires on the first advance to a time at or after `deadline` rounded up to a whole
+    /// millisecond, so it never fires early. A past deadline fires on the next advance, and [`Instant::MAX`]
+    /// never fires.
     ///
     /// # Panics
-    /// Beyond 2^32 timers.
+    /// If more than 2^32 timers are pending.
     pub fn insert(&mut self, deadline: Instant, value: T) -> TimerKey {
         let sequence = self.next_sequence();
         let list = self.list_of(deadline);
@@ -148,7 +148,7 @@ impl<T> TimerWheel<T> {
         TimerKey { slot, generation: sequence }
     }
 
-    /// Takes a timer back with its value; `None` if the key is stale.
+    /// Cancels a timer and returns its value, or `None` if the key is stale.
     pub fn cancel(&mut self, key: TimerKey) -> Option<T> {
         if !self.is_set(key) {
             return None;
@@ -157,8 +157,8 @@ impl<T> TimerWheel<T> {
         Some(self.timers.remove(key.slot as usize).value)
     }
 
-    /// Gives a timer another deadline, earlier or later, as if it were set anew but under the
-    /// same key. False, and nothing happens, if the key is stale.
+    /// Moves a timer to an earlier or later deadline and keeps its key valid. Returns `false` and does
+    /// nothing if the key is stale.
     pub fn reschedule(&mut self, key: TimerKey, deadline: Instant) -> bool {
         if !self.is_set(key) {
             return false;
@@ -171,18 +171,18 @@ impl<T> TimerWheel<T> {
         true
     }
 
-    /// When to advance next; `None` if no timer is set. A moment at or before the last advance
-    /// says that a timer is due already.
+    /// Returns when to call `advance` next, or `None` if no timers are pending. A time at or before the last
+    /// advance means that a timer is already due.
     ///
-    /// It is never later than the first deadline (rounded up to whole milliseconds). It is exactly
-    /// that if the deadline lies in level 0, and else the start of its slot: at most one wake per
-    /// level above, and one each 4.66 hours for the far list, comes before anything is due.
+    /// The result is never later than the earliest deadline, rounded up to a whole millisecond. It is exact
+    /// for a timer on level 0, and otherwise the start of the timer's slot. A timer therefore causes at most
+    /// one early wake-up per higher level, plus one every 4.66 hours while it is on the far list.
     #[must_use]
     pub fn next_wake(&self) -> Option<Instant> {
         if self.heads[OVERDUE].is_some() {
             return Some(Instant::from_millis(self.now));
         }
-        // By invariant 2 the lowest bit of the lowest level that has one is the first to come.
+        // By invariant 2, the lowest occupied slot of the lowest occupied level expires first.
         let first = (0..LEVELS).find(|level| self.occupied[*level] != 0);
         if let Some(level) = first {
             let window = shift(level + 1);
@@ -192,17 +192,16 @@ impl<T> TimerWheel<T> {
         self.heads[FAR].map(|_| Instant::from_millis(((self.now >> WHEEL_BITS) + 1) << WHEEL_BITS))
     }
 
-    /// Moves to `now` and appends to `fired` every timer that is due, ordered by deadline, and
-    /// where deadlines are equal by when they were set. A `now` before that of an earlier advance
-    /// counts as that one: time never goes back.
+    /// Advances to `now` and appends every expired timer to `fired`, ordered by deadline and then by when it
+    /// was set. If `now` is earlier than a previous advance, the wheel's time stays unchanged.
     ///
-    /// A timer that has fired can no longer be cancelled, also by whoever handles one that fired
-    /// before it in the same batch: an owner compares the key with the one that it still holds.
+    /// A timer in `fired` can no longer be cancelled, not even by the handler of an earlier timer in the same
+    /// batch. To detect that case, compare the fired key with the key that the timer's owner currently holds.
     pub fn advance(&mut self, now: Instant, fired: &mut Vec<(TimerKey, T)>) {
         let before = self.now;
         self.now = before.max(now.as_millis());
         self.drain(OVERDUE);
-        // Upwards, so that what cascades down is not drained a second time.
+        // Go from the lowest level up, so that timers that cascade down are not drained twice.
         for level in 0..LEVELS {
             let mut passed = self.occupied[level] & slots_passed(level, before, self.now);
             while passed != 0 {
@@ -216,7 +215,8 @@ impl<T> TimerWheel<T> {
         self.fire(fired);
     }
 
-    /// Empties a list: what is due is noted, what is not moves to the list where it belongs now.
+    /// Empties a list. Expired timers are added to `due`, and the others move to the list where they now
+    /// belong.
     fn drain(&mut self, list: usize) {
         let mut next = self.heads[list].take();
         self.mark(list);
@@ -230,7 +230,7 @@ impl<T> TimerWheel<T> {
         }
     }
 
-    /// Takes the timers noted as due out of the slab, in their order.
+    /// Removes the timers in `due` from the slab and appends them to `fired` in deadline order.
     fn fire(&mut self, fired: &mut Vec<(TimerKey, T)>) {
         let timers = &mut self.timers;
         self.due.sort_unstable_by_key(|slot| {
@@ -243,7 +243,7 @@ impl<T> TimerWheel<T> {
         }));
     }
 
-    /// Where a timer with this deadline belongs while the wheel stands at `now`.
+    /// Returns the list for a timer with this deadline, given the wheel's current time.
     fn list_of(&self, deadline: Instant) -> usize {
         let deadline = ticks_until(deadline);
         if deadline <= self.now {
@@ -279,9 +279,9 @@ impl<T> TimerWheel<T> {
         self.mark(list);
     }
 
-    /// Restores invariant 4 for a list that has changed.
+    /// Updates the occupancy bit of a list that has changed (invariant 4).
     fn mark(&mut self, list: usize) {
-        // The overdue list and the far list have no bit: there is one of each.
+        // The overdue list and the far list have no occupancy bit.
         let Some(word) = self.occupied.get_mut(list / SLOTS) else { return };
         let bit = 1 << (list % SLOTS);
         if self.heads[list].is_some() { *word |= bit } else { *word &= !bit }
@@ -301,17 +301,18 @@ impl<T> TimerWheel<T> {
     }
 }
 
-/// The first tick at which `deadline` is past: rounded up, so that no timer fires early.
+/// Converts `deadline` to a tick, rounding up so that no timer fires early.
 fn ticks_until(deadline: Instant) -> u64 {
     deadline.as_nanos().div_ceil(Instant::from_millis(1).as_nanos())
 }
 
-/// Bits of a tick below the digit of `level`.
+/// Returns the bit offset of `level`'s digit within a tick.
 fn shift(level: usize) -> u32 {
     LEVEL_BITS * level as u32
 }
 
-/// The slots of `level` that time left behind or entered between the ticks `before` and `now`.
+/// Returns a bitmap of the slots of `level` that time entered between the ticks `before` and `now`, or all
+/// slots if the level wrapped around.
 fn slots_passed(level: usize, before: u64, now: u64) -> u64 {
     let (before, now) = (before >> shift(level), now >> shift(level));
     if before >> LEVEL_BITS != now >> LEVEL_BITS {
@@ -320,7 +321,7 @@ fn slots_passed(level: usize, before: u64, now: u64) -> u64 {
     slots_up_to(now) & !slots_up_to(before)
 }
 
-/// The bits of the slots from 0 to the one that the lowest digit of `position` names.
+/// Returns a bitmap of slots 0 through `position % SLOTS`.
 fn slots_up_to(position: u64) -> u64 {
     u64::MAX >> (SLOTS as u64 - 1 - position % SLOTS as u64)
 }

@@ -1,4 +1,4 @@
-//! The wheel against a sorted map that does the same slowly, and its edges one by one.
+//! Tests the timer wheel's edge cases, and compares it with a simple model based on a sorted map.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +8,12 @@ use proptest::prelude::*;
 use super::*;
 use crate::time::Duration;
 
-/// Distances, in ticks, at which a digit carries into the next.
+/// Distances in ticks at and around the boundaries between levels.
 const BORDERS: [u64; 12] =
     [1, 63, 64, 65, 4095, 4096, (1 << 18) - 1, 1 << 18, (1 << 18) + 1, (1 << 24) - 1, 1 << 24, (1 << 24) + 1];
 
 impl<T> TimerWheel<T> {
-    /// Checks the invariants above the struct, and that each timer is in exactly one list.
+    /// Asserts the invariants documented on `TimerWheel`, and that each timer is in exactly one list.
     fn check(&self) {
         let mut listed = 0;
         for list in 0..LISTS {
@@ -21,16 +21,16 @@ impl<T> TimerWheel<T> {
             let mut next = self.heads[list];
             while let Some(slot) = next {
                 let timer = &self.timers[slot as usize];
-                assert_eq!((timer.list, timer.previous), (list, previous), "timer {slot}");
-                assert_eq!(self.list_of(timer.deadline), list, "timer {slot} stands in a wrong list");
+                assert_eq!((timer.list, timer.previous), (list, previous), "timer {slot} has wrong links");
+                assert_eq!(self.list_of(timer.deadline), list, "timer {slot} is in the wrong list");
                 (previous, next) = (next, timer.next);
                 listed += 1;
             }
         }
-        assert_eq!(listed, self.timers.len(), "timers in lists and timers in all");
+        assert_eq!(listed, self.timers.len(), "every timer is in exactly one list");
         for (list, head) in self.heads[..OVERDUE].iter().enumerate() {
             let bit = self.occupied[list / SLOTS] >> (list % SLOTS) & 1;
-            assert_eq!(bit == 1, head.is_some(), "bit of list {list}");
+            assert_eq!(bit == 1, head.is_some(), "the occupancy bit of list {list} is wrong");
         }
     }
 }
@@ -56,8 +56,12 @@ fn timer_at_each_border_fires_in_its_tick_and_not_before() {
         for distance in BORDERS {
             let mut wheel = TimerWheel::new(ms(start));
             wheel.insert(ms(start + distance), ());
-            assert_eq!(fired(&mut wheel, ms(start + distance - 1)), [], "{start} + {distance} early");
-            assert_eq!(wheel.next_wake(), Some(ms(start + distance)), "one tick ahead it is exact");
+            assert_eq!(fired(&mut wheel, ms(start + distance - 1)), [], "{start} + {distance} fired early");
+            assert_eq!(
+                wheel.next_wake(),
+                Some(ms(start + distance)),
+                "the wake time is exact one tick before the deadline"
+            );
             assert_eq!(fired(&mut wheel, ms(start + distance)), [()], "{start} + {distance}");
         }
     }
@@ -94,7 +98,7 @@ fn deadline_in_the_past_fires_at_the_next_advance_even_without_a_new_tick() {
 }
 
 #[test]
-fn time_that_goes_back_is_no_advance() {
+fn advance_to_an_earlier_time_does_not_move_the_wheel() {
     let mut wheel = TimerWheel::new(ms(100));
     wheel.insert(ms(50), "overdue");
     wheel.insert(ms(101), "next");
@@ -104,7 +108,7 @@ fn time_that_goes_back_is_no_advance() {
 }
 
 #[test]
-fn batch_of_a_long_jump_comes_by_deadline_then_by_insertion() {
+fn long_jump_fires_timers_by_deadline_then_insertion_order() {
     let mut wheel = TimerWheel::new(ms(7));
     let day = 86_400_000;
     for (deadline, name) in [(day, "d"), (5_000, "b"), (5_000, "c"), (8, "a"), (3 * day, "not yet")] {
@@ -124,7 +128,7 @@ fn deadlines_within_one_tick_fire_in_their_exact_order() {
 }
 
 #[test]
-fn deadline_never_does_not_fire_at_the_end_of_time() {
+fn deadline_of_instant_max_never_fires() {
     let mut wheel = TimerWheel::new(Instant::MAX);
     let key = wheel.insert(Instant::MAX, ());
     assert_eq!(fired(&mut wheel, Instant::MAX), []);
@@ -134,7 +138,7 @@ fn deadline_never_does_not_fire_at_the_end_of_time() {
 
 #[test]
 fn wakes_before_a_deadline_are_at_most_one_per_level() {
-    // A deadline none of whose digits is zero starts no slot above level 0: the worst case.
+    // The worst case: no digit of the deadline is zero, so the timer cascades through every level.
     let deadline = (1 << 24) + (9 << 18) + (9 << 12) + (9 << 6) + 9;
     let mut wheel = TimerWheel::new(Instant::ZERO);
     wheel.insert(ms(deadline), ());
@@ -149,7 +153,7 @@ fn wakes_before_a_deadline_are_at_most_one_per_level() {
 }
 
 #[test]
-fn key_of_a_timer_that_is_gone_is_stale_also_when_its_slot_has_a_new_tenant() {
+fn stale_key_stays_stale_when_its_slot_is_reused() {
     let mut wheel = TimerWheel::new(Instant::ZERO);
     let cancelled = wheel.insert(ms(5), "cancelled");
     assert_eq!(wheel.cancel(cancelled), Some("cancelled"));
@@ -167,7 +171,7 @@ fn key_of_a_timer_that_is_gone_is_stale_also_when_its_slot_has_a_new_tenant() {
 }
 
 #[test]
-fn rescheduled_timer_fires_only_at_its_new_deadline_behind_its_equals() {
+fn rescheduled_timer_fires_last_among_timers_with_its_new_deadline() {
     let mut wheel = TimerWheel::new(Instant::ZERO);
     let moved = wheel.insert(ms(1), "moved");
     wheel.insert(ms(70), "equal");
@@ -176,7 +180,7 @@ fn rescheduled_timer_fires_only_at_its_new_deadline_behind_its_equals() {
     assert_eq!(fired(&mut wheel, ms(70)), ["equal", "moved"]);
 }
 
-/// One step of a random history. `pick` chooses among all keys ever given, stale ones too.
+/// One operation in a random test. `pick` selects among all keys issued so far, including stale ones.
 #[derive(Clone, Debug)]
 enum Step {
     Insert { deadline: When },
@@ -186,7 +190,7 @@ enum Step {
     AdvanceToNextWake,
 }
 
-/// A moment relative to the time of the last advance.
+/// A time relative to the last advance.
 #[derive(Clone, Copy, Debug)]
 enum When {
     Before(u64),
@@ -204,7 +208,8 @@ impl When {
     }
 }
 
-/// Distances in nanoseconds: often whole ticks, often near a border, seldom beyond the top wheel.
+/// Generates distances in nanoseconds: often whole ticks, often near a level boundary, and occasionally
+/// beyond the top level.
 fn nanos() -> impl Strategy<Value = u64> {
     let ticks = prop_oneof![
         4 => 0..200_u64,
@@ -229,14 +234,14 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Start times: anywhere up to 34 years, and just before and after each level's border.
+/// Generates start times of up to 34 years, including times just before and after each level boundary.
 fn start() -> impl Strategy<Value = u64> {
     let bits = prop::sample::select(vec![6, 12, 18, 24, 30, 36, 40]);
     let border = (1..1000_u64, bits, 0..3_u64).prop_map(|(turn, bits, offset)| (turn << bits) + offset - 1);
     prop_oneof![0..1_u64 << 40, border.prop_map(|tick| tick % (1 << 40))]
 }
 
-/// What the wheel must do, done by a sorted map of all timers that are set.
+/// A reference implementation that keeps the pending timers in a sorted map.
 struct Model {
     now: Instant,
     sequence: usize,
@@ -254,7 +259,7 @@ impl Model {
         place.is_some_and(|place| self.set.remove(&place).is_some())
     }
 
-    /// The moment of an advance at which the first timer fires.
+    /// Returns the earliest time at which an advance would fire a timer.
     fn first(&self) -> Option<Instant> {
         let (deadline, _) = self.set.keys().next()?;
         Some(ms(ticks_until(*deadline)).max(ms(self.now.as_millis())))
@@ -269,7 +274,7 @@ impl Model {
     }
 }
 
-/// Wheel and model side by side. The value of each timer is its place in `keys`.
+/// Applies the same operations to a wheel and to the model. Each timer's value is its index in `keys`.
 struct Pair {
     wheel: TimerWheel<usize>,
     model: Model,
@@ -320,17 +325,17 @@ impl Pair {
             assert_eq!(*key, self.keys[*name]);
         }
         let names: Vec<usize> = fired.into_iter().map(|(_, name)| name).collect();
-        assert_eq!(names, self.model.advance(now), "fired at {now}");
+        assert_eq!(names, self.model.advance(now), "the wrong timers fired at {now}");
     }
 
     fn compare(&self) {
         self.wheel.check();
         assert_eq!(self.wheel.len(), self.model.set.len());
         let (wake, first) = (self.wheel.next_wake(), self.model.first());
-        assert_eq!(wake.is_some(), first.is_some(), "a wake if and only if a timer is set");
+        assert_eq!(wake.is_some(), first.is_some(), "there is a wake time if and only if a timer is pending");
         assert!(wake <= first, "wake at {wake:?}, but the first timer is due at {first:?}");
         if first.is_some_and(|first| first.as_millis() >> 6 == self.model.now.as_millis() >> 6) {
-            assert_eq!(wake, first, "in level 0 the wake is exact");
+            assert_eq!(wake, first, "the wake time is exact on level 0");
         }
     }
 }
@@ -339,14 +344,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
 
     #[test]
-    fn wheel_in_any_history_does_as_a_sorted_map(start in start(), steps in vec(step(), 1..150)) {
+    fn wheel_matches_a_sorted_map_for_any_operations(start in start(), steps in vec(step(), 1..150)) {
         let now = ms(start);
         let model = Model { now, sequence: 0, set: BTreeMap::new() };
         let mut pair = Pair { wheel: TimerWheel::new(now), model, keys: Vec::new() };
         for step in steps {
             pair.apply(step);
         }
-        // What is left fires in order, however far away; only "never" stays.
+        // All remaining timers fire in order, except those with the deadline `Instant::MAX`.
         pair.advance(Instant::MAX);
         pair.compare();
     }

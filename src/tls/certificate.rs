@@ -1,4 +1,4 @@
-//! What is read in a certificate beside its signature: whom it names, and its time.
+//! Reads the identity, serial number and validity period of an X.509 certificate.
 
 use rustls::pki_types::CertificateDer;
 use thiserror::Error;
@@ -9,52 +9,53 @@ use super::Revoked;
 use super::chain::ChainCertificate;
 use crate::types::identity::{Identity, IdentityError};
 
-/// What each of our names begins with.
+/// The prefix of the URI that holds a kvstore identity in a certificate.
 const SCHEME: &str = "kvstore://";
-/// Certificates of authorities that may be shown behind one's own. Those with the same name may each have signed any other, and
-/// the search for the right path tries all orders: with two it checks five signatures, with three sixteen, with five a hundred.
+/// The most intermediate CAs that a peer may present. This limits the cost of path building, which tries
+/// every order of CAs that share a name: 2 CAs need 5 signature checks, 3 need 16, and 5 need 100.
 const MAX_INTERMEDIATES: usize = 2;
 
-/// A certificate, as far as it matters once its signature was found good.
+/// The fields of a certificate that kvstore uses after its signature has been verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// Whom it names.
+    /// The node or user that the certificate identifies.
     pub identity: Identity,
-    /// Unique among those that its authority has made, in hexadecimal digits.
+    /// The serial number in hexadecimal. It is unique among the certificates of one CA.
     pub serial: String,
-    /// From when on it is valid, in seconds since 1970.
+    /// The start of the validity period, in seconds since 1970.
     pub begins: i64,
-    /// Until when.
+    /// The end of the validity period, in seconds since 1970.
     pub expires: i64,
 }
 
-/// Why a certificate names nobody. Whoever made it can act on it.
+/// Why a certificate or its chain does not provide a usable identity.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CertificateError {
-    /// It is none.
+    /// The data is not a valid X.509 certificate.
     #[error("the certificate cannot be read")]
     Unreadable,
-    /// Others have none, such as those of web sites, or several.
-    #[error("the certificate has {0} names of the form kvstore://..., and must have one")]
+    /// The certificate has no `kvstore://` name, like a web server's certificate, or it has several.
+    #[error("the certificate has {0} names of the form kvstore://..., but must have exactly one")]
     Names(usize),
-    /// So many certificates of authorities stand behind it, and nobody looks at them.
+    /// The chain has too many intermediate CAs, so it was not verified.
     #[error(
-        "{0} certificates of authorities stand behind it, and {MAX_INTERMEDIATES} may: leave out those that others know"
+        "the chain has {0} intermediate CAs, but the limit is {MAX_INTERMEDIATES}: omit the CAs that \
+         peers already trust"
     )]
     Intermediate(usize),
-    /// One of these was revoked.
+    /// An intermediate CA in the chain was revoked.
     #[error("{0} in its chain was revoked: get a certificate from another CA")]
     Revoked(String),
-    /// The name cannot be read.
-    #[error("the certificate names nobody: {0}")]
+    /// The `kvstore://` name cannot be parsed.
+    #[error("the certificate has an invalid identity: {0}")]
     Name(#[from] IdentityError),
 }
 
 impl Certificate {
-    /// Reads a certificate in DER.
+    /// Parses a DER-encoded certificate. The signature is not verified.
     ///
     /// # Errors
-    /// It names nobody.
+    /// Fails if the certificate is malformed or does not have exactly one valid `kvstore://` name.
     pub fn read(der: &[u8]) -> Result<Self, CertificateError> {
         let certificate = parse(der)?;
         let names = certificate.subject_alternative_name().ok().flatten();
@@ -74,8 +75,9 @@ impl Certificate {
     }
 }
 
-/// The certificates of authorities behind a certificate, if they are few enough to look for a path through them, and none was
-/// revoked. Some programs show the root, too, which must be known anyway.
+/// Returns the intermediate CAs in `shown`, after checking that there are at most `MAX_INTERMEDIATES` and
+/// that none is revoked. Some programs also present the root at the end, which does not count towards the
+/// limit.
 pub(super) fn check_intermediate<'a>(
     shown: &'a [CertificateDer<'a>],
     revoked: &Revoked,
@@ -103,14 +105,14 @@ fn serial(certificate: &X509Certificate<'_>) -> String {
     certificate.raw_serial_as_string().replace(':', "")
 }
 
-/// Whose certificate it is.
+/// The position of a certificate in a chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CertificateKind {
-    /// It names somebody.
+    /// A leaf certificate, which belongs to a node or a user.
     Owner,
-    /// An authority's, which another one has signed.
+    /// A CA certificate signed by another CA.
     Intermediate,
-    /// An authority's that has signed itself.
+    /// A self-signed CA certificate.
     Root,
 }
 
@@ -131,14 +133,14 @@ impl CertificateKind {
     }
 }
 
-/// The end of a certificate is spoken of so long before it.
+/// How long before a certificate expires the warnings start: 30 days.
 pub const NOTICE_SECONDS: i64 = 30 * 24 * 60 * 60;
 
-/// The day of a time in seconds since 1970, as `2026-12-01`.
+/// Formats a time in seconds since 1970 as a date, such as `2026-12-01`.
 #[must_use]
 pub fn day(seconds: i64) -> String {
     let time = ASN1Time::from_timestamp(seconds);
-    time.map_or_else(|_| "another age".to_owned(), |time| time.to_datetime().date().to_string())
+    time.map_or_else(|_| "an out-of-range date".to_owned(), |time| time.to_datetime().date().to_string())
 }
 
 /// Parses exactly one certificate. Trailing bytes are an error, because they could be a second one.

@@ -44,7 +44,8 @@ impl ChainCertificate {
         })
     }
 
-    /// Returns whether `ca` issued this certificate. The name alone cannot tell, because a new CA often reuses it.
+    /// Returns whether `ca` issued this certificate. Comparing names is not enough, because a new CA often
+    /// reuses the name.
     fn is_issued_by(&self, ca: &Self) -> bool {
         let verify =
             || Some(parse(&self.der).ok()?.verify_signature(Some(parse(&ca.der).ok()?.public_key())));
@@ -63,10 +64,10 @@ impl ChainCertificate {
     pub(super) fn renewal_hint(&self) -> String {
         match (self.kind, &self.owner) {
             (CertificateKind::Owner, Some(Principal::Node(id))) => {
-                format!("\"kvstore certs renew node-{id}\"")
+                format!("renew it with `kvstore certs renew node-{id}`")
             }
             (CertificateKind::Owner, Some(Principal::User { name, .. })) => {
-                format!("\"kvstore certs renew {name}\"")
+                format!("renew it with `kvstore certs renew {name}`")
             }
             _ => "replace it with a renewed one".to_owned(),
         }
@@ -90,7 +91,7 @@ impl fmt::Display for ChainCertificate {
     }
 }
 
-/// Names `certificate`, which is `leaf` or one of the certificates presented with it.
+/// Describes `certificate` for a message. It is either `leaf` or one of the CAs presented with `leaf`.
 pub(super) fn name_in_chain(certificate: &ChainCertificate, leaf: &ChainCertificate) -> String {
     if certificate == leaf { leaf.to_string() } else { format!("{certificate} in the chain of {leaf}") }
 }
@@ -102,7 +103,8 @@ pub(super) fn name_in_chain(certificate: &ChainCertificate, leaf: &ChainCertific
 #[derive(Debug)]
 pub(super) struct Chain {
     path: Vec<ChainCertificate>,
-    /// The number of certificates below the first trusted CA. A trusted CA counts for its key, whatever its dates.
+    /// The number of certificates below the first trusted CA. Only their dates are checked: a trusted CA is
+    /// accepted even if expired.
     verified: usize,
     /// The intermediate CAs to present in a handshake, since the peer may trust only the root.
     pub(super) intermediates: Vec<CertificateDer<'static>>,

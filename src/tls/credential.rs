@@ -1,5 +1,5 @@
-//! What a node or a user has to show: a private key, the certificate that names its owner, and the authorities by whose
-//! signature others are believed.
+//! The TLS credential of a node or user: a private key, its certificate, and the CAs that are trusted to
+//! identify peers.
 
 mod files;
 
@@ -28,16 +28,16 @@ use super::verifier::{self, PolicyVerifier};
 use super::{Local, NODE_PROTOCOL, Revoked, Tls};
 use crate::types::identity::Principal;
 
-/// What Kubernetes calls the parts, in a directory.
+/// The file names in a credential directory. They match those of a Kubernetes TLS secret.
 const PARTS: [&str; 3] = ["tls.key", "tls.crt", CA_FILE];
 /// The only file in a directory whose CAs are trusted.
 const CA_FILE: &str = "ca.crt";
-/// How messages refer to a file that has all parts.
+/// How messages refer to a single PEM file that holds the key, the certificate and the CAs.
 const SINGLE_FILE: &str = "the file";
-/// The most that is read of one file. All public authorities together take a quarter of it.
+/// The maximum size of one file. A bundle of all public CAs is about a quarter of this.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// A key with its certificate and authorities, ready for use. Clones share it.
+/// A private key with its certificate and trusted CAs, ready for TLS connections. Clones share the same data.
 #[derive(Clone, Debug)]
 pub struct Credential {
     certificate: Arc<Certificate>,
@@ -59,87 +59,88 @@ pub struct Credential {
 pub struct Expiry {
     /// When it expires, in seconds since 1970.
     pub at: i64,
-    /// Names the CA, or is `None` if the node's or user's certificate expires first.
+    /// A description of the CA that expires first, or `None` if the node's or user's certificate expires
+    /// first.
     pub ca: Option<String>,
 }
 
-/// Why there is no credential in a file. Whoever made or copied it can act on it.
+/// Why a credential cannot be loaded from its files.
 #[derive(Debug, Error)]
 pub enum CredentialError {
     /// The file cannot be read.
     #[error("the file cannot be read: {0}")]
     File(io::Error),
-    /// One of the three files of a directory cannot be read.
+    /// One of the three files in a credential directory cannot be read.
     #[error("{0}: {1}")]
     Part(&'static str, io::Error),
     /// A part of the named file is damaged or not supported.
     #[error("{0}, {1}")]
     Pem(&'static str, PemError),
-    /// The named file has something that would have no effect there.
+    /// The named file contains a key or certificate that is damaged or does not belong there.
     #[error("{0} contains {1}")]
     Unexpected(&'static str, String),
-    /// A part is missing.
-    #[error(
-        "there is no {0} in it: it must have a private key, its certificate and that of the authority, as PEM"
-    )]
+    /// The private key, its certificate or the CA certificate is missing.
+    #[error("no {0} found: provide a private key, its certificate and the CA certificate in PEM format")]
     Missing(&'static str),
-    /// The certificate names nobody.
+    /// The certificate has no usable identity, or its chain is too long.
     #[error("{0}")]
     Certificate(#[from] CertificateError),
-    /// The parts do not belong together.
-    #[error("its private key and its certificate do not belong together: copy the file anew")]
+    /// The private key does not match the certificate.
+    #[error("the private key does not match the certificate: copy the file again")]
     Mismatch,
-    /// The private key is of another kind.
+    /// The type of the private key is not supported.
     #[error(
-        "its private key is of a kind that is not supported: make a key for P-256, P-384 or Ed25519, or an RSA key of \
-         2048 bits or more, and a certificate for it"
+        "the private key type is not supported: use a P-256, P-384, Ed25519 or RSA key (2048 bits or \
+         more), and a certificate for it"
     )]
     Key,
-    /// Other nodes and clients would refuse it.
-    #[error("others would refuse it: {0}")]
+    /// Other nodes and clients would reject the certificate.
+    #[error("peers would reject this certificate: {0}")]
     Rejected(String),
-    /// It is somebody else's.
-    #[error("it is the file of {0}: each node needs its own, such as `kvstore certs init` makes")]
-    Owner(String),
-    /// The list of revoked certificates is no such thing.
-    #[error("the list of revoked certificates beside it cannot be used: {0}")]
-    Revoked(String),
-    /// The authority is no such thing.
-    #[error("its authority cannot be used: {0}")]
-    Ca(String),
-    /// No authority is left to believe.
+    /// The certificate belongs to another node, a user or another cluster.
     #[error(
-        "its authority is in the list of revoked certificates beside it: put a file of another authority in its place"
+        "the certificate belongs to {0}: give each node its own file, as created by `kvstore certs init`"
     )]
+    Owner(String),
+    /// The revocation list is unreadable or invalid.
+    #[error("cannot use the revocation list: {0}")]
+    Revoked(String),
+    /// A CA certificate cannot be used as a trust anchor.
+    #[error("cannot use the CA certificate: {0}")]
+    Ca(String),
+    /// Every trusted CA is on the revocation list.
+    #[error("every trusted CA is on the revocation list: use a certificate from another CA")]
     CaRevoked,
-    /// A running node would lose all its links and clients by it.
+    /// The new files trust none of the current CAs, so a running node would lose all its peers and clients.
     #[error(
-        "it has none of the authorities that are believed so far: change the authority in the four steps of \
-         docs/operations.md or, if all nodes and users change at once, restart the nodes"
+        "the new files contain none of the currently trusted CAs: rotate the CA in the four steps of \
+         docs/operations.md, or restart the nodes if all certificates change together"
     )]
     OtherCa,
 }
 
 impl Credential {
-    /// Reads a PEM file that has all three parts, or a directory with `tls.key`, `tls.crt` and `ca.crt`; and the list of
-    /// revoked certificates beside it, if there is one. In a directory, only the CAs in `ca.crt` are trusted.
+    /// Reads a credential from one PEM file, or from a directory with `tls.key`, `tls.crt` and `ca.crt`. In a
+    /// directory, only the CAs in `ca.crt` are trusted. Also reads the revocation list in the same directory,
+    /// if there is one.
     ///
-    /// [`Credential::dial`] reads the files again, so a long-running client picks up a renewed certificate. The other
-    /// methods describe the files as they were at this call.
+    /// [`Credential::dial`] reads the files again, so a long-running client picks up a renewed certificate.
+    /// The other methods describe the files as they were at this call.
     ///
     /// # Errors
     /// See [`CredentialError`].
     pub fn read(path: &Path) -> Result<Self, CredentialError> {
         let texts = FileContents::read(path)?;
         let credential = texts.parse()?;
-        // A pipe can be read only once.
+        // Reload only regular files and directories, because a pipe can be read only once.
         let path = std::path::absolute(path).ok().filter(|path| path.is_file() || path.is_dir());
         let source =
             path.map(|path| CredentialSource { path, texts, credential: credential.clone(), error: None });
         Ok(Self { source: source.map(|source| Arc::new(Mutex::new(source))), ..credential })
     }
 
-    /// Parses one text with a private key, its certificate and CAs. Every CA in it is trusted unless it is `revoked`.
+    /// Parses PEM text that holds a private key, its certificate and CAs. Every CA in it is trusted unless it
+    /// is `revoked`.
     ///
     /// # Errors
     /// See [`CredentialError`].
@@ -150,13 +151,13 @@ impl Credential {
     fn from_files(files: &[PemFile], revoked: Revoked) -> Result<Self, CredentialError> {
         let Parts { key, leaf, trusted, untrusted } = Parts::parse(files)?;
         let key = key.ok_or(CredentialError::Missing("private key"))?;
-        let leaf = leaf.ok_or(CredentialError::Missing("certificate of its owner"))?;
+        let leaf = leaf.ok_or(CredentialError::Missing("node or user certificate"))?;
         let certificate = Certificate::read(&leaf.der)?;
         if trusted.is_empty() {
-            return Err(CredentialError::Missing("certificate of the authority"));
+            return Err(CredentialError::Missing("CA certificate"));
         }
         let chain = Chain::build(leaf, &trusted, &untrusted);
-        check_intermediate(&chain.intermediates, &Revoked::default())?; // peers apply their own lists
+        check_intermediate(&chain.intermediates, &Revoked::default())?; // peers check their revocation lists
         // A user's certificate may come from a CA that only the nodes trust.
         if let Principal::Node(_) = certificate.identity.who() {
             check_node_chain(&chain, &trusted)?;
@@ -185,11 +186,12 @@ impl Credential {
         let nodes = verifier::of_nodes(trusted.clone(), rules.clone(), &provider).map_err(unfit)?;
         let clients = verifier::of_clients(trusted.clone(), rules.clone(), &provider).map_err(unfit)?;
         let mut dialling = versions(ClientConfig::builder_with_provider(provider.clone()))
-            .dangerous() // by its name: the verifier is rustls' own, and one that remembers its reasons around it
+            .dangerous() // still safe: the custom verifier wraps the standard one of rustls
             .with_custom_certificate_verifier(nodes)
             .with_client_auth_cert(presented(&chain), key.clone_key())
             .map_err(of_key)?;
-        // A ticket would skip the check of the certificate, is good for one node only, and saves no round trip.
+        // Disable session resumption: a ticket would skip the certificate check, works for only one node, and
+        // saves no round trip.
         dialling.resumption = rustls::client::Resumption::disabled();
         let mut accepting = versions(ServerConfig::builder_with_provider(provider))
             .with_client_cert_verifier(clients)
@@ -210,7 +212,7 @@ impl Credential {
         })
     }
 
-    /// The owner's certificate.
+    /// Returns the certificate of the node or user that owns this credential.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn certificate(&self) -> &Certificate {
@@ -236,21 +238,23 @@ impl Credential {
             .map(|(ca, _)| (ca.to_string(), ca.expires))
     }
 
-    /// Returns a line for the log that lists the trusted CAs, and any other CAs in the files with the reason why not.
+    /// Returns a log line that lists the trusted CAs, and any other CAs in the files with the reason that
+    /// they are not trusted.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn trust_summary(&self) -> &str {
         &self.trust_summary
     }
 
-    /// Who is not believed although an authority says who it is.
+    /// Returns the revocation list. Certificates on it are rejected even if a trusted CA signed them.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn revoked(&self) -> &Revoked {
         &self.revoked
     }
 
-    /// Whether all authorities are still believed that another one believes. A renewed one has the same key.
+    /// Returns whether this credential trusts every CA that `other` trusts. A CA renewed with the same name
+    /// and key counts as the same CA.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn trusts_all_of(&self, other: &Self) -> bool {
@@ -271,7 +275,8 @@ impl Credential {
         Tls::dial(&credential.dialling, Vec::new()).presenting(credential.local(error.clone()))
     }
 
-    /// TLS as a node has it with another that it dials.
+    /// Starts TLS on a connection from this node to another node. The hello identifies the caller as a node
+    /// through ALPN.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn dial_as_node(&self) -> Tls {
@@ -303,7 +308,7 @@ struct CredentialSource {
     path: PathBuf,
     texts: FileContents,
     credential: Credential,
-    /// Why the current contents are not in use, if they are not.
+    /// Why the current contents of the files cannot be used, or `None` if they are in use.
     error: Option<Arc<str>>,
 }
 
@@ -449,24 +454,25 @@ fn check_node_chain(chain: &Chain, trusted: &[ChainCertificate]) -> Result<(), C
 /// The name of a file for messages, and its contents.
 type PemFile = (&'static str, Vec<u8>);
 
-/// What the files of a credential say.
+/// The raw contents of a credential's files.
 #[derive(Clone, PartialEq, Eq)]
 struct FileContents {
-    /// All parts, whether they are one file or three.
+    /// The single PEM file, or the three files of a directory.
     pem: Vec<PemFile>,
-    /// Nothing, if there is no such file.
+    /// The revocation list, or `None` if that file does not exist.
     revoked: Option<Vec<u8>>,
 }
 
 /// Omits the contents, which include the private key.
 impl fmt::Debug for FileContents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Texts").finish_non_exhaustive()
+        f.debug_struct("FileContents").finish_non_exhaustive()
     }
 }
 
 impl FileContents {
-    /// Returns whether the revocation list ends with a complete line, and adds to that of `other` without dropping a line.
+    /// Returns whether this revocation list is that of `other` with lines added, and ends with a complete
+    /// line.
     fn extends_list_of(&self, other: &FileContents) -> bool {
         let [ours, theirs]: [&[u8]; 2] =
             [self, other].map(|texts| texts.revoked.as_ref().map_or(&[][..], AsRef::as_ref));
@@ -506,30 +512,31 @@ impl FileContents {
     }
 }
 
-/// A path that was mistyped may name a backup, or a device that has no end.
+/// Reads a file of at most `MAX_FILE_BYTES`. A mistyped path could name a large backup or an endless device.
 fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     let mut text = Vec::new();
     match File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut text)? as u64 {
         ..=MAX_FILE_BYTES => Ok(text),
-        _ => Err(io::Error::other("it has more than 1 MiB, so it is not the right file")),
+        _ => Err(io::Error::other("it is larger than 1 MiB; check the path")),
     }
 }
 
 fn versions<S: ConfigSide>(builder: ConfigBuilder<S, WantsVersions>) -> ConfigBuilder<S, WantsVerifier> {
-    builder.with_protocol_versions(&[&rustls::version::TLS13]).expect("the provider has TLS 1.3")
+    builder.with_protocol_versions(&[&rustls::version::TLS13]).expect("the provider supports TLS 1.3")
 }
 
-/// What the program has installed for `rustls`, if anything: whoever uses the client as a library may have to take another,
-/// such as one that an office has approved. Else `ring`.
+/// Returns the process-wide `rustls` crypto provider if one is installed, and otherwise `ring`. An
+/// application that embeds the client may be required to use a certified provider.
 pub(super) fn provider() -> Arc<CryptoProvider> {
     CryptoProvider::get_default().cloned().unwrap_or_else(|| Arc::new(ring_provider()))
 }
 
-/// Deprecated, as it has no key exchange against which a quantum computer could do nothing. The one that has takes
-/// several times as long to build as all the rest: see `docs/decisions.md`.
+/// Returns the `ring` provider. It is deprecated because it has no post-quantum key exchange, but the
+/// alternative takes several times as long to build as the rest of the project. See `docs/decisions.md`.
 #[expect(deprecated)]
 fn ring_provider() -> CryptoProvider {
-    // Its first choice, P-384, takes a node ten times as long as these, and gains nothing beside 128-bit certificates.
+    // Omit the default group, P-384: it is ten times slower than these and adds nothing to certificates with
+    // 128-bit security.
     let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1];
     CryptoProvider { kx_groups, ..ring::default_provider() }
 }

@@ -1,8 +1,9 @@
-//! TLS 1.3 for one stream: bytes in, bytes out, no socket and no clock of ours. Nodes, clients and the load generator
-//! share it, and it is the only module that names `rustls`.
+//! TLS 1.3 for one connection, as a state machine that converts bytes and does no socket I/O. Nodes, clients
+//! and the load generator share it, and it is the only module that uses `rustls`.
 //!
-//! Both ends show a certificate, except that a node also lets in who has none: probes cannot show one. Whom a
-//! certificate names is told by [`Tls::peer`]; what that one may do is decided elsewhere.
+//! Both sides present a certificate. A node also completes the handshake with a client that has none, because
+//! health probes cannot present one. [`Tls::peer`] returns the peer's certificate; permissions are checked
+//! elsewhere.
 
 mod certificate;
 mod chain;
@@ -31,31 +32,29 @@ pub use self::records::MAX_RECORD_BYTES;
 use self::records::Records;
 pub use self::revoked::Revoked;
 
-/// The first byte of a stream that speaks TLS: the type of a record with a part of a handshake.
+/// The first byte of every TLS connection: the content type of a handshake record.
 pub const FIRST_BYTE: u8 = 0x16;
-/// Every node's certificate has this DNS name, whatever its address: addresses change, and are not who a node is.
+/// The DNS name in every node's certificate. Addresses can change, so they are not used to identify nodes.
 pub const NODE_NAME: &str = "node.kvstore";
-/// The protocol that nodes name when they dial each other.
+/// The ALPN protocol name that a node sends when it connects to another node.
 const NODE_PROTOCOL: &[u8] = b"kvstore-node";
 
-/// Why a connection cannot go on.
+/// A fatal error on a TLS connection.
 #[derive(Clone, Debug, PartialEq, Error)]
 pub enum TlsError {
-    /// The other end's certificate is not accepted. Whoever made it, or keeps the clocks, can act on it.
+    /// This side rejected the peer's certificate. The message says why.
     #[error("{0}")]
     Certificate(String),
-    /// The other end does not accept this one's.
+    /// The peer sent a fatal alert, usually because it rejected the local certificate.
     #[error("{0}")]
     Rejected(String),
-    /// What arrives is no TLS.
-    #[error(
-        "it does not speak TLS there: start the node with --tls, or use neither --tls nor KVSTORE_TLS here"
-    )]
+    /// The peer sent data that is not TLS.
+    #[error("the peer does not use TLS: start the node with --tls, or connect without --tls and KVSTORE_TLS")]
     Plain,
-    /// There is no version or cipher that both ends know.
-    #[error("the other end must speak TLS 1.3, with X25519 or P-256 ({0:?})")]
+    /// The two sides have no TLS version, cipher suite or key exchange in common.
+    #[error("the peer must support TLS 1.3 with X25519 or P-256 ({0:?})")]
     Incompatible(rustls::PeerIncompatible),
-    /// The rules of TLS are broken.
+    /// The peer violated the TLS protocol.
     #[error("TLS failed: {0}")]
     Protocol(rustls::Error),
 }
@@ -63,7 +62,7 @@ pub enum TlsError {
 impl From<rustls::Error> for TlsError {
     fn from(error: rustls::Error) -> Self {
         match error {
-            rustls::Error::AlertReceived(alert) => Self::Rejected(in_words(alert).to_owned()),
+            rustls::Error::AlertReceived(alert) => Self::Rejected(describe_alert(alert).to_owned()),
             rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => Self::Plain,
             rustls::Error::InvalidCertificate(error) => Self::Certificate(verifier::take_reason(&error)),
             rustls::Error::PeerIncompatible(why) => Self::Incompatible(why),
@@ -72,51 +71,56 @@ impl From<rustls::Error> for TlsError {
     }
 }
 
-/// Whom every dial expects.
+/// Returns the server name that every outgoing connection expects.
 fn node_name() -> ServerName<'static> {
-    ServerName::try_from(NODE_NAME).expect("a valid name")
+    ServerName::try_from(NODE_NAME).expect("NODE_NAME is a valid DNS name")
 }
 
-/// What the other end says in one byte, and what to do about it.
-fn in_words(alert: AlertDescription) -> &'static str {
+/// Returns a message that explains a TLS alert from the peer and what to do about it.
+fn describe_alert(alert: AlertDescription) -> &'static str {
     match alert {
         AlertDescription::CertificateExpired => {
-            "it says that a certificate has expired, or is not valid yet by its clock"
+            "the peer reports that a certificate has expired or is not valid yet"
         }
         AlertDescription::UnknownCA => {
-            "it does not know the authority that signed this certificate: take one that was made for this cluster"
+            "the peer does not trust the CA that signed this certificate: use a certificate for this \
+             cluster"
         }
         AlertDescription::DecryptError => {
-            "it does not know the authority that signed this certificate, or the way in which it was signed, or the \
-             private key does not match: its log says which"
+            "the peer does not trust the CA or signature algorithm of this certificate, or the \
+             private key does not match: see the peer's log"
         }
         AlertDescription::UnsupportedCertificate => {
-            "it takes this certificate for no such purpose: whoever dials needs clientAuth in its extended key usage, and \
-             whoever is dialled must be a node"
+            "the peer does not accept this certificate for this purpose: a client needs clientAuth \
+             in its extended key usage, and a server needs a node certificate"
         }
-        AlertDescription::CertificateRevoked => "it says that this certificate was revoked: ask for another",
-        AlertDescription::CertificateRequired => "it wants a certificate: give one with --tls FILE",
-        AlertDescription::AccessDenied => "it belongs to another cluster than this certificate",
+        AlertDescription::CertificateRevoked => {
+            "the peer reports that this certificate was revoked: request a new one"
+        }
+        AlertDescription::CertificateRequired => "the peer requires a certificate: pass one with --tls FILE",
+        AlertDescription::AccessDenied => "the peer belongs to another cluster than this certificate",
         AlertDescription::BadCertificate | AlertDescription::CertificateUnknown => {
-            "it does not accept this certificate: its log says why"
+            "the peer does not accept this certificate: see the peer's log for the reason"
         }
         AlertDescription::ProtocolVersion | AlertDescription::HandshakeFailure => {
-            "it has no version of TLS or no cipher in common with this end: TLS 1.3 is needed"
+            "the peer has no TLS version or cipher in common with this side: TLS 1.3 is required"
         }
-        _ => "it has ended the connection",
+        _ => "the peer closed the connection with a TLS alert",
     }
 }
 
-/// What the local end presents. An alert is a single byte, so the details of an error must come from here.
+/// The local certificate chain, kept to explain a peer's alert. An alert is a single byte and carries no
+/// details.
 #[derive(Debug)]
 struct Local {
     chain: Arc<Chain>,
-    /// Why newer files are not in use, if they are not.
+    /// Why the credential files could not be reloaded, if that failed.
     reload_error: Option<Arc<str>>,
 }
 
 impl Local {
-    /// Returns which local certificate `alert` is about, or `None` if it is not about a certificate.
+    /// Explains `alert` and names the local certificate that it is about. Returns `None` if it is not about a
+    /// certificate.
     fn explain(&self, alert: AlertDescription) -> Option<String> {
         let leaf = self.chain.leaf();
         let details = match alert {
@@ -130,35 +134,36 @@ impl Local {
             | AlertDescription::AccessDenied
             | AlertDescription::BadCertificate
             | AlertDescription::CertificateUnknown => {
-                format!("this is {leaf}, serial {}, issued by {:?}", leaf.serial, leaf.issuer)
+                format!("presented {leaf}, serial {}, issued by {:?}", leaf.serial, leaf.issuer)
             }
             _ => return None,
         };
         let reload = self.reload_error.as_ref().map(|error| format!("; {error}")).unwrap_or_default();
-        Some(format!("{} ({details}){reload}", in_words(alert)))
+        Some(format!("{} ({details}){reload}", describe_alert(alert)))
     }
 }
 
-/// One end of a connection.
+/// The TLS state of one side of a connection.
 #[derive(Debug)]
 pub struct Tls {
     state: HandshakeState,
-    /// Whose certificate the other end has shown, once the handshake is over.
+    /// The peer's certificate, available once the handshake is complete.
     peer: Option<Result<Certificate, CertificateError>>,
     has_ended: bool,
-    says_it_is_a_node: bool,
+    claims_to_be_node: bool,
     records: Records,
     local: Option<Local>,
 }
 
 enum HandshakeState {
-    /// Whoever has dialled says hello. To read that takes no arithmetic.
+    /// Waiting for the client's hello. Parsing it needs no cryptography.
     Greeting(Acceptor, Arc<ServerConfig>),
-    /// It has said hello, and perhaps more: see [`Tls::respond`].
+    /// The client's hello has arrived and waits for [`Tls::respond`]. The buffer holds any bytes that
+    /// followed it.
     Greeted(Box<Accepted>, Arc<ServerConfig>, Vec<u8>),
-    /// The handshake goes on, or is over.
+    /// The handshake is in progress or complete.
     Open(Connection),
-    /// There is only a reason left to send.
+    /// The connection has failed. The buffer holds the alert that remains to be sent.
     Failed(Vec<u8>),
 }
 
@@ -168,7 +173,7 @@ impl Tls {
             state,
             peer: None,
             has_ended: false,
-            says_it_is_a_node: false,
+            claims_to_be_node: false,
             records: Records::default(),
             local: None,
         }
@@ -178,7 +183,7 @@ impl Tls {
         Self { local: Some(local), ..self }
     }
 
-    /// Converts an error of `rustls`, naming the local certificate if the other end has rejected it.
+    /// Converts a `rustls` error, and names the local certificate if the peer rejected it.
     fn explain(&self, error: rustls::Error) -> TlsError {
         let explained = match (&error, &self.local) {
             (rustls::Error::AlertReceived(alert), Some(local)) => local.explain(*alert),
@@ -190,7 +195,7 @@ impl Tls {
     fn dial(config: &Arc<ClientConfig>, protocols: Vec<Vec<u8>>) -> Self {
         let connection = ClientConnection::new_with_alpn(config.clone(), node_name(), protocols);
         Self::new(HandshakeState::open(
-            connection.expect("a configuration that was checked when it was made").into(),
+            connection.expect("the configuration was validated when it was built").into(),
         ))
     }
 
@@ -198,10 +203,11 @@ impl Tls {
         Self::new(HandshakeState::Greeting(Acceptor::default(), config.clone()))
     }
 
-    /// Takes in all of `cipher`, and appends what it says to `plain`. Nothing that can be read is left inside.
+    /// Decrypts all of `cipher` and appends the plaintext to `plain`. No readable plaintext stays buffered.
     ///
     /// # Errors
-    /// The connection cannot go on. [`Tls::has_output`] may still have the reason for the other end.
+    /// Any error is fatal to the connection. If [`Tls::has_output`] is true afterwards, an alert remains to
+    /// be sent to the peer.
     pub fn open(&mut self, mut cipher: &[u8], plain: &mut BytesMut) -> Result<(), TlsError> {
         while !cipher.is_empty() && !self.has_ended {
             match &mut self.state {
@@ -223,7 +229,7 @@ impl Tls {
                         Ok(None) => {}
                         Ok(Some(accepted)) => {
                             let protocols = accepted.client_hello().alpn();
-                            self.says_it_is_a_node =
+                            self.claims_to_be_node =
                                 protocols.is_some_and(|mut names| names.any(|name| name == NODE_PROTOCOL));
                             self.state =
                                 HandshakeState::Greeted(Box::new(accepted), config.clone(), Vec::new());
@@ -250,7 +256,7 @@ impl Tls {
         if let HandshakeState::Open(connection) = &mut self.state
             && self.records.arrived == 0
         {
-            // Only when it reads does rustls give back the room that a large record took.
+            // An empty read makes rustls shrink the buffer that it grew for a large record.
             let _ = connection.read_tls(&mut io::empty());
         }
         if let HandshakeState::Open(connection) = &self.state
@@ -263,10 +269,10 @@ impl Tls {
         Ok(())
     }
 
-    /// Answers the hello of whoever has dialled, if all of it is there.
+    /// Responds to the client's hello if it has fully arrived, and otherwise does nothing.
     ///
     /// # Errors
-    /// As [`Tls::open`].
+    /// See [`Tls::open`].
     pub fn respond(&mut self, plain: &mut BytesMut) -> Result<(), TlsError> {
         match std::mem::replace(&mut self.state, HandshakeState::Failed(Vec::new())) {
             HandshakeState::Greeted(accepted, config, early) => match accepted.into_connection(config) {
@@ -286,19 +292,20 @@ impl Tls {
     fn fail(&mut self, error: rustls::Error, alert: Option<AcceptedAlert>) -> TlsError {
         let mut output = Vec::new();
         if let Some(mut alert) = alert {
-            alert.write_all(&mut output).expect("memory takes all");
+            alert.write_all(&mut output).expect("writing to memory cannot fail");
         }
         self.state = HandshakeState::Failed(output);
         error.into()
     }
 
-    /// Whether the other end's hello waits for [`Tls::respond`].
+    /// Returns whether the client's hello has arrived and is waiting for [`Tls::respond`].
     #[must_use]
     pub fn is_greeted(&self) -> bool {
         matches!(self.state, HandshakeState::Greeted(..))
     }
 
-    /// Whether the next step of a handshake that the other end has begun takes arithmetic, and so a part of a millisecond.
+    /// Returns whether the next step of an incoming handshake needs public-key cryptography, which takes a
+    /// fraction of a millisecond.
     #[must_use]
     pub fn is_costly(&self) -> bool {
         match &self.state {
@@ -308,27 +315,27 @@ impl Tls {
         }
     }
 
-    /// Whether the other end's hello has said that it comes from a node. Anybody can say so.
+    /// Returns whether the peer claimed to be a node in its hello. The claim is not authenticated.
     #[must_use]
-    pub fn says_it_is_a_node(&self) -> bool {
-        self.says_it_is_a_node
+    pub fn claims_to_be_node(&self) -> bool {
+        self.claims_to_be_node
     }
 
-    /// Appends `plain` to `cipher` as records, behind what the handshake and the like have to send.
+    /// Encrypts `plain` and appends the records to `cipher`, after any pending handshake messages or alerts.
     pub fn seal(&mut self, plain: &[u8], cipher: &mut impl Write) {
         match &mut self.state {
             HandshakeState::Open(connection) => {
-                connection.writer().write_all(plain).expect("there is no limit");
+                connection.writer().write_all(plain).expect("the connection has no buffer limit");
                 write(connection, cipher);
             }
             HandshakeState::Failed(alert) => {
-                cipher.write_all(&std::mem::take(alert)).expect("memory takes all")
+                cipher.write_all(&std::mem::take(alert)).expect("writing to memory cannot fail")
             }
             HandshakeState::Greeting(..) | HandshakeState::Greeted(..) => {}
         }
     }
 
-    /// Whether something must leave although there is no plaintext to seal.
+    /// Returns whether handshake messages or alerts are waiting to be sent. [`Tls::seal`] writes them.
     #[must_use]
     pub fn has_output(&self) -> bool {
         match &self.state {
@@ -338,39 +345,41 @@ impl Tls {
         }
     }
 
-    /// Whether plaintext may be sealed: not before the handshake is over.
+    /// Returns whether plaintext can be encrypted: the handshake is complete and the connection has not
+    /// failed.
     #[must_use]
     pub fn may_seal(&self) -> bool {
         matches!(&self.state, HandshakeState::Open(connection) if !connection.is_handshaking())
     }
 
-    /// How many bytes there are of a record whose rest is still to come: nobody can read them before.
+    /// Returns how many bytes of an incomplete record are buffered. They cannot be decrypted until the rest
+    /// arrives.
     #[must_use]
     pub fn arriving(&self) -> usize {
         self.records.arrived
     }
 
-    /// What it took to open all that has arrived, as so many bytes in large records: small ones take longer than their
-    /// bytes tell.
+    /// Returns the total cost of decrypting the records received, in bytes. Small records count as more than
+    /// their size, because each record has a fixed overhead.
     #[must_use]
     pub fn work(&self) -> usize {
         self.records.work
     }
 
-    /// Whether the other end has said that nothing follows.
+    /// Returns whether the peer has sent `close_notify`, which means that no more data follows.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.has_ended
     }
 
-    /// Says that nothing follows.
+    /// Queues a `close_notify` alert, which signals to the peer that no more data follows.
     pub fn end(&mut self) {
         if let HandshakeState::Open(connection) = &mut self.state {
             connection.send_close_notify();
         }
     }
 
-    /// The certificate that the other end has shown, if it has, once the handshake is over.
+    /// Returns the peer's certificate, or `None` if the handshake is incomplete or the peer presented none.
     #[must_use]
     pub fn peer(&self) -> Option<&Result<Certificate, CertificateError>> {
         self.peer.as_ref()
@@ -390,12 +399,13 @@ impl fmt::Debug for HandshakeState {
 
 impl HandshakeState {
     fn open(mut connection: Connection) -> Self {
-        connection.set_buffer_limit(None); // it holds nothing for longer than a call
+        connection.set_buffer_limit(None); // the buffers are drained within each call
         Self::Open(connection)
     }
 }
 
-/// Takes in a record or a part of one, and takes out all that can be read, also what came before an error.
+/// Feeds a whole or partial record to `connection` and appends all available plaintext to `plain`, even if an
+/// error follows it.
 fn open(
     connection: &mut Connection,
     mut record: &[u8],
@@ -414,14 +424,14 @@ fn open(
     result
 }
 
-/// Takes out all that has to leave.
+/// Writes all pending TLS output of `connection` to `cipher`.
 fn write(connection: &mut Connection, cipher: &mut impl Write) {
     while connection.wants_write() {
-        connection.write_tls(cipher).expect("memory takes all");
+        connection.write_tls(cipher).expect("writing to memory cannot fail");
     }
 }
 
-/// A message of a handshake is longer than any.
+/// Converts the I/O error that `rustls` returns for a handshake message that exceeds its size limit.
 fn oversized_handshake(error: io::Error) -> (rustls::Error, Option<AcceptedAlert>) {
     (rustls::Error::General(error.to_string()), None)
 }

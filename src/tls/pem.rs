@@ -77,7 +77,7 @@ fn check_comment(line: &str) -> Result<(), &'static str> {
 }
 
 impl Blocks {
-    /// Adds the block whose label starts `text`, and returns the text after the block.
+    /// Parses and adds one block. `text` starts at the block's label. Returns the text after the block.
     fn read_block<'a>(&mut self, text: &'a str) -> Result<&'a str, String> {
         let incomplete = || "the PEM block has no matching END line. Copy the file again".to_owned();
         let (label, rest) = text.split_once(DASHES).ok_or_else(incomplete)?;

@@ -1,35 +1,37 @@
-//! Where the records of a stream begin and end, and what it takes to open them. rustls does not tell, and no budget in bytes
-//! would know: a key can be changed by 27 bytes, and that takes as long as to open 4 KiB.
+//! Tracks TLS record boundaries and estimates the cost of decrypting each record, neither of which rustls
+//! exposes.
+//!
+//! Counting bytes alone would underestimate the cost: a 27-byte key update takes as long as decrypting 4 KiB.
 
 use rustls::{Error, PeerMisbehaved};
 
 const HEADER_BYTES: usize = 5;
-/// The longest record.
+/// The maximum size of a TLS record, including its header.
 pub const MAX_RECORD_BYTES: usize = HEADER_BYTES + (16 << 10) + 256;
-/// The least that a record counts as, in bytes.
+/// The minimum cost of a record, in bytes.
 const LEAST_WORK: usize = 512;
-/// What one counts as that says nothing: it changes keys.
+/// The extra cost, in bytes, of a record without plaintext, such as a key update.
 const EMPTY_RECORD_WORK: usize = 4 << 10;
-/// How much may come that says nothing, in bytes; for plaintext as much more may. Honest ends change their keys once in
-/// millions of records.
+/// The allowance, in bytes, for records without plaintext. Each plaintext byte received restores one byte of
+/// it. A well-behaved peer updates its keys only once in millions of records.
 const MAX_EMPTY_BYTES: usize = 4 << 10;
-/// The least that a record counts as there.
+/// The minimum that a record without plaintext counts towards `MAX_EMPTY_BYTES`.
 const MIN_EMPTY_BYTES: usize = 1 << 10;
 
-/// The records that arrive at one end.
+/// Splits the incoming bytes of a connection into TLS records and estimates the cost of decrypting them.
 #[derive(Debug, Default)]
 pub(super) struct Records {
-    /// Of the one that is arriving, as far as it has come.
+    /// The header of the current record, which may be incomplete.
     header: [u8; HEADER_BYTES],
-    /// How much of it has come.
+    /// The number of bytes received of the current record.
     pub(super) arrived: usize,
-    /// What all before it took, as so many bytes in large records.
+    /// The total cost of all complete records, in bytes.
     pub(super) work: usize,
     empty_bytes: usize,
 }
 
 impl Records {
-    /// Takes off what belongs to the record that is arriving.
+    /// Removes and returns the prefix of `bytes` that belongs to the current record.
     pub(super) fn next<'a>(&mut self, bytes: &mut &'a [u8]) -> &'a [u8] {
         for (place, byte) in self.header.iter_mut().skip(self.arrived).zip(*bytes) {
             *place = *byte;
@@ -51,10 +53,11 @@ impl Records {
         HEADER_BYTES + usize::from(u16::from_be_bytes([high, low]))
     }
 
-    /// What was taken off last is opened: how much plaintext it held, unless the handshake goes on.
+    /// Accounts for the bytes last returned by `next`, after decryption. `said` is the amount of plaintext
+    /// that they produced, or `None` during the handshake.
     ///
     /// # Errors
-    /// Too much has come that says nothing.
+    /// Fails if the peer has sent too many records without plaintext.
     pub(super) fn on_opened(&mut self, said: Option<usize>) -> Result<(), Error> {
         match said.filter(|_| self.arrived == 0) {
             Some(0) => {

@@ -20,7 +20,7 @@ pub(super) fn explain(
     revoked_cas: &[ChainCertificate],
 ) -> String {
     let Ok(leaf) = ChainCertificate::read(leaf) else {
-        return "the certificate of the other end is not valid X.509: replace it".to_owned();
+        return "the peer's certificate is not valid X.509: replace it".to_owned();
     };
     let mut chain = vec![leaf.clone()];
     chain.extend(intermediates.iter().take(MAX_EXAMINED).filter_map(|der| ChainCertificate::read(der).ok()));
@@ -87,7 +87,8 @@ fn lacks_usage(certificate: &ChainCertificate, required: &ExtendedKeyPurpose) ->
     })
 }
 
-/// `algorithm_id` is DER: the tag and length of an object identifier, its bytes, and optional parameters.
+/// Returns whether `certificate` is signed with the given algorithm. `algorithm_id` is DER: the tag and
+/// length of an object identifier, its bytes, and optional parameters.
 fn is_signed_with(certificate: &ChainCertificate, algorithm_id: &[u8]) -> bool {
     let oid = algorithm_id.get(2..).unwrap_or_default();
     parse(&certificate.der)
@@ -104,7 +105,7 @@ fn limits_path_length(certificate: &ChainCertificate) -> bool {
     })
 }
 
-/// Returns the rest of a sentence whose subject is `culprit`.
+/// Returns why `culprit` was rejected, worded to follow the certificate's name in a message.
 fn reason(error: &CertificateError, culprit: &ChainCertificate, revoked_cas: &[ChainCertificate]) -> String {
     let issuer = &culprit.issuer;
     let revoked_issuer = revoked_cas.iter().find(|ca| ca.subject == *issuer);
@@ -117,7 +118,7 @@ fn reason(error: &CertificateError, culprit: &ChainCertificate, revoked_cas: &[C
             format!("was issued by {ca}, which was revoked: get a certificate from another CA")
         }
         CertificateError::UnknownIssuer | CertificateError::BadSignature => format!(
-            "was signed by an authority that is not known here ({issuer:?}): use a certificate for this cluster, \
+            "was signed by an untrusted CA ({issuer:?}): use a certificate for this cluster, \
              together with its intermediate CAs"
         ),
         CertificateError::InvalidPurposeContext { required: ExtendedKeyPurpose::ClientAuth, .. } => {
@@ -127,17 +128,18 @@ fn reason(error: &CertificateError, culprit: &ChainCertificate, revoked_cas: &[C
         | CertificateError::NotValidForNameContext { .. }
         | CertificateError::InvalidPurpose
         | CertificateError::InvalidPurposeContext { .. } => match (&culprit.owner, error) {
-            (Some(Principal::User { .. }), _) => "is a user's, and was shown where a node is expected".to_owned(),
+            (Some(Principal::User { .. }), _) => "is a user certificate, but a node certificate is required".to_owned(),
             (_, CertificateError::InvalidPurposeContext { .. }) => {
                 "cannot be used by a node: its extended key usage lacks serverAuth".to_owned()
             }
             _ => format!("lacks the DNS name {NODE_NAME}"),
         },
-        CertificateError::Revoked => "was revoked: it needs another one".to_owned(),
+        CertificateError::Revoked => "was revoked: replace it with a new one".to_owned(),
         // Only the check of the cluster name returns this error.
         CertificateError::ApplicationVerificationFailure if let Ok(read) = Certificate::read(&culprit.der) => {
             let cluster = read.identity.cluster();
-            format!("is one of another cluster, {cluster:?}: give its address and --tls FILE for the same one")
+            format!("is for another cluster, {cluster:?}: check that the address and --tls FILE are for the \
+                 same cluster")
         }
         #[expect(deprecated)] // `rustls` can still return it
         CertificateError::UnsupportedSignatureAlgorithm
@@ -153,7 +155,7 @@ fn reason(error: &CertificateError, culprit: &ChainCertificate, revoked_cas: &[C
             "PathLenConstraintViolated" => "has more CAs below it than its path length constraint allows",
             "NameConstraintViolation" => "has names that the name constraints of its CA forbid",
             "UnsupportedCertVersion" => "is not X.509 version 3: issue it again, with extensions",
-            "UnsupportedCriticalExtension" => "has an unsupported critical extension: issue it again without",
+            "UnsupportedCriticalExtension" => "has an unsupported critical extension: issue it again without that extension",
             cause => return format!("is rejected: {cause}"),
         }
         .to_owned(),

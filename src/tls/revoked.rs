@@ -1,4 +1,4 @@
-//! Certificates that are valid no more, though their time is not over.
+//! The revocation list: certificates that must be rejected even though they have not expired.
 
 use std::collections::BTreeSet;
 
@@ -9,20 +9,22 @@ use super::CredentialError;
 pub struct Revoked(BTreeSet<String>);
 
 impl Revoked {
-    /// The name of their file, beside that of a node's credential.
+    /// The name of the revocation list file, which is in the same directory as the credential.
     pub const FILE: &str = "revoked";
-    /// The most that are read.
+    /// The maximum number of serial numbers in a list.
     pub const MAX: usize = 4096;
 
-    /// Reads one serial number per line, in hexadecimal, also as `openssl x509 -serial` writes it. A name may follow it,
-    /// and `#` starts a comment.
+    /// Parses a list with one hexadecimal serial number per line. The output of `openssl x509 -serial` is
+    /// accepted too. A name may follow the number, and `#` starts a comment.
     ///
     /// # Errors
-    /// A line has no serial number or seems to have two, the list is too long, or its last line has no newline.
+    /// A line has no serial number or seems to have two, the list is too long, or its last line has no
+    /// newline.
     pub fn parse(text: &str) -> Result<Self, CredentialError> {
         if !text.ends_with('\n') {
-            // A full disk, or a copy that was interrupted.
-            let why = "it was cut short, as its last line has no end: copy it anew, or remove it if nobody was revoked";
+            // The file was probably truncated by a full disk or an interrupted copy.
+            let why = "the file seems truncated, as it does not end with a newline; copy it again, or remove \
+                 it if no certificate is revoked";
             return Err(CredentialError::Revoked(why.to_owned()));
         }
         let serials = (1..).zip(text.lines()).filter_map(|(number, line)| {
@@ -33,9 +35,10 @@ impl Revoked {
         let serials = serials.collect::<Result<BTreeSet<String>, _>>()?;
         match serials.len() {
             ..=Self::MAX => Ok(Self(serials)),
-            many => {
-                Err(CredentialError::Revoked(format!("it has {many} lines, {} at most are read", Self::MAX)))
-            }
+            many => Err(CredentialError::Revoked(format!(
+                "it has {many} serial numbers, but the limit is {}",
+                Self::MAX
+            ))),
         }
     }
 
@@ -45,7 +48,7 @@ impl Revoked {
         if hides_serial(name) { format!("{serial} # {name}") } else { format!("{serial} {name}") }
     }
 
-    /// Whether a certificate has one of them.
+    /// Returns whether the certificate with this hexadecimal serial number is revoked.
     #[must_use]
     pub fn has(&self, serial: &str) -> bool {
         !self.0.is_empty() && self.0.contains(&plain(serial))
@@ -88,7 +91,7 @@ fn hides_serial(text: &str) -> bool {
         || text.replace(':', "").split(|c: char| !c.is_ascii_hexdigit()).any(|run| run.len() >= DIGITS)
 }
 
-/// Programs write the same number in several ways.
+/// Normalizes a serial number, because tools differ in their use of colons, leading zeros and letter case.
 fn plain(serial: &str) -> String {
     serial.replace(':', "").trim_start_matches('0').to_ascii_lowercase()
 }
@@ -98,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn serial_is_found_however_it_is_written_and_a_list_that_cannot_be_read_is_refused() {
+    fn serials_match_in_any_notation_and_invalid_lists_are_rejected() {
         let revoked = Revoked::parse("4fa2 alice\n\n00:AB:01\nserial=4A05\n").unwrap();
         assert!(
             revoked.has("4fa2")

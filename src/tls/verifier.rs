@@ -28,7 +28,7 @@ thread_local! {
 
 /// Returns why the certificate that caused `error` was rejected, and what to do about it.
 pub(super) fn take_reason(error: &CertificateError) -> String {
-    REJECTION.take().unwrap_or_else(|| format!("the certificate of the other end is rejected: {error}"))
+    REJECTION.take().unwrap_or_else(|| format!("the peer's certificate was rejected: {error}"))
 }
 
 /// Records the explanation for [`take_reason`] if `result` rejects a certificate.
@@ -42,20 +42,21 @@ fn record<T>(
     result
 }
 
-/// Remembers whose certificate an inner verifier refuses. All else is handed on to that one; rustls has a trait for each
-/// end, so that is written twice.
+/// Wraps a `rustls` verifier and records why it rejects a certificate. `rustls` has separate traits for
+/// verifying clients and servers, so there are two similar implementations.
 #[derive(Debug)]
 struct RecordingVerifier<V: ?Sized> {
     inner: Arc<V>,
-    /// What is asked besides.
+    /// The kvstore rules that are checked in addition to those of `inner`.
     rules: Arc<PolicyVerifier>,
 }
 
-/// What rustls does not know of those who are dialled. Those who come in are held to the same, but later, where there is room to
-/// tell them why.
+/// The kvstore rules for a server's certificate: it must belong to a node of this cluster and must not be
+/// revoked. Incoming connections are checked after the handshake instead, when the node can send a detailed
+/// rejection.
 #[derive(Debug)]
 pub(super) struct PolicyVerifier {
-    /// The only one whose nodes are talked to: its authority may serve others, too.
+    /// The cluster that the server must belong to. One CA may sign certificates for several clusters.
     pub(super) cluster: String,
     pub(super) revoked: Arc<Revoked>,
     /// The CAs that would be trusted if they were not revoked.
@@ -74,7 +75,8 @@ impl PolicyVerifier {
     }
 }
 
-/// Checks a certificate, and remembers it if it is refused.
+/// Checks the presented intermediate CAs, runs the `inner` verification, and records the reason for any
+/// rejection.
 fn check<'a, T>(
     certificate: &CertificateDer<'_>,
     shown: &'a [CertificateDer<'a>],
@@ -90,8 +92,8 @@ fn rejection(error: super::CertificateError) -> CertificateError {
     CertificateError::Other(OtherError(Arc::new(error)))
 }
 
-/// Looks at a node's own certificate, with those of authorities that are shown behind it, as others will who believe these:
-/// when it dials, and when it is dialled. The check is for the time `at`, in seconds since 1970, because the clock may be wrong.
+/// Verifies a node's local chain, both as a client and as a server, as a peer with the `trusted` CAs would.
+/// The check uses the time `at`, in seconds since 1970, because the local clock may be wrong.
 pub(super) fn check_local(
     at: i64,
     shown: &[CertificateDer<'_>],
@@ -107,7 +109,7 @@ pub(super) fn check_local(
     nodes.build().map_err(unfit)?.verify_server_cert(local, between, &node_name(), &[], now).map(drop)
 }
 
-/// Who is dialled must be a node.
+/// Returns the verifier for outgoing connections, which requires the server to be a node of this cluster.
 pub(super) fn of_nodes(
     trusted: Arc<RootCertStore>,
     rules: Arc<PolicyVerifier>,
@@ -117,7 +119,8 @@ pub(super) fn of_nodes(
     Ok(Arc::new(RecordingVerifier { inner: verifier, rules }))
 }
 
-/// Who comes in may have no certificate at all; what that one may see is decided elsewhere.
+/// Returns the verifier for incoming connections. It allows clients without a certificate; the server
+/// restricts their access later.
 pub(super) fn of_clients(
     trusted: Arc<RootCertStore>,
     rules: Arc<PolicyVerifier>,

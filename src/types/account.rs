@@ -1,9 +1,9 @@
-//! Accounts: who is charged for the use of a shared limit, and how much of it each identity may take.
+//! Accounts, which share each limit fairly among the authenticated identities.
 //!
-//! One rule covers every limit: an identity may hold at most [`HELD_PER_FREE`] times what it leaves free. An identity
-//! that is alone therefore gets 15/16 of a limit, and the largest holder is always the first to be rejected. The rule
-//! needs no configuration and no list of identities. Switches share packet buffers in the same way (Choudhury and
-//! Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches", 1998).
+//! One rule covers every limit: an identity may hold at most [`HELD_PER_FREE`] times what it leaves free. An
+//! identity that is alone therefore gets 15/16 of a limit, and the largest holder is always the first to be
+//! rejected. The rule needs no configuration and no list of identities. Switches share packet buffers in the
+//! same way (Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches", 1998).
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,8 @@ const HELD_PER_FREE: u64 = 15;
 pub struct Account(pub u64);
 
 impl Account {
-    /// All plain-text clients. They have every permission and cannot be told apart, so they may use a whole limit.
+    /// The account shared by all plain-text clients. They have every permission and are indistinguishable, so
+    /// they may use a whole limit.
     pub const ANONYMOUS: Self = Self(0);
 
     /// Returns the account of a client with this certificate, or [`Account::ANONYMOUS`] without one.
@@ -78,13 +79,13 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Returns what all accounts hold together.
+    /// Returns the total amount held by all accounts.
     #[must_use]
     pub fn total(&self) -> usize {
         self.total
     }
 
-    /// Returns what an authenticated account holds.
+    /// Returns the amount held by an authenticated account.
     #[must_use]
     pub fn held_by(&self, account: Account) -> usize {
         self.by_account.get(&account).copied().unwrap_or(0)
@@ -130,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn each_identity_leaves_a_sixteenth_of_what_it_finds_free() {
+    fn each_identity_leaves_a_sixteenth_of_the_free_capacity() {
         let mut usage = Usage::default();
         let taken = [1, 2, 3, 4, 5].map(|account| fill(&mut usage, Account(account), 4096));
         assert_eq!(taken, [3840, 240, 15, 1, 0]);

@@ -1,8 +1,8 @@
-//! Who is at the other end of an encrypted connection, and what they may do: the name in their certificate.
+//! The identity and permissions of a TLS peer, as stated in its certificate.
 //!
-//! A certificate has one such name, as a URI: `kvstore://prod/node/2`, or
-//! `kvstore://prod/user/alice?can=write:app/,read:conf/`. Rights stand in the certificate and not in the store, so
-//! they hold without a leader, and before there is a cluster.
+//! A certificate contains one identity URI, such as `kvstore://prod/node/2` or
+//! `kvstore://prod/user/alice?can=write:app/,read:conf/`. Permissions are in the certificate rather than in
+//! the store, so they can be checked without a leader, and before the cluster exists.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -12,28 +12,28 @@ use thiserror::Error;
 
 use super::NodeId;
 
-/// What each of our names begins with.
+/// The prefix of every identity URI.
 const SCHEME: &str = "kvstore://";
 
-/// A node or a person, of one cluster.
+/// A node or user of a named cluster.
 ///
-/// Each can be written as a name that is read back as the same: both have passed the same checks.
+/// Construction and parsing apply the same checks, so every value can be formatted as a URI and parsed back.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     cluster: String,
     who: Principal,
 }
 
-/// Whose certificate it is.
+/// The holder of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Principal {
-    /// A node. It may do everything: its key lies beside the data.
+    /// A node. It has every permission, because its private key is stored next to the data anyway.
     Node(NodeId),
-    /// A person, or a program that uses the store.
+    /// A person or application that uses the store.
     User {
-        /// Unique within the cluster, as far as its authority takes care.
+        /// The user name. Keeping it unique within the cluster is the CA's responsibility.
         name: String,
-        /// What it may do, beyond [`Permission::Observe`], which everybody has.
+        /// The permissions granted in addition to [`Permission::Observe`], which every user has.
         permissions: Vec<Permission<'static>>,
     },
 }
@@ -47,60 +47,66 @@ impl fmt::Display for Principal {
     }
 }
 
-/// Something that one may do, and what a request needs. Each has those above it, as far as the prefix goes.
+/// A permission that a user has or that a request needs. Each variant includes the earlier ones, within its
+/// key prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Permission<'a> {
-    /// See how the cluster is: no key and no value.
+    /// Allows viewing the cluster's status, but no keys or values.
     Observe,
-    /// Read what begins with this prefix.
+    /// Allows reading the keys that start with this prefix.
     Read(Cow<'a, [u8]>),
-    /// Write what begins with this prefix.
+    /// Allows reading and writing the keys that start with this prefix.
     Write(Cow<'a, [u8]>),
-    /// Everything, also backups, and who belongs to the cluster.
+    /// Allows everything, including backups and membership changes.
     Admin,
 }
 
-/// Why a name is refused. Whoever made the certificate can act on it.
+/// The reason why an identity is invalid. The messages are meant for the issuer of the certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum IdentityError {
-    /// It is of another kind.
+    /// The text is not a kvstore identity URI.
     #[error(
-        "{0:?} is not of the form kvstore://CLUSTER/node/ID or kvstore://CLUSTER/user/NAME?can=RIGHT,RIGHT"
+        "{0:?} is not of the form kvstore://CLUSTER/node/ID or kvstore://CLUSTER/user/NAME?can=PERMISSION,..."
     )]
     Form(String),
-    /// No name for a cluster.
-    #[error("{0:?} cannot name a cluster: take 1 to 63 lower-case letters, digits and hyphens")]
+    /// The cluster name is invalid.
+    #[error("{0:?} is not a valid cluster name: use 1 to 63 lower-case letters, digits and hyphens")]
     Cluster(String),
-    /// No name for a user.
-    #[error("{0:?} cannot name a user: take 1 to 64 letters, digits and . _ - @, a letter or digit first")]
-    User(String),
-    /// No node has this id.
-    #[error("{0:?} is no node's id: take 1 or more")]
-    Node(String),
-    /// No right.
+    /// The user name is invalid.
     #[error(
-        "{0:?} is no right: take observe, read, write or admin; read:PREFIX and write:PREFIX hold for keys that begin \
-         so, where anything but letters, digits and - . _ ~ / : @ is written as %HH"
+        "{0:?} is not a valid user name: use 1 to 64 letters, digits and . _ - @, starting with a letter \
+         or digit"
+    )]
+    User(String),
+    /// The node id is not a positive integer in canonical form.
+    #[error("{0:?} is not a valid node id: use an integer of 1 or more")]
+    Node(String),
+    /// A permission is unknown or has an invalid prefix.
+    #[error(
+        "{0:?} is not a valid permission: use observe, read, write, admin, read:PREFIX or \
+         write:PREFIX. In a prefix, write any byte other than letters, digits and - . _ ~ / : @ as \
+         %HH"
     )]
     Permission(String),
-    /// More than a node reads.
-    #[error("{0} rights are too many: {max} at most", max = Identity::MAX_PERMISSIONS)]
+    /// The user has this number of permissions, which exceeds the limit.
+    #[error("{0} permissions are too many: {max} at most", max = Identity::MAX_PERMISSIONS)]
     TooManyPermissions(usize),
-    /// More than a node reads.
-    #[error("cluster, name and rights are too long together: {0} bytes, {max} at most", max = Identity::MAX_BYTES)]
+    /// The URI has this length in bytes, which exceeds the limit.
+    #[error("cluster, name and permissions are too long together: {0} bytes, {max} at most", max = Identity::MAX_BYTES)]
     TooLong(usize),
 }
 
 impl Identity {
-    /// The most rights of one user.
+    /// The maximum number of permissions in one certificate.
     pub const MAX_PERMISSIONS: usize = 16;
-    /// The longest name, in bytes.
+    /// The maximum length of an identity URI, in bytes.
     pub const MAX_BYTES: usize = 1024;
 
-    /// Whoever this is, of this cluster; refused if it cannot be written down.
+    /// Creates an identity in `cluster`. Fails if a name is invalid or a limit is exceeded.
     pub fn new(cluster: &str, who: Principal) -> Result<Self, IdentityError> {
         let is_word = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-        // It stands where a URI has its host, and others who read certificates insist on one that could be.
+        // The cluster name is the URI's host part, and other certificate parsers require a valid host name
+        // there.
         if !(1..=63).contains(&cluster.len()) || !cluster.bytes().all(is_word) {
             return Err(IdentityError::Cluster(cluster.to_owned()));
         }
@@ -122,19 +128,19 @@ impl Identity {
         }
     }
 
-    /// The cluster's name, which its operator chose.
+    /// Returns the cluster name that the operator chose.
     #[must_use]
     pub fn cluster(&self) -> &str {
         &self.cluster
     }
 
-    /// Who it is there.
+    /// Returns the node or user that this identity names.
     #[must_use]
     pub fn who(&self) -> &Principal {
         &self.who
     }
 
-    /// Whether it has a right that includes `needed`.
+    /// Returns whether this identity has a permission that includes `needed`.
     #[must_use]
     pub fn may(&self, needed: &Permission<'_>) -> bool {
         match &self.who {
@@ -158,7 +164,7 @@ impl FromStr for Identity {
     type Err = IdentityError;
 
     fn from_str(name: &str) -> Result<Self, IdentityError> {
-        // First, so that no error repeats a megabyte.
+        // Check the length first, so that no error message quotes a huge input.
         if name.len() > Self::MAX_BYTES {
             return Err(IdentityError::TooLong(name.len()));
         }
@@ -182,7 +188,7 @@ impl FromStr for Identity {
     }
 }
 
-/// As it is written, so that no two names mean one node.
+/// Parses a node id in canonical form only, so that each node has exactly one URI.
 fn node_id(text: &str) -> Result<NodeId, IdentityError> {
     let id = text.parse().map(NodeId).ok().filter(|id| id.to_string() == text);
     id.ok_or_else(|| IdentityError::Node(text.to_owned()))
@@ -205,7 +211,7 @@ impl fmt::Display for Identity {
 }
 
 impl Permission<'_> {
-    /// Whether whoever has this right may do what needs the other.
+    /// Returns whether this permission allows everything that `needed` allows.
     #[must_use]
     pub fn includes(&self, needed: &Permission<'_>) -> bool {
         match (self, needed) {
@@ -225,7 +231,7 @@ impl FromStr for Permission<'static> {
     fn from_str(text: &str) -> Result<Self, IdentityError> {
         let rejected = || IdentityError::Permission(text.to_owned());
         let (kind, prefix) = match text.split_once(':') {
-            // Who forgot the prefix must not be given everything.
+            // Reject an empty prefix, so that a forgotten prefix does not grant access to all keys.
             Some((_, "")) => return Err(rejected()),
             Some((kind, prefix)) => (kind, Some(unescape(prefix).ok_or_else(rejected)?)),
             None => (text, None),
@@ -259,7 +265,8 @@ impl fmt::Display for Permission<'_> {
     }
 }
 
-/// What stands for itself in a prefix: neither `,`, which ends it, nor what URIs keep for other things.
+/// Returns whether `byte` can appear unescaped in a prefix. This excludes the separator `,` and the
+/// characters that URIs reserve.
 fn is_plain_in_prefix(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"-._~/:@".contains(&byte)
 }
@@ -299,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn identity_is_written_as_designed() {
+    fn identity_uris_format_and_parse() {
         let cases = [
             ("kvstore://prod/node/2", Identity::new("prod", Principal::Node(NodeId(2))).unwrap()),
             ("kvstore://prod/user/alice", user(&[])),
@@ -316,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn identity_that_is_not_quite_one_is_refused() {
+    fn malformed_identity_is_rejected() {
         let many = format!("kvstore://prod/user/alice?can={}", ["read"; 17].join(","));
         let long = format!("kvstore://prod/user/alice?can=read:{}", "a".repeat(1000));
         let cases = [
@@ -366,15 +373,15 @@ mod tests {
             &long,
         ];
         for text in cases {
-            assert!(text.parse::<Identity>().is_err(), "{text:?} was taken");
+            assert!(text.parse::<Identity>().is_err(), "{text:?} was accepted");
         }
     }
 
     #[test]
-    fn right_includes_what_is_below_it() {
+    fn permission_includes_weaker_permissions() {
         let all =
             [Permission::Observe, read(b"app/"), read(b""), write(b"app/"), write(b""), Permission::Admin];
-        // A row for who has the right, a column for what is needed.
+        // Rows are the granted permissions, and columns are the needed ones.
         let table = ["100000", "110000", "111000", "110100", "111110", "111111"];
         for (own, row) in all.iter().zip(table) {
             let included: String =
@@ -382,12 +389,12 @@ mod tests {
             assert_eq!(included, row, "{own}");
         }
         assert!(read(b"app/").includes(&read(b"app/x")));
-        assert!(!read(b"app/").includes(&read(b"app")), "the scan of a shorter prefix shows others' keys");
+        assert!(!read(b"app/").includes(&read(b"app")), "a scan of a shorter prefix would reveal other keys");
         assert!(!read(b"app/").includes(&read(b"apq/x")));
     }
 
     #[test]
-    fn identity_of_a_user_without_rights_may_observe() {
+    fn user_without_permissions_may_observe() {
         assert!(user(&[]).may(&Permission::Observe));
         assert!(!user(&[]).may(&read(b"x")));
         assert!(user(&[read(b"a"), write(b"b")]).may(&write(b"bc")));
@@ -396,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn prefix_has_any_byte() {
+    fn prefix_may_contain_any_byte() {
         for byte in 0..=u8::MAX {
             let permission = write(&[b'a', byte]);
             assert_eq!(permission.to_string().parse(), Ok(permission));
@@ -405,7 +412,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn identity_that_is_read_is_written_the_same(
+        fn parsed_identity_round_trips(
             text in "(kvstore://)?[a-c]{0,2}/?(node|user)?/?[a-c0-9]{0,3}(\\?can=)?((read|write|admin|observe)[:%,a-f0-9]{0,5}){0,3}",
         ) {
             if let Ok(identity) = text.parse::<Identity>() {
@@ -414,7 +421,7 @@ mod tests {
         }
 
         #[test]
-        fn identity_of_random_text_does_not_panic(text in any::<String>()) {
+        fn parsing_random_text_does_not_panic(text in any::<String>()) {
             let (identity, permission) = (text.parse::<Identity>(), text.parse::<Permission<'static>>());
             prop_assert!(identity.is_err());
             prop_assert!(permission.is_err() || text.is_ascii());

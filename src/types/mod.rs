@@ -1,7 +1,7 @@
-//! The nouns that every layer speaks in.
+//! The basic types shared by all layers, such as node ids, terms and log indexes.
 //!
-//! Each is a newtype with only the arithmetic that makes sense for it, so that a term can never
-//! pass for an index. None of them knows how it is encoded in frames and files (see [`crate::wire`]).
+//! Each is a newtype with only the arithmetic that makes sense for it, so that a term cannot be mistaken for
+//! an index. Their encodings are defined in [`crate::wire`].
 
 pub mod account;
 pub mod identity;
@@ -9,7 +9,7 @@ pub mod identity;
 use std::fmt;
 use std::time::Duration;
 
-/// Declares `u64` newtypes that are ordered, copied, hashed and displayed as their numbers.
+/// Declares `u64` newtypes that compare, hash and display like the number inside.
 macro_rules! numbers {
     ($($(#[$doc:meta])* $name:ident,)*) => {$(
         $(#[$doc])*
@@ -25,34 +25,36 @@ macro_rules! numbers {
 }
 
 numbers! {
-    /// A node's number within its cluster, 1 or more, chosen by the operator (`--id`).
+    /// A node's id within its cluster. The operator chooses it with `--id`, and it is at least 1.
     NodeId,
 
-    /// A Raft term (the paper's section 5.1). Zero stands before every election.
+    /// A Raft term (section 5.1 of the Raft paper). Zero is the term before the first election.
     Term,
 
-    /// A position in the Raft log. The first entry has index 1; zero stands before it.
+    /// A position in the Raft log. The first entry has index 1, and zero means "before the first entry".
     LogIndex,
 
-    /// The log index of the state that an answer reflects. It only grows, on every node alike.
+    /// The log index of the state that a response reflects. Revisions only increase, and mean the same on
+    /// every node.
     Revision,
 
-    /// Drawn at random when a data directory is created. With the [`NodeId`] it names a member
-    /// for ever: the same id on an emptied directory is another member, and is refused.
+    /// A random id given to a data directory when it is created. Together with the [`NodeId`], it identifies
+    /// a member permanently: a node that returns with the same id but an empty directory is a different
+    /// member.
     Incarnation,
 
-    /// Rises whenever a data directory is opened. Of two links to one node, the one with the lower
-    /// boot number leads to a process that is dead.
+    /// A number that increases each time a data directory is opened. If two connections come from the same
+    /// node, the one with the lower boot number belongs to a dead process.
     BootNumber,
 
-    /// A client's own number for one write. With the [`ClientId`] it makes the write unique, so
-    /// that it can be sent again and is applied once.
+    /// The number that a client assigns to a write. Together with the [`ClientId`] it identifies the write,
+    /// so that a retry is not applied twice.
     Sequence,
 
-    /// Milliseconds of cluster time: the sum of the times during which the cluster had a leader.
+    /// Cluster time in milliseconds: the total time during which the cluster has had a leader.
     ///
-    /// Leaders stamp entries with it and state machines know no other time, so sessions expire at
-    /// the same entry on every node. It is no wall clock and never goes back.
+    /// The leader puts it in each entry as a timestamp. The state machine uses no other clock, so sessions
+    /// expire at the same entry on every node. It is unrelated to wall-clock time and never decreases.
     ClusterTime,
 }
 
@@ -61,13 +63,13 @@ impl NodeId {
     pub const MIN: NodeId = NodeId(1);
 }
 
-/// These nodes, as they stand in a sentence.
+/// Formats node ids for a message, as in "node 1" or "nodes 1, 2 and 3".
 #[must_use]
 pub fn nodes_in_words<T: fmt::Display>(nodes: &[T]) -> String {
     format!("node{} {}", if nodes.len() == 1 { "" } else { "s" }, in_words(nodes))
 }
 
-/// The same of any names.
+/// Formats a list for a message, as in "a, b and c".
 #[must_use]
 pub fn in_words<T: fmt::Display>(names: &[T]) -> String {
     let names: Vec<String> = names.iter().map(ToString::to_string).collect();
@@ -81,51 +83,51 @@ pub fn in_words<T: fmt::Display>(names: &[T]) -> String {
 }
 
 impl Term {
-    /// Before the first election.
+    /// The term before the first election.
     pub const ZERO: Term = Term(0);
 
-    /// The term after this one.
+    /// Returns the next term.
     ///
     /// # Panics
-    /// At `u64::MAX`, which no run of elections reaches; a peer that claims it is refused earlier.
+    /// Panics at `u64::MAX`. Elections never reach that term, and a peer that claims it is rejected earlier.
     #[must_use]
     pub fn next(self) -> Term {
-        Term(self.0.checked_add(1).expect("terms never run out"))
+        Term(self.0.checked_add(1).expect("a term never reaches u64::MAX"))
     }
 }
 
 impl LogIndex {
-    /// Before the first entry.
+    /// The index before the first entry.
     pub const ZERO: LogIndex = LogIndex(0);
 
-    /// The index after this one.
+    /// Returns the next index.
     ///
     /// # Panics
-    /// At `u64::MAX`, which no log reaches.
+    /// Panics at `u64::MAX`, which no log reaches.
     #[must_use]
     pub fn next(self) -> LogIndex {
         self.plus(1)
     }
 
-    /// The index before this one.
+    /// Returns the previous index.
     ///
     /// # Panics
-    /// At zero, which has none.
+    /// Panics at index zero.
     #[must_use]
     pub fn prev(self) -> LogIndex {
         LogIndex(self.0.checked_sub(1).expect("index zero has no predecessor"))
     }
 
-    /// The index `count` entries further on.
+    /// Returns the index `count` entries later.
     ///
     /// # Panics
-    /// Beyond `u64::MAX`, which no log reaches.
+    /// Panics on overflow, which no real log can cause.
     #[must_use]
     pub fn plus(self, count: u64) -> LogIndex {
-        LogIndex(self.0.checked_add(count).expect("log indexes never run out"))
+        LogIndex(self.0.checked_add(count).expect("a log index never overflows u64"))
     }
 
-    /// How many entries lie after `earlier` up to and including this one; zero if none.
+    /// Returns the number of entries after `earlier`, up to and including this index. Saturates at zero.
     #[must_use]
     pub fn distance_from(self, earlier: LogIndex) -> u64 {
         self.0.saturating_sub(earlier.0)
@@ -139,8 +141,8 @@ impl From<LogIndex> for Revision {
 }
 
 impl BootNumber {
-    /// The number of the next boot. `drawn` is random, and some of it makes the step: else a copy of a
-    /// directory would come to the same number as the directory itself, and pass for it.
+    /// Returns the next boot number, increased by a step derived from the random value `drawn`. With a fixed
+    /// step, a clone of a directory would reach the same number as the original and be mistaken for it.
     #[must_use]
     pub fn next(self, drawn: u64) -> BootNumber {
         BootNumber(self.0.saturating_add(1 + (drawn >> 40)))
@@ -148,7 +150,7 @@ impl BootNumber {
 }
 
 impl Sequence {
-    /// The number after this one, saturating at the end.
+    /// Returns the next sequence number, saturating at `u64::MAX`.
     #[must_use]
     pub fn next(self) -> Sequence {
         Sequence(self.0.saturating_add(1))
@@ -156,24 +158,24 @@ impl Sequence {
 }
 
 impl ClusterTime {
-    /// The cluster's founding.
+    /// The time at which the cluster was bootstrapped.
     pub const ZERO: ClusterTime = ClusterTime(0);
 
-    /// This time and `duration`, in whole milliseconds, saturating.
+    /// Adds `duration`, rounded down to milliseconds. Saturates on overflow.
     #[must_use]
     pub fn plus(self, duration: Duration) -> ClusterTime {
         let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         ClusterTime(self.0.saturating_add(millis))
     }
 
-    /// How much cluster time went by since `earlier`; zero if it lies ahead.
+    /// Returns the cluster time elapsed since `earlier`, or zero if `earlier` is in the future.
     #[must_use]
     pub fn since(self, earlier: ClusterTime) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// A cluster's 128 random bits, drawn by its founder. Nodes of different clusters never talk.
+/// A random 128-bit id, chosen when the cluster is bootstrapped. Nodes reject peers from other clusters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u128);
 
@@ -183,20 +185,20 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// Who sends a write: the owner of a session.
+/// Identifies the session that a write belongs to.
 ///
-/// The two kinds are namespaces of their own: no name ever equals a library id.
+/// The two variants are separate namespaces: a name never equals a generated id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ClientId {
-    /// Made by a client library for itself. Such a session expires.
+    /// An id that the client library generates. Its session is ephemeral and expires when idle.
     Ephemeral {
-        /// The cluster time at which the id was made. Only a young id opens a session, so one whose
-        /// session was forgotten is always recognised as old.
+        /// The cluster time at which the id was generated. Only a recent id can open a session, so an expired
+        /// session can never be reopened.
         born: ClusterTime,
-        /// Random bits, so that two clients never make the same id.
+        /// Random bits that make the id unique among clients.
         nonce: u64,
     },
-    /// Chosen by a person (`--client-id`). Such a session never expires by itself.
+    /// A name that the user chose with `--client-id`. Its session does not expire.
     Named(ClientName),
 }
 
@@ -209,21 +211,21 @@ impl fmt::Display for ClientId {
     }
 }
 
-/// The name of a named session: 1 to 64 bytes, any bytes.
+/// The name of a named session: 1 to 64 arbitrary bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientName(Box<[u8]>);
 
 impl ClientName {
-    /// The longest name, in bytes.
+    /// The maximum length of a name, in bytes.
     pub const MAX_BYTES: usize = 64;
 
-    /// Takes 1 to 64 bytes; `None` if there are fewer or more.
+    /// Creates a name, or returns `None` unless `bytes` has 1 to 64 bytes.
     #[must_use]
     pub fn new(bytes: &[u8]) -> Option<Self> {
         (1..=Self::MAX_BYTES).contains(&bytes.len()).then(|| Self(bytes.into()))
     }
 
-    /// The bytes of the name.
+    /// Returns the name's bytes, which need not be UTF-8.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
@@ -248,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn client_name_of_forbidden_length_is_none() {
+    fn client_name_of_invalid_length_is_rejected() {
         assert!(ClientName::new(b"").is_none());
         assert!(ClientName::new(&[7; 65]).is_none());
         assert_eq!(ClientName::new(&[7; 64]).unwrap().as_bytes(), &[7; 64]);

@@ -1,27 +1,29 @@
-//! Addresses as people write them. The canonical form is `HOST:PORT`, an IPv6 address in brackets.
+//! Parses network addresses from user input. The canonical form is `HOST:PORT`, with an IPv6 address in
+//! brackets.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6};
 
 use super::MAX_ADDRESS_BYTES;
 
-/// The parts of a list such as `a, b,,c,`: commas and blanks part them, however many stand together.
+/// Splits a list such as `a, b,,c,` at commas and whitespace, skipping empty items.
 pub fn split_list(list: &str) -> impl Iterator<Item = &str> {
     list.split(|sign: char| sign == ',' || sign.is_whitespace()).filter(|part| !part.is_empty())
 }
 
-/// `HOST:PORT`, or a `PORT` of `local_host`, in the canonical form. `None` if it is neither.
+/// Parses `HOST:PORT`, or a bare `PORT` on `local_host`, into the canonical form. Returns `None` if `text` is
+/// neither.
 #[must_use]
 pub fn parse(text: &str, local_host: &str) -> Option<String> {
     match text.rsplit_once(':') {
-        // Of `::1:9001` nobody can tell whether its end is a port.
+        // An IPv6 address without brackets is ambiguous: the end of `::1:9001` may or may not be a port.
         Some((host, _)) if host.contains(':') && !host.starts_with('[') => None,
         Some((host, port)) => join(host, port.parse().ok()?),
         None => join(local_host, text.parse().ok()?),
     }
 }
 
-/// A host and its port in the canonical form; `None` if nobody can be there. An IPv6 address may stand in
-/// brackets, or not.
+/// Joins a host and a port in the canonical form. Returns `None` if the host is invalid or the port is 0.
+/// Brackets around an IPv6 address are optional.
 #[must_use]
 pub fn join(host: &str, port: u16) -> Option<String> {
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
@@ -35,7 +37,7 @@ pub fn join(host: &str, port: u16) -> Option<String> {
     }
 }
 
-/// An IPv6 address on the network of an interface that is given by its name, such as `fe80::1%eth0`.
+/// Returns whether `host` is an IPv6 address with an interface name, such as `fe80::1%eth0`.
 fn is_of_interface(host: &str) -> bool {
     let is_name = |name: &str| {
         !name.is_empty() && name.chars().all(|sign| sign.is_alphanumeric() || "-._".contains(sign))
@@ -43,14 +45,15 @@ fn is_of_interface(host: &str) -> bool {
     host.split_once('%').is_some_and(|(address, name)| address.parse::<Ipv6Addr>().is_ok() && is_name(name))
 }
 
-/// Whether a host is "any address", in whatever way it is written: nobody else finds anything there. A lone 0 is one
-/// to the system.
+/// Returns whether `host` is a wildcard address such as `0.0.0.0` or `::`, which other machines cannot
+/// connect to. The system resolver also treats `0` as one.
 #[must_use]
 pub fn is_wildcard(host: &str) -> bool {
     bare(host) == "0" || address(host).is_some_and(|address| address.is_unspecified())
 }
 
-/// Whether only programs on this machine reach a host. Any other name than this one may lead anywhere tomorrow.
+/// Returns whether `host` is a loopback address or `localhost`. Other names do not count, because what they
+/// resolve to can change.
 #[must_use]
 pub fn is_loopback(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || address(host).is_some_and(|address| address.is_loopback())
@@ -60,19 +63,19 @@ fn address(host: &str) -> Option<IpAddr> {
     bare(host).parse().ok().map(|address: IpAddr| address.to_canonical())
 }
 
-/// Without the brackets that an address may stand in.
+/// Strips the brackets from an IPv6 address, if it has any.
 fn bare(host: &str) -> &str {
     host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
 }
 
-/// A `HOST:PORT` at which others may find something, in the canonical form.
+/// Parses `HOST:PORT` into the canonical form, rejecting wildcard hosts.
 #[must_use]
 pub fn parse_reachable(text: &str) -> Option<String> {
     parse(text, "").filter(|address| address.rsplit_once(':').is_some_and(|(host, _)| !is_wildcard(host)))
 }
 
-/// Whether this can be the name of a host, or an IPv4 address. A mistyped address is neither: nobody shall wait
-/// for it to appear, as for a name.
+/// Returns whether `host` is a plausible host name or a valid IPv4 address. A mistyped IPv4 address is
+/// rejected, because a node would otherwise keep trying to resolve it as a name.
 fn is_name(host: &str) -> bool {
     let looks_like_v4 = host.split('.').count() == 4 && host.chars().all(|sign| ".0123456789".contains(sign));
     if looks_like_v4 {
@@ -88,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_in_each_form_are_read() {
+    fn every_address_form_is_parsed() {
         for (text, expected) in [
             ("9001", "own:9001"),
             ("db1:9001", "db1:9001"),
@@ -106,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_refused() {
+    fn invalid_addresses_are_rejected() {
         for text in [
             "",
             "x",
@@ -134,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_read_as_people_type_them() {
+    fn lists_are_split_at_commas_and_whitespace() {
         for list in ["a,b", "a, b", " a ,,b, ", "a b", "a\nb\n"] {
             assert_eq!(split_list(list).collect::<Vec<_>>(), ["a", "b"], "{list:?}");
         }

@@ -1,20 +1,22 @@
-//! Levels: how a new release follows the old one node by node, while the cluster serves.
+//! Cluster versions, which make rolling upgrades possible.
 //!
-//! For a while old and new programs run side by side. So each cluster has a **level**, which stands in its
-//! [configuration](super::entry::Configuration): what all of its programs understand. A level is the release that brought
-//! it, major number times 65,536 plus minor number; 0.2 is 2. A release that brings nothing new on the wire, in the log or
-//! on disk has none.
+//! During an upgrade, old and new releases run side by side. The **cluster version**, stored in the
+//! [configuration](super::entry::Configuration), names the formats that all members understand. Its value is
+//! the release that introduced those formats, as major * 65,536 + minor, so 0.2 is 2. A release that changes
+//! no network, log or disk format adds no version.
 //!
-//! The leader raises the level, one at a time, once every member has run a program that knows the next one for a
-//! while. Whoever writes code for a new level keeps to these rules:
+//! The leader raises the version one step at a time, once every member has supported the next version for a
+//! while. Code for a new version must follow these rules:
 //!
-//! * **Nothing of a level is proposed or sent before the entry that raised it stands in the own log**, and no file is
-//!   written in its way before that entry is committed. So in every log, what is new stands behind the entry that allows it.
-//! * A command that is to be applied in another way is so **from that entry's index on**, on every node and in every replay.
-//! * What is read before it is known what the other end understands keeps its form for ever: the introductions of
-//!   nodes, refusals, the header of a snapshot, and a configuration up to its level.
+//! * **Do not propose or send anything new until the entry that raises the version is in the local log**, and
+//!   do not write new file formats until that entry is committed. In every log, new content then follows the
+//!   entry that allows it.
+//! * If a command's behaviour changes, it changes **from that entry's index on**, on every node and in every
+//!   replay.
+//! * Never change data that is decoded before the version is known: peer hellos, rejections, the snapshot
+//!   header, and a configuration up to its version field.
 //!
-//! `tests/faults/next_release.patch` is an example of it all: a release with one level more.
+//! `tests/faults/next_release.patch` is a complete example of a release that adds a version.
 
 use std::fmt;
 
@@ -22,30 +24,30 @@ use thiserror::Error;
 
 use super::layout::layout;
 
-/// The levels that this program supports, ascending, and what each brings. The last two releases' at least, so that nobody
-/// must upgrade to each.
+/// The cluster versions that this build supports, in ascending order. Keep at least those of the last two
+/// releases, so that operators can skip a release.
 const VERSIONS: [u32; 1] = [
-    // 0.1: all of the first release.
+    // 0.1: the formats of the first release.
     1,
 ];
 
-/// The levels that a program supports.
+/// The range of cluster versions that a build supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VersionRange {
-    /// The lowest.
+    /// The oldest supported cluster version.
     pub lowest: u32,
-    /// The highest.
+    /// The newest supported cluster version.
     pub highest: u32,
 }
 
 impl VersionRange {
-    /// Those of this program.
+    /// The range that this build supports.
     pub const SUPPORTED: Self = Self { lowest: VERSIONS[0], highest: VERSIONS[VERSIONS.len() - 1] };
 
-    /// Whether a program with these levels can take part in a cluster at `cluster_version`.
+    /// Checks that a cluster version is within this range.
     ///
     /// # Errors
-    /// If not: what to install.
+    /// Otherwise returns an error that says which release to install.
     pub fn check(self, cluster_version: u32) -> Result<(), ClusterVersionError> {
         match (self.lowest..=self.highest).contains(&cluster_version) {
             true => Ok(()),
@@ -56,13 +58,13 @@ impl VersionRange {
 
 layout! { struct VersionRange { lowest, highest } }
 
-/// The level to which a cluster can go from this one, as far as this program knows.
+/// Returns the next higher cluster version that this build supports, if any.
 #[must_use]
 pub fn after(cluster_version: u32) -> Option<u32> {
     VERSIONS.into_iter().find(|next| *next > cluster_version)
 }
 
-/// The release that brought a level.
+/// Displays a cluster version as the release that introduced it, such as `0.1`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Release(pub u32);
 
@@ -72,13 +74,13 @@ impl fmt::Display for Release {
     }
 }
 
-/// A program cannot take part in a cluster of this level. Whoever installs programs can act on it.
+/// A build does not support the cluster's version. The message says which release to install.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("the cluster is at level {}, {}", Release(*.cluster_version), hint(*.cluster_version, *.versions))]
+#[error("the cluster version is {}, {}", Release(*.cluster_version), hint(*.cluster_version, *.versions))]
 pub struct ClusterVersionError {
-    /// That of the cluster.
+    /// The cluster's current version.
     pub cluster_version: u32,
-    /// Those of the program.
+    /// The range of versions that the build supports.
     pub versions: VersionRange,
 }
 
@@ -86,11 +88,11 @@ fn hint(cluster_version: u32, VersionRange { lowest, highest }: VersionRange) ->
     let (cluster_version, lowest, highest) = (Release(cluster_version), Release(lowest), Release(highest));
     match cluster_version.0 > highest.0 {
         true => {
-            format!("and the program supports {highest} at most: install kvstore {cluster_version} or later")
+            format!("but this build supports at most {highest}: install kvstore {cluster_version} or later")
         }
         false => format!(
-            "and the program supports {lowest} at least: install kvstore {lowest} on every node first, and wait until \
-             `kv_client member list` shows level {lowest}"
+            "but this build needs at least {lowest}: install kvstore {lowest} on every node first, and wait until \
+             `kv_client member list` shows version {lowest}"
         ),
     }
 }
@@ -100,23 +102,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn program_that_is_too_old_or_too_new_is_told_what_to_install() {
+    fn unsupported_version_error_names_the_release_to_install() {
         let versions = VersionRange { lowest: 3, highest: 0x1_0000 };
         assert_eq!([3, 4, 0x1_0000].map(|cluster_version| versions.check(cluster_version)), [Ok(()); 3]);
         let reported = |cluster_version| versions.check(cluster_version).unwrap_err().to_string();
         assert_eq!(
             reported(0x1_0002),
-            "the cluster is at level 1.2, and the program supports 1.0 at most: install kvstore 1.2 or later"
+            "the cluster version is 1.2, but this build supports at most 1.0: install kvstore 1.2 or later"
         );
         assert_eq!(
             reported(2),
-            "the cluster is at level 0.2, and the program supports 0.3 at least: install kvstore 0.3 on every node \
-             first, and wait until `kv_client member list` shows level 0.3"
+            "the cluster version is 0.2, but this build needs at least 0.3: install kvstore 0.3 on every node \
+             first, and wait until `kv_client member list` shows version 0.3"
         );
     }
 
     #[test]
-    fn own_levels_ascend_and_each_leads_to_the_next() {
+    fn supported_versions_ascend_from_lowest_to_highest() {
         assert!(VERSIONS.is_sorted_by(|one, next| one < next));
         let mut at = VersionRange::SUPPORTED.lowest;
         while let Some(next) = after(at) {
@@ -126,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn highest_level_is_that_of_this_release_or_an_earlier_one() {
+    fn highest_version_is_not_newer_than_this_release() {
         let number = |text: &str| text.parse::<u32>().unwrap();
         let local = (number(env!("CARGO_PKG_VERSION_MAJOR")) << 16) + number(env!("CARGO_PKG_VERSION_MINOR"));
         assert!(VersionRange::SUPPORTED.highest <= local);

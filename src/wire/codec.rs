@@ -1,5 +1,5 @@
-//! Reading and writing plain values: little-endian integers and byte strings with their length
-//! before them. Every format of ours, on sockets and on disk, is made of these.
+//! Encodes and decodes primitive values: little-endian integers and length-prefixed byte strings. All network
+//! and disk formats are built from these.
 
 use std::io;
 
@@ -9,72 +9,72 @@ use thiserror::Error;
 
 use super::cluster_version::ClusterVersionError;
 
-/// Why bytes are not a value. Whoever sent or stored them is at fault; the reader never panics.
+/// The reason why bytes cannot be decoded. Invalid input always produces this error, never a panic.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DecodeError {
-    /// The bytes end in the middle of a value.
-    #[error("cut short: {needed} bytes needed, {left} left")]
+    /// The input ends in the middle of a value.
+    #[error("truncated input: {needed} bytes needed, {left} left")]
     Truncated {
-        /// Bytes that the value takes.
+        /// The number of bytes that the value needs.
         needed: usize,
-        /// Bytes that there are.
+        /// The number of bytes left in the input.
         left: usize,
     },
-    /// The value ended, the bytes did not.
-    #[error("{0} bytes too many at the end")]
+    /// This many bytes remain after the end of the value.
+    #[error("{0} unexpected bytes after the end of the value")]
     Trailing(usize),
-    /// A tag that this version does not know.
+    /// An enum tag is unknown to this build.
     #[error("unknown {what} {tag}")]
     UnknownTag {
-        /// What the tag chooses, such as "message type".
+        /// The name of the enum, such as "message type".
         what: &'static str,
-        /// The tag as read.
+        /// The unknown tag byte.
         tag: u8,
     },
-    /// A length above the limit of its field.
+    /// A length prefix exceeds its field's limit.
     #[error("{what} of {length} bytes, at most {limit} are allowed")]
     TooLong {
-        /// The field's name.
+        /// The name of the field, for the error message.
         what: &'static str,
-        /// The length as read.
+        /// The length that the input claims, in bytes.
         length: usize,
-        /// The field's limit.
+        /// The field's maximum length, in bytes.
         limit: usize,
     },
-    /// A value that its type forbids.
+    /// The named field has a value that its type does not allow.
     #[error("invalid {0}")]
     Invalid(&'static str),
-    /// What follows is written for newer programs.
+    /// The data belongs to a cluster version that this build does not support.
     #[error(transparent)]
     ClusterVersion(#[from] ClusterVersionError),
 }
 
-/// Takes values off the front of some bytes. Byte strings are slices of them, not copies.
+/// Decodes values from the front of a buffer. Byte strings share the buffer's memory instead of being copied.
 #[derive(Clone, Debug)]
 pub struct Reader {
     bytes: Bytes,
 }
 
 impl Reader {
-    /// Reads from the first of `bytes` on.
+    /// Creates a reader at the start of `bytes`.
     #[must_use]
     pub fn new(bytes: Bytes) -> Self {
         Self { bytes }
     }
 
-    /// How many bytes are left.
+    /// Returns the number of unread bytes.
     #[must_use]
     pub fn remaining(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Ends the reading: `Err` if bytes are left over.
+    /// Consumes the reader, and fails if any bytes are unread.
     #[inline]
     pub fn finish(self) -> Result<(), DecodeError> {
         if self.bytes.is_empty() { Ok(()) } else { Err(DecodeError::Trailing(self.bytes.len())) }
     }
 
-    /// Takes exactly `count` bytes as they are.
+    /// Reads exactly `count` raw bytes.
     #[inline]
     pub fn take(&mut self, count: usize) -> Result<Bytes, DecodeError> {
         if count > self.bytes.len() {
@@ -83,12 +83,12 @@ impl Reader {
         Ok(self.bytes.split_to(count))
     }
 
-    /// Takes all that is left.
+    /// Reads all remaining bytes.
     pub fn rest(&mut self) -> Bytes {
         std::mem::take(&mut self.bytes)
     }
 
-    /// Takes a number's bytes. They are copied: a slice would be one more reference to count.
+    /// Reads the bytes of an integer. They are copied, which avoids updating the buffer's reference count.
     fn number<const BYTES: usize>(&mut self) -> Result<[u8; BYTES], DecodeError> {
         let Some(number) = self.bytes.first_chunk().copied() else {
             return Err(DecodeError::Truncated { needed: BYTES, left: self.bytes.len() });
@@ -97,30 +97,30 @@ impl Reader {
         Ok(number)
     }
 
-    /// Takes one byte.
+    /// Reads one byte.
     #[inline]
     pub fn u8(&mut self) -> Result<u8, DecodeError> {
         self.number::<1>().map(|[byte]| byte)
     }
 
-    /// Takes four bytes, little-endian.
+    /// Reads a little-endian `u32`.
     #[inline]
     pub fn u32(&mut self) -> Result<u32, DecodeError> {
         Ok(LittleEndian::read_u32(&self.number::<4>()?))
     }
 
-    /// Takes eight bytes, little-endian.
+    /// Reads a little-endian `u64`.
     #[inline]
     pub fn u64(&mut self) -> Result<u64, DecodeError> {
         Ok(LittleEndian::read_u64(&self.number::<8>()?))
     }
 
-    /// Takes sixteen bytes, little-endian.
+    /// Reads a little-endian `u128`.
     pub fn u128(&mut self) -> Result<u128, DecodeError> {
         Ok(LittleEndian::read_u128(&self.number::<16>()?))
     }
 
-    /// Takes one byte that is 0 or 1.
+    /// Reads a byte that must be 0 or 1. `what` names the field in errors.
     pub fn bool(&mut self, what: &'static str) -> Result<bool, DecodeError> {
         match self.u8()? {
             0 => Ok(false),
@@ -129,7 +129,7 @@ impl Reader {
         }
     }
 
-    /// Takes a `u32` length of at most `limit`, then that many bytes.
+    /// Reads a `u32` length of at most `limit`, followed by that many bytes.
     #[inline]
     pub fn byte_string(&mut self, what: &'static str, limit: usize) -> Result<Bytes, DecodeError> {
         let length = self.u32()? as usize;
@@ -139,13 +139,13 @@ impl Reader {
         self.take(length)
     }
 
-    /// Takes a byte string that is UTF-8.
+    /// Reads a length-prefixed string, which must be valid UTF-8.
     pub fn string(&mut self, what: &'static str, limit: usize) -> Result<String, DecodeError> {
         let bytes = self.byte_string(what, limit)?;
         String::from_utf8(bytes.to_vec()).map_err(|_| DecodeError::Invalid(what))
     }
 
-    /// Takes a flag (0 or 1) and, if it is 1, what `read` takes.
+    /// Reads a presence flag and, if it is 1, decodes the value with `read`.
     pub fn option<T>(
         &mut self,
         what: &'static str,
@@ -154,8 +154,8 @@ impl Reader {
         if self.bool(what)? { read(self).map(Some) } else { Ok(None) }
     }
 
-    /// Takes a `u32` count, then as many values. Memory grows with what is there, not with the
-    /// count that is claimed.
+    /// Reads a `u32` count followed by that many values. Memory is allocated as values are decoded, so a
+    /// false count cannot force a large allocation.
     pub fn list<T>(
         &mut self,
         mut read: impl FnMut(&mut Self) -> Result<T, DecodeError>,
@@ -165,7 +165,7 @@ impl Reader {
     }
 }
 
-/// Appends values to a buffer.
+/// Encodes values into a growable buffer.
 #[derive(Debug, Default)]
 pub struct Writer {
     bytes: Vec<u8>,
@@ -182,64 +182,64 @@ impl io::Write for Writer {
 }
 
 impl Writer {
-    /// An empty buffer.
+    /// Creates an empty writer without allocating.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// An empty buffer with room for `capacity` bytes.
+    /// Creates an empty writer with space for `capacity` bytes.
     #[must_use]
     pub fn with_capacity(capacity: usize) -> Self {
         Self { bytes: Vec::with_capacity(capacity) }
     }
 
-    /// How many bytes were written.
+    /// Returns the number of bytes written.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Whether nothing was written.
+    /// Returns whether the buffer contains no bytes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
 
-    /// The bytes written.
+    /// Converts the buffer into `Bytes` without copying it.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
         Bytes::from(self.bytes)
     }
 
-    /// The bytes written so far.
+    /// Returns the bytes written so far.
     #[must_use]
     pub fn as_slice(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The bytes written so far, to fill in what was not known before.
+    /// Returns the written bytes mutably, for example to fill in a length or checksum afterwards.
     pub fn as_mut_slice(&mut self) -> &mut [u8] {
         &mut self.bytes
     }
 
-    /// How many bytes it has memory for.
+    /// Returns the number of bytes that the buffer can hold without reallocating.
     #[must_use]
     pub fn capacity(&self) -> usize {
         self.bytes.capacity()
     }
 
-    /// Removes all that was written, and keeps the memory.
+    /// Empties the buffer but keeps its allocation.
     pub fn clear(&mut self) {
         self.bytes.clear();
     }
 
-    /// Makes room for so many more bytes at once.
+    /// Reserves capacity for at least `bytes` more bytes.
     pub fn reserve(&mut self, bytes: usize) {
         self.bytes.reserve(bytes);
     }
 
-    /// Appends bytes as they are.
+    /// Appends raw bytes, without a length prefix.
     pub fn put(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
@@ -249,36 +249,36 @@ impl Writer {
         self.bytes.push(value);
     }
 
-    /// Appends four bytes.
+    /// Appends a little-endian `u32`.
     pub fn u32(&mut self, value: u32) {
         self.put(&value.to_le_bytes());
     }
 
-    /// Appends eight bytes.
+    /// Appends a little-endian `u64`.
     pub fn u64(&mut self, value: u64) {
         self.put(&value.to_le_bytes());
     }
 
-    /// Appends sixteen bytes.
+    /// Appends a little-endian `u128`.
     pub fn u128(&mut self, value: u128) {
         self.put(&value.to_le_bytes());
     }
 
-    /// Appends 0 or 1.
+    /// Appends one byte: 1 for true and 0 for false.
     pub fn bool(&mut self, value: bool) {
         self.u8(u8::from(value));
     }
 
-    /// Appends a `u32` length and the bytes.
+    /// Appends a `u32` length followed by the bytes.
     ///
     /// # Panics
-    /// Beyond 4 GiB, which every limit of ours forbids earlier.
+    /// Panics at 4 GiB or more. Size limits reject such values earlier.
     pub fn byte_string(&mut self, bytes: &[u8]) {
         self.count(bytes.len());
         self.put(bytes);
     }
 
-    /// Appends 0, or 1 and what `write` appends.
+    /// Appends a presence flag and, for `Some`, encodes the value with `write`.
     pub fn option<T>(&mut self, value: Option<T>, write: impl FnOnce(&mut Self, T)) {
         self.bool(value.is_some());
         if let Some(value) = value {
@@ -286,10 +286,10 @@ impl Writer {
         }
     }
 
-    /// Appends a `u32` count, then each value by `write`.
+    /// Appends a `u32` count, and then encodes each value with `write`.
     ///
     /// # Panics
-    /// Beyond 2^32 values, which every limit of ours forbids earlier.
+    /// Panics at 2^32 or more values. Size limits reject such lists earlier.
     pub fn list<T>(&mut self, values: impl ExactSizeIterator<Item = T>, mut write: impl FnMut(&mut Self, T)) {
         self.count(values.len());
         for value in values {
@@ -307,7 +307,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn integers_written_are_read_back() {
+    fn primitive_values_round_trip() {
         let mut writer = Writer::new();
         writer.u8(1);
         writer.u32(3);
@@ -332,14 +332,14 @@ mod tests {
     }
 
     #[test]
-    fn length_beyond_the_limit_is_refused_before_anything_is_taken() {
+    fn length_over_the_limit_is_rejected_before_reading_the_bytes() {
         let mut reader = Reader::new(Bytes::from_static(&[255, 255, 255, 255, 1]));
         let rejected = DecodeError::TooLong { what: "key", length: u32::MAX as usize, limit: 4 };
         assert_eq!(reader.byte_string("key", 4), Err(rejected));
     }
 
     #[test]
-    fn list_with_a_claimed_count_beyond_the_bytes_is_truncated() {
+    fn list_count_larger_than_the_input_is_a_truncation_error() {
         let mut reader = Reader::new(Bytes::from_static(&[255, 255, 255, 255, 1]));
         assert_eq!(reader.list(Reader::u8), Err(DecodeError::Truncated { needed: 1, left: 0 }));
     }

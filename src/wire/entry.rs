@@ -1,15 +1,15 @@
-//! What is both sent and stored: log entries, hard state, configurations.
+//! Types that are both sent over the network and stored on disk: log entries, hard state and configurations.
 //!
 //! ```text
-//! entry:  index u64 | term u64 | stamp u64 | type u8 | payload
+//! entry:  index u64 | term u64 | timestamp u64 | type u8 | payload
 //!   type 0  no-op          leader u64
-//!   type 1  configuration  cluster u128 | level u32 | list of rows, ids ascending
+//!   type 1  configuration  cluster u128 | cluster version u32 | list of members, sorted by id
 //!   type 2  command        the rest of the entry, opaque here (see client::Command)
-//! row: id u64 | option incarnation u64 | address string | role u8 | goal u8 | level u32
+//! member: id u64 | option incarnation u64 | address string | role u8 | goal u8 | cluster version u32
 //!   role 1 joining, 2 reader, 3 voter; goal 0 none, 1 leave, 2 replaced by (id u64 follows)
-//! admission: cluster u128 | index u64 | option removed u64
-//! id of a snapshot: index u64 | term u64 | bytes u64 | checksum u32
-//! reached: boot u64 | index before it u64 | index u64
+//! join record: cluster u128 | index u64 | option removed u64
+//! snapshot id: index u64 | term u64 | bytes u64 | checksum u32
+//! high-water mark: boot u64 | index of earlier boots u64 | index u64
 //! ```
 
 use std::fmt;
@@ -23,69 +23,69 @@ use super::layout::{Field, formats, layout, put, take};
 use super::{MAX_CLIENT_FRAME_BYTES, MAX_MEMBERS};
 use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 
-/// The largest encoded entry, in bytes.
+/// The maximum size of an encoded entry, in bytes.
 pub const MAX_ENTRY_BYTES: usize = MAX_CLIENT_FRAME_BYTES as usize;
 
-/// Bytes of an entry before its payload.
+/// The size of an entry's index, term, timestamp and type, in bytes.
 pub const ENTRY_HEADER_BYTES: usize = 25;
 
-/// "Persistent state on all servers" (the paper's Figure 2), but for the log itself.
+/// The term and vote: Raft's "persistent state on all servers" (Figure 2 of the paper) except the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
-    /// Latest term this server has seen (`currentTerm`).
+    /// The latest term that this node has seen (`currentTerm`).
     pub term: Term,
-    /// Candidate that received this server's vote in the current term (`votedFor`), with its directory: a
-    /// vote for one that was lost is none for its successor.
+    /// The candidate that received this node's vote in the current term (`votedFor`). It includes the
+    /// incarnation, so that the vote does not carry over to a new directory with the same id.
     pub voted_for: Option<Member>,
 }
 
 layout! { struct HardState { term, voted_for } }
 formats! { part HardState }
 
-/// A node with its data directory. An id alone does not name a member: its directory may be lost, and another
-/// one come under the same id.
+/// Identifies a member by its node id and data directory. The id alone is not enough, because a lost
+/// directory can be replaced by a new one under the same id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Member {
-    /// The member's id.
+    /// The node id that the operator chose.
     pub id: NodeId,
-    /// The incarnation of its data directory.
+    /// The random id of the node's data directory.
     pub incarnation: Incarnation,
 }
 
 layout! { struct Member { id, incarnation } }
 
-/// People know a member by its id.
+/// Displays only the node id, which is how operators refer to a member.
 impl fmt::Display for Member {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.id.fmt(f)
     }
 }
 
-/// What a member does in its cluster.
+/// A member's role in the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberRole {
-    /// It catches up, and gets a vote then.
+    /// The member is catching up, and becomes a voter afterwards.
     Joining,
-    /// It has the data and serves reads, and never counts.
+    /// The member replicates the data and serves reads, but never counts towards a quorum.
     Reader,
-    /// It votes, and what it has on disk counts.
+    /// The member votes in elections and counts towards the commit quorum.
     Voter,
 }
 
 layout! {
-    enum MemberRole "role of a member" {
+    enum MemberRole "member role" {
         1 => Joining,
         2 => Reader,
         3 => Voter,
     }
 }
 
-/// What shall become of a member. The leader takes the steps that lead there.
+/// A pending change to a member, which the leader carries out in steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Goal {
-    /// It leaves the cluster.
+    /// The member is to be removed from the cluster.
     Leave,
-    /// This node takes its place. The own id: a new directory comes under it.
+    /// The member is to be replaced by this node. If the id is its own, a new data directory replaces it.
     ReplacedBy(NodeId),
 }
 
@@ -106,7 +106,7 @@ impl Field<Option<Goal>> for Goal {
             0 => None,
             1 => Some(Goal::Leave),
             2 => Some(Goal::ReplacedBy(take(bytes, "id")?)),
-            tag => return Err(DecodeError::UnknownTag { what: "goal of a member", tag }),
+            tag => return Err(DecodeError::UnknownTag { what: "member goal", tag }),
         })
     }
 }
@@ -114,28 +114,29 @@ impl Field<Option<Goal>> for Goal {
 /// One node in a [`Configuration`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberRecord {
-    /// The node's id.
+    /// The node id, which is unique within the configuration.
     pub id: NodeId,
-    /// The incarnation of its directory. `None`: it is invited, and the first directory of this id is taken.
+    /// The incarnation of the node's data directory. `None` means that the node is invited, and the first
+    /// directory to connect with this id is accepted.
     pub directory: Option<Incarnation>,
-    /// The `HOST:PORT` at which others reach it, as it was written; empty until it has come.
+    /// The node's advertised `HOST:PORT`, not resolved. Empty until the node has joined.
     pub address: String,
-    /// What it does.
+    /// Whether the node is a voter, a reader or still joining.
     pub role: MemberRole,
-    /// What shall become of it.
+    /// The node's pending removal or replacement, if any.
     pub goal: Option<Goal>,
-    /// The highest level of the cluster that its program supports; 0 until it has come.
+    /// The highest cluster version that the node supports, or 0 until it has joined.
     pub cluster_version: u32,
 }
 
 impl MemberRecord {
-    /// The node with its directory; `None` until it has come.
+    /// Returns the node's id and incarnation, or `None` if it has not joined yet.
     #[must_use]
     pub fn member(&self) -> Option<Member> {
         Some(Member { id: self.id, incarnation: self.directory? })
     }
 
-    /// Whether the first directory that comes under this id is let in.
+    /// Returns whether a new data directory may join under this id.
     #[must_use]
     pub fn is_awaited(&self) -> bool {
         self.directory.is_none() || self.goal == Some(Goal::ReplacedBy(self.id))
@@ -144,21 +145,21 @@ impl MemberRecord {
 
 layout! { struct MemberRecord { id, directory, address, role, goal: Goal, cluster_version } }
 
-/// Who belongs to the cluster. Entry 1 of every log is one.
+/// The cluster's membership. Entry 1 of every log is a configuration.
 ///
-/// Invariants: 1 to [`MAX_MEMBERS`] rows, ids ascending and distinct; at least one voter, and each voter
-/// has a directory.
+/// Invariants: there are 1 to [`MAX_MEMBERS`] members with distinct ids in ascending order. At least one is a
+/// voter, and every voter has a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Configuration {
     /// The cluster that these members form.
     pub cluster: ClusterId,
-    /// What the programs of all members understand (see [`super::cluster_version`]).
+    /// The cluster version, which all members support (see [`super::cluster_version`]).
     pub cluster_version: u32,
     records: Vec<MemberRecord>,
 }
 
 impl Configuration {
-    /// Takes the rows in any order; `None` if an invariant would not hold.
+    /// Creates a configuration from members in any order. Returns `None` if an invariant would be violated.
     #[must_use]
     pub fn new(cluster: ClusterId, cluster_version: u32, mut records: Vec<MemberRecord>) -> Option<Self> {
         records.sort_unstable_by_key(|record| record.id);
@@ -173,8 +174,8 @@ impl Configuration {
         })
     }
 
-    /// The first configuration of a cluster: all are voters, each at its address. `None` as for
-    /// [`Configuration::new`].
+    /// Creates a cluster's initial configuration, in which all members are voters. Returns `None` in the same
+    /// cases as [`Configuration::new`].
     #[must_use]
     pub fn bootstrap(
         cluster: ClusterId,
@@ -192,30 +193,30 @@ impl Configuration {
         Self::new(cluster, cluster_version, voters.into_iter().map(record).collect())
     }
 
-    /// All rows, ids ascending.
+    /// Returns all nodes, including invited ones, sorted by id.
     #[must_use]
     pub fn records(&self) -> &[MemberRecord] {
         &self.records
     }
 
-    /// The row of this id.
+    /// Returns the node with this id, even if it is only invited.
     #[must_use]
     pub fn record(&self, id: NodeId) -> Option<&MemberRecord> {
         self.records.iter().find(|record| record.id == id)
     }
 
-    /// The members that have come, ids ascending.
+    /// Returns the members that have joined, sorted by id.
     pub fn members(&self) -> impl Iterator<Item = Member> {
         self.records.iter().filter_map(MemberRecord::member)
     }
 
-    /// The member with this id, if it has come.
+    /// Returns the member with this id, if it has joined.
     #[must_use]
     pub fn member(&self, id: NodeId) -> Option<Member> {
         self.record(id).and_then(MemberRecord::member)
     }
 
-    /// Those that vote, ids ascending.
+    /// Returns the voters, sorted by id.
     pub fn voters(&self) -> impl Iterator<Item = Member> {
         self.records.iter().filter(|record| record.role == MemberRole::Voter).filter_map(MemberRecord::member)
     }
@@ -230,8 +231,8 @@ impl Field for Configuration {
         put(records, out);
     }
 
-    /// Behind a configuration of a higher level than this program supports may stand anything, and so nothing of it is
-    /// read.
+    /// Fails if the cluster version is too new for this build, because the remaining fields may have an
+    /// unknown format.
     fn take(bytes: &mut Reader, _: &'static str) -> Result<Self, DecodeError> {
         let (cluster, cluster_version) = (take(bytes, "cluster")?, bytes.u32()?);
         if cluster_version > VersionRange::SUPPORTED.highest {
@@ -244,48 +245,49 @@ impl Field for Configuration {
     }
 }
 
-/// How a directory came to belong to a cluster. It never belongs to another one.
+/// Records which cluster a data directory has joined. A directory never joins a second cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JoinRecord {
-    /// The cluster.
+    /// The id of the cluster that the directory joined.
     pub cluster: ClusterId,
-    /// At this index the directory was a member. Older configurations that lack it say nothing of it.
+    /// A log index at which the directory was a member. Its absence from older configurations does not mean
+    /// that it was removed.
     pub index: LogIndex,
-    /// Index of the configuration by which the cluster removed it, for good.
+    /// The index of the configuration that permanently removed the directory, if any.
     pub removed: Option<LogIndex>,
 }
 
 layout! { struct JoinRecord { cluster, index, removed } }
 
-/// What a snapshot stands for: the log up to one committed entry.
+/// The metadata of a snapshot, which replaces the log up to a committed entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// Index of the last entry that it replaces.
+    /// The index of the last entry that the snapshot covers.
     pub index: LogIndex,
-    /// Term of that entry.
+    /// The term of the last entry that the snapshot covers.
     pub term: Term,
-    /// Stamp of that entry.
+    /// The timestamp of the last entry that the snapshot covers.
     pub timestamp: ClusterTime,
-    /// The members as of that entry.
+    /// The configuration in effect at `index`.
     pub configuration: Configuration,
 }
 
-/// Names the very bytes of one snapshot. Two nodes may have snapshots of one index; only with the
-/// same id are their files the same.
+/// Identifies the exact contents of a snapshot file. Two nodes can have different files for the same index,
+/// so the id includes the size and checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SnapshotId {
-    /// Index of the last entry that it replaces.
+    /// The index of the last entry that the snapshot covers.
     pub index: LogIndex,
-    /// Term of that entry.
+    /// The term of the last entry that the snapshot covers.
     pub term: Term,
-    /// Size of its file.
+    /// The file size in bytes.
     pub bytes: u64,
-    /// Checksum of its file, without the checksum itself.
+    /// The file's final checksum, which covers everything before it.
     pub checksum: u32,
 }
 
 impl SnapshotId {
-    /// Whether a chunk of so many bytes from `offset` on lies inside the file.
+    /// Returns whether a chunk of `chunk_bytes` at `offset` lies within the file.
     #[must_use]
     pub fn has_chunk(&self, offset: u64, chunk_bytes: usize) -> bool {
         offset.checked_add(chunk_bytes as u64).is_some_and(|end| end <= self.bytes)
@@ -295,16 +297,16 @@ impl SnapshotId {
 layout! { struct SnapshotId { index, term, bytes, checksum } }
 formats! { part SnapshotId }
 
-/// What an entry holds.
+/// The contents of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// Nothing: a new leader's first entry, by which it commits those of earlier terms. It names
-    /// the leader, so that the log itself tells who led each term.
+    /// A new leader's first entry. Committing it also commits the entries of earlier terms. It names the
+    /// leader, so that the log records which node led each term.
     NoOp {
-        /// Who leads the entry's term.
+        /// The leader of the entry's term.
         leader: NodeId,
     },
-    /// The members from this entry on.
+    /// A new configuration, which takes effect from this entry on.
     Configuration(Configuration),
     /// A command for the state machine, opaque to Raft: see [`super::client::Command`].
     Command(Bytes),
@@ -312,23 +314,23 @@ pub enum Payload {
 
 /// One entry of the Raft log.
 ///
-/// Invariant: `encoded` is the encoding of the other fields, made once, when the entry was
-/// proposed or received; it serves the log on disk and every peer.
+/// Invariant: `encoded` is the encoding of the other fields. It is produced once, when the entry is proposed
+/// or received, and reused for the disk and for every peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The entry's position.
+    /// The entry's position in the log, starting at 1.
     pub index: LogIndex,
-    /// The term in which a leader proposed it.
+    /// The term of the leader that created the entry.
     pub term: Term,
-    /// The leader's cluster time when it did; never less than the stamp of the entry before.
+    /// The cluster time at which the entry was created. It never decreases along the log.
     pub timestamp: ClusterTime,
-    /// What it holds.
+    /// The command, configuration or no-op that the entry carries.
     pub payload: Payload,
     encoded: Bytes,
 }
 
 impl Entry {
-    /// Makes and encodes an entry.
+    /// Creates an entry and caches its encoding.
     #[must_use]
     pub fn new(index: LogIndex, term: Term, timestamp: ClusterTime, payload: Payload) -> Self {
         let payload_bytes = if let Payload::Command(command) = &payload { command.len() } else { 64 };
@@ -351,7 +353,7 @@ impl Entry {
             }
         }
         let encoded = out.into_bytes();
-        // The command is kept as a slice of the one encoding, not a second time.
+        // Keep the command as a slice of the encoding, so that its bytes are stored only once.
         let payload = match payload {
             Payload::Command(_) => Payload::Command(encoded.slice(ENTRY_HEADER_BYTES..)),
             other => other,
@@ -359,13 +361,13 @@ impl Entry {
         Self { index, term, timestamp, payload, encoded }
     }
 
-    /// The encoding.
+    /// Returns the entry's cached encoding.
     #[must_use]
     pub fn encoded(&self) -> &Bytes {
         &self.encoded
     }
 
-    /// Takes an entry from exactly `encoded`.
+    /// Decodes an entry that must fill all of `encoded`.
     pub fn decode(encoded: Bytes) -> Result<Self, DecodeError> {
         let mut bytes = Reader::new(encoded.clone());
         let (index, term) = (LogIndex(bytes.u64()?), Term(bytes.u64()?));
@@ -381,7 +383,7 @@ impl Entry {
     }
 }
 
-/// Entries as messages and the log have them.
+/// The encoding of a list of entries in messages and log records: each entry is a byte string.
 pub(crate) struct Entries;
 
 impl Field<Vec<Entry>> for Entries {
@@ -404,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_of_each_type_decodes_to_itself() {
+    fn every_entry_type_round_trips() {
         let invited = MemberRecord {
             id: NodeId(3),
             directory: None,
@@ -424,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn configuration_with_a_repeated_id_or_without_voters_does_not_exist() {
+    fn configuration_with_a_duplicate_id_or_no_voters_is_rejected() {
         assert!(Configuration::bootstrap(ClusterId(9), 1, [1, 1].map(voter)).is_none());
         assert!(Configuration::bootstrap(ClusterId(9), 1, []).is_none());
         let bootstrap = Configuration::bootstrap(ClusterId(9), 1, [1, 2].map(voter)).unwrap();
@@ -433,12 +435,12 @@ mod tests {
             records.iter_mut().for_each(change);
             Configuration::new(ClusterId(9), 1, records)
         };
-        assert!(with(|record| record.role = MemberRole::Reader).is_none(), "nobody votes");
-        assert!(with(|record| record.directory = None).is_none(), "a voter that never came");
+        assert!(with(|record| record.role = MemberRole::Reader).is_none(), "a configuration needs a voter");
+        assert!(with(|record| record.directory = None).is_none(), "a voter needs a data directory");
     }
 
     #[test]
-    fn hard_state_with_any_vote_decodes_to_itself() {
+    fn hard_state_with_any_vote_round_trips() {
         for voted_for in [None, Some(Member::default()), Some(voter(u64::MAX / 10).0)] {
             let state = HardState { term: Term(7), voted_for };
             let mut out = Writer::new();

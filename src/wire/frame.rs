@@ -1,18 +1,18 @@
-//! Frames: how values are cut out of a stream of bytes.
+//! Framing: splits a byte stream into messages.
 //!
 //! ```text
 //! offset  bytes  field
 //!      0      2  magic      4B 56 ("KV")
 //!      2      1  version    1
-//!      3      1  kind       what the payload is, see FrameKind
+//!      3      1  kind       the payload's type, see FrameKind
 //!      4      4  length     of the payload, at most the receiver's limit
 //!      8      4  checksum   CRC-32C of bytes 0 to 7 and of the payload
 //!     12      n  payload
 //! ```
 //!
-//! All integers are little-endian. A frame is valid **if and only if** (1) its magic and version
-//! are these, (2) its kind is known, (3) its length is within the limit, (4) its checksum matches.
-//! The first three are judged on the header alone, before any of the payload is kept.
+//! All integers are little-endian. A frame is valid **if and only if** (1) its magic and version match, (2)
+//! its kind is known, (3) its length is within the limit, and (4) its checksum matches. The first three
+//! conditions are checked on the header alone, without waiting for the payload.
 
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::{Buf, Bytes, BytesMut};
@@ -20,36 +20,36 @@ use thiserror::Error;
 
 use super::codec::Writer;
 
-/// The first two bytes of every frame. No HTTP, TLS or SSH greeting begins so.
+/// The first two bytes of every frame. They differ from the start of an HTTP, TLS or SSH connection.
 pub const MAGIC: [u8; 2] = *b"KV";
-/// The version of frames and of everything inside them.
+/// The protocol version, which covers both frames and their payloads.
 pub const VERSION: u8 = 1;
-/// Bytes before the payload.
+/// The size of a frame header, in bytes.
 pub const HEADER_BYTES: usize = 12;
-/// Answers fit, and requests with small values.
+/// The initial size of an output buffer, which is enough for typical responses and small requests.
 const USUAL_BYTES: usize = 256;
 
-/// What a frame's payload is.
+/// The type of a frame's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum FrameKind {
-    /// A [`super::hello::PeerHello`], first in both directions between nodes.
+    /// A [`super::hello::PeerHello`], the first frame in each direction between nodes.
     PeerHello = 1,
-    /// A [`super::hello::ClientHello`], a client's first.
+    /// A [`super::hello::ClientHello`], the first frame that a client sends.
     ClientHello = 2,
-    /// A [`super::hello::ServerHello`], the answer to it.
+    /// A [`super::hello::ServerHello`], the node's response to a client's hello.
     ServerHello = 3,
-    /// A [`super::hello::Reject`]: the sender closes next.
+    /// A [`super::hello::Reject`], after which the sender closes the connection.
     Reject = 4,
-    /// A [`super::peer::Message`].
+    /// A [`super::peer::Message`] from one node to another.
     Message = 5,
-    /// A [`super::client::Request`].
+    /// A [`super::client::Request`] from a client to a node.
     Request = 6,
-    /// A [`super::client::Response`].
+    /// A [`super::client::Response`] from a node to a client.
     Response = 7,
-    /// A [`super::hello::DialBack`]: the first and only word on its connection.
+    /// A [`super::hello::DialBack`], the only frame that its sender writes on that connection.
     DialBack = 8,
-    /// A [`super::hello::Confirmation`]: the answer to it. The sender closes next.
+    /// A [`super::hello::Confirmation`], the response to a dial-back. The sender then closes the connection.
     Confirmation = 9,
 }
 
@@ -64,53 +64,54 @@ impl FrameKind {
     }
 }
 
-/// One frame, cut out and checked.
+/// A complete frame whose checksum has been verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// What the payload is.
+    /// Determines how the payload is decoded.
     pub kind: FrameKind,
     /// The payload, not yet decoded.
     pub payload: Bytes,
 }
 
-/// Why a stream cannot be read on. The connection must be closed: nobody knows where the next
-/// frame begins.
+/// The reason why a frame is invalid. The connection must be closed, because the start of the next frame is
+/// unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum FrameError {
-    /// Not our protocol: the first byte that no frame has there. What follows it may not have come.
-    #[error("not this protocol: a frame begins with 4B 56, and {0:02X} came instead")]
+    /// The peer speaks another protocol. Contains the first byte that differs from the magic.
+    #[error("not the kvstore protocol: a frame must start with 4B 56, but byte {0:02X} was received")]
     Magic(u8),
-    /// A version that we do not speak.
+    /// The frame has this unsupported protocol version.
     #[error("protocol version {0}, this node speaks version {VERSION}")]
     Version(u8),
-    /// A kind that we do not know.
+    /// The frame has this unknown kind.
     #[error("unknown frame kind {0}")]
     Kind(u8),
-    /// Longer than the receiver allows here.
+    /// The payload is longer than the receiver allows on this connection.
     #[error("frame of {length} bytes, at most {limit} are allowed here")]
     TooLarge {
-        /// The length as claimed.
+        /// The payload length in the header, in bytes.
         length: u32,
-        /// The receiver's limit.
+        /// The receiver's limit, in bytes.
         limit: u32,
     },
-    /// Damaged on the way.
+    /// The frame was corrupted in transit.
     #[error("frame checksum does not match")]
     Checksum,
 }
 
 impl FrameError {
-    /// Whether the header was sound, so that the other end will understand a [`FrameKind::Reject`].
+    /// Returns whether the magic and version were valid, so that the peer will understand a
+    /// [`FrameKind::Reject`].
     #[must_use]
     pub fn header_was_sound(&self) -> bool {
         matches!(self, FrameError::TooLarge { .. } | FrameError::Kind(_) | FrameError::Checksum)
     }
 }
 
-/// Appends one frame to `out`, whose payload `write` appends.
+/// Appends one frame to `out`, calling `write` to append its payload.
 ///
 /// # Panics
-/// Beyond 4 GiB, which the limits of every payload forbid.
+/// Panics if the payload is 4 GiB or larger. Size limits reject such payloads earlier.
 pub fn encode(kind: FrameKind, out: &mut Writer, write: impl FnOnce(&mut Writer)) {
     let start = out.len();
     if out.is_empty() {
@@ -128,8 +129,8 @@ pub fn encode(kind: FrameKind, out: &mut Writer, write: impl FnOnce(&mut Writer)
     LittleEndian::write_u32(&mut frame[8..12], checksum);
 }
 
-/// The checksum that a frame should have. Its header is moved beside the payload meanwhile, since most frames are so
-/// small that two runs take twice as long as one.
+/// Computes a frame's checksum. The first 8 header bytes are temporarily moved next to the payload, so that
+/// one CRC call covers both. For typical small frames, two calls take twice as long.
 fn checksum(frame: &mut [u8]) -> u32 {
     let header: [u8; HEADER_BYTES] = *frame.first_chunk().expect("a frame begins with a header");
     frame.copy_within(..8, HEADER_BYTES - 8);
@@ -138,11 +139,11 @@ fn checksum(frame: &mut [u8]) -> u32 {
     checksum
 }
 
-/// Cuts the first frame out of what has arrived; `None` if it is not whole yet. In which pieces it arrived makes no
-/// difference, and no memory is taken for what a length only claims.
+/// Removes and returns the first frame in `received`, or returns `None` if it is incomplete. The result does
+/// not depend on how the bytes were split into reads, and nothing is allocated for a claimed length.
 ///
 /// # Errors
-/// The stream cannot be read on: nothing is taken out, and every later call gives the same error.
+/// Fails if the frame is invalid. Nothing is consumed, so every later call returns the same error.
 pub fn cut(received: &mut BytesMut, limit: u32) -> Result<Option<Frame>, FrameError> {
     let Some((kind, length)) = header(received, limit)? else { return Ok(None) };
     let Some(frame) = received.get_mut(..HEADER_BYTES + length) else { return Ok(None) };
@@ -153,7 +154,8 @@ pub fn cut(received: &mut BytesMut, limit: u32) -> Result<Option<Frame>, FrameEr
     Ok(Some(Frame { kind, payload: received.split_to(length).freeze() }))
 }
 
-/// Judges a header as far as it has arrived: garbage is refused at its first wrong byte.
+/// Validates a possibly incomplete header, so that another protocol is rejected at its first wrong byte.
+/// Returns the kind and payload length once the header is complete.
 fn header(bytes: &[u8], limit: u32) -> Result<Option<(FrameKind, usize)>, FrameError> {
     if let Some((wrong, _)) = bytes.iter().zip(MAGIC).find(|(byte, magic)| *byte != magic) {
         return Err(FrameError::Magic(*wrong));
@@ -196,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_cut_at_any_two_places_decode_the_same() {
+    fn frames_split_at_any_two_offsets_decode_the_same() {
         let bytes = two_frames();
         let whole = decode_all(&[&bytes]).unwrap();
         assert_eq!(whole.len(), 2);
@@ -210,21 +212,21 @@ mod tests {
     }
 
     #[test]
-    fn frame_with_any_bit_flipped_is_refused() {
+    fn frame_with_any_bit_flipped_is_rejected() {
         let mut out = Writer::new();
         encode(FrameKind::Request, &mut out, |payload| payload.put(b"payload"));
         let bytes = out.into_bytes();
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.to_vec();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            // A length that grew within the limit only waits for more bytes; give it them.
+            // If the flip increased the length, the parser waits for more bytes, so supply them.
             flipped.extend([0; 16]);
-            assert!(decode_all(&[&flipped]).is_err(), "bit {bit} went unnoticed");
+            assert!(decode_all(&[&flipped]).is_err(), "flipping bit {bit} was not detected");
         }
     }
 
     #[test]
-    fn frame_beyond_the_limit_is_refused_on_its_header_alone() {
+    fn oversized_frame_is_rejected_from_its_header() {
         let mut header = two_frames().to_vec();
         header.truncate(HEADER_BYTES);
         LittleEndian::write_u32(&mut header[4..8], 17);
@@ -234,14 +236,14 @@ mod tests {
     }
 
     #[test]
-    fn foreign_greeting_is_refused_within_two_bytes() {
+    fn other_protocols_are_rejected_within_two_bytes() {
         for greeting in [&b"GE"[..], b"\x16\x03", b"SS", b"Q"] {
             assert!(matches!(decode_all(&[greeting]), Err(FrameError::Magic(_))));
         }
     }
 
     #[test]
-    fn stream_that_failed_once_fails_for_ever() {
+    fn frame_error_is_permanent() {
         let mut damaged = two_frames().to_vec();
         damaged[HEADER_BYTES] ^= 1;
         let greeting = b"GET / HTTP/1.1".to_vec();

@@ -1,17 +1,17 @@
-//! The first frame in each direction of a connection: who is there.
+//! The handshake: the first frame in each direction of a connection, which identifies its sender.
 //!
 //! ```text
 //! PeerHello    cluster option u128 | node u64 | incarnation u64 | boot u64 | last index u64
 //!              | dial u64 | advertise string | met: list of (id u64, incarnation u64)
-//!              | admitted u64 | has moved bool
+//!              | index at which it was a member u64 | has moved bool
 //!              | committed voters: option of (index u64, list of (id u64, incarnation u64))
-//!              | lowest level u32 | highest level u32
-//! Inquiry      node u64 | advertise string | list of dial u64
+//!              | lowest cluster version u32 | highest cluster version u32
+//! DialBack     node u64 | advertise string | list of dial u64
 //! Confirmation node u64 | incarnation u64 | boot u64 | list of dial u64
 //! ClientHello  empty
-//! Welcome      cluster option u128 | node u64 | cluster time u64 | revision u64 | term u64
+//! ServerHello  cluster option u128 | node u64 | cluster time u64 | revision u64 | term u64
 //!              | leader option u64 | list of (id u64, address string)
-//! Refusal      reason u8 | message string | of a removal: the index of a configuration u64
+//! Reject       reason u8 | message string | for a removal: the index of a configuration u64
 //!              | optionally, up to the end of the frame: the sender's PeerHello
 //! ```
 
@@ -24,57 +24,59 @@ use super::entry::Member;
 use super::layout::{UpTo, formats, layout};
 use crate::types::{BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Term};
 
-/// A number that a node draws for each of its dials, and that nobody else can guess.
+/// An unguessable random number that identifies one outgoing connection of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DialNumber(pub u64);
 
 impl DialNumber {
-    /// In the hello of the end that was dialled.
+    /// The value in the hello of the node that accepted the connection.
     pub const NONE: Self = Self(0);
 }
 
-/// The voters of the configuration that is in force at one index of a log.
+/// The voters of the configuration in effect at one log index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VotersAt {
-    /// The log index.
+    /// The log index at which these voters are in effect.
     pub index: LogIndex,
-    /// The voters, ids ascending.
+    /// The voters, sorted by id.
     pub voters: Vec<Member>,
 }
 
 layout! { struct VotersAt { index, voters: UpTo<MAX_MEMBERS> } }
 
-/// A node introduces itself to another; the one that was dialled answers with its own.
+/// The first message between two nodes. The node that dialled sends it, and the other responds with its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerHello {
-    /// The sender's cluster; none before its founding.
+    /// The sender's cluster, or `None` if it has not joined one yet.
     pub cluster: Option<ClusterId>,
-    /// The sender's id.
+    /// The sender's node id, which must be at least 1.
     pub node: NodeId,
-    /// The incarnation of its directory.
+    /// The random id of the sender's data directory.
     pub incarnation: Incarnation,
-    /// Which boot of that directory this is.
+    /// The sender's current boot number.
     pub boot: BootNumber,
-    /// The last index of the log that its disk has. It may fall, but never below what is committed.
+    /// The last index in the sender's durable log. It can decrease, but never below the commit index.
     pub last_index: LogIndex,
-    /// The number of this dial, by which the sender will confirm it; none in an answer.
+    /// The number with which the sender can confirm this connection in a dial-back. Zero in a response.
     pub dial: DialNumber,
-    /// The `HOST:PORT` at which clients reach the sender.
+    /// The `HOST:PORT` at which clients and peers reach the sender.
     pub advertise: String,
-    /// Before the founding: every node met so far, ids ascending; the sender too, once all of its list have answered.
+    /// During bootstrap, the nodes that the sender has met, sorted by id. It includes the sender once all its
+    /// configured peers have responded.
     pub met: Vec<Member>,
-    /// At this index of its cluster's log the sender was a member; zero before it is one.
+    /// A log index at which the sender was a member, or zero if it has not joined yet.
     pub joined: LogIndex,
-    /// The sender is a member, and its own log does not have it at `advertise`: it has moved, or it is a copy.
+    /// Whether the sender is a member whose log lists it at another address than `advertise`. It has then
+    /// either moved or been cloned.
     pub has_moved: bool,
     /// The latest voters that the sender can prove committed. The receiver compares them with its own log.
     pub committed_voters: Option<VotersAt>,
-    /// What the sender's program supports.
+    /// The range of cluster versions that the sender supports.
     pub versions: VersionRange,
 }
 
 impl PeerHello {
-    /// The sender, as the configuration names it.
+    /// Returns the sender's id and incarnation.
     #[must_use]
     pub fn member(&self) -> Member {
         Member { id: self.node, incarnation: self.incarnation }
@@ -94,123 +96,124 @@ layout! {
 }
 formats! { part PeerHello }
 
-/// A node asks at another one's known address which of these dials are its own, and were meant for
-/// the node that asks. Anybody may ask: a number that nobody knows gives nothing away.
+/// A dial-back, which verifies incoming connections. A node connects to a peer's known address and asks which
+/// of these dial numbers the peer used to connect to it. The request needs no authentication, because the
+/// numbers are unguessable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DialBack {
-    /// The node that asks.
+    /// The id of the node that sends the dial-back.
     pub node: NodeId,
-    /// The `HOST:PORT` at which others reach it.
+    /// The sender's advertised `HOST:PORT`.
     pub advertise: String,
-    /// The numbers, as somebody showed them.
+    /// The dial numbers from the hellos that are being verified.
     pub dials: Vec<DialNumber>,
 }
 
 impl DialBack {
-    /// The most numbers in one inquiry.
+    /// The maximum number of dial numbers in one dial-back.
     pub const MAX_DIALS: usize = 256;
 }
 
 layout! { struct DialBack { node, advertise, dials: UpTo<{ DialBack::MAX_DIALS }> } }
 formats! { part DialBack }
 
-/// The answer to an [`DialBack`], after which the connection ends.
+/// The response to a dial-back ([`DialBack`]). The connection is closed afterwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Confirmation {
-    /// The node that was asked.
+    /// The id of the responding node.
     pub node: NodeId,
-    /// The incarnation of its directory.
+    /// The random id of the responding node's data directory.
     pub incarnation: Incarnation,
-    /// Which boot of that directory this is.
+    /// The responding node's current boot number.
     pub boot: BootNumber,
-    /// Those of the dials that are its own, not ended, and not known to lead to another node than the
-    /// one that asked.
+    /// The requested dial numbers that belong to open connections of the responding node, except those known
+    /// to lead to a node other than the requester.
     pub dials: Vec<DialNumber>,
 }
 
 layout! { struct Confirmation { node, incarnation, boot, dials: UpTo<{ DialBack::MAX_DIALS }> } }
 formats! { part Confirmation }
 
-/// A client introduces itself. It has nothing to say: its writes carry their client id.
+/// The first message from a client. It is empty, because each write carries its client id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientHello;
 
 impl ClientHello {
-    /// Takes the (empty) encoding.
+    /// Decodes the hello, which has no fields.
     pub fn decode(_: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self)
     }
 }
 
-/// A member as a client needs it.
+/// A member's id and address, as reported to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberAddress {
-    /// The member's id.
+    /// The member's node id.
     pub id: NodeId,
-    /// The `HOST:PORT` at which clients reach it; empty while it is not known.
+    /// The `HOST:PORT` at which clients reach the member, or an empty string if it is unknown.
     pub address: String,
 }
 
 layout! { struct MemberAddress { id, address } }
 
-/// What a node tells a client first.
+/// A node's response to a client's hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerHello {
-    /// The cluster; none before its founding.
+    /// The node's cluster, or `None` if it has not joined one yet.
     pub cluster: Option<ClusterId>,
-    /// The node that answers.
+    /// The id of the responding node.
     pub node: NodeId,
-    /// The cluster time, of which library client ids are made.
+    /// The current cluster time, which clients use to generate ephemeral session ids.
     pub cluster_time: ClusterTime,
-    /// The revision that the node has applied.
+    /// The latest revision that the node has applied.
     pub revision: Revision,
-    /// The node's term.
+    /// The node's current term.
     pub term: Term,
-    /// The leader of that term, if the node knows one.
+    /// The leader of the current term, if the node knows it.
     pub leader: Option<NodeId>,
-    /// All members, this node included.
+    /// All members, including this node.
     pub members: Vec<MemberAddress>,
 }
 
 layout! { struct ServerHello { cluster, node, cluster_time, revision, term, leader, members } }
 formats! { part ServerHello }
 
-/// Why the sender closes the connection next.
+/// The reason why a node rejects a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum RejectReason {
-    /// The bytes were no valid frame, or a frame that has no place here.
+    /// The receiver sent an invalid or unexpected frame.
     Malformed = 1,
-    /// A frame above the limit.
+    /// The receiver sent a frame that exceeds the size limit.
     FrameTooLarge = 2,
-    /// The other end belongs to another cluster.
+    /// The receiver belongs to a different cluster.
     WrongCluster = 3,
-    /// The other end's id is taken by another node, or is our own.
+    /// The receiver's id is already used by the sender or by another node.
     DuplicateId = 4,
-    /// The other end has an older boot number than was seen of it: a copy put back.
+    /// The receiver's boot number is lower than one seen before, so its directory was rolled back.
     OldBoot = 6,
-    /// Too many connections.
+    /// The sender has reached its connection limit.
     Busy = 7,
-    /// The lists of the two nodes contradict each other.
+    /// The two nodes' peer lists contradict each other.
     Contradiction = 8,
-    /// The other end's log ends before what its disk had: a copy put back.
+    /// The receiver's log is shorter than it is known to have been, so its directory was rolled back.
     StaleDirectory = 9,
-    /// The node that the other end says it is does not know of its dial.
+    /// The dial-back failed: the node that the receiver claims to be did not confirm this connection.
     NotConfirmed = 10,
-    /// The other end is not in the configuration: the cluster has removed it, or never let it in.
+    /// The receiver is not in the configuration: it was removed, or never added.
     Removed = 11,
-    /// The other end comes a moment too early: what lets it in is on its way.
+    /// The receiver connected too early: the change that lets it join is still in flight.
     Early = 12,
-    /// The other end's program does not support the level of the cluster.
+    /// The receiver does not support the current cluster version.
     ClusterVersion = 13,
-    /// The other end has no certificate, or not the right one.
+    /// The receiver presented no certificate, or the wrong one.
     Certificate = 14,
     /// The sender is loading its data directory, and has processed nothing from this connection.
     Loading = 15,
 }
 
 impl RejectReason {
-    /// All of them.
+    /// Every reason, in the order of their tags.
     pub const ALL: [Self; 14] = [
         Self::Malformed,
         Self::FrameTooLarge,
@@ -229,13 +232,13 @@ impl RejectReason {
     ];
 }
 
-/// The last frame before a close, for the log on the other side.
+/// The last frame on a rejected connection. It explains the rejection, so that the receiver can log it.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{}", self.line())]
 pub struct Reject {
-    /// For programs.
+    /// The machine-readable reason.
     pub reason: RejectReason,
-    /// For people: cause and cure in one line.
+    /// A human-readable line with the cause and a suggested fix.
     pub message: String,
     /// For [`RejectReason::Removed`]: the index of the configuration that removed the receiver, or zero if the sender
     /// has no record of a removal. It does not apply to a node that joined after that index.
@@ -245,28 +248,28 @@ pub struct Reject {
 }
 
 impl Reject {
-    /// The longest message, in bytes.
+    /// The maximum length of `message`, in bytes.
     pub const MAX_MESSAGE_BYTES: usize = 1024;
 
-    /// A refusal for any reason but a removal.
+    /// Creates a rejection for any reason except a removal.
     #[must_use]
     pub fn new(reason: RejectReason, message: impl Into<String>) -> Self {
         Self { reason, message: message.into(), removed: None, sender: None }
     }
 
-    /// The other end is not in the configuration at `index`.
+    /// Creates a rejection for a node that is not in the configuration at `index`.
     #[must_use]
     pub fn of_removal(index: LogIndex, message: impl Into<String>) -> Self {
         Self { removed: Some(index), ..Self::new(RejectReason::Removed, message) }
     }
 
-    /// The message as one line, whatever the other end has put into it.
+    /// Returns the message with control characters replaced by spaces, because it is untrusted input.
     #[must_use]
     pub fn line(&self) -> String {
         self.message.replace(char::is_control, " ")
     }
 
-    /// Appends the encoding.
+    /// Appends the encoded rejection to `out`.
     pub fn encode(&self, out: &mut Writer) {
         out.u8(self.reason as u8);
         out.byte_string(self.message.as_bytes());
@@ -278,14 +281,14 @@ impl Reject {
         }
     }
 
-    /// Takes the encoding.
+    /// Decodes a rejection. Any bytes after its fixed fields must be the sender's hello.
     pub fn decode(bytes: &mut Reader) -> Result<Self, DecodeError> {
         let tag = bytes.u8()?;
         let reason = RejectReason::ALL.into_iter().find(|reason| *reason as u8 == tag);
-        let reason = reason.ok_or(DecodeError::UnknownTag { what: "refusal reason", tag })?;
+        let reason = reason.ok_or(DecodeError::UnknownTag { what: "rejection reason", tag })?;
         Ok(Self {
             reason,
-            message: bytes.string("refusal message", Self::MAX_MESSAGE_BYTES)?,
+            message: bytes.string("rejection message", Self::MAX_MESSAGE_BYTES)?,
             removed: if reason == RejectReason::Removed { Some(LogIndex(bytes.u64()?)) } else { None },
             sender: if bytes.remaining() > 0 { Some(Box::new(PeerHello::decode(bytes)?)) } else { None },
         })

@@ -1,34 +1,34 @@
-//! How far nodes were seen to come, by which a directory that was put back from an old copy is known.
+//! High-water marks, which detect a data directory that was rolled back to an old copy.
 
 use super::layout::{formats, layout};
 use crate::types::{BootNumber, LogIndex};
 
-/// How far a node was seen to come. None of it ever falls, whatever crashes and elections do: an
-/// entry that is durable on a node and committed stays there for good. A node that comes back
-/// with less has lost promises on which others rely.
+/// The furthest progress that a node is known to have made. No field ever decreases, because a committed
+/// entry that is durable on a node survives all crashes and elections. A node that returns with less has lost
+/// data that the others rely on.
 ///
 /// Invariant: `before` <= `index`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HighWaterMark {
-    /// The highest boot of its directory.
+    /// The highest boot number seen for the node's directory.
     pub boot: BootNumber,
-    /// Up to here the boots **before** `boot` had the log on disk, as far as it was committed.
+    /// The highest committed index that was durable on the node in a boot **before** `boot`.
     pub before: LogIndex,
-    /// Up to here any boot had it, `boot` included.
+    /// The highest committed index that was durable on the node in any boot, including `boot`.
     pub index: LogIndex,
 }
 
-/// What shows that a directory was put back from an old copy.
+/// The evidence that a data directory was rolled back to an old copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RollbackEvidence {
-    /// A later boot was seen.
+    /// The node was seen earlier with this higher boot number.
     Boot(BootNumber),
-    /// An earlier boot had the log up to this index.
+    /// An earlier boot had stored the log up to this higher index.
     Index(LogIndex),
 }
 
 impl HighWaterMark {
-    /// Takes over what `other` has seen, of the same node. Whether any of it is news.
+    /// Merges another high-water mark for the same node into this one. Returns whether this one changed.
     pub fn raise_to(&mut self, other: HighWaterMark) -> bool {
         let old = *self;
         self.boot = old.boot.max(other.boot);
@@ -37,9 +37,9 @@ impl HighWaterMark {
         *self != old
     }
 
-    /// Whether a node has forgotten something, if it introduces itself with this boot and with this
-    /// last index of its log on disk. What that very boot has reached is not held against it: its log
-    /// has grown since it said so.
+    /// Checks a node's reported boot number and last durable index against this mark, and returns the
+    /// evidence of a rollback, if any. Progress within the reported boot is ignored, because the log may have
+    /// grown since the report.
     #[must_use]
     pub fn forgotten_by(&self, boot: BootNumber, last_index: LogIndex) -> Option<RollbackEvidence> {
         let floor = self.floor(boot);
@@ -49,7 +49,7 @@ impl HighWaterMark {
         }
     }
 
-    /// What the boots before `boot` had reached. `boot` is not below `self.boot`.
+    /// Returns the highest index reached by boots before `boot`, which must be at least `self.boot`.
     fn floor(&self, boot: BootNumber) -> LogIndex {
         if self.boot < boot { self.index } else { self.before }
     }
@@ -60,6 +60,6 @@ impl HighWaterMark {
 }
 
 layout! {
-    struct HighWaterMark { boot, before, index } if HighWaterMark::is_sound, "index that was reached"
+    struct HighWaterMark { boot, before, index } if HighWaterMark::is_sound, "high-water mark"
 }
 formats! { part HighWaterMark }

@@ -1,13 +1,13 @@
-//! Layouts: which values stand in which order. Each is declared once, by [`layout!`], and read and written by
-//! that, so what is written can be read.
+//! Declarative binary layouts. [`layout!`] generates both the encoder and the decoder from one list of
+//! fields, so the two cannot disagree.
 //!
 //! ```text
-//! struct Admit { index, configuration }       the fields, one after the other
-//! enum Operation "operation" {                one byte that tells the variant, then its fields
-//!     1 => Put { key: Key, value: Value },    these are no bytes of any length: a Key, a Value
+//! struct VersionRange { lowest, highest }     the fields, in this order
+//! enum Operation "operation" {                a tag byte, then the variant's fields
+//!     1 => Put { key: Key, value: Value },    `Key` and `Value` select codecs with size limits
 //!     2 => Delete { key: Key },
 //! }
-//! struct .. { .. } if is_sound, "order"       refused as "invalid order" if `is_sound` says no
+//! struct .. { .. } if is_sound, "order"       fails with "invalid order" if `is_sound` is false
 //! ```
 
 use std::collections::BTreeMap;
@@ -22,16 +22,16 @@ use crate::types::{
     BootNumber, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Sequence, Term,
 };
 
-/// How a `T` stands in a layout. Most types stand for themselves; the others say which values may be there.
+/// A codec for values of type `T`. Most types are their own codec; marker types such as `Key` add validation.
 pub(crate) trait Field<T = Self> {
-    /// Appends the value.
+    /// Appends the encoding of `value` to `out`.
     fn put(value: &T, out: &mut Writer);
 
-    /// Takes the value. `name` is that of the field, for people.
+    /// Decodes a value. `name` is the field's name, for error messages.
     fn take(bytes: &mut Reader, name: &'static str) -> Result<T, DecodeError>;
 }
 
-/// Declares layouts; see [the module](self).
+/// Implements `Field` for a struct or enum. See [the module documentation](self) for the syntax.
 macro_rules! layout {
     (struct $type:ident { $($field:ident $(: $as:ty)?),* $(,)? } $(if $is_sound:expr, $what:literal)?) => {
         impl $crate::wire::layout::Field for $type {
@@ -90,11 +90,12 @@ macro_rules! layout {
 
 pub(crate) use layout;
 
-/// Gives types their `encode` and `decode`: those that make up a whole payload, and those that may stand before others.
+/// Adds public `encode` and `decode` methods to types. A `whole` type fills an entire payload; a `part` may
+/// be followed by other values.
 macro_rules! formats {
     ($($kind:ident $type:ident),* $(,)?) => {$(
         impl $type {
-            /// Appends the encoding.
+            /// Appends the encoding of this value to `out`.
             pub fn encode(&self, out: &mut $crate::wire::Writer) {
                 $crate::wire::layout::put(self, out);
             }
@@ -103,13 +104,13 @@ macro_rules! formats {
         }
     )*};
     (@whole) => {
-        /// Takes the encoding of exactly one value.
+        /// Decodes a value that must fill all of `payload`.
         pub fn decode(payload: bytes::Bytes) -> Result<Self, $crate::wire::DecodeError> {
             $crate::wire::layout::take_whole(payload)
         }
     };
     (@part) => {
-        /// Takes the encoding.
+        /// Decodes a value from the front of `bytes`.
         pub fn decode(bytes: &mut $crate::wire::Reader) -> Result<Self, $crate::wire::DecodeError> {
             $crate::wire::layout::take(bytes, "value")
         }
@@ -118,13 +119,13 @@ macro_rules! formats {
 
 pub(crate) use formats;
 
-/// Appends a value that stands for itself.
+/// Encodes a value with its type's default codec.
 #[inline]
 pub(crate) fn put<T: Field>(value: &T, out: &mut Writer) {
     T::put(value, out);
 }
 
-/// The encoding of a value by itself.
+/// Encodes a value into a new buffer.
 #[inline]
 #[cfg(feature = "server")]
 pub(crate) fn to_bytes<T: Field>(value: &T) -> Bytes {
@@ -133,13 +134,13 @@ pub(crate) fn to_bytes<T: Field>(value: &T) -> Bytes {
     out.into_bytes()
 }
 
-/// Takes a value that stands for itself.
+/// Decodes a value with its type's default codec.
 #[inline]
 pub(crate) fn take<T: Field>(bytes: &mut Reader, name: &'static str) -> Result<T, DecodeError> {
     T::take(bytes, name)
 }
 
-/// Takes exactly one value.
+/// Decodes a value that must fill all of `payload`.
 #[inline]
 pub(crate) fn take_whole<T: Field>(payload: Bytes) -> Result<T, DecodeError> {
     let mut bytes = Reader::new(payload);
@@ -150,7 +151,7 @@ pub(crate) fn take_whole<T: Field>(payload: Bytes) -> Result<T, DecodeError> {
     value
 }
 
-/// Declares how the values of some types are put and taken.
+/// Implements `Field` for simple types, given an encode and a decode expression for each.
 macro_rules! fields {
     ($($type:ty: |$value:ident, $out:ident| $put:expr, |$bytes:ident, $name:ident| $take:expr;)*) => {$(
         impl Field for $type {
@@ -182,14 +183,14 @@ fields! {
     Account: |account, out| out.u64(account.0), |bytes, _name| bytes.u64().map(Self);
     DialNumber: |dial, out| out.u64(dial.0), |bytes, _name| bytes.u64().map(Self);
     ClusterId: |cluster, out| out.u128(cluster.0), |bytes, _name| bytes.u128().map(Self);
-    // People read these on their terminals.
+    // Strings are printed to terminals, so control characters are rejected.
     String: |text, out| out.byte_string(text.as_bytes()), |bytes, name| {
         let text = bytes.string(name, MAX_ADDRESS_BYTES)?;
         if text.contains(char::is_control) { Err(DecodeError::Invalid(name)) } else { Ok(text) }
     };
     ClientName: |name, out| out.byte_string(name.as_bytes()), |bytes, _name| {
         let name = bytes.byte_string("client id", Self::MAX_BYTES)?;
-        Self::new(&name).ok_or(DecodeError::Invalid("client id: it has 1 to 64 bytes"))
+        Self::new(&name).ok_or(DecodeError::Invalid("client id: it must have 1 to 64 bytes"))
     };
 }
 
@@ -273,7 +274,7 @@ impl<T: Field> Field for Box<T> {
     }
 }
 
-/// The key of a row.
+/// The codec for a key, which must have 1 byte to 4 KiB.
 pub(super) struct Key;
 
 impl Field<Bytes> for Key {
@@ -285,11 +286,11 @@ impl Field<Bytes> for Key {
     #[inline]
     fn take(bytes: &mut Reader, _: &'static str) -> Result<Bytes, DecodeError> {
         let key = bytes.byte_string("key", MAX_KEY_BYTES)?;
-        if key.is_empty() { Err(DecodeError::Invalid("key: it has 1 byte to 4 KiB")) } else { Ok(key) }
+        if key.is_empty() { Err(DecodeError::Invalid("key: it must have 1 byte to 4 KiB")) } else { Ok(key) }
     }
 }
 
-/// The value of a row.
+/// The codec for a value, which may have up to 1 MiB.
 pub(super) struct Value;
 
 impl Field<Bytes> for Value {
@@ -304,7 +305,7 @@ impl Field<Bytes> for Value {
     }
 }
 
-/// At most so many bytes, or values.
+/// The codec for a byte string or list with at most `MOST` elements.
 pub(super) struct UpTo<const MOST: usize>;
 
 impl<const MOST: usize> Field<Bytes> for UpTo<MOST> {
@@ -332,7 +333,8 @@ impl<T: Field, const MOST: usize> Field<Vec<T>> for UpTo<MOST> {
     }
 }
 
-/// A line for people. It may name as many addresses as a list has, so it is cut to what the other end takes.
+/// The codec for a human-readable message. A message can list many addresses, so encoding truncates it to the
+/// receiver's limit.
 pub(super) struct Line;
 
 impl Field<String> for Line {

@@ -1,15 +1,16 @@
-//! Values and their bytes, for sockets and files alike.
+//! The binary encodings used on the network and on disk.
 //!
-//! A connection carries [`frame`]s. The first frame in each direction is a [`hello`]; after it,
-//! nodes exchange [`peer::Message`]s, and clients send [`client::Request`]s and get
-//! [`client::Response`]s. What is also stored, an [`entry::Entry`] above all, has one encoding for
-//! both purposes and is encoded once.
+//! A connection carries [`frame`]s. The first frame in each direction is a [`hello`]. After that, nodes
+//! exchange [`peer::Message`]s, while clients send [`client::Request`]s and receive [`client::Response`]s.
+//! Types that are also stored, such as [`entry::Entry`], use the same encoding on disk, so they are encoded
+//! only once.
 //!
-//! Every `decode` is total: any bytes give a value or a [`DecodeError`], never a panic, and memory
-//! grows with the bytes that are there, not with a length that they claim. Every `encode` of a
-//! value gives bytes that decode to an equal value. Integers are little-endian; a byte string is a
-//! `u32` length and the bytes; an optional value is a byte 0, or 1 and the value; a list is a `u32`
-//! count and the values.
+//! Every `decode` returns a value or a [`DecodeError`] for any input, and never panics. Its memory use
+//! depends on the bytes present, not on the lengths that they claim. Decoding an encoded value returns an
+//! equal value.
+//!
+//! Integers are little-endian. A byte string is a `u32` length followed by the bytes. An optional value is
+//! the byte 0, or the byte 1 followed by the value. A list is a `u32` count followed by the values.
 
 pub mod address;
 pub mod client;
@@ -24,22 +25,24 @@ pub mod peer;
 
 pub use codec::{DecodeError, Reader, Writer};
 
-/// The longest key, in bytes. The shortest has one byte.
+/// The maximum length of a key, in bytes. Keys must not be empty.
 pub const MAX_KEY_BYTES: usize = 4 << 10;
-/// The longest value, in bytes. The shortest is empty.
+/// The maximum length of a value, in bytes. Values may be empty.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
-/// The largest frame before and during the handshake, in bytes of payload: a welcome that names
-/// [`MAX_MEMBERS`] members by the longest addresses.
+/// The maximum frame payload during the handshake, in bytes. It fits a server hello with [`MAX_MEMBERS`]
+/// addresses of the maximum length.
 pub const MAX_HELLO_BYTES: u32 = 16 << 10;
-/// The largest frame from or to a client: a compare-and-set with two values of the largest size.
+/// The maximum frame payload to or from a client, in bytes. It fits a compare-and-set with two values of the
+/// maximum size.
 pub const MAX_CLIENT_FRAME_BYTES: u32 = (2 * MAX_VALUE_BYTES + MAX_KEY_BYTES + (4 << 10)) as u32;
-/// Entries in one AppendEntries come to at most this many bytes, or are a single entry.
+/// The maximum total size of the entries in one AppendEntries message. A single entry may be larger.
 pub const MAX_APPEND_BYTES: usize = 1 << 20;
-/// The most bytes of a snapshot in one message.
+/// The maximum number of snapshot bytes in one message.
 pub const MAX_SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
-/// The largest frame between nodes: one AppendEntries with the largest entry.
+/// The maximum frame payload between nodes, in bytes. It fits an AppendEntries message with the largest
+/// entry.
 pub const MAX_PEER_FRAME_BYTES: u32 = MAX_CLIENT_FRAME_BYTES + (4 << 10);
-/// The most members that a configuration may have.
+/// The maximum number of members in a configuration.
 pub const MAX_MEMBERS: usize = 31;
-/// The longest `HOST:PORT`, in bytes.
+/// The maximum length of a `HOST:PORT` address, in bytes.
 pub const MAX_ADDRESS_BYTES: usize = 256;

@@ -1,4 +1,4 @@
-//! Certificates for tests, good ones and bad ones: an authority that signs whatever it is asked to.
+//! A test CA that issues both valid and invalid certificates.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,18 +8,18 @@ use rcgen::{
     PKCS_ED25519, SanType, SerialNumber, date_time_ymd,
 };
 
-/// Of a kind whose signatures have one length, and so does whatever they are in.
+/// Generates an Ed25519 key. Its signatures have a fixed length, so certificates do too.
 fn new_key() -> KeyPair {
     KeyPair::generate_for(&PKCS_ED25519).unwrap()
 }
 
-/// No two are alike. They are of one length, too.
+/// Returns a unique serial number with a fixed encoded length.
 fn new_serial() -> SerialNumber {
     static NEXT: AtomicU64 = AtomicU64::new(1 << 62);
     SerialNumber::from(NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// Signs certificates.
+/// A certificate authority for tests.
 pub struct TestCa(pub CertifiedIssuer<'static, KeyPair>);
 
 impl Default for TestCa {
@@ -33,12 +33,12 @@ impl TestCa {
         Self::until(2099)
     }
 
-    /// One whose certificate ends with the beginning of this year.
+    /// Creates a CA whose certificate expires on 1 January of `year`.
     pub fn until(year: i32) -> Self {
         Self::with(|params| params.not_after = date_time_ymd(year, 1, 1))
     }
 
-    /// One whose certificate is changed before it is signed.
+    /// Creates a CA whose certificate parameters are first modified by `change`.
     pub fn with(change: impl FnOnce(&mut CertificateParams)) -> Self {
         let mut params = CertificateParams::default();
         change(&mut params);
@@ -46,22 +46,22 @@ impl TestCa {
         Self(CertifiedIssuer::self_signed(params, new_key()).unwrap())
     }
 
-    /// The certificate of the authority itself.
+    /// Returns the CA's certificate in PEM format.
     pub fn pem(&self) -> String {
         self.0.pem()
     }
 
-    /// A file with the key and the certificate of whoever has this name, and the authority's.
+    /// Returns a PEM file with a new key, a certificate for `name`, and the CA's certificate.
     pub fn issue(&self, name: &str) -> String {
         self.issue_until(name, 2099)
     }
 
-    /// One that ends with the beginning of this year.
+    /// Like `issue`, but the certificate expires on 1 January of `year`.
     pub fn issue_until(&self, name: &str, year: i32) -> String {
         self.issue_with(name, |params| params.not_after = date_time_ymd(year, 1, 1))
     }
 
-    /// One that is changed before it is signed.
+    /// Like `issue`, but `change` modifies the certificate's parameters before it is signed.
     pub fn issue_with(&self, name: &str, change: impl FnOnce(&mut CertificateParams)) -> String {
         let is_node = name.contains("/node/");
         let dns = if is_node { vec!["node.kvstore".to_owned()] } else { Vec::new() };

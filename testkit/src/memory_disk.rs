@@ -1,4 +1,4 @@
-//! A directory in memory without faults, cheap to copy: for tests that open very many of them.
+//! A fault-free in-memory directory that is cheap to copy, for tests that open many directories.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -7,8 +7,8 @@ use std::rc::Rc;
 
 use kvstore::storage::Disk;
 
-/// A handle to a directory; clones are handles to the same one. Copies of a directory share the
-/// files that neither has written to.
+/// A handle to an in-memory directory. Clones refer to the same directory; `copy` creates an independent,
+/// copy-on-write one.
 #[derive(Clone, Debug, Default)]
 pub struct Memory(Rc<RefCell<Directory>>);
 
@@ -20,33 +20,33 @@ struct Directory {
 }
 
 impl Memory {
-    /// Another directory with the same files.
+    /// Returns an independent directory with the same files.
     pub fn copy(&self) -> Self {
         let directory = Directory { is_touched: false, ..self.0.borrow().clone() };
         Self(Rc::new(RefCell::new(directory)))
     }
 
-    /// Another directory with the same files, but for this one.
+    /// Returns a copy of the directory in which the file `name` holds `content`.
     pub fn with(&self, name: &str, content: &[u8]) -> Self {
         let copy = self.copy();
         copy.0.borrow_mut().add(name, content.to_vec());
         copy
     }
 
-    /// Another directory with the same files, without this one.
+    /// Returns a copy of the directory without the file `name`.
     pub fn without(&self, name: &str) -> Self {
         let copy = self.copy();
         copy.0.borrow_mut().names.remove(name);
         copy
     }
 
-    /// What a file holds.
+    /// Returns the content of a file.
     pub fn content(&self, name: &str) -> Vec<u8> {
         let directory = self.0.borrow();
         directory.inodes[directory.names[name]].to_vec()
     }
 
-    /// Whether anything in it was created, written, renamed or removed.
+    /// Returns whether any file was created, written, renamed or removed.
     pub fn is_touched(&self) -> bool {
         self.0.borrow().is_touched
     }

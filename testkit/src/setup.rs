@@ -1,4 +1,4 @@
-//! How tests begin: a cluster that is whole, and `kv_client` to talk to it.
+//! Helpers for tests with real processes: starting a cluster and running `kv_client`.
 
 use std::ffi::OsStr;
 use std::io::{Read, Write};
@@ -17,53 +17,54 @@ use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
 use crate::binary;
 
-/// Timings so long that a loaded machine disturbs nobody: an election is the test's own doing.
+/// Timeouts long enough that a loaded machine causes no election.
 pub const CALM: [&str; 4] = ["--heartbeat-ms", "200", "--election-ms", "4000-8000"];
 
-/// Timings of nodes whose leader goes on to lead though it hears of nobody for half a minute.
+/// Timeouts with which a leader keeps leading for 30 seconds without contact to its followers.
 pub const PATIENT: [&str; 4] = ["--heartbeat-ms", "1000", "--election-ms", "30000-60000"];
 
-/// A node's program.
+/// Returns the path of the `kvstore` binary.
 pub fn program() -> PathBuf {
     binary("kvstore")
 }
 
-/// So many nodes, none of which runs, with the timings that users have.
+/// Prepares a cluster of `nodes` nodes with the default timeouts, without starting them.
 pub fn prepared(nodes: usize) -> Result<Cluster> {
     prepared_with(nodes, &[])
 }
 
-/// The same, with further options of all nodes at each start.
+/// Like `prepared`, but passes `options` to every node at each start.
 pub fn prepared_with(nodes: usize, options: &[&str]) -> Result<Cluster> {
     Cluster::new(program(), nodes, |node, ports| with_options(list_of_others(node, ports), options))
 }
 
-/// A node's arguments, with these options too.
+/// Appends `options` to a node's arguments.
 pub fn with_options(mut arguments: Vec<String>, options: &[&str]) -> Vec<String> {
     arguments.extend(options.iter().map(|option| (*option).to_owned()));
     arguments
 }
 
-/// So many nodes that run and agree, with timings that are [`CALM`]; node 1, at place 0, leads.
+/// Starts a cluster with the [`CALM`] timeouts and waits until it is ready. Node 1, at index 0, is the
+/// leader.
 pub fn bootstrapped(nodes: usize) -> Result<Cluster> {
     bootstrapped_with(nodes, &CALM)
 }
 
-/// The same with other options. Where timings are as short as users have them, who leads then may be
-/// chance on a machine that pauses; see [`running`].
+/// Like `bootstrapped`, but with the given options. With the default timeouts, a pause of the machine may
+/// elect another leader; use [`running`] in that case.
 pub fn bootstrapped_with(nodes: usize, options: &[&str]) -> Result<Cluster> {
     bootstrapped_in(nodes, options, &[])
 }
 
-/// The same with these variables in the nodes' environment.
+/// Like `bootstrapped_with`, but also sets environment variables for the nodes.
 pub fn bootstrapped_in(nodes: usize, options: &[&str], variables: &[(&str, &str)]) -> Result<Cluster> {
     let (cluster, leader) = run_all(prepared_with(nodes, options)?, nodes, variables)?;
-    ensure!(leader == 0, "the lowest id founds and leads first, not node {}", leader + 1);
+    ensure!(leader == 0, "node 1 should bootstrap and lead first, but node {} leads", leader + 1);
     Ok(cluster)
 }
 
-/// So many nodes that run and agree, with the timings that users have, and the place of the one that
-/// leads now. A machine that pauses for as long as a follower's patience may cause an election at any time.
+/// Starts a cluster with the default timeouts, and returns it with the index of its leader. A pause of the
+/// machine that exceeds the election timeout can cause an election at any time.
 pub fn running(nodes: usize) -> Result<(Cluster, usize)> {
     run_all(prepared(nodes)?, nodes, &[])
 }
@@ -76,30 +77,29 @@ fn run_all(mut cluster: Cluster, nodes: usize, variables: &[(&str, &str)]) -> Re
         cluster.start_as(node, command)?;
     }
     let leader = cluster.wait_until_whole()?;
-    // That line is read by now, then, and not taken for one of an election that a test causes.
+    // Consume this line now, so that a test does not mistake it for a later election.
     cluster.wait_for_line(leader, since, |line| line.contains("elected leader"))?;
     Ok((cluster, leader))
 }
 
-/// A client of these nodes alone, in this order.
+/// Returns a client whose endpoints are `nodes`, in that order.
 pub fn client_of(cluster: &Cluster, nodes: &[usize], timeout: Duration) -> Result<Client> {
     let endpoints = nodes.iter().map(|node| cluster.endpoint(*node));
     Ok(Client::connect(Options::new(endpoints).with_timeout(timeout))?)
 }
 
-/// Stops a node, and waits until it has stopped: the signal alone may find it in the middle of an
-/// answer.
+/// Sends SIGSTOP to a node and waits until it has stopped, because it could otherwise still send a response.
 pub fn stop(cluster: &Cluster, node: usize) -> Result<()> {
     cluster.signal(node, Signal::STOP)?;
     let stat = format!("/proc/{}/stat", cluster.pid(node)?.as_raw_nonzero());
     eventually("a node that has stopped", || {
-        // After the name, which may hold anything, comes the state.
+        // The state follows the process name, which may contain any character.
         let stat = fs::read_to_string(&stat).ok()?;
         stat.rsplit_once(") ")?.1.starts_with('T').then_some(())
     })
 }
 
-/// Looks again and again until there is something to see.
+/// Calls `look` every 5 ms until it returns a value. Fails with the description `what` after `TIMEOUT`.
 pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> Result<T> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -107,12 +107,12 @@ pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> Result<
             return Ok(seen);
         }
         ensure!(Instant::now() < deadline, "not within {TIMEOUT:?}: {what}");
-        // For what a node neither logs nor says by itself: it must be asked again.
+        // Polling is the only way to observe state that a node does not log.
         thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// What a program came to.
+/// The exit status and output of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProcessOutput {
     pub status: i32,
@@ -121,18 +121,18 @@ pub struct ProcessOutput {
 }
 
 impl ProcessOutput {
-    /// What it printed.
+    /// Returns stdout as text.
     pub fn text(&self) -> &str {
         std::str::from_utf8(&self.stdout).expect("text on stdout")
     }
 
-    /// The JSON object that it printed.
+    /// Parses stdout as JSON.
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_slice(&self.stdout).expect("one JSON object on stdout")
     }
 }
 
-/// `kv_client` with the port of a node.
+/// Runs `kv_client` against a node, with a default timeout of 20 s.
 pub fn kv_client<A: AsRef<OsStr>>(cluster: &Cluster, node: usize, arguments: &[A]) -> Result<ProcessOutput> {
     let mut command = Command::new(binary("kv_client"));
     command.args(["--port", &cluster.port(node).to_string()]).args(arguments);
@@ -142,13 +142,13 @@ pub fn kv_client<A: AsRef<OsStr>>(cluster: &Cluster, node: usize, arguments: &[A
     run(command, b"")
 }
 
-/// The same, for a line of words.
+/// Like `kv_client`, but takes the arguments as one space-separated string.
 pub fn kv(cluster: &Cluster, node: usize, words: &str) -> Result<ProcessOutput> {
     kv_client(cluster, node, &words.split(' ').collect::<Vec<_>>())
 }
 
-/// A node's own answer, as an object. A client asks another one if the one that it was given is silent
-/// for a quarter of a second, as it is on a machine that pauses; then it is asked again.
+/// Returns the JSON response of one specific node. Retries if another node responded, which happens when a
+/// pause of the machine makes the client switch nodes.
 pub fn answered_by(cluster: &Cluster, node: usize, words: &str) -> Result<serde_json::Value> {
     eventually(&format!("an answer of node {} itself to {words}", node + 1), || {
         let object = kv(cluster, node, words).ok()?.json();
@@ -156,7 +156,7 @@ pub fn answered_by(cluster: &Cluster, node: usize, words: &str) -> Result<serde_
     })
 }
 
-/// The ids of those who have a vote and are to keep it, as a member tells them.
+/// Returns the ids of the voters that are not leaving, according to `node`.
 pub fn voters(cluster: &Cluster, node: usize) -> Result<Vec<u64>> {
     let listed = kv(cluster, node, "--json member list")?;
     ensure!(listed.status == 0, "{listed:?}");
@@ -168,7 +168,7 @@ pub fn voters(cluster: &Cluster, node: usize) -> Result<Vec<u64>> {
         .collect())
 }
 
-/// Makes the certificates of three nodes of a cluster with this name, in a directory of their own.
+/// Creates certificates for a three-node cluster in `directory/name`, and returns that path.
 pub fn certify(directory: &Path, name: &str) -> Result<PathBuf> {
     let files = directory.join(name);
     let mut command = Command::new(program());
@@ -178,8 +178,8 @@ pub fn certify(directory: &Path, name: &str) -> Result<PathBuf> {
     Ok(files)
 }
 
-/// Runs a program that is expected to end, and ends it if it does not. Its pipes do not block, as event loops hand
-/// them down: it must wait for them.
+/// Runs a program to completion, and kills it after `TIMEOUT`. Its stdin and stdout are non-blocking, as when
+/// inherited from an event loop, so it must handle `WouldBlock`.
 pub fn run(mut command: Command, stdin: &[u8]) -> Result<ProcessOutput> {
     let ((its_input, mut input), (output, its_output)) = (std::io::pipe()?, std::io::pipe()?);
     for pipe in [its_input.as_fd(), its_output.as_fd()] {
@@ -187,11 +187,11 @@ pub fn run(mut command: Command, stdin: &[u8]) -> Result<ProcessOutput> {
     }
     let child = command.stdin(its_input).stdout(its_output).stderr(Stdio::piped()).spawn()?;
     let line = format!("{command:?}");
-    drop(command); // and with it the pipes' other ends
+    drop(command); // closes this process's handles to the child's pipe ends
     let mut child = ChildGuard(child);
     let stdout = gather(output);
     let stderr = gather(child.0.stderr.take().context("no stderr")?);
-    // A program may refuse without having read its input.
+    // A program may exit without reading its input.
     let _ = input.write_all(stdin);
     drop(input);
     let status = eventually(&format!("the end of {line}"), || child.0.try_wait().ok().flatten())?;
@@ -200,14 +200,14 @@ pub fn run(mut command: Command, stdin: &[u8]) -> Result<ProcessOutput> {
     Ok(ProcessOutput { status: status.code().context("ended by a signal")?, stdout, stderr })
 }
 
-/// Raises this process' limit on open files, as nodes do with theirs. What it is then.
+/// Raises this process's open file limit to the maximum, as nodes do, and returns it.
 pub fn raise_descriptor_limit() -> Result<u64> {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum })?;
     Ok(limit.maximum.unwrap_or(u64::MAX))
 }
 
-/// A process that does not outlive this value.
+/// Kills a child process when dropped.
 pub struct ChildGuard(pub Child);
 
 impl Drop for ChildGuard {
@@ -220,21 +220,22 @@ impl Drop for ChildGuard {
 fn gather(mut stream: impl Read + Send + 'static) -> thread::JoinHandle<Vec<u8>> {
     thread::spawn(move || {
         let mut bytes = Vec::new();
-        // What came before an error is all there is.
+        // After a read error, return the bytes read so far.
         let _ = stream.read_to_end(&mut bytes);
         bytes
     })
 }
 
-/// Runs the program as somebody who owns nothing here, if this is root; else as ourselves. It is copied into `directory`,
-/// which everybody must be able to enter.
+/// Runs `kvstore` as an unprivileged user if the test runs as root, and as the current user otherwise. The
+/// binary is copied into `directory`, which must be accessible to all users.
 pub fn as_another<A: AsRef<OsStr>>(
     directory: &Path,
     arguments: impl IntoIterator<Item = A>,
 ) -> Result<ProcessOutput> {
     let copy = directory.join("program");
     if !copy.exists() {
-        // By another process: a file that a fork of this one still has open for writing cannot be run.
+        // Copy in another process: a file cannot be executed while a fork of this process has it open for
+        // writing.
         let mut command = Command::new("cp");
         command.arg(program()).arg(&copy);
         ensure!(run(command, b"")?.status == 0, "the program cannot be copied");

@@ -1,12 +1,10 @@
-//! A disk in memory that does, on demand and by seed, what real disks do wrong.
+//! An in-memory disk that injects failures, on demand and deterministically from a seed.
 //!
-//! A file has a durable image, a list of writes that are not synced, and what the kernel shows of
-//! it (the cache). A sync moves the writes into the image. When the power goes, each write that is
-//! not synced is, by the seed, kept, lost, cut at a byte or a sector, or kept in some of its
-//! sectors, whatever becomes of the others; what it would have added to the file may be zeroes
-//! instead. Names change alike until the directory is synced. A kill leaves all as the kernel shows
-//! it. After a sync that failed its writes are no longer waiting for any other, and reads show
-//! either version.
+//! Each file has a durable image, a list of unsynced writes, and a cache, which is what reads return. A sync
+//! moves the writes into the image. On a power cut, each unsynced write is independently kept, lost, cut at a
+//! byte or sector, kept in some sectors, or replaced by zeroes where it extended the file. Directory changes
+//! may also be lost until the directory is synced. Killing the process leaves the cache intact. After a
+//! failed sync, later syncs do not retry its writes, and reads may return the old or the new data.
 
 mod inode;
 
@@ -22,53 +20,53 @@ use rand::{RngExt, SeedableRng};
 
 use inode::Inode;
 
-/// When operations fail.
+/// A rule for which disk operations fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Never.
+    /// No operation fails.
     None,
-    /// The n-th operation fails, counted from 0, and the ones after it do not.
+    /// Only the n-th operation fails, counting from 0.
     Once(u64),
     /// The n-th operation and all after it fail.
     From(u64),
-    /// The next sync of a file fails, and nothing after it.
+    /// Only the next file sync fails.
     NextSync,
-    /// The same, as it finds the disk full: room was promised at the write, and given to others.
+    /// Only the next file sync fails, with `StorageFull`, as can happen with delayed allocation.
     NextSyncFull,
-    /// At the n-th operation the process dies: it and all after it fail, and whether it was still
-    /// carried out is open.
+    /// The process crashes at the n-th operation, which may or may not take effect. It and all later
+    /// operations fail.
     Crash(u64),
 }
 
-/// How a process ends.
+/// The way in which a process is stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The machine goes on, and what it holds in memory reaches the disk one day.
+    /// The process is killed. The kernel keeps its unsynced writes.
     Kill,
-    /// The machine goes off.
+    /// The machine loses power. Unsynced writes may be lost or torn.
     PowerCut,
 }
 
-/// A handle to a disk; clones are handles to the same one.
+/// A handle to a simulated disk. Clones refer to the same disk.
 #[derive(Clone, Debug)]
 pub struct SimDisk {
     machine: Rc<RefCell<Machine>>,
     jobs: Rc<RefCell<Jobs>>,
 }
 
-/// Jobs that are done beside the process. Each is carried out when it is begun, and told of when the test
-/// says so, or never, if the process ends before.
+/// Background jobs. Each runs when it is submitted, but its completion is reported only when the test calls
+/// `end_job`, and never if the process exits first.
 #[derive(Debug, Default)]
 struct Jobs {
-    /// Else each is done at once, as by a disk without workers.
+    /// Whether workers were started. Until then, jobs complete immediately.
     is_aside: bool,
-    /// Those begun since it was last asked, and how many syncs each took.
+    /// The kind and sync count of each job started since the last `take_begun`.
     begun: Vec<(JobKind, u64)>,
     in_flight: VecDeque<(JobKind, FinishedJob<SimFile>)>,
     done: VecDeque<FinishedJob<SimFile>>,
 }
 
-/// An open file, until the process that opened it has ended.
+/// An open file. It becomes invalid when the process that opened it exits.
 #[derive(Clone, Copy, Debug)]
 pub struct SimFile {
     inode: usize,
@@ -85,12 +83,12 @@ struct Machine {
     process: u64,
     operations: u64,
     syncs: u64,
-    /// The syncs of the job that is being done, for which nobody waits.
+    /// The sync count of the background job that is running, if any.
     aside_syncs: Option<u64>,
     fault: Fault,
     short_counts: bool,
     capacity_bytes: u64,
-    /// Nobody is told how much is free: a quota.
+    /// Whether `free_space` fails, as with a quota that the process cannot see.
     is_secret: bool,
 }
 
@@ -102,7 +100,7 @@ enum NameChange {
 }
 
 impl SimDisk {
-    /// An empty disk without faults.
+    /// Creates an empty disk without faults.
     pub fn new(seed: u64) -> Self {
         let machine = Machine {
             rng: Rng::seed_from_u64(seed),
@@ -122,8 +120,7 @@ impl SimDisk {
         Self { machine: Rc::new(RefCell::new(machine)), jobs: Rc::default() }
     }
 
-    /// Another disk with the same content, which goes its own way from here on, and has room. What no
-    /// name leads to is not on it.
+    /// Returns an independent copy of the disk with unlimited capacity. Unlinked files are not copied.
     pub fn fork(&self, seed: u64) -> Self {
         let machine = self.machine.borrow();
         let named = machine.named();
@@ -143,40 +140,41 @@ impl SimDisk {
         Self { machine: Rc::new(RefCell::new(fork)), jobs: Rc::default() }
     }
 
-    /// Counts operations from 0 again, with this fault ahead.
+    /// Sets the fault, and resets the operation and sync counters to 0.
     pub fn set_fault(&self, fault: Fault) {
         let mut machine = self.machine.borrow_mut();
         (machine.fault, machine.operations, machine.syncs) = (fault, 0, 0);
     }
 
-    /// Whether reads and writes may do less than they were asked to, or be interrupted.
+    /// Sets whether reads and writes may be partial or interrupted.
     pub fn set_short_counts(&self, short_counts: bool) {
         self.machine.borrow_mut().short_counts = short_counts;
     }
 
-    /// How much all files together may hold.
+    /// Sets the limit on the total size of all files.
     pub fn set_capacity(&self, capacity_bytes: u64) {
         self.machine.borrow_mut().capacity_bytes = capacity_bytes;
     }
 
-    /// Leaves room for so much more than there is.
+    /// Sets the capacity so that `bytes` bytes are free.
     pub fn leave_free(&self, bytes: u64) {
         let mut machine = self.machine.borrow_mut();
         machine.capacity_bytes = machine.used_bytes() + bytes;
     }
 
-    /// The disk does not say from now on how much is free.
+    /// Makes `free_space` fail from now on.
     pub fn keep_secret(&self) {
         self.machine.borrow_mut().is_secret = true;
     }
 
-    /// How many operations and how many syncs of files there were since the last `set_fault`.
+    /// Returns the number of operations and of file syncs since the last `set_fault`.
     pub fn operations(&self) -> (u64, u64) {
         let machine = self.machine.borrow();
         (machine.operations, machine.syncs)
     }
 
-    /// Ends the process that uses the disk, and all faults: what it holds open fails from now on.
+    /// Simulates the exit of the process that uses the disk: invalidates its open files, drops its jobs, and
+    /// clears the fault.
     pub fn end_process(&self, end: End) {
         let mut machine = self.machine.borrow_mut();
         machine.process += 1;
@@ -190,12 +188,12 @@ impl SimDisk {
         self.jobs.take();
     }
 
-    /// Jobs that were begun beside the process since this was last asked, and how many syncs each took.
+    /// Returns the kind and sync count of each background job started since the last call.
     pub fn take_begun(&self) -> Vec<(JobKind, u64)> {
         std::mem::take(&mut self.jobs.borrow_mut().begun)
     }
 
-    /// The first job of this kind that is under way has come to its end.
+    /// Completes the oldest pending job of this kind.
     pub fn end_job(&self, kind: JobKind) {
         let jobs = &mut *self.jobs.borrow_mut();
         let first = jobs.in_flight.iter().position(|(other, _)| *other == kind);
@@ -203,23 +201,23 @@ impl SimDisk {
         jobs.done.extend(job.map(|(_, done)| done));
     }
 
-    /// Whether a snapshot is being written, or received.
+    /// Returns whether a snapshot is being written or received.
     pub fn has_unfinished_snapshot(&self) -> bool {
         self.machine.borrow().names.contains_key("snapshot.tmp")
     }
 
-    /// All names, as the kernel shows them.
+    /// Returns all file names, including those that are not durable yet.
     pub fn names(&self) -> Vec<String> {
         self.machine.borrow().names.keys().cloned().collect()
     }
 
-    /// What the kernel shows of a file.
+    /// Returns a file's content, including unsynced writes.
     pub fn content(&self, name: &str) -> Vec<u8> {
         let machine = self.machine.borrow();
         machine.inodes[machine.names[name]].cache.clone()
     }
 
-    /// Puts a file in place, durable, whatever was there: for damage of every kind.
+    /// Durably creates or replaces a file. Tests use this to inject damage.
     pub fn put(&self, name: &str, content: Vec<u8>) {
         let mut machine = self.machine.borrow_mut();
         let inode = machine.inodes.len();
@@ -228,7 +226,7 @@ impl SimDisk {
         machine.durable_names.insert(name.to_owned(), inode);
     }
 
-    /// Takes a file away, durably.
+    /// Durably removes a file.
     pub fn take_away(&self, name: &str) {
         let mut machine = self.machine.borrow_mut();
         machine.names.remove(name);
@@ -237,7 +235,7 @@ impl SimDisk {
 }
 
 impl Machine {
-    /// Counts an operation. Gives whether it is to be carried out, and whether it succeeds.
+    /// Counts an operation. Returns whether it takes effect, and the result to report.
     fn begin(&mut self) -> (bool, io::Result<()>) {
         let operation = self.operations;
         self.operations += 1;
@@ -258,7 +256,7 @@ impl Machine {
         Ok(&mut self.inodes[file.inode])
     }
 
-    /// How much of a read or write of `count` bytes is done.
+    /// Returns how many of `count` bytes a read or write transfers.
     fn count(&mut self, count: usize) -> io::Result<usize> {
         if !self.short_counts || count == 0 || self.rng.random_bool(0.5) {
             return Ok(count);
@@ -282,7 +280,7 @@ impl Machine {
         self.pending_names.push(change);
     }
 
-    /// The files to which some name leads, or may lead after a power cut. To the others none ever will.
+    /// Returns the inodes that have a name now, or may have one after a power cut.
     fn named(&self) -> BTreeSet<usize> {
         let pending = self.pending_names.iter().filter_map(|change| match change {
             NameChange::Create(_, inode) | NameChange::Rename(_, _, inode) => Some(inode),
@@ -404,7 +402,7 @@ impl Disk for SimDisk {
         let mut rng = Rng::seed_from_u64(machine.rng.random());
         match (done, &result) {
             (true, Ok(())) => machine.inode(file)?.sync(),
-            // A crash in the middle of a sync: all of it was stored, or nothing is known yet.
+            // After a crash during a sync, the writes are either all durable or all still pending.
             (true, Err(_)) if crashes => machine.inode(file)?.sync(),
             (false, Err(_)) if crashes => {}
             _ => machine.inode(file)?.fail_sync(&mut rng),

@@ -1,16 +1,16 @@
-//! A machine that stands still, told from a program that does.
+//! Detects pauses of the whole machine, so that tests do not blame them on the program.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// One nap.
+/// The duration of each sleep.
 const NAP: Duration = Duration::from_millis(5);
-/// A nap that takes longer is told of.
+/// A sleep that takes longer than this is reported as a stall.
 const NOTICED: Duration = Duration::from_millis(20);
 
-/// Naps all the time, and notes the naps that were too long: then the machine stood still, for nodes and
-/// clients too. Dropping it ends that.
+/// A thread that sleeps in a loop and records each sleep that overruns, which means that the whole machine
+/// paused. Dropping this value stops the thread.
 pub struct StallWatch {
     stop: Sender<()>,
     found: Receiver<Stall>,
@@ -30,17 +30,17 @@ impl StallWatch {
         Self { stop, found, stalls: Vec::new() }
     }
 
-    /// The longest stall that touched the time from `since` to `until`, as far as is known.
+    /// Returns the longest stall reported so far that overlaps the interval from `since` to `until`.
     pub fn longest(&mut self, since: Instant, until: Instant) -> Duration {
         self.stalls.extend(self.found.try_iter());
         let touches = |stall: &&Stall| stall.ended >= since && stall.ended <= until + stall.length;
         self.stalls.iter().filter(touches).map(|stall| stall.length).max().unwrap_or_default()
     }
 
-    /// How long the machine stood still since the beginning.
+    /// Stops the thread and returns the total duration of all stalls.
     pub fn stop(mut self) -> Duration {
         drop(self.stop);
-        // To its end: the last nap may have been the long one.
+        // Wait for the thread to finish, because its last sleep may have been a stall.
         self.stalls.extend(self.found.iter());
         self.stalls.iter().map(|stall| stall.length).sum()
     }
@@ -51,7 +51,7 @@ fn watch(stopped: &Receiver<()>, report: &Sender<Stall>) {
         let before = Instant::now();
         let is_over = stopped.recv_timeout(NAP) == Err(RecvTimeoutError::Disconnected);
         let (ended, length) = (Instant::now(), before.elapsed());
-        // Nobody may listen any more.
+        // The receiver may have been dropped.
         if length > NOTICED && report.send(Stall { ended, length }).is_err() || is_over {
             return;
         }

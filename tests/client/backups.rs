@@ -1,4 +1,4 @@
-//! Backups that do not come to their end.
+//! Tests for backups that fail or are interrupted.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::command_line::{command, line};
 use crate::fake_node::{FakeNode, Reaction};
 
-/// Gives the beginning of a snapshot each time that one is begun, and nothing more.
+/// Returns a node that sends the first chunk of a backup and ignores the request for the next.
 fn slow_node() -> FakeNode {
     let mut requests = 0;
     FakeNode::alone(Box::new(move |_| {
@@ -28,7 +28,8 @@ fn send(signal: Signal, child: &Child) {
     kill_process(Pid::from_child(child), signal).unwrap();
 }
 
-/// Whether this process, and so all that it starts, ignores a signal: a shell's background jobs do that with SIGINT.
+/// Returns whether this process, and therefore its children, ignores `signal`. Background jobs of a shell
+/// ignore SIGINT.
 fn is_ignored(signal: Signal) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap();
@@ -51,7 +52,7 @@ fn backup_that_is_interrupted_leaves_nothing() {
 }
 
 #[test]
-fn backup_larger_than_a_file_may_be_fails_with_a_sentence_and_leaves_nothing() {
+fn backup_over_the_file_size_limit_fails_and_leaves_no_file() {
     let (node, place) = (slow_node(), tempfile::tempdir().unwrap());
     let mut backup = Command::new("sh");
     backup.args(["-c", "ulimit -f 0; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_kv_client"), "--endpoints"]);
@@ -78,7 +79,7 @@ fn backup_under_nohup_outlives_its_terminal() {
 }
 
 #[test]
-fn backup_that_was_begun_on_standard_output_is_not_begun_anew() {
+fn backup_to_stdout_is_not_restarted() {
     let mut index = 0;
     let restless = FakeNode::alone(Box::new(move |_| {
         index += 1;
@@ -87,11 +88,11 @@ fn backup_that_was_begun_on_standard_output_is_not_begun_anew() {
     }));
     let (status, stdout, stderr) = line(&restless.address, "backup -");
     assert_eq!((status, stdout.len()), (4, 9), "{stderr}");
-    assert!(stderr.contains("what was written is no backup"), "{stderr}");
+    assert!(stderr.contains("the output is not a valid backup"), "{stderr}");
 }
 
 #[test]
-fn backup_whose_reader_has_gone_ends_quietly_and_is_no_success() {
+fn backup_to_a_closed_pipe_fails_quietly() {
     let (node, (reader, writer)) = (slow_node(), std::io::pipe().unwrap());
     drop(reader);
     let ended = command(&node.address).args(["backup", "-"]).stdout(writer).output().unwrap();

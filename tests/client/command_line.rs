@@ -1,4 +1,4 @@
-//! `kv_client`: every word and every exit status that scripts rely on.
+//! Checks the output and exit codes of `kv_client` that scripts rely on.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{Seek, Write};
@@ -21,7 +21,7 @@ pub(crate) fn run<A: AsRef<OsStr>>(address: &str, arguments: &[A]) -> Output {
     command(address).args(arguments).output().unwrap()
 }
 
-/// Runs a line of words and gives its status, stdout and stderr.
+/// Runs `kv_client` with the space-separated `words`. Returns its exit code, stdout and stderr.
 pub(crate) fn line(address: &str, words: &str) -> (i32, String, String) {
     let output = run(address, &words.split(' ').collect::<Vec<_>>());
     let text = |bytes| String::from_utf8(bytes).unwrap();
@@ -39,7 +39,7 @@ fn check(address: &str, script: &str) {
 }
 
 #[test]
-fn commands_print_their_words_and_exit_as_promised() {
+fn commands_have_the_documented_output_and_exit_codes() {
     let node = Store::node();
     check(
         &node.address,
@@ -74,7 +74,7 @@ fn commands_print_their_words_and_exit_as_promised() {
 }
 
 #[test]
-fn snapshots_of_several_nodes_are_each_told_of_whatever_becomes_of_the_others() {
+fn snapshot_reports_each_node_even_if_others_fail() {
     let id = SnapshotId { index: LogIndex(7), term: Term(1), bytes: 5_000, checksum: 7 };
     let node = FakeNode::alone(Box::new(move |_| Reaction::Respond(7, ResponseBody::SnapshotSaved(id))));
     let (dead, full) = (bound(), Store::node());
@@ -91,7 +91,7 @@ fn snapshots_of_several_nodes_are_each_told_of_whatever_becomes_of_the_others() 
 }
 
 #[test]
-fn value_to_set_is_read_from_standard_input_by_each_command_that_sets_one() {
+fn cas_reads_its_new_value_from_stdin() {
     let node = Store::node();
     let run_with = |input: &str, arguments: &[&str]| {
         let mut stdin = tempfile::tempfile().unwrap();
@@ -116,7 +116,7 @@ fn scan_over_several_revisions_says_so_on_stderr() {
 }
 
 #[test]
-fn json_gives_one_object_a_line_with_the_promised_fields() {
+fn json_output_has_one_object_per_line_with_the_documented_fields() {
     let node = Store::node();
     check(
         &node.address,
@@ -141,7 +141,7 @@ fn json_gives_one_object_a_line_with_the_promised_fields() {
 }
 
 #[test]
-fn bytes_that_are_no_text_pass_through() {
+fn non_utf8_keys_and_values_round_trip() {
     let node = Store::node();
     let raw = |bytes: &[u8]| OsString::from_vec(bytes.to_vec());
     let put = [raw(b"put"), raw(b"\xff\x01"), raw(b"\xfe")];
@@ -196,7 +196,7 @@ fn put_of_a_dash_reads_standard_input() {
 }
 
 #[test]
-fn dash_behind_two_dashes_is_stored_and_standard_input_left_alone() {
+fn dash_after_double_dash_is_a_literal_value() {
     let node = Store::node();
     let mut lines = tempfile::tempfile().unwrap();
     lines.write_all(b"the next line of a loop\n").unwrap();
@@ -209,7 +209,7 @@ fn dash_behind_two_dashes_is_stored_and_standard_input_left_alone() {
 }
 
 #[test]
-fn key_is_taken_in_hexadecimal_digits_by_each_command_that_takes_one() {
+fn every_command_with_a_key_accepts_hex() {
     let node = Store::node();
     check(
         &node.address,
@@ -230,7 +230,7 @@ fn key_is_taken_in_hexadecimal_digits_by_each_command_that_takes_one() {
 }
 
 #[test]
-fn nodes_are_found_by_the_environment_unless_an_option_names_them() {
+fn endpoints_come_from_the_environment_unless_an_option_overrides_them() {
     let node = Store::node();
     let status = |endpoints: &str, words: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
@@ -257,7 +257,7 @@ fn wrong_usage_exits_2_with_one_line() {
     let (_, _, hinted) = line("127.0.0.1:15000", "put -k v");
     assert!(hinted.starts_with("kv_client: unexpected argument '-k' found; to pass"), "{hinted}");
     let (_, _, hinted) = line("127.0.0.1:15000", "--port 9001, 9002 status");
-    assert!(hinted.contains("put a list with blanks in quotes"), "{hinted}");
+    assert!(hinted.contains("put a list that contains spaces in quotes"), "{hinted}");
     let empty_key = run("127.0.0.1:15000", &["put", "", "v"]);
     assert_eq!(empty_key.status.code(), Some(2));
     for sign in [" ", ",", ", "] {
@@ -281,7 +281,7 @@ fn wrong_usage_with_json_gives_an_object_too() {
 }
 
 #[test]
-fn refusals_that_are_definite_exit_4_with_one_line() {
+fn definite_errors_exit_4_with_one_line() {
     let store = Store::node();
     let large = "v".repeat(100_000);
     let mut too_large = command(&store.address);
@@ -306,7 +306,7 @@ fn refusals_that_are_definite_exit_4_with_one_line() {
 }
 
 #[test]
-fn backup_whose_snapshot_is_replaced_again_and_again_is_given_up() {
+fn backup_fails_if_its_snapshot_keeps_being_replaced() {
     let mut index = 0;
     let restless = FakeNode::alone(Box::new(move |_| {
         index += 1;
@@ -321,18 +321,18 @@ fn backup_whose_snapshot_is_replaced_again_and_again_is_given_up() {
 }
 
 #[test]
-fn value_from_stdin_beyond_the_limit_is_refused_and_not_cut() {
+fn oversized_value_from_stdin_is_rejected_not_truncated() {
     let store = Store::node();
     let mut put = command(&store.address);
     let mut put = put.args(["put", "k", "-"]).stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-    // The command may have seen enough before the end.
+    // The command may exit before it has read all of the input.
     let _ = put.stdin.take().unwrap().write_all(&vec![b'v'; (1 << 20) + 1]);
     assert_eq!(put.wait().unwrap().code(), Some(4));
     assert_eq!(line(&store.address, "get k").0, 1, "nothing was stored");
 }
 
 #[test]
-fn mismatch_whose_value_is_cut_says_so() {
+fn mismatch_reports_a_truncated_value() {
     let store = Store::node();
     line(&store.address, "put k a\x07b");
     assert_eq!(line(&store.address, "cas k other new").1, "mismatch: current value is $'a\\x07b'\n");
@@ -344,11 +344,11 @@ fn mismatch_whose_value_is_cut_says_so() {
 }
 
 #[test]
-fn unknown_outcome_exits_3_and_can_be_asked_about_as_the_message_says() {
+fn unknown_outcome_exits_3_and_the_suggested_retry_works() {
     let mut responses = 0;
     let mut store = Store::default();
-    // Applies the first write but never says so. The client has time to send it on any machine, and none to
-    // give the silent connection up and ask on another.
+    // This node applies the first write but never responds to it. The timeout of 900 ms is long enough to
+    // send the write, but too short for the client to retry on a new connection.
     let node = FakeNode::alone(Box::new(move |request| {
         responses += 1;
         let reaction = store.react(&request.body);
@@ -362,7 +362,7 @@ fn unknown_outcome_exits_3_and_can_be_asked_about_as_the_message_says() {
 }
 
 #[test]
-fn close_whose_answer_was_lost_tells_when_asked_again_that_there_was_a_session() {
+fn retried_session_close_returns_its_original_result() {
     let mut responses = 0;
     let mut store = Store::default();
     let node = FakeNode::alone(Box::new(move |request| {
@@ -385,7 +385,7 @@ fn bench_prints_its_summary_on_stdout_and_its_progress_on_stderr() {
     let lines: Vec<&str> = stdout.lines().collect();
     assert_eq!((status, lines.len()), (0, 5), "{stdout}{stderr}");
     assert!(lines[0].starts_with("put, 2 clients with 1 in flight each, closed loop, 5 keys"), "{stdout}");
-    assert!(lines[1].starts_with("  20 answers in "), "{stdout}");
+    assert!(lines[1].starts_with("  20 responses in "), "{stdout}");
     let columns = ["p50 ", "p90 ", "p99 ", "p99.9 ", "max "];
     assert!(columns.iter().all(|column| lines[2].contains(column)), "{stdout}");
     assert!(lines[3].starts_with("  longest gap between two acknowledgements: "), "{stdout}");
@@ -397,7 +397,7 @@ fn bench_prints_its_summary_on_stdout_and_its_progress_on_stderr() {
 fn bench_counts_errors_and_exits_1_and_without_a_node_exits_4() {
     let mut responses = 0;
     let mut store = Store::default();
-    // The first request, which is not counted, is answered, and of the others every second.
+    // The first request is not counted and succeeds. After that, every second request fails.
     let node = FakeNode::alone(Box::new(move |request| {
         responses += 1;
         let rejected = responses % 2 == 0;
@@ -414,7 +414,7 @@ fn bench_counts_errors_and_exits_1_and_without_a_node_exits_4() {
 }
 
 #[test]
-fn bench_whose_cluster_is_gone_for_good_ends_before_its_count() {
+fn bench_stops_early_when_requests_keep_failing() {
     let mut store = Store::default();
     let mut is_first = true;
     let node = FakeNode::alone(Box::new(move |request| {
@@ -429,7 +429,7 @@ fn bench_whose_cluster_is_gone_for_good_ends_before_its_count() {
 }
 
 #[test]
-fn bench_listens_to_no_answer_that_comes_over_a_connection_on_which_nothing_was_asked() {
+fn bench_ignores_unsolicited_responses() {
     for request in [0, 1, u64::MAX] {
         let node = FakeNode::hasty(request, Box::new(|_| written(11)));
         let (status, stdout, stderr) =

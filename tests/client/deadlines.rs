@@ -1,4 +1,4 @@
-//! A call ends at its deadline, whatever the nodes do.
+//! Checks that every client call returns by its deadline, whatever the nodes do.
 
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::Ordering;
@@ -15,8 +15,8 @@ use crate::fake_node::{FakeNode, Reaction, address, address_of, bound, listener}
 
 const TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Makes a call, and checks that it took a tenth more than its time at most, and as long as the machine
-/// itself stood still meanwhile.
+/// Runs `call`, and checks that it overruns `timeout` by at most 10 %, plus any time that the machine
+/// stalled.
 fn in_time<T>(timeout: Duration, call: impl FnOnce() -> T) -> T {
     let (stalls, began) = (StallWatch::start(), Instant::now());
     let result = call();
@@ -28,18 +28,18 @@ fn in_time<T>(timeout: Duration, call: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Runs a call that must fail, and checks that it took its time and hardly more.
+/// Makes a put that must fail, checks that it fails at its deadline, and returns the error.
 fn error_in_time(endpoints: &[String]) -> Error {
     let options = Options::new(endpoints.to_vec()).with_timeout(TIMEOUT);
     let mut client = Client::connect(options).unwrap();
     let began = Instant::now();
     let result = in_time(TIMEOUT, || client.put("k", "v"));
     assert!(TIMEOUT <= began.elapsed(), "it took {:?}", began.elapsed());
-    result.expect_err("nobody answers")
+    result.expect_err("no node responds")
 }
 
-/// A port on which dials get no answer at all: its queue of connections is full. The sockets keep
-/// it so.
+/// Returns an address at which connection attempts hang because the accept queue is full. This lasts until
+/// the returned sockets are dropped.
 fn black_hole() -> (Socket, Vec<Socket>, String) {
     let socket = bound();
     socket.listen(0).unwrap();
@@ -57,7 +57,7 @@ fn black_hole() -> (Socket, Vec<Socket>, String) {
     (socket, fillers, address)
 }
 
-/// A port that accepts connections and never says a word, like that of a stopped process.
+/// Returns a port that accepts connections but never responds, like that of a stopped process.
 fn stopped() -> (TcpListener, String) {
     let listener = listener();
     let address = address(&listener);
@@ -65,21 +65,21 @@ fn stopped() -> (TcpListener, String) {
 }
 
 #[test]
-fn deadline_with_all_nodes_dead_is_kept_and_definite() {
+fn write_to_dead_nodes_fails_definitely_at_its_deadline() {
     let dead = [(); 3].map(|()| bound());
     let error = error_in_time(&dead.each_ref().map(address_of));
     assert!(matches!(&error, Error::Unreachable(why) if why.contains("connection refused")), "{error}");
 }
 
 #[test]
-fn deadline_with_all_nodes_stopped_or_unreachable_is_kept_and_definite() {
+fn write_to_stopped_or_unreachable_nodes_fails_definitely_at_its_deadline() {
     let (stopped, hole) = (stopped(), black_hole());
     let error = error_in_time(&[stopped.1, hole.2]);
-    assert!(matches!(&error, Error::Unreachable(why) if why.contains("no answer")), "{error}");
+    assert!(matches!(&error, Error::Unreachable(why) if why.contains("no response")), "{error}");
 }
 
 #[test]
-fn deadline_with_a_node_that_never_answers_is_kept_and_unknown() {
+fn write_without_a_response_is_unknown_at_its_deadline() {
     let node = FakeNode::alone(Box::new(|_| Reaction::Ignore));
     let hole = black_hole();
     let error = error_in_time(&[node.address, hole.2]);
@@ -87,10 +87,10 @@ fn deadline_with_a_node_that_never_answers_is_kept_and_unknown() {
 }
 
 #[test]
-fn deadline_with_a_node_that_stops_reading_is_kept_though_its_socket_fills() {
+fn write_meets_its_deadline_when_the_socket_is_full() {
     let node = FakeNode::alone(Box::new(|_| Reaction::StopReading));
-    // Shorter than a silent connection is kept, so that every write goes into the same one; five
-    // of the largest are more than the system's buffers take.
+    // The timeout is too short for the client to reconnect, so all five writes use one connection. Together
+    // they exceed the kernel's socket buffers.
     let timeout = Duration::from_millis(700);
     let mut client = Client::connect(Options::new([node.address]).with_timeout(timeout)).unwrap();
     let largest = vec![0; 1 << 20];
@@ -101,7 +101,7 @@ fn deadline_with_a_node_that_stops_reading_is_kept_though_its_socket_fills() {
 }
 
 #[test]
-fn read_from_a_silent_node_is_definite_at_its_deadline() {
+fn read_from_an_unresponsive_node_times_out_at_its_deadline() {
     let node = FakeNode::alone(Box::new(|_| Reaction::Ignore));
     let options = Options::new([node.address]).with_timeout(TIMEOUT);
     let mut client = Client::connect(options).unwrap();
@@ -109,13 +109,13 @@ fn read_from_a_silent_node_is_definite_at_its_deadline() {
 }
 
 #[test]
-fn answers_that_nobody_asked_for_fill_no_memory_and_hold_up_no_call() {
+fn unsolicited_responses_neither_fill_memory_nor_delay_calls() {
     let value = ResponseBody::Value(Some(Bytes::from(vec![7; 10_000])));
     let body = value.clone();
     let node = FakeNode::alone(Box::new(move |_| Reaction::SendGarbage(body.clone())));
     let mut client = Client::connect(Options::new([node.address]).with_timeout(TIMEOUT)).unwrap();
     assert_eq!(client.get("k").unwrap().value.map(|value| value.len()), Some(10_000));
-    // While nobody calls, the node can say no more than the socket's buffers and a few answers hold.
+    // Between calls, the client must buffer only a few responses, so the node's writes soon block.
     let taken = || node.babbled.load(Ordering::Relaxed);
     let (began, mut before) = (Instant::now(), usize::MAX);
     while taken() != before {
@@ -123,7 +123,7 @@ fn answers_that_nobody_asked_for_fill_no_memory_and_hold_up_no_call() {
         before = taken();
         thread::sleep(Duration::from_millis(200));
     }
-    // This one is never answered, however much is said.
+    // This request gets no response, and the flood of other responses must not extend its deadline.
     let began = Instant::now();
     assert_eq!(client.get("k"), Err(Error::TimedOut));
     assert!(began.elapsed() <= TIMEOUT.mul_f64(1.1), "it took {:?}", began.elapsed());

@@ -1,4 +1,4 @@
-//! What a client does when its leader goes away in the middle.
+//! Tests how the client behaves when the leader fails during a request.
 
 use std::thread;
 use std::time::Duration;
@@ -21,7 +21,7 @@ fn write_of(request: Request) -> Write {
 }
 
 #[test]
-fn leader_that_dies_in_mid_request_costs_an_attempt_and_the_write_keeps_its_name() {
+fn write_is_retried_with_the_same_id_when_the_leader_dies() {
     let nodes = FakeNode::cluster(vec![
         Box::new(|_| Reaction::Die),
         Box::new(|_| written(11)),
@@ -29,7 +29,7 @@ fn leader_that_dies_in_mid_request_costs_an_attempt_and_the_write_keeps_its_name
     ]);
     let mut client = Client::connect(Options::new([nodes[2].address.clone()]).with_timeout(PATIENT)).unwrap();
     let reply = client.put("k", "v").unwrap();
-    assert_eq!(reply.node, NodeId(2), "learned from node 3's welcome");
+    assert_eq!(reply.node, NodeId(2), "the client learns of node 2 from node 3's server hello");
     assert!(2 <= reply.attempts);
     let at_leader = nodes[0].requests.recv().unwrap();
     let at_other = nodes[1].requests.recv().unwrap();
@@ -39,21 +39,21 @@ fn leader_that_dies_in_mid_request_costs_an_attempt_and_the_write_keeps_its_name
 }
 
 #[test]
-fn silent_leader_is_passed_over_and_the_next_write_goes_to_the_new_one() {
+fn unresponsive_leader_is_skipped_and_the_next_write_goes_to_the_new_one() {
     let nodes = FakeNode::cluster(vec![Box::new(|_| Reaction::Ignore), Box::new(|_| written(11))]);
     let options = Options::new([nodes[0].address.clone()]).with_timeout(PATIENT);
     let mut client = Client::connect(options).unwrap();
     assert_eq!(client.put("k", "v").unwrap().node, NodeId(2));
     let stalls = StallWatch::start();
     let second = client.put("k", "w").unwrap();
-    // On a machine that stood still node 2 may have seemed silent, too.
+    // If the machine stalled, node 2 may also have seemed unresponsive.
     let may_ask_again = stalls.stop() > Duration::ZERO;
     assert_eq!(second.node, NodeId(2));
     assert!(second.attempts == 1 || may_ask_again, "{} attempts", second.attempts);
 }
 
 #[test]
-fn redirect_leads_to_an_address_that_nobody_told_before() {
+fn client_follows_a_redirect_to_an_unknown_address() {
     let leader = FakeNode::alone(Box::new(|_| written(11)));
     let hint = MemberAddress { id: NodeId(9), address: leader.address.clone() };
     let follower = FakeNode::alone(Box::new(move |_| {
@@ -67,7 +67,7 @@ fn redirect_leads_to_an_address_that_nobody_told_before() {
 }
 
 #[test]
-fn client_that_leaves_closes_its_session_and_its_connection() {
+fn dropped_client_closes_its_session_and_its_connection() {
     let node = FakeNode::alone(Box::new(|_| written(11)));
     let mut client = Client::connect(Options::new([node.address.clone()])).unwrap();
     client.put("k", "v").unwrap();
@@ -84,9 +84,9 @@ fn client_that_leaves_closes_its_session_and_its_connection() {
 }
 
 #[test]
-fn client_dropped_in_doubt_leaves_its_session_open() {
+fn client_dropped_after_an_unknown_outcome_leaves_its_session_open() {
     let node = FakeNode::alone(Box::new(|_| Reaction::Ignore));
-    // Long enough to say hello and send the write, too short to give the silent connection up and send it again.
+    // The timeout is long enough to connect and send the write, but too short to retry on a new connection.
     let options = Options::new([node.address.clone()]).with_timeout(Duration::from_millis(900));
     let mut client = Client::connect(options).unwrap();
     let error = client.put("k", "v").unwrap_err();
@@ -97,9 +97,9 @@ fn client_dropped_in_doubt_leaves_its_session_open() {
 }
 
 #[test]
-fn largest_value_passes_a_node_that_reads_slowly() {
+fn largest_value_reaches_a_slow_node_and_larger_ones_are_not_sent() {
     let node = FakeNode::alone(Box::new(|_| {
-        thread::sleep(Duration::from_millis(20)); // the node's slowness is the point here
+        thread::sleep(Duration::from_millis(20)); // simulate a slow node
         written(11)
     }));
     let options = Options::new([node.address.clone()]).with_timeout(PATIENT);

@@ -1,4 +1,4 @@
-//! Nodes that speak the protocol and do as a test tells them.
+//! Fake nodes that speak the client protocol and follow a test's script.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write as _};
@@ -21,33 +21,33 @@ use socket2::{Domain, Socket, Type};
 
 /// What a node does with a request.
 pub(crate) enum Reaction {
-    /// Answers, at this revision.
+    /// Responds with this revision and body.
     Respond(u64, ResponseBody),
-    /// Says nothing.
+    /// Sends no response.
     Ignore,
-    /// Closes the connection, and from then on every other without a word, as a dying process.
+    /// Closes this connection, and every other one at its next frame, like a dying process.
     Die,
     /// Reads nothing more from this connection, and keeps it open.
     StopReading,
-    /// Answers, and from then on gives answers that nobody asked for, as many as the client takes.
+    /// Responds, and then sends unsolicited responses as fast as the client reads them.
     SendGarbage(ResponseBody),
 }
 
-/// What a node does with each request.
+/// Chooses a node's reaction to each request.
 pub(crate) type Script = Box<dyn FnMut(&Request) -> Reaction + Send>;
 
-/// A refusal as a reaction.
+/// Returns a reaction that responds with the error `rejected`.
 pub(crate) fn reject(rejected: RequestError) -> Reaction {
     Reaction::Respond(10, ResponseBody::Error(rejected))
 }
 
-/// A write that was just applied.
+/// Returns a reaction that reports a write as applied at `revision`.
 pub(crate) fn written(revision: u64) -> Reaction {
     Reaction::Respond(revision, ResponseBody::Written { outcome: Outcome::Done, cached: false })
 }
 
-/// A socket that has a port between 15000 and 30000 to itself. As long as it does not listen, dials to it
-/// are refused.
+/// Returns a socket bound to a free port between 15000 and 30000. Connections to it are refused until it
+/// listens.
 pub(crate) fn bound() -> Socket {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = 15_000 + (std::process::id() % 149) as u16 * 100;
@@ -60,32 +60,32 @@ pub(crate) fn bound() -> Socket {
     }
 }
 
-/// The address of such a socket, as an endpoint.
+/// Returns the `host:port` address of a socket from [`bound`].
 pub(crate) fn address_of(socket: &Socket) -> String {
     socket.local_addr().unwrap().as_socket().unwrap().to_string()
 }
 
-/// A listener on such a port.
+/// Returns a listener on a free port.
 pub(crate) fn listener() -> TcpListener {
     let socket = bound();
     socket.listen(128).unwrap();
     socket.into()
 }
 
-/// The address of a listener, as an endpoint.
+/// Returns the `host:port` address of a listener.
 pub(crate) fn address(listener: &TcpListener) -> String {
     listener.local_addr().unwrap().to_string()
 }
 
-/// A running node. It ends with the test's process.
+/// A fake node, which runs until the test process exits.
 pub(crate) struct FakeNode {
-    /// Where it listens.
+    /// The address that the node listens on.
     pub(crate) address: String,
-    /// What it was sent.
+    /// The requests that the node has received.
     pub(crate) requests: Receiver<Request>,
     /// One message for each connection that ended.
     pub(crate) ends: Receiver<()>,
-    /// Bytes of answers that nobody asked for, as far as they were taken.
+    /// The number of bytes of unsolicited responses written so far.
     pub(crate) babbled: Arc<AtomicUsize>,
 }
 
@@ -95,7 +95,7 @@ impl FakeNode {
         Self::cluster_that_says(&Bytes::new(), scripts)
     }
 
-    /// The same, and every node says this behind each welcome.
+    /// Like `cluster`, but each node sends the bytes `more` after each server hello.
     fn cluster_that_says(more: &Bytes, scripts: Vec<Script>) -> Vec<FakeNode> {
         let listeners: Vec<TcpListener> = scripts.iter().map(|_| listener()).collect();
         let ids = (1..).map(NodeId);
@@ -115,8 +115,8 @@ impl FakeNode {
         FakeNode::cluster(vec![script]).remove(0)
     }
 
-    /// A leader of a cluster of one that answers, on each connection and before it is asked anything,
-    /// a request of this number.
+    /// Starts a single leader that sends an unsolicited response with the id `request` on each new
+    /// connection.
     pub(crate) fn hasty(request: u64, script: Script) -> FakeNode {
         let response = response_frame(request, 10, ResponseBody::Value(None));
         FakeNode::cluster_that_says(&response, vec![script]).remove(0)
@@ -158,16 +158,16 @@ impl FakeNode {
     }
 }
 
-/// What the connections of a node share.
+/// The state shared by all connections of a node.
 struct Behavior {
     script: Mutex<Script>,
-    /// Said behind each welcome.
+    /// Extra bytes to send after each server hello.
     more: Bytes,
     is_dead: AtomicBool,
     babbled: Arc<AtomicUsize>,
 }
 
-/// One connection, until one of its ends closes it.
+/// Serves one connection until either side closes it.
 fn serve(mut stream: TcpStream, server_hello: &ServerHello, behavior: &Behavior, log: &Sender<Request>) {
     let Behavior { script, more, is_dead, babbled } = behavior;
     let mut received = BytesMut::new();
@@ -239,7 +239,7 @@ fn next_frame(stream: &mut TcpStream, received: &mut BytesMut) -> Option<Frame> 
     }
 }
 
-/// A store without a log, for the words and numbers of the command line.
+/// An in-memory store without a log, for testing the command-line output.
 #[derive(Default)]
 pub(crate) struct Store {
     pairs: BTreeMap<Bytes, Bytes>,
@@ -249,16 +249,18 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// A node of its own that serves such a store, in pages of two rows, each of a new revision.
+    /// Starts a node that serves a new store. Scans return two pairs per page, and each page has a new
+    /// revision.
     pub(crate) fn node() -> FakeNode {
         let mut store = Store { revision: 10, ..Store::default() };
         FakeNode::alone(Box::new(move |request| store.react(&request.body)))
     }
 
-    /// What it says to a request.
+    /// Executes a request and returns the response.
     pub(crate) fn react(&mut self, body: &RequestBody) -> Reaction {
         let body = match body {
-            // A farewell: nobody waits for it, and it makes no revision, for it comes at any time.
+            // A client closes its own session in the background, so this must not change the revision that
+            // tests expect.
             RequestBody::Write(Write {
                 client,
                 operation: Operation::CloseSession { client: closed },

@@ -1,4 +1,4 @@
-//! Standard output and standard error that take nothing: a reader who has gone, a disk that is full.
+//! Tests `kv_client` when its output cannot be written, because the reader has exited or the disk is full.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -17,7 +17,8 @@ fn full_disk() -> File {
     OpenOptions::new().write(true).open("/dev/full").unwrap()
 }
 
-/// Every command that prints, and its exit status when its output is taken. The node has no snapshots.
+/// Each command that prints, with its normal exit code. Snapshot commands are missing because the fake node
+/// has no snapshots.
 const PRINTING: [(&str, i32); 16] = [
     ("put colour blue", 0),
     ("--json put colour blue", 0),
@@ -32,13 +33,13 @@ const PRINTING: [(&str, i32); 16] = [
     ("--json status", 0),
     ("transfer 1", 0),
     ("session list", 0),
-    ("session close nobody", 0),
+    ("session close unknown", 0),
     ("bench --count 10", 0),
     ("--help", 0),
 ];
 
 #[test]
-fn reader_that_has_gone_changes_nothing_of_what_came_of_a_command() {
+fn closed_stdout_pipe_does_not_change_the_exit_code() {
     let node = Store::node();
     for (words, expected) in PRINTING {
         let (reader, writer) = std::io::pipe().unwrap();
@@ -49,9 +50,9 @@ fn reader_that_has_gone_changes_nothing_of_what_came_of_a_command() {
     }
 }
 
-/// It was applied, or is true: neither a no nor refused.
+/// The command may have taken effect, so its exit code must mean "unknown", not "no" or "rejected".
 #[test]
-fn result_that_cannot_be_printed_is_an_error_and_unknown_to_the_caller() {
+fn result_that_cannot_be_printed_exits_3() {
     let node = Store::node();
     for (words, _) in PRINTING {
         let ended = command(&node.address).args(words.split(' ')).stdout(full_disk()).output().unwrap();
@@ -86,23 +87,23 @@ fn reader_may_take_longer_than_the_timeout() {
     let mut scan = command(&node.address);
     let mut scan = scan.args(["scan", "--timeout-ms", "300"]).stdout(Stdio::piped()).spawn().unwrap();
     while !matches!(node.requests.recv().unwrap().body, RequestBody::Scan { .. }) {}
-    // A pipe takes less than the first page has.
+    // The first page is larger than a pipe's buffer, so the command blocks past its timeout.
     thread::sleep(Duration::from_millis(400));
     let mut rows = String::new();
     scan.stdout.take().unwrap().read_to_string(&mut rows).unwrap();
     assert_eq!((scan.wait().unwrap().code(), rows.lines().count()), (Some(0), 4));
 }
 
-/// As event loops hand their pipes down.
+/// Makes a pipe non-blocking, as a parent process with an event loop often does.
 fn never_block(pipe: impl AsFd) {
     fcntl_setfl(&pipe, fcntl_getfl(&pipe).unwrap() | OFlags::NONBLOCK).unwrap();
 }
 
 #[test]
-fn pipes_that_do_not_block_are_waited_for() {
+fn non_blocking_stdin_and_stdout_transfer_a_whole_value() {
     let node = Store::node();
     let value = vec![b'v'; 1 << 20];
-    // More than a pipe holds: the command meets an empty one and a full one, again and again.
+    // The value is larger than a pipe's buffer, so the command repeatedly finds the pipe empty or full.
     let (input, mut feed) = std::io::pipe().unwrap();
     never_block(&input);
     let mut put = command(&node.address).args(["put", "k", "-"]).stdin(input).spawn().unwrap();
@@ -118,7 +119,7 @@ fn pipes_that_do_not_block_are_waited_for() {
 }
 
 #[test]
-fn stderr_that_nobody_reads_changes_no_exit_status() {
+fn closed_stderr_pipe_does_not_change_the_exit_code() {
     let node = Store::node();
     let unused = bound();
     let unused = address_of(&unused);
@@ -140,7 +141,7 @@ fn stderr_that_nobody_reads_changes_no_exit_status() {
 }
 
 #[test]
-fn closed_stream_is_neither_an_empty_value_nor_a_place_for_a_backup() {
+fn closed_stdin_or_stdout_is_a_usage_error() {
     let node = Store::node();
     for (words, expected) in [("put k - <&-", 2), ("backup - >&-", 2), ("put k - </dev/null", 0)] {
         let mut shell = Command::new("sh");

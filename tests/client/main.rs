@@ -1,4 +1,4 @@
-//! The client over real sockets, against nodes that a test scripts.
+//! Tests the client library and `kv_client` over real sockets, against scripted fake nodes.
 
 mod arguments;
 mod backups;

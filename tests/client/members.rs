@@ -1,4 +1,4 @@
-//! Changes of members whose answers are lost.
+//! Tests for membership changes whose response is lost or that race with another change.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use kvstore::wire::entry::{MemberRecord, MemberRole};
 use crate::command_line::line;
 use crate::fake_node::{FakeNode, Reaction, reject};
 
-/// These nodes with these directories, as of this index.
+/// Returns a member list at log index `seen`, with the given `(node id, directory id)` pairs.
 fn list(seen: u64, members: &[(u64, u64)]) -> Reaction {
     let record = |(id, directory): &(u64, u64)| MemberRecord {
         id: NodeId(*id),
@@ -32,8 +32,8 @@ fn list(seen: u64, members: &[(u64, u64)]) -> Reaction {
     )
 }
 
-/// What comes of a change whose first copy the leader takes, and dies. The other node has a later configuration, in
-/// which only this node is left, with this directory, and refuses what is asked of it.
+/// Returns the result of `change` when the leader dies after receiving the first attempt. The other node has
+/// a later configuration whose only member is `left`, and rejects the retry.
 fn after_a_lost_response(change: &MemberChange, left: (u64, u64)) -> Result<String, Error> {
     let leader = |request: &Request| match request.body {
         RequestBody::Members => list(5, &[(3, 1)]),
@@ -53,7 +53,7 @@ fn after_a_lost_response(change: &MemberChange, left: (u64, u64)) -> Result<Stri
 }
 
 #[test]
-fn change_of_members_that_may_have_been_made_is_never_said_to_be_refused() {
+fn membership_change_that_may_have_applied_is_reported_as_unknown() {
     let remove = MemberChange::Remove { ids: vec![NodeId(3)], force: false };
     let result = after_a_lost_response(&remove, (3, 1));
     let reason = UnknownReason::LaterRejection("node 3 answers".to_owned());
@@ -61,18 +61,18 @@ fn change_of_members_that_may_have_been_made_is_never_said_to_be_refused() {
 }
 
 #[test]
-fn change_of_members_whose_answer_was_lost_spares_who_came_since() {
+fn retried_membership_change_spares_a_node_that_joined_since() {
     let replaced = after_a_lost_response(&MemberChange::Replace { old: NodeId(3), new: None }, (3, 2));
-    assert_eq!(replaced, Ok("it is so already".to_owned()));
+    assert_eq!(replaced, Ok("nothing to change".to_owned()));
     let removed = after_a_lost_response(&MemberChange::Remove { ids: vec![NodeId(3)], force: false }, (3, 2));
     let Err(Error::Unknown { reason: UnknownReason::LaterRejection(why), .. }) = removed else {
         panic!("{removed:?}")
     };
-    assert!(why.starts_with("another node has come in its place"), "{why}");
+    assert!(why.starts_with("another node has replaced this member"), "{why}");
 }
 
 #[test]
-fn forced_removal_that_crosses_another_one_is_refused_with_who_left() {
+fn forced_removal_that_races_another_removal_is_rejected() {
     let mut looks = 0;
     let node = FakeNode::alone(Box::new(move |request| match &request.body {
         RequestBody::Members => {
@@ -85,13 +85,11 @@ fn forced_removal_that_crosses_another_one_is_refused_with_who_left() {
         _ => reject(RequestError::MembersMoved),
     }));
     let (status, _, stderr) = line(&node.address, "member remove 3 --force");
-    assert!(
-        status == 4 && stderr.contains("node 1 is leaving, or has left, meanwhile"),
-        "{status}: {stderr}"
-    );
+    assert!(status == 4 && stderr.contains("node 1 has started leaving or has left"), "{status}: {stderr}");
 }
 
-/// A leader that notes each change, and what it says whenever it is asked for the members after that.
+/// Returns a leader that accepts every change. After a change, `later` handles each member list request,
+/// numbered from 1.
 fn noting(mut later: impl FnMut(usize) -> Reaction + Send + 'static) -> FakeNode {
     let mut looks = None;
     FakeNode::alone(Box::new(move |request| match (&request.body, &mut looks) {
@@ -108,7 +106,7 @@ fn noting(mut later: impl FnMut(usize) -> Reaction + Send + 'static) -> FakeNode
 }
 
 #[test]
-fn committed_change_is_waited_for_though_a_look_fails() {
+fn wait_for_a_committed_change_survives_a_failed_poll() {
     let node = noting(|looks| match looks {
         1 => reject(RequestError::Forbidden("for a moment".to_owned())),
         _ => list(5, &[(2, 1)]),
@@ -117,8 +115,8 @@ fn committed_change_is_waited_for_though_a_look_fails() {
 }
 
 #[test]
-fn committed_change_is_never_said_to_be_refused_after_its_time() {
+fn committed_change_is_not_reported_as_rejected_when_the_wait_times_out() {
     let node = noting(|_| reject(RequestError::NoLeader));
     let (status, _, stderr) = line(&node.address, "member remove 3 --wait --timeout-ms 1000");
-    assert!(status == 1 && stderr.contains("not as wanted yet"), "{status}: {stderr}");
+    assert!(status == 1 && stderr.contains("not complete yet"), "{status}: {stderr}");
 }

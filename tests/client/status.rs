@@ -1,4 +1,4 @@
-//! `kv_client status`: what each node says, and one sentence that is true.
+//! Tests the table and the summary line of `kv_client status`.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,8 @@ use testkit::stalls::StallWatch;
 use crate::command_line::line;
 use crate::fake_node::{FakeNode, Reaction, Store, address_of, bound, reject};
 
-/// A node whose status is that of a leader, but for this. It knows no leader who could list the members.
+/// Returns a node that reports a leader's status as modified by `change`. It responds to member list requests
+/// with `NoLeader`.
 fn node(change: impl Fn(&mut NodeStatus) + Send + 'static) -> FakeNode {
     let mut store = Store::default();
     FakeNode::alone(Box::new(move |request| match store.react(&request.body) {
@@ -73,7 +74,7 @@ fn status_does_not_wait_for_a_node_that_refuses_the_connection() {
 }
 
 #[test]
-fn status_does_not_believe_an_emptied_node_that_answers_first() {
+fn status_does_not_trust_an_emptied_node_that_responds_first() {
     let outside = node(|status| {
         status.cluster = Err("node 2 is in a cluster already".into());
         (status.role, status.term, status.leader) = (RoleName::Follower, Term(0), None);
@@ -87,7 +88,10 @@ fn status_does_not_believe_an_emptied_node_that_answers_first() {
     let (status, stdout, stderr) = line(&both, "status");
     let lines: Vec<&str> = stdout.lines().collect();
     assert_eq!((status, lines.len(), stderr.as_str()), (0, 4, ""), "{stdout}");
-    assert_eq!(lines[0], "node 2 leads; node 1 has an empty directory and is kept out");
+    assert_eq!(
+        lines[0],
+        "node 2 leads; node 1 has an empty data directory and cannot rejoin until it is replaced"
+    );
     assert!(lines[2].contains("no-cluster") && lines[3].contains("leader"), "{stdout}");
 
     let (status, stdout, stderr) = line(&outside.address, "status");
@@ -96,7 +100,7 @@ fn status_does_not_believe_an_emptied_node_that_answers_first() {
 }
 
 #[test]
-fn status_names_a_member_that_follows_nobody() {
+fn status_names_a_member_without_a_leader() {
     let alone = node(|status| {
         (status.role, status.leader, status.members) =
             (RoleName::PreCandidate, None, members(&[(1, ""), (2, "")]));
@@ -107,11 +111,14 @@ fn status_names_a_member_that_follows_nobody() {
     });
     let (status, stdout, _) = line(&format!("{},{}", alone.address, leader.address), "status");
     assert_eq!(status, 0);
-    assert!(stdout.starts_with("node 2 leads; node 1 follows nobody: its log says why\n"), "{stdout}");
+    assert!(
+        stdout.starts_with("node 2 leads; node 1 has no leader: see its log for the reason\n"),
+        "{stdout}"
+    );
 }
 
 #[test]
-fn node_that_answers_where_it_was_named_is_reachable_though_its_advertised_address_is_not() {
+fn status_reports_a_reachable_node_with_a_wrong_advertised_address() {
     let unused = bound();
     let reported = address_of(&unused);
     let advertised = reported.clone();
@@ -119,7 +126,7 @@ fn node_that_answers_where_it_was_named_is_reachable_though_its_advertised_addre
     let (status, stdout, _) = line(&forwarded.address, "status");
     assert!(status == 0 && !stdout.contains("unreachable"), "{stdout}");
     let sentence = format!(
-        "node 1 leads; node 1 answers at {}, but clients are sent to {reported}, where it cannot be reached from here \
+        "node 1 leads; node 1 responds at {}, but cannot be reached at its advertised address {reported} \
          (connection refused): correct its --advertise\n",
         forwarded.address
     );
@@ -127,12 +134,12 @@ fn node_that_answers_where_it_was_named_is_reachable_though_its_advertised_addre
 }
 
 #[test]
-fn member_whose_address_another_cluster_has_is_said_to_be_elsewhere() {
+fn status_reports_a_member_address_used_by_another_cluster() {
     let theirs = node(|status| (status.id, status.cluster) = (NodeId(3), Ok(ClusterId(8))));
     let there = theirs.address.clone();
     let ours = node(move |status| status.members = members(&[(1, ""), (3, &there)]));
     let (status, _, stderr) = line(&ours.address, "status");
-    let reported = "node 3 is unreachable (node 3 of another cluster answers there)";
+    let reported = "node 3 is unreachable (node 3 of another cluster responds at that address)";
     assert!(status == 1 && stderr.contains(reported), "{status}: {stderr}");
 }
 
@@ -151,12 +158,12 @@ fn status_of_two_clusters_names_the_leader_of_each_and_counts_lag_within_each() 
 }
 
 #[test]
-fn majority_that_does_not_answer_is_named_without_those_who_are_no_members() {
+fn missing_majority_error_names_only_members() {
     let survivor = node(|status| status.members = members(&[(1, ""), (2, ""), (3, "")]));
     let outsider = node(|status| (status.id, status.cluster) = (NodeId(9), Err("not invited".into())));
     let both = format!("{},{}", survivor.address, outsider.address);
     let (status, _, stderr) = line(&both, "member list --timeout-ms 1000");
-    let reported = "no majority of the members answers: nodes 2 and 3 cannot be reached. Start";
+    let reported = "no majority of the members responds: nodes 2 and 3 cannot be reached. Start";
     assert!(status == 4 && stderr.contains(reported), "{status}: {stderr}");
 }
 

@@ -1,4 +1,4 @@
-//! Addresses that change hands: a node takes that of another one, or says that it has.
+//! Tests for nodes that change their address, take over another node's address, or advertise a wrong one.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -11,7 +11,8 @@ use rustix::process::Signal;
 use socket2::{Domain, Socket, Type};
 use testkit::setup::{bootstrapped, bootstrapped_with, eventually, kv, prepared_with, program, voters};
 
-/// Elections that are soon over, also where no redial proves a death.
+/// Short election timeouts, so that failover is quick even when no refused redial proves that the leader is
+/// dead.
 const SOON: [&str; 4] = ["--heartbeat-ms", "100", "--election-ms", "1000-2000"];
 
 fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
@@ -19,8 +20,9 @@ fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
     cluster.wait_for_exit(node).map(drop)
 }
 
-/// The command line of a node that has the port of this place, and a list of who was at which place at first. A newcomer
-/// gets one without ids: it must not seem to take itself for another node.
+/// Returns the command that starts `node` on the port with index `place`. Its `--peers` lists the first
+/// `places` ports with their original ids. A new node gets the list without ids, so that its own port is not
+/// listed under another id.
 fn at_place(cluster: &Cluster, node: usize, place: usize, places: usize) -> Command {
     let mut command = Command::new(program());
     command.args(["--id", &(node + 1).to_string(), "--port", &cluster.port(place).to_string(), "--peers"]);
@@ -36,7 +38,7 @@ fn change(cluster: &Cluster, place: usize, words: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the log has each of these nodes at the port of a place.
+/// Waits until `member list` shows each `(node, port index)` pair in `places`.
 fn wait_until_listed(cluster: &Cluster, ask: usize, places: &[(usize, usize)]) -> Result<()> {
     eventually("a list with the new addresses", || {
         let list = kv(cluster, ask, "--json member list").ok().filter(|list| list.status == 0)?.json();
@@ -67,7 +69,7 @@ fn nodes_that_come_back_with_their_addresses_rotated_find_each_other() -> Result
 }
 
 #[test]
-fn nodes_that_stay_and_get_names_in_place_of_addresses_are_noted_by_these() -> Result<()> {
+fn nodes_that_switch_to_host_names_are_listed_by_name() -> Result<()> {
     let mut cluster = bootstrapped_with(3, &SOON)?;
     let names = [0, 1, 2].map(|node| format!("localhost:{}", cluster.port(node)));
     (0..3).try_for_each(|node| kill(&mut cluster, node))?;
@@ -114,7 +116,7 @@ fn address_of_a_dead_member_is_free_for_its_successor() -> Result<()> {
 }
 
 #[test]
-fn newcomer_that_gives_the_address_of_a_member_is_told_so_and_costs_nobody_a_link() -> Result<()> {
+fn new_node_advertising_a_members_address_logs_it_and_breaks_no_link() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     kill(&mut cluster, 0)?;
     fs::remove_dir_all(cluster.data(0))?;
@@ -123,9 +125,9 @@ fn newcomer_that_gives_the_address_of_a_member_is_told_so_and_costs_nobody_a_lin
     let mut wrong = cluster.command(0);
     wrong.args(["--advertise", &cluster.endpoint(2)]);
     cluster.start_as(0, wrong)?;
-    let reported = format!("both say that they are at {}", cluster.endpoint(2));
+    let reported = format!("both advertise {}", cluster.endpoint(2));
     cluster.wait_for_line(0, since, |line| line.contains(&reported) && line.contains("--advertise"))?;
-    // The others lose and find each other again.
+    // Restart node 3, so that the other two members have to reconnect.
     kill(&mut cluster, 2)?;
     cluster.start(2)?;
     let put = kv(&cluster, 1, "put key value")?;
@@ -136,8 +138,8 @@ fn newcomer_that_gives_the_address_of_a_member_is_told_so_and_costs_nobody_a_lin
     wait_until_listed(&cluster, 1, &[(0, 0), (1, 1), (2, 2)])
 }
 
-/// Lets dials of an address get no answer at all, like that of a machine that is gone: its queue of connections is full.
-/// The sockets keep it so.
+/// Makes connection attempts to `address` hang, as if the machine were gone, by filling a listener's accept
+/// queue. This lasts until the returned sockets are dropped.
 fn silenced(address: &str) -> Result<Vec<Socket>> {
     let address = address.parse::<SocketAddr>()?.into();
     let socket = || Socket::new(Domain::IPV4, Type::STREAM, None);

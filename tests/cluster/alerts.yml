@@ -1,8 +1,8 @@
-# Input for `promtool test rules`. Each case lists all alerts that fire, so a false alarm fails it too.
+# Input for `promtool test rules`. Each case lists all alerts that fire, so an unexpected alert also fails the test.
 rule_files: [../../docs/alerts.yml]
 evaluation_interval: 170s
 tests:
-  - name: everything is wrong on node a
+  - name: an unhealthy node triggers its alerts
     interval: 1m
     input_series:
       - { series: 'kvstore_has_leader{instance="a"}', values: '0x1600' }
@@ -49,7 +49,7 @@ tests:
           - { labels: '{alertname="KvstoreCertificateExpires",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreNoFailureTolerated"}', value: 1 }
           - { labels: '{alertname="KvstoreVersionsDiffer"}', value: 1 }
-  - name: a healthy node with much data
+  - name: a healthy node with a large data set triggers no alerts
     interval: 1m
     input_series:
       - { series: 'up{job="kvstore",instance="a"}', values: '1x1600' }
@@ -79,7 +79,7 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 26h
         exp_samples: []
-  - name: a cluster of one is not expected to tolerate a failure
+  - name: a single-node cluster is not expected to tolerate a failure
     interval: 1m
     input_series:
       - { series: 'up{job="kvstore",instance="a"}', values: '1x60' }
@@ -89,7 +89,7 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 1h
         exp_samples: []
-  - name: one node dies and then the other
+  - name: two nodes go down one after the other
     interval: 1m
     input_series:
       - { series: 'up{job="kvstore",instance="a"}', values: '1x9 0x60' }

@@ -1,4 +1,4 @@
-//! `kv_client snapshot` and `kv_client backup` on real nodes.
+//! Tests `kv_client snapshot` and `kv_client backup` against real nodes.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,14 +15,14 @@ use testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, run
 use crate::inspect::inspect;
 use crate::writers::Writers;
 
-/// Makes a backup by way of a node.
+/// Runs `kv_client backup` against `node`.
 pub(crate) fn backup(cluster: &Cluster, node: usize, file: &Path, options: &[&str]) -> Result<ProcessOutput> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     command.args(["--port", &cluster.port(node).to_string(), "--json", "backup"]).arg(file).args(options);
     run(command, b"")
 }
 
-/// So many keys with values that can be told apart.
+/// Writes `keys` keys, each with a distinct value.
 pub(crate) fn fill(cluster: &Cluster, keys: usize, value_bytes: usize) -> Result<()> {
     let mut client = cluster.client()?;
     for number in 0..keys {
@@ -51,10 +51,10 @@ fn snapshot_on_demand_is_durable_on_each_named_node() -> Result<()> {
 }
 
 #[test]
-fn snapshot_asked_for_again_is_the_one_that_is_there() -> Result<()> {
+fn repeated_snapshot_request_returns_the_existing_snapshot() -> Result<()> {
     let cluster = bootstrapped(1)?;
     kv(&cluster, 0, "put k v")?;
-    // Not before the clients' sessions are closed, which is a write too.
+    // Retry until the snapshot also covers the write that closes the client's session.
     let first = eventually("a snapshot of all there is", || {
         let taken = kv(&cluster, 0, "snapshot --json").ok()?.json();
         let status = cluster.status(0).ok()?;
@@ -66,7 +66,7 @@ fn snapshot_asked_for_again_is_the_one_that_is_there() -> Result<()> {
 }
 
 #[test]
-fn snapshots_asked_for_by_many_at_once_are_few() -> Result<()> {
+fn concurrent_snapshot_requests_are_coalesced() -> Result<()> {
     let mut cluster = bootstrapped(1)?;
     fill(&cluster, 300, 20_000)?;
     let since = std::time::Instant::now();
@@ -79,14 +79,14 @@ fn snapshots_asked_for_by_many_at_once_are_few() -> Result<()> {
         let threads: Vec<_> = (0..20).map(|_| scope.spawn(ask)).collect();
         threads.into_iter().map(|thread| thread.join().expect("no panic")).collect::<Result<_>>()
     })?;
-    ensure!(taken.len() <= 2, "at most the one at hand and one more: {taken:?}");
+    ensure!(taken.len() <= 2, "expected at most two distinct snapshots: {taken:?}");
     let saved = cluster.lines_since(since, |line| line.contains("snapshot saved"));
     ensure!(saved.len() <= 2, "{saved:?}");
     Ok(())
 }
 
 #[test]
-fn backup_from_a_follower_under_writes_has_all_that_was_acknowledged_before() -> Result<()> {
+fn backup_from_a_follower_under_load_has_all_earlier_writes() -> Result<()> {
     let cluster = bootstrapped(3)?;
     fill(&cluster, 50, 30_000)?;
     let writers = Writers::start(&cluster, 3, 2, "under", Duration::from_secs(5));
@@ -109,7 +109,7 @@ fn backup_from_a_follower_under_writes_has_all_that_was_acknowledged_before() ->
 }
 
 #[test]
-fn backup_on_a_file_that_exists_is_refused_without_force() -> Result<()> {
+fn backup_overwrites_a_file_only_with_force() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let file = cluster.directory().join("mine");
     fs::write(&file, "precious")?;
@@ -120,16 +120,16 @@ fn backup_on_a_file_that_exists_is_refused_without_force() -> Result<()> {
     ensure!(backup(&cluster, 0, &file, &["--force"])?.status == 0);
     let directory = tempfile::tempdir()?;
     let rejected = backup(&cluster, 0, directory.path(), &["--force"])?;
-    ensure!(rejected.status == 2 && rejected.stderr.contains("no ordinary file"), "{rejected:?}");
+    ensure!(rejected.status == 2 && rejected.stderr.contains("not a regular file"), "{rejected:?}");
     ensure!(directory.path().is_dir());
     ensure!(inspect(&file, &[])?.status == 0);
     let nowhere = backup(&cluster, 0, &cluster.directory().join("no/where"), &[])?;
-    ensure!(nowhere.status == 2 && nowhere.stderr.contains("name a file in a directory"), "{nowhere:?}");
+    ensure!(nowhere.status == 2 && nowhere.stderr.contains("a file in an existing directory"), "{nowhere:?}");
     Ok(())
 }
 
 #[test]
-fn backup_with_a_flipped_bit_is_found_out() -> Result<()> {
+fn flipped_bit_in_a_backup_is_detected() -> Result<()> {
     let cluster = bootstrapped(1)?;
     fill(&cluster, 20, 100)?;
     let file = cluster.directory().join("all.backup");
@@ -140,7 +140,7 @@ fn backup_with_a_flipped_bit_is_found_out() -> Result<()> {
         content[at] ^= 4;
         fs::write(&file, content)?;
         let found = inspect(&file, &[])?;
-        ensure!(found.status == 1 && found.text().contains("no whole backup"), "byte {at}: {found:?}");
+        ensure!(found.status == 1 && found.text().contains("not a complete backup"), "byte {at}: {found:?}");
     }
     fs::write(&file, &whole[..whole.len() - 8])?;
     ensure!(inspect(&file, &[])?.status == 1, "its end is missing");
@@ -148,7 +148,7 @@ fn backup_with_a_flipped_bit_is_found_out() -> Result<()> {
 }
 
 #[test]
-fn backups_beyond_the_cap_are_busy_and_a_place_is_free_when_one_is_gone() -> Result<()> {
+fn backup_over_the_limit_is_busy_until_another_disconnects() -> Result<()> {
     let cluster = bootstrapped(1)?;
     fill(&cluster, 30, 30_000)?;
     let connect = || Client::connect(Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT));
@@ -162,7 +162,7 @@ fn backups_beyond_the_cap_are_busy_and_a_place_is_free_when_one_is_gone() -> Res
     let mut late = connect()?;
     late.set_timeout(Duration::from_millis(500));
     ensure!(late.backup(None, 0).is_err_and(|error| error.word() == "busy"));
-    // Who had a place keeps it, also behind a newer snapshot.
+    // A backup that has already started can continue, even after a newer snapshot is taken.
     kv(&cluster, 0, "put newer yes")?;
     ensure!(kv(&cluster, 0, "snapshot")?.status == 0);
     let (client, first) = &mut clients[0];
@@ -175,17 +175,17 @@ fn backups_beyond_the_cap_are_busy_and_a_place_is_free_when_one_is_gone() -> Res
 }
 
 #[test]
-fn backup_whose_snapshot_is_gone_begins_anew_with_a_younger_one() -> Result<()> {
+fn backup_restarts_with_a_newer_snapshot_if_its_snapshot_is_gone() -> Result<()> {
     let cluster = bootstrapped(1)?;
     fill(&cluster, 30, 30_000)?;
     let connect = || Client::connect(Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT));
     let first = connect()?.backup(None, 0)?.value;
     kv(&cluster, 0, "put newer yes")?;
     ensure!(kv(&cluster, 0, "snapshot")?.status == 0);
-    // On a connection that does not hold the old file.
+    // Use a new connection, which does not hold the old snapshot file open.
     let fresh = connect()?.backup(Some(first.snapshot), first.chunk.len() as u64)?.value;
     ensure!(fresh.snapshot.index > first.snapshot.index && fresh.offset == 0, "{fresh:?}");
-    // One that is still there is gone on with, on any connection.
+    // A backup of a snapshot that still exists can be resumed on any connection.
     let next = connect()?.backup(Some(fresh.snapshot), 1000)?.value;
     ensure!(next.snapshot == fresh.snapshot && next.offset == 1000);
     let beyond = connect()?.backup(Some(fresh.snapshot), fresh.snapshot.bytes + 1);
@@ -194,7 +194,7 @@ fn backup_whose_snapshot_is_gone_begins_anew_with_a_younger_one() -> Result<()> 
 }
 
 #[test]
-fn backup_whose_node_is_killed_in_the_middle_is_made_by_another() -> Result<()> {
+fn backup_fails_over_when_its_node_is_killed() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     fill(&cluster, 60, 500_000)?;
     let file = cluster.directory().join("all.backup");
@@ -203,7 +203,7 @@ fn backup_whose_node_is_killed_in_the_middle_is_made_by_another() -> Result<()> 
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     command.args(["--port", &ports, "--json", "backup"]).arg(&file);
     let making = std::thread::spawn(move || run(command, b""));
-    // Node 3 is asked first, and dies when some of its bytes are there.
+    // The client asks node 3 first. Kill that node once the first bytes have arrived.
     let has_begun = || fs::metadata(&part).is_ok_and(|part| part.len() > 0) || file.exists();
     eventually("the first bytes", || has_begun().then_some(()))?;
     cluster.signal(2, Signal::KILL)?;
@@ -211,9 +211,13 @@ fn backup_whose_node_is_killed_in_the_middle_is_made_by_another() -> Result<()> 
     let made = making.join().expect("no panic")?;
     ensure!(made.status == 0, "{made:?}");
     ensure!(inspect(&file, &[])?.status == 0);
-    // Unless node 3 was through by then, somebody else has gone on, or begun anew and said so: node 2, or
-    // node 1, of which the client has learned.
+    // Unless node 3 had already finished, the client resumed or restarted the backup on node 2, or on node 1,
+    // whose address it has learned.
     ensure!(made.json()["node"].is_u64(), "{made:?}");
-    ensure!(made.stderr.is_empty() || made.stderr.contains("begins anew") || made.stderr.contains("MiB"));
+    ensure!(
+        made.stderr.is_empty()
+            || made.stderr.contains("restarting the backup")
+            || made.stderr.contains("MiB")
+    );
     Ok(())
 }

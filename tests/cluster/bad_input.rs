@@ -1,5 +1,5 @@
-//! Starts that are refused, and nodes that do not belong: one line names the cause and the cure,
-//! and nobody else is harmed.
+//! Tests for misconfigured nodes and nodes from outside the cluster. Each must get one line that names the
+//! cause and the fix, and the rest of the cluster must be unaffected.
 
 use std::fs;
 use std::net::TcpListener;
@@ -14,7 +14,8 @@ use testkit::setup::{
     CALM, ProcessOutput, bootstrapped, kv, prepared, prepared_with, program, run, with_options,
 };
 
-/// A start that is refused: exactly one line, which holds these words.
+/// Runs `command`, and checks that it exits with `status` and prints exactly one line, which contains all of
+/// `words`.
 fn rejected(command: Command, status: i32, words: &[&str]) -> Result<ProcessOutput> {
     let ended = run(command, b"")?;
     ensure!(ended.status == status, "exit {status} was expected: {ended:?}");
@@ -31,7 +32,7 @@ fn with(cluster: &Cluster, node: usize, options: &[&str]) -> Command {
     command
 }
 
-/// A node that none of the cluster's own nodes is.
+/// Returns the command for an extra node that `Cluster` does not manage.
 fn another(id: &str, port: &Port, peers: &str, data: PathBuf) -> Command {
     let mut command = Command::new(program());
     command
@@ -45,7 +46,7 @@ fn all_ports(cluster: &Cluster) -> String {
     [0, 1, 2].map(|node| cluster.port(node).to_string()).join(",")
 }
 
-/// The same leader in the same term, and a write goes through.
+/// Checks that the leader and the term have not changed, and that a write succeeds.
 fn check_unharmed(cluster: &Cluster) -> Result<()> {
     ensure!(cluster.wait_until_whole()? == 0 && cluster.status(1)?.term.0 == 1, "leadership has moved");
     let put = kv(cluster, 1, "put unharmed yes")?;
@@ -58,11 +59,11 @@ fn wrong_usage_is_one_line_and_exit_2() -> Result<()> {
     let cluster = prepared(3)?;
     for (options, words) in [
         (["--election-ms", "150-150"].as_slice(), ["MIN must be below MAX", "150-150"]),
-        (&["--election-ms", "fast"], ["write MIN-MAX", "fast"]),
-        (&["--heartbeat-ms", "100"], ["does not fit", "at most 150"]),
+        (&["--election-ms", "fast"], ["expected MIN-MAX", "fast"]),
+        (&["--heartbeat-ms", "100"], ["must fit", "(150)"]),
         (&["--heartbeat-ms", "0"], ["must be at least 1", "--heartbeat-ms 0"]),
         (&["--host", "0.0.0.0"], ["--advertise", "0.0.0.0"]),
-        (&["--host", "10.0.0.1"], ["--host 10.0.0.1 would let the whole network", "say --insecure"]),
+        (&["--host", "10.0.0.1"], ["--host 10.0.0.1 would let the whole network", "with --insecure"]),
         (&["--advertise", "9001"], ["--advertise", "HOST:PORT"]),
         (&["--nonsense"], ["--nonsense", "--help"]),
     ] {
@@ -73,10 +74,10 @@ fn wrong_usage_is_one_line_and_exit_2() -> Result<()> {
     let number = port.number();
     let twice = format!("2=h:{number},2=g:{number}");
     for (id, peers, words) in [
-        ("0", "9002", ["--id 0", "begin with 1"]),
+        ("0", "9002", ["--id 0", "start at 1"]),
         ("one", "9002", ["--id", "one"]),
         ("1", "nine", ["--peers", "nine"]),
-        ("1", "1=elsewhere:9002", ["own id", "elsewhere"]),
+        ("1", "1=elsewhere:9002", ["this node's id", "elsewhere"]),
         ("1", &twice, ["--peers", "2=g"]),
     ] {
         rejected(another(id, port, peers, data.clone()), 2, &words)?;
@@ -89,7 +90,7 @@ fn wrong_usage_is_one_line_and_exit_2() -> Result<()> {
 }
 
 #[test]
-fn directory_in_use_is_refused_and_names_the_process() -> Result<()> {
+fn directory_in_use_is_rejected_with_the_owners_pid() -> Result<()> {
     let cluster = bootstrapped(3)?;
     let pid = cluster.pid(1)?.as_raw_nonzero().to_string();
     let port = &free_ports(1)?[0];
@@ -99,7 +100,7 @@ fn directory_in_use_is_refused_and_names_the_process() -> Result<()> {
 }
 
 #[test]
-fn directory_of_another_node_is_refused() -> Result<()> {
+fn directory_of_another_node_is_rejected() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     cluster.signal(2, Signal::KILL)?;
     cluster.wait_for_exit(2)?;
@@ -111,7 +112,7 @@ fn directory_of_another_node_is_refused() -> Result<()> {
 }
 
 #[test]
-fn port_in_use_is_refused() -> Result<()> {
+fn node_does_not_start_on_a_port_in_use() -> Result<()> {
     let cluster = prepared(3)?;
     let _taken = TcpListener::bind(cluster.endpoint(0))?;
     let port = cluster.port(0).to_string();
@@ -120,20 +121,20 @@ fn port_in_use_is_refused() -> Result<()> {
     Ok(())
 }
 
-/// Without a check it would start, and end in the middle of its work.
+/// Without this check at startup, the node would run out of file descriptors later, while it is serving.
 #[test]
-fn process_that_may_open_too_few_files_is_refused() -> Result<()> {
+fn node_does_not_start_with_a_low_open_file_limit() -> Result<()> {
     let cluster = prepared(3)?;
     let own = cluster.command(0);
     let mut limited = Command::new("sh");
     limited.args(["-c", "ulimit -n 30; exec \"$@\"", "sh"]).arg(own.get_program()).args(own.get_args());
-    rejected(limited, 1, &["may open 30 files", "needs 50", "ulimit -n"])?;
+    rejected(limited, 1, &["open files is 30", "needs 50", "ulimit -n"])?;
     ensure!(!cluster.data(0).exists(), "a start that failed left a directory behind");
     Ok(())
 }
 
 #[test]
-fn file_that_may_not_grow_is_named() -> Result<()> {
+fn node_does_not_start_with_a_low_file_size_limit() -> Result<()> {
     let cluster = prepared(1)?;
     let own = cluster.command(0);
     let mut limited = Command::new("sh");
@@ -143,14 +144,17 @@ fn file_that_may_not_grow_is_named() -> Result<()> {
 }
 
 #[test]
-fn name_of_a_peer_that_cannot_be_resolved_is_waited_for_and_named_with_the_cure() -> Result<()> {
+fn node_waits_for_an_unresolvable_peer_and_logs_a_hint() -> Result<()> {
     let mut cluster = prepared(1)?;
     let (port, data) = (&free_ports(1)?[0], cluster.directory().join("new"));
-    // Too long for a name: no name service is asked, which might keep us waiting for minutes.
+    // The name is too long to be valid, so the lookup fails without a DNS query, which could take minutes.
     let nowhere = format!("{}.invalid:9002", "nowhere".repeat(10));
     let since = Instant::now();
     cluster.start_as(0, another("1", port, &nowhere, data))?;
-    for words in [["no address yet of", "correct"], ["no cluster yet", "start it, or correct --peers"]] {
+    for words in [
+        ["cannot resolve", "check the host name"],
+        ["no cluster yet", "start the missing nodes, or correct --peers"],
+    ] {
         cluster.wait_for_line(0, since, |line| {
             line.contains(&nowhere) && words.iter().all(|word| line.contains(word))
         })?;
@@ -159,7 +163,7 @@ fn name_of_a_peer_that_cannot_be_resolved_is_waited_for_and_named_with_the_cure(
 }
 
 #[test]
-fn data_directory_that_is_a_file_is_refused() -> Result<()> {
+fn data_directory_that_is_a_file_is_rejected() -> Result<()> {
     let cluster = prepared(1)?;
     fs::write(cluster.data(0), "no directory")?;
     let name = cluster.data(0).display().to_string();
@@ -168,7 +172,7 @@ fn data_directory_that_is_a_file_is_refused() -> Result<()> {
 }
 
 #[test]
-fn peers_list_that_contradicts_the_log_is_told_of_and_keeps_no_member_away() -> Result<()> {
+fn peers_list_that_contradicts_the_log_is_logged_and_harmless() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     cluster.signal(2, Signal::KILL)?;
     cluster.wait_for_exit(2)?;
@@ -185,7 +189,7 @@ fn peers_list_that_contradicts_the_log_is_told_of_and_keeps_no_member_away() -> 
 }
 
 #[test]
-fn damaged_log_is_refused_with_file_and_offset_and_left_as_it_is() -> Result<()> {
+fn damaged_log_is_reported_with_file_and_offset_and_left_unchanged() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     for number in 0..20 {
         kv(&cluster, 0, &format!("put key{number} value-to-damage-{number}-"))?;
@@ -220,10 +224,11 @@ fn find(directory: &PathBuf, wanted: &[u8]) -> Option<(PathBuf, usize)> {
         .next()
 }
 
-/// Somebody who does not belong: told so on both sides, and nobody else notices.
+/// Starts `intruder`, and checks that its log has the words `theirs`, that a member's log has the words
+/// `ours`, and that the cluster is unaffected.
 fn check_intruder(cluster: &mut Cluster, intruder: Command, theirs: &[&str], ours: &[&str]) -> Result<()> {
     let since = Instant::now();
-    // It takes the place of a fourth node, of which the others know nothing.
+    // The intruder runs in the fourth slot, which the three members do not know about.
     cluster.start_as(3, intruder)?;
     let has = |line: &str, words: &[&str]| words.iter().all(|word| line.contains(word));
     cluster.wait_for_line(3, since, |line| has(line, theirs))?;
@@ -233,7 +238,7 @@ fn check_intruder(cluster: &mut Cluster, intruder: Command, theirs: &[&str], our
     check_unharmed(cluster)
 }
 
-/// Three of four prepared nodes, founded among themselves; the fourth place is an intruder's.
+/// Bootstraps a cluster of three nodes, and leaves a fourth slot free for an intruder.
 fn three_and_a_place() -> Result<Cluster> {
     let mut cluster =
         Cluster::new(program(), 4, |node, ports| with_options(list_of_others(node, &ports[..3]), &CALM))?;
@@ -245,27 +250,32 @@ fn three_and_a_place() -> Result<Cluster> {
 }
 
 #[test]
-fn stranger_is_refused_with_a_line_on_both_sides() -> Result<()> {
+fn uninvited_node_is_rejected_and_both_sides_log_it() -> Result<()> {
     let mut cluster = three_and_a_place()?;
     let outsider = cluster.command(3);
     check_intruder(
         &mut cluster,
         outsider,
-        &["refuses this node", "node 4 is not invited", "member add 4"],
-        &["refused", "node 4"],
+        &["rejected this node", "node 4 is not invited", "member add 4"],
+        &["rejected", "node 4"],
     )
 }
 
 #[test]
-fn duplicate_id_is_refused_with_a_line_on_both_sides() -> Result<()> {
+fn duplicate_id_is_rejected_and_both_sides_log_it() -> Result<()> {
     let mut cluster = three_and_a_place()?;
     let port = &free_ports(1)?[0];
     let double = another("2", port, &all_ports(&cluster), cluster.data(3));
-    check_intruder(&mut cluster, double, &["refuses this node", "id 2", "--id"], &["refused", "id 2", "--id"])
+    check_intruder(
+        &mut cluster,
+        double,
+        &["rejected this node", "id 2", "--id"],
+        &["rejected", "id 2", "--id"],
+    )
 }
 
 #[test]
-fn emptied_directory_under_its_old_id_is_refused() -> Result<()> {
+fn emptied_directory_under_its_old_id_is_rejected() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     cluster.signal(2, Signal::KILL)?;
     cluster.wait_for_exit(2)?;
@@ -273,9 +283,9 @@ fn emptied_directory_under_its_old_id_is_refused() -> Result<()> {
     fs::rename(cluster.data(2), &kept)?;
     let since = Instant::now();
     cluster.start(2)?;
-    cluster.wait_for_line(2, since, |line| line.contains("refuses this node"))?;
+    cluster.wait_for_line(2, since, |line| line.contains("rejected this node"))?;
     cluster.wait_for(since, |line| {
-        line.node != 2 && line.text.contains("refused") && line.text.contains("id 3 belongs to another")
+        line.node != 2 && line.text.contains("rejected") && line.text.contains("id 3 belongs to another")
     })?;
     cluster.signal(2, Signal::KILL)?;
     cluster.wait_for_exit(2)?;
@@ -286,20 +296,20 @@ fn emptied_directory_under_its_old_id_is_refused() -> Result<()> {
 }
 
 #[test]
-fn directory_of_another_cluster_is_refused_on_both_sides() -> Result<()> {
+fn directory_of_another_cluster_is_rejected_and_both_sides_log_it() -> Result<()> {
     let mut cluster = three_and_a_place()?;
     let mut other = bootstrapped(3)?;
     other.signal(2, Signal::KILL)?;
     other.wait_for_exit(2)?;
     let port = &free_ports(1)?[0];
     let foreign = another("3", port, &all_ports(&cluster), other.data(2));
-    check_intruder(&mut cluster, foreign, &["in cluster", "--data-dir"], &["refused", "in cluster"])?;
+    check_intruder(&mut cluster, foreign, &["in cluster", "--data-dir"], &["rejected", "in cluster"])?;
     other.start(2)?;
     check_unharmed(&other)
 }
 
 #[test]
-fn founding_with_an_id_used_twice_says_so_on_both_sides() -> Result<()> {
+fn bootstrap_with_a_duplicate_id_is_logged_on_both_sides() -> Result<()> {
     let mut cluster = prepared(2)?;
     let port = cluster.port(1).to_string();
     let mut double = Command::new(program());
@@ -310,14 +320,14 @@ fn founding_with_an_id_used_twice_says_so_on_both_sides() -> Result<()> {
     cluster.start_as(1, double)?;
     for node in [0, 1] {
         cluster.wait_for_line(node, since, |line| {
-            line.contains("id 1 is this node's own") && line.contains("--id")
+            line.contains("id 1 is already used by this node") && line.contains("--id")
         })?;
     }
     Ok(())
 }
 
 #[test]
-fn founding_with_a_node_missing_says_which_every_second() -> Result<()> {
+fn bootstrap_repeatedly_logs_the_missing_node() -> Result<()> {
     let mut cluster = prepared_with(3, &CALM)?;
     let mut since = Instant::now();
     cluster.start(0)?;

@@ -1,4 +1,4 @@
-//! `kv_client bench` on a real cluster: what it counts is what happened.
+//! Checks that `kv_client bench` reports what really happened on a cluster.
 
 use std::io::{self, BufRead, BufReader, Read};
 use std::process::{Child, ChildStderr, Command, Stdio};
@@ -11,14 +11,15 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use testkit::setup::{bootstrapped, kv, run, stop};
 
-/// A load that runs beside the test.
+/// A `kv_client bench` process that runs in the background.
 struct Running {
     process: Child,
     progress: BufReader<ChildStderr>,
 }
 
 impl Running {
-    /// Starts it on all nodes, and waits for its first line of progress: then it runs at full speed.
+    /// Starts the benchmark against all nodes, and waits for its first progress line, which shows that it is
+    /// at full speed.
     fn start(cluster: &Cluster, words: &str) -> Result<Self> {
         let ports = [0, 1, 2].map(|node| cluster.port(node).to_string()).join(",");
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
@@ -31,11 +32,12 @@ impl Running {
         Ok(Self { process, progress })
     }
 
-    /// Its summary, once it has ended.
+    /// Waits for the benchmark to exit, and returns its exit code and JSON summary.
     fn end(mut self) -> Result<(i32, Value)> {
         let mut summary = self.process.stdout.take().context("no stdout")?;
         let mut stdout = String::new();
-        // Both at once: it waits for a pipe that is full, and the slower the machine, the more it has to say.
+        // Drain stdout and stderr concurrently. The process blocks if either pipe fills up, and a slow
+        // machine produces more progress lines.
         thread::scope(|scope| {
             scope.spawn(|| io::copy(&mut self.progress, &mut io::sink()));
             summary.read_to_string(&mut stdout)
@@ -47,7 +49,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It has ended already, unless the test failed before.
+        // The process has already exited, unless the test failed early.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -72,8 +74,8 @@ fn bench_counts_as_many_writes_as_the_log_has() -> Result<()> {
     ensure!(number(&summary, "p50_us")? > 0.0, "{summary}");
     ensure!(number(&summary, "p50_us")? <= number(&summary, "p99_us")?, "{summary}");
     ensure!(number(&summary, "p99_us")? <= number(&summary, "max_us")?, "{summary}");
-    // Besides the 500: the first of each of 20 sessions, and the end of each; this write and the
-    // end of the session of the one before.
+    // Besides the 500 puts, the log has the first write and the close of each of the 20 sessions, the put in
+    // this `revision` call, and the session close of the previous call.
     let entries = revision(&cluster)? - before;
     ensure!((521..=542).contains(&entries), "{entries} entries: {summary}");
     let keys = kv(&cluster, 1, "scan bench/")?.text().lines().count();
@@ -82,23 +84,23 @@ fn bench_counts_as_many_writes_as_the_log_has() -> Result<()> {
 }
 
 #[test]
-fn bench_of_every_operation_finds_what_it_filled_in() -> Result<()> {
+fn bench_finds_its_prefilled_keys_with_every_operation() -> Result<()> {
     let cluster = bootstrapped(3)?;
     for operation in ["get", "stale-get", "mixed", "cas"] {
         let words = format!("--op {operation} --fill --keys 50 --count 300 --clients 3 --interval-ms 1");
         let (status, summary) = Running::start(&cluster, &words)?.end()?;
         ensure!(status == 0 && summary["answers"] == 300 && summary["op"] == operation, "{summary}");
-        // A stale read may come before the write that it looks for.
+        // A stale read may reach a follower before the write does.
         ensure!(summary["not_found"] == 0 || operation == "stale-get", "{summary}");
-        // Each key is unknown to a comparison once at most; what three clients do to one at once
-        // comes on top.
+        // A compare-and-set fails at most once per key because the value is not known yet. Races between the
+        // three clients add a few more.
         ensure!(number(&summary, "mismatches")? < 150.0, "{summary}");
     }
     Ok(())
 }
 
 #[test]
-fn bench_across_a_fail_over_shows_a_gap_and_no_error() -> Result<()> {
+fn bench_across_a_failover_shows_a_gap_and_no_error() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     let words = "--seconds 3 --clients 8 --pipeline 2 --op mixed --interval-ms 50";
     let load = Running::start(&cluster, words)?;
@@ -106,7 +108,7 @@ fn bench_across_a_fail_over_shows_a_gap_and_no_error() -> Result<()> {
     cluster.wait_for_exit(0)?;
     let (status, summary) = load.end()?;
     ensure!(status == 0 && summary["errors"] == 0 && summary["unknown"] == 0, "{summary}");
-    // Requests that the dead leader had were asked again, and waited for the new one.
+    // The requests that were in flight at the dead leader were retried and had to wait for the new leader.
     ensure!(number(&summary, "sent_again")? >= 1.0, "{summary}");
     ensure!(number(&summary, "longest_gap_ms")? > 0.0, "{summary}");
     ensure!(cluster.wait_until_whole()? != 0, "another node leads");
@@ -114,7 +116,7 @@ fn bench_across_a_fail_over_shows_a_gap_and_no_error() -> Result<()> {
 }
 
 #[test]
-fn bench_that_is_interrupted_says_what_it_came_to() -> Result<()> {
+fn interrupted_bench_prints_its_summary() -> Result<()> {
     let cluster = bootstrapped(3)?;
     let load = Running::start(&cluster, "--seconds 86400 --clients 3 --interval-ms 50")?;
     kill_process(Pid::from_child(&load.process), Signal::INT)?;
@@ -128,16 +130,18 @@ fn bench_that_is_interrupted_says_what_it_came_to() -> Result<()> {
 fn bench_in_an_open_loop_counts_the_wait_for_a_stopped_leader() -> Result<()> {
     const STALL: Duration = Duration::from_secs(1);
     let cluster = bootstrapped(3)?;
-    // One client: whatever is due during the stall waits for it.
+    // With a single client, every request that is due during the stall queues up behind the stalled one.
     let load = Running::start(&cluster, "--rate 200 --seconds 3 --interval-ms 100")?;
     stop(&cluster, 0)?;
-    // The stall that is to be seen. What came before it may be read late, and be taken for a part of it.
+    // This is the stall that the benchmark must report. Earlier responses may be read late and shorten the
+    // measured gap.
     thread::sleep(STALL);
     cluster.signal(0, Signal::CONT)?;
     let (status, summary) = load.end()?;
     ensure!(status == 0, "{summary}");
     ensure!(number(&summary, "longest_gap_ms")? >= 500.0, "{summary}");
-    // Two hundred of six hundred were due while it was stopped. A closed loop would have one slow answer.
+    // 200 of the 600 requests were due during the stall. A closed loop would have recorded only one slow
+    // response.
     ensure!(number(&summary, "p99_us")? >= 500_000.0, "{summary}");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The live view in a real browser, which is driven by WebDriver.
+//! Tests the live view in a real browser, driven through WebDriver.
 
 use std::io::{BufReader, Write};
 use std::net::TcpStream;
@@ -15,7 +15,7 @@ use crate::config_examples::start_nginx;
 use crate::http::read_response;
 use crate::permissions::{secured, view_proxy};
 
-/// Nothing but the page is fetched: a browser looks for news of its own else.
+/// Chrome flags for a headless browser that makes no background requests, such as update checks.
 const QUIET: [&str; 7] = [
     "--headless",
     "--disable-gpu",
@@ -32,7 +32,7 @@ struct Browser {
     _driver: ChildGuard,
 }
 
-/// One command, and the value that it gives.
+/// Sends one WebDriver command and returns its result.
 fn command(port: u16, method: &str, path: &str, body: &Value) -> Result<Value> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
@@ -48,7 +48,7 @@ fn command(port: u16, method: &str, path: &str, body: &Value) -> Result<Value> {
 }
 
 impl Browser {
-    /// None, if there is no browser here.
+    /// Starts a browser. Returns `None` if `chromedriver` is not installed.
     fn open() -> Result<Option<Self>> {
         if !is_installed("chromedriver") {
             return Ok(None);
@@ -59,7 +59,7 @@ impl Browser {
             Command::new("chromedriver").arg(format!("--port={port}")).stdout(Stdio::null()).spawn()?;
         let driver = ChildGuard(driver);
         eventually("a driver that listens", || command(port, "GET", "/status", &Value::Null).ok())?;
-        // A browser refuses to start as root, unless it may do without its protection.
+        // Chrome does not start as root unless its sandbox is disabled.
         let sandbox = geteuid().is_root().then_some("--no-sandbox");
         let arguments: Vec<&str> = QUIET.into_iter().chain(sandbox).collect();
         let wanted = json!({ "alwaysMatch": { "goog:chromeOptions": { "args": arguments } } });
@@ -76,12 +76,12 @@ impl Browser {
         self.post("url", &json!({ "url": url }))
     }
 
-    /// What a script returns on the page.
+    /// Runs JavaScript on the page and returns its result.
     fn run(&self, script: &str) -> Result<Value> {
         self.post("execute/sync", &json!({ "script": script, "args": [] }))
     }
 
-    /// Pretends to be another screen, so high that all of the page is on it.
+    /// Emulates a screen with this colour scheme and width, tall enough to show the whole page.
     fn imitate(&self, scheme: &str, width: u32) -> Result<()> {
         let colours = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
         let metrics = json!({ "width": width, "height": 16_000, "deviceScaleFactor": 1, "mobile": false });
@@ -93,18 +93,18 @@ impl Browser {
         Ok(())
     }
 
-    /// Fails if a text cannot be read, on a large screen or a small one, by day or by night.
+    /// Fails if any text is illegible on a wide or narrow screen, in the light or dark colour scheme.
     fn ensure_legible(&self) -> Result<()> {
         for (scheme, width) in [("light", 1280), ("light", 400), ("dark", 1280), ("dark", 400)] {
             self.imitate(scheme, width)?;
-            self.run("drawElections()")?; // it follows a new width by itself, half a second later
+            self.run("drawElections()")?; // the page would redraw only after half a second
             let illegible = self.run(include_str!("illegible.js"))?;
             ensure!(illegible == json!([]), "{scheme}, {width} pixels wide: {illegible}");
         }
         Ok(())
     }
 
-    /// Waits until the sentence on top begins so.
+    /// Waits until the summary sentence at the top of the page starts with `expected`.
     fn wait_for(&self, expected: &str) -> Result<()> {
         let mut seen = Value::Null;
         eventually(expected, || {
@@ -117,13 +117,13 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // The browser ends with its session, not with the driver.
+        // Deleting the session closes the browser. Killing the driver would not.
         _ = command(self.port, "DELETE", &format!("/session/{}", self.session), &Value::Null);
     }
 }
 
 #[test]
-fn view_outlives_the_node_that_served_it_and_tells_an_election() -> Result<()> {
+fn view_outlives_the_node_that_served_it_and_shows_an_election() -> Result<()> {
     let Some(browser) = Browser::open()? else { return Ok(()) };
     let mut cluster = bootstrapped(3)?;
     browser.visit(&format!("http://{}/", cluster.endpoint(2)))?;
@@ -143,7 +143,7 @@ fn view_outlives_the_node_that_served_it_and_tells_an_election() -> Result<()> {
     for reported in [
         format!("Node {leader} knows that node 1 is dead"),
         format!("votes for node {leader}."),
-        format!("Node {leader} has most votes: it leads term 2."),
+        format!("Node {leader} wins a majority and leads term 2."),
     ] {
         eventually(&reported, || browser.run(steps).ok()?.as_str()?.contains(&reported).then_some(()))?;
     }
@@ -154,31 +154,31 @@ fn view_outlives_the_node_that_served_it_and_tells_an_election() -> Result<()> {
 
     let follower = 5 - leader;
     cluster.signal(follower - 1, Signal::KILL)?;
-    browser.wait_for(&format!("No majority: writes wait for node 1 or {follower}."))
+    browser.wait_for(&format!("No majority: writes are waiting for node 1 or {follower}."))
 }
 
 #[test]
-fn view_says_what_is_so_of_nodes_that_are_stopped_cut_off_or_without_a_vote() -> Result<()> {
+fn view_describes_stopped_partitioned_and_non_voting_nodes() -> Result<()> {
     let Some(browser) = Browser::open()? else { return Ok(()) };
     let cluster = bootstrapped(3)?;
     browser.visit(&format!("http://{}/", cluster.endpoint(0)))?;
     browser.wait_for("Node 1 leads term 1. 3 of 3 nodes are connected; one may fail.")?;
     stop(&cluster, 1)?;
     stop(&cluster, 2)?;
-    browser.wait_for("No majority: writes wait for node 2 or 3.")?;
-    // Once the leader has given up, too.
+    browser.wait_for("No majority: writes are waiting for node 2 or 3.")?;
+    // The summary must stay the same after the leader has stepped down.
     let reported = eventually("the leader gives up", || {
         let reported = browser.run("return [stateOf(1)?.role ?? 'leader', overview()[1]]").ok()?;
         (reported[0] != "leader").then_some(reported)
     })?;
-    ensure!(reported[1] == "No majority: writes wait for node 2 or 3.", "{reported}");
+    ensure!(reported[1] == "No majority: writes are waiting for node 2 or 3.", "{reported}");
     let wrong = browser.run(include_str!("sentences.js"))?;
     ensure!(wrong == json!([]), "{wrong:#}");
     Ok(())
 }
 
 #[test]
-fn view_has_room_for_one_to_five_nodes() -> Result<()> {
+fn view_is_legible_with_one_to_five_nodes() -> Result<()> {
     let Some(browser) = Browser::open()? else { return Ok(()) };
     let cluster = bootstrapped(5)?;
     browser.visit(&format!("http://{}/", cluster.endpoint(0)))?;
@@ -194,15 +194,15 @@ fn view_has_room_for_one_to_five_nodes() -> Result<()> {
 }
 
 #[test]
-fn view_through_a_door_hears_every_node_of_a_cluster_that_speaks_tls() -> Result<()> {
+fn view_proxy_gets_events_from_every_node_of_a_tls_cluster() -> Result<()> {
     let Some(browser) = Browser::open()? else { return Ok(()) };
     let (cluster, files) = secured(3)?;
     let (_view, port) = view_proxy(&cluster, files.path())?;
-    browser.visit(&format!("http://127.0.0.1:{port}/?door"))?;
+    browser.visit(&format!("http://127.0.0.1:{port}/?proxy"))?;
     browser.wait_for("Node 1 leads term 1. 3 of 3 nodes are connected; one may fail.")?;
     let heard = "return [...feeds.values()].filter((feed) => feed.isFresh).length";
     eventually("news of all three", || (browser.run(heard).ok()? == 3).then_some(()))?;
-    // As three more windows do. A browser keeps six connections to one port.
+    // Open the event streams of three more windows. A browser allows only six connections per port.
     browser.run(
         "window.more = [1, 2, 3].flatMap(() => [...feeds.values()].map((feed) => new EventSource(feed.url)))",
     )?;

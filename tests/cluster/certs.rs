@@ -1,4 +1,4 @@
-//! `kvstore certs`: what it makes, others can read too, and nothing that is there is lost.
+//! Tests `kvstore certs`: other tools accept its certificates, and no command loses an existing file.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,12 +15,12 @@ use testkit::{is_installed, skip};
 
 use crate::tls::later;
 
-/// `kvstore certs` in a directory.
+/// Runs `kvstore certs` on the `certs` folder in `directory`.
 fn certs(directory: &Path, words: &str) -> Result<ProcessOutput> {
     certs_at(&[], directory, words)
 }
 
-/// The same at another time; see [`later`].
+/// Like [`certs`], but with the clock shifted by the environment variables that [`later`] returns.
 fn certs_at(time: &[(&str, String)], directory: &Path, words: &str) -> Result<ProcessOutput> {
     let mut command = Command::new(program());
     command.envs(time.iter().map(|(name, value)| (name, value)));
@@ -28,18 +28,18 @@ fn certs_at(time: &[(&str, String)], directory: &Path, words: &str) -> Result<Pr
     run(command, b"")
 }
 
-/// The same, where it must do what it is told.
+/// Runs `kvstore certs`, checks that it succeeds, and returns its output.
 pub(crate) fn made(directory: &Path, words: &str) -> Result<String> {
     let ended = certs(directory, words)?;
     ensure!(ended.status == 0 && ended.stderr.is_empty(), "{words}: {ended:?}");
     Ok(ended.text().to_owned())
 }
 
-/// What `docs/operations.md` says to do for node 1 where a company has an authority. Its key and the node's are for
-/// these curves.
-fn company_file(directory: &Path, curve: &str, own_curve: &str) -> Result<PathBuf> {
+/// Follows the documented steps for issuing node 1's certificate from a company CA. The CA's key uses
+/// `curve`, and the node's key uses `node_curve`.
+fn company_file(directory: &Path, curve: &str, node_curve: &str) -> Result<PathBuf> {
     let text = include_str!("../../docs/operations.md");
-    let (_, text) = text.split_once("### My company has an authority").context("no such chapter")?;
+    let (_, text) = text.split_once("### Using an existing CA").context("no such chapter")?;
     let settings = text.split("```").nth(1).and_then(|block| block.strip_prefix("ini\n"));
     fs::write(directory.join("node-1.cnf"), settings.context("no settings")?)?;
     let commands = text.lines().filter_map(|line| line.strip_prefix("    ")).take(3);
@@ -47,7 +47,7 @@ fn company_file(directory: &Path, curve: &str, own_curve: &str) -> Result<PathBu
         "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:{curve} -nodes -keyout company.key -out company.crt \
          -subj /CN=company -addext keyUsage=keyCertSign"
     );
-    commands.for_each(|command| all.extend(["\n", &command.replace("P-256", own_curve)]));
+    commands.for_each(|command| all.extend(["\n", &command.replace("P-256", node_curve)]));
     all += "\nopenssl verify -CAfile company.crt -verify_ip 10.0.0.1 node-1.crt"; // as curl and browsers do
     let ended = Command::new("sh").args(["-ec", &all]).current_dir(directory).output()?;
     ensure!(ended.status.success(), "{ended:?}");
@@ -55,18 +55,19 @@ fn company_file(directory: &Path, curve: &str, own_curve: &str) -> Result<PathBu
 }
 
 #[test]
-fn file_by_the_authority_of_a_company_is_good_unless_others_could_not_read_its_signature() -> Result<()> {
+fn company_ca_certificate_is_accepted_unless_its_curve_is_unsupported() -> Result<()> {
     if !is_installed("openssl") {
         return Ok(());
     }
     let directory = TempDir::new()?;
     let credential = Credential::read(&company_file(directory.path(), "P-256", "P-256")?)?;
     ensure!(credential.certificate().identity.to_string() == "kvstore://prod/node/1");
-    for (curve, own_curve, why) in
-        [("P-521", "P-256", "its CA must have a P-256"), ("P-256", "P-521", "make a key for P-256")]
-    {
-        let read = Credential::read(&company_file(directory.path(), curve, own_curve)?);
-        let rejected = read.err().context("nobody would talk to it")?;
+    for (curve, node_curve, why) in [
+        ("P-521", "P-256", "its CA must have a P-256"),
+        ("P-256", "P-521", "private key type is not supported"),
+    ] {
+        let read = Credential::read(&company_file(directory.path(), curve, node_curve)?);
+        let rejected = read.err().context("a certificate with an unsupported curve was accepted")?;
         ensure!(rejected.to_string().contains(why), "{rejected}");
     }
     Ok(())
@@ -76,7 +77,7 @@ fn files(directory: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
     let files = fs::read_dir(directory.join("certs"))?.map(|file| {
         let file = file?;
         let mode = file.metadata()?.permissions().mode() & 0o777;
-        // The list of revoked ones has no secret, and must be readable where root has copied it.
+        // The revocation list is not secret, and the node must be able to read it after root has copied it.
         let expected = if file.file_name() == Revoked::FILE { 0o644 } else { 0o600 };
         ensure!(mode == expected, "{file:?} has mode {mode:o}");
         Ok((file.file_name().to_string_lossy().into_owned(), fs::read(file.path())?))
@@ -84,7 +85,7 @@ fn files(directory: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
     files.collect()
 }
 
-/// The rows of `list` for one name, each by its columns.
+/// Returns the rows that `certs list` prints for `name`, split into columns.
 fn listed(directory: &Path, name: &str) -> Result<Vec<Vec<String>>> {
     let list = made(directory, "list")?;
     let rows = list.lines().map(|line| line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()));
@@ -93,7 +94,7 @@ fn listed(directory: &Path, name: &str) -> Result<Vec<Vec<String>>> {
 }
 
 #[test]
-fn certificates_are_private_files_that_openssl_takes_for_their_purposes_only() -> Result<()> {
+fn certificates_are_private_and_valid_only_for_their_purpose() -> Result<()> {
     let directory = TempDir::new()?;
     let directory = directory.path();
     made(directory, "init prod 10.0.0.1, db2.example.com")?;
@@ -134,7 +135,7 @@ fn certificates_are_private_files_that_openssl_takes_for_their_purposes_only() -
 }
 
 #[test]
-fn certificate_that_exists_is_replaced_by_renewal_alone() -> Result<()> {
+fn only_renew_replaces_an_existing_certificate() -> Result<()> {
     let directory = TempDir::new()?;
     let directory = directory.path();
     made(directory, "init prod 127.0.0.1")?;
@@ -142,22 +143,25 @@ fn certificate_that_exists_is_replaced_by_renewal_alone() -> Result<()> {
     let before = files(directory)?;
     for words in ["init prod 127.0.0.1", "user alice --can admin", "user admin", "node 1 127.0.0.1"] {
         let ended = certs(directory, words)?;
-        ensure!(ended.status == 1 && ended.stderr.contains("is not overwritten"), "{words}: {ended:?}");
+        ensure!(ended.status == 1 && ended.stderr.contains("was not overwritten"), "{words}: {ended:?}");
     }
     for (words, why) in [
         ("user authority", "choose another name"),
-        ("renew bob", "has all names"),
-        ("revoke bob", "has all names"),
+        ("renew bob", "to see all names"),
+        ("revoke bob", "to see all names"),
     ] {
         let ended = certs(directory, words)?;
         ensure!(ended.status == 1 && ended.stderr.contains(why), "{words}: {ended:?}");
     }
-    ensure!(files(directory)? == before, "what was refused has changed nothing");
+    ensure!(files(directory)? == before, "a rejected command changed a file");
 
     let reported = made(directory, "renew alice")?;
     let rows = listed(directory, "alice")?;
     let [old, new] = &rows[..] else { anyhow::bail!("{rows:?}") };
-    ensure!(old[..3] == new[..3] && old[3] != new[3], "the same rights for as long: {rows:?}");
+    ensure!(
+        old[..3] == new[..3] && old[3] != new[3],
+        "renewal must keep the permissions and the expiry date: {rows:?}"
+    );
     ensure!(reported.contains(&format!("kvstore certs revoke {}", old[3])), "{reported}");
     let after = files(directory)?;
     ensure!(after["alice.pem"] != before["alice.pem"] && after["node-1.pem"] == before["node-1.pem"]);
@@ -165,7 +169,7 @@ fn certificate_that_exists_is_replaced_by_renewal_alone() -> Result<()> {
 }
 
 #[test]
-fn certificate_that_was_revoked_is_listed_so_though_its_file_was_taken_away() -> Result<()> {
+fn certificate_can_be_revoked_without_its_file() -> Result<()> {
     let directory = TempDir::new()?;
     let directory = directory.path();
     made(directory, "init prod 127.0.0.1")?;
@@ -186,16 +190,19 @@ fn certificate_that_was_revoked_is_listed_so_though_its_file_was_taken_away() ->
     let last = listed(directory, "alice")?.pop().context("a row")?;
     ensure!(last[1] == "read:app/" && last[2] != "revoked", "{last:?}");
     made(directory, &format!("revoke serial={}", last[3].to_uppercase()))?; // as openssl writes it
-    ensure!(!directory.join("certs/alice.pem").exists(), "a file that nobody takes any more is removed");
+    ensure!(
+        !directory.join("certs/alice.pem").exists(),
+        "the file of the revoked certificate was not removed"
+    );
 
     fs::write(directory.join("certs/revoked"), "")?;
     let ended = certs(directory, "revoke admin")?;
-    ensure!(ended.status == 1 && ended.stderr.contains("cut short"), "alice is not forgotten: {ended:?}");
+    ensure!(ended.status == 1 && ended.stderr.contains("truncated"), "alice is not forgotten: {ended:?}");
     Ok(())
 }
 
-/// Does the same with each of these at the same time.
-fn at_once<T: Sync, R: Send>(each: &[T], run: impl Fn(&T) -> Result<R> + Sync) -> Result<Vec<R>> {
+/// Calls `run` on all items concurrently, each on its own thread.
+fn concurrently<T: Sync, R: Send>(each: &[T], run: impl Fn(&T) -> Result<R> + Sync) -> Result<Vec<R>> {
     thread::scope(|scope| {
         let running: Vec<_> = each.iter().map(|one| scope.spawn(|| run(one))).collect();
         running.into_iter().map(|running| running.join().expect("it does not panic")).collect()
@@ -203,27 +210,27 @@ fn at_once<T: Sync, R: Send>(each: &[T], run: impl Fn(&T) -> Result<R> + Sync) -
 }
 
 #[test]
-fn commands_at_the_same_time_lose_nothing_of_each_other() -> Result<()> {
+fn concurrent_certs_commands_lose_no_updates() -> Result<()> {
     let directory = TempDir::new()?;
     let directory = directory.path();
-    let ended = at_once(&[(); 4], |()| certs(directory, "init prod 127.0.0.1"))?;
+    let ended = concurrently(&[(); 4], |()| certs(directory, "init prod 127.0.0.1"))?;
     ensure!(ended.iter().filter(|ended| ended.status == 0).count() == 1, "{ended:?}");
     let users: Vec<String> = (0..8).map(|user| format!("u{user}")).collect();
-    at_once(&users, |user| {
+    concurrently(&users, |user| {
         made(directory, &format!("user {user}"))?;
         made(directory, "renew admin")
     })?;
     ensure!(listed(directory, "admin")?.len() == 9);
-    at_once(&users, |user| made(directory, &format!("revoke {user}")))?;
+    concurrently(&users, |user| made(directory, &format!("revoke {user}")))?;
     ensure!(fs::read_to_string(directory.join("certs/revoked"))?.lines().count() == 8);
     Ok(())
 }
 
 const INIT: &str = "init prod 127.0.0.1";
 
-/// A directory in which a command has something to do.
+/// Returns a directory in which the command `words` can succeed.
 fn prepared(words: &str) -> Result<TempDir> {
-    // In memory, where that can be: so many syncs would hold up the nodes of other tests.
+    // Use a RAM disk if possible, because this test's many syncs would slow down the nodes of other tests.
     let directory = TempDir::new_in("/dev/shm").or_else(|_| TempDir::new())?;
     if words != INIT {
         made(directory.path(), INIT)?;
@@ -231,8 +238,9 @@ fn prepared(words: &str) -> Result<TempDir> {
     Ok(directory)
 }
 
-/// Runs a command, and gives the calls by which it changes what is on the disk, each with its number among those of its
-/// kind: none, if that cannot be seen here. One of them may meet a fault, in the words of `strace --inject`.
+/// Runs a command under `strace`, optionally injecting `fault` (in the syntax of `--inject`). Returns its
+/// output and the system calls that changed the disk, each numbered among the calls of the same name. The
+/// list is empty if tracing is not permitted.
 fn traced(directory: &Path, words: &str, fault: Option<&str>) -> Result<(Output, Vec<(String, usize)>)> {
     let log = directory.join("log");
     let mut command = Command::new("strace");
@@ -248,8 +256,8 @@ fn traced(directory: &Path, words: &str, fault: Option<&str>) -> Result<(Output,
     Ok((ended, calls))
 }
 
-/// After a command that came to a bad end, the same one and others do what was wanted.
-fn check_way_on(words: &str, fault: &str) -> Result<()> {
+/// Makes a command fail with `fault`, and checks that repeating it and running other commands still works.
+fn check_recovery(words: &str, fault: &str) -> Result<()> {
     let directory = prepared(words)?;
     let directory = directory.path();
     let (ended, _) = traced(directory, words, Some(fault))?;
@@ -259,7 +267,7 @@ fn check_way_on(words: &str, fault: &str) -> Result<()> {
         "{ended:?}"
     );
     let again = certs(directory, words)?;
-    ensure!(again.status == 0 || again.stderr.contains("is not overwritten"), "{again:?}");
+    ensure!(again.status == 0 || again.stderr.contains("was not overwritten"), "{again:?}");
     for (name, words) in [
         ("node-1", "node 1 127.0.0.1"),
         ("node-2", "node 2 127.0.0.1"),
@@ -278,7 +286,7 @@ fn check_way_on(words: &str, fault: &str) -> Result<()> {
 }
 
 #[test]
-fn command_that_is_killed_or_finds_the_disk_full_at_any_moment_leaves_a_way_on() -> Result<()> {
+fn certs_command_can_be_repeated_after_a_kill_or_full_disk_at_any_point() -> Result<()> {
     if !is_installed("strace") {
         return Ok(());
     }
@@ -288,10 +296,10 @@ fn command_that_is_killed_or_finds_the_disk_full_at_any_moment_leaves_a_way_on()
             skip("strace is not permitted to trace processes");
             return Ok(());
         }
-        at_once(&calls, |(call, number)| {
+        concurrently(&calls, |(call, number)| {
             for fault in ["signal=KILL", "error=ENOSPC"] {
                 let fault = format!("{call}:{fault}:when={number}");
-                check_way_on(words, &fault).with_context(|| format!("{words}, {fault}"))?;
+                check_recovery(words, &fault).with_context(|| format!("{words}, {fault}"))?;
             }
             Ok(())
         })?;
@@ -300,7 +308,7 @@ fn command_that_is_killed_or_finds_the_disk_full_at_any_moment_leaves_a_way_on()
 }
 
 #[test]
-fn certificate_lasts_as_long_as_it_was_made_for_though_the_authority_ends_sooner() -> Result<()> {
+fn certificate_has_its_full_lifetime_even_if_the_ca_expires_sooner() -> Result<()> {
     let directory = TempDir::new()?;
     let directory = directory.path();
     made(directory, "init prod ::1")?;
@@ -312,7 +320,7 @@ fn certificate_lasts_as_long_as_it_was_made_for_though_the_authority_ends_sooner
             let name = if words.contains("alice") { "alice" } else { "node-2" };
             let credential = Credential::read(&directory.join(format!("certs/{name}.pem")))?;
             let certificate = credential.certificate();
-            // And the day before it was made.
+            // Subtract one day, because certificates are backdated by a day.
             let days = (certificate.expires - certificate.begins) / (24 * 60 * 60) - 1;
             ensure!(days == if name == "alice" { 730 } else { 3650 }, "{words} {by}: {days} days");
         }
@@ -324,7 +332,7 @@ fn certificate_lasts_as_long_as_it_was_made_for_though_the_authority_ends_sooner
 }
 
 #[test]
-fn revoked_certificate_stays_in_the_list_when_its_time_is_over_until_another_needs_its_place() -> Result<()> {
+fn expired_certificate_stays_in_the_revocation_list_until_it_is_full() -> Result<()> {
     let Some(time) = later("+2d")? else { return Ok(()) };
     let directory = TempDir::new()?;
     let directory = directory.path();
@@ -339,7 +347,8 @@ fn revoked_certificate_stays_in_the_list_when_its_time_is_over_until_another_nee
             list.lines().filter_map(|line| Some(line.split_once(' ')?.1.to_owned())).collect();
         anyhow::Ok((ended.status, names.join(" ")))
     };
-    // She may still be connected, and other clocks may be behind.
+    // Alice's certificate has expired but stays listed: she may still be connected, and other clocks may be
+    // behind.
     for (name, names) in [("alice", "alice"), ("alice", "alice"), ("bob", "alice bob")] {
         ensure!(revoke(name)? == (0, names.to_owned()), "{name}");
     }
@@ -347,12 +356,15 @@ fn revoked_certificate_stays_in_the_list_when_its_time_is_over_until_another_nee
     let others: String = (1..=4094).map(|serial| format!("{serial:x}\n")).collect();
     fs::write(&list, fs::read_to_string(&list)? + &others)?;
     ensure!(revoke("carol")? == (0, "bob carol".to_owned()));
-    ensure!(revoke("dora")? == (1, "bob carol".to_owned()), "nobody is forgotten whose time is not over");
+    ensure!(
+        revoke("dora")? == (1, "bob carol".to_owned()),
+        "a certificate that has not expired was dropped from the list"
+    );
     Ok(())
 }
 
 #[test]
-fn rights_in_a_list_may_have_blanks_behind_their_commas() -> Result<()> {
+fn permission_list_allows_spaces_after_commas() -> Result<()> {
     let directory = TempDir::new()?;
     made(directory.path(), "init prod 127.0.0.1")?;
     let mut command = Command::new(program());
@@ -363,7 +375,7 @@ fn rights_in_a_list_may_have_blanks_behind_their_commas() -> Result<()> {
 }
 
 #[test]
-fn directory_that_may_not_be_read_is_not_said_to_lack_its_authority() -> Result<()> {
+fn unreadable_certs_directory_reports_permission_denied() -> Result<()> {
     let directory = TempDir::new()?;
     made(directory.path(), "init prod 127.0.0.1")?;
     let certs = directory.path().join("certs");
@@ -378,7 +390,7 @@ fn directory_that_may_not_be_read_is_not_said_to_lack_its_authority() -> Result<
 }
 
 #[test]
-fn list_of_revoked_ones_that_was_moved_away_is_not_begun_anew() -> Result<()> {
+fn missing_revocation_list_is_not_recreated() -> Result<()> {
     let directory = TempDir::new()?;
     let directory = directory.path();
     for words in ["init prod 127.0.0.1", "user alice", "user bob", "revoke alice"] {

@@ -1,4 +1,4 @@
-//! Every command of `kv_client` on a real cluster: words, fields and exit statuses.
+//! Runs every `kv_client` command against a real cluster, and checks its output, JSON fields and exit code.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -13,8 +13,8 @@ use testkit::setup::{
     stop,
 };
 
-/// Checks a script: `arguments => status stdout`, where `$` is a newline and `^` a tab. Every line
-/// is asked of another node.
+/// Runs a script with lines of the form `arguments => status stdout`, where `$` stands for a newline and `^`
+/// for a tab. The lines are sent to the three nodes in turn.
 fn check(cluster: &Cluster, script: &str) -> Result<()> {
     let steps = script.lines().map(str::trim).filter(|step| !step.is_empty());
     for (place, step) in steps.enumerate() {
@@ -43,7 +43,7 @@ fn with_input(cluster: &Cluster, node: usize, arguments: &str, stdin: &[u8]) -> 
 }
 
 #[test]
-fn commands_print_their_words_whichever_node_is_asked() -> Result<()> {
+fn commands_give_the_same_output_on_every_node() -> Result<()> {
     let cluster = bootstrapped(3)?;
     check(
         &cluster,
@@ -92,7 +92,7 @@ fn commands_print_their_words_whichever_node_is_asked() -> Result<()> {
 }
 
 #[test]
-fn json_has_the_promised_fields() -> Result<()> {
+fn json_has_the_documented_fields() -> Result<()> {
     let cluster = bootstrapped(3)?;
     let put = kv(&cluster, 1, "--json put k v")?.json();
     ensure!(put["ok"] == true && put["cached"] == false && put["attempts"].is_u64(), "{put}");
@@ -125,7 +125,7 @@ fn json_has_the_promised_fields() -> Result<()> {
 }
 
 #[test]
-fn status_table_shows_every_node_and_who_cannot_be_reached() -> Result<()> {
+fn status_table_shows_every_node_and_marks_unreachable_ones() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     let table = kv(&cluster, 1, "status")?;
     ensure!(table.status == 0 && table.text().lines().count() == 5, "{table:?}");
@@ -145,8 +145,8 @@ fn status_table_shows_every_node_and_who_cannot_be_reached() -> Result<()> {
     cluster.signal(1, Signal::KILL)?;
     cluster.wait_for_exit(1)?;
     cluster.start(1)?;
-    // It has met node 1 and not node 3, which must be where the list still has an entry for.
-    let table = eventually("a restarted node that tells where the one is that it has not met", || {
+    // The restarted node has connected to node 1 but not to node 3, and must still report node 3's address.
+    let table = eventually("the restarted node reports the address of the unreachable node", || {
         kv(&cluster, 1, "status").ok().filter(|table| table.text().contains(&gone))
     })?;
     ensure!(table.status == 0, "{table:?}");
@@ -164,7 +164,7 @@ fn status_table_shows_every_node_and_who_cannot_be_reached() -> Result<()> {
 }
 
 #[test]
-fn keys_and_values_of_any_bytes_and_of_the_largest_sizes_come_back() -> Result<()> {
+fn binary_and_maximum_size_keys_and_values_round_trip() -> Result<()> {
     let cluster = bootstrapped(3)?;
     let odd = bytes(b"\xff\xfe\n\t= ");
     let put = kv_client(&cluster, 0, &[OsStr::new("put"), &odd, &odd])?;
@@ -209,7 +209,7 @@ fn too_large_is_definite_and_empty_keys_are_wrong_usage() -> Result<()> {
 }
 
 #[test]
-fn scan_of_many_pages_is_whole_and_in_order_on_every_node() -> Result<()> {
+fn multi_page_scan_is_complete_and_ordered_on_every_node() -> Result<()> {
     let cluster = bootstrapped(3)?;
     let mut client = cluster.client()?;
     let value = vec![b'v'; 300 << 10];
@@ -229,7 +229,7 @@ fn scan_of_many_pages_is_whole_and_in_order_on_every_node() -> Result<()> {
 }
 
 #[test]
-fn stale_read_is_answered_by_a_node_without_a_leader_and_others_are_not() -> Result<()> {
+fn node_without_a_leader_serves_only_stale_reads() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     kv(&cluster, 0, "put k v")?;
     cluster.wait_until_whole()?;
@@ -242,8 +242,8 @@ fn stale_read_is_answered_by_a_node_without_a_leader_and_others_are_not() -> Res
     ensure!(stale["value"] == "v" && stale["node"] == 3, "{stale}");
     let short = |line: &str| kv(&cluster, 2, &format!("--timeout-ms 300 {line}"));
     ensure!(short("get k")?.status == 4);
-    // No log can have taken it. But a loaded machine may deliver the answers after the deadline, and
-    // then nobody knows.
+    // The write cannot be in any log. But on a busy machine the responses may miss the deadline, which makes
+    // the outcome unknown, so retry.
     eventually("a definite no", || (short("put k w").ok()?.status == 4).then_some(()))?;
     ensure!(short("status")?.status == 1);
     Ok(())
@@ -251,7 +251,7 @@ fn stale_read_is_answered_by_a_node_without_a_leader_and_others_are_not() -> Res
 
 #[test]
 fn outcome_is_unknown_only_if_a_log_may_have_taken_the_write() -> Result<()> {
-    // The leader leads on for a while, and takes writes that it cannot commit.
+    // With long timeouts the leader stays in office for a while, and appends writes that it cannot commit.
     let cluster = bootstrapped_with(3, &PATIENT)?;
     for node in [1, 2] {
         stop(&cluster, node)?;
@@ -267,7 +267,7 @@ fn outcome_is_unknown_only_if_a_log_may_have_taken_the_write() -> Result<()> {
     let asked_again = kv(&cluster, 0, "--client-id shop --seq 9 put k v")?;
     ensure!(asked_again.status == 0, "{asked_again:?}");
 
-    let free = free_ports(1)?; // held to the end: another test's node may not listen there meanwhile
+    let free = free_ports(1)?; // keep the port reserved, so that another test's node cannot listen on it
     let unused = free[0].number().to_string();
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     command.args(["--port", &unused, "--timeout-ms", "200", "put", "k", "v"]);
@@ -276,7 +276,7 @@ fn outcome_is_unknown_only_if_a_log_may_have_taken_the_write() -> Result<()> {
     Ok(())
 }
 
-/// What the table of docs/bounds.md gives: each bound with its cap, where that is a number.
+/// Returns each limit in the table of docs/bounds.md, with its value if that is a plain number.
 fn documented_limits() -> BTreeMap<&'static str, Option<u64>> {
     let page = include_str!("../../docs/bounds.md");
     let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
@@ -288,7 +288,7 @@ fn documented_limits() -> BTreeMap<&'static str, Option<u64>> {
 }
 
 #[test]
-fn status_shows_each_bound_of_the_table() -> Result<()> {
+fn status_shows_each_documented_limit() -> Result<()> {
     let cluster = bootstrapped(1)?;
     kv(&cluster, 0, "put k v")?;
     let status = kv(&cluster, 0, "--json status")?.json();

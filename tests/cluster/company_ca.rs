@@ -94,7 +94,7 @@ fn intermediate_that_expires_soon_is_named_in_the_log_the_status_and_the_client(
     let since = Instant::now();
     let (mut cluster, files) = start()?;
     let name = "the intermediate CA \"CN=ours\"";
-    cluster.wait_for_line(0, since, |line| line.contains(name) && line.contains("is good until"))?;
+    cluster.wait_for_line(0, since, |line| line.contains(name) && line.contains("is valid until"))?;
     let status = kv_as(&cluster, &files, "alice", "status")?;
     ensure!(status.text().contains(&format!("WARNING: {name}")), "{status:?}");
     ensure!(status.stderr.contains(&format!("note: {name}")), "{status:?}");

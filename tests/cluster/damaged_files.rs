@@ -1,4 +1,5 @@
-//! Flipped bits in the files of real nodes: found, refused by name, and nobody else is harmed.
+//! Flips bits in the files of real nodes. The node must detect the damage and name the file, and the other
+//! nodes must be unaffected.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -11,7 +12,7 @@ use kvstore::local_cluster::Cluster;
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, bootstrapped, kv, kv_client, run};
 
-/// Places in a file at which a bit is flipped, one after the other.
+/// The number of offsets per file at which a bit is flipped, one at a time.
 const PLACES: usize = 12;
 
 fn file_of(cluster: &Cluster, node: usize, ending: &str) -> Result<PathBuf> {
@@ -23,13 +24,13 @@ fn file_of(cluster: &Cluster, node: usize, ending: &str) -> Result<PathBuf> {
     files.filter(is_wanted).max().with_context(|| format!("no {ending}"))
 }
 
-/// A start of the node that is expected to be refused.
+/// Runs a node that is expected to exit at startup.
 fn start(cluster: &Cluster, node: usize) -> Result<ProcessOutput> {
     run(cluster.command(node), b"")
 }
 
 #[test]
-fn bits_flipped_in_snapshot_or_log_are_refused_and_the_others_go_on() -> Result<()> {
+fn flipped_bit_in_snapshot_or_log_stops_only_that_node() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     for number in 0..40 {
         ensure!(kv(&cluster, 0, &format!("put key{number} value{number}"))?.status == 0);
@@ -43,8 +44,8 @@ fn bits_flipped_in_snapshot_or_log_are_refused_and_the_others_go_on() -> Result<
     for ending in [".snap", ".wal"] {
         let path = file_of(&cluster, 2, ending)?;
         let sound = fs::read(&path)?;
-        // Of the log, what the records take: behind them nothing is promised. Of the last page of
-        // them only the marker tells, so it is left alone.
+        // In the log, damage only the bytes that hold records, because the rest is not checked. Skip the last
+        // page of records too, where only the sync marker can reveal damage.
         let used = sound.iter().rposition(|byte| *byte != 0).context("an empty file")? + 1;
         let used = if ending == ".wal" { used.saturating_sub(2 * 4096).max(4200) } else { used };
         for place in 0..PLACES {
@@ -69,11 +70,12 @@ fn bits_flipped_in_snapshot_or_log_are_refused_and_the_others_go_on() -> Result<
     Ok(())
 }
 
-/// Damage under a node that runs: whoever gets the snapshot could do nothing about it.
+/// The sender must detect the damage itself, because the receiver of the snapshot cannot repair it.
 #[test]
-fn node_whose_snapshot_is_damaged_while_it_runs_ends_when_it_sends_it_and_says_what_to_do() -> Result<()> {
+fn node_exits_with_a_hint_when_it_sends_a_damaged_snapshot() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
-    // Under a name, as no session ends then: the snapshot has all there is, and is what a backup begins with.
+    // A named session causes no later write to close it. The snapshot therefore stays current, and the backup
+    // uses it.
     ensure!(kv(&cluster, 0, "--client-id shop --seq 1 put key value")?.status == 0);
     cluster.wait_until_whole()?;
     ensure!(kv(&cluster, 2, "snapshot")?.status == 0);
@@ -84,16 +86,16 @@ fn node_whose_snapshot_is_damaged_while_it_runs_ends_when_it_sends_it_and_says_w
     file.write_all_at(&[byte[0] ^ 1], 4110)?;
 
     let since = Instant::now();
-    // Node 3 alone is asked, and what it has is what it sends.
+    // The client knows only node 3, which sends its local snapshot.
     let backup = cluster.directory().join("b");
     let asked = kv_client(&cluster, 2, &[OsStr::new("backup"), backup.as_os_str()])?;
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let reported = [&*name, "damaged at offset 4096", "start the node again"];
+    let reported = [&*name, "damaged at offset 4096", "restart the node"];
     cluster.wait_for_line(2, since, |line| reported.iter().all(|words| line.contains(words)))?;
     ensure!(cluster.wait_for_exit(2)?.code() == Some(1));
     let rejected = start(&cluster, 2)?;
     ensure!(rejected.status == 1 && rejected.stderr.contains("Keep the directory"), "{rejected:?}");
-    // The client has learned of the others from node 3, and one of them made the backup.
+    // The client learned the other addresses from node 3, and got the backup from one of those nodes.
     ensure!(asked.status == 0 && backup.exists(), "{asked:?}");
     ensure!(kv(&cluster, 0, "put another value")?.status == 0, "the others go on");
     Ok(())

@@ -1,4 +1,5 @@
-//! `kvstore demo` in surroundings that are not as it wishes. Whatever ends it, its nodes and its directory go with it.
+//! Tests `kvstore demo` under bad conditions. However it exits, it must stop its nodes and remove its
+//! directory.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -14,17 +15,18 @@ use testkit::setup::{ChildGuard, ProcessOutput, eventually, program, run};
 use crate::full_disk::SmallDisk;
 use crate::http::page;
 
-/// A demo that has its directory in `place`. It runs until its stdin is closed.
+/// Returns the command for a demo that creates its directory in `place` and runs until its stdin is closed.
 fn demo(place: &Path) -> Command {
     let mut demo = Command::new(program());
     demo.args(["demo", "--view"]).env("TMPDIR", place).stdin(Stdio::piped());
     demo
 }
 
-/// Starts one, and waits until its nodes run. With it: its directory, and the process of its first node.
+/// Starts a demo and waits until its nodes are running. Returns the process, its directory and the pid of
+/// node 1.
 fn running(place: &Path) -> Result<(Child, PathBuf, Pid)> {
     let mut demo = demo(place).stdout(Stdio::piped()).spawn()?;
-    // The pipe stays open: a demo ends when its reader has gone.
+    // Keep the pipe open, because the demo exits when its stdout is closed.
     let mut reported = BufReader::new(demo.stdout.as_mut().context("a demo without stdout")?).lines();
     reported.next().context("the demo says nothing")??;
     let directory = fs::read_dir(place)?.next().context("no directory")??.path();
@@ -32,14 +34,14 @@ fn running(place: &Path) -> Result<(Child, PathBuf, Pid)> {
     Ok((demo, directory, pid.context("no process in the lock")?))
 }
 
-/// The nodes have no say in it: one that is stopped ends, too.
+/// The cleanup must not depend on the nodes' cooperation, so this test stops one with SIGSTOP first.
 #[test]
-fn demo_that_is_killed_takes_its_nodes_and_its_directory_with_it_and_nothing_else() -> Result<()> {
+fn killed_demo_cleans_up_only_its_nodes_and_directory() -> Result<()> {
     let place = TempDir::new()?;
     let (mut demo, directory, node) = running(place.path())?;
     let mut reader =
         Command::new("tail").arg("-f").arg(directory.join("node-1/lock")).stdout(Stdio::piped()).spawn()?;
-    // It has the file open once it prints of it.
+    // Once `tail` prints something, it has the file open.
     let mut printed = reader.stdout.take().context("a reader without stdout")?;
     printed.read_exact(&mut [0])?;
     kill_process(node, Signal::STOP)?;
@@ -54,7 +56,7 @@ fn demo_that_is_killed_takes_its_nodes_and_its_directory_with_it_and_nothing_els
     Ok(())
 }
 
-/// One line, status 1, and nothing is left.
+/// Checks that the demo exits with code 1, prints one line that contains `words`, and leaves no files behind.
 fn rejected(demo: Command, place: &Path, words: &[&str]) -> Result<ProcessOutput> {
     let ended = run(demo, b"")?;
     ensure!(ended.status == 1 && ended.stderr.lines().count() == 1, "{ended:?}");
@@ -64,21 +66,21 @@ fn rejected(demo: Command, place: &Path, words: &[&str]) -> Result<ProcessOutput
 }
 
 #[test]
-fn demo_whose_reader_has_gone_ends_quietly_and_leaves_nothing_behind() -> Result<()> {
+fn demo_with_closed_stdout_exits_quietly_and_cleans_up() -> Result<()> {
     let place = TempDir::new()?;
     let mut demo = Command::new(program());
     let demo = demo.arg("demo").env("TMPDIR", place.path()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut demo = demo.spawn()?;
     BufReader::new(demo.stdout.take().context("a demo without stdout")?).read_line(&mut String::new())?;
     let ended = demo.wait_with_output()?;
-    // It has not seen all that success stands for.
+    // The demo did not finish its checks, so it must not report success.
     ensure!(ended.status.code() == Some(1) && ended.stderr.is_empty(), "{ended:?}");
     ensure!(fs::read_dir(place.path())?.next().is_none(), "it left something behind");
     Ok(())
 }
 
 #[test]
-fn demo_whose_output_finds_no_room_says_so_and_leaves_nothing_behind() -> Result<()> {
+fn demo_reports_a_failed_write_to_stdout_and_cleans_up() -> Result<()> {
     let place = TempDir::new()?;
     let full: File = OpenOptions::new().write(true).open("/dev/full")?;
     let mut demo = demo(place.path());
@@ -92,7 +94,7 @@ fn demo_whose_output_finds_no_room_says_so_and_leaves_nothing_behind() -> Result
 }
 
 #[test]
-fn demo_without_a_place_for_its_nodes_says_why_at_once() -> Result<()> {
+fn demo_reports_an_unusable_temporary_directory() -> Result<()> {
     let place = TempDir::new()?;
     rejected(demo(&place.path().join("nowhere")), place.path(), &["TMPDIR", "No such file or directory"])?;
     let Some(disk) = SmallDisk::mount(place.path(), "size=1m")? else { return Ok(()) };
@@ -106,7 +108,7 @@ fn demo_without_a_place_for_its_nodes_says_why_at_once() -> Result<()> {
 }
 
 #[test]
-fn demo_to_play_with_does_as_it_is_told_and_its_nodes_can_be_watched() -> Result<()> {
+fn interactive_demo_executes_commands_and_serves_http() -> Result<()> {
     let place = TempDir::new()?;
     let mut demo = Command::new(program());
     demo.args(["demo", "--view", "--slow", "2"]).env("TMPDIR", place.path());
@@ -125,17 +127,17 @@ fn demo_to_play_with_does_as_it_is_told_and_its_nodes_can_be_watched() -> Result
     eventually("node 1 leads", || is_leader().ok()?.then_some(()))?;
     for (order, response) in [
         ("cut 1", "done: cut 1"),
-        ("start 2", "node 2 runs; if it stands still or is cut off: continue 2"),
+        ("start 2", "node 2 is already running; if it is paused or cut off, type: continue 2"),
         ("kill 3", "done: kill 3"),
-        ("stop 3", "node 3 does not run"),
+        ("stop 3", "node 3 is not running"),
         ("start 3", "done: start 3"),
         ("kill 4", "there is no node 4"),
-        ("dance 1", "dance is none of these"),
+        ("dance 1", "unknown command dance"),
     ] {
         writeln!(orders, "{order}")?;
         wait_for(response)?;
     }
-    eventually("node 1 hears nobody", || (!is_leader().ok()?).then_some(()))?;
+    eventually("node 1 is no longer the leader", || (!is_leader().ok()?).then_some(()))?;
     for order in ["kill 1", "start 1"] {
         writeln!(orders, "{order}")?;
         wait_for(&format!("done: {order}"))?;

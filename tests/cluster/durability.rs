@@ -1,4 +1,4 @@
-//! What was acknowledged is there after every node was killed at once.
+//! Checks that acknowledged writes survive when all nodes are killed at the same time.
 
 use std::time::Duration;
 

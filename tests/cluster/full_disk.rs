@@ -1,5 +1,5 @@
-//! Disks that get full, in a small file system of their own. Where mounting one is not permitted, these
-//! tests say so and check nothing.
+//! Tests for full disks, using small dedicated file systems. The tests are skipped if mounting is not
+//! permitted.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,16 +12,16 @@ use rustix::process::Signal;
 use testkit::setup::{CALM, eventually, kv, kv_client, prepared_with, run};
 use testkit::skip;
 
-/// Room for a log of two segments and a spare, a snapshot, and some air.
+/// Enough space for two log segments, a spare segment, a snapshot and a small margin.
 const SIZE: &str = "size=72m";
-/// The same for three nodes whose logs are four segments longer.
+/// Enough space for three nodes that each have four more log segments than [`SIZE`] allows for.
 const SIZE_FOR_ALL: &str = "size=480m";
 
-/// A small file system in the place of a node's data directory, or of all nodes' data.
+/// A small file system mounted on one node's data directory, or on the directory of the whole cluster.
 pub(crate) struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// `None` if that is not permitted.
+    /// Mounts a tmpfs of `size` at `path`. Returns `None` if mounting is not permitted.
     pub(crate) fn mount(path: &Path, size: &str) -> Result<Option<Self>> {
         fs::create_dir_all(path)?;
         let mut command = Command::new("mount");
@@ -35,8 +35,8 @@ impl SmallDisk {
         }
     }
 
-    /// A real file system of this size on a file, which can go over to reading alone, or lose power; `None`
-    /// where none can be made.
+    /// Mounts an ext4 file system backed by `file`, so that a test can make it read-only or simulate a power
+    /// cut. Returns `None` if that is not possible on this machine.
     pub(crate) fn mount_file(file: &Path, size_bytes: u64, path: &Path) -> Result<Option<Self>> {
         fs::create_dir_all(path)?;
         fs::File::create(file)?.set_len(size_bytes)?;
@@ -54,7 +54,8 @@ impl SmallDisk {
         Ok(Some(disk))
     }
 
-    /// Mounts it anew. Its journal is written when somebody asks for a sync, and hardly ever by the clock.
+    /// Mounts the image `file`. The long commit interval means that the journal is almost only written on a
+    /// sync.
     pub(crate) fn mount_again(&self, file: &Path) -> Result<()> {
         let mut command = Command::new("mount");
         command.args(["-o", "loop,commit=300"]).arg(file).arg(&self.0);
@@ -71,7 +72,7 @@ impl SmallDisk {
         Ok(())
     }
 
-    /// Changes how it is mounted, once nobody writes there.
+    /// Remounts the file system with the options `how`. No process may be writing to it.
     pub(crate) fn remount(&self, how: &str) -> Result<()> {
         let mut command = Command::new("mount");
         command.args(["-o", &format!("remount,{how}")]).arg(&self.0);
@@ -85,7 +86,7 @@ impl SmallDisk {
         Ok(file_system.f_bavail * file_system.f_frsize)
     }
 
-    /// Another's file takes all but so many bytes.
+    /// Writes a filler file that leaves only `free_bytes` free.
     fn fill(&self, free_bytes: u64) -> Result<()> {
         let count = usize::try_from(self.free_bytes()?.saturating_sub(free_bytes))?;
         fs::write(self.filler(), vec![1; count])?;
@@ -102,7 +103,8 @@ impl SmallDisk {
 }
 
 impl Drop for SmallDisk {
-    /// A cluster that ended before could not remove its directory, with a disk in it: the last disk does.
+    /// Unmounts the disk and removes the cluster's directory, which the cluster could not do while a disk was
+    /// mounted in it.
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("-l").arg(&self.0).status();
         let is_of_a_cluster = |place: &&Path| place.to_string_lossy().contains(DIRECTORY_PREFIX);
@@ -112,8 +114,8 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Three nodes, of which these have small disks; `None` where that is not permitted. Disks are unmounted
-/// after the nodes have ended.
+/// Starts three nodes, and gives those in `nodes` a small disk. Returns `None` if mounting is not permitted.
+/// Drop the cluster before the disks.
 fn with_small_disks(nodes: &[usize]) -> Result<Option<(Cluster, Vec<SmallDisk>)>> {
     let mut cluster = prepared_with(3, &CALM)?;
     let mut disks = Vec::new();
@@ -123,14 +125,14 @@ fn with_small_disks(nodes: &[usize]) -> Result<Option<(Cluster, Vec<SmallDisk>)>
     }
     (0..3).try_for_each(|node| cluster.start(node))?;
     cluster.wait_until_whole()?;
-    // A log that grows has its next segment prepared, which takes room.
+    // Grow the log until the node preallocates its next segment, which uses disk space.
     cluster.client()?.put("ballast", vec![7; 200 << 10])?;
     eventually("a spare", || disks.iter().all(|disk| disk.0.join("spare.wal").exists()).then_some(()))?;
     Ok(Some((cluster, disks)))
 }
 
 #[test]
-fn nodes_on_full_disks_refuse_writes_say_so_and_heal_by_themselves() -> Result<()> {
+fn nodes_with_full_disks_reject_writes_and_recover_automatically() -> Result<()> {
     let Some((mut cluster, disks)) = with_small_disks(&[0, 1])? else { return Ok(()) };
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
     let since = Instant::now();
@@ -139,7 +141,8 @@ fn nodes_on_full_disks_refuse_writes_say_so_and_heal_by_themselves() -> Result<(
         cluster.wait_for_line(node, since, |line| line.contains("the disk is nearly full"))?;
     }
     let rejected = eventually("writes are refused", || {
-        // A leader that was silent for a moment may have taken an earlier copy: then nobody knows.
+        // If the leader was briefly unresponsive, it may have appended an earlier attempt. The outcome is
+        // then unknown, so retry.
         let ended = kv(&cluster, 2, "put key new").ok()?;
         (ended.status == 4).then_some(ended)
     })?;
@@ -154,14 +157,14 @@ fn nodes_on_full_disks_refuse_writes_say_so_and_heal_by_themselves() -> Result<(
 
     let since = Instant::now();
     disks.iter().try_for_each(SmallDisk::clear)?;
-    cluster.wait_for_line(0, since, |line| line.contains("the disk has room again"))?;
+    cluster.wait_for_line(0, since, |line| line.contains("the disk has enough free space again"))?;
     eventually("writes are taken", || (kv(&cluster, 2, "put key newer").ok()?.status == 0).then_some(()))?;
     drop(cluster);
     Ok(())
 }
 
 #[test]
-fn follower_whose_log_finds_no_room_ends_and_comes_back_well() -> Result<()> {
+fn follower_exits_when_its_disk_is_full_and_catches_up_after_a_restart() -> Result<()> {
     let Some((mut cluster, disks)) = with_small_disks(&[2])? else { return Ok(()) };
     let disk = &disks[0];
     disk.fill(0)?;
@@ -190,17 +193,17 @@ fn is_low(line: &str) -> bool {
     line.contains("the disk is nearly full")
 }
 
-/// There is room for the snapshot of one. Whether the others begin theirs and give them up, or find at once
-/// that it is too late, is chance; nobody may die of it.
+/// The disk has space for only one node's snapshot. Depending on timing, the other nodes abort their
+/// snapshots or never start them. No node may exit.
 #[test]
-fn nodes_on_one_disk_that_gets_full_all_live_and_take_writes_again() -> Result<()> {
+fn nodes_sharing_a_full_disk_survive_and_accept_writes_again() -> Result<()> {
     let mut cluster = prepared_with(3, &CALM)?;
     let directory = cluster.directory().to_owned();
     let Some(disk) = SmallDisk::mount(&directory, SIZE_FOR_ALL)? else { return Ok(()) };
     (0..3).try_for_each(|node| cluster.start(node))?;
     cluster.wait_until_whole()?;
     let client = &mut cluster.client()?;
-    // A log of about 60 MB, of which a snapshot has 20.
+    // This writes about 60 MB of log, of which 20 MB is live data for a snapshot.
     let value = vec![7; 1_000_000];
     for number in 0..60_u32 {
         client.put((number % 20).to_be_bytes(), &value).with_context(|| format!("put {number}"))?;
@@ -208,19 +211,20 @@ fn nodes_on_one_disk_that_gets_full_all_live_and_take_writes_again() -> Result<(
     eventually("spares", || (0..3).all(|node| cluster.data(node).join("spare.wal").exists()).then_some(()))?;
     let since = Instant::now();
     disk.fill(34 << 20)?;
-    // Who looks at the disk only when that one has made room finds nothing amiss.
+    // Wait for any one node: a node that checks the disk after another has freed space never sees it low.
     cluster.wait_for(since, |line| is_low(&line.text))?;
     cluster.wait_for(since, |line| line.text.contains("snapshot saved"))?;
     ensure!(kv(&cluster, 0, "get absent")?.status == 1, "reads go on");
-    // What it released it gave back, and so does everybody whose turn comes then: nobody need clear anything.
-    eventually("room for everybody", || {
-        let said =
-            cluster.lines_since(since, |line| is_low(line) || line.contains("the disk has room again"));
+    // Each snapshot frees log segments, which leaves space for the next node's snapshot. No operator is
+    // needed.
+    eventually("free space on all nodes", || {
+        let said = cluster
+            .lines_since(since, |line| is_low(line) || line.contains("the disk has enough free space again"));
         let last_of = |node| said.iter().rfind(|line| line.node == node);
         (0..3).all(|node| last_of(node).is_none_or(|line| !is_low(&line.text))).then_some(())
     })?;
     eventually("writes are taken", || (kv(&cluster, 2, "put key new").ok()?.status == 0).then_some(()))?;
-    // Nobody starts them again here.
+    // The test never restarts a node, so a response proves that the node did not exit.
     (0..3).try_for_each(|node| cluster.status(node).map(drop)).context("no process ended")?;
     drop(cluster);
     Ok(())

@@ -1,4 +1,4 @@
-//! What nodes show over HTTP: to probes, to Prometheus, and to nobody else's page.
+//! Tests the HTTP endpoints: probes, metrics, status and events, and the rejection of cross-origin requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
@@ -14,7 +14,7 @@ use testkit::setup::{PATIENT, bootstrapped, eventually, kv, prepared, prepared_w
 
 const ALERTS: &str = include_str!("../../docs/alerts.yml");
 
-/// Sends bytes, and reads until the node closes.
+/// Sends `request`, and returns everything that the node sends until it closes the connection.
 pub(crate) fn exchange(port: u16, request: &str) -> Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
@@ -24,7 +24,7 @@ pub(crate) fn exchange(port: u16, request: &str) -> Result<String> {
     Ok(response)
 }
 
-/// Reads one answer; its body.
+/// Reads one HTTP response and returns its body.
 pub(crate) fn read_response(stream: &mut impl BufRead) -> Result<Vec<u8>> {
     let (mut line, mut length) = (String::new(), None);
     while stream.read_line(&mut line)? > 2 {
@@ -36,7 +36,7 @@ pub(crate) fn read_response(stream: &mut impl BufRead) -> Result<Vec<u8>> {
     Ok(body)
 }
 
-/// The status and the body of a page.
+/// Gets `path`, and returns the status code and the body.
 pub(crate) fn page(port: u16, path: &str) -> Result<(u16, String)> {
     let response = exchange(port, &format!("GET {path} HTTP/1.0\r\n\r\n"))?;
     let (head, body) = response.split_once("\r\n\r\n").with_context(|| format!("no head: {response:?}"))?;
@@ -57,7 +57,7 @@ fn wait_for(cluster: &Cluster, node: usize, path: &str, expected: (u16, &str)) -
 fn node_is_ready_while_it_has_a_leader_and_alive_all_the_time() -> Result<()> {
     let mut cluster = prepared(3)?;
     cluster.start(0)?;
-    wait_for(&cluster, 0, "/readyz", (503, "not founded"))?;
+    wait_for(&cluster, 0, "/readyz", (503, "not bootstrapped"))?;
     wait_for(&cluster, 0, "/readyz?leader", (503, "not leader"))?;
     cluster.start(1)?;
     cluster.start(2)?;
@@ -78,8 +78,8 @@ fn node_is_ready_while_it_has_a_leader_and_alive_all_the_time() -> Result<()> {
 }
 
 #[test]
-fn leader_without_a_majority_is_told_from_one_and_a_node_that_leaves_is_not_ready() -> Result<()> {
-    // It goes on to lead for some seconds, and waits as long for a successor.
+fn leader_that_is_shutting_down_without_a_majority_is_not_ready() -> Result<()> {
+    // With its followers stopped, the node stays leader for a few seconds while it waits for a successor.
     let cluster = bootstrapped(3)?;
     wait_for(&cluster, 0, "/readyz?leader", (200, "ok"))?;
     stop(&cluster, 1)?;
@@ -91,10 +91,10 @@ fn leader_without_a_majority_is_told_from_one_and_a_node_that_leaves_is_not_read
 }
 
 #[test]
-fn node_that_hangs_is_silent_even_when_it_is_asked_whether_it_lives() -> Result<()> {
+fn stopped_node_does_not_respond_to_the_liveness_probe() -> Result<()> {
     let cluster = bootstrapped(1)?;
     stop(&cluster, 0)?;
-    // The system takes the connection, and nobody behind it the question.
+    // The kernel accepts the connection, but the stopped process never reads the request.
     let mut probe = TcpStream::connect(("127.0.0.1", cluster.port(0)))?;
     probe.write_all(b"GET /livez HTTP/1.0\r\n\r\n")?;
     probe.set_read_timeout(Some(Duration::from_millis(300)))?;
@@ -130,7 +130,7 @@ impl Scrape {
         Ok(Self { text: text + "\n", types, samples })
     }
 
-    /// Each family with its type and its own label, as the table has them.
+    /// Returns the name, label and type of each metric family, in the format of the table in the docs.
     fn families(&self) -> BTreeSet<(String, String)> {
         let family = |(name, kind): (&String, &String)| {
             let suffix = if kind == "histogram" { "_sum" } else { "" };
@@ -143,7 +143,7 @@ impl Scrape {
     }
 }
 
-/// Runs a tool of Prometheus, if it is there.
+/// Runs `promtool` and checks that it succeeds. Does nothing if it is not installed.
 fn promtool(arguments: &[&str], input: &str) -> Result<()> {
     if !is_installed("promtool") {
         return Ok(());
@@ -156,7 +156,7 @@ fn promtool(arguments: &[&str], input: &str) -> Result<()> {
 }
 
 #[test]
-fn metrics_are_those_of_the_table_and_counters_never_fall() -> Result<()> {
+fn metrics_match_the_docs_and_counters_never_decrease() -> Result<()> {
     let cluster = bootstrapped(3)?;
     kv(&cluster, 0, "put k v")?;
     let first = Scrape::of(&cluster, 0)?;
@@ -170,7 +170,7 @@ fn metrics_are_those_of_the_table_and_counters_never_fall() -> Result<()> {
 
     kv(&cluster, 0, "put k w")?;
     kv(&cluster, 0, "get nothing")?;
-    let later = eventually("metrics that are made anew", || {
+    let later = eventually("updated metrics", || {
         let later = Scrape::of(&cluster, 0).ok()?;
         (later.samples["kvstore_responses_total{result=\"no\"}"] == 1.0).then_some(later)
     })?;
@@ -239,12 +239,13 @@ fn each_alert_fires_when_what_it_watches_goes_wrong() -> Result<()> {
 }
 
 #[test]
-fn page_of_a_node_is_its_element_of_the_clusters_status() -> Result<()> {
+fn status_page_matches_the_nodes_entry_in_json_status() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let (status, body) = page(cluster.port(0), "/status")?;
     let shown: serde_json::Value = serde_json::from_str(&body)?;
     let mut reported = kv(&cluster, 0, "--json status")?.json()["nodes"][0].clone();
-    // One of them asked over HTTP, the other as a client; and the disk is shared with others.
+    // These fields differ between the two requests: they use different kinds of connection, and other tests
+    // share the disk.
     for changing in ["bounds", "free_bytes"] {
         reported[changing] = shown[changing].clone();
     }
@@ -253,24 +254,26 @@ fn page_of_a_node_is_its_element_of_the_clusters_status() -> Result<()> {
 }
 
 #[test]
-fn second_door_shows_probes_and_figures_only() -> Result<()> {
+fn http_port_serves_only_probes_and_metrics() -> Result<()> {
     let ports = free_ports(1)?;
     let (port, address) = (ports[0].number(), format!("0.0.0.0:{}", ports[0].number()));
     let mut cluster = prepared_with(1, &["--http", &address])?;
     let since = Instant::now();
     cluster.start(0)?;
-    cluster.wait_for_line(0, since, |line| line.contains(&format!("--http: whoever reaches {address} ")))?;
+    cluster.wait_for_line(0, since, |line| {
+        line.contains(&format!("--http: any client that can reach {address} "))
+    })?;
     wait_for(&cluster, 0, "/readyz", (200, "ok"))?;
     let statuses =
         ["/livez", "/readyz", "/metrics", "/status"].map(|path| page(port, path).map(|page| page.0));
     ensure!(matches!(statuses, [Ok(200), Ok(200), Ok(200), Ok(404)]), "{statuses:?}");
-    // Nothing else is spoken there.
+    // The second port does not speak the client protocol.
     let response = exchange(port, "KV\u{1}\u{1}\0\0\0\0\r\n\r\n")?;
     ensure!(response.starts_with("HTTP/1.1 400 "), "{response}");
     Ok(())
 }
 
-/// The steps of a node so far, and its state: whoever comes gets all that is kept.
+/// Returns a node's recorded election steps and its current state, which it sends to every new viewer.
 fn watch(cluster: &Cluster, node: usize) -> Result<(Vec<serde_json::Value>, serde_json::Value)> {
     let stream = TcpStream::connect(("127.0.0.1", cluster.port(node)))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
@@ -283,7 +286,7 @@ fn watch(cluster: &Cluster, node: usize) -> Result<(Vec<serde_json::Value>, serd
             name.clone_into(&mut event);
         } else if let Some(data) = line.strip_prefix("data: ") {
             let mut data: serde_json::Value = serde_json::from_str(data)?;
-            // It comes behind all steps that are known.
+            // The state event follows all recorded steps.
             if event == "state" {
                 return Ok((steps, data["state"].take()));
             }
@@ -294,12 +297,12 @@ fn watch(cluster: &Cluster, node: usize) -> Result<(Vec<serde_json::Value>, serd
 }
 
 #[test]
-fn node_that_stands_still_is_heard_by_nobody_though_its_connections_stay() -> Result<()> {
+fn link_to_a_stopped_node_is_reported_as_down() -> Result<()> {
     let cluster = bootstrapped(3)?;
     let hears_node_1 = |node| Some(watch(&cluster, node).ok()?.1["members"][0]["link"] == true);
     ensure!((0..3).all(|node| hears_node_1(node) == Some(true)));
     stop(&cluster, 0)?;
-    // Before they elect, and after that.
+    // Check both before and after the election.
     for node in [1, 2] {
         eventually("the leader's silence", || hears_node_1(node).filter(|hears| !hears))?;
     }
@@ -311,14 +314,14 @@ fn node_that_stands_still_is_heard_by_nobody_though_its_connections_stay() -> Re
 }
 
 #[test]
-fn view_is_one_small_file_that_asks_nobody_else_and_knows_what_it_is_told() -> Result<()> {
+fn view_is_small_self_contained_and_uses_only_existing_state_fields() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let (status, view) = page(cluster.port(0), "/")?;
     ensure!(status == 200 && view.len() <= 48 << 10, "status {status}, {} bytes", view.len());
     let is_name_of_svg = |rest: &str| rest.starts_with("www.w3.org/2000/svg\"");
     ensure!(view.split("://").skip(1).all(is_name_of_svg), "it names another server");
     for danger in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval("] {
-        ensure!(!view.contains(danger), "{danger} would take text for a page");
+        ensure!(!view.contains(danger), "the view uses {danger}, which allows HTML injection");
     }
     let (_, state) = watch(&cluster, 0)?;
     let is_part = |sign: char| sign.is_ascii_lowercase() || sign == '_';
@@ -327,13 +330,13 @@ fn view_is_one_small_file_that_asks_nobody_else_and_knows_what_it_is_told() -> R
     let fields: BTreeSet<&str> = fields.collect();
     ensure!(fields.len() > 5, "{fields:?}");
     for field in fields {
-        ensure!(state.get(field).is_some(), "no node tells its {field}: {state}");
+        ensure!(state.get(field).is_some(), "the view reads {field}, which the state lacks: {state}");
     }
     Ok(())
 }
 
 #[test]
-fn steps_of_the_survivors_tell_an_election_in_order() -> Result<()> {
+fn surviving_nodes_report_the_election_steps_in_order() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     cluster.signal(0, Signal::KILL)?;
     cluster.wait_for_exit(0)?;
@@ -347,9 +350,10 @@ fn steps_of_the_survivors_tell_an_election_in_order() -> Result<()> {
             reported.push((step["at_us"].as_u64().context("no time")?, format!("{by}: {what}{way}")));
         }
     }
-    reported.sort_by_key(|(at, _)| *at); // each node has told its own in order
+    reported.sort_by_key(|(at, _)| *at); // a stable sort keeps each node's steps in order
     let reported: Vec<&str> = reported.iter().map(|(_, step)| step.as_str()).collect();
-    // Beyond the founding. Both clocks are those of one machine.
+    // Search in order, skipping the bootstrap election. The timestamps are comparable because both nodes run
+    // on one machine.
     let mut rest = reported.iter();
     for expected in [
         "winner: known dead",
@@ -369,7 +373,7 @@ fn steps_of_the_survivors_tell_an_election_in_order() -> Result<()> {
 }
 
 #[test]
-fn seventeenth_viewer_and_the_page_of_a_stranger_see_nothing() -> Result<()> {
+fn events_reject_a_foreign_origin_and_a_seventeenth_viewer() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let request = |origin: &str| {
         format!("GET /events HTTP/1.1\r\nHost: localhost\r\nOrigin: {origin}\r\nConnection: close\r\n\r\n")

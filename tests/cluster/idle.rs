@@ -1,4 +1,4 @@
-//! Nodes that nobody asks anything.
+//! Checks how much memory and CPU time idle nodes use.
 
 use std::thread;
 use std::time::Duration;
@@ -8,21 +8,20 @@ use testkit::setup::running;
 
 use crate::hostile::{processor_time, resident_bytes};
 
-/// What a node may hold while it has next to no data.
+/// The most resident memory that an almost empty node may use.
 const RESIDENT_BYTES: u64 = 32 << 20;
-/// The time over which processor time is measured.
+/// The period over which CPU time is measured.
 const PERIOD: Duration = Duration::from_secs(4);
-/// What of it an idle node may take here, where programs are hardly optimised. It says so what it was:
-/// `cargo test --release --test cluster idle -- --nocapture` shows how it is for users.
+/// The share of one core that an idle node may use in a test build. To see the value for a release build, run
+/// `cargo test --release --test cluster idle -- --nocapture`.
 const SHARE: f64 = 0.03;
 
 #[test]
-fn idle_node_takes_little_memory_and_next_to_no_processor_time() -> Result<()> {
+fn idle_node_uses_little_memory_and_cpu() -> Result<()> {
     let (cluster, _) = running(3)?;
     cluster.client()?.put("k", "v")?;
     let times = || (0..3).map(|node| processor_time(&cluster, node)).collect::<Result<Vec<_>>>();
     let before = times()?;
-    // Nothing happens while they are idle; that is what is measured.
     thread::sleep(PERIOD);
     for (node, (before, after)) in before.into_iter().zip(times()?).enumerate() {
         let share = (after - before).as_secs_f64() / PERIOD.as_secs_f64();

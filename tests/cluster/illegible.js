@@ -1,10 +1,10 @@
-// All texts of a page that cannot be read: beyond the edge, over another one, or too much like what is behind them.
+// Returns every illegible text on the page: outside the viewport, overlapping another text, or too low in contrast.
 const luminance = (colour) => colour.match(/[\d.]+/g).slice(0, 3).reduce((sum, part, place) => {
   const share = part / 255;
   return sum + [0.2126, 0.7152, 0.0722][place] * (share <= 0.03928 ? share / 12.92 : ((share + 0.055) / 1.055) ** 2.4);
 }, 0);
 
-// The colour of an element's text, and that of the nearest thing below it that is filled.
+// Returns an element's text colour, and the colour of the nearest filled element behind it.
 const isClear = (colour) => colour === "none" || /, 0\)$/.test(colour);
 const front = (element) => getComputedStyle(element)[element instanceof SVGElement ? "fill" : "color"];
 const fillOf = (element) => getComputedStyle(element)[element instanceof SVGGeometryElement ? "fill" : "backgroundColor"];
@@ -24,7 +24,7 @@ const faults = new Set();
 for (const one of texts) {
   const [dark, light] = [luminance(front(one.element)), luminance(behind(one) ?? "255, 255, 255")].sort((a, b) => a - b);
   const contrast = (light + 0.05) / (dark + 0.05);
-  // What the guidelines for accessible pages ask for.
+  // The minimum contrast ratio in the WCAG accessibility guidelines.
   if (contrast < 4.5) faults.add(`contrast of ${contrast.toFixed(1)}: ${one.text}`);
   const picture = one.element.ownerSVGElement?.getBoundingClientRect();
   if (one.right > innerWidth + 1 || one.bottom > picture?.bottom) faults.add(`beyond the edge: ${one.text}`);

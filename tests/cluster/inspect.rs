@@ -1,5 +1,5 @@
-//! `kvstore inspect`: what it says of a real node's directory is what a start of the node does, and
-//! the directory stays as it was.
+//! Checks that `kvstore inspect` predicts what a node does when it starts from a directory, and never
+//! modifies the directory.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -25,7 +25,7 @@ pub(crate) fn inspect(directory: &Path, options: &[&str]) -> Result<ProcessOutpu
     run(command, b"")
 }
 
-/// A cluster of one that was killed after some writes.
+/// Returns a single-node cluster whose node was killed after nine writes.
 fn killed() -> Result<Cluster> {
     let mut cluster = bootstrapped(1)?;
     for number in 1..=9 {
@@ -37,7 +37,7 @@ fn killed() -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Names and contents of all files, and when they were written last.
+/// Returns the content and modification time of each file in `directory`.
 fn content(directory: &Path) -> Result<BTreeMap<PathBuf, (Vec<u8>, std::time::SystemTime)>> {
     let files = fs::read_dir(directory)?.map(|file| {
         let path = file?.path();
@@ -47,7 +47,7 @@ fn content(directory: &Path) -> Result<BTreeMap<PathBuf, (Vec<u8>, std::time::Sy
     files.collect()
 }
 
-/// Where the records end, as `inspect` says.
+/// Returns the offset at which the records of the first segment end, according to `inspect`.
 fn used_bytes(directory: &Path) -> Result<u64> {
     let ended = inspect(directory, &["--json"])?;
     ended.json()["segments"][0]["used_bytes"].as_u64().context("a segment")
@@ -88,7 +88,7 @@ const DAMAGES: [(&str, Damage); 8] = [
 ];
 
 #[test]
-fn inspect_of_damaged_directories_says_what_a_start_does_and_changes_nothing() -> Result<()> {
+fn inspect_predicts_startup_from_a_damaged_directory_and_changes_nothing() -> Result<()> {
     let mut cluster = killed()?;
     let (data, kept) = (cluster.data(0), cluster.directory().join("kept"));
     fs::rename(&data, &kept)?;
@@ -117,7 +117,8 @@ fn inspect_of_damaged_directories_says_what_a_start_does_and_changes_nothing() -
                 cluster.wait_for_exit(0)?;
             }
             1 => {
-                let rejection = verdict.strip_prefix("would refuse: ").context("a refusal")?;
+                let rejection =
+                    verdict.strip_prefix("would refuse: ").context("inspect reported no error")?;
                 let start = run(cluster.command(0), b"")?;
                 ensure!(
                     start.status == 1 && start.stderr.contains(rejection),
@@ -137,9 +138,12 @@ fn inspect_shows_entries_sessions_and_where_the_log_ends() -> Result<()> {
     let cluster = killed()?;
     let tables = inspect(&cluster.data(0), &["--entries", "3..4"])?;
     ensure!(tables.status == 0, "{tables:?}");
-    for words in
-        ["\"key1\" = \"value1\"", "job", "live", "would start as node 1, with a boot above 1, at index "]
-    {
+    for words in [
+        "\"key1\" = \"value1\"",
+        "job",
+        "live",
+        "would start as node 1, with a boot number above 1, at index ",
+    ] {
         ensure!(tables.text().contains(words), "{words:?} is not in\n{}", tables.text());
     }
     ensure!(!tables.text().contains("key3"), "entries that were not asked for:\n{}", tables.text());
@@ -149,7 +153,10 @@ fn inspect_shows_entries_sessions_and_where_the_log_ends() -> Result<()> {
     ensure!(json["would_start"] == true && json["node"] == 1, "{json}");
     let texts = json.as_object().context("one object")?.iter().filter(|(_, value)| value.is_string());
     let texts: Vec<&str> = texts.map(|(name, _)| name.as_str()).collect();
-    ensure!(texts == ["cluster", "directory", "incarnation", "verdict"], "figures are numbers: {json}");
+    ensure!(
+        texts == ["cluster", "directory", "incarnation", "verdict"],
+        "numeric fields must not be strings: {json}"
+    );
     ensure!(json["log_entries"] == json["last_index"] && json["snapshot"].is_null(), "{json}");
     ensure!(json["members"][0]["id"] == 1 && json["term"].is_u64() && json["vote"] == 1, "{json}");
     ensure!(json["entries"].as_array().map(Vec::len) == Some(3), "{json}");
@@ -159,7 +166,7 @@ fn inspect_shows_entries_sessions_and_where_the_log_ends() -> Result<()> {
 }
 
 #[test]
-fn inspect_of_a_running_nodes_directory_is_refused_and_harms_nobody() -> Result<()> {
+fn inspect_rejects_the_directory_of_a_running_node() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let rejected = inspect(&cluster.data(0), &[])?;
     let pid = cluster.pid(0)?.as_raw_nonzero().to_string();
@@ -169,7 +176,7 @@ fn inspect_of_a_running_nodes_directory_is_refused_and_harms_nobody() -> Result<
 }
 
 #[test]
-fn inspect_and_start_of_what_may_not_be_written_refuse_in_the_same_words() -> Result<()> {
+fn inspect_and_startup_give_the_same_error_for_unwritable_files() -> Result<()> {
     let cluster = killed()?;
     let data = cluster.data(0);
     fs::set_permissions(cluster.directory(), fs::Permissions::from_mode(0o755))?;
@@ -192,14 +199,15 @@ fn inspect_and_start_of_what_may_not_be_written_refuse_in_the_same_words() -> Re
             (as_another(cluster.directory(), &inspect)?, as_another(cluster.directory(), &start)?);
         fs::set_permissions(&data, fs::Permissions::from_mode(0o755))?;
         let rejection = said.text().lines().last().and_then(|line| line.strip_prefix("would refuse: "));
-        let rejection = rejection.with_context(|| format!("a refusal: {said:?}"))?;
+        let rejection = rejection.with_context(|| format!("inspect reported no error: {said:?}"))?;
         ensure!(said.status == 1 && rejection.contains(words), "{said:?}");
         ensure!(started.status == 1 && started.stderr.contains(rejection), "{rejection}: {started:?}");
     }
     Ok(())
 }
 
-/// A directory of node 1, founded alone, whose log has this entry 2 and, where there is one, a snapshot of it.
+/// Creates the directory of a single-node cluster with `entry` at index 2. If `state` is given, also writes
+/// it as a snapshot at that index.
 fn written(directory: &Path, entry: Payload, state: Option<&[u8]>) -> Result<()> {
     let disk = FileDisk::open(directory)?;
     let (mut storage, found) = Storage::open(disk, NodeId(1), StorageOptions::default(), Incarnation(5))?;
@@ -220,26 +228,28 @@ fn written(directory: &Path, entry: Payload, state: Option<&[u8]>) -> Result<()>
     Ok(())
 }
 
-/// All bytes of these directories are intact; but something in them is of a version that is not known.
+/// These directories have valid checksums, but contain a format version or command that this program does not
+/// know.
 #[test]
-fn inspect_and_start_refuse_what_is_intact_and_not_understood_in_the_same_words() -> Result<()> {
+fn inspect_and_startup_give_the_same_error_for_unknown_formats() -> Result<()> {
     let no_op = Payload::NoOp { leader: NodeId(1) };
     let state = [21_u32.to_le_bytes().as_slice(), &[1], &9_u32.to_le_bytes(), &[0; 16]].concat();
     let unknown_command = Payload::Command(Bytes::from_static(&[99]));
     type Make<'a> = &'a dyn Fn(&Path) -> Result<()>;
     let cases: [(&str, Make<'_>); 2] = [
         ("version 9", &|data| written(data, no_op.clone(), Some(&state))),
-        ("the command in entry 2", &|data| written(data, unknown_command.clone(), None)),
+        ("the command in log entry 2", &|data| written(data, unknown_command.clone(), None)),
     ];
     for (words, make) in cases {
         let cluster = prepared(1)?;
         make(&cluster.data(0))?;
-        // This process has held the directory, and so does for a moment whatever another test has just forked.
-        let said = eventually("a directory that nobody uses", || {
+        // This process held the directory lock, and a child that another test has just forked may briefly
+        // still hold it.
+        let said = eventually("an unlocked directory", || {
             inspect(&cluster.data(0), &[]).ok().filter(|said| !said.stderr.contains("is in use"))
         })?;
         let rejection = said.text().lines().last().and_then(|line| line.strip_prefix("would refuse: "));
-        let rejection = rejection.with_context(|| format!("a refusal: {said:?}"))?;
+        let rejection = rejection.with_context(|| format!("inspect reported no error: {said:?}"))?;
         ensure!(said.status == 1 && rejection.contains(words), "{said:?}");
         let start = run(cluster.command(0), b"")?;
         ensure!(start.status == 1 && start.stderr.contains(rejection), "{rejection}: {start:?}");

@@ -12,7 +12,7 @@ use testkit::setup::{ChildGuard, bootstrapped, eventually, kv, prepared, program
 use crate::backups::backup;
 
 #[test]
-fn reader_that_has_gone_changes_no_status_and_lost_output_is_an_error() -> Result<()> {
+fn closed_stdout_pipe_is_ignored_and_a_full_disk_is_an_error() -> Result<()> {
     let mut cluster = bootstrapped(1)?;
     let (data, file) = (cluster.data(0), cluster.directory().join("all.backup"));
     ensure!(backup(&cluster, 0, &file, &[])?.status == 0);

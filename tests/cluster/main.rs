@@ -1,8 +1,8 @@
-//! Whole clusters: real processes, real sockets, real disks, real signals.
+//! Integration tests of whole clusters, with real processes, sockets, disks and signals.
 //!
-//! Each test starts nodes of its own, on ports that nobody else uses and in a directory that goes
-//! away with it, and waits for what the nodes log or answer, never for a time to pass. Limits of
-//! time are generous: these tests say that things happen, `kvstore demo` says how soon.
+//! Each test starts its own nodes on reserved ports and in a temporary directory. Tests wait for log lines or
+//! responses instead of sleeping. Timeouts are generous: these tests check that things happen, and `kvstore
+//! demo` shows how fast.
 
 mod addresses;
 mod backups;

@@ -1,4 +1,4 @@
-//! `kv_client member`: nodes come, go and are replaced while the others serve.
+//! Tests `kv_client member`: adding, removing and replacing nodes while the cluster keeps serving.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -15,7 +15,8 @@ use crate::http::page;
 use crate::inspect::inspect;
 use crate::writers::{Writers, check_nothing_is_lost};
 
-/// Some nodes at so many places that are founded among themselves; those at the other places know the first.
+/// Prepares `places` nodes and bootstraps a cluster from the first `initial_members`. The other nodes list
+/// only node 1 as a peer.
 fn bootstrapped_of(initial_members: usize, places: usize) -> Result<Cluster> {
     bootstrapped_with(initial_members, places, &[])
 }
@@ -41,7 +42,7 @@ fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
     Ok(())
 }
 
-/// A change that must succeed.
+/// Runs `kv_client member` with `words`, and checks that it succeeds.
 fn change(cluster: &Cluster, node: usize, words: &str) -> Result<ProcessOutput> {
     let done = kv(cluster, node, &format!("member {words}"))?;
     ensure!(done.status == 0, "member {words}: {done:?}");
@@ -69,7 +70,7 @@ fn node_that_waits_for_its_invitation_gets_all_data_and_its_vote_under_load() ->
     ensure!(cluster.wait_until_whole()? == 0 && cluster.status(3)?.term.0 == 1, "leadership has moved");
     check_nothing_is_lost(&cluster, 3, &written)?;
     let again = change(&cluster, 0, "add 4")?;
-    ensure!(again.text().contains("it is so already"), "{again:?}");
+    ensure!(again.text().contains("nothing to change"), "{again:?}");
     Ok(())
 }
 
@@ -96,12 +97,13 @@ fn lost_machine_is_replaced_by_one_command_and_one_start_line() -> Result<()> {
     let responses = kv(&cluster, 0, "member replace 3")?;
     ensure!(
         responses.status == 4
-            && responses.stderr.contains("node 3 answers: if it is the new one, all is done"),
+            && responses.stderr.contains("node 3 is responding, so it may already have been replaced"),
         "{responses:?}"
     );
     kill(&mut cluster, 2)?;
     fs::remove_dir_all(cluster.data(2))?;
-    // Also an empty directory must be let in, since it may be a disk that is not mounted.
+    // A node with an empty directory needs the operator's approval too, because its disk may just not be
+    // mounted.
     let since = Instant::now();
     cluster.start(2)?;
     cluster.wait_for_line(2, since, |line| line.contains("member replace 3"))?;
@@ -116,12 +118,12 @@ fn lost_machine_is_replaced_by_one_command_and_one_start_line() -> Result<()> {
 }
 
 #[test]
-fn successor_of_another_id_votes_and_the_old_member_leaves_for_good() -> Result<()> {
+fn replacement_with_a_new_id_votes_and_the_old_member_cannot_restart() -> Result<()> {
     let mut cluster = bootstrapped_of(3, 4)?;
     let since = Instant::now();
     change(&cluster, 0, "replace 2 4")?;
     cluster.start(3)?;
-    let line = cluster.wait_for_line(1, since, |line| line.contains("its data stay in"))?;
+    let line = cluster.wait_for_line(1, since, |line| line.contains("its data remains in"))?;
     ensure!(line.text.contains("removed from the cluster at revision"), "{}", line.text);
     ensure!(cluster.wait_for_exit(1)?.code() == Some(0));
     eventually("a cluster of the others", || voters(&cluster, 0).ok().filter(|voters| *voters == [1, 3, 4]))?;
@@ -132,7 +134,7 @@ fn successor_of_another_id_votes_and_the_old_member_leaves_for_good() -> Result<
     ensure!(said.status == 1 && json["would_start"] == false, "{json}");
     ensure!(json["verdict"] == format!("would refuse: {rejection}"), "{json}: {rejection}");
     ensure!(json["members"][3]["id"] == 4, "the last members that it knew, not the first: {json}");
-    // With an empty directory it may come back.
+    // The removed node can rejoin with an empty directory.
     fs::remove_dir_all(cluster.data(1))?;
     cluster.start(1)?;
     change(&cluster, 0, "add 2 --wait")?;
@@ -141,11 +143,11 @@ fn successor_of_another_id_votes_and_the_old_member_leaves_for_good() -> Result<
 }
 
 #[test]
-fn member_that_was_away_when_it_was_removed_learns_it_from_the_first_that_it_reaches() -> Result<()> {
+fn member_removed_while_down_learns_of_it_from_a_follower() -> Result<()> {
     let mut cluster = bootstrapped_of(3, 3)?;
     kill(&mut cluster, 2)?;
     change(&cluster, 0, "remove 3 --force --wait")?;
-    // Node 2 knows that it is committed.
+    // Wait until node 2 knows that the removal is committed.
     cluster.wait_until_whole()?;
     kill(&mut cluster, 0)?;
     let since = Instant::now();
@@ -175,12 +177,12 @@ fn cluster_grows_from_one_to_three_and_shrinks_to_one_without_its_first_leader()
     eventually("a cluster of one", || voters(&cluster, 2).ok().filter(|voters| *voters == [3]))?;
     ensure!(kv(&cluster, 2, "get key")?.text() == "value\n");
     let last = kv(&cluster, 2, "member remove 3 --force")?;
-    ensure!(last.status == 4 && last.stderr.contains("the last voter cannot leave"), "{last:?}");
+    ensure!(last.status == 4 && last.stderr.contains("the last voter cannot be removed"), "{last:?}");
     Ok(())
 }
 
 #[test]
-fn reader_is_waited_for_until_it_has_the_data_and_votes_once_it_is_promoted() -> Result<()> {
+fn read_only_member_catches_up_and_votes_once_promoted() -> Result<()> {
     let mut cluster = bootstrapped_of(1, 2)?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
     cluster.start(1)?;
@@ -247,28 +249,31 @@ fn command_whose_goal_is_met_succeeds_and_a_mistyped_replacement_does_not() -> R
         cluster.start(node)?;
     }
     let repeated = change(&cluster, 0, "replace 2 3 --timeout-ms 60000")?;
-    ensure!(repeated.text().contains("Not among the members: node 2"), "{repeated:?}");
+    ensure!(repeated.text().contains("Not in the cluster: node 2"), "{repeated:?}");
     Ok(())
 }
 
 #[test]
-fn changes_that_would_stop_the_cluster_are_refused_with_the_cure() -> Result<()> {
+fn changes_that_would_stop_the_cluster_are_rejected_with_a_hint() -> Result<()> {
     let mut cluster = bootstrapped_of(3, 3)?;
-    check_rejected(&cluster, "remove 3", "add --force if you mean it")?;
-    check_rejected(&cluster, "move 2 127.0.0.1:1", "node 2 answers at")?;
+    check_rejected(&cluster, "remove 3", "add --force to proceed")?;
+    check_rejected(&cluster, "move 2 127.0.0.1:1", "node 2 is still responding at")?;
     check_rejected(&cluster, "promote 9", "9")?;
     check_rejected(&cluster, "replace 30 2", "there is no node 30")?;
     let absent = change(&cluster, 0, "remove 9")?;
-    ensure!(absent.text().contains("it is so already. Not among the members: node"), "{absent:?}");
+    ensure!(absent.text().contains("nothing to change. Not in the cluster: node"), "{absent:?}");
     let waited = kv(&cluster, 0, "--json --timeout-ms 3000 member add 4 --wait")?;
-    ensure!(waited.status == 1 && waited.json()["error"] == "timed_out", "nobody came: {waited:?}");
+    ensure!(
+        waited.status == 1 && waited.json()["error"] == "timed_out",
+        "the wait for node 4 did not time out: {waited:?}"
+    );
     change(&cluster, 0, "add 5 --read-only")?;
-    wait_until_listed(&cluster, "nodes 4 and 5 are awaited")?;
+    wait_until_listed(&cluster, "nodes 4 and 5 are expected to join")?;
     change(&cluster, 0, "remove 4 5 --wait")?;
     kill(&mut cluster, 2)?;
     eventually("a list that says who is silent", || {
         let listed = kv(&cluster, 0, "member list").ok()?;
-        listed.text().contains("node 3 is silent").then_some(())
+        listed.text().contains("node 3 is unresponsive").then_some(())
     })?;
     check_rejected(&cluster, "remove 2 --force", "Remove node 3 first")?;
     ensure!(voters(&cluster, 0)? == [1, 2, 3]);
@@ -276,7 +281,7 @@ fn changes_that_would_stop_the_cluster_are_refused_with_the_cure() -> Result<()>
 }
 
 #[test]
-fn command_that_waits_ends_once_its_change_is_given_up() -> Result<()> {
+fn waiting_command_fails_when_its_change_is_abandoned() -> Result<()> {
     let mut cluster = bootstrapped_of(3, 3)?;
     let port = cluster.port(0).to_string();
     let wait_for = |words: &str| {
@@ -295,12 +300,12 @@ fn command_that_waits_ends_once_its_change_is_given_up() -> Result<()> {
     cluster.start(2)?;
     check(replacement)?;
     let move_to_another = wait_for("replace 2 4");
-    wait_until_listed(&cluster, "node 4 is awaited")?;
+    wait_until_listed(&cluster, "node 4 is expected to join")?;
     change(&cluster, 1, "remove 4")?;
     check(move_to_another)
 }
 
-/// What the list says of this, as soon as it does.
+/// Waits until the output of `member list` contains `what`, and returns the output.
 fn wait_until_listed(cluster: &Cluster, what: &str) -> Result<String> {
     eventually(&format!("a list that says {what:?}"), || {
         let listed = kv(cluster, 0, "member list").ok()?;
@@ -309,8 +314,8 @@ fn wait_until_listed(cluster: &Cluster, what: &str) -> Result<String> {
 }
 
 #[test]
-fn newcomer_without_room_for_the_data_is_named_and_votes_once_it_has_room() -> Result<()> {
-    // Files of the log are small then, and the first entries soon gone.
+fn new_node_without_disk_space_is_reported_and_votes_once_it_has_space() -> Result<()> {
+    // Small log segments make the leader discard its first entries early, so the new node needs a snapshot.
     let mut cluster = bootstrapped_with(1, 2, &["--snapshot-log-kib", "64"])?;
     let Some(disk) = SmallDisk::mount(&cluster.data(1), "size=1m")? else { return Ok(()) };
     let value = "v".repeat(100_000);
@@ -320,9 +325,9 @@ fn newcomer_without_room_for_the_data_is_named_and_votes_once_it_has_room() -> R
     ensure!(kv(&cluster, 0, "snapshot")?.status == 0);
     change(&cluster, 0, "add 2")?;
     cluster.start(1)?;
-    wait_until_listed(&cluster, "the disk of node 2 has no room for the data")?;
+    wait_until_listed(&cluster, "node 2 does not have enough disk space for the data")?;
     ensure!(kv(&cluster, 0, "put other writes")?.status == 0, "a learner's disk counts for nothing");
-    // It has nothing of the cluster yet, and is told how to come in again.
+    // The removed node has no cluster data yet, so it keeps running and logs how to add it again.
     let since = Instant::now();
     change(&cluster, 0, "remove 2 --wait")?;
     cluster
@@ -335,7 +340,7 @@ fn newcomer_without_room_for_the_data_is_named_and_votes_once_it_has_room() -> R
 }
 
 #[test]
-fn newcomer_that_gives_a_wrong_address_is_named_and_votes_once_it_gives_the_right_one() -> Result<()> {
+fn new_node_with_a_wrong_address_is_reported_and_votes_once_corrected() -> Result<()> {
     let unused = free_ports(1)?;
     let mut cluster = bootstrapped_of(1, 2)?;
     change(&cluster, 0, "add 2")?;
@@ -345,9 +350,9 @@ fn newcomer_that_gives_a_wrong_address_is_named_and_votes_once_it_gives_the_righ
     let since = Instant::now();
     cluster.start_as(1, lost)?;
     for node in 0..2 {
-        cluster.wait_for_line(node, since, |line| line.contains(&format!("does not find it at {wrong}")))?;
+        cluster.wait_for_line(node, since, |line| line.contains(&format!("cannot reach it at {wrong}")))?;
     }
-    wait_until_listed(&cluster, "node 2 is awaited")?;
+    wait_until_listed(&cluster, "node 2 is expected to join")?;
     kill(&mut cluster, 1)?;
     cluster.start(1)?;
     change(&cluster, 0, "add 2 --wait")?;
@@ -356,18 +361,18 @@ fn newcomer_that_gives_a_wrong_address_is_named_and_votes_once_it_gives_the_righ
 }
 
 #[test]
-fn newcomer_that_nobody_reaches_does_not_take_the_place_of_a_directory_that_comes_back() -> Result<()> {
+fn unreachable_replacement_does_not_displace_a_returning_member() -> Result<()> {
     let unused = free_ports(1)?;
     let mut cluster = bootstrapped_of(3, 3)?;
     kill(&mut cluster, 2)?;
-    wait_until_listed(&cluster, "node 3 is silent")?;
+    wait_until_listed(&cluster, "node 3 is unresponsive")?;
     change(&cluster, 0, "replace 3")?;
     let (data, kept) = (cluster.data(2), cluster.directory().join("kept"));
     fs::rename(&data, &kept)?;
     let (mut lost, since) = (cluster.command(2), Instant::now());
     lost.args(["--advertise", &format!("127.0.0.1:{}", unused[0].number())]);
     cluster.start_as(2, lost)?;
-    cluster.wait_for_line(2, since, |line| line.contains("does not find it at"))?;
+    cluster.wait_for_line(2, since, |line| line.contains("cannot reach it at"))?;
     kill(&mut cluster, 2)?;
     fs::remove_dir_all(&data)?;
     fs::rename(&kept, &data)?;
@@ -377,15 +382,15 @@ fn newcomer_that_nobody_reaches_does_not_take_the_place_of_a_directory_that_come
 }
 
 #[test]
-fn removal_that_comes_just_after_another_voter_froze_waits_for_that_one() -> Result<()> {
+fn removal_waits_for_another_voter_that_has_just_frozen() -> Result<()> {
     let cluster = bootstrapped_of(3, 3)?;
-    // A new leader takes no step at first.
+    // A new leader delays its first membership change, so make one beforehand.
     change(&cluster, 0, "add 4")?;
     change(&cluster, 0, "remove 4 --wait")?;
     stop(&cluster, 2)?;
-    // On a slow machine the leader may know by now that node 3 is silent, and refuse.
+    // On a slow machine the leader may already consider node 3 unresponsive, and reject the removal.
     let is_accepted = kv(&cluster, 0, "member remove 2 --force")?.status == 0;
-    let listed = wait_until_listed(&cluster, "node 3 is silent")?;
+    let listed = wait_until_listed(&cluster, "node 3 is unresponsive")?;
     ensure!(listed.contains("3 voters") && kv(&cluster, 0, "put still serves")?.status == 0, "{listed}");
     cluster.signal(2, Signal::CONT)?;
     if is_accepted {
@@ -395,7 +400,7 @@ fn removal_that_comes_just_after_another_voter_froze_waits_for_that_one() -> Res
 }
 
 #[test]
-fn change_that_only_the_leader_has_is_never_said_to_be_made() -> Result<()> {
+fn uncommitted_membership_change_is_never_reported_as_done() -> Result<()> {
     let cluster = bootstrapped_of(3, 3)?;
     ensure!(cluster.status(0)?.role == RoleName::Leader);
     [1, 2].into_iter().try_for_each(|node| cluster.signal(node, Signal::STOP))?;
@@ -409,21 +414,21 @@ fn change_that_only_the_leader_has_is_never_said_to_be_made() -> Result<()> {
 }
 
 #[test]
-fn lone_survivor_beside_empty_directories_is_known_as_such() -> Result<()> {
+fn sole_surviving_member_gets_a_hint_to_restore() -> Result<()> {
     let mut cluster = bootstrapped_of(3, 3)?;
     for lost in [1, 2] {
         kill(&mut cluster, lost)?;
         fs::remove_dir_all(cluster.data(lost))?;
     }
     cluster.start(1)?;
-    let rejected = eventually("a refusal", || {
+    let rejected = eventually("a rejection", || {
         let ended = kv(&cluster, 0, "--timeout-ms 6000 member replace 2").ok()?;
         (ended.status == 4).then_some(ended)
     })?;
     for reported in [
         "node 3 cannot be reached",
-        "node 2 came with an empty directory",
-        "stop node 1, and `kvstore restore`",
+        "node 2 started with an empty data directory",
+        "stop node 1 and run `kvstore restore`",
     ] {
         ensure!(rejected.stderr.contains(reported), "{rejected:?}");
     }

@@ -1,7 +1,8 @@
-//! Nodes that know each other by names: some appear late, some go, and some lead elsewhere tomorrow.
+//! Tests for nodes that address each other by host names, which may appear late, disappear or change their
+//! address.
 //!
-//! Each cluster has an `/etc/hosts` of its own, in a mount namespace. Where none can be made, these tests say so
-//! and check nothing.
+//! Each cluster gets its own `/etc/hosts` in a mount namespace. The tests are skipped if no namespace can be
+//! created.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -15,14 +16,14 @@ use rustix::process::Signal;
 use testkit::setup::{ChildGuard, ProcessOutput, bootstrapped, prepared, program, run};
 use testkit::skip;
 
-/// What programs find in `/etc/hosts`.
+/// The `/etc/hosts` file that a test's processes see.
 struct Hosts {
     file: PathBuf,
     names: Vec<(String, String)>,
 }
 
 impl Hosts {
-    /// A file with no name in it; none where programs cannot be shown one.
+    /// Creates an empty hosts file. Returns `None` if mount namespaces are not available.
     fn of(cluster: &Cluster) -> Result<Option<Self>> {
         let file = cluster.directory().join("hosts");
         fs::write(&file, "")?;
@@ -35,16 +36,16 @@ impl Hosts {
         Ok(Some(hosts))
     }
 
-    /// From now on a name leads to these addresses, or nowhere if there are none.
+    /// Makes `name` resolve to `addresses`. An empty list removes the name.
     fn set(&mut self, name: &str, addresses: &[&str]) -> Result<()> {
         self.names.retain(|(known, _)| known != name);
         self.names.extend(addresses.iter().map(|address| (name.to_owned(), (*address).to_owned())));
         let lines = self.names.iter().map(|(name, address)| format!("{address} {name}\n"));
-        // The same file, as that is what is mounted.
+        // Overwrite the file in place, because the bind mount refers to its inode.
         Ok(fs::write(&self.file, lines.collect::<String>())?)
     }
 
-    /// The command, whose process sees this file.
+    /// Wraps `command` so that its process sees this file as `/etc/hosts`.
     fn shown_to(&self, command: &Command) -> Command {
         let mut shown = Command::new("unshare");
         shown.args(["--mount", "sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""]);
@@ -59,7 +60,7 @@ impl Hosts {
         cluster.start_as(node, self.shown_to(&cluster.command(node)))
     }
 
-    /// Asks one node, by its name.
+    /// Runs `kv_client` against `node`, addressed by its host name.
     fn ask(&self, cluster: &Cluster, node: usize, words: &str) -> Result<ProcessOutput> {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
         command.args(["--endpoints", &endpoint(node, cluster.port(node)), "--timeout-ms", "30000"]);
@@ -72,7 +73,7 @@ fn endpoint(node: usize, port: u16) -> String {
     format!("db{}:{port}", node + 1)
 }
 
-/// Three nodes that listen on their names, and have one list.
+/// Prepares three nodes that listen on their host names and share one `--peers` list.
 fn named() -> Result<Cluster> {
     Cluster::new(program(), 3, |node, ports| {
         let list = ports.iter().enumerate().map(|(node, port)| endpoint(node, *port));
@@ -90,7 +91,7 @@ fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
 fn names_that_come_go_and_move_are_found_without_a_restart_of_the_others() -> Result<()> {
     let mut cluster = named()?;
     let Some(mut hosts) = Hosts::of(&cluster)? else { return Ok(()) };
-    // They appear one after the other.
+    // The names become resolvable one after another.
     for node in 0..3 {
         hosts.set(&format!("db{}", node + 1), &[&format!("127.0.1.{}", node + 1)])?;
         hosts.start(&mut cluster, node)?;
@@ -98,7 +99,7 @@ fn names_that_come_go_and_move_are_found_without_a_restart_of_the_others() -> Re
     let put = hosts.ask(&cluster, 0, "put key 1")?;
     ensure!(put.status == 0, "{put:?}");
 
-    // One is lost with its name: another one can be restarted all the same.
+    // Node 3 and its name disappear. Another node can still restart.
     kill(&mut cluster, 2)?;
     hosts.set("db3", &[])?;
     kill(&mut cluster, 0)?;
@@ -106,7 +107,7 @@ fn names_that_come_go_and_move_are_found_without_a_restart_of_the_others() -> Re
     let put = hosts.ask(&cluster, 0, "put key 2")?;
     ensure!(put.status == 0, "{put:?}");
 
-    // It returns with another address, and then the others do, one by one.
+    // Node 3 returns at a new address, and then the other nodes move one by one.
     for (node, address) in [(2, "127.0.2.3"), (0, "127.0.2.1"), (1, "127.0.2.2")] {
         if node != 2 {
             kill(&mut cluster, node)?;
@@ -138,7 +139,7 @@ fn load_follows_a_node_to_its_new_address() -> Result<()> {
         "3",
     ]);
     let mut load = ChildGuard(hosts.shown_to(&command).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?);
-    // What it is, the head of its table, and the first second.
+    // Read the description, the table header and the first progress line.
     let progress = BufReader::new(load.0.stderr.take().context("no stderr")?).lines();
     ensure!(progress.take(3).collect::<Result<Vec<_>, _>>()?.len() == 3);
     kill(&mut cluster, 0)?;
@@ -170,7 +171,7 @@ fn node_at_any_address_of_its_name_is_found() -> Result<()> {
 }
 
 #[test]
-fn node_whose_own_address_comes_late_waits_for_it_and_says_so() -> Result<()> {
+fn node_waits_for_its_listen_address_and_logs_it() -> Result<()> {
     let cluster = named()?;
     let Some(mut hosts) = Hosts::of(&cluster)? else { return Ok(()) };
     let mut command = hosts.shown_to(&cluster.command(0));
@@ -182,8 +183,8 @@ fn node_whose_own_address_comes_late_waits_for_it_and_says_so() -> Result<()> {
             return anyhow::Ok(line);
         }
     };
-    first_line_with("waiting: no address to listen on yet for db1")?;
-    // The name comes before the network.
+    first_line_with("waiting: cannot resolve the listen address db1")?;
+    // The name resolves before its address is assigned to this machine.
     hosts.set("db1", &["192.0.2.1"])?;
     first_line_with("waiting: cannot listen on db1")?;
     hosts.set("db1", &["127.0.4.1"])?;
@@ -194,7 +195,7 @@ fn node_whose_own_address_comes_late_waits_for_it_and_says_so() -> Result<()> {
 }
 
 #[test]
-fn node_that_is_listed_twice_is_named_with_the_entry_to_remove() -> Result<()> {
+fn peer_listed_twice_is_logged_with_both_addresses() -> Result<()> {
     let mut cluster = Cluster::new(program(), 2, |node, ports| {
         let other = ports[1 - node];
         let list = if node == 0 { format!("localhost:{other},{other}") } else { other.to_string() };
@@ -211,7 +212,7 @@ fn node_that_is_listed_twice_is_named_with_the_entry_to_remove() -> Result<()> {
 }
 
 #[test]
-fn address_that_is_listed_with_the_id_of_another_node_is_named_with_who_answers_there() -> Result<()> {
+fn peer_listed_with_a_wrong_id_is_logged_with_its_real_id() -> Result<()> {
     let mut cluster = Cluster::new(program(), 2, |node, ports| {
         let list = if node == 0 { format!("3={}", ports[1]) } else { ports[0].to_string() };
         vec!["--peers".to_owned(), list]
@@ -220,7 +221,7 @@ fn address_that_is_listed_with_the_id_of_another_node_is_named_with_who_answers_
     cluster.start(0)?;
     cluster.start(1)?;
     let truth = format!(
-        "no cluster yet: node 2 answers at 127.0.0.1:{}, and --peers has another id",
+        "no cluster yet: node 2 responds at 127.0.0.1:{}, but --peers gives a different id",
         cluster.port(1)
     );
     cluster.wait_for_line(0, since, |line| line.contains(&truth))?;
@@ -237,8 +238,9 @@ fn cluster_of_one_that_is_given_peers_says_that_it_serves_alone() -> Result<()> 
     command.args(["--id", "1", "--port", &port, "--peers", "localhost:1,localhost:2", "--data-dir"]);
     command.arg(cluster.data(0));
     cluster.start_as(0, command)?;
-    cluster
-        .wait_for_line(0, since, |line| line.contains("it serves alone") && line.contains("member add"))?;
+    cluster.wait_for_line(0, since, |line| {
+        line.contains("--peers does not add members") && line.contains("member add")
+    })?;
     ensure!(cluster.wait_until_whole()? == 0);
     Ok(())
 }
@@ -247,7 +249,9 @@ fn cluster_of_one_that_is_given_peers_says_that_it_serves_alone() -> Result<()> 
 fn node_that_is_in_no_cluster_says_in_its_status_what_it_waits_for() -> Result<()> {
     let mut cluster = prepared(3)?;
     cluster.start(0)?;
-    let Err(waiting_for) = cluster.status(0)?.cluster else { anyhow::bail!("a cluster of nobody") };
+    let Err(waiting_for) = cluster.status(0)?.cluster else {
+        anyhow::bail!("the node is in a cluster although it is alone")
+    };
     ensure!(waiting_for.contains(&cluster.endpoint(1)), "{waiting_for}");
     cluster.start(1)?;
     cluster.start(2)?;
@@ -257,6 +261,6 @@ fn node_that_is_in_no_cluster_says_in_its_status_what_it_waits_for() -> Result<(
     cluster.start(2)?;
     testkit::setup::eventually("a node that is kept out and says so", || {
         let waiting_for = cluster.status(2).ok()?.cluster.err()?;
-        waiting_for.contains("refuses this node: id 3 belongs to another data directory").then_some(())
+        waiting_for.contains("rejected this node: id 3 belongs to another data directory").then_some(())
     })
 }

@@ -1,4 +1,4 @@
-//! Who may do what, by their certificate: each command of `kv_client` with each right.
+//! Tests the permissions in client certificates, by running each `kv_client` command with each permission.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -25,7 +25,7 @@ use crate::certs::made;
 use crate::http::{exchange, page};
 use crate::raw;
 
-/// Who may send a command: these, from the least to the most.
+/// The test users and their permissions, from the least to the most privileged.
 const USERS: [(&str, &str); 4] = [
     ("observer", ""),
     ("reader", " --can read:app/"),
@@ -33,7 +33,7 @@ const USERS: [(&str, &str); 4] = [
     ("boss", " --can admin"),
 ];
 
-/// So many nodes that take nobody without a certificate, and the directory with all of them.
+/// Starts `nodes` nodes with TLS. Returns the cluster and the directory that holds all certificates.
 pub(crate) fn secured(nodes: usize) -> Result<(Cluster, TempDir)> {
     let files = TempDir::new()?;
     made(files.path(), &format!("init prod{}", " 127.0.0.1".repeat(nodes)))?;
@@ -51,7 +51,7 @@ pub(crate) fn secured(nodes: usize) -> Result<(Cluster, TempDir)> {
     Ok((cluster, files))
 }
 
-/// `kv_client view` as somebody who may only observe, and the port at which it lets browsers in.
+/// Starts `kv_client view` with the observer's certificate. Returns the process and the port for browsers.
 pub(crate) fn view_proxy(cluster: &Cluster, files: &Path) -> Result<(ChildGuard, u16)> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     command
@@ -60,12 +60,12 @@ pub(crate) fn view_proxy(cluster: &Cluster, files: &Path) -> Result<(ChildGuard,
     let mut view = ChildGuard(command.stdout(Stdio::piped()).spawn()?);
     let mut line = String::new();
     BufReader::new(view.0.stdout.take().context("no stdout")?).read_line(&mut line)?;
-    let port = line.trim_end().strip_suffix("/?door").and_then(|line| line.rsplit_once(':'));
+    let port = line.trim_end().strip_suffix("/?proxy").and_then(|line| line.rsplit_once(':'));
     let (_, port) = port.with_context(|| format!("no address: {line:?}"))?;
     Ok((view, port.parse()?))
 }
 
-/// `kv_client` with somebody's certificate.
+/// Runs `kv_client` with the certificate of `user`.
 pub(crate) fn kv_as(cluster: &Cluster, files: &Path, user: &str, words: &str) -> Result<ProcessOutput> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     command.args(["--port", &cluster.port(0).to_string(), "--timeout-ms", "20000"]);
@@ -74,11 +74,12 @@ pub(crate) fn kv_as(cluster: &Cluster, files: &Path, user: &str, words: &str) ->
 }
 
 #[test]
-fn each_command_is_done_for_those_who_have_the_right_and_forbidden_to_all_others() -> Result<()> {
+fn each_command_requires_its_permission() -> Result<()> {
     let (cluster, files) = secured(1)?;
     let (reader, writer, boss) = (1, 2, 3);
     let backup = format!("backup {} --force", files.path().join("backup").display());
-    // Who may, with what status it ends then, and what right the others lack.
+    // Each command with the least privileged user who may run it, its exit code, and the permission that
+    // lesser users lack.
     let commands = [
         ("status", 0, 0, ""),
         ("member list", 0, 0, ""),
@@ -95,7 +96,7 @@ fn each_command_is_done_for_those_who_have_the_right_and_forbidden_to_all_others
         ("delete apple", boss, 0, "write:apple"),
         ("transfer 1", boss, 0, "admin"),
         ("session list", boss, 0, "admin"),
-        ("session close nobody", boss, 0, "admin"),
+        ("session close unknown", boss, 0, "admin"),
         ("member add 2", boss, 0, "admin"),
         ("member promote 2", boss, 0, "admin"),
         ("member move 2 127.0.0.1:1", boss, 0, "admin"),
@@ -105,16 +106,15 @@ fn each_command_is_done_for_those_who_have_the_right_and_forbidden_to_all_others
         (&backup, boss, 0, "admin"),
         ("bench --clients 1 --seconds 1", boss, 0, "write:bench/"),
     ];
-    // From the most to the least, so that there is something to read or to give away.
+    // Start with the most privileged user, so that there is data that a forbidden command could leak.
     for (words, least, status, lacking) in commands {
         for (place, (user, _)) in USERS.iter().enumerate().rev() {
             let ended = kv_as(&cluster, files.path(), user, words)?;
             if place >= least {
-                // What the boss has deleted is not there for the next.
                 ensure!(ended.status == status, "{user}: {words}: {ended:?}");
                 continue;
             }
-            let reported = format!("needs the right {lacking}, and ");
+            let reported = format!("lacks the permission {lacking}. ");
             let is_rejected =
                 ended.status == 4 && ended.stdout.is_empty() && ended.stderr.contains(&reported);
             ensure!(is_rejected, "{user}: {words}: {ended:?}");
@@ -124,14 +124,15 @@ fn each_command_is_done_for_those_who_have_the_right_and_forbidden_to_all_others
 }
 
 #[test]
-fn write_under_somebody_elses_name_is_forbidden_and_does_not_tell_what_was_recorded_there() -> Result<()> {
+fn write_in_another_users_session_is_forbidden_and_leaks_nothing() -> Result<()> {
     let (cluster, files) = secured(1)?;
     let kv = |user, words| kv_as(&cluster, files.path(), user, words);
     ensure!(kv("boss", "put secret 1234")?.status == 0);
     let named = "--client-id job --seq 1 cas secret 0 1";
     let first = kv("boss", named)?;
     ensure!(first.status == 1 && first.text().contains("1234"), "{first:?}");
-    // The second one writes a key that it may write: with the right value it could pass for the first.
+    // The second write targets a permitted key. Its response must not reveal the result that is cached under
+    // the admin's session.
     for write in [named, "--client-id job --seq 1 put app/a 1"] {
         let copy = kv("writer", write)?;
         let all = format!("{}{}", copy.text(), copy.stderr);
@@ -143,17 +144,17 @@ fn write_under_somebody_elses_name_is_forbidden_and_does_not_tell_what_was_recor
 }
 
 #[test]
-fn who_was_revoked_is_refused_and_a_renewed_node_goes_on_without_a_restart() -> Result<()> {
+fn revocation_and_renewal_take_effect_without_a_restart() -> Result<()> {
     let (mut cluster, files) = secured(1)?;
     ensure!(kv_as(&cluster, files.path(), "writer", "put app/a 1")?.status == 0);
     let kept = fs::read(files.path().join("certs/writer.pem"))?;
     let since = Instant::now();
     made(files.path(), "renew node-1")?;
     made(files.path(), "revoke writer")?;
-    cluster.wait_for_line(0, since, |line| line.contains("was replaced, and is used from now on"))?;
+    cluster.wait_for_line(0, since, |line| line.contains("reloaded the certificate"))?;
     fs::write(files.path().join("certs/writer.pem"), kept)?;
-    // The node may have read its own file before the list was written.
-    eventually("a refusal", || {
+    // The node may have reloaded its certificate before the revocation list was written, so retry.
+    eventually("a rejection", || {
         kv_as(&cluster, files.path(), "writer", "get app/a").ok().filter(|get| get.status != 0)
     })?;
     for words in ["put app/a 2", "view"] {
@@ -166,13 +167,13 @@ fn who_was_revoked_is_refused_and_a_renewed_node_goes_on_without_a_restart() -> 
 }
 
 #[test]
-fn list_of_revoked_ones_that_a_node_cannot_read_is_told_by_status_until_it_is_mended() -> Result<()> {
+fn status_warns_while_the_revocation_list_is_unreadable() -> Result<()> {
     let (cluster, files) = secured(1)?;
-    // Where no list is beside it.
+    // Copy the client's certificate to a directory without a revocation list.
     let own = TempDir::new()?;
     fs::create_dir(own.path().join("certs"))?;
     fs::copy(files.path().join("certs/observer.pem"), own.path().join("certs/observer.pem"))?;
-    let warning = "WARNING: node 1: nobody else is revoked until this is mended: ";
+    let warning = "WARNING: node 1: new revocations do not take effect until this is fixed: ";
     let status = |warns: bool| {
         eventually("a status", || {
             let status = kv_as(&cluster, own.path(), "observer", "status").ok()?;
@@ -188,15 +189,16 @@ fn list_of_revoked_ones_that_a_node_cannot_read_is_told_by_status_until_it_is_me
 }
 
 #[test]
-fn client_whose_certificate_ends_goes_on_with_another_one() -> Result<()> {
+fn client_with_a_revoked_certificate_continues_with_a_new_one() -> Result<()> {
     let (cluster, files) = secured(1)?;
     let file = files.path().join("certs/writer.pem");
     let options = Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT);
     let mut client = Client::connect(options.with_tls(Credential::read(&file)?))?;
     client.put("app/a", "1")?;
     made(files.path(), "revoke writer")?;
-    // By reads: the outcome of a write that is under way when the node closes the connection is unknown.
-    eventually("a refusal", || client.get("app/a").err())?;
+    // Poll with reads, because a write that is in flight when the node closes the connection has an unknown
+    // outcome.
+    eventually("a rejection", || client.get("app/a").err())?;
     let rejected = client.put("app/a", "2");
     ensure!(matches!(rejected, Err(Error::Unauthenticated(_))), "{rejected:?}");
     made(files.path(), "user writer --can write:app/")?;
@@ -206,32 +208,38 @@ fn client_whose_certificate_ends_goes_on_with_another_one() -> Result<()> {
 }
 
 #[test]
-fn browser_without_a_certificate_sees_the_cluster_through_a_door_of_kv_client() -> Result<()> {
+fn view_proxy_serves_a_browser_without_a_certificate() -> Result<()> {
     let (cluster, files) = secured(1)?;
     let (_view, port) = view_proxy(&cluster, files.path())?;
     let ask = |path: &str| exchange(port, &format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n\r\n"));
-    let text = ask("/?door")?;
+    let text = ask("/?proxy")?;
     ensure!(text.starts_with("HTTP/1.1 200 ") && text.contains("/events?of="), "{text}");
     ensure!(ask("/metrics")?.starts_with("HTTP/1.1 404 "), "only what the view needs is let through");
 
     let text = ask(&format!("/events?of={}", cluster.endpoint(0)))?;
     let place = text.lines().find_map(|line| line.strip_prefix("Location: http://")?.strip_suffix("/events"));
-    let place = place.with_context(|| format!("no place of news: {text}"))?;
+    let place = place.with_context(|| format!("no redirect to the event stream: {text}"))?;
     let mut browser = TcpStream::connect(place)?;
     browser.set_read_timeout(Some(TIMEOUT))?;
     write!(browser, "GET /events HTTP/1.1\r\nHost: {place}\r\n\r\n")?;
     let mut lines = BufReader::new(browser).lines();
     let reader = format!("Access-Control-Allow-Origin: http://127.0.0.1:{port}");
-    ensure!(lines.any(|line| line.is_ok_and(|line| line == reader)), "others could read it");
+    ensure!(
+        lines.any(|line| line.is_ok_and(|line| line == reader)),
+        "the event stream is not restricted to the view's origin"
+    );
     let state = lines.find(|line| line.as_ref().is_ok_and(|line| line.contains("\"role\":\"leader\"")));
     ensure!(state.is_some(), "no state came");
     let mut responses = (1..100).flat_map(|other| ask(&format!("/events?of=127.0.0.1:{other}")));
-    ensure!(responses.any(|text| text.starts_with("HTTP/1.1 503 ")), "it opens ports without end");
+    ensure!(
+        responses.any(|text| text.starts_with("HTTP/1.1 503 ")),
+        "the proxy opens an unlimited number of ports"
+    );
     Ok(())
 }
 
 #[test]
-fn second_door_of_a_node_that_speaks_tls_shows_figures_to_collectors_without_a_certificate() -> Result<()> {
+fn http_port_of_a_tls_node_serves_metrics_without_a_certificate() -> Result<()> {
     let (mut cluster, _files) = secured(1)?;
     cluster.signal(0, Signal::KILL)?;
     cluster.wait_for_exit(0)?;
@@ -247,7 +255,7 @@ fn second_door_of_a_node_that_speaks_tls_shows_figures_to_collectors_without_a_c
     Ok(())
 }
 
-/// What a node sends to somebody who speaks TLS and has no certificate.
+/// Sends `bytes` over TLS without a client certificate, and returns the node's response.
 fn anonymous(port: u16, bytes: &[u8]) -> Result<Vec<u8>> {
     let mut command = Command::new("openssl");
     command.args(["s_client", "-quiet", "-connect", &format!("127.0.0.1:{port}")]);
@@ -255,7 +263,7 @@ fn anonymous(port: u16, bytes: &[u8]) -> Result<Vec<u8>> {
 }
 
 #[test]
-fn without_a_certificate_nothing_is_reached_but_one_word_for_probes() -> Result<()> {
+fn only_probes_work_without_a_certificate() -> Result<()> {
     if !is_installed("openssl") {
         return Ok(());
     }
@@ -284,7 +292,7 @@ fn without_a_certificate_nothing_is_reached_but_one_word_for_probes() -> Result<
         let mut response = BytesMut::from(&response[..]);
         let frame = frame::cut(&mut response, MAX_CLIENT_FRAME_BYTES)?.context("an answer")?;
         ensure!(frame.kind == FrameKind::Reject && response.is_empty(), "{frame:?}, {response:?}");
-        ensure!(frame.payload.windows(21).any(|words| words == b"certificate is needed"), "{frame:?}");
+        ensure!(frame.payload.windows(23).any(|words| words == b"certificate is required"), "{frame:?}");
     }
     let get = kv_as(&cluster, files.path(), "boss", "get secret")?;
     ensure!(get.text() == "1234\n", "{get:?}");

@@ -1,6 +1,7 @@
-//! Power that fails under real nodes. Each has a file system in a file: what that file holds at a moment is
-//! what a disk would have kept, and all else was in the kernel's memory alone. Where no file system can be
-//! mounted, this is said, and nothing is checked.
+//! Simulates power cuts under real nodes.
+//!
+//! Each node's file system is backed by an image file. A copy of that file holds what a disk would have kept,
+//! without the data that was only in the page cache. The test is skipped if mounting is not permitted.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,7 +14,7 @@ use testkit::setup::{prepared_with, stop};
 use crate::full_disk::SmallDisk;
 use crate::writers::{Writers, check_nothing_is_lost};
 
-/// Snapshots and new segments every few dozen writes, so that power fails in the middle of them, too.
+/// Causes a snapshot and a new segment every few dozen writes, so that power cuts also interrupt those.
 const SMALL_LOG: [&str; 2] = ["--snapshot-log-kib", "64"];
 const DISK_BYTES: u64 = 24 << 20;
 
@@ -22,7 +23,7 @@ fn image(cluster: &Cluster, node: usize) -> PathBuf {
 }
 
 #[test]
-fn machines_that_lose_power_all_at_once_keep_all_that_was_acknowledged() -> Result<()> {
+fn power_cut_on_all_nodes_loses_no_acknowledged_write() -> Result<()> {
     let mut cluster = prepared_with(3, &SMALL_LOG)?;
     let mut disks = Vec::new();
     for node in 0..3 {
@@ -47,7 +48,7 @@ fn machines_that_lose_power_all_at_once_keep_all_that_was_acknowledged() -> Resu
     Ok(())
 }
 
-/// Ends all nodes, and leaves of their disks what was there when the last of them had stopped.
+/// Kills all nodes, and resets each disk to its state at the moment when all nodes had stopped.
 fn cut_power(cluster: &mut Cluster, disks: &[SmallDisk]) -> Result<()> {
     (0..disks.len()).try_for_each(|node| stop(cluster, node))?;
     let kept = cluster.directory().join("kept");
@@ -55,7 +56,7 @@ fn cut_power(cluster: &mut Cluster, disks: &[SmallDisk]) -> Result<()> {
         fs::copy(image(cluster, node), &kept)?;
         cluster.signal(node, Signal::KILL)?;
         cluster.wait_for_exit(node)?;
-        disk.unmount()?; // which stores what the kernel still had
+        disk.unmount()?; // this flushes the page cache, so restore the earlier copy
         fs::rename(&kept, image(cluster, node))?;
         disk.mount_again(&image(cluster, node))?;
     }

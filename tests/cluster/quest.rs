@@ -1,4 +1,4 @@
-//! The eight requirements of the quest, once by each signal.
+//! Checks the eight requirements of the quest, once with SIGKILL and once with SIGTERM.
 
 use std::time::Instant;
 
@@ -8,12 +8,12 @@ use rustix::process::Signal;
 use testkit::setup::{answered_by, bootstrapped, kv, stop};
 
 #[test]
-fn quest_with_a_leader_that_is_killed_holds() -> Result<()> {
+fn quest_passes_with_sigkill() -> Result<()> {
     play(Signal::KILL)
 }
 
 #[test]
-fn quest_with_a_leader_that_is_told_to_end_holds() -> Result<()> {
+fn quest_passes_with_sigterm() -> Result<()> {
     play(Signal::TERM)
 }
 
@@ -38,7 +38,7 @@ fn put(cluster: &Cluster, node: usize, pairs: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Strikes the leader. A follower becomes a candidate and wins, and its log says so.
+/// Sends `signal` to the leader, checks that the logs show an election, and returns the new leader.
 fn fail_over(cluster: &mut Cluster, leader: usize, signal: Signal) -> Result<usize> {
     let struck = Instant::now();
     cluster.signal(leader, signal)?;
@@ -56,7 +56,7 @@ fn fail_over(cluster: &mut Cluster, leader: usize, signal: Signal) -> Result<usi
     Ok(next)
 }
 
-/// A node has all five keys and answers for them itself.
+/// Checks that `node` serves all five keys itself.
 fn check_all(cluster: &Cluster, node: usize) -> Result<()> {
     for number in 1..=5 {
         let key = format!("key{number}");
@@ -66,7 +66,7 @@ fn check_all(cluster: &Cluster, node: usize) -> Result<()> {
     Ok(())
 }
 
-/// The second copy comes after another client's write, which it must not undo.
+/// Checks that a retried write is not applied again, which would undo another client's write in between.
 fn write_twice(cluster: &Cluster, node: usize) -> Result<()> {
     let line = "--client-id shop --seq 7 put once first";
     let first = kv(cluster, node, line)?;
@@ -78,8 +78,8 @@ fn write_twice(cluster: &Cluster, node: usize) -> Result<()> {
     Ok(())
 }
 
-/// One that was killed learns at its return that it leads no more; one that was told to end has seen
-/// its successor before it left.
+/// Restarts the old leader, and checks that it has stepped down: after the restart if it got SIGKILL, or
+/// before it exited if it got SIGTERM.
 fn return_of_the_old_leader(cluster: &mut Cluster, leader: usize, struck: Instant) -> Result<()> {
     cluster.start(0)?;
     let line = cluster.wait_for_line(0, struck, |line| line.contains("stepping down"))?;

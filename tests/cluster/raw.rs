@@ -1,4 +1,4 @@
-//! A connection without a client: it sends any bytes, and shows any frames.
+//! A raw connection for tests, which can send arbitrary bytes and read individual frames.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -14,25 +14,25 @@ use kvstore::wire::hello::ServerHello;
 use kvstore::wire::{MAX_PEER_FRAME_BYTES, Reader, Writer};
 use socket2::SockRef;
 
-/// One frame's bytes.
+/// Encodes a frame whose payload is written by `write`.
 pub(super) fn frame(kind: FrameKind, write: impl FnOnce(&mut Writer)) -> Vec<u8> {
     let mut out = Writer::new();
     frame::encode(kind, &mut out, write);
     out.into_bytes().to_vec()
 }
 
-/// A client's introduction.
+/// Encodes a `ClientHello` frame.
 pub(super) fn client_hello() -> Vec<u8> {
     frame(FrameKind::ClientHello, |_| {})
 }
 
-/// A client's request.
+/// Encodes a request frame.
 pub(super) fn request(id: u64, body: RequestBody) -> Vec<u8> {
     let request = Request { id, time_left_ms: 10_000, unresponsive_leader: None, body };
     frame(FrameKind::Request, |out| request.encode(out))
 }
 
-/// A put under the name and number that are given.
+/// Encodes a put with sequence number 1 in the session of `client`.
 pub(super) fn put(id: u64, client: ClientId, key: &str, value: &[u8]) -> Vec<u8> {
     let operation =
         Operation::Put { key: Bytes::copy_from_slice(key.as_bytes()), value: Bytes::copy_from_slice(value) };
@@ -40,12 +40,12 @@ pub(super) fn put(id: u64, client: ClientId, key: &str, value: &[u8]) -> Vec<u8>
     request(id, RequestBody::Write(write))
 }
 
-/// A linearizable get.
+/// Encodes a linearizable get.
 pub(super) fn get(id: u64, key: &str) -> Vec<u8> {
     request(id, RequestBody::Get { key: Bytes::copy_from_slice(key.as_bytes()), stale: false })
 }
 
-/// A header that claims a payload of so many bytes.
+/// Encodes a frame header that announces a payload of `length` bytes.
 pub(super) fn header(kind: FrameKind, length: u32) -> Vec<u8> {
     let mut header = frame(kind, |_| {});
     header[4..8].copy_from_slice(&length.to_le_bytes());
@@ -59,12 +59,12 @@ pub(super) struct Raw {
 }
 
 impl Raw {
-    /// Connects, and says nothing.
+    /// Connects without sending anything.
     pub(super) fn connect(port: u16) -> Result<Self> {
         Self::new(TcpStream::connect(("127.0.0.1", port))?)
     }
 
-    /// One that is there.
+    /// Wraps an existing connection.
     pub(super) fn new(stream: TcpStream) -> Result<Self> {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
@@ -72,17 +72,17 @@ impl Raw {
         Ok(Self { stream, received: BytesMut::new() })
     }
 
-    /// Connects and is welcomed as a client.
+    /// Connects and completes the client handshake.
     pub(super) fn client(port: u16) -> Result<(Self, ServerHello)> {
         let mut raw = Self::connect(port)?;
         raw.send(&client_hello())?;
-        let frame = raw.next()?.context("closed instead of a welcome")?;
-        ensure!(frame.kind == FrameKind::ServerHello, "{frame:?} instead of a welcome");
+        let frame = raw.next()?.context("the connection was closed before the server hello")?;
+        ensure!(frame.kind == FrameKind::ServerHello, "expected a server hello, got {frame:?}");
         let server_hello = ServerHello::decode(&mut Reader::new(frame.payload))?;
         Ok((raw, server_hello))
     }
 
-    /// Sends bytes. A node that has closed takes none; that is seen when its answer is read.
+    /// Sends `bytes`. A closed connection is not an error here; the next read reports it.
     pub(super) fn send(&mut self, bytes: &[u8]) -> Result<()> {
         match self.stream.write_all(bytes) {
             Err(error) if !matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) => {
@@ -92,7 +92,7 @@ impl Raw {
         }
     }
 
-    /// Sends for so long; how many bytes were taken.
+    /// Sends `bytes` until a write blocks for `time`. Returns how many bytes were sent.
     pub(super) fn send_for(&mut self, bytes: &[u8], time: Duration) -> Result<usize> {
         self.stream.set_write_timeout(Some(time))?;
         let mut sent = 0;
@@ -105,7 +105,7 @@ impl Raw {
         Ok(sent)
     }
 
-    /// The next frame; `None` once the node has closed, in whatever way.
+    /// Returns the next frame, or `None` once the node has closed or reset the connection.
     pub(super) fn next(&mut self) -> Result<Option<Frame>> {
         let mut buffer = [0; 16 << 10];
         loop {
@@ -115,21 +115,23 @@ impl Raw {
             match self.stream.read(&mut buffer) {
                 Ok(0) => return Ok(None),
                 Ok(count) => self.received.extend_from_slice(&buffer[..count]),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => bail!("neither answered nor closed"),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    bail!("the node neither responded nor closed the connection")
+                }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(_) => return Ok(None),
             }
         }
     }
 
-    /// The next answer to a request.
+    /// Reads the next frame, which must be a response.
     pub(super) fn response(&mut self) -> Result<Response> {
-        let frame = self.next()?.context("closed instead of an answer")?;
-        ensure!(frame.kind == FrameKind::Response, "{frame:?} instead of an answer");
+        let frame = self.next()?.context("the connection was closed before the response")?;
+        ensure!(frame.kind == FrameKind::Response, "expected a response, got {frame:?}");
         Ok(Response::decode(frame.payload)?)
     }
 
-    /// All frames until the node closes.
+    /// Returns all remaining frames until the node closes the connection.
     pub(super) fn rest(&mut self) -> Result<Vec<Frame>> {
         let mut frames = Vec::new();
         while let Some(frame) = self.next()? {
@@ -138,7 +140,8 @@ impl Raw {
         Ok(frames)
     }
 
-    /// Whether the node has closed by now. Frames that have come are lost.
+    /// Returns whether the node has closed the connection, without blocking. Discards any bytes that it
+    /// reads.
     pub(super) fn is_closed(&mut self) -> Result<bool> {
         self.stream.set_nonblocking(true)?;
         let read = self.stream.read(&mut [0; 4096]);
@@ -149,12 +152,12 @@ impl Raw {
         })
     }
 
-    /// Closes the sending direction alone.
+    /// Shuts down the sending half of the connection.
     pub(super) fn close_half(&self) -> Result<()> {
         Ok(self.stream.shutdown(Shutdown::Write)?)
     }
 
-    /// Ends the connection by a reset.
+    /// Closes the connection with a TCP reset.
     pub(super) fn reset(self) -> Result<()> {
         Ok(SockRef::from(&self.stream).set_linger(Some(Duration::ZERO))?)
     }

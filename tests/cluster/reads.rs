@@ -1,4 +1,4 @@
-//! Reads from every node, while writes go on: whoever reads after an acknowledgement sees the write.
+//! Checks on every node that a read which starts after a write was acknowledged sees that write.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -9,7 +9,7 @@ use kvstore::local_cluster::TIMEOUT;
 use testkit::setup::{bootstrapped, client_of};
 
 const WRITES: u64 = 300;
-/// So many reads of each node at least, however fast the writes and however late a reader begins.
+/// The minimum number of reads per node. The writer continues until every reader has made this many.
 const READS: u64 = 10;
 
 #[test]
@@ -25,7 +25,7 @@ fn read_after_an_acknowledged_write_sees_it_on_every_node() -> Result<()> {
             scope.spawn(move || read_on(client?, acknowledged, is_over, reads))
         });
         let are_read = || reads.iter().all(|reads| reads.load(Ordering::SeqCst) >= READS);
-        // A reader ends before it is over only if it has found something wrong.
+        // A reader finishes early only if it has found a violation.
         let goes_on =
             |number| (number <= WRITES || !are_read()) && !readers.iter().any(|reader| reader.is_finished());
         let written = (1..).take_while(|number| goes_on(*number)).try_for_each(|number: u64| {
@@ -41,7 +41,7 @@ fn read_after_an_acknowledged_write_sees_it_on_every_node() -> Result<()> {
     })
 }
 
-/// Reads until it is over, and counts.
+/// Reads the counter until `is_over` is set, checking each value and counting the reads.
 fn read_on(
     mut client: Client,
     acknowledged: &AtomicU64,

@@ -1,4 +1,5 @@
-//! The same write sent again by hand: by another process, to another leader, after a restart.
+//! Checks that a write is applied only once when it is retried from another process, at another leader, or
+//! after a restart.
 
 use anyhow::{Result, ensure};
 use kvstore::local_cluster::Cluster;
@@ -10,7 +11,7 @@ const COMPARE: &str = "--client-id shop --seq 4 cas stock 10 9";
 const DELETE: &str = "--client-id shop --seq 5 delete nothing";
 
 #[test]
-fn write_sent_again_after_fail_over_and_after_restart_of_all_is_applied_once() -> Result<()> {
+fn write_retried_after_failover_and_full_restart_is_applied_once() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     expect(&cluster, 0, WRITE, 0, "OK\n")?;
     expect(&cluster, 1, COMPARE, 0, "OK\n")?;
@@ -40,7 +41,7 @@ fn write_sent_again_after_fail_over_and_after_restart_of_all_is_applied_once() -
 }
 
 #[test]
-fn close_sent_again_after_fail_over_is_answered_alike_and_spares_a_session_opened_since() -> Result<()> {
+fn close_retried_after_failover_is_cached_and_spares_a_newer_session() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     expect(&cluster, 0, WRITE, 0, "OK\n")?;
     let close = "--client-id admin --seq 1 session close shop";
@@ -55,7 +56,7 @@ fn close_sent_again_after_fail_over_is_answered_alike_and_spares_a_session_opene
     ensure!(again["existed"] == true && again["cached"] == true, "{again}");
     expect(&cluster, 2, WRITE, 0, "OK (cached)\n")?;
     let own = kv(&cluster, 1, "--client-id shop --seq 9 session close shop")?;
-    ensure!(own.status == 4 && own.stderr.contains("cannot end its own session"), "{own:?}");
+    ensure!(own.status == 4 && own.stderr.contains("cannot close itself"), "{own:?}");
     ensure!(!own.stderr.contains("version"), "{own:?}");
     Ok(())
 }
@@ -66,7 +67,7 @@ fn expect(cluster: &Cluster, node: usize, words: &str, status: i32, stdout: &str
     Ok(())
 }
 
-/// Every copy gets the first answer, and the value that somebody else wrote since stays.
+/// Checks that each retry gets the cached original result, and does not overwrite the value written since.
 fn all_are_cached(cluster: &Cluster, node: usize) -> Result<()> {
     expect(cluster, node, WRITE, 0, "OK (cached)\n")?;
     for (words, status) in [(COMPARE, 0), (DELETE, 1)] {

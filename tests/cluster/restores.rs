@@ -1,4 +1,4 @@
-//! `kvstore restore`: a new cluster of a backup, on real nodes.
+//! Tests `kvstore restore`, which creates a new cluster from a backup.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
 use crate::writers::{Writers, Written, check_nothing_is_lost};
 
-/// `kvstore restore` with the command line of a node.
+/// Runs `kvstore restore` with the command-line options of `node`.
 fn restore(cluster: &Cluster, node: usize, file: &Path) -> Result<ProcessOutput> {
     restore_with_input(cluster, node, file, b"")
 }
@@ -27,8 +27,8 @@ fn restore_with_input(cluster: &Cluster, node: usize, file: &Path, stdin: &[u8])
     run(command, stdin)
 }
 
-/// A backup of a cluster with data, taken by way of a follower under writes; the cluster is gone
-/// afterwards. With it: what had been acknowledged when the backup began.
+/// Takes a backup from a follower during writes, and then destroys the cluster. Returns the backup file, the
+/// writes acknowledged before the backup started, and the file's directory.
 fn backup_of_a_lost_cluster(bytes: usize) -> Result<(PathBuf, Written, tempfile::TempDir)> {
     let cluster = bootstrapped(3)?;
     fill(&cluster, 40, bytes)?;
@@ -66,7 +66,7 @@ fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
     Ok(())
 }
 
-/// The restored node serves at once, and the others join it empty.
+/// The restored node serves immediately, and the other nodes join it with empty directories.
 #[test]
 fn restored_cluster_has_all_data_and_sessions_whichever_node_was_restored() -> Result<()> {
     let (file, before, _directory) = backup_of_a_lost_cluster(2_000)?;
@@ -101,7 +101,7 @@ fn restored_cluster_has_all_data_and_sessions_whichever_node_was_restored() -> R
     Ok(())
 }
 
-/// All that is left of a cluster: one directory, with writes that no snapshot has.
+/// Only one data directory is left, and its log has writes that no snapshot covers.
 #[test]
 fn directory_of_a_survivor_is_restored_with_its_whole_log() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
@@ -176,7 +176,7 @@ fn standard_input_is_inspected_and_other_content_is_not_called_damaged() -> Resu
     let (old, new) = (bootstrapped(1)?, prepared(1)?);
     let backup = kv(&old, 0, "backup -")?.stdout;
     let whole = inspect_input(&backup)?;
-    ensure!(whole.status == 0 && whole.text().contains("a whole backup"), "{whole:?}");
+    ensure!(whole.status == 0 && whole.text().contains("the backup is complete"), "{whole:?}");
     let truncated = inspect_input(&backup[..100])?;
     ensure!(truncated.status == 1 && truncated.text().contains("damaged"), "{truncated:?}");
     for input in [&b""[..], b"hello\n", &[7; 5000]] {
@@ -218,7 +218,7 @@ fn snapshot_out_of_a_lost_nodes_directory_is_restored_like_a_backup() -> Result<
 }
 
 #[test]
-fn two_nodes_restored_from_one_backup_are_two_clusters_and_refuse_each_other() -> Result<()> {
+fn two_nodes_restored_from_one_backup_form_separate_clusters() -> Result<()> {
     let (file, _, _directory) = backup_of_a_lost_cluster(100)?;
     let mut cluster = prepared(2)?;
     let since = Instant::now();
@@ -227,7 +227,7 @@ fn two_nodes_restored_from_one_backup_are_two_clusters_and_refuse_each_other() -
         cluster.start(node)?;
     }
     cluster.wait_for(since, |line| line.text.contains("is in cluster"))?;
-    // One of them is emptied and invited, and all is well.
+    // To recover, empty one node's directory and add it to the other's cluster.
     kill(&mut cluster, 0)?;
     fs::remove_dir_all(cluster.data(0))?;
     cluster.start(0)?;
@@ -246,7 +246,7 @@ fn backup_passes_through_pipes_on_its_way_to_a_new_cluster() -> Result<()> {
     let mut new = prepared(1)?;
     let restore = |cluster: &Cluster, bytes: &[u8]| restore_with_input(cluster, 0, Path::new("-"), bytes);
     let torn = restore(&new, &made.stdout[..made.stdout.len() - 1])?;
-    ensure!(torn.status == 1 && torn.stderr.contains("standard input is no whole backup"), "{torn:?}");
+    ensure!(torn.status == 1 && torn.stderr.contains("standard input is not a complete backup"), "{torn:?}");
     let whole = restore(&new, &made.stdout)?;
     ensure!(whole.status == 0, "{whole:?}");
     new.start(0)?;
@@ -255,7 +255,7 @@ fn backup_passes_through_pipes_on_its_way_to_a_new_cluster() -> Result<()> {
 }
 
 #[test]
-fn restore_into_a_directory_that_holds_something_is_refused() -> Result<()> {
+fn restore_into_a_non_empty_directory_is_rejected() -> Result<()> {
     let mut cluster = bootstrapped(1)?;
     fill(&cluster, 3, 10)?;
     let file = cluster.directory().join("all.backup");
@@ -273,20 +273,20 @@ fn restore_into_a_directory_that_holds_something_is_refused() -> Result<()> {
     ensure!(rejected.status == 1 && rejected.stderr.contains("not a kvstore backup"), "{rejected:?}");
     let missing = restore(&other, 0, &cluster.directory().join("no/where"))?;
     ensure!(missing.status == 1 && missing.stderr.contains("; correct the path"), "{missing:?}");
-    ensure!(!missing.stderr.contains("no whole backup"), "{missing:?}");
+    ensure!(!missing.stderr.contains("not a complete backup"), "{missing:?}");
     ensure!(!other.data(0).exists(), "nothing is made of what is no backup");
     fs::create_dir_all(other.data(0).join("node-1"))?;
     let above = restore(&other, 0, &file)?;
-    ensure!(above.status == 1 && above.stderr.contains("it holds node-1"), "{above:?}");
+    ensure!(above.status == 1 && above.stderr.contains("it contains node-1"), "{above:?}");
     Ok(())
 }
 
 #[test]
-fn restore_that_was_interrupted_is_never_started_from_and_can_be_done_again() -> Result<()> {
+fn interrupted_restore_blocks_startup_and_can_be_repeated() -> Result<()> {
     let (file, before, _directory) = backup_of_a_lost_cluster(100)?;
     let mut cluster = prepared(1)?;
     ensure!(restore(&cluster, 0, &file)?.status == 0);
-    // As an interrupted one leaves it.
+    // An interrupted restore leaves this marker file.
     fs::write(cluster.data(0).join("restore.part"), "")?;
     let rejected = run(cluster.command(0), b"")?;
     ensure!(rejected.status == 1 && rejected.stderr.contains("unfinished restore"), "{rejected:?}");
@@ -294,7 +294,7 @@ fn restore_that_was_interrupted_is_never_started_from_and_can_be_done_again() ->
     ensure!(said.status == 1 && said.text().contains("unfinished restore"), "{said:?}");
     ensure!(restore(&cluster, 0, &file)?.status == 0);
     ensure!(!cluster.data(0).join("restore.part").exists());
-    // Another node's command line does not start it.
+    // A node with another id cannot start from the restored directory.
     let mut other = Command::new(program());
     other.args(["--id", "2", "--port", &cluster.port(0).to_string(), "--data-dir"]).arg(cluster.data(0));
     let rejected = run(other, b"")?;
@@ -304,7 +304,7 @@ fn restore_that_was_interrupted_is_never_started_from_and_can_be_done_again() ->
 }
 
 #[test]
-fn restore_without_room_leaves_nothing_behind() -> Result<()> {
+fn restore_on_a_full_disk_leaves_nothing_behind() -> Result<()> {
     let cluster = bootstrapped(1)?;
     fill(&cluster, 3, 10_000)?;
     let file = cluster.directory().join("all.backup");

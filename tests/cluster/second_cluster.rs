@@ -54,7 +54,7 @@ fn first_node_of_a_grown_cluster_does_not_bootstrap_while_its_disk_is_missing() 
     unmount(&mut cluster, 0)?;
     let since = Instant::now();
     cluster.start(0)?;
-    check_waits(&mut cluster, 0, since, "has dialled this node")?;
+    check_waits(&mut cluster, 0, since, "has dialled it")?;
     let mut client = cluster.client()?;
     ensure!(client.get("key")?.value == Some("value".into()));
     client.put("key", "new")?;
@@ -75,7 +75,7 @@ fn two_emptied_nodes_that_list_only_each_other_do_not_bootstrap_beside_their_clu
     let since = Instant::now();
     (0..2).try_for_each(|node| cluster.start(node))?;
     for node in 0..2 {
-        cluster.wait_for_line(node, since, |line| line.contains("has dialled this node"))?;
+        cluster.wait_for_line(node, since, |line| line.contains("has dialled it"))?;
         ensure!(cluster.status(node)?.cluster.is_err());
     }
     ensure!(cluster.client()?.get("key")?.value == Some("value".into()));

@@ -1,5 +1,5 @@
-// What the page says in cases that are hard to bring about. In each, nodes tell their role, term and leader, and
-// whom they hear; all that it says wrongly.
+// Checks the page's summary in situations that are hard to set up with real nodes. Each case gives every node's
+// role, term, leader and connected peers. Returns the cases whose summary is wrong.
 for (const feed of feeds.values()) feed.source.close();
 const said = (votes, ...told) => {
   feeds.clear();
@@ -11,8 +11,8 @@ const said = (votes, ...told) => {
   return overview()[1];
 };
 const three = [true, true, true];
-const electing = "No leader at this moment: the nodes are electing one.";
-const silent = "The leader, node 1, falls silent. If that lasts, the others elect a new one.";
+const electing = "No leader: an election is in progress.";
+const silent = "The leader, node 1, is not responding. If this continues, the others will elect a new leader.";
 const cases = [
   ["the leader is cut off, and the others have not elected yet", silent,
     said(three, [1, "leader", 1, 1, []], [2, "follower", 1, 1, [3]], [3, "follower", 1, 1, [2]])],
@@ -23,16 +23,16 @@ const cases = [
     said(three, [1, "pre-candidate", 1, null, [2]], [2, "follower", 1, 1, [1]])],
   ["only the nodes reach the leader, and this page does not", "Node 1 leads term 1. 3 of 3 nodes are connected; one may fail.",
     said(three, [2, "follower", 1, 1, [1, 3]], [3, "follower", 1, 1, [1, 2]])],
-  ["one has no vote, and is gone", "Node 1 leads term 1, alone: if it fails, writes wait for it.",
+  ["one has no vote, and is gone", "Node 1 leads term 1 as the only voter. If it fails, writes stop.",
     said([true, false], [1, "leader", 1, 1, []])],
-  ["only one without a vote is there", "No majority: writes wait for node 1.", said([true, false], [2, "learner", 1, 1, []])],
-  ["all are cut off from each other", "No majority: writes wait for 2 of the nodes 2, 3, 4 and 5.",
+  ["only one without a vote is there", "No majority: writes are waiting for node 1.", said([true, false], [2, "learner", 1, 1, []])],
+  ["all are cut off from each other", "No majority: writes are waiting for 2 of the nodes 2, 3, 4 and 5.",
     said([...three, true, true], [1, "candidate", 2, null, []], [2, "follower", 1, null, []])],
 ];
-// A pause of half a minute is no slow decline.
+// Half a minute without writes must be drawn as zero, not as a gradual decline.
 const written = [[-31000, 0], [-30000, 9], [-1000, 9], [0, 9]];
 samples = written.map(([ago, commits]) => ({ at: clock() + ago, node: 1, commits, classes: [[Infinity, commits]] }));
-drawFigures();
+drawMetrics();
 const curve = document.querySelector("polyline.rate").getAttribute("points").split(" ").map((point) => point.split(",").map(Number));
 cases.push(["nothing is written for a while", "0", String(1 - curve.find(([second]) => second > 30.5)[1])]);
 return cases.filter(([, expected, told]) => told !== expected).map(([when, , told]) => `${when}: ${told}`);

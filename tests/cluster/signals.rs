@@ -1,4 +1,4 @@
-//! Processes that are told to end, are stopped and go on, or are killed, while clients write.
+//! Terminates, pauses and kills nodes with signals while clients write.
 
 use std::io::ErrorKind;
 use std::net::TcpStream;
@@ -36,7 +36,7 @@ fn rolling_restart_under_load_loses_no_write_and_shows_clients_no_error() -> Res
     (0..3).try_for_each(|node| check_nothing_is_lost(&cluster, node, &written))
 }
 
-/// The node has applied all that was acknowledged when it was asked.
+/// Waits until `node` has applied all writes that were acknowledged before this call.
 fn wait_until_caught_up(cluster: &Cluster, node: usize) -> Result<()> {
     let mark = cluster.client()?.put("mark", "")?.revision;
     eventually("a node that has caught up", || {
@@ -46,14 +46,15 @@ fn wait_until_caught_up(cluster: &Cluster, node: usize) -> Result<()> {
 }
 
 #[test]
-fn leader_told_to_end_under_load_hands_over_and_shows_clients_no_error() -> Result<()> {
-    // A leader waits for a heartbeat that its successor catches up: a second, however slow the disks.
+fn sigterm_under_load_transfers_leadership_without_client_errors() -> Result<()> {
+    // The leader gives its successor one heartbeat interval to catch up. A long interval allows for slow
+    // disks.
     let mut cluster = bootstrapped_with(3, &PATIENT)?;
     let writers = Writers::start(&cluster, 3, 4, "leaving", TIMEOUT);
     writers.wait_for(20)?;
     let reported = Instant::now();
     cluster.signal(0, Signal::TERM)?;
-    cluster.wait_for_line(0, reported, |line| line.contains("handing over"))?;
+    cluster.wait_for_line(0, reported, |line| line.contains("transferring leadership"))?;
     let elected = cluster.wait_for(reported, |line| line.text.contains("elected leader"))?;
     ensure!(elected.text.contains("cause=\"hand-over\""), "{}", elected.text);
     ensure!(cluster.wait_for_exit(0)?.success(), "the leader did not exit 0");
@@ -63,14 +64,15 @@ fn leader_told_to_end_under_load_hands_over_and_shows_clients_no_error() -> Resu
     [1, 2].into_iter().try_for_each(|node| check_nothing_is_lost(&cluster, node, &written))
 }
 
-/// A dial that a dying node takes, or drops, tells nobody that it is dead.
+/// Peers detect a dead node by a refused redial. If a dying node accepted or dropped the redial, it would
+/// prove nothing.
 #[test]
-fn killed_node_refuses_whoever_dials_once_a_connection_to_it_breaks() -> Result<()> {
+fn killed_node_refuses_new_connections_as_soon_as_old_ones_break() -> Result<()> {
     let mut cluster = bootstrapped(1)?;
     for _ in 0..20 {
         let (mut connection, _) = Raw::client(cluster.port(0))?;
         cluster.signal(0, Signal::KILL)?;
-        ensure!(connection.next()?.is_none(), "it says something in the end");
+        ensure!(connection.next()?.is_none(), "the killed node sent a frame");
         let dialled = TcpStream::connect(cluster.endpoint(0)).map_err(|error| error.kind());
         ensure!(matches!(dialled, Err(ErrorKind::ConnectionRefused)), "{dialled:?}");
         cluster.wait_for_exit(0)?;
@@ -80,7 +82,7 @@ fn killed_node_refuses_whoever_dials_once_a_connection_to_it_breaks() -> Result<
 }
 
 #[test]
-fn stopped_leader_is_replaced_and_follows_when_it_goes_on() -> Result<()> {
+fn stopped_leader_is_replaced_and_follows_when_it_resumes() -> Result<()> {
     let mut cluster = bootstrapped_with(3, &BRISK)?;
     let writers = Writers::start(&cluster, 3, 2, "stopped", TIMEOUT);
     writers.wait_for(20)?;
@@ -98,11 +100,11 @@ fn stopped_leader_is_replaced_and_follows_when_it_goes_on() -> Result<()> {
     (0..3).try_for_each(|node| check_nothing_is_lost(&cluster, node, &written))
 }
 
-/// A node that is stopped is missed soon, and one that a slow machine keeps waiting is not.
+/// Timeouts short enough to detect a stopped node soon, and long enough to tolerate a slow machine.
 const BRISK: [&str; 4] = ["--heartbeat-ms", "100", "--election-ms", "1500-2000"];
 
-/// Four seconds are far longer than the election timeout: what the follower has missed waits in its
-/// sockets, and it must read that before it doubts its leader.
+/// Four seconds is far longer than the election timeout. When the follower resumes, it must read the
+/// heartbeats queued in its sockets before it acts on its election timer.
 #[test]
 fn follower_stopped_for_longer_than_a_timeout_causes_no_election() -> Result<()> {
     let cluster = bootstrapped_with(3, &BRISK)?;
@@ -110,7 +112,7 @@ fn follower_stopped_for_longer_than_a_timeout_causes_no_election() -> Result<()>
     let writers = Writers::start(&cluster, 3, 1, "follower", TIMEOUT);
     for follower in [1, 2] {
         stop(&cluster, follower)?;
-        std::thread::sleep(Duration::from_secs(4)); // how long it is stopped is the point
+        std::thread::sleep(Duration::from_secs(4));
         cluster.signal(follower, Signal::CONT)?;
         writers.wait_for(10)?;
     }
@@ -123,23 +125,23 @@ fn follower_stopped_for_longer_than_a_timeout_causes_no_election() -> Result<()>
 }
 
 #[test]
-fn second_signal_ends_a_leader_that_waits_for_its_hand_over() -> Result<()> {
+fn second_signal_aborts_the_leadership_transfer() -> Result<()> {
     let mut cluster = bootstrapped_with(3, &PATIENT)?;
-    // With nobody to hand over to, it would wait for a maximum election timeout.
+    // With no follower to transfer leadership to, the leader would wait for the maximum election timeout.
     stop(&cluster, 1)?;
     stop(&cluster, 2)?;
     let reported = Instant::now();
     cluster.signal(0, Signal::TERM)?;
-    cluster.wait_for_line(0, reported, |line| line.contains("told to end"))?;
+    cluster.wait_for_line(0, reported, |line| line.contains("shutting down"))?;
     cluster.signal(0, Signal::INT)?;
     let status = cluster.wait_for_exit(0)?;
     ensure!(status.code() == Some(1), "it left with {status}");
     Ok(())
 }
 
-/// Tools that rotate logs send these to make a daemon open its log again.
+/// Log rotation tools send these signals to make a daemon reopen its log file.
 #[test]
-fn leader_that_is_asked_to_open_its_log_again_goes_on_to_lead() -> Result<()> {
+fn leader_ignores_log_rotation_signals() -> Result<()> {
     let cluster = bootstrapped(3)?;
     let term = cluster.status(0)?.term;
     for signal in [Signal::HUP, Signal::USR1, Signal::USR2] {
@@ -150,9 +152,9 @@ fn leader_that_is_asked_to_open_its_log_again_goes_on_to_lead() -> Result<()> {
     Ok(())
 }
 
-/// SIGHUP comes twice then: from the shell, and from the system.
+/// Closing a terminal sends SIGHUP twice: once from the shell and once from the kernel.
 #[test]
-fn leader_whose_terminal_is_closed_hands_over_and_leaves() -> Result<()> {
+fn leader_transfers_leadership_and_exits_when_its_terminal_closes() -> Result<()> {
     let mut cluster = prepared_with(3, &CALM)?;
     let terminal = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY)?;
     unlockpt(&terminal)?;
@@ -190,7 +192,7 @@ fn cluster_of_one_serves_and_keeps_what_it_acknowledged() -> Result<()> {
 }
 
 #[test]
-fn five_nodes_go_on_without_two_and_stand_still_without_three() -> Result<()> {
+fn five_nodes_tolerate_two_failures_but_not_three() -> Result<()> {
     let mut cluster = bootstrapped(5)?;
     let writers = Writers::start(&cluster, 5, 2, "five", TIMEOUT);
     writers.wait_for(20)?;
@@ -212,7 +214,7 @@ fn five_nodes_go_on_without_two_and_stand_still_without_three() -> Result<()> {
     (0..5).try_for_each(|node| check_nothing_is_lost(&cluster, node, &written))
 }
 
-/// Two of five: no linearizable read and no write, but a stale read and a status.
+/// Checks that two of five nodes serve stale reads and status, but no writes or linearizable reads.
 fn stands_still(cluster: &Cluster) -> Result<()> {
     let mut client = client_of(cluster, &[2, 4], Duration::from_millis(500))?;
     ensure!(client.put("minority", "").is_err(), "a minority took a write");

@@ -1,5 +1,5 @@
-//! Directories that are put back from an old copy: they look like what they are a copy of, and only
-//! the other nodes know better.
+//! Tests for data directories that were restored from an old copy. Such a directory looks valid locally, so
+//! only the other nodes can detect it.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -15,7 +15,7 @@ use testkit::setup::{
     CALM, ChildGuard, bootstrapped, bootstrapped_with, client_of, eventually, kv, program, run, with_options,
 };
 
-/// That of [`CALM`].
+/// The heartbeat interval of [`CALM`].
 const HEARTBEAT: Duration = Duration::from_millis(200);
 
 pub(crate) fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
@@ -33,7 +33,7 @@ pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The node's directory as it is now, and in its place the copy.
+/// Swaps the node's data directory with `copy`.
 pub(crate) fn exchange(cluster: &Cluster, node: usize, copy: &Path) -> Result<()> {
     let kept = cluster.directory().join("kept");
     fs::rename(cluster.data(node), &kept)?;
@@ -42,7 +42,8 @@ pub(crate) fn exchange(cluster: &Cluster, node: usize, copy: &Path) -> Result<()
     Ok(())
 }
 
-/// Copies the directory of `node` while it is down, goes on with a single write, puts the copy back.
+/// Copies the directory of `node` while it is down, lets the node store one more write, and then puts the old
+/// copy back.
 fn put_back(cluster: &mut Cluster, node: usize) -> Result<()> {
     let old = cluster.directory().join("old");
     kill(cluster, node)?;
@@ -56,14 +57,17 @@ fn put_back(cluster: &mut Cluster, node: usize) -> Result<()> {
     exchange(cluster, node, &old)
 }
 
-/// Each of the others knows how far the node had come: the leader by its acknowledgements, and whoever the
-/// leader tells, once a heartbeat and in the order of its other messages. A copy that comes before is believed
-/// until then, and the directory that it is a copy of is refused afterwards, for the boot that the copy named.
+/// Waits until the other nodes know how far the log of `gone` had reached, so that they will reject an old
+/// copy.
+///
+/// The leader knows this from acknowledgements, and forwards it to the followers once per heartbeat. A
+/// follower that does not know it yet would accept the copy, and later reject the original because of the
+/// copy's boot number.
 fn wait_until_rejected(cluster: &Cluster, gone: usize) -> Result<()> {
     let until = Instant::now() + 2 * HEARTBEAT;
     let mut is_over = false;
     while !is_over {
-        is_over = Instant::now() >= until; // one more write, and everybody has what was sent before it
+        is_over = Instant::now() >= until; // one last write ensures that earlier messages have arrived
         ensure!(kv(cluster, (gone + 1) % 3, "put while it-is-gone")?.status == 0);
         cluster.wait_until_whole()?;
     }
@@ -71,7 +75,7 @@ fn wait_until_rejected(cluster: &Cluster, gone: usize) -> Result<()> {
 }
 
 #[test]
-fn old_copy_of_any_node_is_refused_on_both_sides_and_gives_no_majority() -> Result<()> {
+fn stale_directory_is_rejected_and_does_not_count_toward_a_majority() -> Result<()> {
     for node in [0, 2] {
         let mut cluster = bootstrapped(3)?;
         ensure!(kv(&cluster, 0, "put key old")?.status == 0);
@@ -80,12 +84,12 @@ fn old_copy_of_any_node_is_refused_on_both_sides_and_gives_no_majority() -> Resu
         cluster.start(node)?;
         let it = format!("is an old copy. If node {} also runs elsewhere, stop the copy", node + 1);
         for other in (0..3).filter(|other| *other != node) {
-            cluster.wait_for_line(other, since, |line| line.contains("refused") && line.contains(&it))?;
+            cluster.wait_for_line(other, since, |line| line.contains("rejected") && line.contains(&it))?;
         }
         cluster
-            .wait_for_line(node, since, |line| line.contains("refuses this node") && line.contains(&it))?;
+            .wait_for_line(node, since, |line| line.contains("rejected this node") && line.contains(&it))?;
 
-        // With the copy one of the others would be a majority.
+        // The remaining node would have a majority only if it counted the copy.
         kill(&mut cluster, 1)?;
         let left = 2 - node;
         let rejected = client_of(&cluster, &[left], Duration::from_millis(1500))?.put(b"key", b"lost");
@@ -104,7 +108,7 @@ fn old_copy_of_any_node_is_refused_on_both_sides_and_gives_no_majority() -> Resu
 }
 
 #[test]
-fn nodes_killed_under_load_in_any_order_come_back_and_are_never_taken_for_copies() -> Result<()> {
+fn restarted_nodes_are_never_mistaken_for_clones() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     let since = Instant::now();
     for round in 0..6 {
@@ -121,14 +125,14 @@ fn nodes_killed_under_load_in_any_order_come_back_and_are_never_taken_for_copies
     (0..3).try_for_each(|node| cluster.start(node))?;
     cluster.wait_until_whole()?;
     let is_rejection =
-        |line: &str| line.contains("refused a connection") || line.contains("refuses this node");
+        |line: &str| line.contains("rejected a connection") || line.contains("rejected this node");
     let rejected = cluster.lines_since(since, is_rejection);
     ensure!(rejected.is_empty(), "{rejected:?}");
     Ok(())
 }
 
 #[test]
-fn copy_of_a_node_that_runs_is_refused_beside_it_in_both_logs() -> Result<()> {
+fn clone_of_a_running_node_is_rejected_and_both_sides_log_it() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     let place = cluster.directory().join("copy");
     cluster.signal(1, Signal::STOP)?;
@@ -138,10 +142,10 @@ fn copy_of_a_node_that_runs_is_refused_beside_it_in_both_logs() -> Result<()> {
     let mut command = Command::new(program());
     command.args(["--id", "2", "--port", &port[0].number().to_string(), "--peers", &cluster.endpoint(0)]);
     let mut beside = ChildGuard(command.arg("--data-dir").arg(place).stderr(Stdio::piped()).spawn()?);
-    let said = "is a copy: stop it";
-    cluster.wait_for_line(0, since, |line| line.contains("refused") && line.contains(said))?;
+    let said = "is a clone. Stop the clone";
+    cluster.wait_for_line(0, since, |line| line.contains("rejected") && line.contains(said))?;
     let lines = BufReader::new(beside.0.stderr.take().context("no stderr")?).lines();
-    let is_reported = |line: &String| line.contains("refuses this node") && line.contains(said);
+    let is_reported = |line: &String| line.contains("rejected this node") && line.contains(said);
     ensure!(lines.map_while(Result::ok).any(|line| is_reported(&line)));
     cluster.wait_until_whole()?;
     let mut status = Command::new(env!("CARGO_BIN_EXE_kv_client"));
@@ -152,7 +156,7 @@ fn copy_of_a_node_that_runs_is_refused_beside_it_in_both_logs() -> Result<()> {
 }
 
 #[test]
-fn copy_of_the_only_voter_ends_beside_it_and_serves_once_it_is_gone() -> Result<()> {
+fn clone_of_the_only_voter_starts_only_once_the_original_is_gone() -> Result<()> {
     let mut cluster = bootstrapped_with(1, &[])?;
     ensure!(kv(&cluster, 0, "put key original")?.status == 0);
     kill(&mut cluster, 0)?;
@@ -171,7 +175,7 @@ fn copy_of_the_only_voter_ends_beside_it_and_serves_once_it_is_gone() -> Result<
         beside.args(list.iter().flat_map(|list| ["--peers", list]));
         let ended = run(beside, b"")?;
         let said =
-            format!("node 1 runs at {} with the same data directory, so this is a copy", cluster.endpoint(0));
+            format!("node 1 is already running at {} with the same data directory", cluster.endpoint(0));
         ensure!(ended.status == 1 && ended.stderr.contains(&said), "{ended:?}");
     }
     ensure!(kv(&cluster, 0, "get key")?.text() == "original\n");
@@ -180,16 +184,16 @@ fn copy_of_the_only_voter_ends_beside_it_and_serves_once_it_is_gone() -> Result<
     let options = Options::new([format!("127.0.0.1:{}", port[0].number())]);
     let value = Client::connect(options.with_timeout(TIMEOUT))?.get(b"key")?.value;
     ensure!(value.is_some_and(|value| value.as_ref() == b"original"));
-    // What it was copied from lacks what is written from now on.
+    // The original directory is now the stale one, because it lacks the copy's new writes.
     let mut left_behind = cluster.command(0);
     left_behind.args(["--peers", &port[0].number().to_string()]);
     let ended = run(left_behind, b"")?;
-    ensure!(ended.status == 1 && ended.stderr.contains("lacks what was written"), "{ended:?}");
+    ensure!(ended.status == 1 && ended.stderr.contains("may lack recent writes"), "{ended:?}");
     Ok(())
 }
 
 #[test]
-fn only_voter_that_is_reached_under_another_name_is_no_copy_of_itself() -> Result<()> {
+fn only_voter_with_a_new_host_name_is_not_mistaken_for_a_clone() -> Result<()> {
     let mut cluster = bootstrapped_with(1, &[])?;
     kill(&mut cluster, 0)?;
     let mut renamed = cluster.command(0);
@@ -200,7 +204,7 @@ fn only_voter_that_is_reached_under_another_name_is_no_copy_of_itself() -> Resul
 }
 
 #[test]
-fn copy_from_the_time_of_one_voter_does_not_lead_if_it_asks_the_others_and_else_is_shown() -> Result<()> {
+fn old_single_voter_copy_is_blocked_by_its_peers_or_reported() -> Result<()> {
     let mut cluster =
         Cluster::new(program(), 3, |node, ports| with_options(list_of_others(node, &ports[..1]), &CALM))?;
     cluster.start(0)?;
@@ -221,7 +225,7 @@ fn copy_from_the_time_of_one_voter_does_not_lead_if_it_asks_the_others_and_else_
     let since = Instant::now();
     cluster.start_as(0, asking)?;
     cluster.wait_for_line(0, since, |line| line.contains("is an old copy"))?;
-    // Longer than the two seconds for which the only voter waits at a silent address.
+    // This timeout exceeds the two seconds for which a sole voter waits for an unresponsive peer.
     let put = client_of(&cluster, &[0], Duration::from_secs(3))?.put(b"key", b"lost");
     ensure!(put.is_err() && cluster.status(0)?.leader.is_none(), "{put:?}");
     kill(&mut cluster, 0)?;
@@ -229,7 +233,7 @@ fn copy_from_the_time_of_one_voter_does_not_lead_if_it_asks_the_others_and_else_
     let since = Instant::now();
     cluster.start(0)?;
     for node in 0..3 {
-        cluster.wait_for_line(node, since, |line| line.contains("stop node 1 at once"))?;
+        cluster.wait_for_line(node, since, |line| line.contains("stop node 1 immediately"))?;
     }
     let status = eventually("both leaders in the status", || {
         kv(&cluster, 1, "status").ok().filter(|status| status.stderr.contains("both lead"))

@@ -1,4 +1,4 @@
-//! Clusters that speak TLS, and who is kept out of them.
+//! Tests clusters with TLS: rejection of bad certificates, renewal, CA rotation and handshake floods.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -19,7 +19,7 @@ use testkit::setup::{
 };
 use testkit::{is_installed, skip};
 
-/// Three nodes with certificates, and files for others.
+/// A cluster of three nodes with TLS, and the directory with its certificates.
 pub(crate) struct Secured {
     pub(crate) cluster: Cluster,
     directory: TempDir,
@@ -51,14 +51,15 @@ impl Secured {
         self.directory.path().join("prod").join(name)
     }
 
-    /// `kv_client` as the administrator, asking a node.
+    /// Runs `kv_client` against `node` with the admin certificate.
     pub(crate) fn kv(&self, node: usize, words: &str) -> Result<ProcessOutput> {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
         command.args(["--port", &self.cluster.port(node).to_string(), "--timeout-ms", "20000"]);
         run_with(command.args(words.split(' ')), Some(&self.file("admin.pem")))
     }
 
-    /// What `kv_client` says that is kept out. It does not use up its time.
+    /// Runs `kv_client` with the certificate `file`, checks that it is rejected without waiting for its
+    /// timeout, and returns the error message.
     pub(crate) fn rejected(&self, file: Option<&Path>) -> Result<String> {
         let rejection = |words: &[&str]| {
             let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
@@ -103,28 +104,28 @@ fn cluster_with_certificates_serves_and_survives_the_death_of_its_leader() -> Re
 }
 
 #[test]
-fn whoever_has_no_right_certificate_is_kept_out_and_told_why() -> Result<()> {
+fn client_without_a_valid_certificate_is_rejected_with_a_reason() -> Result<()> {
     let this = Secured::bootstrapped()?;
     let said = this.rejected(None)?;
-    ensure!(said.contains("this node speaks TLS only: give a certificate with --tls FILE"), "{said}");
-    // Another cluster of the same name.
+    ensure!(said.contains("this node requires TLS; pass a credential with --tls FILE"), "{said}");
+    // A certificate from another cluster with the same name is rejected.
     let other = certify(&this.directory.path().join("other"), "prod")?;
     let said = this.rejected(Some(&other.join("admin.pem")))?;
-    ensure!(said.contains("node 1 was signed by an authority that is not known here"), "{said}");
-    // Whoever believes the node's authority is still not believed.
+    ensure!(said.contains("node 1 was signed by an untrusted CA"), "{said}");
+    // The client is still rejected if it trusts the node's CA.
     let (unauthenticated, ca) =
         (fs::read_to_string(other.join("admin.pem"))?, fs::read_to_string(this.file("node-1.pem"))?);
     let mixed = this.file("mixed.pem");
     fs::write(&mixed, unauthenticated + &ca[ca.rfind("-----BEGIN").context("no CA")?..])?;
     let said = this.rejected(Some(&mixed))?;
-    ensure!(said.contains("does not know the authority"), "{said}");
+    ensure!(said.contains("does not trust the CA"), "{said}");
     let get = this.kv(0, "get key")?;
     ensure!(get.text() == "before\n", "{get:?}");
     Ok(())
 }
 
 #[test]
-fn node_with_a_file_that_is_not_its_own_does_not_start_and_names_it() -> Result<()> {
+fn node_with_the_wrong_certificate_file_does_not_start() -> Result<()> {
     let this = Secured::prepared()?;
     let start = |file: &str| {
         let mut command = Command::new(program());
@@ -134,18 +135,18 @@ fn node_with_a_file_that_is_not_its_own_does_not_start_and_names_it() -> Result<
         run(command, b"")
     };
     for (file, why) in
-        [("node-2.pem", "the file of node 2"), ("admin.pem", "the file of a user"), ("none", "No such file")]
+        [("node-2.pem", "belongs to node 2"), ("admin.pem", "belongs to the user"), ("none", "No such file")]
     {
         let ended = start(file)?;
         let last = ended.stderr.lines().last().unwrap_or_default();
         ensure!(ended.status == 1 && last.contains(why) && last.contains(file), "{ended:?}");
-        // It would be the directory of node 1, also where the number was the mistake.
+        // A failed start must not create a directory for node 1, because the id may have been the mistake.
         ensure!(!this.cluster.data(0).exists(), "{file} has left a directory behind");
     }
     Ok(())
 }
 
-/// A load that goes on until it is told to end.
+/// A `kv_client bench` process that runs until it is stopped.
 struct Load(ChildGuard);
 
 impl Load {
@@ -167,13 +168,13 @@ impl Load {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut load = command.spawn()?;
         let mut progress = BufReader::new(load.stderr.take().context("no stderr")?).lines();
-        // Some requests of its have been answered by then.
+        // Wait for the first line of output, by which time some requests have completed.
         progress.next().context("it has ended")??;
         thread::spawn(move || progress.for_each(drop));
         Ok(Self(ChildGuard(load)))
     }
 
-    /// Whether all its requests were answered.
+    /// Stops the benchmark, and checks that all its requests succeeded.
     fn end(mut self) -> Result<()> {
         kill_process(Pid::from_child(&self.0.0), Signal::INT)?;
         let status = self.0.0.wait()?;
@@ -194,7 +195,7 @@ fn certificates_that_are_damaged_and_renewed_under_load_fail_no_request() -> Res
     fs::write(&second, format!("{}{}", &one[..certificate(&one)?], &two[certificate(&two)?..]))?;
     fs::remove_file(third)?;
     for node in 0..3 {
-        this.cluster.wait_for_line(node, since, |line| line.contains("and the one before stays in use"))?;
+        this.cluster.wait_for_line(node, since, |line| line.contains("the previous one stays in use"))?;
         let put = this.kv(node, "put key meanwhile")?;
         ensure!(put.status == 0, "{put:?}");
     }
@@ -206,7 +207,7 @@ fn certificates_that_are_damaged_and_renewed_under_load_fail_no_request() -> Res
         ensure!(renewed.status == 0, "{renewed:?}");
     }
     for node in 0..3 {
-        this.cluster.wait_for_line(node, since, |line| line.contains("is used from now on"))?;
+        this.cluster.wait_for_line(node, since, |line| line.contains("reloaded the certificate"))?;
         let get = this.kv(node, "get key")?;
         ensure!(get.text() == "meanwhile\n", "{get:?}");
     }
@@ -214,11 +215,11 @@ fn certificates_that_are_damaged_and_renewed_under_load_fail_no_request() -> Res
 }
 
 #[test]
-fn authority_is_replaced_under_load_and_whom_the_old_one_named_are_put_out() -> Result<()> {
+fn ca_rotation_under_load_disconnects_clients_of_the_old_ca() -> Result<()> {
     let mut this = Secured::bootstrapped()?;
     let new = certify(&this.directory.path().join("new"), "prod")?;
     let read = |file: PathBuf| fs::read_to_string(file);
-    // In each file the certificate of its authority is the last.
+    // The CA certificate is the last one in each file.
     let ca = |file: &str| Some(file[file.rfind("-----BEGIN CERTIFICATE")?..].to_owned());
     let (admin, new_admin) = (read(this.file("admin.pem"))?, read(new.join("admin.pem"))?);
     let old_ca = ca(&admin).context("no certificate")?;
@@ -236,18 +237,20 @@ fn authority_is_replaced_under_load_and_whom_the_old_one_named_are_put_out() -> 
             fs::write(this.file(&name), read(files.join(&name))? + other)?;
         }
         for node in 0..3 {
-            this.cluster.wait_for_line(node, since, |line| line.contains("is used from now on"))?;
+            this.cluster.wait_for_line(node, since, |line| line.contains("reloaded the certificate"))?;
         }
         if load.is_none() {
             load = Some(Load::begin(&this.cluster, &this.file("load.pem"))?);
         }
     }
-    let rejected = thief.get("key").err().context("who has shown an old certificate is still there")?;
+    let rejected =
+        thief.get("key").err().context("a client with a certificate from the old CA is still connected")?;
     ensure!(matches!(rejected, Error::Unauthenticated(_)), "{rejected:?}");
     load.context("no load")?.end()
 }
 
-/// What makes it so much later for a process, as in `+2y`. Without the program `faketime` a test says that it is skipped.
+/// Returns the environment variables that shift a process's clock by `by`, such as `+2y`. Returns `None` and
+/// skips the test if `faketime` is not installed.
 pub(crate) fn later(by: &str) -> Result<Option<[(&'static str, String); 3]>> {
     if !is_installed("faketime") {
         return Ok(None);
@@ -284,7 +287,7 @@ fn cluster_restarts_with_clocks_two_years_ahead_and_names_the_user_who_must_rene
 }
 
 #[test]
-fn status_tells_of_a_nodes_certificate_a_month_before_it_ends() -> Result<()> {
+fn status_warns_a_month_before_a_node_certificate_expires() -> Result<()> {
     let this = Secured::bootstrapped()?;
     for (by, is_reported) in [("+3600d", false), ("+3640d", true)] {
         let Some(later) = later(by)? else { return Ok(()) };
@@ -315,7 +318,7 @@ fn storm_of_handshakes_causes_no_election_and_fails_no_request() -> Result<()> {
     let credential = Credential::read(&this.file("admin.pem"))?;
     let mut hello = Vec::new();
     credential.dial().seal(b"", &mut hello);
-    // Every other one stops half way. None goes before the end.
+    // Every second connection sends only half of its hello. All of them stay open until the end.
     let crowd = (0..CROWD).map(|number| {
         let mut stream = TcpStream::connect(("127.0.0.1", this.cluster.port(0)))?;
         stream.write_all(&hello[..hello.len() / (1 + number % 2)])?;

@@ -1,4 +1,5 @@
-//! A node exits or changes durable state only on the word of a verified current member, or of its own committed log.
+//! Checks that only a verified current member, or a node's own committed log, can make the node exit or
+//! change its durable state.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -180,7 +181,7 @@ fn key_of_a_removed_node_can_neither_stop_members_nor_act_as_a_client() -> Resul
         for _ in 0..3 {
             eventually("a dial", || reject_dial(listener.accept().ok()?.0, Some(&credential), reject))?;
         }
-        this.cluster.wait_for_line(node, since, |line| line.contains("refuses this node: forged"))?;
+        this.cluster.wait_for_line(node, since, |line| line.contains("rejected this node: forged"))?;
         kill(&mut this.cluster, node)?;
     }
     (0..2).try_for_each(|node| this.cluster.start(node))?;

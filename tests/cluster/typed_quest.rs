@@ -1,5 +1,4 @@
-//! The quest as a person types it, word for word but for the ports: `./build/kvstore`,
-//! `./build/kv_client`, `kill $(pgrep -f …)`, and the new leader's port taken from the logs.
+//! Runs the quest's commands in a shell exactly as a person would type them, except for the port numbers.
 
 use std::fs;
 use std::io::Write;
@@ -13,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 use testkit::setup::{eventually, program};
 
-/// The script waits for what the logs say, where a person would look at them.
+/// The typed commands. Where a person would watch the logs, the script waits for the matching line.
 const SCRIPT: &str = r#"
 set -u
 command -v pgrep >/dev/null || pgrep() { # where it is missing: the one use of it that is made here
@@ -51,12 +50,12 @@ port=$(sed -n 's/.*elected leader.* port=\([0-9]*\) .*/\1/p' log2 log3 | tail -n
 const EXPECTED: &str = "OK\nOK\nOK\nOK\nOK\nvalue1\nvalue5\n";
 
 #[test]
-fn quest_typed_ten_times_with_sigterm_holds() -> Result<()> {
+fn typed_quest_passes_ten_times_with_sigterm() -> Result<()> {
     (0..10).try_for_each(|_| type_it("TERM"))
 }
 
 #[test]
-fn quest_typed_ten_times_with_sigkill_holds() -> Result<()> {
+fn typed_quest_passes_ten_times_with_sigkill() -> Result<()> {
     (0..10).try_for_each(|_| type_it("KILL"))
 }
 
@@ -72,7 +71,7 @@ fn type_it(signal: &str) -> Result<()> {
     for (place, port) in ports.iter().map(Port::number).enumerate() {
         script = script.replace(&format!("P{}", place + 1), &port.to_string());
     }
-    // Typed, not an argument: else pgrep would find the shell itself.
+    // Pass the script on stdin. As an argument, it would make `pgrep` match the shell itself.
     let mut command = Command::new("sh");
     command.arg("-s").current_dir(&directory).process_group(0);
     let out = directory.path().join("typed");
@@ -93,7 +92,7 @@ fn all_that_was_said(directory: &TempDir) -> String {
     ["errors", "log1", "log2", "log3"].map(|name| format!("{name}:\n{}", read(name))).join("\n")
 }
 
-/// A shell and all that was started in it. Nothing of it outlives this value.
+/// A shell whose whole process group is killed on drop.
 struct Terminal(Child);
 
 impl Drop for Terminal {

@@ -1,5 +1,5 @@
-//! A node with `--tls`, and its clients, among people with other programs: `openssl` to speak and to make certificates with,
-//! `strace` to listen with.
+//! Attacks TLS nodes and clients with external tools: `openssl` forges certificates and connects, and
+//! `strace` eavesdrops.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
@@ -18,10 +18,10 @@ use testkit::{is_installed, skip};
 use crate::permissions::{kv_as, secured};
 use crate::raw;
 
-/// A key of its own for whom a certificate names, and for an authority that calls itself like that of the cluster.
+/// The `openssl` options that generate a new key, for a forged certificate or a forged CA.
 const NEW_KEY: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
 
-/// Makes certificates that are not quite right, most of them with the help of the cluster's own authority.
+/// Issues subtly invalid certificates, most of them signed by the cluster's real CA.
 struct Forger(TempDir);
 
 impl Forger {
@@ -47,7 +47,8 @@ impl Forger {
         Ok(whole)
     }
 
-    /// A file with a key and a certificate that has these names and uses, signed by the `own` or the `other` authority.
+    /// Returns a file with a key and a certificate for `names` and `uses`. `ca` is `own` for the cluster's
+    /// CA, or `other` for a forged one.
     fn issue(&self, ca: &str, names: &str, uses: &str) -> Result<PathBuf> {
         let extensions = format!("subjectAltName={names}\nextendedKeyUsage={uses}\n");
         fs::write(self.0.path().join("extensions"), extensions)?;
@@ -60,7 +61,7 @@ impl Forger {
 }
 
 #[test]
-fn certificate_of_a_stranger_opens_no_node() -> Result<()> {
+fn node_rejects_forged_client_certificates() -> Result<()> {
     if !is_installed("openssl") {
         return Ok(());
     }
@@ -69,15 +70,15 @@ fn certificate_of_a_stranger_opens_no_node() -> Result<()> {
     let good = forger.issue("own", "URI:kvstore://prod/user/eve?can=write", "clientAuth")?;
     fs::copy(good, files.path().join("certs/eve.pem"))?;
     let put = kv_as(&cluster, files.path(), "eve", "put key good")?;
-    ensure!(put.status == 0, "what is right is taken, whoever has made it: {put:?}");
+    ensure!(put.status == 0, "a valid certificate issued by openssl was rejected: {put:?}");
     let eve = ClientId::Ephemeral { born: ClusterTime(0), nonce: 1 };
     let words = [raw::client_hello(), raw::put(1, eve, "key", b"stolen")].concat();
     let admin = "URI:kvstore://prod/user/eve?can=admin";
     for (ca, names, uses, why) in [
-        ("own", "URI:kvstore://test/user/eve?can=admin", "clientAuth", "is one of cluster \"test\""),
+        ("own", "URI:kvstore://test/user/eve?can=admin", "clientAuth", "is for cluster \"test\""),
         ("own", "DNS:node.kvstore", "clientAuth", "has 0 names of the form kvstore://"),
         ("own", admin, "serverAuth", "lacks clientAuth"),
-        ("other", admin, "clientAuth", "an authority that is not known here"),
+        ("other", admin, "clientAuth", "an untrusted CA"),
     ] {
         let file = forger.issue(ca, names, uses)?;
         let since = Instant::now();
@@ -86,7 +87,7 @@ fn certificate_of_a_stranger_opens_no_node() -> Result<()> {
         client.arg("-cert").arg(&file).arg("-key").arg(&file);
         run(client, &words)?;
         cluster
-            .wait_for_line(0, since, |line| line.contains("refused a connection") && line.contains(why))?;
+            .wait_for_line(0, since, |line| line.contains("rejected a connection") && line.contains(why))?;
     }
     let get = kv_as(&cluster, files.path(), "boss", "get key")?;
     ensure!(get.text() == "good\n", "{get:?}");
@@ -94,18 +95,18 @@ fn certificate_of_a_stranger_opens_no_node() -> Result<()> {
 }
 
 #[test]
-fn client_tells_nothing_to_who_only_says_it_is_a_node() -> Result<()> {
+fn client_sends_no_data_to_a_node_with_a_forged_certificate() -> Result<()> {
     if !is_installed("openssl") {
         return Ok(());
     }
     let (_cluster, files) = secured(1)?;
     let forger = Forger::new(files.path())?;
     for (ca, names, why) in [
-        ("own", "DNS:node.kvstore,URI:kvstore://test/node/1", "is one of another cluster, \"test\""),
-        ("own", "DNS:node.kvstore,URI:kvstore://prod/user/eve", "is a user's"),
+        ("own", "DNS:node.kvstore,URI:kvstore://test/node/1", "is for another cluster, \"test\""),
+        ("own", "DNS:node.kvstore,URI:kvstore://prod/user/eve", "is a user certificate"),
         ("own", "DNS:node.kvstore", "has 0 names of the form kvstore://"),
         ("own", "URI:kvstore://prod/node/1", "lacks the DNS name node.kvstore"),
-        ("other", "DNS:node.kvstore,URI:kvstore://prod/node/1", "an authority that is not known here"),
+        ("other", "DNS:node.kvstore,URI:kvstore://prod/node/1", "an untrusted CA"),
     ] {
         let file = forger.issue(ca, names, "serverAuth,clientAuth")?;
         let mut server = Command::new("openssl");
@@ -139,7 +140,7 @@ fn client_tells_nothing_to_who_only_says_it_is_a_node() -> Result<()> {
     Ok(())
 }
 
-/// All that a node says and hears on its sockets meanwhile; `None` where nobody can listen.
+/// Returns a trace of the node's socket traffic while `talk` runs, or `None` if `strace` cannot attach.
 fn overheard(cluster: &Cluster, node: usize, talk: impl FnOnce() -> Result<()>) -> Result<Option<String>> {
     let report = tempfile::NamedTempFile::new()?;
     let tracer = Command::new("strace")
@@ -151,7 +152,7 @@ fn overheard(cluster: &Cluster, node: usize, talk: impl FnOnce() -> Result<()>) 
         .spawn();
     let Ok(tracer) = tracer else { return Ok(None) };
     let mut tracer = ChildGuard(tracer);
-    // It says so once it is attached, or why it cannot be.
+    // The first line from `strace` says whether it has attached.
     let mut first = String::new();
     BufReader::new(tracer.0.stderr.take().context("no stderr")?).read_line(&mut first)?;
     if !first.contains("attached") {
@@ -164,7 +165,7 @@ fn overheard(cluster: &Cluster, node: usize, talk: impl FnOnce() -> Result<()>) 
 }
 
 #[test]
-fn who_listens_on_the_network_hears_no_key_and_no_value() -> Result<()> {
+fn eavesdropper_sees_no_keys_or_values_with_tls() -> Result<()> {
     if !is_installed("strace") {
         return Ok(());
     }

@@ -1,5 +1,5 @@
-//! Data directories that cannot be used, though no byte in them is wrong: a start names the path and the
-//! cure, `inspect` says the same, and once the cause is gone the node starts with all that it had.
+//! Tests for data directories that are intact but inaccessible. The startup error must name the path and the
+//! fix, `inspect` must report the same, and after the fix the node must start with all its data.
 
 use std::fs;
 use std::io;
@@ -16,7 +16,7 @@ use testkit::setup::{ProcessOutput, as_another, bootstrapped, kv, kv_client, pre
 use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
 
-/// Every name that a node gives to a file of its own.
+/// One example of each kind of file name that a node uses.
 const NAMES: [&str; 9] = [
     "lock",
     "0000000001.wal",
@@ -34,7 +34,7 @@ type Obstacle = fn(&Path) -> io::Result<()>;
 const OBSTACLES: [(&str, Obstacle); 3] = [
     ("a directory", |path| fs::create_dir(path)),
     ("a broken link", |path| symlink("nowhere", path)),
-    ("something else", |path| {
+    ("a special file", |path| {
         Command::new("mkfifo").arg(path).status().map(|status| assert!(status.success(), "{status}"))
     }),
 ];
@@ -45,7 +45,7 @@ fn stop(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The one line with which a start is refused, without the program's name.
+/// Returns the single error line of a failed start, without the program name.
 fn rejection(ended: &ProcessOutput) -> Result<&str> {
     ensure!(ended.status == 1 && ended.stdout.is_empty(), "{ended:?}");
     let line = ended.stderr.strip_prefix("kvstore: ").and_then(|line| line.strip_suffix('\n'));
@@ -53,7 +53,7 @@ fn rejection(ended: &ProcessOutput) -> Result<&str> {
 }
 
 #[test]
-fn what_stands_in_the_way_of_a_file_is_named_with_the_cure() -> Result<()> {
+fn non_file_at_a_data_file_path_is_reported_with_a_hint() -> Result<()> {
     let mut cluster = bootstrapped(1)?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
     stop(&mut cluster)?;
@@ -68,7 +68,7 @@ fn what_stands_in_the_way_of_a_file_is_named_with_the_cure() -> Result<()> {
             }
             make(&path)?;
             let started = run(cluster.command(0), b"")?;
-            let expected = format!("{} is {what}, where a node keeps a file: move it away", path.display());
+            let expected = format!("{} is {what}, but must be a regular file: move it away", path.display());
             ensure!(rejection(&started)?.contains(&expected), "{expected}: {started:?}");
             ensure!(inspect(&data, &[])?.stderr == started.stderr, "{name}: they do not agree");
             let as_json = inspect(&data, &["--json"])?;
@@ -83,7 +83,7 @@ fn what_stands_in_the_way_of_a_file_is_named_with_the_cure() -> Result<()> {
             }
         }
     }
-    // What a node has no name for is left alone, whatever it is.
+    // A node ignores directory entries whose names it does not use.
     fs::create_dir(data.join("lost+found"))?;
     cluster.start(0)?;
     cluster.wait_until_whole()?;
@@ -91,9 +91,9 @@ fn what_stands_in_the_way_of_a_file_is_named_with_the_cure() -> Result<()> {
     Ok(())
 }
 
-/// Whoever opened a pipe would wait for its other end for ever.
+/// Opening a named pipe would block forever, waiting for a writer.
 #[test]
-fn pipe_is_neither_waited_for_nor_taken_for_a_backup() -> Result<()> {
+fn named_pipe_blocks_neither_inspect_nor_restore() -> Result<()> {
     let place = tempfile::tempdir()?;
     let pipe = place.path().join("pipe");
     OBSTACLES[2].1(&pipe)?;
@@ -108,7 +108,7 @@ fn pipe_is_neither_waited_for_nor_taken_for_a_backup() -> Result<()> {
 }
 
 #[test]
-fn link_to_a_file_is_as_good_as_the_file() -> Result<()> {
+fn log_segment_may_be_a_symlink() -> Result<()> {
     let mut cluster = bootstrapped(1)?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
     stop(&mut cluster)?;
@@ -124,7 +124,7 @@ fn link_to_a_file_is_as_good_as_the_file() -> Result<()> {
 }
 
 #[test]
-fn file_that_may_not_be_read_is_named_with_the_cure() -> Result<()> {
+fn unreadable_file_is_reported_with_a_hint() -> Result<()> {
     let mut cluster = bootstrapped(1)?;
     stop(&mut cluster)?;
     let data = cluster.data(0);
@@ -150,7 +150,7 @@ fn file_that_may_not_be_read_is_named_with_the_cure() -> Result<()> {
 }
 
 #[test]
-fn file_system_that_is_read_only_is_named_with_the_cure() -> Result<()> {
+fn read_only_file_system_is_reported_with_a_hint() -> Result<()> {
     let mut cluster = prepared(1)?;
     let Some(disk) = SmallDisk::mount(&cluster.data(0), "size=72m")? else { return Ok(()) };
     cluster.start(0)?;
@@ -166,7 +166,7 @@ fn file_system_that_is_read_only_is_named_with_the_cure() -> Result<()> {
     let said = inspect(&data, &[])?;
     let verdict = format!("would refuse: {}\n", rejection(&start)?);
     ensure!(said.status == 1 && said.text().ends_with(&verdict), "{said:?}");
-    // A directory that is to be made there cannot be, either.
+    // Creating a new data directory on this file system fails too.
     let new = data.join("new").join("node-1");
     let arguments = cluster
         .command(0)
@@ -192,10 +192,9 @@ fn file_system_that_is_read_only_is_named_with_the_cure() -> Result<()> {
     Ok(())
 }
 
-/// As after an error of the medium: what is open for writing stays open, and every write fails from then on.
+/// The kernel does this after a disk error: open files stay open, but every write fails.
 #[test]
-fn file_system_that_goes_over_to_reading_alone_ends_the_node_which_comes_back_with_all_it_promised()
--> Result<()> {
+fn node_exits_when_its_disk_turns_read_only_and_loses_no_write() -> Result<()> {
     let mut cluster = prepared(1)?;
     let (image, place) = (cluster.directory().join("image"), cluster.data(0));
     let Some(disk) = SmallDisk::mount_file(&image, 160 << 20, &place)? else { return Ok(()) };
@@ -204,12 +203,12 @@ fn file_system_that_goes_over_to_reading_alone_ends_the_node_which_comes_back_wi
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
     let since = Instant::now();
     disk.remount("abort")?;
-    // It cannot be stored, so it is not acknowledged; whether the next start finds it is another matter.
+    // The write cannot be synced, so it must not be acknowledged. It may or may not exist after the restart.
     let put = kv_client(&cluster, 0, &["put", "other", "value", "--timeout-ms", "500"])?;
     ensure!(put.status != 0, "{put:?}");
     ensure!(cluster.wait_for_exit(0)?.code() == Some(1));
     cluster.wait_for_line(0, since, |line| {
-        // A write is told so; a sync that was under way, that it failed.
+        // A write fails with EROFS, but a sync that was already in flight fails with EIO.
         let is_reported =
             line.contains("Read-only file system") && line.contains("mount it for writing first");
         (is_reported || line.contains("Input/output error")) && line.contains("nothing can be stored safely")

@@ -1,4 +1,4 @@
-//! Clients that write all the time, and remember what was acknowledged.
+//! Background clients that write continuously and record which writes were acknowledged.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,10 +26,10 @@ struct Shared {
     acknowledged: AtomicUsize,
 }
 
-/// What the writers saw.
+/// The results of all writers.
 pub(crate) struct Written {
     pub(crate) acknowledged: Acknowledged,
-    /// What calls failed with, in words.
+    /// The error message of each failed write.
     pub(crate) errors: Vec<String>,
 }
 
@@ -53,14 +53,14 @@ impl Writers {
         Self { shared, threads }
     }
 
-    /// Waits until so many more writes are acknowledged.
+    /// Waits until `more` further writes have been acknowledged.
     pub(crate) fn wait_for(&self, more: usize) -> Result<()> {
         let acknowledged = || self.shared.acknowledged.load(Ordering::SeqCst);
         let goal = acknowledged() + more;
         eventually(&format!("{goal} acknowledged writes"), || (acknowledged() >= goal).then_some(()))
     }
 
-    /// Tells the writers to stop, and collects what they know.
+    /// Stops the writers and returns their results.
     pub(crate) fn stop(mut self) -> Written {
         self.shared.stop.store(true, Ordering::SeqCst);
         let mut all = Written { acknowledged: Acknowledged::new(), errors: Vec::new() };
@@ -119,6 +119,6 @@ pub(crate) fn check_nothing_is_lost(cluster: &Cluster, node: usize, written: &Wr
     }
     let lost: Vec<&String> =
         written.acknowledged.iter().filter(|(k, v)| found.get(*k) != Some(v)).map(|(k, _)| k).collect();
-    ensure!(lost.is_empty(), "node {} has not: {lost:?}", node + 1);
+    ensure!(lost.is_empty(), "node {} has lost acknowledged writes: {lost:?}", node + 1);
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! The fuzz targets of `fuzz/`, on any toolchain: on the kept corpora, and on some inputs made of
-//! them. A find of `cargo fuzz` becomes a file `regression-...` there, and is tried for ever.
+//! Runs the fuzz targets of `fuzz/` on a stable toolchain, with the checked-in corpora and mutations of them.
+//! Save a failing input from `cargo fuzz` in its corpus as `regression-...` to keep testing it.
 
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -10,11 +10,11 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use testkit::fuzz;
 
-/// Inputs made for a target besides the kept ones.
+/// The number of generated inputs per target.
 const MADE_INPUTS: usize = 40_000;
-/// The same for one that opens a directory, or a bus, with each.
+/// The number of generated inputs for a slow target that opens a directory for each input.
 const FEWER_INPUTS: usize = 4_000;
-/// The longest of them, about.
+/// The approximate maximum length of a generated input.
 const MADE_BYTES: usize = 600;
 
 fn try_target(name: &str, target: fn(&[u8]), made: usize) {
@@ -27,18 +27,19 @@ fn try_target(name: &str, target: fn(&[u8]), made: usize) {
     }
 }
 
-/// The kept inputs, in the order of their names.
+/// Returns a target's checked-in inputs, sorted by file name.
 fn corpus(name: &str) -> Vec<Vec<u8>> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(name);
     let files = fs::read_dir(&folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
     let mut paths: Vec<_> = files.map(|file| file.expect("a readable folder").path()).collect();
-    // What a run of cargo fuzz has left there is not kept.
+    // Skip the files that `cargo fuzz` generated. Their names have no dash.
     paths.retain(|path| path.file_name().is_some_and(|name| name.to_string_lossy().contains('-')));
     paths.sort();
     paths.iter().map(|path| fs::read(path).expect("a readable file")).collect()
 }
 
-/// Parts of two kept inputs, with some bytes changed; or any bytes.
+/// Generates an input by splicing two corpus inputs, mutating some bytes, and sometimes appending random
+/// bytes.
 fn made_of(corpus: &[Vec<u8>], rng: &mut StdRng) -> Vec<u8> {
     let mut input = Vec::new();
     for _ in 0..2 {
@@ -61,7 +62,7 @@ fn made_of(corpus: &[Vec<u8>], rng: &mut StdRng) -> Vec<u8> {
     input
 }
 
-/// Tries an input; if it finds something, keeps it and says how to try it again.
+/// Runs `target` on one input. If it panics, saves the input and prints how to add it to the corpus.
 fn try_input(name: &str, target: fn(&[u8]), input: &[u8]) {
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| target(input))) {
         let kept = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}-input"));
@@ -72,7 +73,7 @@ fn try_input(name: &str, target: fn(&[u8]), input: &[u8]) {
 }
 
 #[test]
-fn frames_are_the_same_however_they_are_cut() {
+fn frames_are_the_same_however_they_are_split() {
     try_target("frame_decoder", fuzz::frame_decoder, MADE_INPUTS);
 }
 
@@ -82,27 +83,27 @@ fn values_that_can_be_decoded_have_one_encoding() {
 }
 
 #[test]
-fn strangers_at_the_port_are_not_heard() {
+fn unauthenticated_peers_deliver_no_messages() {
     try_target("handshake", fuzz::handshake, MADE_INPUTS);
 }
 
 #[test]
-fn requests_over_http_are_the_same_however_they_are_cut() {
+fn requests_over_http_are_the_same_however_they_are_split() {
     try_target("http_requests", fuzz::http_requests, MADE_INPUTS);
 }
 
 #[test]
-fn log_with_any_damage_is_a_prefix_or_refused() {
+fn damaged_log_recovers_a_prefix_or_is_rejected() {
     try_target("log_scanner", fuzz::log_scanner, FEWER_INPUTS);
 }
 
 #[test]
-fn core_told_anything_keeps_its_invariants() {
+fn raft_core_keeps_its_invariants_on_any_input() {
     try_target("raft_step", fuzz::raft_step, MADE_INPUTS);
 }
 
 #[test]
-fn core_told_kept_inputs_takes_every_role() {
+fn raft_corpus_reaches_every_role() {
     let corpus = corpus("raft_step");
     let roles: Vec<RoleName> = corpus.iter().flat_map(|input| fuzz::raft_step::roles_taken(input)).collect();
     for role in [RoleName::Follower, RoleName::PreCandidate, RoleName::Candidate, RoleName::Leader] {
@@ -111,7 +112,7 @@ fn core_told_kept_inputs_takes_every_role() {
 }
 
 #[test]
-fn wheel_does_what_a_sorted_map_does() {
+fn timer_wheel_matches_its_model() {
     try_target("timer_wheel", fuzz::timer_wheel, MADE_INPUTS);
 }
 

@@ -66,7 +66,7 @@ fn disk_name_is_durable_only_after_sync_dir() {
 }
 
 #[test]
-fn disk_after_a_failed_sync_lies() {
+fn reads_after_a_failed_sync_may_return_data_that_is_not_durable() {
     let lies = (0..40).filter(|seed| {
         let mut disk = SimDisk::new(*seed);
         let file = written(&mut disk, &[1; 512]);
@@ -116,7 +116,7 @@ fn disk_full_takes_what_fits_and_no_more() {
     assert_eq!(full.kind(), io::ErrorKind::StorageFull);
     disk.set_fault(Fault::NextSyncFull);
     assert_eq!(disk.sync(&file).unwrap_err().kind(), io::ErrorKind::StorageFull);
-    assert_eq!(disk.write_at(&file, 0, &[2; 10]).unwrap(), 10, "overwriting needs no room");
+    assert_eq!(disk.write_at(&file, 0, &[2; 10]).unwrap(), 10, "overwriting needs no free space");
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn disk_fork_lacks_only_what_has_no_name() {
 }
 
 #[test]
-fn disk_fork_goes_its_own_way() {
+fn disk_fork_is_independent() {
     let mut disk = SimDisk::new(1);
     written(&mut disk, b"both");
     let fork = disk.fork(2);

@@ -1,6 +1,8 @@
-//! The order in which a turn's effects leave a replica: what promises nothing before the disk, what
-//! the disk must have first after it. One replica, whose peers are played by the test; its disk and
-//! its transport write into one journal.
+//! Tests the order of a turn's effects: messages that promise nothing are sent before the sync, and those
+//! that promise durability after it.
+//!
+//! The test plays the peers of one replica. The replica's disk and transport record their effects in one
+//! journal.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -22,13 +24,13 @@ use kvstore::wire::entry::{Configuration, Entry, Member, Payload};
 use kvstore::wire::peer::*;
 use tempfile::TempDir;
 
-/// What happened, in its order.
+/// An observable effect of a turn.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Effect {
     Sent(&'static str),
     Replied(u64),
     Synced,
-    /// The log says what is synced.
+    /// A marker was written to the log, recording what is synced.
     Marked,
 }
 
@@ -62,7 +64,7 @@ impl Transport for Journal {
             Message::AppendEntriesResponse(_) => "AppendEntriesResponse",
             Message::Heartbeat(_) => "Heartbeat",
             Message::HeartbeatResponse(_) => "HeartbeatResponse",
-            // Nothing depends on when it leaves.
+            // Its position in the order does not matter.
             Message::PeerStatus(_) => return,
             _ => "another",
         }));
@@ -76,7 +78,7 @@ impl Transport for Journal {
     fn flush(&mut self) {}
 }
 
-/// A real directory whose syncs are noted.
+/// A real directory that records its syncs in the journal.
 struct NotedDisk {
     disk: FileDisk,
     journal: Journal,
@@ -106,7 +108,7 @@ impl Disk for NotedDisk {
     }
 
     fn write_at(&mut self, file: &File, offset: u64, bytes: &[u8]) -> io::Result<usize> {
-        // A marker is alone in its page, and says so at this place.
+        // A marker fills one page, and byte 32 is its record type.
         if bytes.len() == 4096 && bytes[32] == 3 {
             self.journal.note(Marked);
         }
@@ -142,17 +144,17 @@ impl Disk for NotedDisk {
     }
 
     fn begin(&mut self, _: Job<File>) -> Option<FinishedJob<File>> {
-        None // no turn waits for what comes of it
+        None // no turn waits for a job's result
     }
 }
 
 const NOW: Instant = Instant::from_millis(1_000);
 
-/// One of three replicas, founded and linked; the others are words of the test.
+/// One replica of a bootstrapped three-node cluster. The test plays the other two.
 struct Node {
     replica: Replica<NotedDisk>,
     journal: Journal,
-    /// When a sync ends that begins at `NOW`, and how often that was asked.
+    /// The time that the clock shows after a sync that starts at `NOW`.
     synced_at: Instant,
     clock_reads: u32,
     _directory: TempDir,
@@ -185,7 +187,7 @@ impl Node {
         node
     }
 
-    /// Node 1, elected for term 1, its no-op committed.
+    /// Returns node 1 as the leader of term 1, with its no-op committed.
     fn leading() -> Self {
         let mut node = Self::bootstrapped(1);
         node.turn();
@@ -227,7 +229,7 @@ impl Node {
         self.replica.on_request(NOW, ClientConnection(1), request);
     }
 
-    /// One turn's end; its effects.
+    /// Runs `process_ready` and returns its result and effects.
     fn try_turn(&mut self) -> (Result<(), WriteError>, Vec<Effect>) {
         self.journal.effects.borrow_mut().clear();
         let after_sync = || {
@@ -271,7 +273,7 @@ fn append_no_op() -> Message {
 }
 
 #[test]
-fn vote_leaves_after_the_disk_has_it() {
+fn vote_is_sent_after_the_sync() {
     let mut node = Node::bootstrapped(2);
     node.turn();
     node.hear(1, request_vote());
@@ -279,7 +281,7 @@ fn vote_leaves_after_the_disk_has_it() {
 }
 
 #[test]
-fn vote_that_the_disk_did_not_take_never_leaves() {
+fn vote_is_not_sent_if_the_sync_fails() {
     let mut node = Node::bootstrapped(2);
     node.turn();
     node.hear(1, request_vote());
@@ -300,7 +302,7 @@ fn heartbeat_is_answered_before_the_disk_and_entries_after_it() {
 }
 
 #[test]
-fn candidate_asks_for_votes_after_the_disk_has_its_own() {
+fn candidate_requests_votes_after_syncing_its_vote() {
     let mut node = Node::bootstrapped(1);
     assert_eq!(node.turn(), [Sent("PreVote"), Sent("PreVote"), Synced, Marked]);
     let grant = PreVoteResponse { term: Term(1), round: node.pre_vote_round(), vote_granted: true };
@@ -309,7 +311,7 @@ fn candidate_asks_for_votes_after_the_disk_has_its_own() {
 }
 
 #[test]
-fn time_is_told_again_around_a_sync_only_and_a_candidates_patience_begins_after_it() {
+fn candidates_timeout_starts_after_the_sync() {
     let mut node = Node::bootstrapped(1);
     node.turn();
     let grant = PreVoteResponse { term: Term(1), round: node.pre_vote_round(), vote_granted: true };
@@ -319,21 +321,21 @@ fn time_is_told_again_around_a_sync_only_and_a_candidates_patience_begins_after_
     node.turn();
     assert_eq!(node.clock_reads, 2);
     node.replica.tick(node.synced_at + Duration::from_millis(36));
-    assert_eq!(node.turn(), [], "a slow disk has taken nothing of its patience");
+    assert_eq!(node.turn(), [], "the slow sync did not shorten the election timeout");
     assert_eq!(node.clock_reads, 2, "nothing was synced");
     node.replica.tick(node.synced_at + Duration::from_millis(76));
     assert_eq!(node.turn(), [Sent("PreVote"), Sent("PreVote")]);
 }
 
 #[test]
-fn entries_leave_for_the_followers_before_the_leaders_own_disk() {
+fn leader_sends_entries_before_syncing_them() {
     let mut node = Node::leading();
     node.put(1);
     assert_eq!(node.turn(), [Sent("AppendEntries"), Sent("AppendEntries"), Synced, Marked]);
 }
 
 #[test]
-fn committed_write_is_answered_before_the_disk_takes_the_next_one() {
+fn committed_write_is_acknowledged_before_the_next_sync() {
     let mut node = Node::leading();
     node.put(1);
     node.turn();

@@ -1,4 +1,4 @@
-//! Members that are lost and replaced, that leave and come back.
+//! Replaces, removes and adds members under load, while nodes are killed.
 
 use std::fs;
 
@@ -7,13 +7,14 @@ use testkit::setup::{eventually, kv, voters};
 
 use crate::scenario::{Scenario, ScenarioConfig};
 
-/// A change of members that must succeed, whoever leads meanwhile.
-fn change(stage: &Scenario, asked: usize, words: &str) -> Result<()> {
-    stage.note(&format!("member {words}"));
-    // A voter that has just started, or waits for its disk, is silent: a removal is rightly refused then.
+/// Runs a membership change that must succeed, even if the leader changes.
+fn change(scenario: &Scenario, asked: usize, words: &str) -> Result<()> {
+    scenario.note(&format!("member {words}"));
+    // A voter that has just started or is waiting for its disk looks unresponsive. The leader correctly
+    // rejects a removal then, so retry.
     let rejections = ["add --force", "the cluster would stop"];
     let done = eventually("a leader that hears all who stay", || {
-        let done = kv(&stage.cluster, asked, &format!("member {words}"));
+        let done = kv(&scenario.cluster, asked, &format!("member {words}"));
         let is_early = done.as_ref().is_ok_and(|done| rejections.iter().any(|why| done.stderr.contains(why)));
         (!is_early).then_some(done)
     })??;
@@ -21,43 +22,43 @@ fn change(stage: &Scenario, asked: usize, words: &str) -> Result<()> {
     Ok(())
 }
 
-/// Starts a node whose disk is new.
-fn start_empty(stage: &mut Scenario, node: usize) -> Result<()> {
-    fs::remove_dir_all(stage.cluster.data(node))?;
-    stage.start(node)
+/// Starts a node with an empty data directory.
+fn start_empty(scenario: &mut Scenario, node: usize) -> Result<()> {
+    fs::remove_dir_all(scenario.cluster.data(node))?;
+    scenario.start(node)
 }
 
-/// Kills a node at some moment of a change, and starts it again.
-fn kill_and_start(stage: &mut Scenario, node: usize) -> Result<()> {
-    stage.pause(0..100);
-    stage.kill(node)?;
-    stage.start(node)
+/// Kills a node after a random delay of up to 100 ms, and restarts it.
+fn kill_and_start(scenario: &mut Scenario, node: usize) -> Result<()> {
+    scenario.pause(0..100);
+    scenario.kill(node)?;
+    scenario.start(node)
 }
 
-fn wait_for_voters(stage: &Scenario, expected: &[usize]) -> Result<()> {
+fn wait_for_voters(scenario: &Scenario, expected: &[usize]) -> Result<()> {
     let mut expected: Vec<u64> = expected.iter().map(|node| *node as u64 + 1).collect();
     expected.sort_unstable();
     eventually(&format!("the voters {expected:?}"), || {
         let at = usize::try_from(expected[0]).ok()? - 1;
-        (voters(&stage.cluster, at).ok()? == expected).then_some(())
+        (voters(&scenario.cluster, at).ok()? == expected).then_some(())
     })
 }
 
 #[test]
 fn lost_directories_replaced_under_load_and_kills_lose_and_repeat_nothing() -> Result<()> {
-    ScenarioConfig::new("members-replaced").play(|stage| {
+    ScenarioConfig::new("members-replaced").play(|scenario| {
         loop {
-            let lost = stage.shuffled()[0];
-            stage.kill(lost)?;
-            let leader = stage.leader_other_than(lost)?;
-            change(stage, leader, &format!("replace {}", lost + 1))?;
-            start_empty(stage, lost)?;
-            let leader = stage.leader()?;
-            kill_and_start(stage, leader)?;
-            wait_for_voters(stage, &[0, 1, 2])?;
-            stage.prove();
-            stage.load.wait_for(20)?;
-            if !stage.goes_on() {
+            let lost = scenario.shuffled()[0];
+            scenario.kill(lost)?;
+            let leader = scenario.leader_other_than(lost)?;
+            change(scenario, leader, &format!("replace {}", lost + 1))?;
+            start_empty(scenario, lost)?;
+            let leader = scenario.leader()?;
+            kill_and_start(scenario, leader)?;
+            wait_for_voters(scenario, &[0, 1, 2])?;
+            scenario.prove();
+            scenario.load.wait_for(20)?;
+            if !scenario.goes_on() {
                 return Ok(());
             }
         }
@@ -66,30 +67,30 @@ fn lost_directories_replaced_under_load_and_kills_lose_and_repeat_nothing() -> R
 
 #[test]
 fn members_that_leave_and_come_back_under_load_and_kills_lose_and_repeat_nothing() -> Result<()> {
-    ScenarioConfig { nodes: 5, ..ScenarioConfig::new("members-come-and-go") }.play(|stage| {
+    ScenarioConfig { nodes: 5, ..ScenarioConfig::new("members-come-and-go") }.play(|scenario| {
         loop {
-            let order = stage.shuffled();
+            let order = scenario.shuffled();
             let (leaving, staying) = order.split_at(2);
             let ids = leaving.iter().map(|node| (node + 1).to_string()).collect::<Vec<_>>().join(" ");
-            change(stage, staying[0], &format!("remove {ids}"))?;
-            kill_and_start(stage, staying[1])?;
+            change(scenario, staying[0], &format!("remove {ids}"))?;
+            kill_and_start(scenario, staying[1])?;
             for node in leaving {
-                let status = stage.cluster.wait_for_exit(*node)?;
+                let status = scenario.cluster.wait_for_exit(*node)?;
                 ensure!(status.success(), "node {} was removed and ended with {status}", node + 1);
             }
-            wait_for_voters(stage, staying)?;
-            stage.prove();
-            stage.load.wait_for(20)?;
+            wait_for_voters(scenario, staying)?;
+            scenario.prove();
+            scenario.load.wait_for(20)?;
             for node in leaving {
-                change(stage, staying[0], &format!("add {}", node + 1))?;
-                start_empty(stage, *node)?;
+                change(scenario, staying[0], &format!("add {}", node + 1))?;
+                start_empty(scenario, *node)?;
             }
-            let leader = stage.leader()?;
-            kill_and_start(stage, leader)?;
-            wait_for_voters(stage, &order)?;
-            stage.prove();
-            stage.load.wait_for(20)?;
-            if !stage.goes_on() {
+            let leader = scenario.leader()?;
+            kill_and_start(scenario, leader)?;
+            wait_for_voters(scenario, &order)?;
+            scenario.prove();
+            scenario.load.wait_for(20)?;
+            if !scenario.goes_on() {
                 return Ok(());
             }
         }

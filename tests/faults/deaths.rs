@@ -1,4 +1,4 @@
-//! Processes that are killed, told to leave, and started again.
+//! Kills or terminates nodes under load, and restarts them.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -16,15 +16,15 @@ use crate::scenario::{Scenario, ScenarioConfig};
 
 #[test]
 fn leader_killed_again_and_again_loses_and_repeats_nothing() -> Result<()> {
-    ScenarioConfig::new("leader-killed").play(|stage| {
-        while stage.goes_on() {
-            stage.pause(100..600);
-            let leader = stage.leader()?;
-            stage.kill(leader)?;
-            stage.leader_other_than(leader)?;
-            stage.prove();
-            stage.load.wait_for(20)?;
-            stage.start(leader)?;
+    ScenarioConfig::new("leader-killed").play(|scenario| {
+        while scenario.goes_on() {
+            scenario.pause(100..600);
+            let leader = scenario.leader()?;
+            scenario.kill(leader)?;
+            scenario.leader_other_than(leader)?;
+            scenario.prove();
+            scenario.load.wait_for(20)?;
+            scenario.start(leader)?;
         }
         Ok(())
     })
@@ -32,40 +32,40 @@ fn leader_killed_again_and_again_loses_and_repeats_nothing() -> Result<()> {
 
 #[test]
 fn minority_killed_and_then_all_at_once_loses_and_repeats_nothing() -> Result<()> {
-    ScenarioConfig { nodes: 5, ..ScenarioConfig::new("minority-then-all-killed") }.play(|stage| {
-        while stage.goes_on() {
-            let victims = stage.shuffled();
+    ScenarioConfig { nodes: 5, ..ScenarioConfig::new("minority-then-all-killed") }.play(|scenario| {
+        while scenario.goes_on() {
+            let victims = scenario.shuffled();
             for victim in &victims[..2] {
-                stage.kill(*victim)?;
+                scenario.kill(*victim)?;
             }
-            stage.load.wait_for(20)?;
-            stage.prove();
-            stage.note("SIGKILL to all that are left");
+            scenario.load.wait_for(20)?;
+            scenario.prove();
+            scenario.note("SIGKILL to all that are left");
             for victim in &victims[2..] {
-                stage.cluster.signal(*victim, Signal::KILL)?;
+                scenario.cluster.signal(*victim, Signal::KILL)?;
             }
             for victim in &victims[2..] {
-                stage.cluster.wait_for_exit(*victim)?;
+                scenario.cluster.wait_for_exit(*victim)?;
             }
-            for node in stage.shuffled() {
-                stage.start(node)?;
+            for node in scenario.shuffled() {
+                scenario.start(node)?;
             }
-            stage.load.wait_for(20)?;
-            stage.prove();
+            scenario.load.wait_for(20)?;
+            scenario.prove();
         }
         Ok(())
     })
 }
 
 #[test]
-fn leader_told_to_leave_again_and_again_drains_and_exits_well() -> Result<()> {
-    ScenarioConfig::new("leader-told-to-leave").play(|stage| {
-        while stage.goes_on() {
-            stage.pause(100..500);
-            let leader = stage.leader()?;
-            leave(stage, leader)?;
-            stage.load.wait_for(10)?;
-            stage.start(leader)?;
+fn leader_terminated_repeatedly_drains_and_exits_cleanly() -> Result<()> {
+    ScenarioConfig::new("leader-told-to-leave").play(|scenario| {
+        while scenario.goes_on() {
+            scenario.pause(100..500);
+            let leader = scenario.leader()?;
+            leave(scenario, leader)?;
+            scenario.load.wait_for(10)?;
+            scenario.start(leader)?;
         }
         Ok(())
     })
@@ -73,18 +73,18 @@ fn leader_told_to_leave_again_and_again_drains_and_exits_well() -> Result<()> {
 
 #[test]
 fn rolling_restart_of_five_loses_and_repeats_nothing() -> Result<()> {
-    ScenarioConfig { nodes: 5, ..ScenarioConfig::new("rolling-restart") }.play(|stage| {
-        // The first round is completed however little time there is.
+    ScenarioConfig { nodes: 5, ..ScenarioConfig::new("rolling-restart") }.play(|scenario| {
+        // Always complete the first round, even if the time is up.
         for round in 0.. {
-            for node in stage.shuffled() {
-                if round > 0 && !stage.goes_on() {
+            for node in scenario.shuffled() {
+                if round > 0 && !scenario.goes_on() {
                     return Ok(());
                 }
-                leave(stage, node)?;
-                stage.start(node)?;
-                let committed = stage.cluster.status(stage.leader()?)?.commit;
+                leave(scenario, node)?;
+                scenario.start(node)?;
+                let committed = scenario.cluster.status(scenario.leader()?)?.commit;
                 eventually("a node that has caught up", || {
-                    (stage.cluster.status(node).ok()?.applied >= committed).then_some(())
+                    (scenario.cluster.status(node).ok()?.applied >= committed).then_some(())
                 })?;
             }
         }
@@ -92,74 +92,76 @@ fn rolling_restart_of_five_loses_and_repeats_nothing() -> Result<()> {
     })
 }
 
-/// So many entries may reach a follower between a look at its log and its death, or be kept by a leader
-/// though a snapshot stands for them.
+/// A margin in log entries. It covers entries that a follower receives between the status request and its
+/// death, and entries that a leader keeps after a snapshot.
 const MARGIN: u64 = 200;
 
-/// A log so small that there is a snapshot every few writes: nodes die while they take snapshots, send
-/// and install them, and what is left on each disk must be sound.
+/// A tiny log limit causes a snapshot every few writes, so nodes die while taking, sending and installing
+/// snapshots. Every data directory must remain valid.
 #[test]
 fn nodes_killed_while_they_compact_and_install_lose_and_repeat_nothing() -> Result<()> {
     ScenarioConfig { options: &["--snapshot-log-kib", "64"], ..ScenarioConfig::new("small-log") }.play(
-        |stage| {
-            let filler = Filler::start(stage.cluster.client()?, 8, 4 << 10);
+        |scenario| {
+            let filler = Filler::start(scenario.cluster.client()?, 8, 4 << 10);
             let mut installed = 0;
-            while stage.goes_on() || installed == 0 {
-                let follower = stage.follower()?;
-                let had = stage.cluster.status(follower)?.last_index.0;
+            while scenario.goes_on() || installed == 0 {
+                let follower = scenario.follower()?;
+                let had = scenario.cluster.status(follower)?.last_index.0;
                 let died = Instant::now();
-                stage.kill(follower)?;
-                for other in (0..stage.nodes()).filter(|other| *other != follower) {
+                scenario.kill(follower)?;
+                for other in (0..scenario.nodes()).filter(|other| *other != follower) {
                     let is_beyond = |line: &str| saved_index(line).is_some_and(|index| index > had + MARGIN);
-                    stage.cluster.wait_for_line(other, died, is_beyond)?;
+                    scenario.cluster.wait_for_line(other, died, is_beyond)?;
                 }
                 let started = Instant::now();
-                stage.start(follower)?;
-                stage.cluster.wait_for_line(follower, started, |line| line.contains("snapshot installed"))?;
+                scenario.start(follower)?;
+                scenario
+                    .cluster
+                    .wait_for_line(follower, started, |line| line.contains("snapshot installed"))?;
                 installed += 1;
-                stage.prove();
-                let victim = stage.shuffled()[0];
-                stage.pause(0..100);
-                stage.kill(victim)?;
-                stage.load.wait_for(20)?;
-                stage.start(victim)?;
-                stage.wait_until_follows(victim)?;
+                scenario.prove();
+                let victim = scenario.shuffled()[0];
+                scenario.pause(0..100);
+                scenario.kill(victim)?;
+                scenario.load.wait_for(20)?;
+                scenario.start(victim)?;
+                scenario.wait_until_follows(victim)?;
             }
             filler.stop()?;
-            kill_and_inspect_all(stage)
+            kill_and_inspect_all(scenario)
         },
     )
 }
 
-/// The index of the snapshot that a node says it has saved.
+/// Parses the index from a "snapshot saved" log line.
 fn saved_index(line: &str) -> Option<u64> {
     line.split_once("snapshot saved index=")?.1.split(' ').next()?.parse().ok()
 }
 
-/// Kills all nodes, and has each directory looked at before it is started from.
-fn kill_and_inspect_all(stage: &mut Scenario) -> Result<()> {
-    for node in stage.shuffled() {
-        stage.kill(node)?;
+/// Kills all nodes, checks each directory with `kvstore inspect`, and restarts them.
+fn kill_and_inspect_all(scenario: &mut Scenario) -> Result<()> {
+    for node in scenario.shuffled() {
+        scenario.kill(node)?;
     }
-    for node in stage.shuffled() {
+    for node in scenario.shuffled() {
         let mut command = Command::new(program());
-        command.arg("inspect").arg(stage.cluster.data(node));
+        command.arg("inspect").arg(scenario.cluster.data(node));
         let said = run(command, b"")?;
         ensure!(said.status == 0, "{}{}", said.text(), said.stderr);
-        stage.start(node)?;
+        scenario.start(node)?;
     }
-    stage.prove();
+    scenario.prove();
     Ok(())
 }
 
-/// Writes one after the other and without a record, so that logs grow.
+/// A background writer that makes the log grow. Its writes are not recorded in the history.
 pub(crate) struct Filler {
     is_over: Arc<AtomicBool>,
     thread: JoinHandle<Result<()>>,
 }
 
 impl Filler {
-    /// Begins to write so many keys, again and again.
+    /// Starts a thread that overwrites `keys` keys in a loop.
     pub(crate) fn start(mut client: Client, keys: u64, value_bytes: usize) -> Self {
         let is_over = Arc::new(AtomicBool::new(false));
         let is_over_there = Arc::clone(&is_over);
@@ -181,44 +183,44 @@ impl Filler {
     }
 }
 
-pub(crate) fn leave(stage: &mut Scenario, node: usize) -> Result<()> {
-    stage.note(&format!("SIGTERM to node {}", node + 1));
-    stage.cluster.signal(node, Signal::TERM)?;
-    let status = stage.cluster.wait_for_exit(node)?;
+pub(crate) fn leave(scenario: &mut Scenario, node: usize) -> Result<()> {
+    scenario.note(&format!("SIGTERM to node {}", node + 1));
+    scenario.cluster.signal(node, Signal::TERM)?;
+    let status = scenario.cluster.wait_for_exit(node)?;
     ensure!(status.success(), "node {} left with {status}", node + 1);
-    stage.prove();
+    scenario.prove();
     Ok(())
 }
 
-/// How long a client that is connected waits, where the leader is killed and where its cables fall
-/// silent. What is printed is no measurement: other tests run, and a proxy before a dead leader's port
-/// accepts and closes, which is no evidence of a death. The `failover` bench measures.
+/// Alternates between killing the leader and cutting its links. The printed times are not a benchmark: other
+/// tests run concurrently, and the proxy hides the refused connection that would reveal a dead leader. Use
+/// the `failover` bench for measurements.
 #[test]
-fn failovers_one_after_another_with_resets_and_in_silence_are_all_survived() -> Result<()> {
-    ScenarioConfig { links: true, ..ScenarioConfig::new("failovers") }.play(|stage| {
+fn cluster_survives_alternating_leader_kills_and_partitions() -> Result<()> {
+    ScenarioConfig { links: true, ..ScenarioConfig::new("failovers") }.play(|scenario| {
         let mut waits = [Vec::new(), Vec::new()];
-        while stage.goes_on() || waits.iter().any(Vec::is_empty) {
-            let leader = stage.leader()?;
+        while scenario.goes_on() || waits.iter().any(Vec::is_empty) {
+            let leader = scenario.leader()?;
             let is_unresponsive = waits[1].len() < waits[0].len();
-            let mut client = stage.cluster.client()?;
+            let mut client = scenario.cluster.client()?;
             client.put("failover", "before")?;
             let struck = Instant::now();
             if is_unresponsive {
-                stage.note(&format!("silence around node {}", leader + 1));
-                stage.mesh().set_around(leader, LinkConditions::cut());
+                scenario.note(&format!("silence around node {}", leader + 1));
+                scenario.mesh().set_around(leader, LinkConditions::cut());
             } else {
-                stage.kill(leader)?;
+                scenario.kill(leader)?;
             }
             client.put("failover", "after")?;
             waits[usize::from(is_unresponsive)].push(struck.elapsed());
-            stage.leader_other_than(leader)?;
-            stage.prove();
+            scenario.leader_other_than(leader)?;
+            scenario.prove();
             if is_unresponsive {
-                stage.mend();
+                scenario.mend();
             } else {
-                stage.start(leader)?;
+                scenario.start(leader)?;
             }
-            stage.wait_until_follows(leader)?;
+            scenario.wait_until_follows(leader)?;
         }
         for (how, mut waits) in ["killed", "silent"].into_iter().zip(waits) {
             waits.sort();

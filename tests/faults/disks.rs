@@ -1,4 +1,4 @@
-//! Disks whose syncs fail or take long.
+//! Makes `fdatasync` fail or stall on running nodes.
 
 use std::time::Instant;
 
@@ -9,63 +9,65 @@ use testkit::setup::eventually;
 use crate::scenario::{Scenario, ScenarioConfig};
 use crate::syscalls::{Injection, can_inject};
 
-fn inject(stage: &Scenario, node: usize, fault: &str) -> Result<Injection> {
-    stage.note(&format!("fdatasync of node {}: {fault}", node + 1));
-    let report = stage.cluster.directory().join(format!("syncs-{}", node + 1));
-    Injection::attach(stage.cluster.pid(node)?, fault, &report)?.context("attached before, and cannot now")
+fn inject(scenario: &Scenario, node: usize, fault: &str) -> Result<Injection> {
+    scenario.note(&format!("fdatasync of node {}: {fault}", node + 1));
+    let report = scenario.cluster.directory().join(format!("syncs-{}", node + 1));
+    Injection::attach(scenario.cluster.pid(node)?, fault, &report)?
+        .context("strace cannot attach to the node")
 }
 
-/// Once, on a leader and on a follower in turn. The node must end at once and say why: that the next
-/// sync would succeed proves nothing. Started again it has lost nothing.
+/// Fails one sync, alternately on the leader and on a follower. The node must exit immediately and log why,
+/// because a later successful sync would not prove that the data is on disk. After a restart it must have
+/// lost nothing.
 #[test]
-fn node_whose_sync_fails_ends_and_comes_back_with_all_it_promised() -> Result<()> {
+fn node_exits_on_a_failed_sync_and_loses_no_write() -> Result<()> {
     if !can_inject()? {
         return Ok(());
     }
-    ScenarioConfig::new("sync-fails").play(|stage| {
+    ScenarioConfig::new("sync-fails").play(|scenario| {
         for turn in 0.. {
-            if turn >= 2 && !stage.goes_on() {
+            if turn >= 2 && !scenario.goes_on() {
                 break;
             }
-            let victim = if turn % 2 == 0 { stage.leader()? } else { stage.follower()? };
+            let victim = if turn % 2 == 0 { scenario.leader()? } else { scenario.follower()? };
             let since = Instant::now();
-            // The second is what a file system says that went over to reading alone.
+            // A file system returns EROFS after the kernel has remounted it read-only.
             let (error, words) =
                 if turn % 2 == 0 { ("EIO", "error 5") } else { ("EROFS", "mount it for writing") };
-            let injection = inject(stage, victim, &format!("error={error}:when=1"))?;
-            let status = stage.cluster.wait_for_exit(victim)?;
+            let injection = inject(scenario, victim, &format!("error={error}:when=1"))?;
+            let status = scenario.cluster.wait_for_exit(victim)?;
             ensure!(status.code() == Some(1), "node {} ended with {status}", victim + 1);
-            // Each thread may meet it once.
+            // The fault is injected once per thread, so the count may exceed 1.
             eventually("a sync that failed", || (injection.injected() >= 1).then_some(()))?;
-            stage
+            scenario
                 .cluster
                 .wait_for_line(victim, since, |line| line.contains("cannot sync") && line.contains(words))?;
-            stage.prove();
-            stage.load.wait_for(20)?;
-            stage.start(victim)?;
-            stage.load.wait_for(10)?;
+            scenario.prove();
+            scenario.load.wait_for(20)?;
+            scenario.start(victim)?;
+            scenario.load.wait_for(10)?;
         }
         Ok(())
     })
 }
 
-/// Each sync takes longer than an election timeout, or nearly as long. Whoever leads then, there is
-/// one history.
+/// Each sync takes about as long as an election timeout, or longer. The history must stay linearizable even
+/// if the leader changes.
 #[test]
-fn leader_whose_syncs_take_long_splits_nothing() -> Result<()> {
+fn slow_syncs_on_the_leader_keep_the_history_linearizable() -> Result<()> {
     if !can_inject()? {
         return Ok(());
     }
-    ScenarioConfig::new("sync-slow").play(|stage| {
-        while stage.goes_on() {
-            let leader = stage.leader()?;
-            let milliseconds = stage.rng.random_range(50..600);
-            let injection = inject(stage, leader, &format!("delay_exit={}", milliseconds * 1000))?;
+    ScenarioConfig::new("sync-slow").play(|scenario| {
+        while scenario.goes_on() {
+            let leader = scenario.leader()?;
+            let milliseconds = scenario.rng.random_range(50..600);
+            let injection = inject(scenario, leader, &format!("delay_exit={}", milliseconds * 1000))?;
             eventually("a slow sync", || (injection.injected() > 0).then_some(()))?;
-            stage.pause(300..1200);
+            scenario.pause(300..1200);
             drop(injection);
-            stage.prove();
-            stage.load.wait_for(20)?;
+            scenario.prove();
+            scenario.load.wait_for(20)?;
         }
         Ok(())
     })

@@ -1,4 +1,4 @@
-//! A cluster begins to encrypt what it says, and ends it again, node by node and under load.
+//! Turns TLS on and then off again under load, with rolling restarts.
 
 use std::mem;
 use std::time::Instant;
@@ -12,31 +12,31 @@ use crate::deaths::leave;
 use crate::load::{Load, REST};
 use crate::scenario::{Scenario, ScenarioConfig};
 
-/// Restarts every node with these options, one after the other, while clients ask.
-fn restart_all(stage: &mut Scenario, options: impl Fn(usize) -> Vec<String>) -> Result<()> {
-    for node in stage.shuffled() {
-        leave(stage, node)?;
+/// Restarts the nodes one at a time under load, each with the extra options that `options` returns.
+fn restart_all(scenario: &mut Scenario, options: impl Fn(usize) -> Vec<String>) -> Result<()> {
+    for node in scenario.shuffled() {
+        leave(scenario, node)?;
         let options = options(node);
-        stage.note(&format!("start of node {} with {options:?}", node + 1));
-        let mut command = stage.cluster.command(node);
+        scenario.note(&format!("start of node {} with {options:?}", node + 1));
+        let mut command = scenario.cluster.command(node);
         command.args(&options);
         let since = Instant::now();
-        stage.cluster.start_as(node, command)?;
-        stage.cluster.wait_for_line(node, since, |line| {
+        scenario.cluster.start_as(node, command)?;
+        scenario.cluster.wait_for_line(node, since, |line| {
             line.contains("new leader") || line.contains("elected leader")
         })?;
-        stage.load.wait_for(20)?;
+        scenario.load.wait_for(20)?;
     }
     Ok(())
 }
 
-/// Other clients take over, with this certificate or without any.
-fn change_clients(stage: &mut Scenario, tls: Option<Credential>) -> Result<()> {
-    let mut next = Load::beside(&stage.load);
+/// Replaces the clients with new ones that use the certificate `tls`, or plain TCP if it is `None`.
+fn change_clients(scenario: &mut Scenario, tls: Option<Credential>) -> Result<()> {
+    let mut next = Load::beside(&scenario.load);
     next.tls = tls;
     next.add_clients(6, REST);
     next.wait_for(20)?;
-    mem::replace(&mut stage.load, next).stop();
+    mem::replace(&mut scenario.load, next).stop();
     Ok(())
 }
 
@@ -48,13 +48,13 @@ fn move_to_tls_and_back_under_load_fails_no_request_and_loses_nothing() -> Resul
         vec!["--tls".to_owned(), files.join(format!("node-{}.pem", node + 1)).display().to_string()]
     };
     let both = |node: usize| [secured(node), vec!["--insecure".to_owned()]].concat();
-    ScenarioConfig { all_respond: true, ..ScenarioConfig::new("to-tls-and-back") }.play(|stage| {
-        restart_all(stage, both)?;
-        change_clients(stage, Some(Credential::read(&files.join("admin.pem"))?))?;
-        restart_all(stage, secured)?;
-        ensure!(stage.cluster.status(0).is_err(), "it still takes plain text");
-        restart_all(stage, both)?;
-        change_clients(stage, None)?;
-        restart_all(stage, |_| Vec::new())
+    ScenarioConfig { all_respond: true, ..ScenarioConfig::new("to-tls-and-back") }.play(|scenario| {
+        restart_all(scenario, both)?;
+        change_clients(scenario, Some(Credential::read(&files.join("admin.pem"))?))?;
+        restart_all(scenario, secured)?;
+        ensure!(scenario.cluster.status(0).is_err(), "it still takes plain text");
+        restart_all(scenario, both)?;
+        change_clients(scenario, None)?;
+        restart_all(scenario, |_| Vec::new())
     })
 }

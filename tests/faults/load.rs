@@ -1,4 +1,4 @@
-//! Clients that read and write all the time, on few keys, and record what they are told.
+//! Clients that continuously read and write a few keys, and record every result in the history.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -21,25 +21,25 @@ use testkit::setup::eventually;
 
 use crate::record::Recorder;
 
-/// Keys that are in use at one time.
+/// The number of keys in use at any time.
 const KEYS: u64 = 4;
-/// Calls after which all clients move on to fresh keys: a search for an order stays short.
+/// After this many calls the clients move to new keys, which keeps the linearizability search short.
 const CALLS_PER_GENERATION: u64 = KEYS * 150;
-/// How long a call of most clients may take.
+/// The timeout of most clients.
 const PATIENT: Duration = Duration::from_secs(5);
-/// The same for every third: so short that many of its outcomes remain unknown.
+/// The timeout of every third client. It is short enough that many outcomes are unknown.
 const IMPATIENT: Duration = Duration::from_millis(60);
-/// The numbers of those who read everything at the end.
+/// The first id of the clients that read all keys at the end of a run.
 const RECORD_KEEPERS: u64 = 1000;
-/// Pause between two calls of a client, in general.
+/// The default pause between two calls of a client.
 pub(crate) const REST: Duration = Duration::from_millis(4);
 
-/// Whether a client waits through a fail-over.
+/// Returns whether the client's timeout is long enough to outlast a failover.
 pub(crate) fn is_patient(client: u64) -> bool {
     deadline_of(client) > IMPATIENT
 }
 
-/// How long a call of this client may take.
+/// Returns the timeout of each call of `client`.
 pub(crate) fn deadline_of(client: u64) -> Duration {
     match client {
         RECORD_KEEPERS.. => TIMEOUT,
@@ -48,7 +48,7 @@ pub(crate) fn deadline_of(client: u64) -> Duration {
     }
 }
 
-/// What all clients of a run share.
+/// The state shared by all clients of a run.
 pub(crate) struct Shared {
     pub(crate) recorder: Recorder,
     clients: AtomicU64,
@@ -56,11 +56,11 @@ pub(crate) struct Shared {
     acknowledged: AtomicU64,
 }
 
-/// The clients. Dropping it tells them to end.
+/// A group of client threads. Dropping it signals them to stop.
 pub(crate) struct Load {
     pub(crate) shared: Arc<Shared>,
     endpoints: Vec<String>,
-    /// What its clients show, where nodes speak TLS.
+    /// The certificate for new clients, if the nodes use TLS.
     pub(crate) tls: Option<Credential>,
     seed: u64,
     stop: Arc<AtomicBool>,
@@ -74,14 +74,14 @@ impl Load {
         Self { shared, endpoints, tls: None, seed, stop: Arc::default(), clients: Vec::new() }
     }
 
-    /// More clients of the same cluster and for the same record, which stop by themselves.
+    /// Returns an empty group that shares the cluster and history of `other`, but is stopped separately.
     pub(crate) fn beside(other: &Load) -> Self {
         let (shared, endpoints) = (Arc::clone(&other.shared), other.endpoints.clone());
         Self { shared, endpoints, tls: None, seed: other.seed, stop: Arc::default(), clients: Vec::new() }
     }
 
-    /// Adds so many clients, each of which reads from a node of its own, if it can. Every other one
-    /// names its writes itself, and sends some of them again.
+    /// Starts `count` clients, rotating the node that each one prefers. Every second client uses a named
+    /// session and retries some of its writes.
     pub(crate) fn add_clients(&mut self, count: usize, rest: Duration) {
         for _ in 0..count {
             let number = self.shared.clients.fetch_add(1, Ordering::Relaxed);
@@ -95,20 +95,20 @@ impl Load {
                 let mut caller = Caller::new(shared, client, number, seed);
                 while !stop.load(Ordering::SeqCst) {
                     caller.call_once();
-                    thread::sleep(rest); // a client that never rests is another scenario
+                    thread::sleep(rest); // `overload.rs` tests clients that never pause
                 }
             }));
         }
     }
 
-    /// Waits until so many more calls were answered.
+    /// Waits until `more` further calls have succeeded.
     pub(crate) fn wait_for(&self, more: u64) -> Result<()> {
         let acknowledged = || self.shared.acknowledged.load(Ordering::SeqCst);
         let goal = acknowledged() + more;
         eventually(&format!("{goal} answers"), || (acknowledged() >= goal).then_some(()))
     }
 
-    /// Tells the clients to stop, and waits until the last call of each has ended.
+    /// Stops the clients, and waits for their last calls to return.
     pub(crate) fn stop(&mut self) {
         self.stop.store(true, Ordering::SeqCst);
         for client in self.clients.drain(..) {
@@ -123,7 +123,7 @@ impl Drop for Load {
     }
 }
 
-/// A write under a name.
+/// A write in a named session, kept so that it can be retried.
 #[derive(Clone)]
 struct Named {
     sequence: u64,
@@ -132,7 +132,7 @@ struct Named {
     is_answered: bool,
 }
 
-/// One client.
+/// One client and the state that it uses to choose its next call.
 struct Caller {
     shared: Arc<Shared>,
     number: u64,
@@ -141,12 +141,12 @@ struct Caller {
     is_named: bool,
     last_named: Option<Named>,
     writes: u64,
-    /// A key, and a value that it may have.
+    /// The last key and value that this client saw, used as the expected value of a compare-and-set.
     seen: Option<(String, Option<Rc<str>>)>,
 }
 
 impl Caller {
-    /// One that names its own writes if its number is even.
+    /// Creates a caller, which uses a named session if `number` is even.
     fn new(shared: Arc<Shared>, client: Client, number: u64, seed: u64) -> Self {
         let rng = StdRng::seed_from_u64((seed << 16) | number);
         let is_named = number.is_multiple_of(2);
@@ -155,7 +155,7 @@ impl Caller {
 
     fn call_once(&mut self) {
         let generation = self.shared.calls.fetch_add(1, Ordering::Relaxed) / CALLS_PER_GENERATION;
-        // A write whose outcome is unknown is asked about again, as a rule; an answered one at times.
+        // Usually retry a write whose outcome is unknown, and occasionally retry one that has completed.
         if let Some(last) = self.last_named.clone()
             && self.rng.random_bool(if last.is_answered { 0.05 } else { 0.8 })
         {
@@ -177,7 +177,7 @@ impl Caller {
         self.write(key, Input::Put(value), None);
     }
 
-    /// A value that nobody else writes.
+    /// Returns a value that is unique across all clients.
     fn new_value(&mut self) -> Rc<str> {
         self.writes += 1;
         format!("{}.{}", self.number, self.writes).into()
@@ -281,7 +281,7 @@ fn output_of(outcome: &Outcome) -> Output {
     }
 }
 
-/// Reads these keys from one node for the record, at the end of a run.
+/// Reads `keys` from `node` at the end of a run, and adds the reads to the history.
 pub(crate) fn read_for_the_record(load: &Load, node: usize, keys: &[String]) -> Result<()> {
     let number = RECORD_KEEPERS + node as u64;
     let options = Options::new([load.endpoints[node].clone()]).with_timeout(deadline_of(number));

@@ -1,19 +1,22 @@
-//! Faults on real processes, under load, with every answer recorded and judged.
+//! Injects faults into real processes under load, and checks the recorded history.
 //!
-//! A scenario starts a cluster and clients that read and write on every node, and does to it what
-//! its name says, by a schedule drawn from a seed. Each call and its outcome is a line of a history,
-//! which the checkers of the simulator judge at the end: each key has a linear order, revisions tell
-//! one story, a write that was sent again was applied once, what was acknowledged is still there,
-//! every call ended within its deadline, all nodes hold the same, none panicked. A run with few
-//! answers, or whose faults cannot be shown to have happened, fails.
+//! Each scenario starts a cluster, runs clients that read and write on every node, and injects faults on a
+//! schedule derived from a seed. Every call and its outcome is recorded. At the end, the run must pass these
+//! checks:
 //!
-//! | variable | meaning | without it |
+//! - Each key's history is linearizable, and revisions are consistent.
+//! - Retried writes were applied once, and no acknowledged write is lost.
+//! - Every call returned by its deadline.
+//! - All nodes have the same data, and none panicked.
+//! - Enough calls succeeded, and at least one fault had a visible effect.
+//!
+//! | variable | meaning | default |
 //! |---|---|---|
-//! | `FAULT_SECONDS` | how long each scenario goes on | 3 |
-//! | `FAULT_SEED` | draws the schedule | 1 |
+//! | `FAULT_SECONDS` | duration of each scenario | 3 |
+//! | `FAULT_SEED` | seed of the fault schedule | 1 |
 //!
-//! A scenario that fails keeps its directory, with the history and the logs of all nodes, and says
-//! where. How soon things happen decides nothing here; it is printed.
+//! A failed scenario keeps its directory, with the history and all node logs, and prints the path. Failover
+//! times are printed but not checked.
 
 mod changes;
 mod deaths;

@@ -1,8 +1,7 @@
-//! Nodes on machines of their own, as far as their networks go: real cables that can be pulled out.
+//! Runs each node in its own network namespace, and drops its packets at a virtual switch.
 //!
-//! A proxy's cable, cut, still has two kernels that acknowledge all that reaches them. Here nothing is
-//! acknowledged, so it shows what TCP does by itself. It takes the right to make network namespaces;
-//! where that is missing the tests say that they are skipped.
+//! When a proxy cuts a link, the kernel still acknowledges TCP segments. Here nothing is acknowledged, so the
+//! test covers TCP's retransmission behaviour. It is skipped if network namespaces cannot be created.
 
 use std::process::{Command, Output};
 use std::thread;
@@ -15,14 +14,14 @@ use testkit::skip;
 
 const PORT: &str = "9000";
 
-/// A switch, and a machine at each of its ports. Dropping it takes all away.
+/// A virtual switch with one network namespace ("machine") per node. Dropping it deletes the namespaces.
 struct NetworkLab {
     name: String,
     nodes: usize,
 }
 
 impl NetworkLab {
-    /// So many machines; none where this process may not make them.
+    /// Creates the switch and `nodes` machines. Returns `None` if that is not permitted.
     fn build(nodes: usize) -> Option<Self> {
         let lab = Self { name: format!("kvstore-{}", std::process::id()), nodes };
         let switch = lab.switch();
@@ -57,19 +56,19 @@ impl NetworkLab {
         ip(&format!("-n {} link set port{node} master bridge", self.switch()))
     }
 
-    /// The switch no longer passes anything on from this machine or to it. The machine is not told.
+    /// Makes the switch drop all packets to and from `node`, without the node's interface going down.
     fn cut(&self, node: usize) -> bool {
         ip(&format!("-n {} link set port{node} nomaster", self.switch()))
     }
 
-    /// A program on a machine.
+    /// Returns a command that runs `program` in the namespace of `node`.
     fn command(&self, node: usize, program: &str) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.machine(node), program]);
         command
     }
 
-    /// `kv_client` on a node's machine, asking that node.
+    /// Runs `kv_client` against `node`, inside that node's namespace.
     fn ask(&self, node: usize, words: &str) -> Result<Output> {
         let mut command = self.command(node, env!("CARGO_BIN_EXE_kv_client"));
         command.args(["--host", &address(node), "--port", PORT]).args(words.split(' '));
@@ -79,7 +78,7 @@ impl NetworkLab {
 
 impl Drop for NetworkLab {
     fn drop(&mut self) {
-        // What was not made cannot be taken away, which is as good.
+        // Ignore errors: some namespaces may never have been created.
         (0..self.nodes).for_each(|node| _ = ip(&format!("netns delete {}", self.machine(node))));
         ip(&format!("netns delete {}", self.switch()));
     }
@@ -93,7 +92,7 @@ fn ip(words: &str) -> bool {
     Command::new("ip").args(words.split(' ')).output().is_ok_and(|output| output.status.success())
 }
 
-/// Three nodes, each on its machine, which tell of their links.
+/// Starts one node per namespace with debug logging, and waits until each accepts a write.
 fn bootstrapped(lab: &NetworkLab) -> Result<Cluster> {
     let mut cluster = Cluster::new(program(), lab.nodes, list_of_others)?;
     for node in 0..lab.nodes {
@@ -117,10 +116,11 @@ fn bootstrapped(lab: &NetworkLab) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// TCP waits twice as long after each attempt: after seven seconds the next one would come when twelve are
-/// over. So a link without an acknowledgement is closed after two seconds, and redialled until that works.
+/// TCP doubles its retransmission delay, so after a cut of seven seconds it would not retry until about
+/// second twelve. Nodes therefore close a link after two seconds without an acknowledgement, and redial until
+/// they reconnect.
 #[test]
-fn cable_cut_for_seconds_ends_its_links_and_is_found_mended_at_once() -> Result<()> {
+fn packet_loss_closes_links_and_they_reconnect_promptly() -> Result<()> {
     const CUT: Duration = Duration::from_secs(7);
     let Some(lab) = NetworkLab::build(3) else {
         skip("no network namespaces can be made here");
@@ -130,13 +130,13 @@ fn cable_cut_for_seconds_ends_its_links_and_is_found_mended_at_once() -> Result<
     let (leader, follower) = (0, 2);
     let began = Instant::now();
     ensure!(lab.cut(follower), "the cable cannot be cut");
-    let lost = cluster.wait_for_line(leader, began, |line| line.contains("the link to node 3 is lost"))?;
+    let lost = cluster.wait_for_line(leader, began, |line| line.contains("lost the link to node 3"))?;
     let noticed = lost.at.duration_since(began);
     ensure!((1_500..3_500).contains(&noticed.as_millis()), "the link ended after {noticed:?}");
-    cluster.wait_for_line(follower, began, |line| line.contains("the link to node 1 is lost"))?;
+    cluster.wait_for_line(follower, began, |line| line.contains("lost the link to node 1"))?;
     let put = lab.ask(leader, "put key after")?;
     ensure!(put.status.success(), "the other two go on: {put:?}");
-    // How long the cut lasts is what is tried.
+    // Keep the link cut for the full duration.
     thread::sleep(CUT.saturating_sub(began.elapsed()));
     let mended = Instant::now();
     ensure!(lab.plug_in(follower), "the cable cannot be mended");

@@ -1,7 +1,7 @@
-//! The release after this one, for tests of upgrades.
+//! Builds a simulated next release for the upgrade tests.
 //!
-//! Until there are two releases, the next one is this tree with a patch, which brings a level with something new of each kind.
-//! The patch is also the example for whoever adds a true one.
+//! Until a second release exists, the next one is this source tree plus `next_release.patch`. The patch adds
+//! a cluster version with one change of each kind, and also serves as the example for adding a real version.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,7 +10,8 @@ use std::sync::OnceLock;
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-/// Its node program, built once for all tests here: only this package, as what it needs is there.
+/// Returns the path of the next release's `kvstore`, building it on the first call. The build reuses the
+/// compiled dependencies.
 pub(crate) fn next_program() -> Result<PathBuf> {
     static BUILT: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     let built = BUILT.get_or_init(|| build().map_err(|error| format!("{error:#}")));
@@ -26,14 +27,15 @@ fn build() -> Result<PathBuf> {
         fs::remove_dir_all(&tree)?;
     }
     fs::create_dir_all(&tree)?;
-    // With their dates: what has not changed since the last time is not built again.
+    // Preserve modification times, so that Cargo does not rebuild unchanged files.
     let parts = ["Cargo.toml", "Cargo.lock", "src", "benches", "examples", "testkit"];
     run(Command::new("cp").args(["-a", "--"]).args(parts).arg(&tree).current_dir(root))?;
     let patch = root.join("tests/faults/next_release.patch");
     let options =
         ["--strip=1", "--fuzz=0", "--force", "--silent", "--no-backup-if-mismatch", "--reject-file=-"];
     run(Command::new("patch").args(options).current_dir(&tree).stdin(File::open(&patch)?)).context(
-        "next_release.patch does not apply any more: change the tree as it says by hand, and put `git diff -U1` there",
+        "next_release.patch no longer applies; make its changes by hand and replace it with the \
+         output of `git diff -U1`",
     )?;
     let text = fs::read_to_string(&patch)?;
     for file in text.lines().filter_map(|line| line.strip_prefix("+++ b/")) {

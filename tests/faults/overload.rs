@@ -1,4 +1,4 @@
-//! Ten times the load, and then the usual again.
+//! Checks that a cluster recovers after ten times the usual load.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use testkit::setup::{bootstrapped, eventually};
 use crate::load::Load;
 use crate::scenario::ScenarioConfig;
 
-/// Calls of which a typical one is taken.
+/// The number of puts from which the median latency is taken.
 const SAMPLE: usize = 31;
 
 fn typical_call(client: &mut Client) -> Result<Duration> {
@@ -23,30 +23,29 @@ fn typical_call(client: &mut Client) -> Result<Duration> {
     Ok(calls[SAMPLE / 2])
 }
 
-/// A store that has fallen behind must not stay behind: calls come to take as long as before. On a machine
-/// that has got busier meanwhile, with other tests, they take longer for a cluster that nobody loads, too;
-/// five times as long as either is the most.
+/// After the overload, the median latency must return to within five times its earlier value. Other tests may
+/// slow the machine down meanwhile, so the latency of an idle cluster is accepted as the baseline too.
 #[test]
-fn load_ten_times_as_high_is_borne_and_leaves_nothing_behind() -> Result<()> {
-    ScenarioConfig::new("overload").play(|stage| {
+fn latency_recovers_after_ten_times_the_load() -> Result<()> {
+    ScenarioConfig::new("overload").play(|scenario| {
         let calm = bootstrapped(3)?;
-        let (mut client, mut bystander) = (stage.cluster.client()?, calm.client()?);
+        let (mut client, mut bystander) = (scenario.cluster.client()?, calm.client()?);
         let before = typical_call(&mut client)?;
-        stage.note("ten times the clients, without a rest");
-        let mut crowd = Load::beside(&stage.load);
+        scenario.note("ten times the clients, without a rest");
+        let mut crowd = Load::beside(&scenario.load);
         crowd.add_clients(60, Duration::ZERO);
-        while stage.goes_on() {
-            stage.load.wait_for(200)?;
+        while scenario.goes_on() {
+            scenario.load.wait_for(200)?;
         }
         let during = typical_call(&mut client)?;
         crowd.stop();
-        stage.note("the usual load");
+        scenario.note("the usual load");
         let after = eventually("calls as fast as before", || {
             let now = typical_call(&mut bystander).ok()?;
             typical_call(&mut client).ok().filter(|after| *after <= 5 * before.max(now))
         })?;
         println!("a typical put took {before:.1?} before, {during:.1?} during, {after:.1?} after it");
-        stage.prove();
+        scenario.prove();
         Ok(())
     })
 }

@@ -1,4 +1,4 @@
-//! Processes that stand still for a while, with all their connections open.
+//! Pauses nodes with SIGSTOP, which leaves their connections open.
 
 use std::time::Instant;
 
@@ -8,56 +8,56 @@ use testkit::setup::{CALM, stop};
 
 use crate::scenario::{Scenario, ScenarioConfig};
 
-/// From a tenth of the longest default election timeout to five times that.
+/// From a tenth of the default maximum election timeout to five times that timeout.
 const PAUSES_MS: std::ops::Range<u64> = 25..1250;
 
-/// While it stands still others may lead and be written to; what it answers when it goes on is read
-/// by clients that prefer it.
+/// While the leader is paused, a new leader may accept writes. Clients that prefer the old leader then check
+/// that it serves no stale reads after it resumes.
 #[test]
-fn leader_stopped_and_continued_answers_nothing_stale() -> Result<()> {
-    ScenarioConfig::new("leader-stopped").play(|stage| {
-        while stage.goes_on() {
-            let leader = stage.leader()?;
-            pause(stage, leader)?;
-            stage.load.wait_for(10)?;
+fn paused_leader_serves_no_stale_reads() -> Result<()> {
+    ScenarioConfig::new("leader-stopped").play(|scenario| {
+        while scenario.goes_on() {
+            let leader = scenario.leader()?;
+            pause(scenario, leader)?;
+            scenario.load.wait_for(10)?;
         }
         Ok(())
     })
 }
 
 #[test]
-fn follower_stopped_and_continued_answers_nothing_stale() -> Result<()> {
-    ScenarioConfig { nodes: 5, ..ScenarioConfig::new("follower-stopped") }.play(|stage| {
-        while stage.goes_on() {
-            let follower = stage.follower()?;
-            pause(stage, follower)?;
-            stage.load.wait_for(10)?;
+fn paused_follower_serves_no_stale_reads() -> Result<()> {
+    ScenarioConfig { nodes: 5, ..ScenarioConfig::new("follower-stopped") }.play(|scenario| {
+        while scenario.goes_on() {
+            let follower = scenario.follower()?;
+            pause(scenario, follower)?;
+            scenario.load.wait_for(10)?;
         }
         Ok(())
     })
 }
 
-/// Where nodes wait for seconds before they doubt their leader, nobody does because of a follower.
+/// The election timeout is several seconds here, so a shorter pause of a follower must not cause an election.
 #[test]
 fn follower_stopped_for_less_than_a_timeout_causes_no_election() -> Result<()> {
-    ScenarioConfig { options: &CALM, ..ScenarioConfig::new("follower-stopped-calm") }.play(|stage| {
+    ScenarioConfig { options: &CALM, ..ScenarioConfig::new("follower-stopped-calm") }.play(|scenario| {
         let began = Instant::now();
-        while stage.goes_on() {
-            let follower = stage.follower()?;
-            pause(stage, follower)?;
-            stage.load.wait_for(10)?;
+        while scenario.goes_on() {
+            let follower = scenario.follower()?;
+            pause(scenario, follower)?;
+            scenario.load.wait_for(10)?;
         }
-        let elections = stage.cluster.lines_since(began, |line| line.contains("election started"));
+        let elections = scenario.cluster.lines_since(began, |line| line.contains("election started"));
         ensure!(elections.is_empty(), "{elections:?}");
         Ok(())
     })
 }
 
-fn pause(stage: &mut Scenario, node: usize) -> Result<()> {
-    stage.note(&format!("SIGSTOP to node {}", node + 1));
-    stop(&stage.cluster, node)?;
-    stage.prove();
-    stage.pause(PAUSES_MS);
-    stage.note(&format!("SIGCONT to node {}", node + 1));
-    stage.cluster.signal(node, Signal::CONT)
+fn pause(scenario: &mut Scenario, node: usize) -> Result<()> {
+    scenario.note(&format!("SIGSTOP to node {}", node + 1));
+    stop(&scenario.cluster, node)?;
+    scenario.prove();
+    scenario.pause(PAUSES_MS);
+    scenario.note(&format!("SIGCONT to node {}", node + 1));
+    scenario.cluster.signal(node, Signal::CONT)
 }

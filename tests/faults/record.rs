@@ -1,4 +1,4 @@
-//! The history of a run: a line for each call of a client, and for each fault.
+//! Records the history of a run, with one JSON line per client call or fault.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -12,7 +12,7 @@ use kvstore::client::Error;
 use serde_json::{Value as Json, json};
 use testkit::checker::history::Attempt;
 
-/// Writes the history. All stamps are nanoseconds since its beginning, by one monotonic clock.
+/// Writes the history file. Timestamps are nanoseconds since the start of the run, from one monotonic clock.
 pub(crate) struct Recorder {
     began: Instant,
     attempts: AtomicU64,
@@ -26,17 +26,17 @@ impl Recorder {
         Ok(Self { began: Instant::now(), attempts: AtomicU64::new(1), file })
     }
 
-    /// The time now.
+    /// Returns the nanoseconds since the start of the run.
     pub(crate) fn now_ns(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_nanos()).expect("a run is shorter than 500 years")
     }
 
-    /// A number for an attempt that begins.
+    /// Returns a unique id for a new attempt.
     pub(crate) fn next_attempt(&self) -> u64 {
         self.attempts.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// An attempt has ended; how often it was sent, or why it failed, is for people to read.
+    /// Records a finished attempt. `how` holds the number of sends or the error, which the checkers ignore.
     pub(crate) fn attempt(&self, attempt: &Attempt, how: &Result<u32, Error>) {
         let mut line: Json = serde_json::from_str(&attempt.to_string()).expect("an attempt is JSON");
         match how {
@@ -46,12 +46,12 @@ impl Recorder {
         self.write(&line);
     }
 
-    /// Something was done to the cluster.
+    /// Records an injected fault.
     pub(crate) fn fault(&self, what: &str) {
         self.write(&json!({ "at_ns": self.now_ns(), "fault": what }));
     }
 
-    /// Everything so far is in the file.
+    /// Writes all buffered lines to the file.
     pub(crate) fn flush(&self) -> Result<()> {
         Ok(self.file.lock().expect("writing does not panic").flush()?)
     }

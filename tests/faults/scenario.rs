@@ -1,4 +1,4 @@
-//! Where a scenario is played: a cluster, its clients, and what is known of the faults.
+//! The harness for fault scenarios: it starts the cluster and its clients, and runs the final checks.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -22,41 +22,41 @@ use crate::verdict;
 
 const HISTORY: &str = "history.jsonl";
 
-/// What a scenario is played on.
+/// The cluster and load that a scenario runs with.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ScenarioConfig {
-    /// Its name, also that of the directory that a failure leaves.
+    /// The scenario's name, which also names the directory kept after a failure.
     pub(crate) name: &'static str,
     pub(crate) nodes: usize,
     pub(crate) clients: usize,
-    /// Whether the links between nodes lead through cables that can be disturbed.
+    /// Whether nodes connect through proxies that can inject network faults.
     pub(crate) links: bool,
-    /// Whether every call must be answered whose client has time for it.
+    /// Whether every call must succeed, except those of clients with a short timeout.
     pub(crate) all_respond: bool,
-    /// Further options of all nodes.
+    /// Extra command-line options for all nodes.
     pub(crate) options: &'static [&'static str],
 }
 
 impl ScenarioConfig {
-    /// Three nodes that are linked directly, and six clients.
+    /// Returns a configuration with three directly connected nodes and six clients.
     pub(crate) fn new(name: &'static str) -> Self {
         Self { name, nodes: 3, clients: 6, links: false, all_respond: false, options: &[] }
     }
 
-    /// Plays a scenario on it, and judges what came of it.
-    pub(crate) fn play(self, scenario: impl FnOnce(&mut Scenario) -> Result<()>) -> Result<()> {
-        let mut stage = Scenario::new(self)?;
-        let outcome = scenario(&mut stage).and_then(|()| stage.end());
-        outcome.map_err(|error| stage.keep(error))
+    /// Runs `script`, and then checks the history and the nodes.
+    pub(crate) fn play(self, script: impl FnOnce(&mut Scenario) -> Result<()>) -> Result<()> {
+        let mut scenario = Scenario::new(self)?;
+        let outcome = script(&mut scenario).and_then(|()| scenario.end());
+        outcome.map_err(|error| scenario.keep(error))
     }
 }
 
-/// What a scenario is given.
+/// A running cluster under load, into which a test injects faults.
 pub(crate) struct Scenario {
     pub(crate) cluster: Cluster,
     pub(crate) load: Load,
     pub(crate) rng: StdRng,
-    scene: ScenarioConfig,
+    config: ScenarioConfig,
     mesh: Option<Mesh>,
     began: Instant,
     until: Instant,
@@ -70,59 +70,60 @@ fn number_from(variable: &str, otherwise: u64) -> Result<u64> {
 }
 
 impl Scenario {
-    fn new(scene: ScenarioConfig) -> Result<Self> {
+    fn new(config: ScenarioConfig) -> Result<Self> {
         let (seed, seconds) = (number_from("FAULT_SEED", 1)?, number_from("FAULT_SECONDS", 3)?);
         let began = Instant::now();
-        let (mut cluster, mesh) = cluster_of(scene)?;
-        (0..scene.nodes).try_for_each(|node| cluster.start(node))?;
+        let (mut cluster, mesh) = cluster_of(config)?;
+        (0..config.nodes).try_for_each(|node| cluster.start(node))?;
         cluster.wait_until_whole()?;
-        // What is logged of the founding is read before anybody looks for what came after it.
+        // Wait for the bootstrap election's log line, so that a scenario cannot mistake it for a later
+        // election.
         cluster.wait_for(began, |line| line.text.contains("elected leader"))?;
         let recorder = Recorder::create(&cluster.directory().join(HISTORY))?;
-        let endpoints = (0..scene.nodes).map(|node| cluster.endpoint(node)).collect();
+        let endpoints = (0..config.nodes).map(|node| cluster.endpoint(node)).collect();
         let mut load = Load::new(recorder, endpoints, seed);
-        load.add_clients(scene.clients, REST);
+        load.add_clients(config.clients, REST);
         load.wait_for(20)?;
         let until = Instant::now() + Duration::from_secs(seconds);
         let (rng, stalls) = (StdRng::seed_from_u64(seed), Some(StallWatch::start()));
-        Ok(Self { cluster, load, rng, scene, mesh, began, until, stalls, proven: 0 })
+        Ok(Self { cluster, load, rng, config, mesh, began, until, stalls, proven: 0 })
     }
 
     pub(crate) fn nodes(&self) -> usize {
-        self.scene.nodes
+        self.config.nodes
     }
 
-    /// Whether there is time for more.
+    /// Returns whether the scenario has time left.
     pub(crate) fn goes_on(&self) -> bool {
         Instant::now() < self.until
     }
 
-    /// Lets the schedule pause for some time between these milliseconds.
+    /// Sleeps for a random time in the range `milliseconds`.
     pub(crate) fn pause(&mut self, milliseconds: std::ops::Range<u64>) {
         thread::sleep(Duration::from_millis(self.rng.random_range(milliseconds)));
     }
 
-    /// A fault is made.
+    /// Records a fault in the history.
     pub(crate) fn note(&self, fault: &str) {
         self.load.shared.recorder.fault(fault);
     }
 
-    /// A fault was seen to have had its effect.
+    /// Counts a fault that had a visible effect. A run without any fails.
     pub(crate) fn prove(&mut self) {
         self.proven += 1;
     }
 
-    /// The place of the node that leads in the latest term.
+    /// Waits for a leader, and returns the index of the one with the highest term.
     pub(crate) fn leader(&self) -> Result<usize> {
         eventually("a leader", || self.leader_now())
     }
 
-    /// Waits until another node than this one leads.
+    /// Waits until a node other than `old` is the leader, and returns its index.
     pub(crate) fn leader_other_than(&self, old: usize) -> Result<usize> {
         eventually("another leader", || self.leader_now().filter(|leader| *leader != old))
     }
 
-    /// Waits until a node follows the one that leads, or leads itself.
+    /// Waits until `node` follows the current leader, or is the leader.
     pub(crate) fn wait_until_follows(&self, node: usize) -> Result<()> {
         eventually("a node that follows", || {
             let leader = self.leader_now()?;
@@ -132,47 +133,47 @@ impl Scenario {
     }
 
     fn leader_now(&self) -> Option<usize> {
-        // Who is dead would be asked until the patience of the one who asks is over.
+        // Skip dead nodes, because a status request to one would wait for its full timeout.
         let running = (0..self.nodes()).filter(|node| self.cluster.pid(*node).is_ok());
         let views = running.filter_map(|node| Some((node, self.cluster.status(node).ok()?)));
         let leaders = views.filter(|(_, view)| view.role == RoleName::Leader);
         leaders.max_by_key(|(_, view)| view.term).map(|(node, _)| node)
     }
 
-    /// The longest time between these that the machine stood still.
+    /// Returns the longest machine stall between `since` and `until`.
     pub(crate) fn longest_stall(&mut self, since: Instant, until: Instant) -> Duration {
         self.stalls.as_mut().map_or(Duration::ZERO, |stalls| stalls.longest(since, until))
     }
 
-    /// A node that does not lead.
+    /// Returns the index of a random node other than the leader.
     pub(crate) fn follower(&mut self) -> Result<usize> {
         let leader = self.leader()?;
         Ok((leader + self.rng.random_range(1..self.nodes())) % self.nodes())
     }
 
-    /// All nodes, in any order.
+    /// Returns all node indexes in random order.
     pub(crate) fn shuffled(&mut self) -> Vec<usize> {
         let mut nodes: Vec<usize> = (0..self.nodes()).collect();
         nodes.shuffle(&mut self.rng);
         nodes
     }
 
-    /// The term that a node is in.
+    /// Returns the current term of `node`.
     pub(crate) fn term(&self, node: usize) -> Result<u64> {
         Ok(self.cluster.status(node)?.term.0)
     }
 
-    /// The cables.
+    /// Returns the proxies between the nodes. Panics unless the scenario has `links` set.
     pub(crate) fn mesh(&self) -> &Mesh {
-        self.mesh.as_ref().expect("the scene has cables")
+        self.mesh.as_ref().expect("the scenario must set `links`")
     }
 
-    /// All cables as they should be.
+    /// Removes all network faults.
     pub(crate) fn mend(&self) {
         (0..self.nodes()).for_each(|node| self.mesh().set_around(node, LinkConditions::default()));
     }
 
-    /// Kills a node, and waits until it is gone.
+    /// Kills a node and waits for it to exit.
     pub(crate) fn kill(&mut self, node: usize) -> Result<()> {
         self.note(&format!("SIGKILL to node {}", node + 1));
         self.cluster.signal(node, Signal::KILL)?;
@@ -180,13 +181,13 @@ impl Scenario {
         Ok(())
     }
 
-    /// Starts a node again.
+    /// Restarts a node.
     pub(crate) fn start(&mut self, node: usize) -> Result<()> {
         self.note(&format!("start of node {}", node + 1));
         self.cluster.start(node)
     }
 
-    /// Ends all faults and the load, and judges.
+    /// Removes all faults, stops the load and runs the final checks.
     fn end(&mut self) -> Result<()> {
         if self.mesh.is_some() {
             self.mend();
@@ -208,19 +209,19 @@ impl Scenario {
         let stalled = self.stalls.take().map_or(Duration::ZERO, StallWatch::stop);
         let attempts = verdict::read(&path)?;
         let summary = verdict::judge(&attempts, stalled)?;
-        let unanswered = verdict::unanswered(&attempts).filter(|_| self.scene.all_respond);
+        let unanswered = verdict::unanswered(&attempts).filter(|_| self.config.all_respond);
         ensure!(unanswered.is_none(), "not answered: {unanswered:?}");
         self.check_logs()?;
-        ensure!(self.proven > 0, "no fault was seen to have happened");
+        ensure!(self.proven > 0, "no fault had a visible effect");
         println!(
             "{}: {} faults seen; {summary}; the machine stood still for {stalled:?}",
-            self.scene.name, self.proven
+            self.config.name, self.proven
         );
         Ok(())
     }
 
-    /// Every node has the same rows; and each key is read from each node for the record, so that what
-    /// was acknowledged and is gone is a violation.
+    /// Checks that all nodes have the same data. Also records a read of each key on each node, so that the
+    /// checker detects any lost write.
     fn check_all_nodes_alike(&self, keys: &[String]) -> Result<()> {
         let mut all = Vec::new();
         for node in 0..self.nodes() {
@@ -240,15 +241,15 @@ impl Scenario {
         Ok(())
     }
 
-    /// Keeps the directory of a run that failed, with the logs, and says where.
+    /// Keeps the directory and logs of a failed run, and adds their path to `error`.
     fn keep(&mut self, error: Error) -> Error {
         match self.keep_directory() {
             Ok(kept) => error.context(format!(
                 "scenario {}; all of it is kept in {}",
-                self.scene.name,
+                self.config.name,
                 kept.display()
             )),
-            Err(why) => error.context(format!("scenario {}; nothing could be kept: {why}", self.scene.name)),
+            Err(why) => error.context(format!("scenario {}; nothing could be kept: {why}", self.config.name)),
         }
     }
 
@@ -262,24 +263,24 @@ impl Scenario {
             std::io::Write::write_fmt(&mut file, format_args!("{at:.6} {}\n", line.text))?;
         }
         for node in 0..self.nodes() {
-            // A node that does not run any more is as good.
+            // Ignore the error if the node has already exited.
             let _ = self.cluster.signal(node, Signal::KILL);
         }
         let directory = self.cluster.directory();
         let parent = directory.parent().ok_or_else(|| anyhow!("no directory above"))?;
-        let kept = parent.join(format!("kvstore-fault-{}-{}", self.scene.name, std::process::id()));
+        let kept = parent.join(format!("kvstore-fault-{}-{}", self.config.name, std::process::id()));
         fs::rename(directory, &kept)?;
         Ok(kept)
     }
 }
 
-fn cluster_of(scene: ScenarioConfig) -> Result<(Cluster, Option<Mesh>)> {
-    if !scene.links {
-        return Ok((prepared_with(scene.nodes, scene.options)?, None));
+fn cluster_of(config: ScenarioConfig) -> Result<(Cluster, Option<Mesh>)> {
+    if !config.links {
+        return Ok((prepared_with(config.nodes, config.options)?, None));
     }
-    let mesh = Mesh::new(scene.nodes)?;
+    let mesh = Mesh::new(config.nodes)?;
     let cluster =
-        Cluster::new(program(), scene.nodes, |node, _| with_options(mesh.options(node), scene.options))?;
+        Cluster::new(program(), config.nodes, |node, _| with_options(mesh.options(node), config.options))?;
     mesh.connect(|node| cluster.endpoint(node))?;
     Ok((cluster, Some(mesh)))
 }

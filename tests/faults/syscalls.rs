@@ -1,4 +1,4 @@
-//! System calls of a running node that fail or take long, by `strace` where it is there.
+//! Uses `strace` to make the system calls of a running node fail or stall.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -9,15 +9,15 @@ use anyhow::{Context, Result};
 use rustix::process::Pid;
 use testkit::{is_installed, skip};
 
-/// What becomes of each `fdatasync` of a process while this lives.
+/// A fault that affects the `fdatasync` calls of a process until this value is dropped.
 pub(crate) struct Injection {
     tracer: Child,
     report: PathBuf,
 }
 
 impl Injection {
-    /// Attaches to a process, and waits until every `fdatasync` of it meets this fault, in the words
-    /// of `strace --inject`. `None` where that cannot be done.
+    /// Attaches to `pid` and injects `fault`, given in the syntax of `strace --inject`. Returns `None` if
+    /// `strace` cannot attach.
     pub(crate) fn attach(pid: Pid, fault: &str, report: &Path) -> Result<Option<Self>> {
         let tracer = Command::new("strace")
             .args(["-f", "-p", &pid.as_raw_nonzero().to_string(), "-o"])
@@ -29,28 +29,28 @@ impl Injection {
         let Ok(tracer) = tracer else { return Ok(None) };
         let mut injection = Self { tracer, report: report.to_owned() };
         let stderr = injection.tracer.stderr.take().context("a tracer without stderr")?;
-        // It says so once it is attached, or why it cannot be.
+        // The first line from `strace` says whether it has attached.
         let first = BufReader::new(stderr).lines().next().transpose()?.unwrap_or_default();
         Ok(first.contains("attached").then_some(injection))
     }
 
-    /// How many calls have met the fault so far.
+    /// Returns how many calls have been affected so far.
     pub(crate) fn injected(&self) -> usize {
         let report = fs::read_to_string(&self.report).unwrap_or_default();
         report.lines().filter(|line| line.contains("(INJECTED)") || line.contains("(DELAYED)")).count()
     }
 }
 
-/// The process goes on without the fault.
+/// Detaches, so that the process continues without the fault.
 impl Drop for Injection {
     fn drop(&mut self) {
-        // It ends by itself when its process does, which is as good.
+        // Ignore errors: `strace` has already exited if the traced process has.
         let _ = self.tracer.kill();
         let _ = self.tracer.wait();
     }
 }
 
-/// Whether system calls can be made to fail here; if not, says so past the capture of test output.
+/// Returns whether faults can be injected on this machine. If not, reports the test as skipped.
 pub(crate) fn can_inject() -> Result<bool> {
     if !is_installed("strace") {
         return Ok(false);

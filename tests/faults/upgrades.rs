@@ -1,4 +1,4 @@
-//! A new release follows the old one node by node, under load.
+//! Tests rolling upgrades to the next release under load.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -16,10 +16,10 @@ use crate::deaths::leave;
 use crate::next_release::next_program;
 use crate::scenario::{Scenario, ScenarioConfig};
 
-/// Long enough to look at a cluster before it goes on to the next level.
+/// Delays the automatic upgrade of the cluster version long enough to inspect the cluster first.
 const OPTIONS: [&str; 2] = ["--upgrade-after-secs", "2"];
 
-/// The start line of a node with another program.
+/// Returns the command that starts `node` with the binary `program`.
 fn command_of(cluster: &Cluster, node: usize, program: &Path) -> Command {
     let local = cluster.command(node);
     let mut command = Command::new(program);
@@ -27,18 +27,19 @@ fn command_of(cluster: &Cluster, node: usize, program: &Path) -> Command {
     command
 }
 
-/// As an operator does it: SIGTERM, another program, and wait until it has caught up.
-fn change_program(stage: &mut Scenario, node: usize, program: &Path) -> Result<()> {
-    leave(stage, node)?;
-    stage.note(&format!("start of node {} as {}", node + 1, program.display()));
-    stage.cluster.start_as(node, command_of(&stage.cluster, node, program))?;
-    let committed = stage.cluster.status(stage.leader()?)?.commit;
+/// Switches a node to `program` as an operator would: sends SIGTERM, restarts it, and waits until it has
+/// caught up.
+fn change_program(scenario: &mut Scenario, node: usize, program: &Path) -> Result<()> {
+    leave(scenario, node)?;
+    scenario.note(&format!("start of node {} as {}", node + 1, program.display()));
+    scenario.cluster.start_as(node, command_of(&scenario.cluster, node, program))?;
+    let committed = scenario.cluster.status(scenario.leader()?)?.commit;
     eventually("a node that has caught up", || {
-        (stage.cluster.status(node).ok()?.applied >= committed).then_some(())
+        (scenario.cluster.status(node).ok()?.applied >= committed).then_some(())
     })
 }
 
-/// What the last line of `member list` says of the level, once it says this.
+/// Waits until the output of `member list` contains `said`, a text about the cluster version.
 fn wait_for_cluster_version(cluster: &Cluster, said: &str) -> Result<()> {
     eventually(said, || {
         kv(cluster, 0, "member list").ok().filter(|list| list.text().contains(said)).map(drop)
@@ -50,35 +51,39 @@ fn upgrade_in_every_order_under_load_and_failovers_fails_no_request() -> Result<
     let next = next_program()?;
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
         ScenarioConfig { options: &OPTIONS, all_respond: true, ..ScenarioConfig::new("upgrade") }.play(
-            |stage| {
+            |scenario| {
                 let [first, second, last] = order;
-                wait_for_cluster_version(&stage.cluster, "Cluster level 0.1\n")?;
-                change_program(stage, first, &next)?;
-                wait_for_cluster_version(&stage.cluster, "for 0.2, install kvstore 0.2 or later on nodes")?;
-                // What the new program writes until the level is raised, the old one reads.
-                ensure!(kv(&stage.cluster, first, "snapshot")?.status == 0);
-                change_program(stage, first, &program())?;
-                change_program(stage, first, &next)?;
-                change_program(stage, second, &next)?;
-                let leader = stage.leader()?;
-                stage.kill(leader)?;
-                stage.leader_other_than(leader)?;
-                stage.load.wait_for(20)?;
+                wait_for_cluster_version(&scenario.cluster, "Cluster version 0.1\n")?;
+                change_program(scenario, first, &next)?;
+                wait_for_cluster_version(
+                    &scenario.cluster,
+                    "to upgrade to 0.2, install kvstore 0.2 or later on nodes",
+                )?;
+                // Until the cluster version is raised, the old release can read everything that the new one
+                // writes.
+                ensure!(kv(&scenario.cluster, first, "snapshot")?.status == 0);
+                change_program(scenario, first, &program())?;
+                change_program(scenario, first, &next)?;
+                change_program(scenario, second, &next)?;
+                let leader = scenario.leader()?;
+                scenario.kill(leader)?;
+                scenario.leader_other_than(leader)?;
+                scenario.load.wait_for(20)?;
                 let again = if leader == last { program() } else { next.clone() };
-                stage.cluster.start_as(leader, command_of(&stage.cluster, leader, &again))?;
-                change_program(stage, last, &next)?;
-                wait_for_cluster_version(&stage.cluster, "Cluster level 0.2\n")?;
-                stage.load.wait_for(50)?;
-                let leader = stage.leader()?;
-                change_program(stage, leader, &next)?;
-                stage.load.wait_for(50)
+                scenario.cluster.start_as(leader, command_of(&scenario.cluster, leader, &again))?;
+                change_program(scenario, last, &next)?;
+                wait_for_cluster_version(&scenario.cluster, "Cluster version 0.2\n")?;
+                scenario.load.wait_for(50)?;
+                let leader = scenario.leader()?;
+                change_program(scenario, leader, &next)?;
+                scenario.load.wait_for(50)
             },
         )?;
     }
     Ok(())
 }
 
-/// A cluster of nodes with these programs.
+/// Bootstraps a cluster whose three nodes run the given binaries.
 fn bootstrapped_by(programs: [&Path; 3]) -> Result<Cluster> {
     let mut cluster = prepared_with(3, &OPTIONS)?;
     for (node, program) in programs.into_iter().enumerate() {
@@ -95,23 +100,23 @@ fn end(cluster: &mut Cluster, node: usize) -> Result<()> {
 }
 
 const TOO_OLD: &str =
-    "the cluster is at level 0.2, and the program supports 0.1 at most: install kvstore 0.2 or later";
+    "the cluster version is 0.2, but this build supports at most 0.1: install kvstore 0.2 or later";
 
 #[test]
 fn program_that_is_too_old_for_its_cluster_changes_nothing_and_names_the_one_to_install() -> Result<()> {
     let next = next_program()?;
     let mut cluster = bootstrapped_by([&next; 3])?;
-    wait_for_cluster_version(&cluster, "Cluster level 0.2\n")?;
+    wait_for_cluster_version(&cluster, "Cluster version 0.2\n")?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
 
-    // By its own log.
+    // First, the old binary detects the newer version in its local log.
     end(&mut cluster, 2)?;
     let before = files_of(&cluster.data(2))?;
     let rejected = run(cluster.command(2), b"")?;
     ensure!(rejected.status == 1 && rejected.stderr.contains(TOO_OLD), "{rejected:?}");
     ensure!(files_of(&cluster.data(2))? == before, "it has changed the directory");
 
-    // By the others, since its new directory knows nothing.
+    // With an empty directory, the old binary learns of the newer version from the other nodes.
     fs::remove_dir_all(cluster.data(2))?;
     ensure!(kv(&cluster, 0, "member replace 3")?.status == 0);
     let since = Instant::now();
@@ -126,7 +131,7 @@ fn program_that_is_too_old_for_its_cluster_changes_nothing_and_names_the_one_to_
     Ok(())
 }
 
-/// What a directory holds, but for the number of the process that has used it last.
+/// Returns the content of each file in `directory`, except the lock file, which holds a pid.
 fn files_of(directory: &Path) -> Result<BTreeMap<OsString, Vec<u8>>> {
     let files = fs::read_dir(directory)?.map(|file| Ok((file?.file_name(), ())));
     let mut files = files.collect::<Result<BTreeMap<OsString, ()>>>()?;
@@ -134,7 +139,8 @@ fn files_of(directory: &Path) -> Result<BTreeMap<OsString, Vec<u8>>> {
     files.into_keys().map(|name| Ok((name.clone(), fs::read(directory.join(name))?))).collect()
 }
 
-/// What a name is told of a value that it did not expect is kept, and less of it from level 0.2 on.
+/// Makes a compare-and-set fail in a named session. The session caches part of the current value, and caches
+/// less of it from version 0.2 on.
 fn compare_with_a_long_value(cluster: &Cluster, sequence: u64) -> Result<()> {
     let command = format!("--client-id upgrade --seq {sequence} cas long other new");
     let compared = kv(cluster, 0, &command)?;
@@ -143,10 +149,13 @@ fn compare_with_a_long_value(cluster: &Cluster, sequence: u64) -> Result<()> {
 }
 
 #[test]
-fn log_that_is_applied_again_across_the_raise_comes_to_the_same_state() -> Result<()> {
+fn log_replay_across_a_version_upgrade_gives_the_same_state() -> Result<()> {
     let next = next_program()?;
     let mut cluster = bootstrapped_by([&program(), &next, &next])?;
-    wait_for_cluster_version(&cluster, "Cluster level 0.1; for 0.2, install kvstore 0.2 or later on node 1")?;
+    wait_for_cluster_version(
+        &cluster,
+        "Cluster version 0.1; to upgrade to 0.2, install kvstore 0.2 or later on node 1",
+    )?;
     ensure!(kv(&cluster, 0, &format!("put long {}", "x".repeat(2000)))?.status == 0);
     compare_with_a_long_value(&cluster, 1)?;
     for node in 0..3 {
@@ -154,7 +163,7 @@ fn log_that_is_applied_again_across_the_raise_comes_to_the_same_state() -> Resul
         cluster.start_as(node, command_of(&cluster, node, &next))?;
         cluster.wait_until_whole()?;
     }
-    wait_for_cluster_version(&cluster, "Cluster level 0.2\n")?;
+    wait_for_cluster_version(&cluster, "Cluster version 0.2\n")?;
     compare_with_a_long_value(&cluster, 2)?;
     let leader = cluster.wait_until_whole()?;
     let (again, other) = ((leader + 1) % 3, (leader + 2) % 3);

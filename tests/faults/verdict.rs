@@ -1,4 +1,4 @@
-//! What a run is judged by.
+//! The checks that the history of a fault run must pass.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,15 +14,14 @@ use testkit::checker::store_model::Input;
 
 use crate::load::{deadline_of, is_patient};
 
-/// Steps for one key, far more than a key of a run needs. A key that takes more is not decided, and
-/// that is no success.
+/// The limit on search steps per key, far above what a run needs. Reaching it fails the test.
 const STEP_LIMIT: u64 = 2_000_000;
-/// A run with fewer answered reads or writes shows nothing.
+/// A run needs at least this many successful reads, and as many writes, to be meaningful.
 const MIN_RESPONSES: usize = 50;
-/// How far beyond its deadline a call may end on a machine that does not stall.
+/// How far a call may overrun its deadline, not counting machine stalls.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// What the calls of a run came to.
+/// Statistics about the calls of a run.
 #[derive(Default)]
 pub(crate) struct Summary {
     answered: usize,
@@ -40,13 +39,13 @@ impl fmt::Display for Summary {
     }
 }
 
-/// The attempts of a history in a file.
+/// Parses the attempts in a history file.
 pub(crate) fn read(path: &Path) -> Result<Vec<Attempt>> {
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     parse_attempts(&text).map_err(|malformed| anyhow::anyhow!("{}: {malformed}", path.display()))
 }
 
-/// Judges a history. The machine stood still for `stalled` in all.
+/// Checks a history and returns its statistics. `stalled` is the total time for which the machine stalled.
 pub(crate) fn judge(attempts: &[Attempt], stalled: Duration) -> Result<Summary> {
     let summary = summarise(attempts);
     let is_late = |attempt: &&Attempt| took(attempt) > deadline_of(attempt.client) + GRACE + stalled;
@@ -62,7 +61,7 @@ pub(crate) fn judge(attempts: &[Attempt], stalled: Duration) -> Result<Summary> 
     Ok(summary)
 }
 
-/// The first call that has failed, or may have, of a client that had time for it.
+/// Returns the first call that did not succeed although its client had a long timeout.
 pub(crate) fn unanswered(attempts: &[Attempt]) -> Option<&Attempt> {
     attempts.iter().find(|attempt| attempt.response().is_none() && is_patient(attempt.client))
 }
@@ -72,7 +71,7 @@ fn holds<V: fmt::Display>(rule: &str, verdict: Verdict<V>) -> Result<()> {
     Ok(())
 }
 
-/// Both kinds of calls were answered, and reads by followers too: by more nodes than lead at a time.
+/// Checks that enough reads and writes succeeded, and that more than one node served reads.
 fn check_coverage(attempts: &[Attempt]) -> Result<()> {
     let answered = || attempts.iter().filter(|attempt| attempt.response().is_some());
     let reads = answered().filter(|attempt| attempt.input == Input::Get).count();
@@ -100,7 +99,6 @@ fn summarise(attempts: &[Attempt]) -> Summary {
     summary
 }
 
-/// How long a call took.
 fn took(attempt: &Attempt) -> Duration {
     let ended = match attempt.ending {
         Ending::Ok { ret_ns, .. } | Ending::Fail { ret_ns } => ret_ns,

@@ -1,11 +1,11 @@
-//! Holds the documents to the tree: what they link to exists, what they name as a test is one, and
-//! a function that stands beside a link lives in the file behind it.
+//! Checks the Markdown docs against the repository: link targets exist, named tests exist, and a linked
+//! identifier occurs in the file that it links to.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// A link of a document: its text, and where it leads.
+/// A Markdown link.
 #[derive(Debug)]
 struct Link<'a> {
     line: usize,
@@ -13,7 +13,8 @@ struct Link<'a> {
     target: &'a str,
 }
 
-/// All files below a directory that end so, but for what builds leave behind.
+/// Appends all files below `directory` whose names end with `ending`. Skips build output and hidden
+/// directories.
 fn files_below(directory: &Path, ending: &str, files: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).expect("a readable directory") {
         let path = entry.expect("a readable entry").path();
@@ -38,7 +39,7 @@ fn documents() -> Vec<(PathBuf, String)> {
     paths.into_iter().map(|path| (path.clone(), fs::read_to_string(path).expect("readable"))).collect()
 }
 
-/// A document with its code blocks left blank, so that lines keep their numbers.
+/// Returns `text` with its code blocks blanked out, which preserves line numbers.
 fn prose(text: &str) -> String {
     let mut in_code = false;
     let mut prose = String::new();
@@ -57,7 +58,7 @@ fn line_of(prose: &str, at: usize) -> usize {
     1 + prose[..at].matches('\n').count()
 }
 
-/// The links of a document's prose; their texts may go over several lines.
+/// Returns the links in `prose`. A link's text may span several lines.
 fn links(prose: &str) -> Vec<Link<'_>> {
     let ends = prose.match_indices("](");
     let link = |(at, _): (usize, &str)| {
@@ -69,7 +70,7 @@ fn links(prose: &str) -> Vec<Link<'_>> {
     ends.map(link).collect()
 }
 
-/// The anchor that a heading gets: its words in small letters, hyphens between them.
+/// Returns the anchor of each heading: its words in lowercase, joined by hyphens.
 fn anchors(text: &str) -> BTreeSet<String> {
     let prose = prose(text);
     let headings = prose.lines().filter_map(|line| line.strip_prefix('#'));
@@ -81,7 +82,7 @@ fn anchors(text: &str) -> BTreeSet<String> {
     headings.map(anchor).collect()
 }
 
-/// Words in backquotes, with their lines.
+/// Returns each backquoted word with its line number.
 fn quoted(prose: &str) -> Vec<(usize, &str)> {
     let lines = (1..).zip(prose.lines());
     lines.flat_map(|(line, text)| text.split('`').skip(1).step_by(2).map(move |word| (line, word))).collect()
@@ -143,7 +144,7 @@ fn tests_that_documents_name_exist() {
     let mut missing = Vec::new();
     for (path, text) in documents() {
         for (line, word) in quoted(&prose(&text)) {
-            // Only the name of a test, which is a sentence, has so many words.
+            // Treat a snake_case word with five or more parts as a test name, unless it is a metric.
             let is_metric = word.starts_with("kvstore_");
             let is_test = word.matches('_').count() >= 4
                 && !is_metric

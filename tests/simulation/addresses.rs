@@ -1,4 +1,5 @@
-//! Where nodes are: the address of each, the name that it advertises, and what the name service says.
+//! Simulated addresses and DNS: the address of each site, the name that it advertises, and what each name
+//! resolves to.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,13 +10,13 @@ use super::node::address;
 ///
 /// Invariant: no two sites have the same address or advertise the same name.
 pub(crate) struct AddressBook {
-    /// By site.
+    /// The current name and address of each site, indexed by site.
     places: Vec<Place>,
     /// The site that has each address, or had it last.
     holders: BTreeMap<SocketAddr, usize>,
-    /// Where each name leads.
+    /// The address that each name resolves to.
     records: BTreeMap<String, SocketAddr>,
-    /// Wrong answers that the name service gives for now: another address, or none.
+    /// Temporary wrong DNS results: another address, or `None` if the lookup fails.
     wrong: BTreeMap<String, Option<SocketAddr>>,
 }
 
@@ -25,13 +26,14 @@ struct Place {
     address: SocketAddr,
 }
 
-/// Whether a dial is refused at this address once its site has left it. At the others nothing answers at all.
+/// Returns whether a dial to `address` is refused once its site has moved away. Otherwise the dial gets no
+/// response.
 pub(crate) fn refuses_when_vacant(address: SocketAddr) -> bool {
     address.port().is_multiple_of(2)
 }
 
 impl AddressBook {
-    /// Each site has an address, and a name that leads there.
+    /// Gives each site an address and a name that resolves to it.
     pub(crate) fn new(sites: usize) -> Self {
         let (holders, records, wrong) = Default::default();
         let mut book = Self { places: Vec::new(), holders, records, wrong };
@@ -43,12 +45,12 @@ impl AddressBook {
         book
     }
 
-    /// The `--advertise` of a site.
+    /// Returns the `--advertise` value of a site.
     pub(crate) fn advertise(&self, site: usize) -> String {
         self.places[site].advertise.clone()
     }
 
-    /// The site that has this address, or had it last.
+    /// Returns the site that has this address, or had it last.
     pub(crate) fn holder(&self, address: SocketAddr) -> usize {
         self.holders[&address]
     }
@@ -57,20 +59,20 @@ impl AddressBook {
         self.places[site].address
     }
 
-    /// Where a `HOST:PORT` leads now.
+    /// Resolves a `HOST:PORT`, including any temporary wrong result.
     pub(crate) fn resolve(&self, name: &str) -> Option<SocketAddr> {
         let record = self.records.get(name).copied();
         name.parse().ok().or(self.wrong.get(name).copied().unwrap_or(record))
     }
 
-    /// An address that nobody ever had.
+    /// Returns an address that no site has ever had.
     pub(crate) fn unused(&self) -> SocketAddr {
         let number = u16::try_from(self.holders.len() + 1).expect("few moves");
         let [high, low] = number.to_be_bytes();
         SocketAddr::from(([10, 0, high, low], 9000 + number % 2))
     }
 
-    /// The addresses that these sites have, or had last.
+    /// Returns the addresses whose current or last holder is one of `sites`.
     pub(crate) fn used_by(&self, sites: &[usize]) -> Vec<SocketAddr> {
         self.holders.keys().copied().filter(|address| sites.contains(&self.holder(*address))).collect()
     }
@@ -79,7 +81,8 @@ impl AddressBook {
         self.address(self.holder(address)) != address
     }
 
-    /// A site gets another address under its old name, as a container does. One without a name stays where it is.
+    /// Moves a site to another address under the same name, like a restarted container. Does nothing if the
+    /// site advertises an IP address.
     pub(crate) fn relocate(&mut self, site: usize, address: SocketAddr) {
         let advertise = self.advertise(site);
         if advertise.parse::<SocketAddr>().is_err() {
@@ -87,29 +90,30 @@ impl AddressBook {
         }
     }
 
-    /// A site gets another address and advertises something else. Its old name leads to its old address still.
+    /// Gives a site a new name and address. Its old name still resolves to its old address.
     pub(crate) fn rename(&mut self, site: usize, advertise: String, address: SocketAddr) {
         self.settle(site, Place { advertise, address });
     }
 
-    /// The name service forgets a name.
+    /// Removes the DNS record of `name`.
     pub(crate) fn forget(&mut self, name: &str) {
         self.records.remove(name);
     }
 
-    /// Two sites get each other's name and address.
+    /// Swaps the names and addresses of two sites.
     pub(crate) fn exchange(&mut self, one: usize, other: usize) {
         let (first, second) = (self.places[one].clone(), self.places[other].clone());
         self.settle(one, second);
         self.settle(other, first);
     }
 
-    /// The name of a site leads to this address, or nowhere, until [`AddressBook::correct`].
+    /// Makes a site's name resolve to `to`, or fail if that is `None`, until [`AddressBook::correct`] is
+    /// called.
     pub(crate) fn mislead(&mut self, site: usize, to: Option<SocketAddr>) {
         self.wrong.insert(self.advertise(site), to);
     }
 
-    /// The name service tells the truth again.
+    /// Removes all wrong DNS results.
     pub(crate) fn correct(&mut self) {
         self.wrong.clear();
     }

@@ -1,7 +1,7 @@
-//! A process in byte mode: the server's node, whole, over simulated sockets.
+//! A process in byte mode: the server's complete `Node`, running on simulated sockets.
 //!
-//! The loop around it is the server's with another poll: tell what events say, take the turn, end
-//! it, and sleep until the next event or timer.
+//! The event loop is the server's, with a simulated poll: deliver socket events, run one turn (one iteration
+//! of the loop), and sleep until the next event or timer.
 
 use std::net::SocketAddr;
 
@@ -34,19 +34,19 @@ pub(crate) struct ByteNode {
     pipes: Pipes,
     site: usize,
     names: Names,
-    /// The next poll is interrupted.
+    /// Whether the next poll is interrupted by a signal.
     pub(crate) is_interrupted: bool,
 }
 
-/// The name service, which answers when it likes, and at times in vain.
+/// A simulated DNS resolver, whose lookups take a random time and sometimes fail.
 struct Names {
-    /// Names that were asked for, and when the answer comes.
+    /// The pending lookups, with their completion times.
     asked: Vec<(Instant, String)>,
     rng: Rng,
 }
 
 impl Names {
-    /// So many of a million answers say that there is no such name.
+    /// The probability that a lookup of an existing name fails.
     const FAILURES_PER_MILLION: u64 = 20_000;
 
     fn ask(&mut self, now: Instant, names: Vec<String>) {
@@ -57,7 +57,7 @@ impl Names {
         }
     }
 
-    /// What is answered by now.
+    /// Removes the lookups that are complete at `now` and returns their results.
     fn take_found(&mut self, now: Instant, pipes: &Pipes) -> Vec<(String, Result<Vec<SocketAddr>, String>)> {
         let due = self.asked.extract_if(.., |(at, _)| *at <= now).collect::<Vec<_>>();
         let response = |(_, name): (Instant, String)| {
@@ -68,7 +68,7 @@ impl Names {
     }
 }
 
-/// What a process is told at its start, besides its replica.
+/// The startup parameters of a process, other than its replica.
 pub(crate) struct Surroundings<'a> {
     pub(crate) site: usize,
     pub(crate) advertise: String,
@@ -81,7 +81,7 @@ pub(crate) struct Surroundings<'a> {
 }
 
 impl ByteNode {
-    /// As `Server::open` does it.
+    /// Starts the node in the same way as `Server::open`.
     pub(crate) fn start(
         now: Instant,
         replica: Replica<SimDisk>,
@@ -99,7 +99,7 @@ impl ByteNode {
             versions,
         };
         let mut rng = Rng::new(seed, 8);
-        // One list may serve all nodes: the own entry is found out by dialling it.
+        // All nodes may share one `--peers` list: a node recognizes its entry by dialling it.
         let listed = peers.into_iter().filter(|entry| *entry != advertise || seed.is_multiple_of(4));
         let entries = listed.map(|address| PeerEntry { node: None, address });
         let membership = membership(&replica);
@@ -118,13 +118,13 @@ impl ByteNode {
         Self { node, pipes, site, names, is_interrupted: false }
     }
 
-    /// The turn before has ended: when the next must begin at the latest.
+    /// Finishes a turn, and returns the latest time at which the next must start.
     pub(crate) fn end_turn(&mut self, now: Instant) -> Option<Instant> {
         let response = self.names.asked.iter().map(|(at, _)| *at).min();
         [self.node.end_turn(now), response].into_iter().flatten().min()
     }
 
-    /// One turn.
+    /// Runs one turn and returns what the process sent.
     pub(crate) fn turn(&mut self, now: Instant, disk: &SimDisk) -> TurnEffects {
         let before = disk.operations().1;
         self.pipes.begin_turn(self.site, disk);
@@ -154,44 +154,44 @@ impl ByteNode {
         effects
     }
 
-    /// A frame has left: what it means to the checkers. Of one that waited in front of a full socket
-    /// nobody knows any more what the disk had when it was made.
+    /// Records a sent frame in `effects` for the checkers. A frame that waited for a full socket is marked as
+    /// late, because the state of the disk when it was created is no longer known.
     fn note(&self, left: SentFrame, effects: &mut TurnEffects) {
         let SentFrame { pipe, to, frame, syncs, is_late, is_outlived } = left;
-        let to = || to.expect("who is sent messages has introduced itself");
+        let to = || to.expect("a peer sends its hello before it receives messages");
         let bytes: Bytes = frame.payload;
         match frame.kind {
             FrameKind::Message if is_late => {
                 effects.late += 1;
-                let message = Message::decode(bytes).expect("what a node sends can be read");
+                let message = Message::decode(bytes).expect("a node's message decodes");
                 effects.late_sends.push((to(), message));
             }
             FrameKind::Message => {
                 if is_outlived {
                     violated!(
-                        "a link of an older boot loses",
-                        "node {} talks on it to {}",
+                        "links to an older boot are not used",
+                        "node {} sends to an older boot of {}",
                         self.site + 1,
                         to()
                     );
                 }
-                let message = Message::decode(bytes.clone()).expect("what a node sends can be read");
+                let message = Message::decode(bytes.clone()).expect("a node's message decodes");
                 effects.sends.push(Sent { what: (to(), message), syncs, bytes });
             }
             FrameKind::Response => {
-                let response = Response::decode(bytes.clone()).expect("what a node answers can be read");
+                let response = Response::decode(bytes.clone()).expect("a node's response decodes");
                 effects.replies.push(Sent { what: (pipe, response), syncs, bytes });
             }
             _ => {}
         }
     }
 
-    /// Nothing that connections take exceeds its cap.
+    /// Checks that the connections' resource usage is within its limits.
     fn check_resource_limits(&self) {
         for resource in kvstore::replica::Transport::resources(self.node.bus()) {
             if resource.used > resource.limit {
                 violated!(
-                    "caps",
+                    "limits hold",
                     "node {}: {} is {} of {}",
                     self.site + 1,
                     resource.name,

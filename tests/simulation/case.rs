@@ -1,4 +1,4 @@
-//! Which run: a seed in a mode, all of it or less.
+//! Identifies a simulation run: a seed, a mode, and the parts of the run that are left out.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use kvstore::time::Duration;
 use super::pipe_plan::Mode;
 use super::plan::{DueFault, Plan};
 
-/// A run, as one can ask for it again.
+/// Everything needed to reproduce a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Case {
     pub(crate) mode: Mode,
@@ -15,24 +15,24 @@ pub(crate) struct Case {
     pub(crate) reduction: Reduction,
 }
 
-/// What is left out of a run.
+/// The parts of a run that are left out when it is shrunk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Reduction {
-    /// The numbers of faults that do not happen.
+    /// The numbers of the faults to skip.
     pub(crate) skipped: Numbers,
-    /// Only the first so many clients ask.
+    /// If set, only this number of clients send requests.
     pub(crate) clients: Option<usize>,
-    /// Things go wrong for so long only.
+    /// If set, faults are injected only for this duration.
     pub(crate) turmoil: Option<Duration>,
 }
 
-/// Some numbers: ascending ranges that do not touch, first and last included. A last range up to
-/// `u64::MAX` is written without its end.
+/// A set of numbers, stored as ascending, disjoint, inclusive ranges. A final range up to `u64::MAX` is
+/// printed without its end.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Numbers(Vec<(u64, u64)>);
 
 impl Case {
-    /// All of a seed's run.
+    /// Returns the complete run of a seed.
     pub(crate) fn whole(mode: Mode, seed: u64) -> Self {
         Self { mode, seed, reduction: Reduction::default() }
     }
@@ -42,8 +42,8 @@ impl Case {
         self.reduction == Reduction::default()
     }
 
-    /// The seed's plan, less what is left out; `faults` are those of the whole run, and without need
-    /// where nothing is left out.
+    /// Returns the seed's plan with the reduction applied. `faults` are the faults of the complete run, and
+    /// are unused if nothing is left out.
     pub(crate) fn plan(&self, faults: &[DueFault]) -> Plan {
         let mut plan = Plan::draw(self.seed, self.mode);
         let Reduction { skipped, clients, turmoil } = &self.reduction;
@@ -56,7 +56,7 @@ impl Case {
         plan
     }
 
-    /// The command that makes this run, with one more setting.
+    /// Returns the shell command that reproduces this run, with `setting` as an extra variable.
     pub(crate) fn command(&self, setting: &str) -> String {
         let Self { mode, seed, reduction } = self;
         let mode = mode.name();
@@ -67,7 +67,7 @@ impl Case {
     }
 }
 
-/// The settings that ask for it, each with a space behind it.
+/// Formats the reduction as environment variables, each followed by a space.
 impl fmt::Display for Reduction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.skipped != Numbers::default() {
@@ -84,7 +84,7 @@ impl fmt::Display for Reduction {
 }
 
 impl Numbers {
-    /// All from 1 on but these, which ascend.
+    /// Returns all numbers from 1 upwards except `kept`, which must be sorted.
     pub(crate) fn all_but(kept: &[u64]) -> Self {
         let before = kept.iter().scan(1, |from, kept| Some((std::mem::replace(from, kept + 1), kept - 1)));
         let after = (kept.last().map_or(1, |last| last + 1), u64::MAX);
@@ -95,12 +95,12 @@ impl Numbers {
         self.0.iter().any(|(from, to)| (*from..=*to).contains(&number))
     }
 
-    /// Reads "1-14,16,20-"; the error says what is wrong.
+    /// Parses a list of ranges such as "1-14,16,20-".
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let ranges: Result<Vec<(u64, u64)>, String> = text.split(',').map(parse_range).collect();
         let ranges = ranges?;
         match ranges.windows(2).find(|pair| pair[1].0 <= pair[0].1) {
-            Some(pair) => Err(format!("{} does not come after what stands before it", Self(vec![pair[1]]))),
+            Some(pair) => Err(format!("{} is not greater than the preceding range", Self(vec![pair[1]]))),
             None => Ok(Self(ranges)),
         }
     }
@@ -114,9 +114,7 @@ fn parse_range(text: &str) -> Result<(u64, u64), String> {
     };
     let is_range = |(from, to): &(u64, u64)| (1..=*to).contains(from);
     range.filter(is_range).ok_or_else(|| {
-        format!(
-            "{text:?} is neither a number from 1 on nor a range such as 3-7 or 9-; between them stand commas"
-        )
+        format!("{text:?} is not a positive number or a range such as 3-7 or 9-; separate items with commas")
     })
 }
 
@@ -147,12 +145,12 @@ fn skipped_numbers_are_read_as_they_are_written() {
 }
 
 #[test]
-fn skipped_numbers_that_make_no_sense_are_refused_by_name() {
+fn invalid_skipped_numbers_are_named_in_the_error() {
     for (text, culprit) in
         [("", "\"\""), ("x", "\"x\""), ("0-3", "\"0-3\""), ("1,7-5", "\"7-5\""), ("1-2-3", "\"1-2-3\"")]
     {
         let error = Numbers::parse(text).unwrap_err();
         assert!(error.starts_with(culprit), "{text}: {error}");
     }
-    assert_eq!(Numbers::parse("4-9,6").unwrap_err(), "6 does not come after what stands before it");
+    assert_eq!(Numbers::parse("4-9,6").unwrap_err(), "6 is not greater than the preceding range");
 }

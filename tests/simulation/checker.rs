@@ -1,12 +1,11 @@
-//! What must hold of a whole cluster, looked at after every turn of every node.
+//! Checks the cluster's safety rules after every turn of every node.
 //!
-//! The checker keeps its own books. For each node it mirrors the log in memory and the part of it
-//! that was synced, as hashes that run along the log; it learns of them from outside, by what the
-//! replica shows and by how often the disk was synced before a message left. It knows all votes and
-//! acknowledgements that ever left a node, all leaders, and the one history that was committed,
-//! which it applies to a state machine and to a plain model of its own ([`super::reference`]).
+//! The checker keeps independent records. For each node it mirrors the in-memory log and the synced part of
+//! it as running hashes. It observes these from outside, through the replica's API and the number of syncs
+//! before each message was sent. It also records every vote, acknowledgement and leader, and the committed
+//! history, which it applies to a state machine and a simple model ([`super::reference`]).
 //!
-//! The books are those of a data directory: another one under the same id begins with empty books.
+//! Records belong to a data directory: a new directory with the same node id starts with empty records.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +25,7 @@ use super::node::{Sent, TurnEffects};
 use super::reference::Reference;
 use super::transfers::Transfers;
 
-/// Breaks off the run: a rule is violated. The name of the rule stands first.
+/// Aborts the run because a rule was violated. The panic message starts with the rule's name in brackets.
 macro_rules! violated {
     ($rule:literal, $($explanation:tt)+) => {
         panic!("[{}] {}", $rule, format_args!($($explanation)+))
@@ -34,16 +33,16 @@ macro_rules! violated {
 }
 pub(crate) use violated;
 
-/// The cluster's books.
+/// The checker's records of the whole cluster.
 pub(crate) struct Checker {
     nodes: BTreeMap<Member, NodeBooks>,
-    /// Running hash of the log at each position that any node ever had.
+    /// The running log hash at each index and term that any node ever had.
     positions: BTreeMap<(u64, Term), u64>,
     leaders: BTreeMap<Term, Member>,
     /// The process that led each term.
     pub(crate) led_by: BTreeMap<Term, u64>,
     votes: BTreeMap<(Member, Term), Member>,
-    /// The last round of a term that a node answered.
+    /// The last heartbeat round that each node responded to, by term.
     rounds: BTreeMap<(Member, Term), u64>,
     /// The committed history, and the term in which each commit was first seen.
     committed: Positions,
@@ -53,15 +52,15 @@ pub(crate) struct Checker {
     pub(crate) transfers: Transfers,
 }
 
-/// What is known of one node with its directory, over all its boots.
+/// The records of one data directory across all its boots.
 #[derive(Default)]
 struct NodeBooks {
     mirror: Mirror,
     view: Option<InvariantState>,
     boot: BootNumber,
-    /// The last turn failed.
+    /// Set if the last turn failed while writing.
     torn: Option<Torn>,
-    /// The index of its last snapshot, as far as it says.
+    /// The index of the latest snapshot that the node reported.
     snapshot: LogIndex,
 }
 
@@ -82,17 +81,17 @@ impl Checker {
         }
     }
 
-    /// How many leaders there were.
+    /// Returns the number of terms that had a leader.
     pub(crate) fn leader_count(&self) -> usize {
         self.leaders.len()
     }
 
-    /// The last index known to be committed.
+    /// Returns the highest index known to be committed.
     pub(crate) fn committed_index(&self) -> u64 {
         self.committed.len() as u64
     }
 
-    /// How many disks have the founding.
+    /// Returns the number of disks that store the bootstrap entry.
     pub(crate) fn bootstrapped_count(&self) -> usize {
         self.nodes.values().filter(|books| books.mirror.durable_hash(1).is_some()).count()
     }
@@ -103,20 +102,27 @@ impl Checker {
     }
 
     fn books(&mut self, node: Member) -> &mut NodeBooks {
-        self.nodes.get_mut(&node).expect("it was started")
+        self.nodes.get_mut(&node).expect("the node was started")
     }
 
-    /// A process started: its disk gave back what it was trusted with, or what was being written.
+    /// Checks that a starting process recovered everything that was synced, plus at most the write that was
+    /// interrupted.
     pub(crate) fn on_start(&mut self, node: Member, recovered: &Recovered) {
         let books = self.nodes.entry(node).or_default();
         if recovered.boot <= books.boot {
-            violated!("boots rise", "node {} boots as {} after {}", node, recovered.boot, books.boot);
+            violated!(
+                "boot numbers increase",
+                "node {} boots as {} after {}",
+                node,
+                recovered.boot,
+                books.boot
+            );
         }
         books.boot = recovered.boot;
         books.view = None;
         let torn = books.torn.take();
         if let Err(difference) = books.mirror.recover(recovered, &self.committed, torn) {
-            violated!("synced is kept", "node {}: {difference}", node);
+            violated!("synced data survives", "node {}: {difference}", node);
         }
         let snapshot = recovered.snapshot.as_ref().map_or(LogIndex::ZERO, |found| found.snapshot.index);
         if snapshot < books.snapshot {
@@ -130,14 +136,14 @@ impl Checker {
         books.snapshot = snapshot;
     }
 
-    /// A disk with damage was taken for a sound one: then nothing may be missing on it.
+    /// Checks that nothing is missing from a damaged disk that storage accepted.
     pub(crate) fn check_whole(&self, node: Member, recovered: &Recovered, damage: &str) {
         if let Err(difference) = self.nodes[&node].mirror.compare(recovered, &self.committed) {
-            violated!("damage is refused", "node {}, {damage}: {difference}", node);
+            violated!("damage is rejected", "node {}, {damage}: {difference}", node);
         }
     }
 
-    /// A turn was taken. Gives whether the node has a new snapshot.
+    /// Checks all rules after a turn of `node`. Returns whether the node has a new snapshot.
     pub(crate) fn on_turn(
         &mut self,
         node: Member,
@@ -161,7 +167,7 @@ impl Checker {
         for sent in effects.sends.iter().filter(|sent| sent.syncs == 0) {
             self.check_send(node, sent);
         }
-        // A turn that fails may have got past its sync; then it must be held to it.
+        // A failed turn may have completed its sync. In that case the synced data must survive.
         let is_past = effects.sends.iter().any(|sent| sent.syncs > 0)
             || effects.syncs > 0 && self.nodes[&node].mirror.is_news(raft.log().stable());
         if effects.failed.is_none() && effects.syncs > 0 || is_past {
@@ -177,7 +183,7 @@ impl Checker {
         self.check_leader(node, raft, before.as_ref());
         self.check_counted(node, raft);
         if effects.failed.is_some() && raft.log().committed() <= LogIndex(1) {
-            return false; // the founding did not take place
+            return false; // the bootstrap did not happen
         }
         self.check_commit(node, raft);
         self.check_state(node, replica);
@@ -190,7 +196,7 @@ impl Checker {
         self.note_snapshot(node, raft, is_installed)
     }
 
-    /// Notes a node's last snapshot. Gives whether it is new.
+    /// Records a node's latest snapshot. Returns whether it is new.
     fn note_snapshot(&mut self, node: Member, raft: &Raft, is_installed: bool) -> bool {
         let index = raft.snapshot().map_or(LogIndex::ZERO, |snapshot| snapshot.index);
         let is_new = std::mem::replace(&mut self.books(node).snapshot, index) != index;
@@ -200,20 +206,24 @@ impl Checker {
         is_new
     }
 
-    /// Log Matching: "if two logs contain an entry with the same index and term, then the logs are
-    /// identical in all entries up through the given index".
+    /// Updates the node's mirror and checks Log Matching: "if two logs contain an entry with the same index
+    /// and term, then the logs are identical in all entries up through the given index".
     ///
-    /// Gives whether a snapshot took the place of the log; then it is durable.
+    /// Returns whether an installed snapshot replaced the log.
     fn update_log(&mut self, node: Member, raft: &Raft) -> bool {
         let Self { nodes, positions, committed, .. } = self;
-        let mirror = &mut nodes.get_mut(&node).expect("it was started").mirror;
+        let mirror = &mut nodes.get_mut(&node).expect("the node was started").mirror;
         let updated = mirror.update(raft.log(), committed, |index, term, hash| {
             let known = positions.entry((index, term)).or_insert(hash);
             if index == 1 && committed.is_empty() {
-                *known = hash; // a founding that reached no disk is tried again, with another id
+                *known = hash; // a bootstrap that reached no disk is retried with another id
             }
             if *known != hash {
-                violated!("log matching", "node {}: entry {index} of term {term} is another", node);
+                violated!(
+                    "log matching",
+                    "node {}: entry {index} of term {term} differs from another node's",
+                    node
+                );
             }
         });
         let is_installed = updated.unwrap_or_else(|difference| {
@@ -225,7 +235,7 @@ impl Checker {
         is_installed
     }
 
-    /// No promise leaves before the disk has it, and no vote is given twice.
+    /// Checks that a message promises only what is durable, and that the node votes at most once per term.
     fn check_send(&mut self, node: Member, sent: &Sent<(Member, Message)>) {
         let (to, message) = &sent.what;
         self.note_round(node, message);
@@ -234,7 +244,7 @@ impl Checker {
         let is_promise = !matches!(message, Message::ReadIndex(_));
         if is_promise && message.term().is_some_and(|term| term > durable.term) {
             violated!(
-                "terms are durable before they are spoken of",
+                "terms are durable before they are sent",
                 "node {} with durable term {} sends {message:?}",
                 node,
                 durable.term
@@ -266,7 +276,8 @@ impl Checker {
         }
     }
 
-    /// A vote that left later than it was given: what the disk had then is not known any more.
+    /// Checks a vote that waited for a full socket. Only its uniqueness can be checked, because the state of
+    /// the disk when it was cast is unknown.
     fn note_vote(&mut self, node: Member, to: Member, message: &Message) {
         let vote = match message {
             Message::RequestVote(request) => Some((request.term, node)),
@@ -306,7 +317,8 @@ impl Checker {
                 node
             );
         }
-        // One that crashed may have lost what it sent before its own disk had it.
+        // Compare only with a running leader: a crashed one may have lost entries that it sent before syncing
+        // them.
         let is_leader = |view: &InvariantState| view.term == term && view.role == RoleName::Leader;
         let leads = |books: &&NodeBooks| books.view.as_ref().is_some_and(is_leader);
         if let Some(books) = self.nodes.get(&leader).filter(leads)
@@ -348,8 +360,8 @@ impl Checker {
         }
     }
 
-    /// What a leader counts of its followers is so: their disks have its log as far as it believes
-    /// (until they hear of a later term), and they answered the rounds that it takes for answered.
+    /// Checks a leader's view of its followers: their disks hold its log up to the match index (until they
+    /// see a later term), and they responded to the heartbeat rounds that it counts.
     fn check_counted(&self, node: Member, raft: &Raft) {
         let local = &self.nodes[&node].mirror;
         for (peer, books) in self.nodes.iter().filter(|(peer, _)| **peer != node) {
@@ -357,7 +369,7 @@ impl Checker {
             let is_of_term = books.mirror.hard_state.term <= raft.term();
             if matched.0 > 0 && is_of_term && books.mirror.durable_hash(matched.0) != local.hash(matched.0) {
                 violated!(
-                    "what a leader counts is so",
+                    "a leader's view of its followers is accurate",
                     "node {} counts {matched} on node {}, whose disk has another log",
                     node,
                     peer
@@ -366,8 +378,8 @@ impl Checker {
             let answered = self.rounds.get(&(*peer, raft.term())).copied().unwrap_or(0);
             if round > answered {
                 violated!(
-                    "what a leader counts is so",
-                    "node {} takes round {round} for answered by node {}, which answered {answered}",
+                    "a leader's view of its followers is accurate",
+                    "node {} counts round {round} for node {}, which responded only to round {answered}",
                     node,
                     peer
                 );
@@ -382,7 +394,7 @@ impl Checker {
         let is_counted = led && before.term == after.term && before.committed < after.committed;
         if is_counted && after.committed_term != Some(after.term) {
             violated!(
-                "only entries of the own term are counted",
+                "only entries of the current term are counted",
                 "node {} in term {} commits {} of term {:?}",
                 node,
                 after.term,
@@ -392,15 +404,19 @@ impl Checker {
         }
     }
 
-    /// State Machine Safety: nobody ever commits another entry at an index. And what is committed
-    /// is on a majority of disks.
+    /// Checks State Machine Safety: no node commits a different entry at the same index. Also checks that
+    /// committed entries are on a majority of disks.
     fn check_commit(&mut self, node: Member, raft: &Raft) {
         let known = self.committed_index();
         let committed = raft.log().committed().0;
         let common = known.min(committed);
         let mirror = &self.nodes[&node].mirror;
         if common > 0 && mirror.hash(common) != Some(self.committed[common as usize - 1].1) {
-            violated!("committed entries never change", "node {} has another entry {common}", node);
+            violated!(
+                "committed entries never change",
+                "node {} has a different entry at index {common}",
+                node
+            );
         }
         for index in known + 1..=committed {
             let entry = raft.log().entry(LogIndex(index));
@@ -414,12 +430,12 @@ impl Checker {
             }
         }
         if committed > known.max(1) && !self.is_on_quorum(raft, committed) {
-            violated!("committed is on a quorum of disks", "node {node} commits {committed}");
+            violated!("committed entries are on a quorum of disks", "node {node} commits {committed}");
         }
     }
 
-    /// Whether the disks of a majority have an entry: of the voters of the last configuration that is committed here,
-    /// or of the one that is not yet. By one of the two it was counted. A disk that was lost since had it, too.
+    /// Returns whether the entry at `index` is on a majority of disks, in either the last committed
+    /// configuration or the pending one. Disks that were lost later still count.
     fn is_on_quorum(&self, raft: &Raft, index: u64) -> bool {
         let hash = Some(self.committed[index as usize - 1].1);
         let has_it = |voter: &Member| {
@@ -430,7 +446,7 @@ impl Checker {
         })
     }
 
-    /// Same index, same state: data, sessions and all.
+    /// Checks that the node's state, including its sessions, equals the reference state at the same index.
     fn check_state(&self, node: Member, replica: &Replica<SimDisk>) {
         let Revision(revision) = replica.state().revision();
         if revision != replica.raft().log().applied().0 {
@@ -441,29 +457,37 @@ impl Checker {
         }
     }
 
-    /// What is acknowledged is durable on a majority; nobody speaks of what is not committed.
+    /// Checks that a response reflects only committed entries, and that an acknowledged write is durable on a
+    /// majority.
     fn check_response(&self, node: Member, raft: &Raft, revision: Revision, is_write: bool) {
         if revision.0 > self.committed_index() {
-            violated!("answers tell what is committed", "node {} answers at {revision}", node);
+            violated!("responses reflect committed state", "node {} answers at {revision}", node);
         }
         if is_write && revision.0 > 1 && !self.is_on_quorum(raft, revision.0) {
-            violated!("acknowledged is durable on a quorum", "node {} acknowledges {revision}", node);
+            violated!("acknowledged writes are durable on a quorum", "node {} acknowledges {revision}", node);
         }
     }
 }
 
 fn check_limits(node: Member, replica: &Replica<SimDisk>) {
     let raft = replica.raft();
-    // One entry may be taken when there is any room at all.
+    // The leader accepts an entry whenever it is below the limit, so it may exceed the limit by one entry.
     let slack = kvstore::wire::entry::MAX_ENTRY_BYTES;
     let used = raft.log().uncommitted_bytes();
     let is_leader = raft.role_name() == RoleName::Leader;
     if is_leader && used > raft.config().max_uncommitted_bytes + slack {
-        violated!("caps", "node {} holds {used} uncommitted bytes", node);
+        violated!("limits hold", "node {} holds {used} uncommitted bytes", node);
     }
     for resource in replica.state().resources() {
         if resource.used > resource.limit {
-            violated!("caps", "node {}: {} is {} of {}", node, resource.name, resource.used, resource.limit);
+            violated!(
+                "limits hold",
+                "node {}: {} is {} of {}",
+                node,
+                resource.name,
+                resource.used,
+                resource.limit
+            );
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Clients: the shipped session, and a workload of few hot keys and values that are never used
-//! twice.
+//! Simulated clients. They use the real client `Session`, with a workload of a few hot keys and unique
+//! values.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use super::operations::Asked;
 use super::plan::ClientPlan;
 use super::rng::Rng;
 
-/// Operations on one key, before the next takes its place: so the search for a linear order stays
+/// The number of operations on a key before a new key replaces it. This keeps the linearizability search
 /// short.
 const OPERATIONS_PER_KEY: u64 = 150;
 
@@ -24,42 +24,42 @@ const OPERATIONS_PER_KEY: u64 = 150;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientLink {
     pub(crate) node: usize,
-    /// Once the node has accepted it.
+    /// `None` until the node has accepted the connection.
     pub(crate) connection: Option<Connection>,
 }
 
-/// What a client has of a backup.
+/// The part of a backup that a client has downloaded.
 #[derive(Debug)]
 pub(crate) struct Backup {
     pub(crate) id: SnapshotId,
     pub(crate) bytes: Vec<u8>,
 }
 
-/// A client's process, and those that take its place.
+/// A simulated client, across restarts of its process.
 pub(crate) struct SimClient {
-    /// Counts the processes.
+    /// The number of times the client has restarted.
     pub(crate) life: u64,
     pub(crate) session: Session,
     pub(crate) links: BTreeMap<LinkId, ClientLink>,
-    /// The operation under way.
+    /// The operation in flight.
     pub(crate) operation: Option<usize>,
-    /// A named write whose outcome is unknown: to be asked again under its name.
+    /// A named write with an unknown outcome, to be retried with the same id.
     pub(crate) doubtful: Option<usize>,
     pub(crate) wake_at: Option<Instant>,
-    /// When its operation began it knew a node that is well.
+    /// Whether the client knew a healthy node when its operation began.
     pub(crate) knew_core: bool,
     pub(crate) backup: Option<Backup>,
     name: Option<ClientName>,
     next_sequence: u64,
-    /// What it saw last of each key, to compare with.
+    /// The last value seen for each key, used as the expected value of a compare-and-set.
     seen: BTreeMap<Bytes, Option<Bytes>>,
 }
 
-/// What the workload knows: keys in use, values given out.
+/// The generator of client requests.
 pub(crate) struct Workload {
     plan: ClientPlan,
     nodes: usize,
-    /// Where people know members to be.
+    /// The member addresses with which new clients are configured.
     pub(crate) known: Vec<String>,
     pub(crate) rng: Rng,
     uses: Vec<u64>,
@@ -85,7 +85,7 @@ impl SimClient {
         }
     }
 
-    /// The process ended; the next knows the same name, but nothing else.
+    /// Restarts the client with a new session. It keeps its name and sequence number.
     pub(crate) fn begin_life(&mut self, session: Session) {
         self.life += 1;
         self.session = session;
@@ -95,14 +95,14 @@ impl SimClient {
         self.wake_at = None;
     }
 
-    /// A name for a write, if this client writes under one.
+    /// Returns the id of the next write, or `None` if this client has no name.
     pub(crate) fn next_identity(&mut self) -> Option<WriteId> {
         let client = ClientId::Named(self.name.clone()?);
         self.next_sequence += 1;
         Some(WriteId { client, sequence: Sequence(self.next_sequence - 1) })
     }
 
-    /// It saw the value of a key.
+    /// Records the value that the client saw for a key.
     pub(crate) fn see(&mut self, key: Bytes, value: Option<Bytes>) {
         self.seen.insert(key, value);
     }
@@ -114,24 +114,25 @@ impl Workload {
         Self { plan, nodes, known: (0..nodes).map(address).collect(), rng, uses, values: 0 }
     }
 
-    /// A session that knows one node, some or all, in any order.
+    /// Returns a new session that knows a random, non-empty subset of the nodes.
     pub(crate) fn session(&mut self) -> Session {
         let known = self.rng.between(1, self.known.len() as u64) as usize;
         let endpoints = self.rng.shuffled(&self.known);
         Session::new(&endpoints[..known], self.rng.u64())
     }
 
-    /// How long a client waits before its next request.
+    /// Draws the pause before a client's next request.
     pub(crate) fn pause(&mut self) -> Duration {
         self.rng.around(self.plan.think)
     }
 
-    /// How long a client gives its next request.
+    /// Draws the timeout of a client's next request.
     pub(crate) fn timeout(&mut self) -> Duration {
         self.rng.duration(self.plan.min_timeout, self.plan.timeout)
     }
 
-    /// From now on nobody is in a hurry.
+    /// Gives all later requests a deadline close to `timeout`, and stops status, transfer and new backup
+    /// requests.
     pub(crate) fn be_patient(&mut self, timeout: Duration) {
         (self.plan.min_timeout, self.plan.timeout) = (timeout * 2 / 3, timeout);
         self.plan.mix[7] = 0;
@@ -151,7 +152,7 @@ impl Workload {
         Bytes::from(value + &".".repeat(padding))
     }
 
-    /// What a client asks next: often the next bytes of a backup that it has begun.
+    /// Draws a client's next request. A client with an unfinished backup usually continues it.
     pub(crate) fn draw(&mut self, client: &SimClient) -> Asked {
         if let Some(Backup { id, bytes }) = client.backup.as_ref().filter(|_| self.rng.chance(700_000)) {
             return Asked::Backup { snapshot: Some(*id), offset: bytes.len() as u64 };

@@ -1,4 +1,4 @@
-//! Clocks of nodes: each runs from an origin of its own, a little too fast or too slow.
+//! Simulated node clocks. Each has a different origin and runs slightly fast or slow.
 
 use kvstore::time::{Duration, Instant};
 
@@ -9,30 +9,30 @@ use kvstore::time::{Duration, Instant};
 pub(crate) struct LocalClock {
     began: Instant,
     origin: Instant,
-    /// Local nanoseconds in a million of the world's.
+    /// Local nanoseconds per million nanoseconds of world time.
     rate: u64,
 }
 
 impl LocalClock {
-    /// A clock that shows `origin` now.
+    /// Returns a clock that shows `origin` at world time `now`.
     pub(crate) fn new(now: Instant, origin: Instant, rate: u64) -> Self {
         Self { began: now, origin, rate }
     }
 
-    /// What it shows.
+    /// Returns the local time at world time `now`.
     pub(crate) fn at(&self, now: Instant) -> Instant {
         let nanos = u128::from(now.since(self.began).as_nanos() as u64) * u128::from(self.rate) / 1_000_000;
         self.origin + Duration::from_nanos(nanos as u64)
     }
 
-    /// The first moment of the world at which it shows `local` or more.
+    /// Returns the earliest world time at which the clock shows at least `local`.
     pub(crate) fn when(&self, local: Instant) -> Instant {
         let nanos = local.since(self.origin).as_nanos() * 1_000_000;
         let nanos = nanos.div_ceil(u128::from(self.rate));
         self.began + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
-    /// It jumps ahead.
+    /// Moves the clock forward.
     pub(crate) fn jump(&mut self, by: Duration) {
         self.origin += by;
     }

@@ -1,4 +1,4 @@
-//! Message mode: what two processes say of themselves when they meet, and whether they want a link.
+//! Message mode: a simplified peer handshake, and the decision whether to accept the link.
 
 use kvstore::replica::Replica;
 use kvstore::server::node::membership;
@@ -9,25 +9,25 @@ use testkit::sim_disk::SimDisk;
 
 use super::node::index_of;
 
-/// What a process says of itself.
+/// The identity that a process sends in a handshake.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Hello {
     pub(crate) member: Member,
     pub(crate) boot: BootNumber,
     pub(crate) last_index: LogIndex,
-    /// Its cluster, once it has an entry, and when it was admitted to it.
+    /// The node's cluster and the index at which it joined, if it has joined one.
     cluster: Option<(ClusterId, LogIndex)>,
 }
 
-/// What a node answers.
+/// A node's decision about a peer's hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Link,
-    /// It was invited: the leader learns that it has come.
+    /// The peer was invited, so its arrival is reported to the leader.
     JoinRequest,
-    /// Not yet, or never.
+    /// The peer is not a member, at least not yet.
     NotMember,
-    /// It was a member up to this index.
+    /// The peer was removed by the configuration at this index.
     Removed(LogIndex),
 }
 
@@ -42,7 +42,8 @@ impl Hello {
         self.cluster.is_some()
     }
 
-    /// As the server decides it (`server/peers/may_link.rs`). `listed` are the nodes of `--peers`.
+    /// Decides whether to link, as the server does in `server/peers/may_link.rs`. `listed` holds the nodes in
+    /// `--peers`.
     pub(crate) fn judge(&self, local: &MembershipView, listed: &[usize]) -> Verdict {
         let has = |all: &Configuration| all.member(self.member.id) == Some(self.member);
         let is_in = local.configurations.iter().any(has);

@@ -1,6 +1,6 @@
-//! The second opinion: a search for a linear order of each key's operations, by their times alone.
+//! Checks the linearizability of each key's operations using only their call and return times.
 //!
-//! It believes no revision, so a mistake in those cannot deceive it.
+//! This check ignores revisions, so a bug in revisions cannot hide a violation from it.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -13,10 +13,10 @@ use testkit::checker::store_model::{Input, Output, Store, Value};
 use super::checker::violated;
 use super::operations::{Asked, Ending, Operations, Record};
 
-/// Steps for one key: far more than a key of the workload needs as a rule.
+/// The search limit per key, far above what the workload normally needs.
 const STEP_LIMIT: u64 = 200_000;
 
-/// Checks all keys; whether all were decided.
+/// Checks all keys. Returns false if the search for some key reached the step limit.
 pub(crate) fn check(operations: &Operations) -> bool {
     let mut keys: BTreeMap<String, Vec<Operation<Store>>> = BTreeMap::new();
     for record in operations.records() {
@@ -31,7 +31,7 @@ pub(crate) fn check(operations: &Operations) -> bool {
     }
 }
 
-/// What a record means for its key; `None` if it promises nothing about one.
+/// Converts a record into an operation on its key. Returns `None` if the record does not constrain any key.
 fn of_record(record: &Record) -> Option<(String, Operation<Store>)> {
     let (key, input) = match &record.asked {
         Asked::Write(operation) => (operation.key()?, input(operation)?),
@@ -77,7 +77,7 @@ fn text(bytes: &[u8]) -> Rc<str> {
     String::from_utf8_lossy(bytes).into()
 }
 
-/// A value without its padding, which an answer may have cut.
+/// Strips a value's padding, which a mismatch response may have truncated.
 fn stem(value: &Bytes) -> Value {
     text(value.split(|byte| *byte == b'.').next().unwrap_or_default())
 }

@@ -1,4 +1,4 @@
-//! Whole clusters under simulated faults; see `docs/simulation.md`.
+//! Deterministic simulation of whole clusters with injected faults. See `docs/simulation.md`.
 
 mod addresses;
 mod byte_node;
@@ -41,14 +41,15 @@ use world::behind;
 use world::narrow::{self, Outcome};
 use world::wide::{Measurements, Wide};
 
-/// Runs that are made at most to shrink one.
+/// The maximum number of runs spent on shrinking one failure.
 const SHRINKING_RUNS: u32 = 1_000;
 
-/// `SIM_SEED=n` runs one seed, `SIM_TRACE=1` with its log; `SIM_SKIP`, `SIM_CLIENTS` and
-/// `SIM_TURMOIL_MS` run less of it. `SIM_SHRINK=1` looks for the least of it that still fails.
+/// `SIM_SEED=n` runs one seed, and `SIM_TRACE=1` prints its log. `SIM_SKIP`, `SIM_CLIENTS` and
+/// `SIM_TURMOIL_MS` leave out parts of the run. `SIM_SHRINK=1` searches for the smallest run that still
+/// fails.
 #[test]
 fn one_seed_twice_is_the_same_run() {
-    // In byte mode it has TLS, whose random numbers must change nothing.
+    // In byte mode the default seed uses TLS, whose random numbers must not affect the run.
     let seed = number("SIM_SEED").unwrap_or(4);
     let is_printed = number("SIM_TRACE").is_some();
     if number("SIM_SHRINK").is_some() {
@@ -65,19 +66,19 @@ fn one_seed_twice_is_the_same_run() {
     }
 }
 
-/// Fails as the seed fails, so that nobody takes a smaller failure for a success.
+/// Shrinks a failing seed and then panics, so that the test still fails.
 fn shrink_one_seed(seed: u64) {
     for mode in modes() {
         let case = Case { reduction: settings::reduction(), ..Case::whole(mode, seed) };
         match shrinking::shrink(&case, SHRINKING_RUNS) {
-            Some(smallest) => panic!("the smallest run that was found to fail so:\n{smallest}"),
+            Some(smallest) => panic!("the smallest run found with the same failure:\n{smallest}"),
             None => println!("seed {seed} in mode {} violates no rule: nothing to shrink", mode.name()),
         }
     }
 }
 
-/// `SIM_SEEDS=n` runs so many seeds, `SIM_SECONDS=n` for so long; both begin at `SIM_FROM`. With
-/// `SIM_JUDGE_SPEED=1` a run that is slower than it should be in a release build fails, too.
+/// `SIM_SEEDS=n` runs n seeds and `SIM_SECONDS=n` runs for n seconds, starting at seed `SIM_FROM`. With
+/// `SIM_JUDGE_SPEED=1`, the test also fails if it is slower than expected of a release build.
 /// `SIM_IMPOSTORS=1` skips all seeds without clones, rollbacks and empty directories.
 #[test]
 fn many_seeds_violate_no_rule() {
@@ -91,14 +92,14 @@ fn many_seeds_violate_no_rule() {
         let began = std::time::Instant::now();
         let (stats, failures) = runner::run_many(mode, seeds, Duration::from_secs(seconds));
         let took = began.elapsed();
-        assert!(failures.is_empty(), "{} runs failed; they are told above", failures.len());
+        assert!(failures.is_empty(), "{} runs failed; see the output above", failures.len());
         if count.is_none() {
             let shortcomings = stats.shortcomings(mode);
             assert!(shortcomings.is_empty(), "the runs exercised too little: {shortcomings:?}");
         }
         if number("SIM_JUDGE_SPEED") == Some(1) {
             let (speed, least) = (stats.speed(took), mode.least_speed());
-            assert!(speed >= least, "{speed:.0} cluster-seconds a second, at least {least:.0} are asked for");
+            assert!(speed >= least, "{speed:.0} simulated seconds per second, expected at least {least:.0}");
         }
     }
 }
@@ -110,11 +111,11 @@ fn seeds_that_failed_once_pass() {
     for mode in [Mode::Messages, Mode::Bytes] {
         let seeds = kept.iter().filter(|(of, _)| *of == mode).map(|(_, seed)| *seed);
         let (_, failures) = runner::run_many(mode, seeds, Duration::from_secs(600));
-        assert!(failures.is_empty(), "{} runs failed; they are told above", failures.len());
+        assert!(failures.is_empty(), "{} runs failed; see the output above", failures.len());
     }
 }
 
-/// A line is "seed why", of message mode, or "bytes seed why".
+/// Parses a line of `kept_seeds.txt`: "SEED reason" for message mode, or "bytes SEED reason".
 fn kept_seed(line: &str) -> (Mode, u64) {
     let (mode, line) = match line.strip_prefix("bytes ") {
         Some(line) => (Mode::Bytes, line),
@@ -124,7 +125,7 @@ fn kept_seed(line: &str) -> (Mode, u64) {
     (mode, seed.expect("a line names its seed"))
 }
 
-/// `WIDE_SEEDS=n` takes medians over so many fail-overs. Prints the table of `docs/performance.md`.
+/// Prints the wide-area table of `docs/performance.md`. `WIDE_SEEDS=n` takes medians over n failovers.
 #[test]
 fn wide_links_cost_little_more_than_their_round_trips() {
     let seeds = number("WIDE_SEEDS").unwrap_or(1);
@@ -138,12 +139,12 @@ fn wide_links_cost_little_more_than_their_round_trips() {
             let wide = Wide { nodes, round_trip };
             let (timing, least, found) = (wide.timing(), wide.least(), wide.measure(seeds));
             let Measurements { put, killed, unresponsive } = found;
-            // Disks take a little, and so do turns; and a dying listener lets a redial in for up to 5 ms,
-            // which is then tried again every 5 ms.
+            // Allow for disks and turns. Also, a dying listener accepts redials for up to 5 ms, and they are
+            // retried every 5 ms.
             let spare = Duration::from_millis(15);
             assert!(put <= least.put + spare, "{wide:?}: a put takes {put:?}");
             assert!(killed <= least.killed + spare, "{wide:?}: a fail-over takes {killed:?}");
-            // Patience is drawn, and votes may split once.
+            // The election timeout is random, and the vote may split once.
             let drawn = timing.election_max + timing.heartbeat;
             assert!(
                 unresponsive <= least.unresponsive + drawn + spare,
@@ -166,8 +167,8 @@ fn wide_links_cost_little_more_than_their_round_trips() {
     }
 }
 
-/// A follower that is sent a large entry over a narrow link waits for it, though that takes longer than
-/// the shortest election timeout. With TLS nothing of a record can be read before all of it is there.
+/// A follower keeps waiting while a large entry arrives over a slow link, even beyond the shortest election
+/// timeout. With TLS, a record cannot be read until it is complete.
 #[test]
 fn entries_that_take_longer_to_arrive_than_a_timeout_cause_no_election() {
     for (seed, is_secured) in [(1, false), (1, true), (2, false), (2, true)] {
@@ -177,8 +178,8 @@ fn entries_that_take_longer_to_arrive_than_a_timeout_cause_no_election() {
     }
 }
 
-/// Round trips of 30 ms, and one chunk after the other: by the time that takes, others have written more than the
-/// log keeps, so such a follower would need the next snapshot, and the next.
+/// With one chunk per 30 ms round trip, clients would write more during the transfer than the log retains,
+/// and the follower would need one snapshot after another.
 #[test]
 fn follower_that_is_sent_a_snapshot_under_load_catches_up_soon() {
     for mode in [Mode::Messages, Mode::Bytes] {

@@ -1,4 +1,4 @@
-//! What must hold of the members: who votes, who may lead, and who is sent what.
+//! Checks the membership rules: which nodes vote, which may lead, and which entries a non-voter may receive.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use kvstore::wire::peer::Message;
 use super::checker::violated;
 use super::pipe_plan::Mode;
 
-/// Who belongs to the cluster, who did, and whose disks are lost.
+/// The current and former members of the cluster, and the members whose disks are lost.
 #[derive(Default)]
 pub(crate) struct Membership {
     /// The last configuration that is committed, and its index.
@@ -20,26 +20,26 @@ pub(crate) struct Membership {
     last: BTreeMap<Member, (u64, Configuration)>,
     /// All directories that ever belonged to the cluster.
     joined: BTreeSet<Member>,
-    /// Their disks were emptied.
+    /// The members whose disks were emptied.
     lost: BTreeSet<Member>,
-    /// The highest level that any log ever had.
+    /// The highest cluster version that any log has contained.
     cluster_version: u32,
     pub(crate) counts: MemberCounts,
 }
 
-/// How often members changed.
+/// Counts of membership events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MemberCounts {
     /// Configurations that were committed after the first.
     pub(crate) configurations: u64,
-    /// Votes that were given to a member, and taken away.
+    /// Members that became voters.
     pub(crate) votes_given: u64,
     pub(crate) votes_taken: u64,
     /// Disks that were emptied.
     pub(crate) disks_lost: u64,
-    /// Those that were there again before another directory had taken their place.
+    /// Lost disks that came back before another directory had replaced them.
     pub(crate) disks_back: u64,
-    /// Processes that ended since the cluster had removed them.
+    /// Processes that exited because they were removed.
     pub(crate) removals_learnt: u64,
     /// Nodes that got another name or address.
     pub(crate) moves: u64,
@@ -55,13 +55,13 @@ pub(crate) struct MemberCounts {
     pub(crate) changes_by_impostors: u64,
     /// Impostors that were stopped before they did harm that the cluster does not promise to detect.
     pub(crate) undetectable_impostors: u64,
-    /// Clusters that went on to the next level.
+    /// Raises of the cluster version.
     pub(crate) versions_raised: u64,
-    /// Programs that ended, or did not start, since they were too old.
+    /// Processes that exited or failed to start because their release was too old.
     pub(crate) programs_rejected: u64,
-    /// The longest time until all that was asked for had come about, once all was well.
+    /// The longest time that a healed cluster needed to complete all requested changes.
     pub(crate) settled_within: Duration,
-    /// How long runs were in which members changed, and that count.
+    /// The simulated time of the runs that had member changes and enough responses to count.
     pub(crate) counted: Duration,
 }
 
@@ -78,7 +78,7 @@ fn check_step(before: &Configuration, next: &Configuration) {
 }
 
 impl Membership {
-    /// The last configuration that is committed.
+    /// Returns the last committed configuration.
     pub(crate) fn configuration(&self) -> Option<&Configuration> {
         self.committed.as_ref().map(|(_, configuration)| configuration)
     }
@@ -88,12 +88,12 @@ impl Membership {
         self.joined.contains(&member)
     }
 
-    /// Whether any log ever had this level.
+    /// Returns whether any log has reached this cluster version.
     pub(crate) fn has_seen_cluster_version(&self, cluster_version: u32) -> bool {
         self.cluster_version >= cluster_version
     }
 
-    /// A turn was taken.
+    /// Records a node's latest configuration after a turn, and checks that it changes at most one voter.
     pub(crate) fn on_turn(&mut self, node: Member, log: &Log) {
         let Some(last) = log.configuration() else { return };
         let at = log.configured_at().0;
@@ -105,7 +105,7 @@ impl Membership {
         }
     }
 
-    /// A configuration is committed.
+    /// Checks and records a newly committed configuration.
     pub(crate) fn on_committed(&mut self, index: u64, next: &Configuration) {
         if let Some((_, before)) = &self.committed {
             check_step(before, next);
@@ -119,7 +119,7 @@ impl Membership {
         self.committed = Some((index, next.clone()));
     }
 
-    /// A node leads that did not lead this term before.
+    /// Checks that a new leader has the votes of a majority and has not been removed.
     pub(crate) fn check_elected(&self, node: Member, log: &Log, gave_vote: impl Fn(&Member) -> bool) {
         let voters = log.voters();
         let votes = voters.iter().filter(gave_vote).count();
@@ -132,11 +132,12 @@ impl Membership {
         let is_removed = self.joined.contains(&node)
             && self.configuration().is_some_and(|now| now.member(node.id) != Some(node));
         if is_removed {
-            violated!("who was removed does not lead", "node {node} is elected");
+            violated!("a removed node does not lead", "node {node} is elected");
         }
     }
 
-    /// Who has no vote gets only what is committed: with more it could refuse the only node that can win.
+    /// Checks that a non-voter receives only committed entries. With a longer log it could later reject the
+    /// only candidate that can win.
     pub(crate) fn check_send(&self, node: Member, raft: &Raft, (to, message): &(Member, Message)) {
         let Message::AppendEntries(append) = message else { return };
         let log = raft.log();
@@ -152,8 +153,8 @@ impl Membership {
         }
     }
 
-    /// Whether this disk can be lost and the cluster goes on: if without it, by each configuration that may count, a
-    /// majority of the voters has the disk with which it voted.
+    /// Returns whether the cluster survives losing this member's disk: every configuration that may take
+    /// effect must still have a majority of voters with their disks.
     pub(crate) fn may_lose(&self, member: Member) -> bool {
         let Some((committed, now)) = &self.committed else { return false };
         let of_logs =
@@ -171,13 +172,13 @@ impl Membership {
         self.counts.removals_learnt += 1;
     }
 
-    /// This disk was emptied.
+    /// Records that a member's disk was emptied.
     pub(crate) fn on_disk_lost(&mut self, member: Member) {
         self.lost.insert(member);
         self.counts.disks_lost += 1;
     }
 
-    /// This disk had only not been mounted.
+    /// Records that a member's lost disk is back.
     pub(crate) fn on_disk_back(&mut self, member: Member) {
         self.lost.remove(&member);
         self.counts.disks_back += 1;
@@ -205,7 +206,7 @@ impl MemberCounts {
         self.counted += other.counted;
     }
 
-    /// What never happened.
+    /// Returns the names of the events that never occurred.
     pub(crate) fn missing(&self, mode: Mode) -> Vec<&'static str> {
         let Self { configurations, votes_given, votes_taken, disks_lost, removals_learnt, .. } = *self;
         let named = [
@@ -223,7 +224,7 @@ impl MemberCounts {
             (self.rollbacks, "rollback"),
             (self.empty_starts, "empty start"),
             (self.changes_by_impostors, "member change by an impostor"),
-            (self.versions_raised, "level raised"),
+            (self.versions_raised, "cluster version raised"),
         ];
         named
             .into_iter()

@@ -1,8 +1,8 @@
-//! A process in message mode: a replica to which whole messages are brought.
+//! A process in message mode: a replica that receives whole messages instead of bytes.
 //!
-//! Links, handshakes and evidence are done here in few words; what the server makes of bytes is for
-//! byte mode. The turn is the server's: what has arrived is read, nodes before clients, timers are
-//! fired, and the replica's effects happen.
+//! Links, handshakes and failure detection are simplified here; byte mode tests the real ones. A turn has the
+//! same order as in the server: read inputs (peers before clients), fire timers, then carry out the replica's
+//! effects.
 
 use std::collections::BTreeMap;
 
@@ -22,23 +22,23 @@ use testkit::sim_disk::SimDisk;
 use super::handshake::{Hello, Verdict};
 use super::node::{Connection, LinkRejection, Sent, TurnEffects, address, encoded, index_of};
 
-/// Inputs that one turn takes at most; the rest waits for the next.
+/// The maximum number of inputs per turn. The rest wait for the next turn.
 const INPUTS_PER_TURN: usize = 256;
 
-/// What arrives at a process.
+/// An input to a process in message mode.
 #[derive(Clone, Debug)]
 pub(crate) enum Input {
-    /// A message of a node.
+    /// A Raft message from a peer.
     Peer { from: usize, connection: Connection, bytes: Bytes },
-    /// Two processes have shaken hands.
+    /// A handshake with a peer has completed.
     LinkUp { hello: Hello, connection: Connection },
     /// A connection to a node is gone.
     LinkDown { peer: usize, connection: Connection },
     /// The process at the other end has become a member.
     HelloAgain { hello: Hello, connection: Connection },
-    /// The other end does not want the connection.
+    /// The peer has rejected the link.
     Unwanted(LinkRejection),
-    /// A dial was refused: the process that it meant is dead.
+    /// A dial was refused, so the peer's process is dead.
     Rejected { peer: usize, dial: u64 },
     /// A client has connected.
     ClientHello { connection: Connection },
@@ -46,7 +46,7 @@ pub(crate) enum Input {
     ClientRequest { connection: Connection, bytes: Bytes },
     /// A client's connection is gone.
     ClientGone { connection: Connection },
-    /// All nodes were met: the cluster can be founded.
+    /// All initial nodes have met, so the cluster can be bootstrapped.
     Bootstrap(Configuration),
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct LinkEnd {
     pub(crate) connection: Connection,
     /// The process at the other end.
     pub(crate) hello: Hello,
-    /// When it was told that it is a member, if it does not know it.
+    /// When a `JoinAccept` was last sent to this peer.
     sent_at: Option<Instant>,
 }
 
@@ -66,19 +66,18 @@ pub(crate) struct MessageNode {
     listed: Vec<usize>,
     pub(crate) inbox: Vec<Input>,
     pub(crate) links: BTreeMap<usize, LinkEnd>,
-    /// Connections to peers that were lost, with the boot behind each, until it is known what
-    /// became of it.
+    /// Lost links whose peer process is not yet known to be dead or alive.
     suspects: BTreeMap<usize, LinkEnd>,
-    /// The others were told that it is one.
+    /// Whether this node has announced its membership to its peers.
     is_member: bool,
-    /// The version of the membership by which links are kept.
+    /// The configuration version against which the links were last checked.
     configured: u64,
-    /// The cluster has removed this node, by the configuration at this index.
+    /// The index of the configuration that removed this node, once a peer has reported it.
     removed_at: Option<LogIndex>,
 }
 
 impl MessageNode {
-    /// `listed` are the nodes of `--peers`.
+    /// Creates a process. `listed` holds the nodes in `--peers`.
     pub(crate) fn new(replica: Replica<SimDisk>, listed: Vec<usize>) -> Self {
         let configured = replica.configuration_version();
         let is_member = membership(&replica).join_record.is_some();
@@ -86,7 +85,7 @@ impl MessageNode {
         Self { replica, listed, inbox: Vec::new(), links, suspects, is_member, configured, removed_at: None }
     }
 
-    /// One turn.
+    /// Runs one turn and returns what the process sent.
     pub(crate) fn turn(&mut self, now: Instant, disk: &SimDisk) -> TurnEffects {
         let mut effects = TurnEffects::default();
         self.inbox.sort_by_key(Input::is_of_client);
@@ -110,13 +109,13 @@ impl MessageNode {
         effects
     }
 
-    /// As the server's node does it.
+    /// Stores a reported removal of this node and returns its index, as the server does.
     pub(crate) fn take_removal(&mut self) -> Result<Option<LogIndex>, WriteError> {
         let Some(index) = self.removed_at.take() else { return Ok(None) };
         self.replica.on_removed(index)
     }
 
-    /// When the next turn must begin at the latest.
+    /// Returns the latest time at which the next turn must start.
     pub(crate) fn end_turn(&self, now: Instant) -> Option<Instant> {
         if !self.inbox.is_empty() || self.replica.has_work(now) {
             return Some(now);
@@ -130,7 +129,7 @@ impl MessageNode {
             Input::Peer { from, connection, bytes } => {
                 let link = self.links.get_mut(&from).filter(|link| link.connection == connection);
                 if let Some(link) = link {
-                    let message = Message::decode(bytes).expect("what a node sends can be read");
+                    let message = Message::decode(bytes).expect("a node's message decodes");
                     self.replica.on_message(now, link.hello.member, message);
                 }
             }
@@ -156,7 +155,7 @@ impl MessageNode {
                 }
             }
             Input::Rejected { peer, dial } => {
-                // A dial older than the link that was lost says nothing about who was behind that.
+                // A refused dial from before the lost link proves nothing about that link's process.
                 let lost = self.suspects.get(&peer).filter(|lost| lost.connection.0 < dial);
                 if let Some(member) = lost.map(|lost| lost.hello.member)
                     && !self.links.contains_key(&peer)
@@ -166,10 +165,10 @@ impl MessageNode {
                 }
             }
             Input::ClientHello { connection } => {
-                effects.welcomes.push((connection, self.replica.server_hello(now)));
+                effects.server_hellos.push((connection, self.replica.server_hello(now)));
             }
             Input::ClientRequest { connection, bytes } => {
-                let request = Request::decode(bytes).expect("what a client sends can be read");
+                let request = Request::decode(bytes).expect("a client's request decodes");
                 self.replica.on_request(now, ClientConnection(connection.0), request);
             }
             Input::ClientGone { connection } => self.replica.on_client_gone(ClientConnection(connection.0)),
@@ -181,7 +180,7 @@ impl MessageNode {
         }
     }
 
-    /// Another process introduces itself.
+    /// Handles a peer's hello: links to the peer or rejects it.
     fn on_hello(&mut self, now: Instant, hello: Hello, connection: Connection, effects: &mut TurnEffects) {
         let peer = index_of(hello.member.id);
         let verdict = hello.judge(&membership(&self.replica), &self.listed);
@@ -195,8 +194,9 @@ impl MessageNode {
         effects.rejected.push(rejection(&hello, connection, verdict));
     }
 
-    /// As the server does it: a link of an older boot is lost, and its process dead; a second link
-    /// between the same two boots takes the place of the first. A link to a lost directory says nothing of the next.
+    /// Installs a new link, as the server does. A newer boot means that the previous process is dead. A
+    /// second link to the same boot replaces the first. A link to a different directory implies nothing about
+    /// the old one.
     fn on_link_up(&mut self, now: Instant, peer: usize, link: LinkEnd) {
         let Hello { member, boot, .. } = link.hello;
         if self.links.get(&peer).is_some_and(|old| old.connection > link.connection) {
@@ -220,13 +220,13 @@ impl MessageNode {
         self.replica.on_link_up(now, member, boot, &address(peer), VersionRange::SUPPORTED);
     }
 
-    /// A link ends that is wanted no more: that is no evidence of anything.
+    /// Closes a link that is no longer wanted, without suspecting the peer.
     fn drop_link(&mut self, now: Instant, peer: usize) {
         let link = self.links.remove(&peer).expect("there is a link");
         self.replica.on_link_down(now, link.hello.member);
     }
 
-    /// Links go by what the log says of the members.
+    /// Drops the links that the current configuration no longer allows.
     fn follow_membership(&mut self, now: Instant, effects: &mut TurnEffects) {
         let version = self.replica.configuration_version();
         if std::mem::replace(&mut self.configured, version) == version {
@@ -243,14 +243,17 @@ impl MessageNode {
         }
     }
 
-    /// The server judges by this whether a node was put back from an old copy. None ever is here. (Words of
-    /// a process whose next boot is known already come too late to matter.)
+    /// Asserts that the server's rollback check accepts this peer, because message mode has no rollbacks. A
+    /// late hello from an older boot is ignored.
     fn assert_joined(&self, hello: &Hello) {
         let Hello { member, boot, last_index, .. } = *hello;
         let seen = self.replica.seen(member);
         if seen.boot <= boot {
             let forgotten = seen.forgotten_by(boot, last_index);
-            assert_eq!(forgotten, None, "an honest node is refused: {seen:?}, boot {boot}, {last_index}");
+            assert_eq!(
+                forgotten, None,
+                "a node was mistaken for a rollback: {seen:?}, boot {boot}, {last_index}"
+            );
         }
     }
 
@@ -263,7 +266,8 @@ impl MessageNode {
         }
     }
 
-    /// The server tells whoever is linked that it is a member, until it knows.
+    /// Sends `JoinAccept` every 100 ms to each linked node that does not yet know it is a member, as the
+    /// server does.
     fn send_join_accepts(&mut self, now: Instant, effects: &mut TurnEffects) {
         let MembershipView { join_record: Some(_), configurations, committed, .. } =
             membership(&self.replica)
@@ -296,7 +300,7 @@ fn rejection(hello: &Hello, connection: Connection, verdict: Verdict) -> LinkRej
 }
 
 impl Input {
-    /// Operators ask over no connection that anybody knows.
+    /// Returns whether this is an operator's request. Operators use connection 0.
     pub(crate) fn is_of_operator(&self) -> bool {
         matches!(self, Input::ClientRequest { connection: Connection(0), .. })
     }
@@ -306,10 +310,10 @@ impl Input {
     }
 }
 
-/// The replica's way out: notes what leaves, and after how many syncs.
+/// A transport that records each message with the number of syncs that preceded it.
 struct Outbox<'a> {
     disk: &'a SimDisk,
-    /// Syncs before the turn.
+    /// The disk's sync count at the start of the turn.
     before: u64,
     effects: &'a mut TurnEffects,
 }

@@ -1,8 +1,8 @@
-//! Messages in few words, for the readable log.
+//! One-line summaries of Raft messages for the simulation trace.
 
 use kvstore::wire::peer::{AppendResult, Message};
 
-/// A message's name and fields, without the content of entries.
+/// Formats a message's name and fields, without the content of its entries.
 pub(crate) fn of_message(message: &Message) -> String {
     match message {
         Message::AppendEntries(append) => format!(

@@ -1,14 +1,14 @@
-//! A node's log as it is known from outside: in memory, and on its disk.
+//! The checker's record of one node's log, both in memory and on disk.
 //!
-//! A mirror is whole: where the node holds a snapshot instead of entries, the mirror has the
-//! committed history up to the snapshot's index, for that is what the snapshot must stand for.
+//! A mirror always starts at index 1. Where the node has a snapshot instead of entries, the mirror holds the
+//! committed history that the snapshot must represent.
 
 use kvstore::raft::{Log, Position};
 use kvstore::storage::Recovered;
 use kvstore::types::{LogIndex, Term};
 use kvstore::wire::entry::{Entry, HardState};
 
-/// Positions of a log: each entry's term, and a hash over it and all before.
+/// The term of each entry of a log, with a hash of the log up to and including that entry.
 pub(crate) type Positions = Vec<(Term, u64)>;
 
 /// One node's log, hashed.
@@ -18,20 +18,20 @@ pub(crate) type Positions = Vec<(Term, u64)>;
 pub(crate) struct Mirror {
     log: Positions,
     durable: Positions,
-    /// The lowest index, from 0, at which the two may differ.
+    /// The lowest zero-based position at which `log` and `durable` may differ.
     changed_from: usize,
     pub(crate) hard_state: HardState,
     pub(crate) durable_hard_state: HardState,
 }
 
-/// How a turn ended that failed in the middle of writing.
+/// The state of a turn that failed while writing.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Torn {
-    /// It had not got past the log, which it claims is durable up to here.
+    /// The index up to which the log was being written, or `None` if that write completed.
     pub(crate) log: Option<LogIndex>,
 }
 
-/// A hash of an entry and all before it.
+/// Extends the running hash `previous` with `bytes`.
 pub(crate) fn hash_on(previous: u64, bytes: &[u8]) -> u64 {
     let mix = |hash: u64, word: u64| {
         let product = (hash ^ word).wrapping_mul(0x9E37_79B9_7F4A_7C15);
@@ -54,27 +54,26 @@ fn push(log: &mut Positions, entry: &Entry) -> u64 {
 }
 
 impl Mirror {
-    /// The hash up to an index in memory; `None` beyond the end.
+    /// Returns the hash of the in-memory log up to `index`, or `None` if there is no such entry.
     pub(crate) fn hash(&self, index: u64) -> Option<u64> {
         let position = usize::try_from(index.checked_sub(1)?).ok()?;
         self.log.get(position).map(|(_, hash)| *hash)
     }
 
-    /// The same on disk.
+    /// Returns the hash of the durable log up to `index`, or `None` if there is no such entry.
     pub(crate) fn durable_hash(&self, index: u64) -> Option<u64> {
         let position = usize::try_from(index.checked_sub(1)?).ok()?;
         let log = if position < self.changed_from { &self.log } else { &self.durable };
         log.get(position).map(|(_, hash)| *hash)
     }
 
-    /// Whether the log reaches to an index; all logs reach to 0.
+    /// Returns whether the log extends to `index`. This is always true for 0.
     pub(crate) fn holds(&self, index: u64) -> bool {
         index <= self.log.len() as u64
     }
 
-    /// Follows the log; tells of each position that is new here. Gives whether a snapshot took the
-    /// place of the whole log: a position that was never here stands before its first entry. What
-    /// `history`, the committed one, does not reach to can be in no snapshot.
+    /// Updates the mirror to match `log`, and calls `on_new` for each new entry. Returns whether a snapshot
+    /// replaced the whole log. Fails if the snapshot goes beyond the committed `history`.
     pub(crate) fn update(
         &mut self,
         log: &Log,
@@ -88,7 +87,7 @@ impl Mirror {
         }
         let term_at = |length: usize| log.term_at(LogIndex(length as u64));
         let mut common = self.log.len().min(log.last_index().0 as usize);
-        // Where index and term agree, all before agrees: that is checked as `on_new` is called.
+        // If index and term match, all earlier entries match too. `on_new` checks that property.
         while common as u64 > base.index.0 && term_at(common) != Some(self.log[common - 1].0) {
             common -= 1;
         }
@@ -108,7 +107,7 @@ impl Mirror {
         self.log.get(index as usize - 1).map(|(term, _)| *term)
     }
 
-    /// The log begins anew after `base`.
+    /// Replaces the mirrored log with the committed history up to `base`.
     fn begin_after(&mut self, base: Position, history: &[(Term, u64)]) -> Result<(), String> {
         let before = history_to(base.index, history)?;
         let mut common = self.log.len().min(before.len());
@@ -121,19 +120,19 @@ impl Mirror {
         Ok(())
     }
 
-    /// Whether a claim that the log is durable up to an index goes beyond what was known.
+    /// Returns whether `claimed` is beyond the part of the log already known to be durable.
     pub(crate) fn is_news(&self, claimed: LogIndex) -> bool {
         self.changed_from < claimed.0 as usize
     }
 
-    /// A sync is over. The node claims that the log up to `claimed` was in it; what it appended
-    /// since then, as a leader just elected does, was not.
+    /// Marks the hard state and the log up to `claimed` as durable. Entries appended after the sync, such as
+    /// a new leader's no-op, are not.
     pub(crate) fn on_synced(&mut self, claimed: LogIndex) {
         self.on_log_synced(claimed);
         self.durable_hard_state = self.hard_state;
     }
 
-    /// The same of the log alone: a snapshot was installed up to `claimed`.
+    /// Marks the log up to `claimed` as durable, without the hard state.
     pub(crate) fn on_log_synced(&mut self, claimed: LogIndex) {
         let claimed = claimed.0 as usize;
         if self.changed_from < claimed {
@@ -164,9 +163,8 @@ impl Mirror {
         )
     }
 
-    /// A process started: what it recovered must be what was durable, or, if the one before ended
-    /// in the middle of writing, what it was writing: all, or the log up to where it was torn, or a
-    /// snapshot that took the place of the log.
+    /// Checks what a starting process recovered, and resets the mirror to it. It must be the durable state
+    /// or, after a `torn` turn, the log or snapshot that was being written.
     pub(crate) fn recover(
         &mut self,
         recovered: &Recovered,
@@ -194,7 +192,7 @@ impl Mirror {
     }
 }
 
-/// What a disk holds: the index of its snapshot, and hard state and whole log.
+/// Returns the recovered snapshot index, hard state and complete log.
 fn found(
     recovered: &Recovered,
     history: &[(Term, u64)],
@@ -207,7 +205,7 @@ fn found(
     Ok((base, (recovered.hard_state, log)))
 }
 
-/// The history that a snapshot at `index` must stand for.
+/// Returns the committed history that a snapshot at `index` must represent.
 fn history_to(index: LogIndex, history: &[(Term, u64)]) -> Result<&[(Term, u64)], String> {
     history.get(..index.0 as usize).ok_or_else(|| {
         format!("a snapshot at {index}, where only {} entries are known to be committed", history.len())

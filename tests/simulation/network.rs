@@ -1,4 +1,4 @@
-//! Ways between sites: nodes first, then clients. A message takes a while, is lost, or comes twice.
+//! The simulated network between sites (nodes first, then clients). It delays, drops and duplicates messages.
 
 use std::collections::BTreeSet;
 
@@ -11,23 +11,23 @@ use super::plan::NetworkConditions;
 use super::rng::Rng;
 use super::trimmed::trimmed;
 
-/// The ways between all sites.
+/// The one-way routes between all pairs of sites.
 pub(crate) struct Network {
     pub(crate) conditions: NetworkConditions,
-    /// In byte mode, the sockets.
+    /// The simulated sockets, used in byte mode.
     pub(crate) pipes: Pipes,
-    /// Pairs of nodes that had no link in common, and will try again.
+    /// Pairs of nodes whose link was rejected and that have a redial scheduled.
     pub(crate) to_meet: BTreeSet<(usize, usize)>,
     rng: Rng,
     sites: usize,
-    /// How many reasons there are for which nothing gets from one site to another.
+    /// The number of active partitions that block each route.
     blocked: Vec<u32>,
     last_arrival: Vec<Instant>,
-    /// Until when everything takes so much longer.
+    /// For each route, when its extra delay ends and how long that delay is.
     lag: Vec<(Instant, Duration)>,
 }
 
-/// When the copies of a message arrive: none, one, or two.
+/// The arrival times of a message: none if it is lost, and two if it is duplicated.
 pub(crate) type Arrivals = [Option<Instant>; 2];
 
 impl Network {
@@ -41,35 +41,35 @@ impl Network {
         from * self.sites + to
     }
 
-    /// Whether anything gets from one site to another.
+    /// Returns whether no partition blocks the route from `from` to `to`.
     pub(crate) fn is_open(&self, from: usize, to: usize) -> bool {
         self.blocked[self.way(from, to)] == 0
     }
 
-    /// Whether there is a way to and fro.
+    /// Returns whether the routes in both directions are open.
     pub(crate) fn is_open_both_ways(&self, one: usize, other: usize) -> bool {
         self.is_open(one, other) && self.is_open(other, one)
     }
 
-    /// One more reason why nothing gets through.
+    /// Blocks a route. Blocks are counted, because partitions can overlap.
     pub(crate) fn block(&mut self, from: usize, to: usize) {
         let way = self.way(from, to);
         self.blocked[way] += 1;
     }
 
-    /// One reason less.
+    /// Removes one block from a route.
     pub(crate) fn unblock(&mut self, from: usize, to: usize) {
         let way = self.way(from, to);
         self.blocked[way] = self.blocked[way].saturating_sub(1);
     }
 
-    /// What leaves one site for another before `until` takes so much longer.
+    /// Adds a delay of `by` to everything sent from `from` to `to` before `until`.
     pub(crate) fn delay(&mut self, (from, to): (usize, usize), until: Instant, by: Duration) {
         let way = self.way(from, to);
         self.lag[way] = (until, by);
     }
 
-    /// Everything gets through from now on, soon and once, and waits for nothing that is late.
+    /// Removes all partitions, delays, losses and duplicates.
     pub(crate) fn heal(&mut self) {
         self.blocked.fill(0);
         self.last_arrival.fill(Instant::ZERO);
@@ -81,7 +81,7 @@ impl Network {
         (conditions.in_order, conditions.trimmed_per_million) = (true, 0);
     }
 
-    /// How long something takes that cannot be lost.
+    /// Draws the latency of one packet.
     pub(crate) fn latency(&mut self) -> Duration {
         let (low, high) = self.conditions.latency;
         let ordinary = self.rng.duration(low, high);
@@ -92,19 +92,19 @@ impl Network {
         }
     }
 
-    /// Whether something is lost.
+    /// Draws whether a packet is lost.
     pub(crate) fn is_lost(&mut self) -> bool {
         self.conditions.loss_per_million > 0 && self.rng.chance(self.conditions.loss_per_million)
     }
 
-    /// What is sent before this message, at times.
+    /// Sometimes returns a shorter version of an `AppendEntries`, to be sent before it.
     pub(crate) fn trim(&mut self, message: &Message) -> Option<Bytes> {
         let is_trimmed = matches!(message, Message::AppendEntries(_))
             && self.rng.chance(self.conditions.trimmed_per_million);
         is_trimmed.then(|| trimmed(message, &mut self.rng)).flatten()
     }
 
-    /// Sends something at `depart`.
+    /// Returns the arrival times of a message that is sent at `depart`.
     pub(crate) fn send(&mut self, from: usize, to: usize, depart: Instant) -> Arrivals {
         if !self.is_open(from, to) || self.rng.chance(self.conditions.loss_per_million) {
             return [None, None];

@@ -1,9 +1,8 @@
-//! A simulated node: a machine with a disk, and at times a process on it.
+//! A simulated node: a machine with a disk and, while it is running, a process.
 //!
-//! In message mode the process is a replica that is handed whole messages
-//! ([`super::message_node`]); in byte mode it is all of the server but its poll
-//! ([`super::byte_node`]). Either way it takes turns, and a turn takes virtual time, most of all its
-//! syncs; what arrives meanwhile waits.
+//! In message mode the process is a replica that receives whole messages ([`super::message_node`]). In byte
+//! mode it is the whole server except for its poll ([`super::byte_node`]). In both modes it runs in turns. A
+//! turn takes virtual time, mostly for syncs, and inputs that arrive meanwhile wait.
 
 use std::sync::Arc;
 
@@ -29,14 +28,14 @@ use super::message_node::MessageNode;
 use super::pipes::Pipes;
 use super::plan::{NodeLimits, Timing};
 
-/// A connection between two nodes, or between a client and a node. Never used twice.
+/// The id of a connection, unique within a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Connection(pub(crate) u64);
 
-/// When a process takes turns.
+/// The times at which a process can run turns.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Schedule {
-    /// The next turn is scheduled for then.
+    /// The time of the next scheduled turn.
     pub(crate) turn_at: Option<Instant>,
     pub(crate) busy_until: Instant,
     pub(crate) paused_until: Instant,
@@ -44,7 +43,7 @@ pub(crate) struct Schedule {
 
 /// A running process.
 pub(crate) struct Process {
-    /// Tells it from all other processes of the run.
+    /// The id of the process, unique within a run.
     pub(crate) number: u64,
     pub(crate) engine: Engine,
     pub(crate) boot: BootNumber,
@@ -54,87 +53,88 @@ pub(crate) struct Process {
     pub(crate) leaving: bool,
 }
 
-/// What runs in a process.
+/// The code that a process runs, which depends on the mode.
 pub(crate) enum Engine {
     Messages(Box<MessageNode>),
     Bytes(Box<ByteNode>),
 }
 
-/// A machine.
+/// A simulated machine.
 pub(crate) struct SimNode {
     pub(crate) index: usize,
     pub(crate) disk: SimDisk,
-    /// Which of the directories is on the disk that it ever had: with each new disk it gets another one.
+    /// The number of the current data directory. Each new disk gets the next number.
     directory: u64,
     directories: u64,
-    /// The disk before, and its directory.
+    /// The previous disk and its directory number.
     unmounted: Option<(SimDisk, u64)>,
     pub(crate) purpose: Purpose,
-    /// Its `--peers`: who was meant by each entry, and the entry.
+    /// The `--peers` list: the node that each entry refers to, and its address.
     pub(crate) peers: Vec<(usize, String)>,
-    /// The program that the next process runs.
+    /// The cluster versions supported by the installed release, which the next process runs.
     pub(crate) installed: VersionRange,
     pub(crate) process: Option<Process>,
-    /// It has power. Without it nothing answers, not even with a refusal.
+    /// Whether the machine has power. Without power it does not even refuse connections.
     pub(crate) is_on: bool,
-    /// Its syncs take this much longer until then.
+    /// The time until which syncs are slow, and their maximum extra delay.
     pub(crate) slow_until: (Instant, Duration),
 }
 
-/// What a machine is for.
+/// The current use of a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// It has a node: whenever its process ends, another is started.
+    /// The machine runs a node, which is restarted whenever it exits.
     Node,
-    /// Nothing, for now.
+    /// The machine is unused.
     Spare,
-    /// Nothing any more, unless its disk is sound after all: it is off, and about to lose that.
+    /// The machine is off and is about to lose its disk.
     Doomed,
 }
 
-/// What of a turn leaves the process.
+/// The outputs of one turn.
 #[derive(Default)]
 pub(crate) struct TurnEffects {
     /// Messages to nodes.
     pub(crate) sends: Vec<Sent<(Member, Message)>>,
-    /// Answers to clients.
+    /// Responses to clients.
     pub(crate) replies: Vec<Sent<(Connection, Response)>>,
-    /// First words to clients.
-    pub(crate) welcomes: Vec<(Connection, ServerHello)>,
-    /// How many files were synced.
+    /// The `ServerHello` messages sent to clients.
+    pub(crate) server_hellos: Vec<(Connection, ServerHello)>,
+    /// The number of file syncs.
     pub(crate) syncs: u64,
-    /// Messages that waited in front of a full socket before they left.
+    /// The number of messages that had to wait for a full socket.
     pub(crate) late: u64,
-    /// These messages.
+    /// The messages that had to wait for a full socket.
     pub(crate) late_sends: Vec<(Member, Message)>,
     /// Peers whose link was found lost.
     pub(crate) lost: Vec<usize>,
-    /// The node has become a member: its peers are told.
+    /// Whether the node became a member in this turn and must announce that to its peers.
     pub(crate) is_joined: bool,
     /// Peers that were refused a link.
     pub(crate) rejected: Vec<LinkRejection>,
     pub(crate) failed: Option<WriteError>,
 }
 
-/// Something that left in a turn, after so many of the turn's syncs.
+/// A message or response sent in a turn, with the number of syncs that preceded it in that turn.
 pub(crate) struct Sent<T> {
     pub(crate) what: T,
     pub(crate) syncs: u64,
     pub(crate) bytes: Bytes,
 }
 
-/// In message mode: a node does not want a link to another.
+/// Message mode: a node's rejection of a link.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LinkRejection {
     pub(crate) peer: usize,
-    /// The process that is meant. The directory that takes a lost one's place counts its boots anew.
+    /// The rejected process. It includes the member because a replacement directory starts its boot numbers
+    /// again.
     pub(crate) process: (Member, BootNumber),
     pub(crate) connection: Connection,
-    /// The cluster has removed that one, by the configuration at this index.
+    /// The index of the configuration that removed the peer, if it was removed.
     pub(crate) removed: Option<LogIndex>,
 }
 
-/// What a process is started with.
+/// The startup parameters of a process.
 pub(crate) struct Start {
     pub(crate) number: u64,
     pub(crate) site: usize,
@@ -145,27 +145,27 @@ pub(crate) struct Start {
     pub(crate) segment_bytes: u64,
     pub(crate) seed: u64,
     pub(crate) clock: LocalClock,
-    /// In byte mode: the network, and what connections may take.
+    /// In byte mode, the simulated network and the connection limits.
     pub(crate) pipes: Option<(Pipes, Limits)>,
 }
 
-/// The name with which a node begins. In message mode it keeps it.
+/// Returns a node's initial name. In message mode it never changes.
 pub(crate) fn address(node: usize) -> String {
     format!("node:{}", node + 1)
 }
 
-/// The node behind such a name.
+/// Returns the index of the node with this initial name.
 pub(crate) fn node_at(address: &str) -> usize {
     let number = address.strip_prefix("node:").and_then(|number| number.parse::<usize>().ok());
     number.expect("an address that the simulator gave out") - 1
 }
 
-/// The id of a node.
+/// Converts a zero-based node index to its id.
 pub(crate) fn id_of(node: usize) -> NodeId {
     NodeId(node as u64 + 1)
 }
 
-/// The node of an id.
+/// Converts a node id to its zero-based index.
 pub(crate) fn index_of(id: NodeId) -> usize {
     usize::try_from(id.0).expect("small") - 1
 }
@@ -188,7 +188,7 @@ impl SimNode {
         }
     }
 
-    /// The node with its present directory.
+    /// Returns the node's id and the incarnation of its current directory.
     pub(crate) fn member(&self) -> Member {
         let incarnation = Incarnation(1_000 * self.directory + self.index as u64);
         Member { id: id_of(self.index), incarnation }
@@ -229,7 +229,7 @@ impl SimNode {
         assert!(self.process.is_none(), "the disk is in use");
         let Member { id, incarnation } = self.member();
         let versions = VersionRange { lowest: 0, ..VersionRange::SUPPORTED };
-        let options = storage::StorageOptions { segment_bytes: segment_bytes, sync: true, versions };
+        let options = storage::StorageOptions { segment_bytes, sync: true, versions };
         self.disk.end_process(End::Kill);
         let (_, recovered) =
             Storage::open(self.disk.clone(), id, options, incarnation).expect("a sound disk");
@@ -237,7 +237,7 @@ impl SimNode {
         recovered
     }
 
-    /// The machine gets an empty disk.
+    /// Replaces the machine's disk with an empty one.
     pub(crate) fn empty(&mut self, disk: SimDisk) {
         assert!(self.process.is_none(), "the disk is in use");
         self.unmounted = Some((std::mem::replace(&mut self.disk, disk), self.directory));
@@ -245,7 +245,7 @@ impl SimNode {
         self.directory = self.directories;
     }
 
-    /// The disk before is there again, in place of the present one. Whether there is one.
+    /// Puts the previous disk back. Returns false if there is none.
     pub(crate) fn mount_last(&mut self) -> bool {
         assert!(self.process.is_none(), "the disk is in use");
         let last = self.unmounted.take();
@@ -254,7 +254,8 @@ impl SimNode {
         is_there
     }
 
-    /// Starts a process, unless the directory says that the cluster has removed it; gives what storage recovered.
+    /// Starts a process, unless the directory records that the node was removed. Returns what storage
+    /// recovered.
     pub(crate) fn start(&mut self, now: Instant, start: Start) -> Result<Recovered, OpenError> {
         let Member { id, incarnation } = self.member();
         let versions = self.installed;
@@ -265,7 +266,7 @@ impl SimNode {
             self.disk.end_process(End::Kill);
             return Ok(recovered);
         }
-        let wake: Wake = Arc::new(|| {}); // the world knows when a job is done
+        let wake: Wake = Arc::new(|| {}); // the world schedules job completions itself
         storage.start_workers(&wake).expect("threads are not simulated");
         let Timing { heartbeat, election_min, election_max } = start.timing;
         let options = ReplicaOptions {
@@ -315,7 +316,7 @@ impl SimNode {
         Ok(recovered)
     }
 
-    /// One turn of the process.
+    /// Runs one turn of the process.
     pub(crate) fn turn(&mut self, now: Instant) -> TurnEffects {
         let process = self.process.as_mut().expect("the process runs");
         let local = process.clock.at(now);
@@ -327,8 +328,8 @@ impl SimNode {
 }
 
 impl SimNode {
-    /// Whether the process was told in its last turn that the cluster has removed it: then its directory says so, and
-    /// it ends.
+    /// Returns whether the process learned in its last turn that it was removed from the cluster. If so, the
+    /// removal is stored in its directory and the process must exit.
     pub(crate) fn take_removal(&mut self) -> Result<bool, WriteError> {
         let index = match &mut self.process.as_mut().expect("the process runs").engine {
             Engine::Messages(messages) => messages.take_removal(),
@@ -339,7 +340,7 @@ impl SimNode {
 }
 
 impl Process {
-    /// The replica, to look at.
+    /// Returns the process's replica.
     pub(crate) fn replica(&self) -> &Replica<SimDisk> {
         match &self.engine {
             Engine::Messages(messages) => &messages.replica,
@@ -347,7 +348,7 @@ impl Process {
         }
     }
 
-    /// In message mode, what the process is.
+    /// Returns the message-mode node, or `None` in byte mode.
     pub(crate) fn messages(&self) -> Option<&MessageNode> {
         match &self.engine {
             Engine::Messages(messages) => Some(messages),
@@ -355,7 +356,7 @@ impl Process {
         }
     }
 
-    /// The process is told to leave; at `now` on its own clock.
+    /// Starts a graceful shutdown. `now` is the time on the process's clock.
     pub(crate) fn leave(&mut self, now: Instant) {
         if std::mem::replace(&mut self.leaving, true) {
             return;
@@ -366,7 +367,8 @@ impl Process {
         }
     }
 
-    /// Why the process must end, if it has found in its last turn that it cannot take part.
+    /// Returns the reason why the process must exit, if it found in its last turn that it cannot take part in
+    /// the cluster.
     pub(crate) fn take_unfit(&mut self) -> Option<String> {
         match &mut self.engine {
             Engine::Messages(_) => None,
@@ -374,12 +376,12 @@ impl Process {
         }
     }
 
-    /// Whether it has left.
+    /// Returns whether a graceful shutdown has finished.
     pub(crate) fn may_exit(&self, now: Instant) -> bool {
         self.leaving && self.replica().may_exit(now)
     }
 
-    /// A turn has ended at `now`: when the next must begin at the latest.
+    /// Finishes a turn at `now`, and returns the latest time at which the next must start.
     pub(crate) fn end_turn(&mut self, now: Instant) -> Option<Instant> {
         match &mut self.engine {
             Engine::Messages(messages) => messages.end_turn(now),

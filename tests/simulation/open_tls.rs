@@ -1,8 +1,8 @@
-//! TLS whose records are not encrypted, so that the checkers can read what leaves a node. All else is as everywhere:
-//! handshakes, certificates, records and their order.
+//! TLS with a null cipher, so that the checkers can read what a node sends. Handshakes, certificates, records
+//! and their order are real.
 //!
-//! The bytes differ from run to run, since handshakes have random numbers in them. How many there are does not: keys and
-//! signatures are of a kind that has one length.
+//! Handshakes contain random numbers, so the bytes differ between runs. Their count does not, because keys
+//! and signatures have a fixed length.
 
 use std::sync::LazyLock;
 
@@ -23,11 +23,11 @@ use testkit::ca::TestCa;
 
 /// The most nodes that a simulated cluster ever has.
 const NODES: u64 = 16;
-/// Type, version and length of a record.
+/// The size of a TLS record header: type, version and length.
 const HEADER_BYTES: usize = 5;
 const TAG_BYTES: usize = 16;
 
-/// What simulated processes show of themselves.
+/// The certificates and keys of the simulated processes.
 struct Credentials {
     nodes: Vec<Credential>,
     operator: Credential,
@@ -46,17 +46,18 @@ static CREDENTIALS: LazyLock<Credentials> = LazyLock::new(|| {
     }
 });
 
-/// A node's.
+/// Returns a node's credential.
 pub(crate) fn of_node(node: NodeId) -> Credential {
     CREDENTIALS.nodes[node.0 as usize - 1].clone()
 }
 
-/// That of all who are no node.
+/// Returns the credential that all clients and operators use.
 pub(crate) fn of_operator() -> &'static Credential {
     &CREDENTIALS.operator
 }
 
-/// Cuts the first record off what was written; what it says to the application, if it is whole.
+/// Removes the first record from `written` and returns its application data, which may be empty. Returns
+/// `None` if the record is incomplete.
 pub(crate) fn cut_record(written: &mut BytesMut) -> Option<BytesMut> {
     let length = usize::from(u16::from_be_bytes(*written.get(3..HEADER_BYTES)?.first_chunk()?));
     if written.len() < HEADER_BYTES + length {
@@ -73,7 +74,7 @@ pub(crate) fn cut_record(written: &mut BytesMut) -> Option<BytesMut> {
     Some(if kind[0] == u8::from(ContentType::ApplicationData) { record } else { BytesMut::new() })
 }
 
-/// `ring`, but for the cipher. `credential.rs` says what is deprecated.
+/// Returns the `ring` provider with the null cipher. See `credential.rs` for the deprecation.
 #[expect(deprecated)]
 fn open_provider() -> CryptoProvider {
     let SupportedCipherSuite::Tls13(suite) = ring::cipher_suite::TLS13_AES_128_GCM_SHA256;
@@ -86,14 +87,14 @@ fn open_provider() -> CryptoProvider {
     }
 }
 
-/// A cipher that hides nothing, and still tells whether a record was made with the same key and is next in order.
+/// A null cipher. It does not encrypt, but its tag detects a wrong key or an out-of-order record.
 struct Open;
 
 struct OpenKey([u8; TAG_BYTES]);
 
 impl OpenKey {
     fn boxed(key: &AeadKey) -> Box<Self> {
-        Box::new(Self(*key.as_ref().first_chunk().expect("a key of so many bytes")))
+        Box::new(Self(*key.as_ref().first_chunk().expect("the key is at least TAG_BYTES long")))
     }
 
     fn tag(&self, seq: u64) -> [u8; TAG_BYTES] {

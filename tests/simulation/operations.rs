@@ -1,8 +1,8 @@
-//! What clients asked and were told, checked against the committed history by revisions.
+//! Records client operations and checks their responses against the committed history.
 //!
-//! Every answer names the revision of the state that it reflects, so the search for a linear order
-//! is a look-up: writes stand at their revisions, a read must give the state at its revision, and
-//! that must not lie before any revision of which some client had heard when the read began.
+//! Every response carries the revision of the state that it reflects, so linearizability needs no search. A
+//! write takes effect at its revision. A read must return the state at its revision, which must not be older
+//! than any revision that a client had seen when the read began.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use kvstore::wire::entry::SnapshotId;
 use super::checker::violated;
 use super::reference::Reference;
 
-/// What a client asks for.
+/// A client's request.
 #[derive(Clone, Debug)]
 pub(crate) enum Asked {
     Write(Operation),
@@ -28,18 +28,18 @@ pub(crate) enum Asked {
     Backup { snapshot: Option<SnapshotId>, offset: u64 },
 }
 
-/// How it ended.
+/// The outcome of an operation.
 #[derive(Clone, Debug)]
 pub(crate) enum Ending {
     Answered {
         body: ResponseBody,
     },
-    /// It had no effect, and never will have one.
+    /// The operation had no effect and never will.
     Rejected,
     Unknown,
 }
 
-/// One operation, however many copies of it were sent, over one session or several.
+/// One operation, including all its retries in any session.
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
     pub(crate) client: usize,
@@ -47,11 +47,12 @@ pub(crate) struct Record {
     pub(crate) began: Instant,
     pub(crate) ended: Option<Instant>,
     pub(crate) ending: Ending,
-    /// The highest revision that any client had heard of when it began.
+    /// The highest revision that any client had seen when the operation began.
     floor: u64,
-    /// The names under which copies of it were sent.
+    /// The (client, sequence) ids that its attempts used.
     names: BTreeSet<(ClientId, Sequence)>,
-    /// An attempt at it may have had an effect: no refusal of a later one settles that.
+    /// Whether an earlier attempt may have taken effect. The rejection of a later attempt does not rule that
+    /// out.
     pub(crate) in_doubt: bool,
 }
 
@@ -65,7 +66,7 @@ pub(crate) struct Operations {
 }
 
 impl Asked {
-    /// The body of a request that is no write.
+    /// Returns the request body. Panics for a write, whose body the session builds.
     pub(crate) fn body(&self) -> RequestBody {
         match self.clone() {
             Asked::Write(_) => unreachable!("a write is named by its session"),
@@ -79,7 +80,7 @@ impl Asked {
 }
 
 impl Operations {
-    /// A client begins an operation; gives its number.
+    /// Records the start of an operation and returns its number.
     pub(crate) fn begin(&mut self, now: Instant, client: usize, asked: Asked) -> usize {
         let (floor, names) = (self.highest_heard, BTreeSet::new());
         let (ended, ending, in_doubt) = (None, Ending::Unknown, false);
@@ -87,32 +88,32 @@ impl Operations {
         self.records.len() - 1
     }
 
-    /// All of them, by the time of their beginning.
+    /// Returns all operations in the order in which they began.
     pub(crate) fn records(&self) -> &[Record] {
         &self.records
     }
 
-    /// An operation.
+    /// Returns the operation with this number.
     pub(crate) fn record(&self, number: usize) -> &Record {
         &self.records[number]
     }
 
-    /// A copy of a write is sent under a name.
+    /// Records the id of a write attempt, and checks that no other operation used it.
     pub(crate) fn on_named(&mut self, number: usize, write: &Write) {
         let name = (write.client.clone(), write.sequence);
         if let Some(other) = self.by_name.insert(name.clone(), number).filter(|other| *other != number) {
-            violated!("names are used once", "operations {other} and {number} are both {name:?}");
+            violated!("write ids are unique", "operations {other} and {number} are both {name:?}");
         }
         self.records[number].names.insert(name);
     }
 
-    /// The name of a write that its caller named.
+    /// Returns the lowest id under which a write was sent.
     pub(crate) fn identity(&self, number: usize) -> Option<WriteId> {
         let (client, sequence) = self.records[number].names.first()?.clone();
         Some(WriteId { client, sequence })
     }
 
-    /// An operation ended, or one attempt at it: an unknown one may be asked again.
+    /// Records and checks the result of an operation. One with an unknown outcome may be retried later.
     pub(crate) fn end(
         &mut self,
         now: Instant,
@@ -135,7 +136,7 @@ impl Operations {
         }
     }
 
-    /// Its client ends without an answer.
+    /// Records that the operation's client exited without a response.
     pub(crate) fn abandon(&mut self, number: usize) {
         self.records[number].in_doubt = true;
     }
@@ -144,7 +145,7 @@ impl Operations {
         let record = &self.records[number];
         let revision = response.revision.0;
         if revision > reference.revision() {
-            violated!("answers tell what is committed", "operation {number}: {response:?}");
+            violated!("responses reflect committed state", "operation {number}: {response:?}");
         }
         let (is_correct, is_stale) = match (&record.asked, &response.value) {
             (Asked::Write(_), ResponseBody::Written { outcome, .. }) => {
@@ -162,7 +163,7 @@ impl Operations {
             }
             (Asked::Transfer { .. }, ResponseBody::Transferred) => (true, false),
             (Asked::Status, ResponseBody::Status(status)) => {
-                // After a restart nobody knows how much of the log is committed.
+                // After a restart, a node does not know how much of its log is committed.
                 let mut resources =
                     status.resources.iter().filter(|resource| resource.name != "uncommitted_bytes");
                 (resources.all(|resource| resource.used <= resource.limit), false)
@@ -174,24 +175,24 @@ impl Operations {
             _ => (false, false),
         };
         if !is_correct {
-            violated!("answers are true", "operation {number}: {record:?} was told {response:?}");
+            violated!("responses are correct", "operation {number}: {record:?} received {response:?}");
         }
         if is_stale {
             violated!(
                 "linearizable by revision",
-                "operation {number} began when {} was known: {record:?} was told {response:?}",
+                "operation {number} began when revision {} was known: {record:?} received {response:?}",
                 record.floor
             );
         }
     }
 
-    /// Exactly once, and honest: an answered write took effect once, an unknown one at most once, a
-    /// refused one never, and none took effect that nobody asked for.
+    /// Checks exactly-once semantics: an acknowledged write took effect once, one with an unknown outcome at
+    /// most once, and a rejected one never. Every effect must belong to a request.
     pub(crate) fn check_effects(&self, reference: &Reference) {
         let mut counts = BTreeMap::new();
         for (name, effect) in reference.effects() {
             let Some(number) = self.by_name.get(name) else {
-                violated!("no phantoms", "nobody asked for {name:?}: {effect:?}");
+                violated!("no phantoms", "no client requested {name:?}: {effect:?}");
             };
             let record = &self.records[*number];
             let is_asked = matches!(&record.asked, Asked::Write(asked) if *asked == effect.operation);

@@ -1,4 +1,4 @@
-//! What a seed means for byte streams, and what can go wrong with sockets.
+//! The socket parameters drawn from a seed, and the kinds of socket faults.
 
 use kvstore::replica::SnapshotOptions;
 use kvstore::server::conn::Limits;
@@ -9,14 +9,14 @@ use super::rng::Rng;
 /// How processes are connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// Whole messages are brought to replicas.
+    /// Replicas exchange whole messages.
     Messages,
     /// Whole servers exchange bytes over sockets.
     Bytes,
 }
 
 impl Mode {
-    /// The mode of this name.
+    /// Parses the value of `SIM_MODE`.
     pub(crate) fn named(name: &str) -> Option<Self> {
         [Mode::Messages, Mode::Bytes].into_iter().find(|mode| mode.name() == name)
     }
@@ -28,7 +28,8 @@ impl Mode {
         }
     }
 
-    /// How many simulated cluster-seconds a release build does in a second on one core, at least.
+    /// Returns the minimum expected speed of a release build on one core, in simulated seconds per real
+    /// second.
     pub(crate) fn least_speed(self) -> f64 {
         match self {
             Mode::Messages => 300.0,
@@ -37,42 +38,42 @@ impl Mode {
     }
 }
 
-/// What can go wrong with a socket, or come out otherwise than one thinks.
+/// A socket error or edge case that the simulator can produce.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SocketFault {
-    /// What was written in one piece arrives in several.
+    /// One write arrived in several pieces.
     Fragment,
-    /// A write took less than it was given.
+    /// A write accepted only some of its bytes.
     ShortWrite,
     /// A write would have blocked.
     FullBuffer,
     /// A read or write was interrupted.
     Interrupted,
-    /// A poll was.
+    /// A poll was interrupted.
     InterruptedPoll,
-    /// An event that means nothing.
+    /// A poll returned a spurious event.
     SpuriousEvent,
-    /// A stream ended in good order.
+    /// A stream was closed with a FIN.
     Ended,
     /// A stream was reset by the other end.
     Reset,
-    /// Something arrived for a connection of which one end knows nothing any more.
+    /// Data arrived at an end that had already closed the connection.
     HalfOpen,
     /// A dial was refused.
     Refused,
-    /// Nothing came back of a dial.
+    /// A dial got no response.
     Silence,
-    /// Accept or dial failed for want of descriptors.
+    /// An accept or dial failed because no file descriptor was free.
     OutOfDescriptors,
-    /// Who waited to be accepted was gone.
+    /// A connection was reset while it waited to be accepted.
     AbortedAccept,
-    /// A listener let somebody in only to throw him out.
+    /// A listener accepted a connection and closed it immediately.
     DyingListener,
-    /// A segment had to wait, for a cut way, a stalled stream or a machine without power.
+    /// A segment was delayed by a partition, a stalled stream or a machine without power.
     Held,
 }
 
-/// All of them.
+/// All kinds of socket faults.
 pub(crate) const SOCKET_FAULTS: [SocketFault; 15] = [
     SocketFault::Fragment,
     SocketFault::ShortWrite,
@@ -95,24 +96,24 @@ pub(crate) const SOCKET_FAULTS: [SocketFault; 15] = [
 #[derive(Clone, Debug)]
 pub(crate) struct PipePlan {
     pub(crate) mode: Mode,
-    /// All speak TLS.
+    /// Whether all connections use TLS.
     pub(crate) is_secured: bool,
-    /// No faults of streams come of themselves.
+    /// Whether stream stalls, descriptor exhaustion and faulty listeners are disabled.
     pub(crate) is_calm: bool,
-    /// Bytes that one direction of a connection holds.
+    /// The buffer size of each direction of a connection, in bytes.
     pub(crate) capacity: usize,
-    /// What a link between nodes carries each way in a second, if that is bounded.
+    /// The bandwidth of each direction of a link between nodes, or `None` if it is unlimited.
     pub(crate) bytes_per_second: Option<u64>,
-    /// So many of a million writes arrive in pieces.
+    /// The probability that a write arrives in fragments.
     pub(crate) fragments_per_million: u64,
-    /// So many of a million writes are short, polls tell of nothing or in another order.
+    /// The probability of a short write, of a spurious event, and of reordered events.
     pub(crate) oddity_per_million: u64,
-    /// So many of a million reads and writes are interrupted.
+    /// The probability that a read or write is interrupted.
     pub(crate) interrupts_per_million: u64,
-    /// How many clients, and how many connections that have not said what they are, a node takes.
+    /// A node's limit on client connections. `unknown` is its limit on unidentified connections.
     pub(crate) clients: usize,
     pub(crate) unknown: usize,
-    /// What may wait to leave beyond all that Raft may have under way to a node.
+    /// The output buffer space for a peer, in addition to the most that Raft can have in flight.
     pub(crate) reserve_bytes: usize,
 }
 
@@ -134,7 +135,7 @@ impl PipePlan {
         }
     }
 
-    /// The caps of a node: small, but never so small that a healthy link could not work.
+    /// Returns a node's connection limits: small, but large enough for a healthy link.
     pub(crate) fn limits(&self, limits: &NodeLimits, snapshots: &SnapshotOptions) -> Limits {
         const LARGEST_ENTRY: usize = 4 << 10;
         let window = limits.raft.window_messages
@@ -151,7 +152,8 @@ impl PipePlan {
     }
 }
 
-/// A stream keeps its order: what is late holds back all that follows.
+/// Adapts network conditions to byte streams. Delays and losses are rarer, because each one blocks all later
+/// bytes.
 pub(crate) fn for_streams(conditions: NetworkConditions) -> NetworkConditions {
     NetworkConditions {
         tail_per_million: conditions.tail_per_million.min(5_000),

@@ -1,13 +1,12 @@
-//! Byte streams between sites, by the rules of TCP and of edge-triggered readiness.
+//! Simulated TCP connections with edge-triggered readiness.
 //!
-//! A pipe is a connection: two ends, and a flow of bytes each way. What a process writes goes into
-//! the flow at once, as far as it has room; the world decides when it arrives ([`Action`], then
-//! [`Packet`]). A process learns of what has changed by edges, one for each change and in any
-//! order, and some that mean nothing; what an edge says is looked up when it is taken, as the
-//! kernel does it. An end is gone when its socket is dropped: the other end gets a FIN after all
-//! that was written, or a reset if something was left unread.
+//! A pipe is a connection: two ends and a flow of bytes in each direction. A write enters the flow
+//! immediately, up to its capacity, and the world decides when the bytes arrive ([`Action`], then
+//! [`Packet`]). A process gets one readiness event per change, in any order, plus some spurious ones. As in
+//! the kernel, an event's flags are computed when it is polled. When a socket is dropped, the other end gets
+//! a FIN after all written bytes, or a reset if input was left unread.
 //!
-//! What leaves a node's sockets is cut into frames here, for the checkers.
+//! This module also splits the nodes' output into frames for the checkers.
 
 mod ends;
 mod flights;
@@ -30,7 +29,7 @@ pub(crate) use self::flights::{Delivery, Piece};
 use self::watch::FrameTap;
 pub(crate) use self::watch::SentFrame;
 
-/// All pipes and doors; clones are handles to the same.
+/// A shared handle to all simulated connections and listeners.
 #[derive(Clone)]
 pub(crate) struct Pipes(pub(super) Rc<RefCell<State>>);
 
@@ -46,18 +45,18 @@ pub(crate) struct State {
     pub(super) faults: BTreeMap<SocketFault, u64>,
 }
 
-/// Whether a site answers dials.
+/// How a site responds to dials.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ListenerState {
-    /// Nobody listens; a machine that is on refuses.
+    /// No process listens. A machine that has power refuses connections.
     #[default]
     Closed,
     Open,
-    /// Whoever comes is let in and thrown out, as by a dying process.
+    /// Connections are accepted and closed immediately, as by a dying process.
     Dying,
 }
 
-/// A machine, as far as its sockets go.
+/// The socket state of one machine.
 #[derive(Default)]
 pub(super) struct Site {
     is_node: bool,
@@ -65,33 +64,33 @@ pub(super) struct Site {
     pub(super) listener: ListenerState,
     pub(super) backlog: VecDeque<Connection>,
     pub(super) is_listener_ready: bool,
-    /// The process has as many descriptors as it may have.
+    /// Whether the process has run out of file descriptors.
     is_exhausted: bool,
-    /// Ends of which something is to be told, in the order in which that came about.
+    /// The connection ends with pending readiness events, oldest first.
     edges: Vec<(Connection, usize)>,
     turn: Turn,
     left: Vec<SentFrame>,
 }
 
-/// A process' turn under way.
+/// The turn that a process is currently running.
 #[derive(Default)]
 struct Turn {
     number: u64,
-    /// Its disk, and how often that was synced before the turn.
+    /// The process's disk, and its sync count at the start of the turn.
     disk: Option<(SimDisk, u64)>,
 }
 
-/// A connection.
+/// A simulated TCP connection. End 0 dialled and end 1 accepts.
 pub(super) struct Pipe {
     pub(super) ends: [End; 2],
-    /// What the end of this index has written.
+    /// The bytes written by each end.
     pub(super) flows: [Flow; 2],
     pub(super) dial: Dial,
-    /// What was dialled.
+    /// The address that was dialled.
     address: SocketAddr,
 }
 
-/// What became of a dial.
+/// The state of a dial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Dial {
     InProgress,
@@ -101,7 +100,7 @@ pub(super) enum Dial {
 
 pub(super) struct End {
     pub(super) site: usize,
-    /// How its process names it; none before it is accepted, and at a client's.
+    /// The node's id for this connection. `None` before it is accepted, and for a client's end.
     id: Option<ConnectionId>,
     has_edge: bool,
     pub(super) is_gone: bool,
@@ -109,34 +108,34 @@ pub(super) struct End {
     watch: FrameTap,
 }
 
-/// Bytes one way.
+/// One direction of a connection.
 ///
-/// Invariant: `read <= arrived <= written`, and `bytes` are those from `read` to `written`.
+/// Invariant: `read <= arrived <= written`, and `bytes` holds the bytes from `read` to `written`.
 #[derive(Default)]
 pub(super) struct Flow {
     bytes: VecDeque<u8>,
     pub(super) written: u64,
-    /// On their way, or arrived.
+    /// The offset up to which bytes are in flight or have arrived.
     pub(super) launched: u64,
     pub(super) arrived: u64,
     pub(super) read: u64,
-    /// The writer has gone, and all that it wrote has arrived.
+    /// Whether the writer has closed its end and all its bytes have arrived.
     pub(super) has_ended: bool,
-    /// A write would have blocked, and room was not told of since.
+    /// Whether a write would have blocked and no window update has been sent since.
     is_starved: bool,
-    /// Nothing arrives for now.
+    /// Whether delivery is suspended by a fault.
     pub(super) is_stalled: bool,
-    /// What could not arrive so far: up to where, and whether that is the end.
+    /// Undelivered data: its end offset, and whether it includes the FIN.
     pub(super) held: Option<(u64, bool)>,
     pub(super) last_arrival: kvstore::time::Instant,
 }
 
-/// Something that a process did with a socket.
+/// A socket operation of a process, which the world turns into packets.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Action {
     pub(super) pipe: Connection,
     pub(super) side: usize,
-    /// After how many of the turn's syncs.
+    /// The number of syncs in the turn before this action.
     pub(super) syncs: u64,
     pub(super) what: ActionKind,
 }
@@ -144,36 +143,37 @@ pub(super) struct Action {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ActionKind {
     Dialled,
-    /// Up to here.
+    /// The process wrote up to this stream offset.
     Wrote(u64),
-    /// There is room again for the other end.
+    /// The process read enough to unblock the writer at the other end.
     FreedBuffer,
     Closed {
         reset: bool,
     },
 }
 
-/// Something on its way along a pipe.
+/// A packet in flight on a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Packet {
-    /// A dial.
+    /// A connection request.
     Syn,
-    /// Its answer: somebody listens.
+    /// The response to a dial when a process is listening.
     SynAck,
-    /// Its answer: nobody does.
+    /// The response to a dial when no process is listening.
     ConnectionRefused,
-    /// All up to `upto` arrives at this end; with `fin` there is no more.
+    /// The bytes up to offset `upto` arrive at end `to`. `fin` marks the end of the stream.
     Segment { to: usize, upto: u64, fin: bool },
-    /// This end is told that the other knows nothing of the connection.
+    /// A reset from the other end arrives at end `to`.
     Reset { to: usize },
-    /// This end is told so by a box on the way.
+    /// A reset from a middlebox arrives at end `to`.
     Cut { to: usize },
-    /// This end may write again.
+    /// End `to` may write again.
     WindowUpdate { to: usize },
 }
 
 impl Pipes {
-    /// No pipe yet; the first `nodes` of the sites are nodes, and so is the last one, where copies run.
+    /// Creates a network without connections. The first `nodes` sites run nodes, and so does the last site,
+    /// which is for clones.
     pub(crate) fn new(sites: usize, nodes: usize, plan: PipePlan, rng: Rng) -> Self {
         let site = |site| Site { is_node: site < nodes || site == sites - 1, is_on: true, ..Site::default() };
         Self(Rc::new(RefCell::new(State {
@@ -193,24 +193,24 @@ impl Pipes {
         self.0.borrow_mut()
     }
 
-    /// What processes did since the last call.
+    /// Returns the socket actions since the last call.
     pub(super) fn take_actions(&self) -> Vec<Action> {
         std::mem::take(&mut self.state().actions)
     }
 
-    /// Ends that have something to be told since the last call. A listener's is named by the site.
+    /// Returns the connection ends that got new events since the last call.
     pub(super) fn take_woken(&self) -> Vec<(Connection, usize)> {
         std::mem::take(&mut self.state().woken)
     }
 
-    /// The sites of a pipe's ends; none if both are gone.
+    /// Returns the sites of a connection's ends, or `None` if both ends are closed.
     pub(crate) fn sites_of(&self, pipe: Connection) -> Option<[usize; 2]> {
         let state = self.state();
         let [one, other] = &state.pipes.get(&pipe)?.ends;
         Some([one.site, other.site])
     }
 
-    /// How often each fault happened.
+    /// Returns how often each socket fault occurred.
     pub(crate) fn faults(&self) -> BTreeMap<SocketFault, u64> {
         self.state().faults.clone()
     }
@@ -219,21 +219,22 @@ impl Pipes {
         self.state().count(fault);
     }
 
-    /// From now on actions of this site are stamped by the syncs of this disk.
+    /// Starts a turn. Until it ends, each action of `site` records the number of syncs of `disk` that
+    /// preceded it.
     pub(crate) fn begin_turn(&self, site: usize, disk: &SimDisk) {
         let turn = &mut self.state().sites[site].turn;
         turn.number += 1;
         turn.disk = Some((disk.clone(), disk.operations().1));
     }
 
-    /// The turn is over: what left the site's sockets in it.
+    /// Ends a turn and returns the frames that `site` sent during it.
     pub(crate) fn end_turn(&self, site: usize) -> Vec<SentFrame> {
         let site = &mut self.state().sites[site];
         site.turn.disk = None;
         std::mem::take(&mut site.left)
     }
 
-    /// What a poll of this site tells: of connections, and whether somebody waits at the door.
+    /// Polls `site`. Returns the events of its connections, and whether its listener is ready.
     pub(crate) fn take_events(&self, site: usize) -> (Vec<(ConnectionId, Readiness)>, bool) {
         let state = &mut *self.state();
         let mut edges = std::mem::take(&mut state.sites[site].edges);
@@ -254,19 +255,20 @@ impl Pipes {
         (events, std::mem::take(&mut state.sites[site].is_listener_ready))
     }
 
-    /// Whether the site's process is out of descriptors.
+    /// Sets whether the site's process is out of file descriptors.
     pub(crate) fn set_exhausted(&self, site: usize, is_exhausted: bool) {
         self.state().sites[site].is_exhausted = is_exhausted;
     }
 
-    /// Nothing, or all, arrives at this end from now on.
+    /// Suspends or resumes delivery to end `to`.
     pub(crate) fn set_stalled(&self, pipe: Connection, to: usize, is_stalled: bool) {
         if let Some(pipe) = self.state().pipes.get_mut(&pipe) {
             pipe.flows[1 - to].is_stalled = is_stalled;
         }
     }
 
-    /// Nothing is stalled any more, and what is late need not be: it is held, to be released.
+    /// Ends all stalls, and marks the data in flight as held so that it can be delivered without further
+    /// delay.
     pub(crate) fn end_stalls(&self) {
         let mut state = self.state();
         for flow in state.pipes.values_mut().flat_map(|pipe| &mut pipe.flows) {
@@ -279,7 +281,7 @@ impl Pipes {
         }
     }
 
-    /// Who listens at a site from now on. With the door go those who waited before it.
+    /// Sets the state of a site's listener. Unless it is open, the connections in its backlog are closed.
     pub(crate) fn set_listener(&self, site: usize, listener: ListenerState) {
         let state = &mut *self.state();
         state.sites[site].listener = listener;
@@ -290,17 +292,17 @@ impl Pipes {
         }
     }
 
-    /// Who has which name and address.
+    /// Returns the address book.
     pub(crate) fn book(&self) -> RefMut<'_, AddressBook> {
         RefMut::map(self.state(), |state| &mut state.book)
     }
 
-    /// A machine gets power, or loses it: then nothing is said on its behalf.
+    /// Turns a machine on or off. A machine that is off sends no packets, not even resets.
     pub(crate) fn set_power(&self, site: usize, is_on: bool) {
         self.state().sites[site].is_on = is_on;
     }
 
-    /// The site's connections to some others.
+    /// Returns the established connections between `site` and the sites that satisfy `is_other`.
     pub(crate) fn pipes_between(&self, site: usize, is_other: impl Fn(usize) -> bool) -> Vec<Connection> {
         let state = self.state();
         let between = |pipe: &Pipe| {
@@ -319,7 +321,7 @@ impl Turn {
 }
 
 impl Pipe {
-    /// What an event says of one end now.
+    /// Returns the current readiness of one end.
     fn readiness(&self, side: usize, capacity: usize) -> Readiness {
         let (incoming, is_reset) = (&self.flows[1 - side], self.ends[side].is_reset);
         let has_failed = is_reset || self.dial == Dial::Refused;
@@ -354,7 +356,7 @@ impl Flow {
         self.read += count as u64;
     }
 
-    /// What has not been read is lost.
+    /// Discards all unread bytes.
     pub(super) fn lose(&mut self) {
         self.bytes.clear();
         (self.read, self.arrived) = (self.written, self.written);

@@ -1,7 +1,7 @@
-//! What one seed means: the cluster, its surroundings, its clients, and what goes wrong.
+//! The parameters that a seed determines: the cluster, its network and disks, its clients, and its faults.
 //!
-//! Everything is drawn once, at the start. Some seeds are calm and some brutal, and in some a whole
-//! class of faults is off, so that states last which the faults of that class would end.
+//! All parameters are drawn once, at the start. The fault rate varies widely between seeds. Some seeds
+//! disable a whole class of faults, so that states which those faults would interrupt can last.
 
 use std::collections::BTreeMap;
 
@@ -14,28 +14,28 @@ use kvstore::wire::entry::Member;
 use super::pipe_plan::{Mode, PipePlan, for_streams};
 use super::rng::Rng;
 
-/// One way to go wrong, drawn again and again over a run.
+/// A kind of fault. Each enabled kind recurs at random times during a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
-    /// A process ends without a word.
+    /// A process is killed.
     Kill,
     /// A machine loses power.
     PowerCut,
-    /// All processes end at once.
+    /// All processes are killed simultaneously.
     KillAll,
-    /// All machines lose power at once.
+    /// All machines lose power simultaneously.
     PowerCutAll,
     /// A machine loses power in the middle of one of its next disk operations.
     PowerCutInWrite,
-    /// The same, while it writes or receives a snapshot.
+    /// A machine loses power while it writes or receives a snapshot.
     PowerCutInSnapshot,
-    /// A write or sync fails, and the process ends by it.
+    /// A write or sync fails, which makes the process exit.
     DiskError,
-    /// A bit of a disk flips: seen on a copy of it, since the node must not go on with it.
+    /// A bit flips on a copy of a disk, and the copy is checked. The node keeps its intact disk.
     Damage,
     /// The next syncs of a disk are slow.
     DiskStall,
-    /// Other programs fill a disk, nearly or in full, and later give it back.
+    /// Other programs fill a disk partly or completely, and later free the space.
     FullDisk,
     /// A process does not run for a while.
     Pause,
@@ -43,18 +43,18 @@ pub(crate) enum Fault {
     ClockJump,
     /// A node is cut off from all others.
     Isolate,
-    /// The nodes fall into two parts.
+    /// The nodes are partitioned into two groups.
     Split,
-    /// Two parts that one node sees both of.
+    /// The nodes are partitioned into two groups, and one node can reach both.
     Bridge,
-    /// Each node sees its neighbours only.
+    /// Each node can reach only its two neighbours.
     Ring,
     /// Messages get through in one direction only.
     OneWay,
-    /// The leader is cut off with most of the clients and few others, of whom it hears late, and later
-    /// it is to lead again.
+    /// The leader is partitioned with most clients and a minority of nodes whose messages are delayed. Later
+    /// an operator transfers leadership back to it.
     LeaderCut,
-    /// One node hears of another late.
+    /// Messages from one node to another are delayed.
     Lag,
     /// The links of some nodes are cut one by one and come back in another order.
     Swizzle,
@@ -62,27 +62,27 @@ pub(crate) enum Fault {
     Reset,
     /// The connections of clients to a node are reset.
     ResetClients,
-    /// A node is told to leave: a leader hands over.
+    /// A node shuts down gracefully. A leader transfers leadership first.
     Leave,
-    /// A client's process ends, and another takes its place.
+    /// A client's process exits and is restarted.
     ClientExit,
-    /// Byte mode: a stream gets stuck one way.
+    /// Byte mode: one direction of a connection stalls.
     StreamStall,
     /// Byte mode: a process has no descriptors left.
     NoDescriptors,
-    /// Byte mode: whoever dials a node is let in and thrown out again.
+    /// Byte mode: a node's listener accepts connections and closes them immediately.
     FaultyListener,
-    /// An operator wants other members.
+    /// An operator requests a membership change.
     MemberCommand,
-    /// A machine loses its disk for good, if the cluster can do without.
+    /// A machine loses its disk permanently, if the cluster can survive that.
     LostDisk,
     /// Byte mode: nodes come back under other names and addresses.
     Move,
-    /// Byte mode: a name leads nowhere, or to the wrong address.
+    /// Byte mode: a name fails to resolve, or resolves to the wrong address.
     WrongName,
     /// Byte mode: a clone of a running node's directory, or of an older image of it, is started elsewhere.
     Clone,
-    /// Byte mode: a node is upgraded, or goes back.
+    /// Byte mode: a node is upgraded or downgraded.
     Install,
     /// Byte mode: a node restarts from an older image of its directory.
     Rollback,
@@ -90,7 +90,7 @@ pub(crate) enum Fault {
     EmptyDirectories,
 }
 
-/// Faults of byte streams.
+/// The stream faults, which exist only in byte mode.
 const OF_STREAMS: &[Fault] = &[Fault::StreamStall, Fault::NoDescriptors, Fault::FaultyListener];
 
 /// Faults that are switched off together.
@@ -118,8 +118,8 @@ const CLASSES: [&[Fault]; 5] = [
     &[Fault::Reset, Fault::ResetClients, Fault::Leave, Fault::ClientExit],
 ];
 
-/// How often each fault happens compared to the others: the mean time between two of a kind is the
-/// run's own mean times this.
+/// The relative rarity of each fault. The mean interval between two faults of a kind is the run's base
+/// interval times this factor.
 const RARITY: [(Fault, u32); 27] = [
     (Fault::Kill, 3),
     (Fault::PowerCut, 4),
@@ -153,21 +153,21 @@ const RARITY: [(Fault, u32); 27] = [
 /// How the network treats a message.
 #[derive(Clone, Debug)]
 pub(crate) struct NetworkConditions {
-    /// The shortest way, and the longest of an ordinary one.
+    /// The range of the normal one-way latency.
     pub(crate) latency: (Duration, Duration),
-    /// So many of a million take longer, up to `tail`.
+    /// The probability that a message gets an extra delay of up to `tail`.
     pub(crate) tail_per_million: u64,
     pub(crate) tail: Duration,
-    /// So many of a million are lost, and come twice.
+    /// The probability that a message is lost.
     pub(crate) loss_per_million: u64,
     pub(crate) duplicate_per_million: u64,
-    /// So many of a million AppendEntries come with some of their entries first.
+    /// The probability that an `AppendEntries` is preceded by a version with fewer entries.
     pub(crate) trimmed_per_million: u64,
-    /// Messages of one connection arrive in their order, as TCP has them.
+    /// Whether the messages of a connection arrive in order, as with TCP.
     pub(crate) in_order: bool,
 }
 
-/// How disks behave.
+/// The sync latency, short I/O and segment size of the disks.
 #[derive(Clone, Debug)]
 pub(crate) struct DiskPlan {
     pub(crate) sync: (Duration, Duration),
@@ -177,47 +177,47 @@ pub(crate) struct DiskPlan {
     pub(crate) segment_bytes: u64,
 }
 
-/// What clients do.
+/// The client workload.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientPlan {
     pub(crate) count: usize,
-    /// So many of them ask; the others only draw what they would have asked.
+    /// The number of clients that send requests. It is less than `count` in a shrunk run.
     pub(crate) asking: usize,
     pub(crate) keys: usize,
-    /// Mean time between an answer and the next request.
+    /// The mean time between a response and the client's next request.
     pub(crate) think: Duration,
-    /// The shortest deadline, and the longest.
+    /// The shortest request timeout. `timeout` is the longest.
     pub(crate) min_timeout: Duration,
     pub(crate) timeout: Duration,
     /// Weights of put, delete, compare-and-set, get, stale get, scan, stale scan, and others.
     pub(crate) mix: [u64; 8],
-    /// So many of a million values are large, up to 3 KB.
+    /// The probability that a value is large (up to 3 KB).
     pub(crate) large_per_million: u64,
-    /// So many of a million clients write under a name.
+    /// The probability that a client uses a named session.
     pub(crate) named_per_million: u64,
 }
 
-/// When things go wrong.
+/// The schedule of faults.
 #[derive(Clone, Debug)]
 pub(crate) struct FaultPlan {
-    /// The mean time between two faults of each kind that is on.
+    /// The mean interval of each enabled kind of fault.
     pub(crate) means: BTreeMap<Fault, Duration>,
-    /// In place of faults drawn as the run goes on: some of those that an earlier run of the seed had.
+    /// If set, these faults from an earlier run of the seed are replayed instead of drawing new ones.
     pub(crate) fixed: Option<Vec<DueFault>>,
 }
 
-/// A fault that came due in a run, with all that makes it the same fault in another.
+/// A fault that occurred in a run, with everything needed to replay it.
 #[derive(Clone, Debug)]
 pub(crate) struct DueFault {
-    /// 1, 2, 3, ... in the order in which they came due.
+    /// The position of the fault in its run, starting at 1.
     pub(crate) number: u64,
     pub(crate) at: Instant,
     pub(crate) fault: Fault,
-    /// The random numbers from which its details are drawn.
+    /// The state of the random stream from which the fault's details are drawn.
     pub(crate) draws: Rng,
 }
 
-/// A node's timing.
+/// A node's heartbeat interval and election timeouts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timing {
     pub(crate) heartbeat: Duration,
@@ -225,7 +225,7 @@ pub(crate) struct Timing {
     pub(crate) election_max: Duration,
 }
 
-/// What bounds a node: small, so that its caps are reached, or as on real ones.
+/// A node's limits: either the production values, or small ones that a run can reach.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NodeLimits {
     pub(crate) sessions: SessionLimits,
@@ -238,14 +238,14 @@ impl Default for NodeLimits {
     }
 }
 
-/// All that a seed decides at the start.
+/// All parameters that a seed determines at the start of a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    /// All machines: first those that found the cluster, then those that wait to be invited.
+    /// The number of machines: the initial members first, then the spares.
     pub(crate) nodes: usize,
-    /// So many wait. Without any, the members stay who they are.
+    /// The number of machines that wait to be added. If it is 0, the membership never changes.
     pub(crate) spares: usize,
-    /// How long things go wrong.
+    /// The duration of the fault phase.
     pub(crate) turmoil: Duration,
     pub(crate) timing: Timing,
     pub(crate) conditions: NetworkConditions,
@@ -256,7 +256,7 @@ pub(crate) struct Plan {
     pub(crate) faults: FaultPlan,
     /// The longest downtime, pause and partition.
     pub(crate) longest_fault: Duration,
-    /// Clocks run at up to so many parts in a million faster or slower.
+    /// The largest clock drift, in parts per million.
     pub(crate) clock_error_ppm: u64,
     pub(crate) pipes: PipePlan,
 }
@@ -266,11 +266,11 @@ fn ms(millis: u64) -> Duration {
 }
 
 impl Plan {
-    /// The plan of a seed.
+    /// Draws the plan for a seed.
     pub(crate) fn draw(seed: u64, mode: Mode) -> Self {
         let rng = &mut Rng::new(seed, 1);
         let timing = draw_timing(rng);
-        // The mean time between two faults of the most frequent kind.
+        // The base interval between faults, which `RARITY` multiplies.
         let temper = rng.pick(&[ms(600), ms(1_500), ms(3_000), ms(8_000)]);
         let mut plan = Self {
             nodes: [1, 3, 5][rng.weighted(&[10, 60, 30])],
@@ -297,7 +297,7 @@ impl Plan {
         plan
     }
 
-    /// In half of the seeds, members come and go.
+    /// Enables membership changes for half of the seeds.
     fn draw_changes(&mut self, rng: &mut Rng) {
         if rng.chance(500_000) {
             self.spares = rng.between(1, 3) as usize;
@@ -308,7 +308,7 @@ impl Plan {
                 self.faults.means.insert(Fault::LostDisk, rng.pick(&[ms(2_000), ms(6_000)]));
             }
             if self.pipes.mode == Mode::Bytes {
-                // Never both: a copy is told from its original by an address that leads to the original.
+                // Never both: a clone is detected by dialling an address that must lead to the original.
                 let of_places: &[Fault] = rng.pick(&[&[Fault::Move, Fault::WrongName][..], &[Fault::Clone]]);
                 // A client may be connected to one node under several of its names.
                 self.pipes.clients *= 4;
@@ -339,7 +339,7 @@ impl Plan {
         }
     }
 
-    /// Whether this fault comes in this run.
+    /// Returns whether this kind of fault is enabled.
     pub(crate) fn has(&self, fault: Fault) -> bool {
         self.faults.means.contains_key(&fault)
     }
@@ -360,7 +360,7 @@ fn draw_weather(rng: &mut Rng) -> NetworkConditions {
         latency: (low, high),
         tail_per_million: rng.pick(&[0, 1_000, 20_000, 200_000]),
         tail: rng.pick(&[ms(50), ms(400), ms(2_000)]),
-        // A connection loses nothing; what stands for reconnects loses all the more.
+        // An ordered connection loses no messages. Unordered runs model reconnects, which do.
         loss_per_million: if in_order { 0 } else { rng.pick(&[0, 1_000, 20_000, 150_000]) },
         duplicate_per_million: if in_order { 0 } else { rng.pick(&[0, 10_000, 200_000]) },
         trimmed_per_million: rng.pick(&[0, 50_000, 500_000]),
@@ -421,8 +421,8 @@ fn draw_node_limits(rng: &mut Rng) -> NodeLimits {
     }
 }
 
-/// Snapshots every 5 to 500 entries, of which each takes about 200 bytes; in some runs so little of
-/// the log is kept beyond them that whoever is behind at all needs one.
+/// Draws options for a snapshot every 5 to 500 entries of about 200 bytes. Some runs keep so little log that
+/// any lagging follower needs a snapshot.
 fn draw_snapshots(rng: &mut Rng) -> SnapshotOptions {
     let trailing_bytes = rng.pick(&[0, 1 << 10, 16 << 10]);
     SnapshotOptions {
@@ -446,7 +446,7 @@ fn draw_faults(rng: &mut Rng, temper: Duration) -> FaultPlan {
     FaultPlan { means, fixed: None }
 }
 
-/// All kinds of faults of a mode.
+/// Returns the kinds of faults in `RARITY` that apply to `mode`.
 pub(crate) fn all_faults(mode: Mode) -> Vec<Fault> {
     let faults = RARITY.into_iter().map(|(fault, _)| fault);
     faults.filter(|fault| mode == Mode::Bytes || !OF_STREAMS.contains(fault)).collect()

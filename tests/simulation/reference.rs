@@ -1,7 +1,7 @@
-//! What the committed history means: applied once more, by the state machine and by a plain model.
+//! The reference state: the committed history applied to both a state machine and a simple model.
 //!
-//! The model knows nothing of sessions, trees or digests: it is a map of versions for each key. The
-//! state machine says which writes took effect; the model says what they must have come to.
+//! The model is only a list of versions for each key, without sessions, trees or digests. The state machine
+//! decides which writes took effect, and the model computes their expected outcomes.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use kvstore::wire::entry::{Entry, Payload};
 
 use super::checker::violated;
 
-/// A write that took effect (or was found to have none: a failed compare is a result too).
+/// A write that was applied. This includes a compare-and-set that did not match.
 #[derive(Clone, Debug)]
 pub(crate) struct Effect {
     pub(crate) revision: u64,
@@ -21,7 +21,7 @@ pub(crate) struct Effect {
     pub(crate) operation: Operation,
 }
 
-/// The committed history, understood.
+/// The state at every revision of the committed history.
 pub(crate) struct Reference {
     state: StateMachine,
     digests: Vec<u64>,
@@ -36,28 +36,28 @@ impl Reference {
         Self { state, digests, versions: BTreeMap::new(), effects: BTreeMap::new() }
     }
 
-    /// The digest after the entry at `revision`.
+    /// Returns the digest of the state after the entry at `revision`.
     pub(crate) fn digest_at(&self, revision: u64) -> u64 {
         self.digests[revision as usize]
     }
 
-    /// Whether a cap of the sessions is reached, or nearly so.
+    /// Returns whether any session limit is reached or nearly reached.
     pub(crate) fn is_near_limits(&self) -> bool {
         let slack = |name: &str| if name.ends_with("_bytes") { 4_096 } else { 8 };
         self.state.resources().iter().any(|resource| resource.used + slack(&resource.name) >= resource.limit)
     }
 
-    /// The last revision.
+    /// Returns the latest committed revision.
     pub(crate) fn revision(&self) -> u64 {
         self.state.revision().0
     }
 
-    /// All writes that took effect.
+    /// Returns all applied writes by id.
     pub(crate) fn effects(&self) -> &BTreeMap<(ClientId, Sequence), Effect> {
         &self.effects
     }
 
-    /// The next committed entry.
+    /// Applies the next committed entry and checks its outcome against the model.
     pub(crate) fn apply(&mut self, entry: &Entry) {
         if let Some((write, outcome)) = apply(&mut self.state, entry) {
             self.take_effect(entry.index.0, write, outcome);
@@ -80,7 +80,10 @@ impl Reference {
             Operation::CloseSession { .. } => (Outcome::Done, None),
         };
         if outcome != expected {
-            violated!("writes come to what they must", "{operation:?} at {revision} came to {outcome:?}");
+            violated!(
+                "write outcomes match the model",
+                "{operation:?} at {revision} had the outcome {outcome:?}"
+            );
         }
         if let (Some(key), Some(value)) = (operation.key(), new) {
             self.versions.entry(key.clone()).or_default().push((revision, value));
@@ -95,14 +98,14 @@ impl Reference {
         }
     }
 
-    /// The value of a key after the entry at `revision`.
+    /// Returns the value of a key after the entry at `revision`.
     pub(crate) fn value_at(&self, key: &Bytes, revision: u64) -> Option<&Bytes> {
         let versions = self.versions.get(key)?;
         let count = versions.partition_point(|(since, _)| *since <= revision);
         versions[..count].last().and_then(|(_, value)| value.as_ref())
     }
 
-    /// The first rows of a prefix after the entry at `revision`, and whether there are more.
+    /// Returns the first `limit` pairs with `prefix` at `revision`, and whether there are more.
     pub(crate) fn pairs_at(&self, prefix: &Bytes, limit: u32, revision: u64) -> (Vec<(Bytes, Bytes)>, bool) {
         let of_prefix = self.versions.keys().filter(|key| key.starts_with(prefix));
         let pair = |key: &Bytes| Some((key.clone(), self.value_at(key, revision)?.clone()));
@@ -113,7 +116,7 @@ impl Reference {
     }
 }
 
-/// Applies an entry. Gives the write that took effect, if one did.
+/// Applies an entry. Returns its write and outcome, unless it is not a write, a duplicate, or rejected.
 pub(crate) fn apply(state: &mut StateMachine, entry: &Entry) -> Option<(Write, Outcome)> {
     let revision = Revision::from(entry.index);
     let Payload::Command(command) = &entry.payload else {

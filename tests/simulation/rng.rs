@@ -1,7 +1,7 @@
-//! Randomness of the simulator: xoshiro256** (Blackman and Vigna, 2018), seeded by SplitMix64.
+//! The simulator's random number generator: xoshiro256** (Blackman and Vigna, 2018), seeded by SplitMix64.
 //!
-//! It is written out here, so that a seed means the same run whatever becomes of a library. Each
-//! use has a stream of its own: a new draw in one place does not shift all the others.
+//! It is implemented here so that a dependency update cannot change what a seed does. Each purpose has a
+//! separate stream, so adding a draw in one place does not affect the others.
 
 use kvstore::time::Duration;
 
@@ -20,13 +20,13 @@ fn split_mix(state: &mut u64) -> u64 {
 }
 
 impl Rng {
-    /// The stream `stream` of the run `seed`.
+    /// Creates stream number `stream` of the run with this seed.
     pub(crate) fn new(seed: u64, stream: u64) -> Self {
         let mut state = seed ^ stream.wrapping_mul(0xD134_2543_DE82_EF95);
         Self { state: std::array::from_fn(|_| split_mix(&mut state)) }
     }
 
-    /// The next 64 bits.
+    /// Returns the next 64 random bits.
     pub(crate) fn u64(&mut self) -> u64 {
         let [a, b, c, d] = self.state;
         let result = b.wrapping_mul(5).rotate_left(7).wrapping_mul(9);
@@ -35,43 +35,43 @@ impl Rng {
         result
     }
 
-    /// A number below `end`, which is above zero.
+    /// Returns a number below `end`, which must not be zero.
     pub(crate) fn below(&mut self, end: u64) -> u64 {
         // The bias of a 64-bit modulus is far below anything that a test can see.
         self.u64() % end
     }
 
-    /// An index of a list of this length, which is not empty.
+    /// Returns a random index into a non-empty list of this length.
     pub(crate) fn index(&mut self, length: usize) -> usize {
         self.below(length as u64) as usize
     }
 
-    /// A number from `low` to `high`, both included.
+    /// Returns a number in `low..=high`.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// True so many times in a million.
+    /// Returns true with a probability of `per_million` in a million.
     pub(crate) fn chance(&mut self, per_million: u64) -> bool {
         self.below(1_000_000) < per_million
     }
 
-    /// A duration from `low` to `high`, to the nanosecond.
+    /// Returns a duration in `low..=high`, with nanosecond resolution.
     pub(crate) fn duration(&mut self, low: Duration, high: Duration) -> Duration {
         Duration::from_nanos(self.between(low.as_nanos() as u64, high.as_nanos() as u64))
     }
 
-    /// A duration of this mean: any up to its double.
+    /// Returns a uniformly random duration between 1 ns and twice `mean`.
     pub(crate) fn around(&mut self, mean: Duration) -> Duration {
         self.duration(Duration::from_nanos(1), mean * 2)
     }
 
-    /// One of these.
+    /// Returns a random element of `choices`.
     pub(crate) fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
         choices[self.index(choices.len())].clone()
     }
 
-    /// The index of one of these weights, each as often as it weighs.
+    /// Returns an index into `weights`, with a probability proportional to its weight.
     pub(crate) fn weighted(&mut self, weights: &[u64]) -> usize {
         let mut ticket = self.below(weights.iter().sum());
         let chosen = weights.iter().position(|weight| match ticket.checked_sub(*weight) {
@@ -84,7 +84,7 @@ impl Rng {
         chosen.expect("the ticket lies below the sum")
     }
 
-    /// Some of these, in a random order.
+    /// Returns all elements in a random order.
     pub(crate) fn shuffled<T: Clone>(&mut self, all: &[T]) -> Vec<T> {
         let mut rest = all.to_vec();
         let mut shuffled = Vec::with_capacity(rest.len());

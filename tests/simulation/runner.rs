@@ -1,4 +1,4 @@
-//! Runs seeds, and tells what a failure was and how to see it again.
+//! Runs seeds, and reports each failure with the command that reproduces it.
 
 use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
@@ -12,30 +12,30 @@ use super::plan::DueFault;
 use super::stats::Stats;
 use super::world::World;
 
-/// What became of a run.
+/// The result of a successful run.
 pub(crate) struct Outcome {
     pub(crate) stats: Stats,
     pub(crate) trace_hash: u64,
-    /// All that came due.
+    /// The faults that occurred.
     pub(crate) faults: Vec<DueFault>,
 }
 
-/// A rule that a run violated.
+/// A run that violated a rule.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub(crate) case: Case,
     pub(crate) event: u64,
     pub(crate) at: Instant,
-    /// The name of the rule, or where the code under test asserted.
+    /// The name of the rule, or the location of the assertion that failed.
     pub(crate) rule: String,
     pub(crate) message: String,
     pub(crate) trace_hash: u64,
-    /// All that came due until then.
+    /// The faults that occurred before the failure.
     pub(crate) faults: Vec<DueFault>,
 }
 
 thread_local! {
-    /// Where the last panic of this thread was, while a run is under way.
+    /// The source location of this thread's last panic during a run.
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
     static IS_RUNNING: RefCell<bool> = const { RefCell::new(false) };
 }
@@ -45,12 +45,12 @@ pub(crate) fn run(mode: Mode, seed: u64, is_printed: bool) -> Result<Outcome, Bo
     run_case(&Case::whole(mode, seed), &[], is_printed)
 }
 
-/// The faults of a whole run, whatever comes of it.
+/// Runs a seed and returns its faults, whether it passes or fails.
 pub(crate) fn faults_of(mode: Mode, seed: u64) -> Vec<DueFault> {
     run(mode, seed, false).map_or_else(|failure| failure.faults, |outcome| outcome.faults)
 }
 
-/// Runs a case whose whole run had these faults.
+/// Runs `case`. `faults` are the faults of the seed's complete run.
 pub(crate) fn run_case(case: &Case, faults: &[DueFault], is_printed: bool) -> Result<Outcome, Box<Failure>> {
     catch_panics_quietly();
     let mut world = World::new(case.seed, case.plan(faults), is_printed);
@@ -102,7 +102,7 @@ fn failure(case: &Case, world: World, payload: &(dyn std::any::Any + Send)) -> F
     Failure { case, event, at, rule, message, trace_hash, faults }
 }
 
-/// Panics of runs are told by the runner, in its own words.
+/// Installs a panic hook that records the location of a panic during a run instead of printing it.
 fn catch_panics_quietly() {
     static ONCE: std::sync::Once = std::sync::Once::new();
     ONCE.call_once(|| {
@@ -131,10 +131,10 @@ impl std::fmt::Display for Failure {
     }
 }
 
-/// However slow the machine is, so many runs are made where time is the limit.
+/// The minimum number of runs before a time limit applies, so that a slow machine still tests enough.
 const LEAST_RUNS: u64 = 25;
 
-/// Runs seeds until so many have run or so much real time went by; all failures are told.
+/// Runs `seeds` until they are exhausted or `at_most` has elapsed, and prints every failure.
 pub(crate) fn run_many(
     mode: Mode,
     seeds: impl Iterator<Item = u64>,

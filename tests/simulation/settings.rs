@@ -1,4 +1,4 @@
-//! What the environment asks of the simulator: variables that begin with `SIM_`, and `WIDE_SEEDS`.
+//! Reads the simulator's environment variables: `SIM_*` and `WIDE_SEEDS`.
 
 use kvstore::time::Duration;
 
@@ -9,13 +9,13 @@ fn text(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
-/// The number that a variable holds.
+/// Returns the value of a numeric environment variable, or `None` if it is not set.
 pub(crate) fn number(name: &str) -> Option<u64> {
     let text = text(name)?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is no number")))
+    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
 
-/// `SIM_MODE=messages` or `bytes`; both, one after the other, if nothing is asked for.
+/// Returns the mode that `SIM_MODE` selects (`messages` or `bytes`), or both if it is not set.
 pub(crate) fn modes() -> Vec<Mode> {
     match text("SIM_MODE") {
         Some(name) => {
@@ -27,8 +27,9 @@ pub(crate) fn modes() -> Vec<Mode> {
     }
 }
 
-/// `SIM_SKIP=1-14,16,20-` leaves out the faults of these numbers, `SIM_CLIENTS=n` lets only the first
-/// so many clients ask, and `SIM_TURMOIL_MS=n` ends the faults earlier.
+/// Reads the parts of a run to leave out. `SIM_SKIP=1-14,16,20-` skips the faults with these numbers,
+/// `SIM_CLIENTS=n` lets only the first n clients send requests, and `SIM_TURMOIL_MS=n` stops the faults after
+/// n ms.
 pub(crate) fn reduction() -> Reduction {
     let skipped = text("SIM_SKIP").map(|text| Numbers::parse(&text));
     Reduction {
@@ -36,7 +37,7 @@ pub(crate) fn reduction() -> Reduction {
             parsed.unwrap_or_else(|error| panic!("SIM_SKIP: {error}"))
         }),
         clients: number("SIM_CLIENTS").map(|count| match count {
-            0 => panic!("SIM_CLIENTS=0 leaves nobody to ask: at least 1"),
+            0 => panic!("SIM_CLIENTS must be at least 1"),
             count => count as usize,
         }),
         turmoil: number("SIM_TURMOIL_MS").map(Duration::from_millis),

@@ -1,8 +1,8 @@
-//! Makes a run that fails smaller: fewer faults, fewer clients, less time.
+//! Shrinks a failing run to fewer faults, fewer clients and less time.
 //!
-//! Faults first, by delta debugging (Zeller and Hildebrandt, 2002): whole parts of what is left are
-//! left out, and the parts are halved when none of them can be spared. A smaller run is taken only if
-//! it violates the same rule.
+//! Faults are shrunk first, by delta debugging (Zeller and Hildebrandt, 2002): groups of faults are removed,
+//! and the groups are halved when none can be removed. A smaller run is accepted only if it violates the same
+//! rule.
 
 use std::time::{Duration as RealDuration, Instant as RealTime};
 
@@ -12,28 +12,28 @@ use super::case::{Case, Numbers};
 use super::plan::{DueFault, Plan};
 use super::runner::{Failure, faults_of, run_case};
 
-/// How often progress is told.
+/// The interval between progress reports.
 const TELLING: RealDuration = RealDuration::from_secs(2);
-/// The turmoil's length is not looked for more closely.
+/// The precision of the search for the shortest fault phase.
 const CLOSE: Duration = Duration::from_millis(100);
 
-/// Runs a case whose whole run had these faults.
+/// A function that runs a case, given the faults of the seed's complete run.
 type Run<'a> = &'a dyn Fn(&Case, &[DueFault]) -> Result<(), Box<Failure>>;
 
-/// The smallest run that was found.
+/// The state of the search for the smallest failing run.
 struct Shrinking<'a> {
     run: Run<'a>,
-    /// Of the whole run.
+    /// The faults of the complete run.
     faults: Vec<DueFault>,
     smallest: Failure,
-    /// The numbers of the faults that it keeps.
+    /// The numbers of the faults that the smallest run keeps.
     kept: Vec<u64>,
     runs_left: u32,
     reported: RealTime,
 }
 
-/// The smallest run found that violates the rule that this one violates, in so many runs; nothing
-/// if this one violates none.
+/// Returns the smallest run found within `most_runs` attempts that violates the same rule as `case`, or
+/// `None` if `case` passes.
 pub(crate) fn shrink(case: &Case, most_runs: u32) -> Option<Failure> {
     shrink_what_fails(&|case, faults| run_case(case, faults, false).map(drop), case, most_runs)
 }
@@ -63,7 +63,7 @@ fn shrink_what_fails(run: Run, case: &Case, most_runs: u32) -> Option<Failure> {
 }
 
 impl Shrinking<'_> {
-    /// Whether this smaller run violates the same rule; then it is the smallest.
+    /// Runs `case`. If it violates the same rule, makes it the smallest run and returns true.
     fn is_taken(&mut self, case: &Case) -> bool {
         if self.runs_left == 0 {
             return false;
@@ -134,8 +134,8 @@ impl Shrinking<'_> {
         }
     }
 
-    /// A failure within the turmoil needs no more of it; of one that shows later, the end is looked
-    /// for by halving.
+    /// Shortens the fault phase. A failure during that phase ends it there; for a later failure, the length
+    /// is found by binary search.
     fn shrink_turmoil(&mut self) {
         let failed_at = self.smallest.at.since(Instant::ZERO).as_millis() as u64 + 1;
         if Duration::from_millis(failed_at) < self.plan().turmoil {
@@ -160,9 +160,9 @@ impl Shrinking<'_> {
     }
 }
 
-/// What is compared while a run is made smaller is the very run, as long as nothing is left out.
+/// Shrinking replays recorded faults, so replaying all of them must reproduce the original run.
 #[test]
-fn shrinking_where_nothing_is_left_out_gives_the_plain_run() {
+fn replaying_all_faults_reproduces_the_original_run() {
     use super::pipe_plan::Mode;
     use super::runner::run;
     for (mode, seed) in [(Mode::Messages, 3), (Mode::Bytes, 2)] {
@@ -179,7 +179,7 @@ fn shrinking_where_nothing_is_left_out_gives_the_plain_run() {
     }
 }
 
-/// What fails here is any run that has its second and its fourth fault.
+/// The test's fake rule fails any run that contains the second and the fourth fault.
 #[test]
 fn shrinking_leaves_the_faults_that_a_failure_needs_and_no_other() {
     use super::pipe_plan::Mode;
@@ -203,7 +203,7 @@ fn shrinking_leaves_the_faults_that_a_failure_needs_and_no_other() {
     let smallest = shrink_what_fails(&run, &whole, 60).expect("a run with four faults");
     let command = smallest.case.command("");
     assert!(command.starts_with("SIM_MODE=messages SIM_SEED=3 SIM_SKIP=1,3,5- SIM_CLIENTS=1 "), "{command}");
-    // As the settings that are printed would have it.
+    // The printed settings must reproduce the same run.
     let skipped = Numbers::parse(&smallest.case.reduction.skipped.to_string()).unwrap();
     assert_eq!(skipped, smallest.case.reduction.skipped);
     let again = run(&smallest.case, &faults_of(whole.mode, whole.seed)).expect_err("it fails again");

@@ -1,4 +1,4 @@
-//! Sockets over simulated streams: what nodes and clients hold in their hands.
+//! The `Socket` implementation that nodes and clients use on simulated connections.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -8,11 +8,11 @@ use kvstore::net::{ConnectionId, ListenerKind, Socket};
 use super::node::Connection;
 use super::pipes::{Dial, Pipes};
 
-/// The system's numbers of errors.
+/// The Linux `errno` values that simulated sockets return.
 pub(super) const EAGAIN: i32 = 11;
 pub(super) const EMFILE: i32 = 24;
 
-/// A process' way to the network of its machine.
+/// A process's handle to the simulated network.
 pub(crate) struct Driver {
     pipes: Pipes,
     site: usize,
@@ -32,13 +32,13 @@ impl Driver {
 }
 
 impl SimSocket {
-    /// A client's dial.
+    /// Dials `to` from a client's site.
     pub(crate) fn dial_from(pipes: &Pipes, site: usize, to: SocketAddr) -> Self {
         let pipe = pipes.state().dial(site, to, None);
         Self { pipes: pipes.clone(), pipe, side: 0 }
     }
 
-    /// The name of its pipe.
+    /// Returns the id of the socket's connection.
     pub(crate) fn pipe(&self) -> Connection {
         self.pipe
     }

@@ -1,4 +1,4 @@
-//! How much a run exercised.
+//! Coverage statistics: how much of the system the runs exercised.
 
 use std::collections::BTreeMap;
 
@@ -9,26 +9,26 @@ use super::pipe_plan::{Mode, SOCKET_FAULTS, SocketFault};
 use super::plan::Fault;
 use super::transfers::SnapshotCounts;
 
-/// How many types of messages there are between nodes.
+/// The number of peer message types.
 const MESSAGE_TYPES: usize = 16;
-/// The type of the one that only newcomers cause.
+/// The type of `JoinRequest`, which occurs only in runs with member changes.
 const JOIN_REQUEST: usize = 16;
 
-/// In so many runs everything that becomes of snapshots must have happened.
+/// After this number of runs, every kind of snapshot event must have occurred.
 const RUNS_WITH_ALL_OF_SNAPSHOTS: u64 = 200;
-/// Where members change for so long, everything that becomes of them must have happened.
+/// After this much simulated time with member changes, every kind of membership event must have occurred.
 const TIME_WITH_ALL_OF_MEMBERS: Duration = Duration::from_secs(1_000);
-/// In so many runs every fault of sockets must have happened.
+/// After this number of runs, every kind of socket fault must have occurred.
 const RUNS_WITH_ALL_OF_SOCKETS: u64 = 100;
 
-/// What became of disks that were looked at.
+/// Counts of disk checks and disk space errors.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DiskCounts {
-    /// Read back as a power cut would leave them.
+    /// Disk images that were recovered after a simulated power cut.
     pub(crate) read_back: u64,
-    /// Refused, with a bit that was another.
+    /// Disk images that were rejected because of a flipped bit.
     pub(crate) rejected: u64,
-    /// Requests refused since disks were nearly full.
+    /// Requests that were rejected because disk space was low.
     pub(crate) refusing: u64,
 }
 
@@ -36,10 +36,10 @@ pub(crate) struct DiskCounts {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stats {
     pub(crate) runs: u64,
-    /// Of them, those in which all spoke TLS.
+    /// The number of runs that used TLS.
     pub(crate) secured: u64,
     pub(crate) simulated: Duration,
-    /// Of it, what had at least 20 answers a second on average.
+    /// The simulated time of the runs that averaged at least 20 responses per second.
     pub(crate) counted: Duration,
     pub(crate) members: MemberCounts,
     pub(crate) responses: u64,
@@ -47,19 +47,19 @@ pub(crate) struct Stats {
     pub(crate) leaders: u64,
     pub(crate) events: u64,
     pub(crate) disks: DiskCounts,
-    /// Runs in which the search for a linear order was given up.
+    /// Runs in which the linearizability search reached its step limit.
     pub(crate) undecided: u64,
     pub(crate) snapshots: SnapshotCounts,
     pub(crate) faults: FaultCounts,
     messages: [u64; MESSAGE_TYPES + 1],
 }
 
-/// What went wrong, and how often.
+/// Counts of the faults that occurred, by kind.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FaultCounts {
     planned: BTreeMap<Fault, u64>,
     pub(crate) at_sockets: BTreeMap<SocketFault, u64>,
-    /// Messages that waited in front of a full socket.
+    /// Messages that had to wait for a full socket.
     pub(crate) late_messages: u64,
 }
 
@@ -80,7 +80,7 @@ impl Stats {
         *self.faults.planned.entry(fault).or_insert(0) += 1;
     }
 
-    /// A message's first byte is its type.
+    /// Counts a message by its type, which is its first byte.
     pub(crate) fn on_message(&mut self, bytes: &[u8]) {
         self.messages[bytes[0] as usize] += 1;
     }
@@ -110,7 +110,7 @@ impl Stats {
         self.faults.planned.values().sum()
     }
 
-    /// What a run of this length should have exercised and did not; empty if all is well.
+    /// Returns the coverage gaps: what runs of this length should have exercised but did not.
     pub(crate) fn shortcomings(&self, mode: Mode) -> Vec<String> {
         let mut found = Vec::new();
         let seconds = self.simulated.as_secs();
@@ -131,7 +131,7 @@ impl Stats {
             found.push(format!("no snapshot was {missing:?}"));
         }
         if self.disks.refusing == 0 && self.runs >= RUNS_WITH_ALL_OF_SNAPSHOTS {
-            found.push("no request refused for want of space".to_owned());
+            found.push("no request was rejected for lack of disk space".to_owned());
         }
         let missing = self.members.missing(mode);
         if !missing.is_empty() && self.members.counted >= TIME_WITH_ALL_OF_MEMBERS {
@@ -140,10 +140,10 @@ impl Stats {
         let missing: Vec<&SocketFault> =
             SOCKET_FAULTS.iter().filter(|fault| !self.faults.at_sockets.contains_key(fault)).collect();
         if mode == Mode::Bytes && !missing.is_empty() && self.runs >= RUNS_WITH_ALL_OF_SOCKETS {
-            found.push(format!("nothing of {missing:?} at any socket"));
+            found.push(format!("no socket fault of the kinds {missing:?}"));
         }
         if mode == Mode::Bytes && self.secured == 0 && self.runs >= RUNS_WITH_ALL_OF_SOCKETS {
-            found.push("nobody spoke TLS".to_owned());
+            found.push("no run used TLS".to_owned());
         }
         if self.fault_count() < seconds / 5 {
             found.push(format!("{} faults in {seconds} s", self.fault_count()));
@@ -157,12 +157,12 @@ impl Stats {
         found
     }
 
-    /// Simulated cluster-seconds a real second.
+    /// Returns the simulated seconds per real second.
     pub(crate) fn speed(&self, real: Duration) -> f64 {
         self.simulated.as_secs_f64() / real.as_secs_f64().max(1e-9)
     }
 
-    /// The figures, for people.
+    /// Formats the statistics as a readable report.
     pub(crate) fn report(&self, real: Duration) -> String {
         format!(
             "{} runs ({} with TLS), {} simulated cluster-seconds ({} counted) in {:.1} s: {:.0} a second\n\

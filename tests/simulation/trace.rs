@@ -1,4 +1,4 @@
-//! What happened: a hash over all of it, and a readable log where one is wanted.
+//! The trace of a run: a hash of all events and, on request, a readable log.
 
 use std::cell::RefCell;
 
@@ -12,16 +12,16 @@ pub(crate) struct Trace {
     hash: u64,
     is_printed: bool,
     pub(crate) events: u64,
-    /// Faults, as they came due.
+    /// The faults in the order in which they occurred.
     pub(crate) faults: Vec<DueFault>,
 }
 
 thread_local! {
-    /// Who speaks, for lines that the code under test logs: the time and the node.
+    /// The current time and node, which prefix the lines that the code under test logs.
     static SPEAKER: RefCell<Option<(Instant, usize)>> = const { RefCell::new(None) };
 }
 
-/// Prints what replicas log, in its place among the events.
+/// A logger that prints the nodes' log lines between the trace's events.
 struct NodeLog;
 
 impl log::Log for NodeLog {
@@ -46,31 +46,31 @@ impl Trace {
         Self { hash: 0, is_printed, events: 0, faults: Vec::new() }
     }
 
-    /// Takes in what makes an event this one.
+    /// Adds an event, identified by its time and `words`, to the hash.
     pub(crate) fn note(&mut self, now: Instant, words: &[u64]) {
         self.hash = words.iter().fold(mix(self.hash, now.as_nanos()), |hash, word| mix(hash, *word));
     }
 
-    /// Takes in bytes that were sent.
+    /// Adds sent bytes to the hash.
     pub(crate) fn note_bytes(&mut self, bytes: &[u8]) {
         self.hash = hash_on(self.hash, bytes);
     }
 
-    /// A line of the readable log.
+    /// Prints a line of the readable log, if that is enabled.
     pub(crate) fn line(&self, now: Instant, text: impl FnOnce() -> String) {
         if self.is_printed {
             println!("{now:>18}  {}", text());
         }
     }
 
-    /// This node speaks until the next call.
+    /// Sets the time and node to which subsequent log lines are attributed.
     pub(crate) fn speaker(&self, speaker: Option<(Instant, usize)>) {
         if self.is_printed {
             SPEAKER.set(speaker);
         }
     }
 
-    /// The hash of all that happened.
+    /// Returns the hash of all events so far.
     pub(crate) fn hash(&self) -> u64 {
         self.hash
     }

@@ -1,30 +1,30 @@
-//! Snapshots on their way from leaders to followers, as their messages tell.
+//! Counts snapshot transfers by observing the messages between leaders and followers.
 
 use std::collections::BTreeMap;
 
 use kvstore::wire::entry::{Member, SnapshotId};
 use kvstore::wire::peer::InstallSnapshot;
 
-/// What became of snapshots.
+/// Counts of snapshot events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SnapshotCounts {
-    /// Taken of a node's own state, and durable.
+    /// Snapshots that a node took of its state and made durable.
     pub(crate) taken: u64,
-    /// Begun to be sent.
+    /// Transfers that were started.
     pub(crate) sent: u64,
-    /// Installed by a follower.
+    /// Snapshots that a follower installed.
     pub(crate) installed: u64,
-    /// Begun anew by a leader, and gone on with where the follower was.
+    /// Transfers that a leader resumed at the follower's offset.
     pub(crate) resumed: u64,
-    /// Sent from the beginning once more.
+    /// Transfers that were restarted from offset 0.
     pub(crate) restarted: u64,
-    /// Given up, whole or in part, for another.
+    /// Transfers that were abandoned for another snapshot.
     pub(crate) abandoned: u64,
-    /// Made a whole backup of, by a client.
+    /// Backups that a client downloaded completely.
     pub(crate) backed_up: u64,
 }
 
-/// The chunk that a follower was sent last, until it has installed all of it.
+/// Tracks the last chunk sent to each follower until it installs the snapshot.
 #[derive(Default)]
 pub(crate) struct Transfers {
     last: BTreeMap<Member, Chunk>,
@@ -39,13 +39,13 @@ struct Chunk {
 }
 
 impl Transfers {
-    /// A node has a new snapshot.
+    /// Counts a snapshot that a node took or installed.
     pub(crate) fn on_snapshot(&mut self, is_installed: bool) {
         let count = if is_installed { &mut self.counts.installed } else { &mut self.counts.taken };
         *count += 1;
     }
 
-    /// A leader sends a chunk.
+    /// Records a chunk that a leader sent, and classifies the transfer.
     pub(crate) fn on_chunk(&mut self, leader: Member, follower: Member, chunk: &InstallSnapshot) {
         let InstallSnapshot { snapshot, offset, ref chunk, .. } = *chunk;
         let end = offset + chunk.len() as u64;
@@ -65,7 +65,7 @@ impl Transfers {
         }
     }
 
-    /// A follower says that it has all that it was sent.
+    /// Records that a follower reported the snapshot as installed.
     pub(crate) fn on_installed(&mut self, follower: Member) {
         self.last.remove(&follower);
     }
@@ -82,7 +82,7 @@ impl SnapshotCounts {
         self.backed_up += other.backed_up;
     }
 
-    /// What never happened.
+    /// Returns the names of the events that never occurred.
     pub(crate) fn missing(&self) -> Vec<&'static str> {
         let Self { taken, sent, installed, resumed, restarted, abandoned, backed_up } = *self;
         let named = [

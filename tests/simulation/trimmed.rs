@@ -1,8 +1,7 @@
-//! A rare branch taken on purpose: a leader whose AppendEntries has fewer entries than it could.
+//! Sends `AppendEntries` messages with fewer entries than the leader had available.
 //!
-//! A leader may begin with any entry that may match and send any number of those after it. Ours sends
-//! what it has, from the right place on; so its followers would never see the messages in between,
-//! which a leader of another version, or of another batch limit, may send.
+//! Raft lets a leader send any number of entries. This implementation always sends as many as it can, so
+//! followers would otherwise never see the shorter messages that another version or batch limit may produce.
 
 use bytes::Bytes;
 use kvstore::wire::peer::{AppendEntries, Message};
@@ -10,7 +9,8 @@ use kvstore::wire::peer::{AppendEntries, Message};
 use super::node::encoded;
 use super::rng::Rng;
 
-/// The same message with some of its entries only, the first ones; perhaps with none.
+/// Encodes an `AppendEntries` with a random, possibly empty prefix of its entries. Returns `None` for other
+/// messages.
 pub(crate) fn trimmed(message: &Message, rng: &mut Rng) -> Option<Bytes> {
     let Message::AppendEntries(append) = message else { return None };
     let kept = rng.index(append.entries.len().max(1));

@@ -1,8 +1,8 @@
-//! The simulated world: one thread, one clock, one queue of events.
+//! The simulated world: one thread, one clock and one event queue.
 //!
-//! The code under test is the shipped one: replicas with their logs on simulated disks, and client
-//! sessions. The world brings messages, as bytes, and time; it takes away power. After each turn
-//! of a node the [`Checker`] looks at the whole cluster.
+//! It runs the production code: replicas with their logs on simulated disks, and client sessions. The world
+//! delivers encoded messages, advances time and injects faults. After each turn of a node, the [`Checker`]
+//! checks the whole cluster.
 
 mod backups;
 pub(crate) mod behind;
@@ -47,7 +47,7 @@ use super::rng::Rng;
 use super::stats::Stats;
 use super::trace::Trace;
 
-/// Everything.
+/// The complete state of one simulation run.
 pub(crate) struct World {
     pub(crate) plan: Plan,
     pub(crate) now: Instant,
@@ -62,16 +62,16 @@ pub(crate) struct World {
     pub(crate) stats: Stats,
     pub(crate) trace: Trace,
     phase: Phase,
-    /// Every request is answered that begins later than this.
+    /// Requests that begin after this time must be served.
     settled_at: Instant,
 }
 
-/// The random streams that belong to nobody else.
+/// The random number streams that the world itself uses.
 struct Streams {
     faults: Rng,
     disks: Rng,
     starts: Rng,
-    /// Numbers for processes and connections.
+    /// The last id given to a process or connection.
     next_number: u64,
 }
 
@@ -81,13 +81,13 @@ struct Clients {
     workload: Workload,
     /// Connections that nodes have accepted.
     ends: BTreeMap<Connection, ClientEnd>,
-    /// In byte mode, their ends of connections.
+    /// In byte mode, the clients' ends of their connections.
     lines: BTreeMap<Connection, client_connections::ClientStream>,
-    /// What an operator was answered last.
+    /// The last response that an operator received.
     operator_response: Option<Response>,
 }
 
-/// Where the client's end of a connection is, and the process at the other.
+/// The client and the node process at the two ends of a connection.
 #[derive(Clone, Copy, Debug)]
 struct ClientEnd {
     client: usize,
@@ -97,23 +97,23 @@ struct ClientEnd {
     process: u64,
 }
 
-/// What the world is up to.
+/// The phase of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Phase {
-    /// Things go wrong.
+    /// Faults are injected.
     Faults,
-    /// All is well, and the members become what was asked for.
+    /// All faults are healed, and pending member changes complete.
     Settling,
-    /// Some nodes are broken for good, a majority is well.
+    /// A majority, `core`, is healthy. The other nodes are permanently faulty.
     Liveness { core: Vec<usize> },
-    /// All is well, and clients ask no more.
+    /// All faults are healed, and clients send no new requests.
     Calm,
 }
 
-/// Something that is to happen.
+/// A scheduled event.
 #[derive(Debug)]
 enum SimEvent {
-    /// A process takes its turn, unless that was put off.
+    /// A process runs a turn, unless the turn was rescheduled.
     Turn { node: usize },
     /// The impostor at a site takes its turn.
     TurnOfImpostor { site: usize },
@@ -121,15 +121,15 @@ enum SimEvent {
     UseImpostor { site: usize, process: u64 },
     /// An operator notices an impostor, if it still runs.
     ImpostorNoticed { site: usize, process: u64 },
-    /// Something arrives at a process, if it still runs.
+    /// An input arrives at a process, if it still runs.
     Arrive { node: usize, process: u64, input: Input, other: u64 },
     /// Two nodes try to connect.
     Dial { one: usize, other: usize },
-    /// A client has something to do.
+    /// A client's timer fires.
     ClientWake { client: usize },
     /// A client's dial arrives.
     ClientDial { client: usize, life: u64, link: LinkId, node: usize },
-    /// Something arrives at a client, if it is still the same process.
+    /// An input arrives at a client, unless the client has restarted.
     ToClient { client: usize, life: u64, link: LinkId, what: ToClient },
     /// A fault is due.
     Fault(Fault),
@@ -137,31 +137,31 @@ enum SimEvent {
     FixedFault(Box<DueFault>),
     /// A machine loses power.
     PowerCut { node: usize },
-    /// Other programs give a machine's disk back.
+    /// Other programs free the space that they used on a machine's disk.
     FreeDisk { node: usize },
-    /// A machine gets power, if need be, and a process.
+    /// A machine is turned on, if necessary, and starts a process.
     Start { node: usize },
     /// A machine without power loses its disk, or gets its power back.
     DiskLost { node: usize },
-    /// A disk that was lost had only not been mounted.
+    /// A disk that was considered lost comes back.
     DiskBack { node: usize },
-    /// Operators look after the machines. They last saw a leader then.
+    /// Operators check the members. `led_at` is when they last saw a leader.
     LookAfterMembers { led_at: Instant },
-    /// Ways are open again.
+    /// These network routes are unblocked.
     Unblock(Vec<(usize, usize)>),
-    /// Ways are cut.
+    /// These network routes are blocked.
     Block(Vec<(usize, usize)>),
-    /// An operator asks a node for something.
+    /// An operator sends a request to a node.
     Operator { node: usize, request: Request },
-    /// Something arrives along a pipe.
+    /// A packet arrives on a connection.
     Flight { pipe: Connection, flight: Packet },
-    /// Something is over again.
+    /// A temporary byte-mode fault ends.
     Relief(pipes::FaultEnd),
-    /// A process is told to leave.
+    /// A process is asked to shut down gracefully.
     Leave { node: usize, process: u64 },
-    /// A process' disk has done a job.
+    /// A background disk job of a process completes.
     JobDone { node: usize, process: u64, kind: JobKind },
-    /// A node that is broken for good shows it.
+    /// A permanently faulty node shows its defect again.
     Limp { node: usize, how: liveness::Defect },
 }
 
@@ -172,7 +172,7 @@ enum ToClient {
     Lost(&'static str),
 }
 
-/// Events by time; of one moment, in the order in which they were added.
+/// Events ordered by time. Events with the same time keep their insertion order.
 #[derive(Default)]
 struct Queue {
     heap: BinaryHeap<Reverse<Due>>,
@@ -220,7 +220,7 @@ impl Queue {
 }
 
 impl World {
-    /// The world of a seed, at its beginning: all machines on, no process started.
+    /// Creates the world for a seed, with all machines on and no process started yet.
     pub(crate) fn new(seed: u64, plan: Plan, is_printed: bool) -> Self {
         let mut streams = Streams {
             faults: Rng::new(seed, 2),
@@ -283,7 +283,7 @@ impl World {
         self.schedule_fixed_faults();
     }
 
-    /// Lets the world go on until a moment.
+    /// Processes events until the time `until`.
     pub(crate) fn run_until(&mut self, until: Instant) {
         while let Some((at, event)) = self.queue.next_until(until) {
             self.now = at;
@@ -309,7 +309,7 @@ impl World {
             SimEvent::FreeDisk { node } if self.phase == Phase::Faults => {
                 self.nodes[node].disk.set_capacity(u64::MAX);
             }
-            SimEvent::FreeDisk { .. } => {} // it was freed meanwhile, or is full for good
+            SimEvent::FreeDisk { .. } => {} // already freed, or permanently full
             SimEvent::Start { node } => self.start(node),
             SimEvent::DiskLost { node } => self.on_disk_lost(node),
             SimEvent::DiskBack { node } => self.on_disk_back(node),
@@ -319,7 +319,7 @@ impl World {
             SimEvent::ImpostorNoticed { site, process } => self.on_impostor_noticed(site, process),
             SimEvent::Unblock(ways) if self.phase == Phase::Faults => self.unblock(&ways),
             SimEvent::Block(ways) if self.phase == Phase::Faults => self.block(&ways),
-            SimEvent::Unblock(_) | SimEvent::Block(_) => {} // all ways were opened meanwhile
+            SimEvent::Unblock(_) | SimEvent::Block(_) => {} // all routes have been healed since
             SimEvent::Operator { node, request } => self.on_operator(node, &request),
             SimEvent::Flight { pipe, flight } => self.on_flight(pipe, flight),
             SimEvent::Relief(relief) => self.on_relief(relief),
@@ -334,12 +334,12 @@ impl World {
         self.streams.next_number
     }
 
-    /// The process on a node, if one runs.
+    /// Returns the id of the process on a node, if one is running.
     fn process_number(&self, node: usize) -> Option<u64> {
         self.nodes[node].process.as_ref().map(|process| process.number)
     }
 
-    /// Whether all founders have the first entry.
+    /// Returns whether all initial members have stored the first entry.
     fn is_bootstrapped(&self) -> bool {
         self.checker.bootstrapped_count() >= self.plan.nodes - self.plan.spares
     }
@@ -348,7 +348,7 @@ impl World {
         self.plan.pipes.mode == Mode::Bytes
     }
 
-    /// The site of a client.
+    /// Returns the network site of a client.
     fn site_of(&self, client: usize) -> usize {
         self.plan.nodes + client
     }

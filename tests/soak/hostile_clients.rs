@@ -1,4 +1,4 @@
-//! Guests who mean no good: whoever reaches the port may send what he likes, or nothing.
+//! Hostile clients for the soak test, which send garbage, stay idle, send slowly or never read.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -14,18 +14,18 @@ use kvstore::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
 use rand::RngExt;
 use socket2::SockRef;
 
-/// How long a visitor waits to be closed.
+/// How long a short-lived client waits for the node to close its connection.
 const VISIT: Duration = Duration::from_millis(100);
-/// Between two turns of those who stay.
+/// The pause between two rounds over the long-lived connections.
 const TURN: Duration = Duration::from_millis(50);
-/// What those who never read ask for.
+/// The key that the clients that never read keep requesting.
 const LARGE_KEY: &str = "large";
 const LARGE_BYTES: usize = 64 << 10;
 
-/// What a visitor does with its connection.
+/// The action that a short-lived client performs on its connection.
 type Attack = fn(TcpStream) -> io::Result<()>;
 
-/// Those who come, say something, and are done: what they do, and the pause before the next comes.
+/// The kinds of short-lived clients, each with its pause between connections and its attack.
 const VISITORS: [(Duration, Attack); 4] = [
     (Duration::from_millis(20), |stream| say(stream, &garbage())),
     (Duration::from_millis(50), |stream| say(stream, b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n")),
@@ -33,7 +33,7 @@ const VISITORS: [(Duration, Attack); 4] = [
     (Duration::from_millis(10), |stream| SockRef::from(&stream).set_linger(Some(Duration::ZERO))),
 ];
 
-/// Those who stay for as long as they are let: how many there are, what they say first, and what in each turn.
+/// A group of `count` long-lived connections, which send `hello` once and `again` in every round.
 struct IdleConnections {
     count: usize,
     hello: Vec<u8>,
@@ -52,15 +52,16 @@ impl IdleConnections {
         ]
     }
 
-    /// Whether they care for what they are sent.
+    /// Returns whether these connections read what the node sends.
     fn read(&self) -> bool {
         self.again.len() <= 1
     }
 }
 
-/// All of them at all endpoints until `end`; how many came.
+/// Runs all hostile clients against `endpoints` until `end`. Returns how many connections they opened.
 pub(crate) fn visit(endpoints: &[String], mut host: Client, end: Instant) -> Result<u64> {
-    host.put(LARGE_KEY, vec![b'v'; LARGE_BYTES]).context("cannot prepare for the guests")?;
+    host.put(LARGE_KEY, vec![b'v'; LARGE_BYTES])
+        .context("cannot write the value that the hostile clients request")?;
     let squatters = IdleConnections::all();
     thread::scope(|scope| {
         let visitors =
@@ -68,8 +69,10 @@ pub(crate) fn visit(endpoints: &[String], mut host: Client, end: Instant) -> Res
         let squatters: Vec<_> =
             squatters.iter().map(|kind| scope.spawn(move || squat(endpoints, kind, end))).collect();
         let counts = visitors.into_iter().chain(squatters);
-        let counts = counts.map(|guests| guests.join().expect("guests do not panic"));
-        counts.sum::<io::Result<u64>>().context("a guest was not let in; see `ulimit -n` of this shell")
+        let counts = counts.map(|attackers| attackers.join().expect("hostile clients do not panic"));
+        counts
+            .sum::<io::Result<u64>>()
+            .context("a hostile client could not connect; check `ulimit -n` in this shell")
     })
 }
 
@@ -80,16 +83,15 @@ fn come_and_go(endpoints: &[String], pause: Duration, act: Attack, end: Instant)
             break;
         }
         let stream = TcpStream::connect(endpoint)?;
-        // A node that has closed already takes nothing more, which is as good.
+        // Ignore errors: the node may already have closed the connection.
         let _ = act(stream);
         came += 1;
-        // Guests come at this pace; nothing is waited for.
         thread::sleep(pause);
     }
     Ok(came)
 }
 
-/// Sends, and reads until the node closes or it takes too long.
+/// Sends `bytes`, and reads until the node closes the connection or the read times out.
 fn say(mut stream: TcpStream, bytes: &[u8]) -> io::Result<()> {
     stream.set_read_timeout(Some(VISIT))?;
     stream.write_all(bytes)?;
@@ -97,7 +99,8 @@ fn say(mut stream: TcpStream, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Keeps so many connections; whoever is closed comes again.
+/// Keeps the connections of `kind` open until `end`, and reconnects any that are closed. Returns how many
+/// were opened.
 fn squat(endpoints: &[String], kind: &IdleConnections, end: Instant) -> io::Result<u64> {
     let mut came = 0;
     let mut enter = |place: usize| {
@@ -114,14 +117,14 @@ fn squat(endpoints: &[String], kind: &IdleConnections, end: Instant) -> io::Resu
                 *stream = enter(place)?;
             }
         }
-        // A slow sender is slow on purpose: one byte in each turn.
+        // This pause limits a slow sender to one byte per round.
         thread::sleep(TURN);
     }
     drop(streams);
     Ok(came)
 }
 
-/// Takes a turn, and tells whether the node has closed.
+/// Sends this round's bytes, and returns whether the node has closed the connection.
 fn is_closed(stream: &mut TcpStream, kind: &IdleConnections) -> bool {
     let is_broken = |done: io::Result<usize>| done.is_err_and(|error| error.kind() != ErrorKind::WouldBlock);
     if !kind.again.is_empty() && is_broken(stream.write(&kind.again)) {
@@ -134,7 +137,7 @@ fn is_closed(stream: &mut TcpStream, kind: &IdleConnections) -> bool {
         }
 }
 
-/// Noise, of which every second begins like an introduction.
+/// Returns random bytes, preceded by a valid hello half of the time.
 fn garbage() -> Vec<u8> {
     let mut rng = rand::rng();
     let mut bytes = if rng.random() { connection::hello().as_slice().to_vec() } else { Vec::new() };
@@ -143,7 +146,7 @@ fn garbage() -> Vec<u8> {
     bytes
 }
 
-/// The header of a request as long as any may be.
+/// Returns the header of a request of the maximum size.
 fn endless_request() -> Vec<u8> {
     let mut out = Writer::new();
     frame::encode(FrameKind::Request, &mut out, |_| {});

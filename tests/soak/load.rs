@@ -1,4 +1,4 @@
-//! The load, the probes, and what was measured of them.
+//! Generates the load and the probe requests of the soak test, and records their latencies.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 use kvstore::client::{Client, Error};
 use testkit::percentile::percentile;
 
-/// Each loader writes its own keys, one after the other and again.
+/// The number of keys that each load client cycles through.
 const KEYS: u64 = 1_000;
-/// Of so many requests one is a write, the others read.
+/// The number of gets that follow each put.
 const READS_PER_WRITE: u64 = 3;
 pub(crate) const VALUE: [u8; 64] = [b'v'; 64];
 const PROBE_PERIOD: Duration = Duration::from_millis(100);
 
-/// What all threads of a soak share.
+/// The state shared by all threads of the soak test.
 #[derive(Default)]
 pub(crate) struct Shared {
-    /// Requests of the loaders that were answered.
+    /// The number of requests that the load clients have completed.
     pub(crate) done: AtomicU64,
     pub(crate) is_over: AtomicBool,
 }
@@ -28,7 +28,7 @@ impl Shared {
     }
 }
 
-/// Requests of one kind, and how long each took that was answered, in microseconds.
+/// The latencies, in microseconds, and the failures of one kind of request.
 #[derive(Default)]
 pub(crate) struct Requests {
     pub(crate) name: String,
@@ -59,7 +59,7 @@ impl Requests {
         self.first_error = self.first_error.take().or(other.first_error);
     }
 
-    /// The median, what 99 % did not exceed, and the longest, in milliseconds; none without an answer.
+    /// Returns the median, p99 and maximum latency in milliseconds, or `None` if no request succeeded.
     pub(crate) fn millis(&self) -> Option<[f64; 3]> {
         let mut ascending = self.took_us.clone();
         ascending.sort_unstable();
@@ -77,7 +77,7 @@ impl Requests {
     }
 }
 
-/// One connection's part of the load: its puts and its gets.
+/// Runs one load client until the test is over. Returns the results of its puts and of its gets.
 pub(crate) fn keep_busy(number: usize, mut client: Client, shared: &Shared) -> (Requests, Requests) {
     let (mut writes, mut reads) = (Requests::default(), Requests::default());
     for turn in 0.. {
@@ -95,13 +95,13 @@ pub(crate) fn keep_busy(number: usize, mut client: Client, shared: &Shared) -> (
     (writes, reads)
 }
 
-/// Gets from one node until all is over.
+/// Sends periodic gets to one node until the test is over.
 pub(crate) fn probe(node: usize, mut client: Client, shared: &Shared) -> Requests {
     let goes_on = || shared.goes_on();
     pace(format!("probe: get at node {}", node + 1), PROBE_PERIOD, goes_on, || client.get("probe"))
 }
 
-/// Asks once in every period; what was late is not made up for.
+/// Calls `request` once per `period` while `goes_on` is true. Does not catch up after a slow request.
 pub(crate) fn pace<T>(
     name: impl Into<String>,
     period: Duration,
@@ -112,7 +112,6 @@ pub(crate) fn pace<T>(
     while goes_on() {
         let next = Instant::now() + period;
         requests.measure(&mut request);
-        // The pace is the load; nothing is waited for.
         thread::sleep(next.saturating_duration_since(Instant::now()));
     }
     requests

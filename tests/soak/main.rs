@@ -1,7 +1,7 @@
-//! Full load for a long time, with what must not matter beside it: whoever loses an election to that
-//! has a fault, unless the machine itself stood still.
+//! A soak test: full load for a long time, combined with disturbances that the cluster must tolerate. Any
+//! election is a failure unless the machine itself stalled.
 //!
-//! `make soak` runs it in a release build. A plain `cargo test` runs only the unit tests of `judge`.
+//! `make soak` runs it in a release build. A plain `cargo test` runs only the unit tests in `verdict`.
 
 mod hostile_clients;
 mod load;
@@ -25,16 +25,13 @@ use load::{Requests, Shared, keep_busy, probe};
 use phase::{PhaseReport, Soak, SoakPhase};
 
 const NODES: usize = 3;
-/// Connections that are kept busy, each with one request after the other.
+/// The number of load clients. Each has one request in flight.
 const LOADERS: usize = 64;
-/// A tenth of a soak must be longer than the second for which a follower is stopped.
+/// The shortest phase takes a tenth of the run, and must outlast the one-second pause of a follower.
 const SHORTEST_SECONDS: u64 = 20;
 
-/// Loads a cluster for `SOAK_SECONDS` and judges what it saw.
-///
-/// # Errors
-/// An election that the machine does not excuse, a request that failed, guests who were felt, or what
-/// kept the soak from being measured.
+/// Loads a cluster for `SOAK_SECONDS`. Fails on an election without a machine stall, a failed request, or a
+/// noticeable effect of the hostile clients.
 #[test]
 fn cluster_under_long_load_fails_no_request_and_holds_no_needless_election() -> Result<()> {
     let Ok(seconds) = env::var("SOAK_SECONDS") else {
@@ -53,29 +50,29 @@ fn cluster_under_long_load_fails_no_request_and_holds_no_needless_election() -> 
 fn play(mut cluster: Cluster, mesh: &Mesh, length: Duration) -> Result<()> {
     (0..NODES).try_for_each(|node| cluster.start(node))?;
     cluster.wait_until_whole()?;
-    let mut bystander = StallDetector::start(&program())?;
+    let mut stall_detector = StallDetector::start(&program())?;
     let seconds = length.as_secs();
     println!(
         "{LOADERS} clients for {seconds} s, three nodes whose links lead through proxies of this process"
     );
     println!("data in {}\n", cluster.directory().display());
 
-    let (stretches, requests) = play_all(&cluster, mesh, length)?;
+    let (phases, requests) = play_all(&cluster, mesh, length)?;
     println!("\n  {:<26} {:>10} {:>9} {:>9} {:>9}", "milliseconds", "count", "median", "99 %", "max");
     requests.iter().for_each(Requests::report);
-    let light = stretches.iter().map(|seen| &seen.light);
+    let light = phases.iter().map(|seen| &seen.light);
     let failed = requests.iter().chain(light).map(|requests| requests.failed).sum();
-    verdict::judge(&mut cluster, &mut bystander, &stretches, failed)?;
+    verdict::judge(&mut cluster, &mut stall_detector, &phases, failed)?;
     println!("\nheld");
     Ok(())
 }
 
-/// Plays all stretches under load.
+/// Runs all phases under load. Returns a report per phase, and the results of the load and the probes.
 fn play_all(cluster: &Cluster, mesh: &Mesh, length: Duration) -> Result<(Vec<PhaseReport>, Vec<Requests>)> {
     let clients = (0..LOADERS).map(|_| cluster.client()).collect::<Result<Vec<_>>>()?;
     let probing = (0..NODES).map(|node| cluster.client_of(node)).collect::<Result<Vec<_>>>()?;
     let shared = Shared::default();
-    let mut stage = Soak { cluster, mesh, shared: &shared, light: cluster.client()? };
+    let mut soak = Soak { cluster, mesh, shared: &shared, light: cluster.client()? };
     thread::scope(|scope| {
         let shared = &shared;
         let loaders = clients.into_iter().enumerate();
@@ -84,7 +81,7 @@ fn play_all(cluster: &Cluster, mesh: &Mesh, length: Duration) -> Result<(Vec<Pha
         let probes = probing.into_iter().enumerate();
         let probes: Vec<_> =
             probes.map(|(node, client)| scope.spawn(move || probe(node, client, shared))).collect();
-        let play = |(stretch, tenths)| stage.play(stretch, length * tenths / 10);
+        let play = |(phase, tenths)| soak.play(phase, length * tenths / 10);
         let seen = SoakPhase::ALL.into_iter().map(play).collect::<Result<Vec<_>>>();
         shared.is_over.store(true, Ordering::Relaxed);
         let (mut writes, mut reads) = (Requests::named("put"), Requests::named("linearizable get"));

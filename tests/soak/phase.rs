@@ -1,4 +1,4 @@
-//! The stretches of a soak, and what is done to the cluster in each.
+//! The phases of the soak test, and the disturbance in each.
 
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -15,32 +15,33 @@ use super::load::{Requests, Shared, VALUE, pace};
 use super::{NODES, hostile_clients};
 
 const PROGRESS_PERIOD: Duration = Duration::from_secs(10);
-/// The pace of the light client.
+/// The interval between the puts of the light client, whose latency shows the effect of each phase.
 const LIGHT_PERIOD: Duration = Duration::from_millis(10);
 const RESET_PERIOD: Duration = Duration::from_millis(50);
 const STOP: Duration = Duration::from_secs(1);
-/// So long before the end of a stretch the nodes are looked at: guests are still there.
+/// How long before the end of a phase the nodes' resource use is sampled, while hostile clients are still
+/// connected.
 const LAST_LOOK: Duration = Duration::from_millis(200);
 
-/// One part of the soak. All of them are under the same load.
+/// One phase of the soak test. All phases run under the same load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SoakPhase {
-    /// Nothing else happens.
+    /// No disturbance.
     Calm,
-    /// A link of the leader is reset again and again.
+    /// One of the leader's links is reset every 50 ms.
     Resets,
-    /// A follower is stopped for a second, and goes on.
+    /// A follower is paused for one second.
     Stop,
-    /// Nothing again, as long as the guests will be there: what they are compared with.
+    /// No disturbance. This is the baseline for the next phase, and has the same length.
     Before,
-    /// Hostile guests are there.
+    /// Hostile clients attack all nodes.
     HostileClients,
-    /// They are gone.
+    /// The hostile clients have disconnected.
     After,
 }
 
 impl SoakPhase {
-    /// In their order, with the tenths of the soak that they take.
+    /// All phases in order, each with its length in tenths of the run.
     pub(crate) const ALL: [(Self, u32); 6] = [
         (Self::Calm, 3),
         (Self::Resets, 1),
@@ -56,30 +57,30 @@ impl SoakPhase {
             Self::Resets => "a link reset every 50 ms",
             Self::Stop => "a follower stopped for 1 s",
             Self::Before => "calm again",
-            Self::HostileClients => "hostile guests",
-            Self::After => "guests gone",
+            Self::HostileClients => "hostile clients",
+            Self::After => "after the attack",
         }
     }
 }
 
-/// What was seen of a stretch.
+/// The measurements of one phase.
 pub(crate) struct PhaseReport {
-    pub(crate) stretch: SoakPhase,
+    pub(crate) phase: SoakPhase,
     pub(crate) began: Instant,
     pub(crate) ended: Instant,
-    /// Requests of the loaders that were answered.
+    /// The number of requests that the load clients completed.
     pub(crate) done: u64,
-    /// Those of the light client.
+    /// The results of the light client's puts.
     pub(crate) light: Requests,
-    /// When each of those began that was answered.
+    /// The start time of each successful put in `light`.
     pub(crate) light_began: Vec<Instant>,
-    /// Of each node, shortly before the end.
+    /// Each node's resource use shortly before the phase ended.
     pub(crate) nodes: Vec<Footprint>,
-    /// How often it happened what makes the stretch.
+    /// How many times the phase's disturbance occurred.
     pub(crate) happened: u64,
 }
 
-/// What stretches are played with.
+/// The cluster and clients that the phases run on.
 pub(crate) struct Soak<'a> {
     pub(crate) cluster: &'a Cluster,
     pub(crate) mesh: &'a Mesh,
@@ -88,9 +89,9 @@ pub(crate) struct Soak<'a> {
 }
 
 impl Soak<'_> {
-    /// Plays one, for so long.
-    pub(crate) fn play(&mut self, stretch: SoakPhase, length: Duration) -> Result<PhaseReport> {
-        println!("{}: {:.0} s", stretch.as_str(), length.as_secs_f64());
+    /// Runs one phase for `length`.
+    pub(crate) fn play(&mut self, phase: SoakPhase, length: Duration) -> Result<PhaseReport> {
+        println!("{}: {:.0} s", phase.as_str(), length.as_secs_f64());
         let (began, before) = (Instant::now(), self.shared.done.load(Ordering::Relaxed));
         let end = began + length;
         let endpoints: Vec<String> = (0..NODES).map(|node| self.cluster.endpoint(node)).collect();
@@ -102,30 +103,30 @@ impl Soak<'_> {
                 let now = Instant::now();
                 light.put("light", VALUE).inspect(|_| light_began.push(now))
             };
-            let light =
-                scope.spawn(move || pace(stretch.as_str(), LIGHT_PERIOD, || Instant::now() < end, put));
+            let light = scope.spawn(move || pace(phase.as_str(), LIGHT_PERIOD, || Instant::now() < end, put));
             scope.spawn(|| show_progress(shared, end));
-            let is_visited = stretch == SoakPhase::HostileClients;
-            let guests = is_visited.then(|| scope.spawn(|| hostile_clients::visit(&endpoints, host, end)));
-            let happened = disturb(stretch, cluster, mesh, end);
-            // A stretch lasts as long as it was given; its end is looked at a moment before.
+            let is_visited = phase == SoakPhase::HostileClients;
+            let attackers = is_visited.then(|| scope.spawn(|| hostile_clients::visit(&endpoints, host, end)));
+            let happened = disturb(phase, cluster, mesh, end);
+            // Wait until just before the end of the phase, and then sample the nodes.
             thread::sleep(end.saturating_duration_since(Instant::now() + LAST_LOOK));
             let nodes = Footprint::of_each(cluster, NODES);
-            let happened = guests.map_or(happened, |guests| guests.join().expect("guests do not panic"));
+            let happened = attackers
+                .map_or(happened, |attackers| attackers.join().expect("hostile clients do not panic"));
             (light.join().expect("the light client does not panic"), happened, nodes)
         });
         let (happened, nodes) = (happened?, nodes?);
         let done = self.shared.done.load(Ordering::Relaxed) - before;
-        Ok(PhaseReport { stretch, began, ended: Instant::now(), done, light, light_began, nodes, happened })
+        Ok(PhaseReport { phase, began, ended: Instant::now(), done, light, light_began, nodes, happened })
     }
 }
 
-/// Does to the cluster what makes the stretch, until its end at most; how often it happened. Guests come by
-/// themselves.
-fn disturb(stretch: SoakPhase, cluster: &Cluster, mesh: &Mesh, end: Instant) -> Result<u64> {
+/// Applies the phase's disturbance until `end` at the latest, and returns how often it occurred. The caller
+/// starts the hostile clients separately.
+fn disturb(phase: SoakPhase, cluster: &Cluster, mesh: &Mesh, end: Instant) -> Result<u64> {
     let leader = leader(cluster)?;
     let follower = (leader + 1) % NODES;
-    match stretch {
+    match phase {
         SoakPhase::Calm | SoakPhase::Before | SoakPhase::HostileClients | SoakPhase::After => Ok(0),
         SoakPhase::Resets => reset_link(mesh, leader, follower, end),
         SoakPhase::Stop => {
@@ -151,7 +152,7 @@ fn reset_link(mesh: &Mesh, leader: usize, follower: usize, end: Instant) -> Resu
     Ok(reset)
 }
 
-/// Who leads, under load: nobody waits until all have applied the same.
+/// Returns the leader's index without waiting for the nodes to converge, which they never do under load.
 fn leader(cluster: &Cluster) -> Result<usize> {
     let seen = (0..NODES).find_map(|node| cluster.status(node).ok()?.leader);
     place_of(seen.context("no node knows a leader")?)

@@ -1,4 +1,4 @@
-//! What a soak must not do, and what it did.
+//! Compares the measurements of the soak test with their limits, and prints the result.
 
 use std::time::{Duration, Instant};
 
@@ -11,26 +11,27 @@ use super::NODES;
 use super::load::Requests;
 use super::phase::{PhaseReport, SoakPhase};
 
-/// How far before an election its excuse may lie.
+/// How long before an election a machine stall still excuses it.
 const EXCUSE_WINDOW: Duration = Duration::from_secs(1);
-/// What guests may cost another client: so many times what a calm stretch shows, and so many milliseconds.
+/// Hostile clients may raise the light client's p99 to `LIGHT_TIMES` times the baseline, plus
+/// `LIGHT_MORE_MS`.
 const LIGHT_TIMES: f64 = 2.0;
 const LIGHT_MORE_MS: f64 = 5.0;
-/// What a node may keep of guests: warm buffers and the allocator's share. It comes on top of the most that the
-/// node held before them, and of its growth in the calm stretch before them: the log that is kept in memory grows
-/// until a snapshot, and is no leak.
+/// The extra memory that a node may keep after the attack, for warm buffers and allocator overhead. It is
+/// added to the node's earlier peak or its extrapolated growth, because the in-memory log grows until the
+/// next snapshot.
 const KEPT_MIB: u64 = 24;
-/// Sockets that are open for a moment: links that are dialled, the look at a status. Files are shown and not judged,
-/// as the log opens segments of its own accord and closes them after a snapshot.
+/// The allowance for short-lived sockets, such as dials and status requests. Open files are reported but not
+/// checked, because their number varies with the log's segments.
 const KEPT_SOCKETS: usize = 4;
 
-/// The elections of a stretch.
+/// The number of elections in a phase.
 struct Elections {
     all: usize,
     unexcused: usize,
 }
 
-/// One line of the judgement.
+/// One check in the printed table.
 struct Row {
     what: String,
     seen: String,
@@ -39,32 +40,30 @@ struct Row {
     note: String,
 }
 
-/// Prints what was seen of each stretch, and how it compares with what may be.
+/// Prints the measurements of each phase, and compares them with their limits.
 ///
 /// # Errors
-/// What did not hold.
+/// Lists the checks that failed.
 pub(crate) fn judge(
     cluster: &mut Cluster,
-    bystander: &mut StallDetector,
-    stretches: &[PhaseReport],
+    stall_detector: &mut StallDetector,
+    phases: &[PhaseReport],
     failed: u64,
 ) -> Result<()> {
     println!(
         "\n  {:<28} {:>7} {:>10} {:>9} {:>9} {:>9} {:>9} {:>9}",
-        "stretch", "seconds", "requests/s", "median", "99 %", "max", "gap ms", "elections"
+        "phase", "seconds", "requests/s", "median", "99 %", "max", "gap ms", "elections"
     );
     let mut rows = vec![Row::count("requests that failed", failed)];
-    for seen in stretches {
-        let elections = judge_elections(cluster, bystander, seen)?;
-        seen.report(bystander.longest(seen.began, seen.ended), elections.all);
-        let what = format!("unexcused elections, {}", seen.stretch.as_str());
+    for seen in phases {
+        let elections = judge_elections(cluster, stall_detector, seen)?;
+        seen.report(stall_detector.longest(seen.began, seen.ended), elections.all);
+        let what = format!("unexcused elections, {}", seen.phase.as_str());
         rows.push(Row::count(&what, elections.unexcused as u64));
     }
-    println!(
-        "  median, 99 %, max: ms that a light client's puts took; gap: the longest nap of the bystander"
-    );
-    rows.push(judge_light(bystander, stretches)?);
-    rows.extend(judge_footprints(stretches)?);
+    println!("  median, 99 %, max: latency of the light client's puts in ms; gap: the longest machine stall");
+    rows.push(judge_light(stall_detector, phases)?);
+    rows.extend(judge_footprints(phases)?);
     println!("\n  {:<52} {:>10} {:>10}", "", "seen", "at most");
     rows.iter().for_each(Row::report);
     let missed: Vec<&str> = rows.iter().filter(|row| !row.holds).map(|row| row.what.as_str()).collect();
@@ -94,17 +93,17 @@ impl PhaseReport {
         let rate = self.done as f64 / seconds;
         let [median, most, longest] = self.light.millis().unwrap_or([f64::NAN; 3]);
         let gap = gap.as_secs_f64() * 1e3;
-        let what = self.stretch.as_str();
+        let what = self.phase.as_str();
         println!(
             "  {what:<28} {seconds:>7.0} {rate:>10.0} {median:>9.2} {most:>9.2} {longest:>9.2} {gap:>9.1} {elections:>9}"
         );
     }
 }
 
-/// Tells of each election that began in a stretch, and counts those that no gap of the bystander excuses.
+/// Prints each election that started in a phase, and counts those that no machine stall excuses.
 fn judge_elections(
     cluster: &mut Cluster,
-    bystander: &mut StallDetector,
+    stall_detector: &mut StallDetector,
     seen: &PhaseReport,
 ) -> Result<Elections> {
     let shortest = DEFAULT_ELECTION_MS.split('-').next().context("a shortest election timeout")?;
@@ -113,7 +112,7 @@ fn judge_elections(
     let lines: Vec<LogLine> = lines.into_iter().filter(|line| line.at < seen.ended).collect();
     let mut unexcused = 0;
     for line in &lines {
-        let gap = bystander.longest(line.at - EXCUSE_WINDOW, line.at);
+        let gap = stall_detector.longest(line.at - EXCUSE_WINDOW, line.at);
         unexcused += usize::from(gap <= excuse);
         let gap = gap.as_secs_f64() * 1e3;
         println!("    {gap:.1} ms of gap in the second before: {}", line.text);
@@ -121,31 +120,33 @@ fn judge_elections(
     Ok(Elections { all: lines.len(), unexcused })
 }
 
-/// The light client among the guests, against itself before them.
-fn judge_light(bystander: &mut StallDetector, stretches: &[PhaseReport]) -> Result<Row> {
-    let (before, with) = (find(stretches, SoakPhase::Before)?, find(stretches, SoakPhase::HostileClients)?);
+/// Compares the light client's p99 during the attack with its p99 before the attack.
+fn judge_light(stall_detector: &mut StallDetector, phases: &[PhaseReport]) -> Result<Row> {
+    let (before, with) = (find(phases, SoakPhase::Before)?, find(phases, SoakPhase::HostileClients)?);
     let most = |requests: &Requests| {
         let [_, most, _] = requests.millis().context("the light client got no answer at all")?;
         Ok::<_, anyhow::Error>(most)
     };
     let (calm, seen) = (most(&before.light)?, most(&with.light)?);
     let at_most = LIGHT_TIMES * calm + LIGHT_MORE_MS;
-    // Load makes gaps too: only one that is no part of the calm stretch is a pause of the machine.
-    let usual = bystander.longest(before.began, before.ended).mul_f64(LIGHT_TIMES);
-    let mut note = format!(", {} guests came", with.happened);
+    // The load itself causes scheduling gaps, so only a gap far longer than those of the baseline counts as a
+    // stall.
+    let usual = stall_detector.longest(before.began, before.ended).mul_f64(LIGHT_TIMES);
+    let mut note = format!(", {} hostile connections", with.happened);
     let mut holds = seen <= at_most;
     if !holds {
-        let took = without_pauses(with, usual, |since, until| bystander.longest(since, until));
+        let took = without_pauses(with, usual, |since, until| stall_detector.longest(since, until));
         let rest = most(&took)?;
         holds = rest <= at_most;
         note +=
             &format!("; {rest:.2} without pauses of the machine beyond {:.1} ms", usual.as_secs_f64() * 1e3);
     }
-    let what = "99 % of a light client's puts beside guests, ms".to_owned();
+    let what = "p99 of the light client's puts under attack, ms".to_owned();
     Ok(Row { what, seen: format!("{seen:.2}"), at_most: format!("{at_most:.2}"), holds, note })
 }
 
-/// The light client's puts, each without the pause that touched it, if that was longer than `usual`.
+/// Returns the light client's latencies, each reduced by the longest overlapping stall if that exceeds
+/// `usual`.
 fn without_pauses(
     seen: &PhaseReport,
     usual: Duration,
@@ -161,29 +162,29 @@ fn without_pauses(
     rest
 }
 
-/// What each node holds when the guests are gone, against what it held before them.
-fn judge_footprints(stretches: &[PhaseReport]) -> Result<Vec<Row>> {
-    let of = |stretch, node: usize| Ok::<_, anyhow::Error>(find(stretches, stretch)?.nodes[node]);
+/// Compares each node's memory and sockets after the attack with those before it.
+fn judge_footprints(phases: &[PhaseReport]) -> Result<Vec<Row>> {
+    let of = |phase, node: usize| Ok::<_, anyhow::Error>(find(phases, phase)?.nodes[node]);
     let mut rows = Vec::new();
     for node in 0..NODES {
         let (start, before) = (of(SoakPhase::Stop, node)?, of(SoakPhase::Before, node)?);
         let (with, after) = (of(SoakPhase::HostileClients, node)?, of(SoakPhase::After, node)?);
-        ensure!(with.sockets > before.sockets, "node {} let no guest in", node + 1);
-        // The load goes on meanwhile, for one and a half times as long as in the calm stretch before.
+        ensure!(with.sockets > before.sockets, "node {} accepted no hostile connection", node + 1);
+        // Extrapolate the baseline's growth: the last two phases together are 1.5 times as long.
         let growth = before.resident_mib().saturating_sub(start.resident_mib()) * 3 / 2;
         let usual = before.peak_mib().max(before.resident_mib() + growth);
-        let what = format!("node {}: resident after the guests, MiB", node + 1);
+        let what = format!("node {}: resident after the attack, MiB", node + 1);
         let note = format!(
-            ", {} before the calm, {} after it, peak {}, {} beside guests",
+            ", {} before the baseline, {} after it, peak {}, {} under attack",
             start.resident_mib(),
             before.resident_mib(),
             before.peak_mib(),
             with.resident_mib()
         );
         rows.push(Row { note, ..Row::of(what, after.resident_mib(), usual + KEPT_MIB) });
-        let what = format!("node {}: open sockets after the guests", node + 1);
+        let what = format!("node {}: open sockets after the attack", node + 1);
         let note = format!(
-            ", {} before them, {} beside them; {} files before, {} after",
+            ", {} before it, {} during it; {} files before, {} after",
             before.sockets, with.sockets, before.files, after.files
         );
         let at_most = before.sockets + KEPT_SOCKETS;
@@ -192,8 +193,8 @@ fn judge_footprints(stretches: &[PhaseReport]) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-fn find(stretches: &[PhaseReport], stretch: SoakPhase) -> Result<&PhaseReport> {
-    stretches.iter().find(|seen| seen.stretch == stretch).context("a stretch was left out")
+fn find(phases: &[PhaseReport], phase: SoakPhase) -> Result<&PhaseReport> {
+    phases.iter().find(|seen| seen.phase == phase).context("a phase is missing")
 }
 
 #[cfg(test)]
@@ -206,8 +207,8 @@ mod tests {
         light.took_us = [vec![1_000; 95], vec![50_000; 5]].concat();
         let light_began = (0..100).map(|put| began + Duration::from_millis(10 * put)).collect();
         let ended = began + Duration::from_secs(2);
-        let stretch = SoakPhase::HostileClients;
-        PhaseReport { stretch, began, ended, done: 0, light, light_began, nodes: Vec::new(), happened: 1 }
+        let phase = SoakPhase::HostileClients;
+        PhaseReport { phase, began, ended, done: 0, light, light_began, nodes: Vec::new(), happened: 1 }
     }
 
     fn most_without(pause: Duration, from_ms: u64) -> f64 {
@@ -219,13 +220,13 @@ mod tests {
     }
 
     #[test]
-    fn pause_of_the_machine_explains_the_puts_that_it_touched_and_no_others() {
+    fn machine_stall_excuses_only_the_puts_that_it_overlaps() {
         assert_eq!(most_without(Duration::from_millis(45), 900), 5.0);
         assert_eq!(most_without(Duration::from_millis(45), 5_000), 50.0);
     }
 
     #[test]
-    fn gap_as_the_load_makes_them_explains_nothing() {
+    fn gap_of_the_usual_length_excuses_nothing() {
         assert_eq!(most_without(Duration::from_millis(10), 900), 50.0);
     }
 }

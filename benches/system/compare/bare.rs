@@ -1,4 +1,4 @@
-//! The floor under the same load: what durable writes on two of three disks cost where nothing else is done.
+//! Runs the comparison's load against the floor, a minimal program that only writes to two of three disks.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::driver::{Measured, Protocol, run};
 use super::work::{Op, Work};
 use crate::floor::processes::{ACK_BYTES, Floor, RECORD_BYTES};
 
-/// Measures puts; it can do nothing else.
+/// Measures puts, the only operation that the floor supports.
 pub(crate) fn measure(work: Work, time: Duration) -> Result<Measured> {
     let ports = Ports::claim(3)?;
     let ports = [0, 1, 2].map(|place| ports.number(place));
@@ -17,7 +17,7 @@ pub(crate) fn measure(work: Work, time: Duration) -> Result<Measured> {
     run(&ports[..1], work, time, || Bare)
 }
 
-/// A record that begins with its number, and that number for an answer.
+/// The floor's protocol: a request is a record that starts with its number, and the response is that number.
 struct Bare;
 
 impl Protocol for Bare {

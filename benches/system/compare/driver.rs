@@ -1,5 +1,5 @@
-//! The load: a closed loop over many connections on one thread, as cheap as may be, since it shares the
-//! machine. What differs between those that are compared is a [`Protocol`].
+//! A closed-loop load generator that drives many connections from one thread. It is kept cheap because it
+//! shares the machine with the nodes. Each compared system implements [`Protocol`].
 
 use std::io::{ErrorKind, Read, Write};
 use std::time::{Duration, Instant};
@@ -13,23 +13,23 @@ use rand::{RngExt, SeedableRng};
 
 use super::work::{KEYS, Op, VALUE_BYTES, Work};
 
-/// How long an answer may take before the whole comparison is given up.
+/// The comparison is aborted if no response arrives for this long.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How requests and answers look on one connection. Requests are numbered by the caller.
+/// Encodes requests and decodes responses for one connection. The caller numbers the requests.
 pub(crate) trait Protocol {
-    /// What is sent first.
+    /// Appends the bytes to send when the connection opens.
     fn greet(&mut self, out: &mut Vec<u8>);
     /// Appends a request.
     fn ask(&mut self, number: u64, op: Op, key: &[u8], value: &[u8], out: &mut Vec<u8>);
-    /// Appends what ends a batch of requests that were asked together.
+    /// Appends any bytes that must follow a batch of puts.
     fn end_batch(&mut self, _out: &mut Vec<u8>) {}
-    /// Whether all requests of a connection are asked, and answered, together.
+    /// Returns whether a whole batch must complete before the connection sends the next one.
     fn is_batched(&self) -> bool {
         false
     }
-    /// Takes the answers at the beginning of `input` apart: how many bytes that were. What the
-    /// protocol must say in return goes into `out`, the numbers of what is done into `done`.
+    /// Parses the responses at the start of `input`, and returns how many bytes it consumed. Appends the
+    /// numbers of the completed requests to `done`, and any protocol replies to `out`.
     fn take(&mut self, input: &[u8], out: &mut Vec<u8>, done: &mut Vec<u64>) -> Result<usize>;
 }
 
@@ -43,19 +43,19 @@ struct Connection<P> {
     next: u64,
 }
 
-/// What a load came to.
+/// The result of one load run.
 pub(crate) struct Measured {
     pub(crate) latencies: Histogram<u64>,
     pub(crate) duration: Duration,
 }
 
-/// Where the next request comes from.
+/// Generates the keys of the requests.
 struct Source {
     op: Op,
     pipeline: usize,
     rng: StdRng,
     value: Vec<u8>,
-    /// While the keys are filled in: the next one.
+    /// The next key to write while the store is being filled, or `None` during a timed run.
     filling: Option<u64>,
     until: Instant,
 }
@@ -72,7 +72,7 @@ impl Source {
         }
     }
 
-    /// The next key, or `None` if it is over.
+    /// Returns the next key, or `None` when the run is over.
     fn next(&mut self, now: Instant) -> Option<u64> {
         match &mut self.filling {
             Some(KEYS) => None,
@@ -93,7 +93,7 @@ pub(crate) fn fill<P: Protocol>(ports: &[u16], protocol: impl Fn() -> P) -> Resu
     Ok(())
 }
 
-/// Connects `work.clients` times, to `ports` in turn, and does the work for so long.
+/// Opens `work.clients` connections, spread over `ports`, and runs the workload for `time`.
 pub(crate) fn run<P: Protocol>(
     ports: &[u16],
     work: Work,
@@ -104,7 +104,7 @@ pub(crate) fn run<P: Protocol>(
     turn_over(&mut connections, Source::new(work, time))
 }
 
-/// Blocking until all are connected: that is not measured.
+/// Opens all connections with blocking calls, before the measurement starts.
 fn connect<P: Protocol>(ports: &[u16], count: usize, protocol: impl Fn() -> P) -> Result<Vec<Connection<P>>> {
     let connect = |place: usize| {
         let stream = std::net::TcpStream::connect(("127.0.0.1", ports[place % ports.len()]))?;
@@ -117,7 +117,7 @@ fn connect<P: Protocol>(ports: &[u16], count: usize, protocol: impl Fn() -> P) -
     (0..count).map(connect).collect()
 }
 
-/// Goes on until the source has no more and every request is answered.
+/// Runs the event loop until `source` is exhausted and every request has completed.
 fn turn_over<P: Protocol>(connections: &mut [Connection<P>], mut source: Source) -> Result<Measured> {
     let mut poll = Poll::new()?;
     for (place, connection) in connections.iter_mut().enumerate() {

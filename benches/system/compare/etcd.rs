@@ -1,8 +1,8 @@
-//! etcd: three nodes with their defaults, asked over gRPC.
+//! Runs a three-node etcd cluster with default settings, and sends it requests over gRPC.
 //!
-//! Its own clients cost more than its answers do, and its tools measure other work than ours. So
-//! here is as much of HTTP/2 and gRPC as a unary call needs, over the same cheap driver. Puts go to
-//! the leader at once, so that nothing is forwarded.
+//! etcd's client libraries use too much CPU for a shared machine, and its benchmark tools run other
+//! workloads. This module therefore implements just enough HTTP/2 and gRPC for unary calls. Puts go directly
+//! to the leader, so that none is forwarded.
 
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -17,11 +17,11 @@ use super::work::{Op, Work};
 
 pub(crate) const PROGRAM: &str = "etcd";
 
-/// Three nodes. Dropping it ends them.
+/// Three etcd processes, which are killed on drop.
 pub(crate) struct Etcd {
     processes: Vec<Child>,
     ports: Ports,
-    /// Of the node that leads.
+    /// The index of the leader.
     leader: usize,
     _directory: TempDir,
 }
@@ -64,7 +64,7 @@ impl Etcd {
                 return Ok(leader);
             }
             ensure!(Instant::now() < deadline, "{PROGRAM} has no leader that all three know");
-            // It must be asked again; nothing is measured yet.
+            // Poll; this wait is not part of any measurement.
             std::thread::sleep(Duration::from_millis(100));
         }
     }
@@ -105,18 +105,18 @@ const END_STREAM: u8 = 1;
 const ACK: u8 = 1;
 const END_HEADERS: u8 = 4;
 const FRAME_HEADER: usize = 9;
-/// What a connection may send before it is told that the other end has read.
+/// The initial HTTP/2 flow-control window, in bytes.
 const WINDOW: i64 = 65_535;
-/// We read everything at once: the other end may send as much as it likes.
+/// The flow-control credit granted to the server. It is large because the driver reads all input immediately.
 const CREDIT: u32 = 1 << 30;
 
 /// Unary calls of gRPC over HTTP/2. Call `n` is stream `2n + 1`.
 struct Grpc {
-    /// What we may still send.
+    /// The bytes that the client may still send.
     window: i64,
-    /// What the other end may still send, of the credit that we gave.
+    /// The bytes that the server may still send.
     credit: i64,
-    /// Calls whose message has come, but not its end.
+    /// The calls whose response message has arrived, but whose trailers have not.
     received: Vec<u64>,
 }
 
@@ -141,7 +141,7 @@ impl Protocol for Grpc {
                 field(2, value, &mut message);
                 b"/etcdserverpb.KV/Put"
             }
-            // Field 7, `serializable`: what the node has.
+            // Field 7, `serializable`, reads from the node's local state.
             Op::StaleGet => {
                 message.extend_from_slice(&[7 << 3, 1]);
                 b"/etcdserverpb.KV/Range"
@@ -202,7 +202,7 @@ impl Grpc {
                 self.received.swap_remove(place.context("a call was refused")?);
                 done.push(number);
             }
-            // The answer was whole before the node saw the end of the question (RFC 9113, 8.1).
+            // The server finished its response before it saw the end of the request (RFC 9113, 8.1).
             RESET if payload == [0; 4] => {}
             RESET | GO_AWAY => bail!("the node broke off: {payload:?}"),
             _ => {}
@@ -223,14 +223,13 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(payload);
 }
 
-/// A field of protobuf with fewer than 128 bytes.
+/// Appends a length-delimited protobuf field of fewer than 128 bytes.
 fn field(number: u8, bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&[number << 3 | 2, bytes.len() as u8]);
     out.extend_from_slice(bytes);
 }
 
-/// HPACK without its tables' moving parts: names by their place in the fixed table where they have
-/// one, values as they are.
+/// Encodes the request headers in HPACK, using only the static table and literal values.
 fn headers(path: &[u8]) -> Vec<u8> {
     const POST: u8 = 0x80 | 3;
     const HTTP: u8 = 0x80 | 6;

@@ -1,4 +1,4 @@
-//! Our three nodes, asked in their own protocol over the driver that asks the others.
+//! Runs a three-node kvstore cluster under the same load driver as the other systems.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -18,7 +18,7 @@ use testkit::load::Nodes;
 use super::driver::{Measured, Protocol, TIMEOUT, fill, run};
 use super::work::{Op, Work};
 
-/// Does a work on three new nodes: puts go to the leader, reads to all.
+/// Runs a workload on a new cluster. Puts go to the leader, and reads go to all nodes.
 pub(crate) fn measure(work: Work, time: Duration) -> Result<Measured> {
     let nodes = Nodes::start(3)?;
     let ports = nodes.ports();
@@ -34,7 +34,7 @@ pub(crate) fn measure(work: Work, time: Duration) -> Result<Measured> {
     run(if work.op == Op::Put { leader } else { &ports }, work, time, protocol)
 }
 
-/// Asks a node what time its cluster has, of which client ids are made.
+/// Returns the cluster time from a node's server hello. Ephemeral client ids contain this time.
 fn cluster_time(port: u16) -> Result<ClusterTime> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
@@ -56,11 +56,11 @@ fn encode(kind: FrameKind, write: impl FnOnce(&mut Writer)) -> Bytes {
     out.into_bytes()
 }
 
-/// The protocol of `docs/protocol.md`. A connection is a session.
+/// The protocol of `docs/protocol.md`, with one session per connection.
 struct Frames {
     client: ClientId,
     received: BytesMut,
-    /// Writes without an answer, by their numbers.
+    /// The numbers of the writes that have no response yet.
     unanswered: VecDeque<u64>,
 }
 

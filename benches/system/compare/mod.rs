@@ -1,11 +1,13 @@
-//! The same work on our cluster, on etcd and on Redis, one after the other in one run.
+//! Runs the same workloads on kvstore, etcd and Redis, and prints a Markdown table.
 //!
-//! `cargo bench --bench system -- compare` prints a Markdown table; `--seconds N` (5 without it) says how
-//! long each work lasts, `--rounds N` (1) how often the whole is repeated: the median counts.
-//! What is not installed is named as missing (Debian: `etcd-server`, `etcd-client`,
-//! `redis-server`). Each work begins with empty directories; the three take turns with every work,
-//! so that whatever disturbs the machine disturbs each alike. The last column is the floor of `floor`, which does
-//! nothing but puts. The load on each is the same one thread, [`driver`], in the protocol of each.
+//! Run it with `cargo bench --bench system -- compare`. `--seconds N` sets the duration of each workload
+//! (default 5), and `--rounds N` repeats it and reports the median (default 1). Systems that are not
+//! installed are reported as missing; the Debian packages are `etcd-server`, `etcd-client` and
+//! `redis-server`.
+//!
+//! Each workload starts with empty directories, and the systems take turns so that machine noise affects them
+//! equally. All of them are loaded by the single-threaded [`driver`]. The `floor` bench's minimal store is
+//! included for puts.
 
 mod bare;
 mod driver;
@@ -25,7 +27,7 @@ use etcd::Etcd;
 use redis::Redis;
 use work::{KEYS, Op, Row, VALUE_BYTES, WORKS, Work};
 
-/// One that is compared.
+/// A system under comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum System {
     Ours,
@@ -37,17 +39,17 @@ enum System {
 const SYSTEMS: [System; 4] = [System::Ours, System::Etcd, System::Redis, System::Floor];
 
 const PROMISES: &str = "\
-What an answer promises, and what it does not:
+What a successful response guarantees:
 
-- **kvstore**: a put is on the disks of a majority, in an order that all nodes agree on, applied exactly once though it
-  be sent again, and survives the loss of any one node without anybody's doing. A get sees every put that was answered
-  before it was sent, whichever node is asked. A stale get does not.
-- **etcd**: the same for puts, but for the exactly-once: a put that is sent again is another put. A get here is its
-  linearizable one, a stale get its `serializable` one. It has transactions, leases, watches and users, which cost
-  it something and which we have not.
-- **Redis**: a put is on the master's disk, and one replica has acknowledged that it received it. Nobody elects
-  a new master here (Sentinel would), and a put that was answered can be lost when one takes over. A get reads
-  the master, and is linearizable only while no other master can be. Its protocol and data types do far more than ours.
+- **kvstore**: a put is on the disks of a majority, in an order that all nodes agree on. It is applied exactly once even
+  if it is retried, and it survives the loss of any one node without operator action. A get on any node sees every put
+  that was acknowledged before the get was sent. A stale get may not.
+- **etcd**: the same for puts, except that a retried put is applied again. A get is etcd's linearizable read, and a stale
+  get is its `serializable` read. etcd also has transactions, leases, watches and users, which have a cost and which
+  kvstore lacks.
+- **Redis**: a put is on the master's disk, and one replica has acknowledged receiving it. There is no automatic failover
+  here (Sentinel would add it), and a failover can lose an acknowledged put. A get reads from the master, and is
+  linearizable only while there can be no other master. Its protocol and data types do far more than kvstore's.
 ";
 
 pub(crate) fn run(words: &[String]) -> Result<()> {
@@ -64,7 +66,7 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
     ensure!(seconds > 0 && rounds > 0, "--seconds and --rounds must be 1 or more");
     let time = Duration::from_secs(seconds);
     print_conditions(seconds, rounds);
-    // The quick pass of the gate judges our own program alone: others' may be absent, or old, or slow.
+    // With `--test`, skip etcd and Redis: they may be missing, outdated or slow on a test machine.
     let is_gate = words.iter().any(|word| word == "--test");
     let is_asked = |system: &System| matches!(system, System::Ours | System::Floor) || !is_gate;
     let present = SYSTEMS.into_iter().filter(|system| is_asked(system) && system.version().is_some());
@@ -96,7 +98,7 @@ impl System {
         }
     }
 
-    /// `None` if it is not installed.
+    /// Returns the system's version and configuration, or `None` if it is not installed.
     fn version(self) -> Option<String> {
         let first_line = |program: &str| {
             let output = Command::new(program).arg("--version").output().ok()?;
@@ -138,7 +140,7 @@ fn row(measured: &Measured) -> Row {
     Row { per_second, p50_us: at(0.5), p99_us: at(0.99) }
 }
 
-/// `None` if there are none.
+/// Returns the median of each column, or `None` if `rows` is empty.
 fn median(rows: &[Row]) -> Option<Row> {
     let middle = |value: fn(&Row) -> f64| {
         let mut values: Vec<f64> = rows.iter().map(value).collect();

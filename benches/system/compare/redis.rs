@@ -1,7 +1,7 @@
-//! Redis: one master, two replicas, every write fsynced, and `WAIT 1`: the answer counts once one
-//! replica has acknowledged, too.
+//! Runs Redis with one master and two replicas. Every write is fsynced, and counts as done once `WAIT 1`
+//! confirms that a replica has received it.
 //!
-//! Requests in flight of one connection share one `WAIT`, which is kinder to Redis than one each.
+//! All pipelined requests of a connection share one `WAIT`, which favours Redis.
 
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, Write};
@@ -20,7 +20,7 @@ pub(crate) const PROGRAM: &str = "redis-server";
 pub(crate) const FLAGS: &str = "--appendonly yes --appendfsync always --save '' \
                                 --repl-diskless-sync yes --repl-diskless-sync-delay 0";
 
-/// A master and its replicas. Dropping it ends them.
+/// A master and its replicas, which are killed on drop.
 pub(crate) struct Redis {
     processes: Vec<Child>,
     ports: Ports,
@@ -54,7 +54,7 @@ impl Redis {
         if work.op != Op::Put {
             fill(master, Resp::default)?;
         }
-        // A stale read may go to any node; everything else is the master's.
+        // Stale reads may go to any node. All other requests go to the master.
         let asked = if work.op == Op::StaleGet { &ports[..] } else { master };
         run(asked, work, time, Resp::default)
     }
@@ -63,7 +63,7 @@ impl Redis {
         let deadline = Instant::now() + Duration::from_secs(20);
         while !self.is_whole().unwrap_or(false) {
             ensure!(Instant::now() < deadline, "the replicas of {PROGRAM} did not come online");
-            // It must be asked again; nothing is measured yet.
+            // Poll; this wait is not part of any measurement.
             std::thread::sleep(Duration::from_millis(50));
         }
         Ok(())
@@ -86,12 +86,12 @@ impl Drop for Redis {
     }
 }
 
-/// The protocol of Redis: answers come in the order of the requests.
+/// RESP, the Redis protocol. Responses arrive in request order.
 #[derive(Default)]
 struct Resp {
-    /// What is to be answered: a SET or a GET by its number, or a WAIT.
+    /// The commands that are waiting for a response, oldest first.
     expected: VecDeque<Expected>,
-    /// SETs that are answered and wait for a replica.
+    /// The SETs that the master has acknowledged and that are waiting for a replica.
     set: Vec<u64>,
 }
 
@@ -146,7 +146,8 @@ fn command(words: &[&[u8]], out: &mut Vec<u8>) {
     }
 }
 
-/// The reply at the beginning, and its length with all around it; `None` if it is not whole yet.
+/// Parses the first reply in `input`, and returns its content and encoded length. Returns `None` if it is
+/// incomplete.
 fn reply(input: &[u8]) -> Result<Option<(&[u8], usize)>> {
     let Some(end) = input.windows(2).position(|two| two == b"\r\n") else { return Ok(None) };
     let line = &input[1..end];

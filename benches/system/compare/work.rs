@@ -1,10 +1,10 @@
-//! The same work for everybody.
+//! The workloads that every compared system runs.
 
-/// So many keys of 16 bytes, chosen uniformly.
+/// The number of 16-byte keys, from which requests choose uniformly.
 pub(crate) const KEYS: u64 = 10_000;
 pub(crate) const VALUE_BYTES: usize = 64;
 
-/// What a request does.
+/// The operation that a workload's requests perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Op {
     Put,
@@ -12,16 +12,16 @@ pub(crate) enum Op {
     StaleGet,
 }
 
-/// One line of the table: a closed loop.
+/// A closed-loop workload, which is one row of the result table.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Work {
     pub(crate) op: Op,
     pub(crate) clients: usize,
-    /// Requests in flight of each client.
+    /// The number of requests in flight per client.
     pub(crate) pipeline: usize,
 }
 
-/// The lines of the table.
+/// All workloads, in table order.
 pub(crate) const WORKS: [Work; 7] = [
     Work { op: Op::Put, clients: 1, pipeline: 1 },
     Work { op: Op::Put, clients: 64, pipeline: 1 },
@@ -32,7 +32,7 @@ pub(crate) const WORKS: [Work; 7] = [
     Work { op: Op::StaleGet, clients: 64, pipeline: 1 },
 ];
 
-/// What one system made of a work.
+/// The throughput and latency of one system on one workload.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Row {
     pub(crate) per_second: f64,

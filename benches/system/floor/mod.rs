@@ -1,16 +1,16 @@
-//! The machine's floor, and how far above it a put of ours is.
+//! Measures the machine's "floor", and compares a kvstore put with it.
 //!
-//! The floor is the least that a durable, replicated write can cost on this machine: client to
-//! leader, leader to two followers, three processes that each overwrite 128 bytes in a preallocated
-//! file and `fdatasync`, and the answer once two of them have. No protocol, no log, no state: what is
-//! left is the kernel, the loopback and the disk.
-//! All figures "times the floor" in the documents mean this one.
+//! The floor is the lowest possible latency of a durable, replicated write on this machine. A client sends
+//! 128 bytes to a leader, which forwards them to two followers. Each process writes them to a preallocated
+//! file and calls `fdatasync`, and the leader responds once two have finished. There is no protocol, log or
+//! state, so only the kernel, loopback and disk take time. "Times the floor" in the docs refers to this
+//! measurement.
 //!
-//! Machines are noisy, so the floor and our puts are measured in turns, in one run, and compared
-//! round by round. Ours are measured twice: on a bare connection, which writes a request and reads
-//! its answer on one thread as the floor's client does, and through the client library.
+//! To cancel out machine noise, the floor and kvstore are measured alternately and compared round by round.
+//! kvstore is measured twice: over a bare single-threaded connection, like the floor's client, and through
+//! the client library.
 //!
-//! `cargo bench --bench system -- floor` takes about half a minute; with `--quick`, two seconds.
+//! `cargo bench --bench system -- floor` takes about half a minute, or two seconds with `--quick`.
 
 pub(crate) mod processes;
 
@@ -38,7 +38,7 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
     if is_quick { compare(40, 10) } else { compare(400, 25) }
 }
 
-/// A connection to our leader with nothing around it.
+/// A connection to the kvstore leader that bypasses the client library.
 struct Bare {
     stream: TcpStream,
     received: BytesMut,
@@ -73,7 +73,7 @@ fn next_frame(stream: &mut TcpStream, received: &mut BytesMut) -> Result<Frame> 
     }
 }
 
-/// Something that can be asked to write, durably and on a majority, again and again.
+/// A store that makes each write durable on a majority.
 trait Store {
     fn write(&mut self) -> Result<()>;
 }
@@ -115,11 +115,11 @@ impl Store for Client {
     }
 }
 
-/// One of those that are compared, and what was measured of it.
+/// A store under comparison, and its measurements.
 struct Candidate {
     name: &'static str,
     store: Box<dyn Store>,
-    /// Of each round, in ascending order.
+    /// The latencies of each round, in ascending order.
     rounds: Vec<Vec<Duration>>,
 }
 
@@ -162,7 +162,7 @@ impl Candidate {
     }
 }
 
-/// Measures all candidates in turns: whatever disturbs the machine disturbs each of them alike.
+/// Measures all candidates alternately, so that machine noise affects them equally.
 fn compare(rounds: usize, writes: usize) -> Result<()> {
     let program = env!("CARGO_BIN_EXE_kvstore").into();
     let mut nodes = Cluster::new(program, 3, list_of_others)?;

@@ -1,6 +1,6 @@
-//! The floor's three processes, and a client that writes to them.
+//! The floor's leader and two followers, and a client that writes to them.
 //!
-//! The bench binary is each of these processes, too: see [`play`].
+//! The bench binary starts copies of itself for these roles; see [`play`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{File, OpenOptions};
@@ -15,17 +15,17 @@ use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use tempfile::TempDir;
 
-/// What is written for each request.
+/// The number of bytes written per request.
 pub(crate) const RECORD_BYTES: usize = 128;
-/// Records go one after the other through a file of this size, and then begin again.
+/// The size of each process's file. Records are written sequentially and wrap around at the end.
 const FILE_BYTES: usize = 4 << 20;
-/// An acknowledgement: a client's is the number with which its record begins, a follower's says how many
-/// records it has stored.
+/// The size of an acknowledgement. A client receives the number at the start of its record, and the leader
+/// receives a follower's count of stored records.
 pub(crate) const ACK_BYTES: usize = 8;
-/// More than anybody has under way to another at once.
+/// The size of the read buffer, which exceeds the data that is ever in flight on one connection.
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// Plays one of the processes, if these arguments ask for it.
+/// Runs as the leader or a follower if `words` names that role. Otherwise returns `None`.
 pub(crate) fn play(words: &[&str]) -> Option<Result<()>> {
     let parsed = |port: &str| port.parse().context("a port");
     match *words {
@@ -38,7 +38,8 @@ pub(crate) fn play(words: &[&str]) -> Option<Result<()>> {
     }
 }
 
-/// A file of written zeroes: overwriting them changes no metadata, so a sync is as cheap as it gets.
+/// A file prefilled with zeroes. Overwriting it changes no metadata, which makes each sync as cheap as
+/// possible.
 struct Records {
     file: File,
     offset: usize,
@@ -62,11 +63,12 @@ impl Records {
     }
 }
 
-/// Reads what has arrived, in whole messages of this size: none if the other end is gone.
+/// Reads the available input, rounded up to whole messages. Returns an empty slice if the peer has
+/// disconnected.
 fn receive<'a>(stream: &mut TcpStream, message_bytes: usize, buffer: &'a mut [u8]) -> Result<&'a [u8]> {
     let count = match stream.read(buffer) {
         Ok(count) => count,
-        // Whoever ends with an acknowledgement unread resets the connection.
+        // A peer that exits with unread input resets the connection.
         Err(error) if error.kind() == ErrorKind::ConnectionReset => 0,
         Err(error) => return Err(error.into()),
     };
@@ -75,7 +77,7 @@ fn receive<'a>(stream: &mut TcpStream, message_bytes: usize, buffer: &'a mut [u8
     Ok(&buffer[..whole])
 }
 
-/// Says that this process listens.
+/// Binds `port`, and reports that to the parent process on stdout.
 fn listen(port: u16) -> Result<TcpListener> {
     let listener = TcpListener::bind(("127.0.0.1", port))?;
     println!("listening");
@@ -109,25 +111,25 @@ fn follow(port: u16, file: &Path) -> Result<()> {
     }
 }
 
-/// An event loop that does nothing but what must be done.
+/// The state of the leader's minimal event loop.
 struct Leader {
     records: Records,
-    /// How many records each of the three has stored, the leader first.
+    /// The number of records that each process has stored, the leader first.
     stored: [u64; 3],
     followers: [TcpStream; 2],
     clients: Vec<Option<TcpStream>>,
-    /// The records that no client has heard of, the oldest first: whose each is, and its number.
+    /// The client index and record number of each unacknowledged record, oldest first.
     waiting: VecDeque<(usize, [u8; ACK_BYTES])>,
-    /// How many clients have heard of.
+    /// The number of records that have been acknowledged to clients.
     answered: u64,
 }
 
-/// The events of the followers and of the listener; those of clients have the numbers after.
+/// The epoll tokens of the followers and the listener. Client tokens start at `CLIENTS`.
 const FOLLOWERS: [u64; 2] = [0, 1];
 const LISTENER: u64 = 2;
 const CLIENTS: u64 = 3;
 
-/// Leads until the last client is gone.
+/// Runs the leader until its last client disconnects.
 fn lead(port: u16, file: &Path, followers: [u16; 2]) -> Result<()> {
     let records = Records::create(file)?;
     let followers = [dial(followers[0])?, dial(followers[1])?];
@@ -170,7 +172,7 @@ impl Leader {
     }
 
     fn hear_client<'a>(&mut self, client: usize, buffer: &'a mut [u8]) -> Result<&'a [u8]> {
-        let stream = self.clients[client].as_mut().context("an event of nobody")?;
+        let stream = self.clients[client].as_mut().context("an event for a closed connection")?;
         let records = receive(stream, RECORD_BYTES, buffer)?;
         if records.is_empty() {
             self.clients[client] = None;
@@ -180,7 +182,7 @@ impl Leader {
         Ok(records)
     }
 
-    /// The followers write while the leader does.
+    /// Sends the batch to the followers before storing it, so that all three disks sync in parallel.
     fn end_turn(&mut self, batch: &mut Vec<u8>) -> Result<()> {
         if !batch.is_empty() {
             self.followers.iter_mut().try_for_each(|follower| follower.write_all(batch))?;
@@ -192,7 +194,7 @@ impl Leader {
         self.respond()
     }
 
-    /// Answers all whose records two of the three have stored, with one write for each client.
+    /// Acknowledges all records that two of the three processes have stored, with one write per client.
     fn respond(&mut self) -> Result<()> {
         let mut stored = self.stored;
         stored.sort_unstable();
@@ -210,7 +212,7 @@ impl Leader {
     }
 }
 
-/// The client of the floor, and its processes.
+/// The floor's client, which owns the three processes.
 pub(crate) struct Floor {
     leader: TcpStream,
     requests: u64,
@@ -219,7 +221,7 @@ pub(crate) struct Floor {
 }
 
 impl Floor {
-    /// Starts the three, on ports that the caller has claimed.
+    /// Starts the three processes on ports that the caller has reserved.
     pub(crate) fn start(ports: [u16; 3]) -> Result<Self> {
         let directory = TempDir::with_prefix("kvstore-floor-")?;
         let file = |name: &str| directory.path().join(name).display().to_string();
@@ -233,7 +235,7 @@ impl Floor {
         Ok(Self { leader, requests: 0, processes, _directory: directory })
     }
 
-    /// One record, on two disks of three when this returns.
+    /// Writes one record, and returns once it is on two of the three disks.
     pub(crate) fn write(&mut self) -> Result<()> {
         self.requests += 1;
         let mut record = [b'r'; RECORD_BYTES];
@@ -247,7 +249,7 @@ impl Floor {
 }
 
 impl Drop for Floor {
-    /// The processes end by themselves, one after the other, once this connection has.
+    /// Closes the connection, which makes the leader exit and then the followers.
     fn drop(&mut self) {
         let _ = self.leader.shutdown(Shutdown::Both);
         for process in &mut self.processes {

@@ -1,6 +1,6 @@
-//! The command line: what can be asked for.
+//! Parses the command line of `kv_client`.
 //!
-//! Keys, values and client ids are bytes, taken as the system hands them over.
+//! Keys, values and client ids are raw bytes, so they need not be valid UTF-8.
 
 use std::env;
 use std::ffi::OsString;
@@ -18,160 +18,160 @@ use kvstore::wire::address;
 
 use crate::bench::arguments::{BenchArguments, Op};
 
-/// Names the nodes where no option does.
+/// The environment variable that lists the nodes if no option does.
 const ENDPOINTS_VARIABLE: &str = "KVSTORE_ENDPOINTS";
-/// Names the credential where no option does.
+/// The environment variable that is used if `--tls` is not given.
 const TLS_VARIABLE: &str = "KVSTORE_TLS";
-/// What stands before the 32 digits of an id that a fresh session made for itself.
+/// The prefix of an ephemeral session's id, which is followed by 32 hexadecimal digits.
 const EPHEMERAL_PREFIX: &str = "library:";
 
 const AFTER_HELP: &str = "\
 Exit status:
-  0  done
-  1  a definite no: key not found, mismatch, no leader or no node in `status`
-  2  wrong usage
-  3  outcome unknown: the write may have been applied, or may yet be (or standard output did not
-     take what came of it)
-  4  refused, and certainly not applied by this command; what an earlier one with the same --client-id
-     and --seq did stays open (a read that failed also ends so: it leaves no trace)
+  0  success
+  1  negative result: key not found, mismatch, or `status` found no leader or no node
+  2  usage error
+  3  outcome unknown: the write may have been applied or may still be (or the result could not be
+     written to standard output)
+  4  failed, and certainly not applied by this command; an earlier command with the same --client-id
+     and --seq may have been applied (failed reads also exit with 4)
 
-A write whose outcome is unknown can be asked about: send the very same command again with the
---client-id and --seq that the message gives. It is applied once, and answered as the first was.
-An id of the form library:<32 hex digits> is one that a fresh session made for itself; the cluster
-keeps it for ten minutes after its last write. Every other id is a name of yours, and is kept until
-`session close`.
+If the outcome of a write is unknown, repeat the command with the --client-id and --seq from the error
+message. The write is applied only once, and the retry prints the original result.
+An id of the form library:<32 hex digits> belongs to an ephemeral session, which the cluster keeps for
+ten minutes after its last write. Any other id names a session that is kept until `session close`.
 
-What stands behind `--` is taken as it is: kv_client --port 9001 put -- -k - stores a dash.
-
-KVSTORE_ENDPOINTS=9001,9002 spares --port in every command; it takes what --endpoints takes.
-KVSTORE_TLS=FILE spares --tls.";
+Arguments after `--` are taken literally: kv_client --port 9001 put -- -k - stores a dash.
+KVSTORE_ENDPOINTS=9001,9002 replaces --port in every command; it has the format of --endpoints.
+KVSTORE_TLS=FILE replaces --tls.";
 
 const USAGE: &str = "kv_client --port P[,P...] [OPTIONS] COMMAND";
-/// Apart from a command's own options, which would else stand between them.
-const COMMON: &str = "Options of every command";
+/// The help heading that separates the global options from those of a subcommand.
+const COMMON: &str = "Global options";
 
 /// Sends one request to a kvstore cluster.
 #[derive(Debug, Parser)]
 #[command(name = "kv_client", version, after_help = AFTER_HELP, override_usage = USAGE)]
 #[command(arg_required_else_help = false)]
 pub(crate) struct Arguments {
-    /// Ports of nodes on --host. One live node is enough, more survive more; reads are answered by
-    /// the first that can be reached
+    /// Ports of nodes on --host. One live node is enough; list more to tolerate failures. Reads go to the
+    /// first reachable node
     #[arg(long, value_name = "P[,P...]", global = true, help_heading = COMMON)]
     port: Vec<String>,
-    /// The host of the ports [default: 127.0.0.1]
+    /// The host that --port refers to [default: 127.0.0.1]
     #[arg(long, global = true, help_heading = COMMON)]
     host: Option<String>,
-    /// Nodes on different hosts, instead of --port or besides [default: $KVSTORE_ENDPOINTS]
+    /// Node addresses, instead of or in addition to --port [default: $KVSTORE_ENDPOINTS]
     #[arg(long, value_name = "HOST:PORT[,...]", global = true, help_heading = COMMON)]
     endpoints: Vec<String>,
-    /// Your key and certificate, for nodes that speak TLS [default: $KVSTORE_TLS]
+    /// Your key and certificate, for a cluster that uses TLS [default: $KVSTORE_TLS]
     #[arg(long, value_name = "FILE|DIR", global = true, help_heading = COMMON)]
     tls: Option<PathBuf>,
-    /// Deadline for the whole command, retries and fail-over included; of `scan` and `backup`, for
-    /// each of their steps [default: 5000; 60000 for `snapshot` and `backup`]
+    /// Timeout in milliseconds for the whole command, including retries and failover. For `scan` and `backup`
+    /// it applies to each step [default: 5000; 60000 for `snapshot` and `backup`]
     #[arg(long, value_name = "T", global = true, help_heading = COMMON)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400_000))]
     timeout_ms: Option<u64>,
-    /// Name this write yourself (1 to 64 bytes), so that the very same write can be sent again
+    /// Client id for this write (1 to 64 bytes). Together with --seq, it makes the write safe to repeat
     #[arg(long, value_name = "C", global = true, help_heading = COMMON)]
     client_id: Option<OsString>,
-    /// The number of this write under --client-id, 1 or more
+    /// Sequence number of this write under --client-id, 1 or more
     #[arg(long, value_name = "S", global = true, help_heading = COMMON)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     seq: Option<u64>,
-    /// KEY, PREFIX or a session's ID is in hexadecimal digits, as --json prints it if it is no text
+    /// Read KEY, PREFIX or a session ID as hexadecimal, which is how --json prints binary data
     #[arg(long, global = true, help_heading = COMMON)]
     hex: bool,
-    /// Print one JSON object a line instead of text
+    /// Print one JSON object per line instead of text
     #[arg(long, global = true, help_heading = COMMON)]
     pub(crate) json: bool,
     #[command(subcommand)]
     pub(crate) command: ClientCommand,
-    /// The nodes that are named, each once, as `HOST:PORT`
+    /// The nodes from all options, as `HOST:PORT` and without duplicates
     #[arg(skip)]
     nodes: Vec<String>,
-    /// What `tls` names
+    /// The credential loaded from `--tls` or the environment
     #[arg(skip)]
     credential: Option<Credential>,
-    /// The last argument stands behind `--`: if it is a dash it is no more than that
+    /// Whether the last argument follows `--`, so that `-` is a literal dash and not a standard stream
     #[arg(skip)]
     last_is_literal: bool,
 }
 
-/// What to do.
+/// The subcommands of `kv_client`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClientCommand {
-    /// Set a key; prints `OK`, or `OK (cached)` if this client id and number was applied before
+    /// Set a key. Prints `OK`, or `OK (cached)` if a write with this --client-id and --seq was already
+    /// applied
     Put {
-        /// 1 byte to 4 KiB
+        /// The key, 1 byte to 4 KiB
         #[arg(allow_negative_numbers = true)]
         key: OsString,
-        /// Up to 1 MiB; `-` reads it from standard input
+        /// The value, up to 1 MiB; `-` reads it from standard input
         #[arg(allow_negative_numbers = true)]
         value: OsString,
     },
-    /// Print a key's value, as the node that is asked reads it from the whole cluster's state
+    /// Print a key's value. The read is linearizable, whichever node serves it
     Get {
-        /// The key
+        /// The key to read
         #[arg(allow_negative_numbers = true)]
         key: OsString,
-        /// Print what the named node has, perhaps an old value
+        /// Read the node's local state, which may be out of date
         #[arg(long)]
         stale: bool,
-        /// Print no newline behind the value
+        /// Do not print a newline after the value
         #[arg(long)]
         raw: bool,
     },
-    /// Remove a key
+    /// Delete a key
     Delete {
-        /// The key
+        /// The key to delete
         #[arg(allow_negative_numbers = true)]
         key: OsString,
     },
-    /// Set a key to NEW if its value is OLD, or, with --absent, if it has none
+    /// Compare and set: set a key to NEW if its value is OLD, or with --absent if it does not exist
     #[command(override_usage = "kv_client --port P cas KEY OLD NEW\n       \
                                 kv_client --port P cas --absent KEY NEW")]
     Cas(Cas),
-    /// Print the keys that begin with a prefix, and their values, a tab between them, a line each. A key or
+    /// Print the keys that start with a prefix and their values, one tab-separated pair per line. A key or
     /// value that is not printable text is quoted as in bash: $'two\nlines'
     Scan {
-        /// Nothing: all keys
+        /// The key prefix; omit it to print all keys
         #[arg(default_value = "", hide_default_value = true, allow_negative_numbers = true)]
         prefix: OsString,
-        /// Print at most this many
+        /// Print at most N keys
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
         limit: Option<u64>,
     },
-    /// Print a table of the nodes. LAG: entries that the leader has committed and the node has not
-    /// applied yet
+    /// Print a table of the nodes. LAG is the number of committed entries that a node has not applied yet
     Status,
-    /// Show the live view of a cluster that speaks TLS in a browser that has no certificate: opens a door for browsers on
-    /// this machine, who see the cluster, but no key and no value
+    /// Run a local proxy that lets a browser without a certificate show the live view of a TLS cluster. It
+    /// exposes no keys or values
     View,
-    /// Ask the leader to hand over to another node; prints `OK` once that one leads
+    /// Transfer leadership to another node. Prints `OK` once that node is the leader
     Transfer {
-        /// The node that shall lead
+        /// The id of the new leader
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         id: u64,
     },
-    /// List the named sessions, or end one
+    /// List or close named sessions
     #[command(subcommand, arg_required_else_help = false)]
     Session(SessionCommand),
-    /// List the members of the cluster, or change who belongs to it
+    /// List or change the members of the cluster
     #[command(subcommand, arg_required_else_help = false)]
     Member(MemberCommand),
-    /// Put the cluster under load and measure it: exactly-once writes, retries and fail-over as
-    /// every client has them. Progress goes to stderr, the summary to stdout; exit 1 if a request
-    /// failed or its outcome stayed unknown. Writes keys that begin with `bench/`
+    /// Benchmark the cluster, with the same exactly-once writes, retries and failover as any client. Writes
+    /// keys that start with `bench/`. Prints progress to stderr and a summary to stdout. Exits with 1 if any
+    /// request failed or had an unknown outcome
     Bench(BenchArguments),
-    /// Have each of the named nodes take a snapshot now; prints a line when it is durable there
+    /// Make each given node take a snapshot now. Prints one line per node once its snapshot is durable
     Snapshot,
-    /// Store a consistent copy of everything that was acknowledged before, from any node
+    /// Download a consistent backup from any node. It contains every write acknowledged before the command
+    /// started
     Backup {
-        /// The file to write; it must not exist. `-`: write to standard output, and tell of it on stderr
+        /// The file to create; it must not exist. `-` writes the backup to standard output and the result to
+        /// stderr
         file: OsString,
-        /// Replace the file if it exists, once the new one is whole
+        /// Replace an existing file, once the new backup is complete
         #[arg(long)]
         force: bool,
     },
@@ -180,89 +180,89 @@ pub(crate) enum ClientCommand {
 impl ClientCommand {
     fn default_timeout_ms(&self) -> u64 {
         match self {
-            // A snapshot of a large state takes a while.
+            // A snapshot of a large store takes a while.
             ClientCommand::Snapshot | ClientCommand::Backup { .. } => 60_000,
             _ => 5_000,
         }
     }
 }
 
-/// A comparison's operands.
+/// The arguments of `cas`.
 #[derive(Debug, Args)]
 pub(crate) struct Cas {
-    /// Set the key only if it is absent; there is no OLD then
+    /// Set the key only if it does not exist; omit OLD
     #[arg(long)]
     pub(crate) absent: bool,
-    /// The key
+    /// The key to set
     #[arg(allow_negative_numbers = true)]
     key: OsString,
-    /// The value that it must have; left out with --absent
+    /// The expected current value; omit it with --absent
     #[arg(value_name = "OLD", allow_negative_numbers = true)]
     second: OsString,
-    /// Its value from then on; `-` reads it from standard input
+    /// The new value; `-` reads it from standard input
     #[arg(value_name = "NEW", allow_negative_numbers = true)]
     third: Option<OsString>,
 }
 
-/// What to do with sessions.
+/// The subcommands of `kv_client session`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SessionCommand {
-    /// List them
+    /// List the named sessions
     List,
-    /// End one: its results are forgotten
+    /// Close a session and discard its cached write results
     Close {
-        /// Its client id
+        /// The client id of the session
         id: OsString,
     },
 }
 
-/// What to do with the members. Each command returns when its goal is committed; the leader reaches it step by step,
-/// whatever fails meanwhile.
+/// The subcommands of `kv_client member`. A change returns once its goal is committed. The leader then
+/// carries it out step by step, even across failures.
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {
-    /// List them, and say how many may fail
+    /// List the members and how many of them may fail
     List,
-    /// Invite a new node, which gets a vote once it has caught up
+    /// Invite a new node, which becomes a voter once it has caught up
     Add {
-        /// Its --id
+        /// The --id of the new node
         id: u64,
-        /// It serves reads, and never votes
+        /// Add a read-only member, which serves reads and never votes
         #[arg(long)]
         read_only: bool,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Give a read-only member a vote, once it has caught up
+    /// Make a read-only member a voter once it has caught up
     Promote {
-        /// The member
+        /// The id of the read-only member
         id: u64,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Let a new directory take the place of one that is lost, or node NEW the place of node OLD
+    /// Replace a member's lost data directory with a new one, or replace node OLD with node NEW
     Replace {
-        /// The member
+        /// The id of the member to replace
         old: u64,
-        /// Its successor; left out: a new directory under the same id
+        /// The id of its replacement; omit it to keep the id and replace only the data directory
         new: Option<u64>,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Say where a silent member is to be found from now on
+    /// Change the address of an unreachable member
     Move {
-        /// The member
+        /// The id of the member
         id: u64,
-        /// The HOST:PORT at which others reach it
+        /// The new HOST:PORT at which other nodes and clients reach the member
         address: String,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Let members go, one after the other
+    /// Remove members, one at a time
     Remove {
-        /// The members
+        /// The ids of the members to remove
         #[arg(required = true, value_parser = |ids: &str| part_of_list(ids, str::parse::<u64>))]
         ids: Vec<Part<u64>>,
-        /// Even if no voter may fail afterwards
+        /// Remove them even if the remaining cluster cannot tolerate the failure of a voter
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -270,16 +270,17 @@ pub(crate) enum MemberCommand {
     },
 }
 
-/// Whether a command returns before its goal is reached.
+/// The `--wait` option of the membership commands.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Wait {
-    /// Return when the goal is reached, or when --timeout-ms is over if it is given
+    /// Wait until the change is complete, or until --timeout-ms expires if it is given
     #[arg(long)]
     pub(crate) wait: bool,
 }
 
 impl Arguments {
-    /// Reads the command line. What it cannot understand it explains; so it does when asked for help.
+    /// Parses the command line and the environment. Returns an error for invalid usage, and also for `--help`
+    /// and `--version`.
     pub(crate) fn from_command_line() -> Result<Self, clap::Error> {
         let arguments = Self::read(env::args_os().collect(), env::var_os(ENDPOINTS_VARIABLE))?;
         arguments.with_credential(env::var_os(TLS_VARIABLE))
@@ -294,7 +295,7 @@ impl Arguments {
         Ok(Self { nodes, last_is_literal, ..arguments })
     }
 
-    /// Reads the file that the option names, or else the environment.
+    /// Loads the credential from `--tls`, or else from the path in `environment`.
     fn with_credential(self, environment: Option<OsString>) -> Result<Self, clap::Error> {
         let environment = environment.filter(|path| !path.is_empty()).map(PathBuf::from);
         let named = self.tls.clone().map(|path| ("--tls", path));
@@ -310,24 +311,26 @@ impl Arguments {
         Ok(Self { credential: Some(credential), ..self })
     }
 
-    /// Where the cluster is, and how long the command may take.
+    /// Returns the client options: endpoints, timeout and credential.
     pub(crate) fn options(&self) -> Options {
         let timeout = self.timeout_ms.unwrap_or(self.command.default_timeout_ms());
         let (endpoints, tls) = (self.nodes.clone(), self.credential.clone());
         Options { endpoints, timeout: Duration::from_millis(timeout), tls }
     }
 
-    /// How long the command may take, if somebody said so.
+    /// Returns the value of `--timeout-ms`, or `None` if it was not given.
     pub(crate) fn limit(&self) -> Option<Duration> {
         self.timeout_ms.map(Duration::from_millis)
     }
 
-    /// The nodes that the options name. The environment counts only if none of them says where nodes are.
+    /// Collects the node addresses from the options. Uses `environment` only if `--port`, `--endpoints` and
+    /// `--host` are all absent.
     fn find_nodes(&self, environment: Option<OsString>) -> Result<Vec<String>, String> {
         let host = self.host.as_deref().unwrap_or("127.0.0.1");
         if address::join(host, 1).is_none() {
             return Err(format!(
-                "--host {host:?} is no host: give a name or an address, and the port with --port"
+                "--host {host:?} is not a valid host: give a name or an IP address, and use --port \
+                 for the port"
             ));
         }
         let ports = self.port.iter().map(|list| ("--port", list.clone()));
@@ -339,7 +342,7 @@ impl Arguments {
         }
         let mut parts = lists.iter().flat_map(|(_, list)| address::split_list(list));
         if self.host.is_some() && parts.all(|part| part.contains(':')) {
-            return Err(format!("--host {host} is the host of no port: give its ports with --port"));
+            return Err(format!("--host {host} has no port: add --port"));
         }
         let mut nodes = Vec::new();
         for (source, list) in &lists {
@@ -352,12 +355,12 @@ impl Arguments {
             }
         }
         match nodes.is_empty() {
-            true => Err(format!("no node is named: give --port, or set {ENDPOINTS_VARIABLE}")),
+            true => Err(format!("no node given: use --port, or set {ENDPOINTS_VARIABLE}")),
             false => Ok(nodes),
         }
     }
 
-    /// The bytes of a key, a prefix or a session's id.
+    /// Returns the bytes of a key, prefix or session id, decoding hexadecimal if `--hex` is set.
     pub(crate) fn name(&self, argument: &OsString) -> Result<Vec<u8>, Error> {
         let bytes = argument.as_bytes();
         if !self.hex {
@@ -374,24 +377,25 @@ impl Arguments {
         })
     }
 
-    /// Whether this last argument of the command stands for standard input or output.
+    /// Returns whether `last`, the command's last argument, is a `-` that means standard input or output.
     pub(crate) fn is_stream(&self, last: &OsString) -> bool {
         last == "-" && !self.last_is_literal
     }
 
-    /// The name that the caller gave to the write.
+    /// Returns the write id from `--client-id` and `--seq`, if they were given.
     pub(crate) fn identity(&self) -> Result<Option<WriteId>, Error> {
         let (Some(client), Some(sequence)) = (&self.client_id, self.seq) else { return Ok(None) };
         let client = parse_client_id(client.as_bytes())?;
         Ok(Some(WriteId { client, sequence: Sequence(sequence) }))
     }
 
-    /// Whether standard output takes nothing but a backup.
+    /// Returns whether the command writes a backup to standard output, so that nothing else may be printed
+    /// there.
     pub(crate) fn is_backup_to_stdout(&self) -> bool {
         matches!(&self.command, ClientCommand::Backup { file, .. } if self.is_stream(file))
     }
 
-    /// The rules that concern several options at once.
+    /// Checks the rules that involve more than one option.
     fn check(self) -> Result<Self, clap::Error> {
         use ErrorKind::{ArgumentConflict, MissingRequiredArgument, WrongNumberOfValues};
         let is_write = matches!(
@@ -407,16 +411,16 @@ impl Arguments {
         if self.hex && !has_name {
             return wrong(
                 ArgumentConflict,
-                "--hex belongs to commands that take a key, a prefix or a session's id",
+                "--hex applies only to commands that take a key, a prefix or a session id",
             );
         }
         if self.client_id.is_some() != self.seq.is_some() {
-            return wrong(MissingRequiredArgument, "--client-id and --seq name a write together: give both");
+            return wrong(MissingRequiredArgument, "--client-id and --seq must be given together");
         }
         if self.client_id.is_some() && !is_write {
             return wrong(
                 ArgumentConflict,
-                "--client-id and --seq name a write: only put, delete, cas and session close take them",
+                "--client-id and --seq apply only to writes: put, delete, cas and session close",
             );
         }
         match &self.command {
@@ -424,7 +428,7 @@ impl Arguments {
                 wrong(WrongNumberOfValues, "cas takes KEY OLD NEW, or --absent KEY NEW")
             }
             ClientCommand::Bench(load) if load.data.reads.is_some() && load.op != Op::Mixed => {
-                wrong(ArgumentConflict, "--reads belongs to --op mixed")
+                wrong(ArgumentConflict, "--reads requires --op mixed")
             }
             _ => Ok(self),
         }
@@ -432,7 +436,7 @@ impl Arguments {
 }
 
 impl Cas {
-    /// Key, expected value (`None` with `--absent`), new value.
+    /// Returns the key, the expected value (`None` with `--absent`) and the new value.
     pub(crate) fn operands(&self) -> (&OsString, Option<&OsString>, &OsString) {
         match &self.third {
             None => (&self.key, None, &self.second),
@@ -441,13 +445,13 @@ impl Cas {
     }
 }
 
-/// How long it is until a time in seconds since 1970.
+/// Returns the seconds from now to the Unix time `until`. The result is negative if that time has passed.
 pub(crate) fn seconds_left(until: i64) -> i64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     until.saturating_sub_unsigned(now.as_secs())
 }
 
-/// Whoever uses a certificate that ends soon is told so, on stderr: nobody else may look at it before.
+/// Warns on stderr if the certificate expires soon, since the user may not notice otherwise.
 fn note_expiry(path: &Path, expiry: &Expiry) {
     let left = seconds_left(expiry.at);
     if left < NOTICE_SECONDS {
@@ -458,23 +462,27 @@ fn note_expiry(path: &Path, expiry: &Expiry) {
     }
 }
 
-/// Whether the command line asks for JSON, though it may make no sense otherwise.
+/// Returns whether `--json` is on the command line, even if the rest of it cannot be parsed.
 pub(crate) fn asks_for_json() -> bool {
     env::args_os().skip(1).take_while(|argument| argument != "--").any(|argument| argument == "--json")
 }
 
-/// The bytes of an argument.
+/// Returns the raw bytes of an argument.
 pub(crate) fn bytes(argument: &OsString) -> Vec<u8> {
     argument.clone().into_vec()
 }
 
-/// A client id as people write it: a name, or what [`ClientId`] displays for a library's own.
+/// Parses a client id: either a name, or an ephemeral id in the form that [`ClientId`] displays.
 pub(crate) fn parse_client_id(bytes: &[u8]) -> Result<ClientId, Error> {
     if let Some(ephemeral) = std::str::from_utf8(bytes).ok().and_then(parse_ephemeral_id) {
         return Ok(ephemeral);
     }
     let name = ClientName::new(bytes).ok_or_else(|| {
-        Error::Invalid(format!("a client id has 1 to {} bytes, not {}", ClientName::MAX_BYTES, bytes.len()))
+        Error::Invalid(format!(
+            "a client id must be 1 to {} bytes long, not {}",
+            ClientName::MAX_BYTES,
+            bytes.len()
+        ))
     })?;
     Ok(ClientId::Named(name))
 }
@@ -499,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn library_id_is_read_as_it_is_printed() {
+    fn ephemeral_id_parses_from_its_display_form() {
         let id = ClientId::Ephemeral { born: ClusterTime(1_234_567), nonce: 0xfeed_0000_0000_beef };
         assert_eq!(parse_client_id(id.to_string().as_bytes()), Ok(id));
         for name in ["library:", "library:12", "library:0000000000000000000000000000000g"] {
@@ -514,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_found_in_lists_as_people_type_them() {
+    fn node_lists_accept_commas_spaces_and_repeats() {
         for (options, expected) in [
             ("--port|9001,9002|--host|::1|--endpoints|h:1", &["[::1]:9001", "[::1]:9002", "h:1"][..]),
             ("--port|9001, 9002,|--host|[::1]", &["[::1]:9001", "[::1]:9002"]),
@@ -529,18 +537,18 @@ mod tests {
     }
 
     #[test]
-    fn list_that_cannot_be_read_is_named_by_where_it_stands() {
+    fn invalid_node_list_error_names_its_source() {
         for (options, environment, expected) in [
             ("--port|x", None, "--port: \"x\" is neither"),
             ("--endpoints|h:1,h", None, "--endpoints: \"h\" is neither"),
             ("--timeout-ms|1", Some("h:1,h"), "KVSTORE_ENDPOINTS: \"h\" is neither"),
-            ("--port|1|--host|h:1", None, "--host \"h:1\" is no host"),
-            ("--host|h", Some("other:1, 2"), "--host h is the host of no port"),
-            ("--host|h|--endpoints|other:1", None, "--host h is the host of no port"),
-            ("--host|h|--port|other:1", Some("2"), "--host h is the host of no port"),
-            ("--port|,", Some("h:1"), "no node is named"),
-            ("--timeout-ms|1", Some(""), "no node is named"),
-            ("--timeout-ms|1", None, "no node is named"),
+            ("--port|1|--host|h:1", None, "--host \"h:1\" is not a valid host"),
+            ("--host|h", Some("other:1, 2"), "--host h has no port"),
+            ("--host|h|--endpoints|other:1", None, "--host h has no port"),
+            ("--host|h|--port|other:1", Some("2"), "--host h has no port"),
+            ("--port|,", Some("h:1"), "no node given"),
+            ("--timeout-ms|1", Some(""), "no node given"),
+            ("--timeout-ms|1", None, "no node given"),
         ] {
             let error = read(&format!("kv_client|{options}|status"), environment).unwrap_err();
             assert!(error.starts_with(expected), "{options}: {error}");
@@ -548,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn dash_is_a_stream_unless_it_stands_behind_two() {
+    fn dash_means_stdin_unless_it_follows_double_dash() {
         for (line, expected) in [
             ("put|k|-", true),
             ("put|k|-|--json", true),
@@ -564,7 +572,7 @@ mod tests {
     }
 
     #[test]
-    fn names_in_hexadecimal_digits_are_read_as_json_prints_them() {
+    fn hex_option_decodes_keys_as_json_prints_them() {
         let name = |name: &str| {
             let arguments = read(&format!("kv_client|--port|1|get|--hex|{name}"), None).unwrap();
             arguments.name(&name.into())
@@ -576,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn options_stand_before_or_behind_the_command() {
+    fn global_options_work_before_or_after_the_subcommand() {
         for line in ["kv_client|--port|9001|--json|get|k", "kv_client|get|k|--json|--port|9001"] {
             let arguments = read(line, None).unwrap();
             assert!(arguments.json && arguments.options().endpoints == ["127.0.0.1:9001"], "{line}");
@@ -584,7 +592,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_that_contradict_each_other_are_refused_in_one_line() {
+    fn conflicting_arguments_give_a_one_line_error() {
         for line in [
             "--seq|1|put|k|v",
             "--client-id|c|--seq|1|get|k",

@@ -15,18 +15,20 @@ use kvstore::wire::entry::{Snapshot, SnapshotId};
 use crate::Failure;
 use crate::partial_file::PartialFile;
 
-/// A backup that has begun so often, and never came to its end, is given up: the nodes take newer
-/// snapshots faster than one can be fetched.
+/// How many times a backup may start over. Beyond that, the nodes evidently replace their snapshots faster
+/// than one can be downloaded.
 const MAX_RESTARTS: usize = 20;
 
-/// Where a backup goes.
+/// The destination of a backup.
 pub(crate) enum Target<'a> {
     File { path: &'a Path, may_replace: bool },
     Stdout,
 }
 
-/// Makes a backup; gives what it stands for, its size, and the last answer. A connection that breaks, or a node that has another snapshot by then, costs time alone,
-/// unless standard output has the beginning already; each step may take as long as the client's timeout.
+/// Downloads a backup, and returns its snapshot metadata and size in bytes.
+///
+/// The download survives broken connections. It starts over if the snapshot is replaced, unless part of it
+/// has already gone to standard output. The client's timeout applies to each chunk.
 pub(crate) fn make(client: &mut Client, target: &Target<'_>) -> Result<Reply<(Snapshot, u64)>, Failure> {
     target.check()?;
     let leftover = PartialFile::removed_if_killed().map_err(Failure::Signals)?;
@@ -49,7 +51,7 @@ pub(crate) fn make(client: &mut Client, target: &Target<'_>) -> Result<Reply<(Sn
             if beginnings > MAX_RESTARTS {
                 return Err(Failure::Overtaken);
             }
-            // Before the write, which may wait for a slow reader.
+            // Update the progress first, because the write may block on a slow reader.
             mebibytes[0].store(reply.value.offset >> 20, Relaxed);
             mebibytes[1].store(reply.value.snapshot.bytes.div_ceil(1 << 20), Relaxed);
             Ok((write(&mut draft, target, &leftover, &reply)?, reply))
@@ -58,7 +60,7 @@ pub(crate) fn make(client: &mut Client, target: &Target<'_>) -> Result<Reply<(Sn
             Ok(written) => written,
             Err(failure) => {
                 if let Some(PartialBackup::File(unfinished)) = draft {
-                    // Whatever went wrong before is the news.
+                    // Ignore cleanup errors: the original failure is the one to report.
                     _ = unfinished.abandon();
                 }
                 return Err(failure);
@@ -72,7 +74,8 @@ pub(crate) fn make(client: &mut Client, target: &Target<'_>) -> Result<Reply<(Sn
     }
 }
 
-/// Writes a chunk, in a new draft if it begins one. Gives whether it was the last.
+/// Writes a chunk, starting a new draft if the chunk does not continue the current one. Returns whether the
+/// backup is complete.
 fn write(
     draft: &mut Option<PartialBackup>,
     target: &Target<'_>,
@@ -89,7 +92,8 @@ fn write(
             None => {}
             Some(PartialBackup::Stdout(_)) => return Err(Failure::Torn),
             Some(PartialBackup::File(before)) => print_error(format_args!(
-                "kv_client: note: the snapshot at {} is gone, the backup begins anew with node {}'s at {}",
+                "kv_client: note: the snapshot at index {} is gone; restarting the backup with node \
+                 {}'s snapshot at index {}",
                 before.check().id().map_or(0, |id| id.index.0),
                 reply.node,
                 snapshot.index
@@ -97,12 +101,12 @@ fn write(
         }
         *draft = Some(target.begin(*snapshot, leftover)?);
     }
-    let draft = draft.as_mut().expect("it was begun");
+    let draft = draft.as_mut().expect("a draft exists or was just created");
     draft.write(chunk).map_err(|error| failure(error, reply.node))?;
     Ok(draft.check().fed_bytes() == snapshot.bytes)
 }
 
-/// A backup of which a part is there.
+/// A partly written backup.
 enum PartialBackup {
     File(BackupWriter<FileDisk>),
     Stdout(SnapshotCheck),
@@ -146,7 +150,7 @@ fn damaged(cause: kvstore::storage::SnapshotFileError) -> BackupError {
 }
 
 impl Target<'_> {
-    /// Whether a backup can go there, before anybody is asked for one.
+    /// Checks that the target can receive a backup, before any node is contacted.
     fn check(&self) -> Result<(), Failure> {
         match self {
             Target::File { path, may_replace } => {
@@ -154,11 +158,12 @@ impl Target<'_> {
                 Ok(BackupWriter::check_name(&mut disk, &name, *may_replace)?)
             }
             Target::Stdout if io::stdout().is_terminal() => {
-                let message = "a backup is no text for a terminal: redirect standard output, or name a file";
+                let message = "cannot write a binary backup to a terminal: redirect standard output, or give a \
+                     file name";
                 Err(Failure::Place(message.to_owned()))
             }
             Target::Stdout if stdout().was_closed() => Err(Failure::Place(
-                "standard output is closed, or /dev/null: redirect it, or name a file".to_owned(),
+                "standard output is closed or is /dev/null: redirect it, or give a file name".to_owned(),
             )),
             Target::Stdout => Ok(()),
         }
@@ -176,20 +181,22 @@ impl Target<'_> {
     }
 }
 
-/// The directory of the file, and its name there.
+/// Splits `path` into its directory and its file name.
 fn place_of(path: &Path) -> Result<(FileDisk, String), Failure> {
     let unusable = |why: &str| {
         let path = path.display();
-        Failure::Place(format!("cannot store a backup as {path}: {why}: name a file in a directory"))
+        Failure::Place(format!(
+            "cannot store a backup as {path}: {why}; give the path of a file in an existing directory"
+        ))
     };
-    // A device or a directory is nothing to replace, whoever may.
+    // Never replace a device or a directory, even with `--force`.
     if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
-        return Err(unusable("what has that name is no ordinary file (standard output is -)"));
+        return Err(unusable("it exists and is not a regular file (use - for standard output)"));
     }
     FileDisk::of_file(path).map_err(|error| unusable(&error.to_string()))
 }
 
-/// What is wrong with the bytes themselves is their sender's doing.
+/// Converts a backup error to a `Failure`, attributing corrupt data to the node that sent it.
 fn failure(error: BackupError, node: NodeId) -> Failure {
     match error {
         BackupError::Content { cause, .. } => Failure::Damaged { node, cause },

@@ -1,4 +1,4 @@
-//! The commands: each asks the cluster and prints what came of it, and returns the exit status.
+//! The commands of `kv_client`. Each sends its requests, prints the result, and returns the exit status.
 
 use std::ffi::OsString;
 use std::io::{self, ErrorKind, IsTerminal, Read};
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use kvstore::client::session::ENDPOINT_CHECK_TIMEOUT;
 use kvstore::client::{Client, Comparison, Error, MemberChange, Options, Reply};
 use kvstore::storage::BackupError;
-use kvstore::terminal::{ProgressReporter, print_error, reader_may_leave, stdin};
+use kvstore::terminal::{ProgressReporter, ignore_broken_pipe, print_error, stdin};
 use kvstore::types::NodeId;
 use kvstore::wire::MAX_VALUE_BYTES;
 use kvstore::wire::client::{MAX_SCAN_PAIRS, Operation, Outcome};
@@ -22,19 +22,20 @@ use crate::bench;
 use crate::goal;
 use crate::members;
 use crate::output::Output;
-use crate::status::ClusterView;
+use crate::status::ClusterStatus;
 use crate::view;
 
-/// A definite no.
+/// The exit status for a negative result, such as a missing key or a mismatch.
 const NO: u8 = 1;
 const DONE: u8 = 0;
 const NOT_DONE: u8 = 4;
 
-/// Runs the command that the arguments name.
+/// Runs the command in `arguments`, and returns its exit status.
 pub(crate) fn run(arguments: &Arguments, output: &mut Output) -> Result<u8, Failure> {
     if matches!(arguments.command, ClientCommand::View) {
         let Options { endpoints, tls, .. } = arguments.options();
-        // A browser would not show why it is refused. Nodes that do not run yet may be watched for.
+        // Report authentication errors here, since a browser would not show them. Ignore other errors: the
+        // nodes may start later.
         if tls.is_some()
             && let Err(unauthenticated @ Error::Unauthenticated(_)) =
                 Client::connect(arguments.options())?.cluster_status()
@@ -45,12 +46,12 @@ pub(crate) fn run(arguments: &Arguments, output: &mut Output) -> Result<u8, Fail
     }
     let mut client = Client::connect(arguments.options())?;
     if io::stderr().is_terminal() {
-        client.on_retryable_error(|error| print_error(format_args!("kv_client: {error}; trying on")));
+        client.on_retryable_error(|error| print_error(format_args!("kv_client: {error}; still trying")));
     }
     Runner { arguments, client, output }.run()
 }
 
-/// What is asked, by whom, and where the answer goes.
+/// Everything a command needs: its arguments, the client, and the output.
 struct Runner<'a> {
     arguments: &'a Arguments,
     client: Client,
@@ -67,14 +68,15 @@ impl Runner<'_> {
             ClientCommand::Scan { prefix, limit } => self.scan(prefix, limit.unwrap_or(u64::MAX)),
             ClientCommand::Status => self.status(),
             ClientCommand::Snapshot => self.snapshots(),
-            ClientCommand::View => unreachable!("it needs no client"),
+            ClientCommand::View => unreachable!("`view` is handled before the runner is created"),
             ClientCommand::Backup { file, force } => {
                 let target = match self.arguments.is_stream(file) {
                     true => Target::Stdout,
                     false => Target::File { path: Path::new(file), may_replace: *force },
                 };
                 match backup::make(&mut self.client, &target) {
-                    // Its reader has gone, and says why. The status still tells that there is no backup.
+                    // The reader closed the pipe and reports the reason itself. The exit status still shows
+                    // that the backup failed.
                     Err(Failure::Backup(BackupError::File { cause, .. }))
                         if cause.kind() == ErrorKind::BrokenPipe =>
                     {
@@ -98,7 +100,7 @@ impl Runner<'_> {
             }
             ClientCommand::Member(command) => {
                 let change = command.change()?;
-                // What is left serves to find out why it failed.
+                // Reserve a quarter of the timeout for diagnosing a failure.
                 let limit = self.arguments.options().timeout;
                 self.client.set_timeout(limit - limit / 4);
                 let ended = match &change {
@@ -115,12 +117,13 @@ impl Runner<'_> {
         }
     }
 
-    /// Where nobody answers no leader is known either: a definite no, and no request that failed. But whoever is kept
-    /// out learns nothing about a leader, and a script must not take that for a cluster without one.
+    /// Prints the cluster's status. If no node responds, the exit status is 1, the same as for no leader. An
+    /// authentication failure is an error instead, so that a script does not mistake it for a cluster without
+    /// a leader.
     fn status(&mut self) -> Result<u8, Failure> {
         match self.client.cluster_status() {
             Ok(nodes) => {
-                let cluster = ClusterView::of(&nodes);
+                let cluster = ClusterStatus::of(&nodes);
                 ended(if cluster.has_leader() { DONE } else { NO }, self.output.status(&cluster))
             }
             Err(error @ (Error::Invalid(_) | Error::Unauthenticated(_))) => Err(error.into()),
@@ -150,7 +153,8 @@ impl Runner<'_> {
         done(self.output.members(&reply))
     }
 
-    /// With `--wait` there is no limit but one that was given.
+    /// Requests a membership change. With `--wait`, waits for it to complete, with no time limit unless
+    /// `--timeout-ms` is given.
     fn change_members(&mut self, change: &MemberChange, waits: bool) -> Result<u8, Failure> {
         let deadline = self.arguments.limit().map(|limit| Instant::now() + limit);
         let mut reply = self.client.change_members(change)?;
@@ -159,9 +163,10 @@ impl Runner<'_> {
         {
             reply.value = format!("{}\n{advice}", reply.value);
         }
-        // People have something to do before the goal can be reached; programs want one object, of the end.
+        // Print text now, because the operator may have to act before the change can complete. JSON is one
+        // object at the end.
         if !self.arguments.json {
-            reader_may_leave(self.output.members_changed(&reply).and_then(|()| self.output.flush()))?;
+            ignore_broken_pipe(self.output.members_changed(&reply).and_then(|()| self.output.flush()))?;
         }
         if waits {
             goal::wait_for(&mut self.client, change, reply.revision, deadline)?;
@@ -176,7 +181,7 @@ impl Runner<'_> {
         done(self.output.put(&reply))
     }
 
-    /// What the last argument of a write stands for.
+    /// Returns the value to write: the argument itself, or standard input if it is `-`.
     fn value(&self, last: &OsString) -> Result<Vec<u8>, Failure> {
         if self.arguments.is_stream(last) { read_value() } else { Ok(bytes(last)) }
     }
@@ -213,8 +218,8 @@ impl Runner<'_> {
         }
     }
 
-    /// One snapshot on each of the nodes that are named, whatever becomes of the others. The status is that of the first
-    /// that failed.
+    /// Takes a snapshot on every given node, in parallel and independently. Returns the exit status of the
+    /// first node that failed.
     fn snapshots(&mut self) -> Result<u8, Failure> {
         self.check_one_cluster()?;
         let options = self.arguments.options();
@@ -228,14 +233,15 @@ impl Runner<'_> {
             let taken: Vec<_> = options.endpoints.iter().map(begun).collect();
             let (mut status, mut reported) = (DONE, Vec::new());
             for (endpoint, snapshot) in taken {
-                match snapshot.join().expect("asking does not panic") {
-                    Ok(reply) if reported.contains(&(reply.node, reply.value)) => {} // a node of two names
+                match snapshot.join().expect("a snapshot request does not panic") {
+                    // Two endpoints lead to the same node.
+                    Ok(reply) if reported.contains(&(reply.node, reply.value)) => {}
                     Ok(reply) => {
                         reported.push((reply.node, reply.value));
-                        reader_may_leave(self.output.snapshot(&reply).and_then(|()| self.output.flush()))?;
+                        ignore_broken_pipe(self.output.snapshot(&reply).and_then(|()| self.output.flush()))?;
                     }
                     Err(error) => {
-                        // Some errors name the node already.
+                        // These errors already include the node's address.
                         let names_it = matches!(error, Error::Unreachable(_) | Error::Unauthenticated(_));
                         let failed = self.output.failure(&match names_it || options.endpoints.len() == 1 {
                             true => Failure::Client(error),
@@ -249,7 +255,8 @@ impl Runner<'_> {
         })
     }
 
-    /// Page by page, each within the timeout: whoever reads them may take as long as he likes.
+    /// Prints a scan page by page. The timeout applies to each page, so a slow reader of the output cannot
+    /// make it expire.
     fn scan(&mut self, prefix: &OsString, mut limit: u64) -> Result<u8, Failure> {
         let prefix = self.arguments.name(prefix)?;
         let mut after: Option<Bytes> = None;
@@ -258,7 +265,8 @@ impl Runner<'_> {
             let pairs = u32::try_from(limit).unwrap_or(u32::MAX).min(MAX_SCAN_PAIRS);
             let page = self.client.scan(&prefix, after.as_deref(), pairs)?;
             match self.output.pairs(&page) {
-                Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(DONE), // seen enough
+                // The reader has closed the pipe.
+                Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(DONE),
                 printed => printed?,
             }
             let (first, _) = *revisions.get_or_insert((page.revision, page.revision));
@@ -271,14 +279,15 @@ impl Runner<'_> {
         }
         if let Some((first, last)) = revisions.filter(|(first, last)| first != last) {
             print_error(format_args!(
-                "kv_client: note: the rows come from several pages, between revisions {first} and {last}: \
-                 together they are no single moment's state"
+                "kv_client: note: the results come from several pages, read between revisions \
+                 {first} and {last}, so they are not a consistent snapshot"
             ));
         }
         Ok(DONE)
     }
 
-    /// Writes under the caller's name for it, or under a fresh session's.
+    /// Performs a write under `--client-id` and `--seq` if they were given, and otherwise in an ephemeral
+    /// session.
     fn write(&mut self, operation: Operation) -> Result<Reply<Outcome>, Failure> {
         Ok(match self.arguments.identity()? {
             Some(identity) => self.client.write_as(identity, operation)?,
@@ -287,16 +296,17 @@ impl Runner<'_> {
     }
 }
 
-/// Standard input to its end, but never more than a value can hold.
+/// Reads a value from standard input. Fails if it is longer than the maximum value size.
 fn read_value() -> Result<Vec<u8>, Failure> {
     if stdin().was_closed() {
         return Err(Failure::Input(io::Error::other(
-            "it is closed, or /dev/null; an empty value is written as ''",
+            "it is closed or is /dev/null; to write an empty value, pass ''",
         )));
     }
     if io::stdin().is_terminal() {
         print_error(
-            "kv_client: reading the value from the terminal; Ctrl-D at the beginning of a line ends it",
+            "kv_client: reading the value from the terminal; press Ctrl-D at the start of a line to \
+             finish",
         );
     }
     let mut value = Vec::new();
@@ -318,6 +328,6 @@ fn no(printed: io::Result<()>) -> Result<u8, Failure> {
 }
 
 fn ended(status: u8, printed: io::Result<()>) -> Result<u8, Failure> {
-    reader_may_leave(printed)?;
+    ignore_broken_pipe(printed)?;
     Ok(status)
 }

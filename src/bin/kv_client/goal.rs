@@ -1,4 +1,4 @@
-//! `--wait`: until the members are as a change wants them.
+//! Implements `--wait`: polls the member list until a membership change is complete.
 
 use std::time::{Duration, Instant};
 use std::{slice, thread};
@@ -10,13 +10,14 @@ use kvstore::wire::entry::{Goal, MemberRole};
 
 use crate::Failure;
 
-/// How often it is looked whether a goal is reached. No node tells: a goal outlives its leader, and the connection.
+/// The interval between polls. Nodes send no notification, because a change can outlive both its leader and
+/// the connection.
 const LOOK: Duration = Duration::from_millis(100);
-/// How long a look may take before people are told what keeps it.
+/// The timeout for one poll, after which the user sees what is delaying it.
 const LONGEST_LOOK: Duration = Duration::from_secs(5);
 
-/// Waits until the members are as wanted by a change that was committed at this revision. Whatever keeps a look from its
-/// answer, the next one may have it.
+/// Waits until `change`, which was committed at revision `committed`, is complete. A failed poll is not
+/// fatal, because the next one may succeed.
 pub(crate) fn wait_for(
     client: &mut Client,
     change: &MemberChange,
@@ -43,36 +44,38 @@ pub(crate) fn wait_for(
             print_error(format_args!("kv_client: waiting: {now}"));
             reported = now;
         }
-        // Nothing tells when a goal is reached; asking again is the only way.
+        // There is no notification when the change completes, so poll.
         thread::sleep(LOOK);
     }
 }
 
-/// How far a change has come: as far as the last of its members.
+/// The progress of a membership change. A change that affects several members is only as far as the slowest
+/// of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum GoalStatus {
-    /// The members are as wanted.
+    /// The change is complete.
     Reached,
-    /// The leader takes the next steps.
+    /// The leader is still carrying out the change.
     InProgress,
-    /// It is not wanted any more.
+    /// The change was cancelled or superseded.
     GivenUp,
 }
 
-/// A committed change, and what was seen of it.
+/// A committed membership change, and what the polls have shown of it so far.
 struct TrackedChange<'a> {
     change: &'a MemberChange,
-    /// The revision of the last look.
+    /// The highest revision that a poll has returned.
     seen: Revision,
-    /// The directory whose place another one is to take, under the same id.
+    /// The incarnation (data directory id) that is being replaced, if the member keeps its node id.
     lost: Option<Incarnation>,
-    /// What a member must have that is all right otherwise: what was committed when that was seen first.
+    /// The revision that the member must catch up to: the committed revision when it first met all other
+    /// conditions.
     wanted: Option<Revision>,
 }
 
 impl TrackedChange<'_> {
     fn look(&mut self, reply: &Reply<MemberList>) -> GoalStatus {
-        // One that led before may not know the change, and a leader shows what it has not committed yet.
+        // Ignore a stale list from a former leader, and a list that the leader has not committed yet.
         if reply.revision < self.seen.max(reply.value.seen.index.into()) {
             return GoalStatus::InProgress;
         }
@@ -97,7 +100,7 @@ impl TrackedChange<'_> {
         departures.chain(arrival).max().unwrap_or(GoalStatus::Reached)
     }
 
-    /// How far a member has come that is wanted.
+    /// Returns the progress of member `id`, which the change adds, promotes, moves or replaces.
     fn arrival(&mut self, reply: &Reply<MemberList>, id: NodeId) -> GoalStatus {
         let Some(member) = reply.value.members.iter().find(|member| member.record.id == id) else {
             return GoalStatus::GivenUp;
@@ -130,7 +133,7 @@ mod tests {
 
     use super::*;
 
-    /// What a look shows at revision 100, unless it is told otherwise, after a change that was committed at 50.
+    /// Returns the stage after a poll at revision 100 that shows a member list committed at index 50.
     fn look(watched: &mut TrackedChange<'_>, members: &[MemberInfo]) -> GoalStatus {
         look_at(watched, (100, 50), members)
     }
@@ -151,7 +154,7 @@ mod tests {
         TrackedChange { change, seen: Revision(50), lost: None, wanted: None }
     }
 
-    /// A member that has everything.
+    /// Returns a member that is fully caught up.
     fn member(id: u64, directory: Option<u64>, role: MemberRole) -> MemberInfo {
         let (directory, address) = (directory.map(Incarnation), String::new());
         let record =
@@ -165,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn newcomer_is_there_with_its_role_and_the_data() {
+    fn add_completes_once_the_member_has_its_role_and_data() {
         let add = MemberChange::Add { id: NodeId(4), read_only: true };
         let mut watched = watched(&add);
         assert_eq!(look(&mut watched, &[member(4, None, MemberRole::Reader)]), GoalStatus::InProgress);
@@ -179,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn member_that_moved_is_there_once_it_answers() {
+    fn move_completes_once_the_member_responds() {
         let moved = MemberChange::Move { id: NodeId(3), address: "db9:9001".to_owned() };
         let mut watched = watched(&moved);
         let found = member(3, Some(3), MemberRole::Voter);
@@ -188,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn change_that_another_command_undid_is_given_up() {
+    fn change_undone_by_another_command_is_cancelled() {
         let voter = |id| member(id, Some(id), MemberRole::Voter);
         let add = MemberChange::Add { id: NodeId(4), read_only: false };
         assert_eq!(look(&mut watched(&add), &[voter(1)]), GoalStatus::GivenUp);
@@ -205,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_directory_that_comes_back_makes_its_replacement_void() {
+    fn replacement_is_cancelled_if_the_lost_directory_returns() {
         let replace = MemberChange::Replace { old: NodeId(3), new: None };
         let old = member(3, Some(3), MemberRole::Voter);
         let awaited = with_goal(old.clone(), Goal::ReplacedBy(NodeId(3)));
@@ -216,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn members_of_an_earlier_leader_or_not_yet_committed_prove_nothing() {
+    fn stale_or_uncommitted_member_list_is_ignored() {
         let remove = MemberChange::Remove { ids: vec![NodeId(3)], force: false };
         let left = [member(1, Some(1), MemberRole::Voter)];
         assert_eq!(look_at(&mut watched(&remove), (49, 40), &left), GoalStatus::InProgress);

@@ -1,9 +1,9 @@
-//! One request to a cluster, from a command line.
+//! `kv_client`: the command-line client.
 //!
-//! The program is a thin face of [`kvstore::client::Client`]: [`arguments`] says what can be asked
-//! for, [`commands`] asks it, [`output`] prints what came of it; [`mod@bench`] is the load tool. The
-//! exit status is part of the interface: 0 done, 1 a definite no, 2 wrong usage, 3 outcome unknown,
-//! 4 refused and certainly not applied.
+//! It is a thin wrapper around [`kvstore::client::Client`]. [`arguments`] parses the command line,
+//! [`commands`] runs the command, and [`output`] prints the result. [`mod@bench`] is the load generator. The
+//! exit status is part of the interface: 0 success, 1 negative result, 2 usage error, 3 outcome unknown, 4
+//! failed and certainly not applied.
 
 // `println!` panics if the reader has closed the pipe.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
@@ -26,102 +26,108 @@ use arguments::{Arguments, asks_for_json};
 use clap::error::ErrorKind;
 use kvstore::client;
 use kvstore::storage::{BackupError, SnapshotFileError};
-use kvstore::terminal::{one_line, print_help, reader_may_leave, take_limit_as_error};
+use kvstore::terminal::{ignore_broken_pipe, ignore_file_size_signal, one_line, print_help};
 use kvstore::types::NodeId;
 use output::Output;
 
-/// Why a command did not come to its end.
+/// The reason a command failed.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
-    /// A command line that makes no sense.
+    /// The command line is invalid.
     #[error("{0}; see kv_client --help")]
     Usage(String),
-    /// The cluster, or the way to it; or arguments that make no request.
+    /// The client library returned an error.
     #[error(transparent)]
     Client(#[from] client::Error),
-    /// The same, of one node of several that were asked.
+    /// The client library returned an error for one of several nodes that were contacted.
     #[error("{endpoint}: {error}")]
     Node {
-        /// Where it was asked.
+        /// The `HOST:PORT` of the node.
         endpoint: String,
-        /// What it said, or what came of the way to it.
+        /// The error for that node.
         error: client::Error,
     },
-    /// Too few members answer to change them.
+    /// Too few members respond to commit a membership change.
     #[error(
-        "no majority of the members answers: {missing}. Start what is missing. If it runs, and addresses have changed: \
-         start all nodes again with the new ones in --peers. If the directories are lost for good: stop {answering}, \
-         and `kvstore restore` the directory of one (docs/operations.md)"
+        "no majority of the members responds: {missing}. Start the missing nodes, or if their \
+         addresses have changed, restart all nodes with the new --peers. If their data is permanently \
+         lost, stop {answering} and run `kvstore restore` on a surviving data directory (see \
+         docs/operations.md)"
     )]
     NoMajority {
-        /// Who answers.
+        /// The members that respond, as text.
         answering: String,
-        /// Who does not, or has lost its directory.
+        /// The members that do not respond or have lost their data, as text.
         missing: String,
     },
-    /// Nobody knows whether the members will change.
-    #[error("{0}. Look at `member list` before you repeat the command")]
+    /// The outcome of a membership change is unknown.
+    #[error("{0}. Check `member list` before you repeat the command")]
     ChangeUnknown(client::Error),
-    /// The time is over that the caller gave.
-    #[error("the members are not as wanted yet, and whoever leads goes on with them. Now: {0}")]
+    /// `--wait` timed out before the membership change was complete.
+    #[error("the membership change is not complete yet, and the leader will continue it. Current state: {0}")]
     GoalNotReached(String),
-    /// A change was committed, and is not wanted any more.
-    #[error("given up: another command came after this one, or the old directory is back. Now: {0}")]
+    /// A committed membership change was cancelled while `--wait` was waiting for it.
+    #[error(
+        "the membership change was cancelled by a later command, or because the old data directory is \
+         back. Current state: {0}"
+    )]
     GoalGivenUp(String),
-    /// Standard output takes no more: whatever came of the command, its caller cannot know.
+    /// Writing to standard output failed, so the caller cannot know the command's result.
     #[error("cannot write to standard output: {0}")]
     Output(#[from] io::Error),
-    /// Standard input gives no value.
+    /// The value could not be read from standard input.
     #[error("cannot read the value from standard input: {0}")]
     Input(io::Error),
-    /// A backup that cannot be stored.
+    /// The backup could not be written.
     #[error(transparent)]
     Backup(BackupError),
-    /// A node gave bytes that are no snapshot.
+    /// A node sent data that is not a valid snapshot.
     #[error(
-        "node {node} sent a damaged snapshot ({cause}): see its log, and ask another node for the backup"
+        "node {node} sent a damaged snapshot ({cause}): check its log, and take the backup from \
+         another node"
     )]
     Damaged {
-        /// The node.
+        /// The node that sent the data.
         node: NodeId,
-        /// What is wrong with them.
+        /// Why the data is invalid.
         cause: SnapshotFileError,
     },
-    /// A backup that never came to its end.
+    /// The backup restarted too often, because the snapshot kept being replaced.
     #[error(
-        "each snapshot was replaced by a newer one before all of it was here: ask one node alone, from nearer \
-         by, or give the nodes a higher --snapshot-log-kib"
+        "each snapshot was replaced by a newer one before its download finished: use a single node \
+         over a faster connection, or increase the nodes' --snapshot-log-kib"
     )]
     Overtaken,
-    /// The same, where the beginning had left already.
+    /// The snapshot was replaced after part of it had been written to standard output.
     #[error(
-        "the snapshot was replaced by a newer one before all of it was here, and standard output has its \
-         beginning: what was written is no backup; make another, or name a file"
+        "the snapshot was replaced by a newer one before its download finished, so the output is not \
+         a valid backup: try again, or write to a file"
     )]
     Torn,
-    /// An interrupted backup could not be removed.
-    #[error("cannot listen to signals: {0}")]
+    /// The signal handlers that remove an interrupted backup could not be installed.
+    #[error("cannot install signal handlers: {0}")]
     Signals(io::Error),
-    /// A place where no backup can be stored.
+    /// The destination of a backup is unusable, or `view` cannot listen on a local port.
     #[error("{0}")]
     Place(String),
 }
 
 fn main() -> ExitCode {
-    take_limit_as_error();
+    ignore_file_size_signal();
     let arguments = match Arguments::from_command_line() {
         Ok(arguments) => arguments,
         Err(error) => return ExitCode::from(on_usage(&error)),
     };
     let mut output = Output::new(arguments.json, arguments.is_backup_to_stdout());
     let result = commands::run(&arguments, &mut output).and_then(|status| {
-        reader_may_leave(output.flush())?;
+        ignore_broken_pipe(output.flush())?;
         Ok(status)
     });
     ExitCode::from(result.unwrap_or_else(|failure| output.failure(&failure)))
 }
 
-/// Help is a success; anything else is one line.
+/// Handles a clap error, and returns the exit status. Help and version output succeed, and anything else is a
+/// one-line usage error.
 fn on_usage(error: &clap::Error) -> u8 {
     let failure = match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => match print_help(error) {

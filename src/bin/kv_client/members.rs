@@ -1,4 +1,4 @@
-//! `kv_client member`: who belongs to the cluster.
+//! `kv_client member`: lists and changes the members of the cluster.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -16,10 +16,10 @@ use crate::Failure;
 use crate::arguments::MemberCommand;
 
 impl MemberCommand {
-    /// What is to change, and whether to wait for it; `None` for a list.
+    /// Returns the requested change and whether to wait for it, or `None` for `member list`.
     pub(crate) fn change(&self) -> Result<Option<(MemberChange, bool)>, Failure> {
         let id = |id: &u64| match id {
-            0 => Err(Failure::Usage("a node's id is 1 or more".to_owned())),
+            0 => Err(Failure::Usage("a node id must be 1 or more".to_owned())),
             id => Ok(NodeId(*id)),
         };
         Ok(Some(match self {
@@ -35,7 +35,7 @@ impl MemberCommand {
             Self::Move { id: moved, address: to, wait } => {
                 let address = address::parse_reachable(to);
                 let address = address.ok_or_else(|| {
-                    Failure::Usage(format!("{to:?} is no HOST:PORT at which others reach a node"))
+                    Failure::Usage(format!("{to:?} is not a HOST:PORT at which a node can be reached"))
                 })?;
                 (MemberChange::Move { id: id(moved)?, address }, wait.wait)
             }
@@ -62,7 +62,8 @@ pub(crate) fn revocation_advice(change: &MemberChange) -> Option<String> {
     Some(format!("{when}, revoke the old certificate:{commands}"))
 }
 
-/// Without a leader it matters who is missing, and what helps if that is for good. This is asked within `limit`.
+/// Makes the failure of a `member` command more specific. If there was no leader, queries the nodes for up to
+/// `limit` to report which members are missing.
 pub(crate) fn explained(client: &mut Client, failure: Failure, limit: Duration) -> Failure {
     match failure {
         Failure::Client(unknown @ Error::Unknown { .. }) => return Failure::ChangeUnknown(unknown),
@@ -71,7 +72,7 @@ pub(crate) fn explained(client: &mut Client, failure: Failure, limit: Duration) 
     }
     let nodes = client.cluster_status().unwrap_or_default();
     let is_well = |node: &&NodeView| node.status.as_ref().is_ok_and(|status| status.cluster.is_ok());
-    // Others may answer, too, or were named.
+    // Count only members: the endpoints may include other nodes.
     let known = nodes.iter().filter(is_well).flat_map(|node| &node.status).flat_map(|status| &status.members);
     let members: BTreeSet<NodeId> = known.map(|member| member.id).collect();
     let members = nodes.iter().filter(|node| node.id.is_some_and(|id| members.contains(&id)));
@@ -87,7 +88,7 @@ pub(crate) fn explained(client: &mut Client, failure: Failure, limit: Duration) 
     let (empty, unresponsive): (Vec<&NodeView>, Vec<&NodeView>) =
         missing.into_iter().partition(|node| node.status.is_ok());
     let unresponsive = list(&unresponsive).map(|unresponsive| format!("{unresponsive} cannot be reached"));
-    let empty = list(&empty).map(|empty| format!("{empty} came with an empty directory"));
+    let empty = list(&empty).map(|empty| format!("{empty} started with an empty data directory"));
     let missing: Vec<String> = unresponsive.into_iter().chain(empty).collect();
     match list(&answering).filter(|_| !missing.is_empty()) {
         Some(answering) => Failure::NoMajority { answering, missing: missing.join(", and ") },
@@ -95,7 +96,7 @@ pub(crate) fn explained(client: &mut Client, failure: Failure, limit: Duration) 
     }
 }
 
-/// A table, and one line on what may fail and what is to be done.
+/// Prints the members as a table, followed by the leader's summary and the upgrade status.
 pub(crate) fn print(list: &MemberList, out: &mut impl Write) -> io::Result<()> {
     let record = |member: &MemberInfo| {
         vec![
@@ -120,7 +121,7 @@ fn role(member: &MemberInfo) -> &'static str {
     }
 }
 
-/// The same for programs.
+/// Returns the member list as JSON.
 pub(crate) fn json(reply: &Reply<MemberList>) -> Value {
     let goal = |goal: Goal| match goal {
         Goal::Leave => json!("leave"),

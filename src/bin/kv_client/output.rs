@@ -1,9 +1,9 @@
-//! What people and programs read: text, or one JSON object a line.
+//! Formats results as text, or as one JSON object per line.
 //!
-//! Results go to standard output, and so does every JSON object; to stderr where standard output takes a
-//! backup. In either form an error is also one line on stderr. A single value is printed unchanged, and
-//! [`scan_field`] quotes what would break a line of a scan. In JSON, bytes are a string if they are UTF-8,
-//! else hexadecimal under the field's name with `_hex`.
+//! Results and JSON objects go to standard output, or to stderr if a backup is being written to standard
+//! output. In both formats, an error is also printed as one line on stderr. A single value is printed
+//! unchanged, and [`scan_field`] quotes anything that would break a line of a scan. In JSON, bytes are a
+//! string if they are valid UTF-8. Otherwise they are hexadecimal, and the field name gets the suffix `_hex`.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -18,29 +18,29 @@ use serde_json::{Map, Value, json};
 
 use crate::Failure;
 use crate::members;
-use crate::status::ClusterView;
+use crate::status::ClusterStatus;
 
 pub(crate) type Object = Map<String, Value>;
 
-/// Where results go, in the form that was asked for.
+/// Prints results in the requested format.
 pub(crate) struct Output {
     out: BufWriter<Box<dyn Write>>,
     json: bool,
 }
 
 impl Output {
-    /// To standard output, unless that `is_taken`.
+    /// Creates an output that writes to standard output, or to stderr if `is_taken`.
     pub(crate) fn new(json: bool, is_taken: bool) -> Self {
         let out: Box<dyn Write> = if is_taken { Box::new(stderr()) } else { Box::new(stdout()) };
         Self { out: BufWriter::new(out), json }
     }
 
-    /// Writes out what is buffered.
+    /// Flushes the buffered output.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
     }
 
-    /// Something that was done: in words, or in JSON with `more` fields.
+    /// Prints a success: `words` as text, or the reply's fields plus `more` as JSON.
     fn print_result<T>(&mut self, reply: &Reply<T>, more: Value, words: impl Display) -> io::Result<()> {
         if !self.json {
             return writeln!(self.out, "{words}");
@@ -50,17 +50,17 @@ impl Output {
         self.object(reported)
     }
 
-    /// A put that was applied, now or before.
+    /// Prints `OK` for a put, or `OK (cached)` if it had already been applied.
     pub(crate) fn put<T>(&mut self, reply: &Reply<T>) -> io::Result<()> {
         self.print_result(reply, json!({}), if reply.cached { "OK (cached)" } else { "OK" })
     }
 
-    /// Anything else that was done.
+    /// Prints `OK` for a command that has no other result.
     pub(crate) fn done<T>(&mut self, reply: &Reply<T>) -> io::Result<()> {
         self.print_result(reply, json!({}), "OK")
     }
 
-    /// A session is closed, or there was none.
+    /// Prints the result of `session close`, including whether the session existed.
     pub(crate) fn session_closed(&mut self, reply: &Reply<Outcome>) -> io::Result<()> {
         let words = match reply.value == Outcome::Done {
             true if reply.cached => "OK (cached)",
@@ -70,7 +70,7 @@ impl Output {
         self.print_result(reply, json!({ "existed": reply.value == Outcome::Done }), words)
     }
 
-    /// The value of a key.
+    /// Prints a key's value. With `raw`, omits the trailing newline.
     pub(crate) fn value<T>(&mut self, value: &[u8], raw: bool, reply: &Reply<T>) -> io::Result<()> {
         if self.json {
             let mut object = fields(reply);
@@ -81,7 +81,7 @@ impl Output {
         if raw { Ok(()) } else { self.out.write_all(b"\n") }
     }
 
-    /// A key to read or to delete that is not there.
+    /// Reports that the key of a get or delete does not exist.
     pub(crate) fn not_found<T>(&mut self, reply: &Reply<T>) -> io::Result<()> {
         match self.json {
             true => self.object(no_fields(fields(reply), "not_found", "key not found")),
@@ -115,12 +115,12 @@ impl Output {
             None => writeln!(self.out, "mismatch: {shown}")?,
         }
         if truncated {
-            print_error("kv_client: note: the current value is longer, only its beginning is shown");
+            print_error("kv_client: note: the current value is truncated; only its beginning is shown");
         }
         Ok(())
     }
 
-    /// Rows of a scan.
+    /// Prints one page of a scan, one key-value pair per line.
     pub(crate) fn pairs(&mut self, page: &Reply<ScanPage>) -> io::Result<()> {
         for (key, value) in &page.value.pairs {
             if self.json {
@@ -135,15 +135,15 @@ impl Output {
         Ok(())
     }
 
-    /// All nodes.
-    pub(crate) fn status(&mut self, cluster: &ClusterView<'_>) -> io::Result<()> {
+    /// Prints the status of all nodes.
+    pub(crate) fn status(&mut self, cluster: &ClusterStatus<'_>) -> io::Result<()> {
         match self.json {
             true => self.object(cluster.json()),
             false => cluster.print(&mut self.out),
         }
     }
 
-    /// The named sessions.
+    /// Prints the named sessions.
     pub(crate) fn sessions(&mut self, reply: &Reply<Vec<SessionInfo>>) -> io::Result<()> {
         if !self.json {
             let heads = ["NAME", "LAST SEQ", "KEPT RESULTS", "LAST WRITE"];
@@ -160,7 +160,7 @@ impl Output {
         Ok(())
     }
 
-    /// The members.
+    /// Prints the member list.
     pub(crate) fn members(&mut self, reply: &Reply<MemberList>) -> io::Result<()> {
         match self.json {
             true => writeln!(self.out, "{}", members::json(reply)),
@@ -168,20 +168,20 @@ impl Output {
         }
     }
 
-    /// A change of the members is committed, or was needless.
+    /// Prints the result of a membership change that was committed or was not needed.
     pub(crate) fn members_changed(&mut self, reply: &Reply<String>) -> io::Result<()> {
         let colon = if reply.value.is_empty() { "" } else { ": " };
         self.print_result(reply, json!({ "message": reply.value }), format_args!("OK{colon}{}", reply.value))
     }
 
-    /// A snapshot that is durable on the node that was asked.
+    /// Prints the index and size of a snapshot that a node has saved.
     pub(crate) fn snapshot(&mut self, reply: &Reply<SnapshotId>) -> io::Result<()> {
         let SnapshotId { index, bytes, .. } = reply.value;
         let words = format_args!("OK node={} index={index} bytes={bytes}", reply.node);
         self.print_result(reply, json!({ "index": index.0, "bytes": bytes }), words)
     }
 
-    /// A backup that is complete.
+    /// Prints the revision and size of a completed backup.
     pub(crate) fn backup(&mut self, reply: &Reply<(Snapshot, u64)>) -> io::Result<()> {
         let (snapshot, bytes) = &reply.value;
         let (revision, cluster) = (snapshot.index, snapshot.configuration.cluster.to_string());
@@ -189,7 +189,7 @@ impl Output {
         self.print_result(reply, json!({ "revision": revision.0, "bytes": bytes, "cluster": cluster }), words)
     }
 
-    /// Says why there is no result, and returns the exit status.
+    /// Prints an error, and returns the exit status for it.
     pub(crate) fn failure(&mut self, failure: &Failure) -> u8 {
         let (status, word) = match failure {
             Failure::Client(error) | Failure::Node { error, .. } | Failure::ChangeUnknown(error) => {
@@ -212,7 +212,8 @@ impl Output {
             Failure::Client(Error::Unknown { identity, .. }) => identity.as_ref(),
             _ => None,
         };
-        // Some of the words may be a node's: they shall not move a terminal's cursor.
+        // The message may contain text from a node, which must not be able to send escape sequences to the
+        // terminal.
         let message = message(failure, identity).replace(char::is_control, " ");
         print_error(format_args!("kv_client: {message}"));
         if self.json {
@@ -221,7 +222,7 @@ impl Output {
                 put_bytes(&mut object, "client_id", &client_id_bytes(client));
                 object.insert("seq".into(), json!(sequence.0));
             }
-            // Where this cannot be written either, stderr has the line above.
+            // If this write fails, the error has still been printed on stderr.
             let _ = self.object(object).and_then(|()| self.flush());
         }
         status
@@ -254,7 +255,8 @@ fn session_row(session: &SessionInfo) -> Vec<String> {
     ]
 }
 
-/// The line for stderr. An unknown outcome is told with the options that ask again.
+/// Returns the error message for stderr. For an unknown outcome, it includes the options that retry the
+/// write.
 fn message(failure: &Failure, identity: Option<&WriteId>) -> String {
     let (Failure::Client(Error::Unknown { reason, .. }), Some(WriteId { client, sequence })) =
         (failure, identity)
@@ -263,11 +265,12 @@ fn message(failure: &Failure, identity: Option<&WriteId>) -> String {
     };
     let client = shell_word(&client_id_bytes(client));
     format!(
-        "outcome unknown: {reason}; to ask again, send the same command with --client-id {client} --seq {sequence}"
+        "outcome unknown: {reason}; to retry, send the same command with --client-id {client} --seq \
+         {sequence}"
     )
 }
 
-/// A client id as `--client-id` takes it.
+/// Returns a client id in the form that `--client-id` accepts.
 fn client_id_bytes(client: &ClientId) -> Vec<u8> {
     match client {
         ClientId::Named(name) => name.as_bytes().to_vec(),

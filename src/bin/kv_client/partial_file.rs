@@ -1,4 +1,4 @@
-//! A file that must not stay if a signal ends this process before it is complete.
+//! Removes an unfinished file if a signal kills the process.
 
 use std::fs;
 use std::io;
@@ -10,20 +10,20 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::Signals;
 use signal_hook::low_level::emulate_default_handler;
 
-/// The unfinished file, once there is one.
+/// The path of the unfinished file, once it has been created.
 pub(crate) struct PartialFile(Arc<Mutex<Option<PathBuf>>>);
 
 impl PartialFile {
-    /// From now on a signal that ends this process removes the file first.
+    /// Installs signal handlers that remove the unfinished file before the process exits.
     pub(crate) fn removed_if_killed() -> io::Result<Self> {
         let path = Arc::new(Mutex::new(None::<PathBuf>));
         let mut signals = Signals::new(deadly_signals())?;
         let leftover = Self(Arc::clone(&path));
         thread::Builder::new().name("signals".to_owned()).spawn(move || {
             for signal in signals.forever() {
-                // Held to the end: nothing is begun any more.
+                // Hold the lock until the process exits, so that no new file can be created.
                 let path = path.lock().unwrap_or_else(PoisonError::into_inner);
-                // If it has its final name by now there is nothing to remove.
+                // If the file has already been renamed to its final name, there is nothing to remove.
                 _ = path.as_ref().map(fs::remove_file);
                 _ = emulate_default_handler(signal);
             }
@@ -31,7 +31,7 @@ impl PartialFile {
         Ok(leftover)
     }
 
-    /// Begins a file. A signal waits until it is known which.
+    /// Creates a file with `begin` and records its path. Signal handling waits until the path is recorded.
     pub(crate) fn begin<T, E>(
         &self,
         begin: impl FnOnce() -> Result<T, E>,
@@ -45,7 +45,8 @@ impl PartialFile {
     }
 }
 
-/// Those of the signals of people and shells that end this process: `nohup` has one of them ignored.
+/// Returns the common termination signals that this process does not ignore. For example, `nohup` ignores
+/// SIGHUP.
 fn deadly_signals() -> Vec<i32> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

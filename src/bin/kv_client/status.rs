@@ -1,4 +1,4 @@
-//! `kv_client status`: what the nodes say, and what that comes to.
+//! `kv_client status`: prints each node's status and a summary of the cluster's health.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -15,20 +15,21 @@ use crate::output::{Object, no_fields, object};
 
 const HEAD: [&str; 11] =
     ["ID", "ADDRESS", "ROLE", "TERM", "LEADER", "COMMIT", "APPLIED", "LAST", "LAG", "FREE", "VERSION"];
-/// What is known of a node that answers, and else null.
+/// The JSON fields that are null for an unreachable node.
 const FIELDS: [&str; 9] =
     ["cluster", "role", "term", "leader", "commit", "applied", "last_index", "first_index", "version"];
 
-/// What the nodes' views come to together.
-pub(crate) struct ClusterView<'a> {
+/// The state of the cluster, derived from the statuses of its nodes.
+pub(crate) struct ClusterStatus<'a> {
     nodes: &'a [NodeView],
     clusters: BTreeSet<ClusterId>,
-    /// The newest term's leader, if the nodes belong to one cluster that is not split.
+    /// The leader of the newest term. `None` if it is unknown, or if there are several clusters or rival
+    /// leaders.
     leader: Option<NodeId>,
     term: Term,
 }
 
-impl<'a> ClusterView<'a> {
+impl<'a> ClusterStatus<'a> {
     pub(crate) fn of(nodes: &'a [NodeView]) -> Self {
         let statuses = || nodes.iter().flat_map(|node| &node.status);
         let clusters: BTreeSet<ClusterId> =
@@ -46,7 +47,8 @@ impl<'a> ClusterView<'a> {
         self.leader.is_some()
     }
 
-    /// A sentence and a table. That there is no leader is an error, and goes where errors go.
+    /// Prints a summary line, a table of the nodes, and any warnings. Without a leader, the summary is an
+    /// error and goes to stderr.
     pub(crate) fn print(&self, out: &mut impl Write) -> io::Result<()> {
         match self.has_leader() {
             true => writeln!(out, "{}", self.sentence())?,
@@ -57,11 +59,12 @@ impl<'a> ClusterView<'a> {
             if !disk.fsync {
                 writeln!(
                     out,
-                    "WARNING: node {id} runs with --unsafe-no-fsync: a power cut loses its writes"
+                    "WARNING: node {id} runs with --unsafe-no-fsync: a power failure can lose its \
+                     writes"
                 )?;
             }
             if security.insecure {
-                let risk = "whoever reaches it may read and write all";
+                let risk = "any client that can reach it may read and write everything";
                 writeln!(out, "WARNING: node {id} runs with --insecure: {risk}")?;
             }
             if !security.last_error.is_empty() {
@@ -70,7 +73,7 @@ impl<'a> ClusterView<'a> {
             }
             let expires = security.certificate_expires.and_then(|expires| expires.try_into().ok());
             if let Some(expires) = expires.filter(|expires| seconds_left(*expires) < NOTICE_SECONDS) {
-                let ends = if seconds_left(expires) > 0 { "is good until" } else { "expired on" };
+                let ends = if seconds_left(expires) > 0 { "expires on" } else { "expired on" };
                 let (day, hint) = (day(expires), format!("`kvstore certs renew node-{id}`"));
                 match security.expiring_ca.replace(char::is_control, " ").as_str() {
                     "" => writeln!(out, "WARNING: the certificate of node {id} {ends} {day}: {hint}")?,
@@ -94,11 +97,11 @@ impl<'a> ClusterView<'a> {
         if self.has_leader() { object } else { no_fields(object, "no_leader", &message) }
     }
 
-    /// Who leads, and what is not as it should be.
+    /// Returns the summary line, which names the leader and any problems.
     fn sentence(&self) -> String {
         let remarks = self.nodes.iter().filter_map(|node| self.remark(node));
         let sentence = [self.headline()].into_iter().chain(remarks).collect::<Vec<_>>().join("; ");
-        sentence.replace(char::is_control, " ") // some of the words are a node's
+        sentence.replace(char::is_control, " ") // Part of the text comes from the nodes.
     }
 
     fn headline(&self) -> String {
@@ -111,20 +114,24 @@ impl<'a> ClusterView<'a> {
             (1, Some(leader)) => format!("node {leader} leads"),
             (1, None) => match rivals(self.nodes) {
                 Some([one, other]) => format!(
-                    "the nodes at {one} and {other} both lead: stop at once every node whose directory was put back from a copy"
+                    "the nodes at {one} and {other} are both leaders: immediately stop every node \
+                     that runs from a copied data directory"
                 ),
-                None => {
-                    "no leader is known: a majority of the nodes must run and reach each other".to_owned()
-                }
+                None => "no leader is known: a majority of the nodes must be running and able to reach \
+                     each other"
+                    .to_owned(),
             },
             (count, _) => {
                 let each: Vec<String> = self.clusters.iter().map(|cluster| self.describe(*cluster)).collect();
-                format!("these nodes belong to {count} clusters, {}: name those of one", in_words(&each))
+                format!(
+                    "these nodes belong to {count} clusters, {}: list only the nodes of one cluster",
+                    in_words(&each)
+                )
             }
         }
     }
 
-    /// One of several clusters: where its nodes are, and who leads it.
+    /// Describes one of several clusters by its node addresses, leader and id.
     fn describe(&self, cluster: ClusterId) -> String {
         let is_of_it = |status: &NodeStatus| status.cluster == Ok(cluster);
         let nodes = self.nodes.iter().filter(|node| node.status.as_ref().is_ok_and(is_of_it));
@@ -134,7 +141,7 @@ impl<'a> ClusterView<'a> {
         format!("one at {} ({leader}) with id {cluster}", addresses.join(","))
     }
 
-    /// What is wrong with a node.
+    /// Returns a description of the node's problem, or `None` if it has none.
     fn remark(&self, node: &NodeView) -> Option<String> {
         let NodeView { id, address, status, misdirected } = node;
         let seat = |node: &NodeView| Some((node.status.as_ref().ok()?.cluster.clone().ok()?, node.id?));
@@ -142,22 +149,26 @@ impl<'a> ClusterView<'a> {
             && let Some(first) = self.nodes.iter().find(|other| seat(other) == Some((cluster, id)))
             && first.address != *address
         {
-            return Some(format!("node {id} runs twice, at {} and {address}: stop the copy", first.address));
+            return Some(format!("node {id} runs twice, at {} and {address}: stop the clone", first.address));
         }
         match (id, status) {
             (_, Ok(status)) if status.cluster.is_err() && !self.clusters.is_empty() => {
-                let is_member = |other: &NodeStatus| other.members.iter().any(|member| member.id == status.id);
+                let is_member =
+                    |other: &NodeStatus| other.members.iter().any(|member| member.id == status.id);
                 Some(match self.statuses().any(is_member) {
-                    true => format!("node {} has an empty directory and is kept out", status.id),
-                    false => format!("node {} is no member", status.id),
+                    true => format!(
+                        "node {} has an empty data directory and cannot rejoin until it is replaced",
+                        status.id
+                    ),
+                    false => format!("node {} is not a member", status.id),
                 })
             }
             (_, Ok(status)) if misdirected.is_none() => (self.leader.is_some() && status.leader.is_none())
-                .then(|| format!("node {} follows nobody: its log says why", status.id)),
+                .then(|| format!("node {} has no leader: see its log for the reason", status.id)),
             (_, Ok(status)) => misdirected.as_ref().map(|(reported, why)| {
                 format!(
-                    "node {} answers at {address}, but clients are sent to {reported}, where it cannot be reached from \
-                     here ({why}): correct its --advertise",
+                    "node {} responds at {address}, but cannot be reached at its advertised address \
+                     {reported} ({why}): correct its --advertise",
                     status.id
                 )
             }),
@@ -166,7 +177,8 @@ impl<'a> ClusterView<'a> {
         }
     }
 
-    /// The commit index of the leader of this node's cluster, or the highest there if the leader does not answer.
+    /// Returns the commit index of the leader of `of`'s cluster. If the leader did not respond, returns the
+    /// highest commit index in that cluster.
     fn commit(&self, of: &NodeStatus) -> LogIndex {
         let statuses = || self.statuses().filter(|status| status.cluster == of.cluster);
         let term = statuses().map(|status| status.term).max();
@@ -211,12 +223,13 @@ impl<'a> ClusterView<'a> {
     }
 }
 
-/// The leader of the newest term, if one of these nodes knows it.
+/// Returns the leader of the newest term, if any of these nodes knows it.
 fn newest_leader<'a>(statuses: impl Iterator<Item = &'a NodeStatus>) -> Option<NodeId> {
     statuses.max_by_key(|status| (status.term, status.leader))?.leader
 }
 
-/// The addresses of two leaders of which neither will give way: they have the same term, or one knows no other member.
+/// Returns the addresses of two leaders if neither will step down: they have the same term, or one of them
+/// knows no other member.
 fn rivals(nodes: &[NodeView]) -> Option<[&str; 2]> {
     let responses = nodes.iter().filter_map(|node| Some((node.address.as_str(), node.status.as_ref().ok()?)));
     let mut leaders = responses.filter(|(_, status)| status.role == RoleName::Leader);
@@ -224,7 +237,7 @@ fn rivals(nodes: &[NodeView]) -> Option<[&str; 2]> {
     (one.term == other.term || one.members.len() == 1 || other.members.len() == 1).then_some([here, there])
 }
 
-/// What a node's disk has left, and whether that is less than it keeps in reserve.
+/// Formats a node's free disk space, marked "(low)" if it is below the node's reserve.
 fn free_space(status: &NodeStatus) -> String {
     if status.disk.free_bytes == u64::MAX {
         return "?".into();

@@ -1,10 +1,11 @@
-//! `kv_client view`: shows the live page of a cluster that speaks TLS in a browser that has no certificate.
+//! `kv_client view`: a local proxy that shows the live view of a TLS cluster in a browser that has no
+//! certificate.
 //!
-//! The browser talks to a door on this machine, which asks the nodes with the certificate of whoever opened it. It passes
-//! on requests of its own making for two pages, and nothing else, so nobody gets at keys and values through it.
+//! The proxy connects to the nodes with the user's certificate. It builds every request itself, and only for
+//! `/` and `/events`, so keys and values cannot be read through it.
 //!
-//! A browser keeps six connections to one port, and the page listens to each node for as long as it is open. So the news
-//! of each node come through a port of their own, to which the door sends the browser.
+//! A browser opens at most six connections per port, and the page keeps one event stream open for each node.
+//! So the proxy redirects each node's event stream to a separate port.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -16,40 +17,42 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use httparse::EMPTY_HEADER;
-use kvstore::terminal::{reader_may_leave, stdout};
+use kvstore::terminal::{ignore_broken_pipe, stdout};
 use kvstore::tls::{Credential, Tls};
 
 use crate::Failure;
 
-/// Nodes that are watched tell something every second.
+/// The timeout for socket operations. A node sends an event at least once per second.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_HEAD_BYTES: usize = 8 << 10;
-/// Each address takes a port and a thread, and any program on this machine may name one.
+/// The maximum number of node addresses to proxy. Each costs a port and a thread, and any local program can
+/// request one.
 const MAX_ADDRESSES: usize = 64;
 
-/// What the browser finds at the door.
+/// The state of the proxy, shared by its threads.
 struct ViewProxy {
     credential: Credential,
-    /// Where the page is, as the caller named the nodes.
+    /// The endpoints from the command line. They are tried in order when a request names no node.
     nodes: Vec<String>,
-    /// The page's origin, for which alone the news are.
+    /// The page's origin. No other origin may read the event streams.
     origin: String,
-    /// Where the news of each node are.
+    /// The local address that serves each node's event stream.
     news: Mutex<HashMap<String, SocketAddr>>,
 }
 
-/// Opens the door, says where it is, and lets browsers in until a signal ends this process.
+/// Starts the proxy, prints its URL, and serves browsers until a signal kills the process.
 pub(crate) fn open(credential: Option<Credential>, nodes: Vec<String>) -> Result<Infallible, Failure> {
     let Some(credential) = credential else {
-        let plain =
-            format!("without --tls there is no need for this: open http://{}/ in a browser", nodes[0]);
+        let plain = format!("`view` is only needed with --tls: open http://{}/ in a browser", nodes[0]);
         return Err(Failure::Usage(plain));
     };
     let listen_error = |error| Failure::Place(format!("cannot listen on 127.0.0.1: {error}"));
     let (listener, address) = listen().map_err(listen_error)?;
-    let reported =
-        writeln!(stdout(), "http://{address}/?door\nOpen this in a browser on this machine. Ctrl-C ends it.");
-    reader_may_leave(reported.and_then(|()| stdout().flush()))?;
+    let reported = writeln!(
+        stdout(),
+        "http://{address}/?proxy\nOpen this URL in a local browser. Press Ctrl-C to stop."
+    );
+    ignore_broken_pipe(reported.and_then(|()| stdout().flush()))?;
     let origin = format!("http://{address}");
     let proxy = Arc::new(ViewProxy { credential, nodes, origin, news: Mutex::default() });
     accept_browsers(&listener, move |browser| proxy.serve(browser)).map_err(listen_error)
@@ -61,7 +64,7 @@ fn listen() -> io::Result<(TcpListener, SocketAddr)> {
     Ok((listener, address))
 }
 
-/// Serves each browser that comes in a thread of its own.
+/// Accepts connections forever, and serves each one on a new thread.
 fn accept_browsers(
     listener: &TcpListener,
     serve: impl Fn(&mut TcpStream) -> io::Result<()> + Send + Sync + 'static,
@@ -73,7 +76,7 @@ fn accept_browsers(
         thread::spawn(move || {
             browser.set_read_timeout(Some(TIMEOUT))?;
             browser.set_write_timeout(Some(TIMEOUT))?;
-            serve(&mut browser) // a browser that leaves is no news
+            serve(&mut browser) // Errors are ignored: a browser may disconnect at any time.
         });
     }
 }
@@ -88,31 +91,40 @@ impl ViewProxy {
                 Err(error) => respond(browser, "503 Service Unavailable", &error.to_string()),
             },
             Some((request, None)) => self.pass_on(&self.nodes, &request, browser),
-            None => respond(browser, "404 Not Found", "here are / and /events, for browsers on this machine"),
+            None => respond(
+                browser,
+                "404 Not Found",
+                "only / and /events are served, and only to browsers on this machine",
+            ),
         }
     }
 
-    /// Where the news of this node are, from now on.
+    /// Returns the local address that serves `node`'s event stream, and starts a listener for it on first
+    /// use.
     fn news_of(self: &Arc<Self>, node: String) -> io::Result<SocketAddr> {
         let mut news = self.news.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(address) = news.get(&node) {
             return Ok(*address);
         }
         if news.len() == MAX_ADDRESSES {
-            return Err(io::Error::other("too many addresses were asked for: start `kv_client view` again"));
+            return Err(io::Error::other("too many node addresses were requested: restart `kv_client view`"));
         }
         let (listener, address) = listen()?;
         news.insert(node.clone(), address);
         let (proxy, nodes) = (Arc::clone(self), [node]);
         let serve = move |browser: &mut TcpStream| match read_request(browser)? {
             Some((request, _)) => proxy.pass_on(&nodes, &request, browser),
-            None => respond(browser, "404 Not Found", "here is /events, for browsers on this machine"),
+            None => respond(
+                browser,
+                "404 Not Found",
+                "only /events is served, and only to browsers on this machine",
+            ),
         };
         thread::spawn(move || accept_browsers(&listener, serve));
         Ok(address)
     }
 
-    /// Asks the first of these nodes that answers.
+    /// Sends `request` to the first of `nodes` that responds, and relays the response to the browser.
     fn pass_on(&self, nodes: &[String], request: &str, browser: &mut TcpStream) -> io::Result<()> {
         let mut why = String::new();
         for node in nodes {
@@ -133,7 +145,8 @@ fn respond(browser: &mut TcpStream, status: &str, text: &str) -> io::Result<()> 
     )
 }
 
-/// What a node is to be asked, and which, if the page knows it; none for what is not let through.
+/// Reads a browser's request. Returns the request to forward and the node it is for, if the page named one.
+/// Returns `None` if the request is not allowed.
 fn read_request(browser: &mut impl Read) -> io::Result<Option<(String, Option<String>)>> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -155,13 +168,15 @@ fn request(head: &[u8]) -> Option<(String, Option<String>)> {
         let field = request.headers.iter().find(|field| field.name.eq_ignore_ascii_case(name));
         field.and_then(|field| str::from_utf8(field.value).ok())
     };
-    // A page of a stranger can point a name of its own at this machine, but it says the name.
+    // Prevent DNS rebinding: a malicious site can point its host name at this machine, but the Host header
+    // then has that name.
     let host: IpAddr = field("host")?.rsplit_once(':')?.0.parse().ok()?;
     if request.method != Some("GET") || !host.is_loopback() {
         return None;
     }
     let (path, query) = request.path?.split_once('?').unwrap_or((request.path?, ""));
-    // Only this page may say whom to ask: any other could have all addresses tried that this machine reaches.
+    // Only the proxy's page may choose the node. Otherwise any site could probe the addresses that this
+    // machine can reach.
     let node = query.strip_prefix("of=").map(str::to_owned);
     let is_same_origin = field("sec-fetch-site").is_none_or(|site| site == "same-origin");
     if !["/", "/events"].contains(&path) || node.is_some() && !is_same_origin {
@@ -172,7 +187,7 @@ fn request(head: &[u8]) -> Option<(String, Option<String>)> {
     Some((text, node))
 }
 
-/// What a node answers, as it comes.
+/// A node's HTTP response, streamed over TLS.
 struct NodeResponse {
     node: TcpStream,
     tls: Tls,
@@ -180,7 +195,7 @@ struct NodeResponse {
 }
 
 impl NodeResponse {
-    /// Asks a node, at one of its addresses after the other.
+    /// Sends `request` to a node, trying each of its addresses in order.
     fn begin(node: &str, credential: &Credential, request: &str) -> io::Result<Self> {
         let mut response = Err(io::Error::other("the name has no address"));
         for address in node.to_socket_addrs()? {
@@ -192,7 +207,8 @@ impl NodeResponse {
         response
     }
 
-    /// Asks at an address, and waits for the first line: until then another one can be asked.
+    /// Sends `request` to `address`, and waits for the status line. Until that arrives, the caller can still
+    /// try another address.
     fn from(address: &SocketAddr, credential: &Credential, request: &str) -> io::Result<Self> {
         let node = TcpStream::connect_timeout(address, TIMEOUT)?;
         node.set_read_timeout(Some(TIMEOUT))?;
@@ -223,7 +239,8 @@ impl NodeResponse {
         }
     }
 
-    /// What a node says is for this reader only: the node knows nothing of it, so the door says that.
+    /// Relays the response to the browser. Adds a CORS header for the origin `reader`, which the node does
+    /// not know about.
     fn pass_on(mut self, reader: &str, browser: &mut TcpStream) -> io::Result<()> {
         let status = self.plain.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
         browser.write_all(&self.plain.split_to(status))?;
@@ -244,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn door_lets_nothing_through_but_the_page_and_its_events_for_browsers_here() {
+    fn proxy_forwards_only_the_page_and_events_for_local_browsers() {
         let asked = |line: &str, host: &str| {
             let head = format!("{line} HTTP/1.1\r\nHost: {host}\r\nLast-Event-ID: 7-1\r\nCookie: x\r\n\r\n");
             request(head.as_bytes())
@@ -254,8 +271,8 @@ mod tests {
         let expected =
             "GET /events HTTP/1.1\r\nHost: node.kvstore\r\nConnection: close\r\nLast-Event-ID: 7-1\r\n\r\n";
         assert_eq!((text.as_str(), node.as_deref()), (expected, Some("[::1]:9001")));
-        assert!(asked("GET /?door", here).is_some_and(|(_, node)| node.is_none()));
-        // What the door sends a browser to is on another port, and only the page may read it.
+        assert!(asked("GET /?proxy", here).is_some_and(|(_, node)| node.is_none()));
+        // The redirect leads to another port, so the browser marks the page's request as same-site.
         assert!(asked("GET /events", &format!("{here}\r\nSec-Fetch-Site: same-site")).is_some());
         for (line, host) in [
             ("POST /events", here),

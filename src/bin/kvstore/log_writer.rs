@@ -1,11 +1,10 @@
-//! The log on stderr, written by a thread of its own.
+//! Writes the log to stderr from a dedicated thread.
 //!
-//! A pipe that nobody reads blocks its writer once it is full; a node that stood still for that
-//! would be deposed. So lines are handed to a thread through a bounded queue, and when the queue is
-//! full they are dropped and counted.
+//! Writing to a full pipe blocks, and a leader that blocked would lose its leadership. So log lines go to the
+//! thread through a bounded queue. When the queue is full, lines are dropped and counted.
 //!
-//! A node's other output, such as the reason for a failed start, goes through [`write_with_timeout`], so a full pipe cannot
-//! keep the node from starting or exiting either.
+//! A node's other output, such as the reason for a failed start, goes through [`write_with_timeout`], so a
+//! full pipe cannot keep the node from starting or exiting either.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
@@ -17,26 +16,26 @@ use env_logger::Target;
 use kvstore::terminal::stderr;
 use log::{LevelFilter, warn};
 
-/// Lines that wait to be written, at most.
+/// The maximum number of log lines waiting to be written.
 const QUEUE_LINES: usize = 4096;
-/// How long the end of the process waits for the lines before it: longer than a machine pauses as a rule, for
-/// the last line says why the process ends.
+/// How long an exiting process waits for its log to be written. It is longer than a typical pause of the
+/// machine, because the last line explains the exit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 enum Order {
     Line(Vec<u8>),
-    /// Answer once everything before this is written.
+    /// Signal this channel once all earlier lines have been written.
     Flush(SyncSender<()>),
 }
 
-/// The end of the queue that lines go into.
+/// The sending end of the log queue.
 #[derive(Clone)]
 pub(crate) struct LogWriter {
     queue: SyncSender<Order>,
     dropped: u64,
 }
 
-/// Begins to log as `RUST_LOG` says, from `info` on if it says nothing.
+/// Starts the log thread and installs the logger. The filter comes from `RUST_LOG` and defaults to `info`.
 pub(crate) fn init() -> LogWriter {
     let (queue, orders) = mpsc::sync_channel(QUEUE_LINES);
     thread::spawn(move || write_out(&orders));
@@ -113,7 +112,7 @@ fn check(wanted: &str) -> Result<&str, &str> {
 fn write_out(orders: &Receiver<Order>) {
     for order in orders {
         match order {
-            // If stderr is closed there is nobody left to tell.
+            // If stderr is closed, there is nowhere to report the error.
             Order::Line(line) => _ = stderr().write_all(&line),
             Order::Flush(done) => _ = done.try_send(()),
         }
@@ -121,7 +120,7 @@ fn write_out(orders: &Receiver<Order>) {
 }
 
 impl LogWriter {
-    /// Waits until what was logged is written, but not for long.
+    /// Waits up to `FLUSH_TIMEOUT` for the queued lines to be written.
     pub(crate) fn flush(&self) {
         let (done, is_done) = mpsc::sync_channel(1);
         if self.queue.try_send(Order::Flush(done)).is_ok() {
@@ -131,7 +130,7 @@ impl LogWriter {
 }
 
 impl Write for LogWriter {
-    /// env_logger writes a whole line at once.
+    /// Queues one log line, or drops it if the queue is full. env_logger passes a complete line in each call.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let mut bytes = line.to_vec();
         if self.dropped > 0 {
@@ -154,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn word_that_is_no_level_does_not_silence_the_log() {
+    fn mistyped_log_level_does_not_disable_logging() {
         for filters in ["warn", "WARN", "debug,mio=off", "kvstore::server", "kvstore"] {
             assert_eq!(check(filters), Ok(filters));
         }

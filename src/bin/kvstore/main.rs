@@ -22,17 +22,17 @@ use kvstore::server::config::{Flags, ServerConfig};
 use kvstore::server::{self, Ports, Server, StartError, prepare_process};
 use kvstore::storage::{FileDisk, Storage, StorageOptions, inspect};
 use kvstore::terminal::{
-    one_line, print_error, print_help, reader_may_leave, stderr, stdout, take_limit_as_error,
+    ignore_broken_pipe, ignore_file_size_signal, one_line, print_error, print_help, stderr, stdout,
 };
 use kvstore::types::Incarnation;
 use kvstore::wire::address;
 use log_writer::write_with_timeout;
 
-/// The exit status of wrong usage.
+/// The exit status for a usage error.
 const WRONG_USAGE: u8 = 2;
-/// How often it is looked whether the address to listen on has appeared.
+/// The pause between attempts to bind a listen address that is not available yet.
 const WAITING_PAUSE: Duration = Duration::from_millis(200);
-/// How often it is logged that it has not.
+/// The interval between warnings that the listen address is still unavailable.
 const WAITING_LINE_PERIOD: Duration = Duration::from_secs(5);
 
 /// One node of a replicated key-value store.
@@ -41,7 +41,7 @@ const WAITING_LINE_PERIOD: Duration = Duration::from_secs(5);
 struct Cli {
     #[command(flatten)]
     node: Option<Flags>,
-    /// Ends the node with the process that started it, which is this one. A demo's nodes have it.
+    /// Exits when the parent process with this PID exits. The demo starts its nodes with this option.
     #[arg(long, value_name = "PID", hide = true)]
     ends_with: Option<i32>,
     #[command(subcommand)]
@@ -52,16 +52,16 @@ struct Cli {
 enum ServerCommand {
     /// Runs three nodes, kills and stops leaders, and checks what happens.
     Demo(demo::DemoFlags),
-    /// Reads a stopped node's directory, checks all of it, and says what a start would make of it.
+    /// Verifies a stopped node's data directory or a backup, and shows what it contains.
     Inspect(inspect::InspectFlags),
-    /// Makes the data directory of the first node of a new cluster from a backup.
+    /// Creates the data directory for the first node of a new cluster from a backup.
     Restore(Box<restore::RestoreFlags>),
-    /// Makes, lists, renews and revokes the certificates by which nodes and users know each other.
+    /// Issues, lists, renews and revokes the TLS certificates of nodes and users.
     Certs(certs::CertsFlags),
 }
 
 fn main() -> ExitCode {
-    take_limit_as_error();
+    ignore_file_size_signal();
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => return on_usage(&error),
@@ -76,7 +76,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Help goes to stdout and is a success; anything else is one line.
+/// Handles a clap error. Help and version output go to stdout and succeed, and anything else is a one-line
+/// usage error.
 fn on_usage(error: &clap::Error) -> ExitCode {
     if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
         return after_printing(print_help(error), ExitCode::SUCCESS);
@@ -84,9 +85,10 @@ fn on_usage(error: &clap::Error) -> ExitCode {
     wrong_usage(&one_line(error))
 }
 
-/// The end of a command that has printed what came of it: `status`, unless standard output did not take all.
+/// Flushes standard output and returns `status`. Returns a failure instead if printing failed for any reason
+/// other than a closed pipe.
 fn after_printing(printed: io::Result<()>, status: ExitCode) -> ExitCode {
-    match reader_may_leave(printed.and_then(|()| stdout().flush())) {
+    match ignore_broken_pipe(printed.and_then(|()| stdout().flush())) {
         Ok(()) => status,
         Err(error) => {
             print_error(format_args!("kvstore: cannot write to standard output: {error}"));
@@ -108,7 +110,8 @@ fn run_node(flags: Flags, ends_with: Option<i32>) -> ExitCode {
     if let Some(error) = config.outdated.as_ref().filter(|_| !has_cluster(&config.data_dir)) {
         return wrong_usage(&error.to_string());
     }
-    let prepared = prepare_process(&config).map_err(anyhow::Error::from); // the log has a thread
+    // This must run before the log thread is spawned.
+    let prepared = prepare_process(&config).map_err(anyhow::Error::from);
     let log = log_writer::init();
     let result = prepared.and_then(|()| ends_with.map_or(Ok(()), end_with)).and_then(|()| serve(&config));
     log.flush();
@@ -121,13 +124,13 @@ fn run_node(flags: Flags, ends_with: Option<i32>) -> ExitCode {
     }
 }
 
-/// Whether the node of this directory belongs to a cluster.
+/// Returns whether the node stored in `directory` has joined a cluster.
 fn has_cluster(directory: &Path) -> bool {
     let found = FileDisk::read_only(directory).ok().and_then(|mut disk| inspect(&mut disk).recovered);
     found.is_some_and(|found| found.join_record.is_some())
 }
 
-/// Takes the ports of this node, and waits for their addresses as long as they may yet appear.
+/// Binds the node's ports, and retries for as long as the error may be temporary.
 fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
     let mut said: Option<Instant> = None;
     loop {
@@ -149,14 +152,16 @@ fn serve(config: &ServerConfig) -> anyhow::Result<()> {
         log::warn!("--unsafe-no-fsync: a crash of the machine may lose acknowledged writes");
     }
     if config.is_exposed() {
-        log::warn!("--insecure: whoever reaches {} may read and write everything", config.listen);
+        log::warn!("--insecure: any client that can reach {} may read and write everything", config.listen);
     }
     if let Some(error) = &config.outdated {
-        log::warn!("{error}; the log knows better, and goes on without that entry");
+        log::warn!("{error}; ignoring that entry, because the node's log already records the members");
     }
     let http = config.http.as_deref().and_then(|http| http.rsplit_once(':'));
     if let Some((host, port)) = http.filter(|(host, _)| !address::is_loopback(host)) {
-        log::warn!("--http: whoever reaches {host}:{port} may read this node's /metrics, in plain text");
+        log::warn!(
+            "--http: any client that can reach {host}:{port} may read this node's /metrics, in plain text"
+        );
     }
     let ports = take_ports(config)?;
     let disk = FileDisk::open(&config.data_dir)?;

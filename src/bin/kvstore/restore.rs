@@ -1,4 +1,5 @@
-//! `kvstore restore`: makes the directory of a cluster of one, of a backup or of what a stopped node has.
+//! `kvstore restore`: creates the data directory of a new single-node cluster from a backup or from a stopped
+//! node's data.
 
 use std::fs;
 use std::io::Write;
@@ -16,7 +17,7 @@ use kvstore::storage::{
     BackupError, Damage, FileDisk, Loss, OpenError, RestoreError, Salvaged, StorageOptions, inspect, restore,
     salvage,
 };
-use kvstore::terminal::{print_error, reader_may_leave, shell_word, stdout};
+use kvstore::terminal::{ignore_broken_pipe, print_error, shell_word, stdout};
 use kvstore::types::{ClusterId, Incarnation};
 use kvstore::wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use kvstore::wire::cluster_version::VersionRange;
@@ -25,11 +26,11 @@ use kvstore::wire::entry::{Configuration, Member, Snapshot};
 use crate::inspect::{Backup, STDIN_PATH, rejection, watch_reading};
 use crate::{Cli, wrong_usage};
 
-/// What is restored, and which node is made of it.
+/// The arguments of `kvstore restore`: the source, and the options of the new node.
 #[derive(Debug, Args)]
 pub(crate) struct RestoreFlags {
-    /// A backup, a snapshot out of a node's directory, or the whole directory of a stopped node. `-` reads a backup from
-    /// standard input.
+    /// A backup, a snapshot file from a data directory, or the whole data directory of a stopped node. `-`
+    /// reads a backup from standard input.
     #[arg(value_name = "FILE|DIR")]
     file: PathBuf,
     /// If DIR is damaged, restores the data up to the damage and reports what is lost. Not needed if the damage costs no
@@ -40,7 +41,7 @@ pub(crate) struct RestoreFlags {
     node: Flags,
 }
 
-/// What a state stands for, and the state.
+/// The snapshot metadata and state machine to restore.
 type RestoredState = (Snapshot, StateMachine);
 
 /// Damage that prevents a restore.
@@ -62,7 +63,7 @@ enum DamageError {
     NothingLeft(Damage),
 }
 
-/// Checks what there is, makes the directory, and says what to type next.
+/// Verifies the source, creates the data directory, and prints the commands to run next.
 pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
     let RestoreFlags { file, up_to_damage, node } = flags;
     let config = match ServerConfig::check(node) {
@@ -74,7 +75,7 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
         false => Backup::read(&file).map(|backup| (backup.into_parts(), String::new())),
     };
     let typed = Cli::command().get_matches();
-    let typed = typed.subcommand_matches("restore").expect("this is `kvstore restore`");
+    let typed = typed.subcommand_matches("restore").expect("the subcommand is `restore`");
     let made = found.and_then(|(found, notes)| {
         let report = summary(&found, &notes, &config, &start_command(typed, &config.data_dir));
         make(found, &config).map(|()| report)
@@ -83,7 +84,7 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
         Ok(report) => {
             // The directory exists now. A failure status would make a script repeat the restore, which is then rejected.
             if let Err(error) =
-                reader_may_leave(writeln!(stdout(), "{report}").and_then(|()| stdout().flush()))
+                ignore_broken_pipe(writeln!(stdout(), "{report}").and_then(|()| stdout().flush()))
             {
                 print_error(format_args!("kvstore: cannot write to standard output: {error}\n{report}"));
             }
@@ -117,14 +118,14 @@ fn read_directory(directory: &Path, up_to_damage: bool) -> anyhow::Result<(Resto
     };
     let Salvaged { snapshot, entries, loss } = salvaged;
     let Some(found) = whole_state(snapshot, entries, SessionLimits::STANDARD)? else {
-        let damage = first_damage.context("no cluster's data are in this directory")?;
+        let damage = first_damage.context("the directory contains no cluster data")?;
         return Err(DamageError::NothingLeft(damage).into());
     };
     let Snapshot { index, term, .. } = found.0;
     let whole_log = format!(
-        "\nIts whole log was taken, up to index {index} of term {term}. What it had not received is missing, and some of \
-         the end\nmay never have been acknowledged. Of several survivors take the one with the later term, then the \
-         higher index."
+        "\nThe whole log was restored, up to index {index} of term {term}. Writes that this node had \
+         not received are missing,\nand the last entries may never have been acknowledged. If several \
+         nodes survive, use the one with the latest term, then the highest index."
     );
     let notes = match (loss, first_damage) {
         (Some(loss), _) if up_to_damage => format!("\nWARNING: {}.", describe_loss(&loss)),
@@ -147,15 +148,15 @@ fn describe_loss(Loss { damage: Damage { path, offset }, last_kept, last_known }
     format!("{path} is damaged at offset {offset}, so {lost}")
 }
 
-/// Only when all was read and found intact is anything written. A directory that was made for a restore which fails is
-/// removed again, unless another restore was quicker there.
+/// Writes the new data directory from a source that has been fully verified. On failure, removes the
+/// directory if this call created it, unless a concurrent restore filled it first.
 fn make((snapshot, state): RestoredState, config: &ServerConfig) -> anyhow::Result<()> {
     reject_directories_in(&config.data_dir)?;
     let member = Member { id: config.node, incarnation: Incarnation(rand::random()) };
     let voter = (member, config.advertise.clone());
     let configuration =
         Configuration::bootstrap(ClusterId(rand::random()), VersionRange::SUPPORTED.highest, [voter]);
-    let configuration = configuration.context("one member is a cluster")?;
+    let configuration = configuration.context("cannot create a single-member configuration")?;
     let snapshot = Snapshot { configuration, ..snapshot };
     let is_new = !config.data_dir.exists();
     let disk = FileDisk::open(&config.data_dir)?;
@@ -170,10 +171,10 @@ fn make((snapshot, state): RestoredState, config: &ServerConfig) -> anyhow::Resu
     Ok(restored?)
 }
 
-/// A node would leave a directory in its own alone. But who restores into a place with directories in it
-/// has mistyped the place.
+/// Fails if `place` contains a subdirectory. A node would ignore it, but it suggests that the user mistyped
+/// the path.
 fn reject_directories_in(place: &Path) -> Result<(), BackupError> {
-    // A place that cannot be read is refused when it is opened.
+    // If the directory cannot be read, opening it reports the error later.
     let mut found = fs::read_dir(place).into_iter().flatten().flatten();
     let is_foreign = |entry: &fs::DirEntry| entry.path().is_dir() && entry.file_name() != "lost+found";
     match found.find(is_foreign) {
@@ -191,9 +192,10 @@ fn summary((snapshot, state): &RestoredState, notes: &str, config: &ServerConfig
     let (keys, sessions) = (state.key_count(), state.session_count());
     let port = config.advertise.strip_prefix("127.0.0.1:").unwrap_or(&config.advertise);
     format!(
-        "OK: {directory} is node {node}, the only member of a new cluster, with revision {index} (keys: {keys}, \
-         sessions: {sessions}){notes}\nStop what still runs of the old cluster. Then start this node, and let the others \
-         in, each with an empty directory:\n    {start}\n    kv_client --port {port} member add ID"
+        "OK: {directory} is node {node}, the only member of a new cluster, with revision {index} \
+         (keys: {keys}, sessions: {sessions}){notes}\nStop all remaining nodes of the old cluster. Then \
+         start this node and add the others, each with an empty data directory:\n    {start}\n    \
+         kv_client --port {port} member add ID"
     )
 }
 
@@ -220,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn start_line_has_all_that_the_restore_was_told() {
+    fn start_command_repeats_all_restore_options() {
         let line = "kvstore --id 2 --port 9002 --peers 9001 --host 10.0.0.2 --advertise db2:9002 --heartbeat-ms 50 \
                     --election-ms 500-900 --snapshot-log-kib 64 --http 10.0.0.2:9102 --upgrade-after-secs 86400 \
                     --tls certs --insecure --unsafe-no-fsync --data-dir data/node-2";

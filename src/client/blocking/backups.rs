@@ -1,4 +1,4 @@
-//! Snapshots on demand, and backups.
+//! Client calls that take a snapshot or download a backup.
 
 use bytes::Bytes;
 
@@ -7,28 +7,31 @@ use crate::client::core::{Error, Reply};
 use crate::wire::client::{RequestBody, ResponseBody};
 use crate::wire::entry::SnapshotId;
 
-/// Some bytes of a backup.
+/// One chunk of a backup, as returned by [`Client::backup`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupChunk {
-    /// The snapshot that is the backup; its index is the backup's revision.
+    /// The snapshot that the chunk belongs to. Its index is the revision of the backup.
     pub snapshot: SnapshotId,
-    /// Where the bytes begin.
+    /// The position of the chunk in the snapshot file, in bytes.
     pub offset: u64,
-    /// The bytes.
+    /// The contents of the snapshot file, starting at `offset`.
     pub chunk: Bytes,
 }
 
 impl Client {
-    /// Has the first endpoint that answers take a snapshot; returns once it is durable there. To be
-    /// called with a long timeout: a snapshot of a large state takes a while. It goes on if the
-    /// timeout passes, and the next call waits for the same one.
+    /// Makes the first reachable endpoint take a snapshot, and returns the snapshot's id once it is durable.
+    ///
+    /// Use a long timeout, because a snapshot of a large store takes a while. If the call times out, the node
+    /// continues, and the next call waits for the same snapshot.
     pub fn take_snapshot(&mut self) -> Result<Reply<SnapshotId>, Error> {
         self.call(RequestBody::Snapshot, part!(ResponseBody::SnapshotSaved(snapshot) => snapshot))
     }
 
-    /// The next bytes of a backup, of which the caller has those of `snapshot` before `offset`. The
-    /// first call names no snapshot. An answer of another snapshot than the one that was named
-    /// begins the backup anew. It is complete with the snapshot's last byte.
+    /// Fetches the next chunk of a backup.
+    ///
+    /// Pass `None` and 0 in the first call. After that, pass the snapshot of the previous chunk and the
+    /// number of bytes received so far. If a chunk belongs to a different snapshot, the backup has restarted:
+    /// discard the earlier chunks. The backup is complete when all bytes of the snapshot have arrived.
     pub fn backup(&mut self, snapshot: Option<SnapshotId>, offset: u64) -> Result<Reply<BackupChunk>, Error> {
         let chunk = part!(ResponseBody::BackupChunk { snapshot, offset, chunk } => BackupChunk { snapshot, offset, chunk });
         self.call(RequestBody::Backup { snapshot, offset }, chunk)

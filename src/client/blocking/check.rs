@@ -1,14 +1,15 @@
-//! Arguments that make no request are refused before a byte is sent: then the refusal is definite.
+//! Argument validation. It runs before anything is sent, so a request that fails here certainly had no
+//! effect.
 
 use crate::client::core::Error;
 use crate::wire::address::parse_reachable;
 use crate::wire::client::{MemberChange, Operation};
 use crate::wire::{MAX_KEY_BYTES, MAX_MEMBERS, MAX_VALUE_BYTES};
 
-/// Whether there are endpoints, each of them `HOST:PORT`.
+/// Checks that there is at least one endpoint and that each has the form `HOST:PORT`.
 pub(super) fn check_endpoints(endpoints: &[String]) -> Result<(), Error> {
     if endpoints.is_empty() {
-        return Err(Error::Invalid("no endpoint: name at least one node as HOST:PORT".into()));
+        return Err(Error::Invalid("no endpoint given: specify at least one node as HOST:PORT".into()));
     }
     let is_endpoint = |endpoint: &&String| {
         let port = endpoint.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port);
@@ -20,7 +21,7 @@ pub(super) fn check_endpoints(endpoints: &[String]) -> Result<(), Error> {
     }
 }
 
-/// Whether an operation's key and values have sizes that are allowed.
+/// Checks that the key and values of `operation` are within the size limits.
 pub(super) fn check_operation(operation: &Operation) -> Result<(), Error> {
     match operation {
         Operation::Delete { key } => check_key(key),
@@ -39,7 +40,7 @@ pub(super) fn check_change(change: &MemberChange) -> Result<(), Error> {
     match change {
         MemberChange::Remove { ids, .. } if ids.len() > MAX_MEMBERS => {
             let all = ids.len();
-            Err(Error::Invalid(format!("{all} members are named, and a cluster has at most {MAX_MEMBERS}")))
+            Err(Error::Invalid(format!("{all} members were given, but a cluster has at most {MAX_MEMBERS}")))
         }
         MemberChange::Move { address, .. } if parse_reachable(address).as_ref() != Some(address) => {
             Err(Error::Invalid(format!("{address:?} is not a HOST:PORT at which a node can be reached")))
@@ -63,7 +64,7 @@ pub(super) fn check_size(what: &str, bytes: &[u8], limit: usize) -> Result<(), E
     if limit < bytes.len() {
         let size = bytes.len();
         return Err(Error::TooLarge(format!(
-            "{what} of {size} bytes, at most {limit} are allowed: split it"
+            "{what} of {size} bytes exceeds the limit of {limit}: split it"
         )));
     }
     Ok(())

@@ -1,4 +1,7 @@
-//! Asking for another membership: the client looks, and says what shall become of what it saw.
+//! Client calls that list and change the members.
+//!
+//! A change works like a compare-and-set: the client reads the member list, and the leader applies the change
+//! only if the list is still the same.
 
 use std::time::Duration;
 use std::{slice, thread};
@@ -11,11 +14,11 @@ use crate::types::{Incarnation, NodeId};
 use crate::wire::client::{MemberChange, MemberList, RequestBody, ResponseBody};
 use crate::wire::entry::{Goal, MemberRole};
 
-/// Between two looks at members that are changing.
+/// The pause before retrying a change that raced with another change or had an unknown outcome.
 const PAUSE: Duration = Duration::from_millis(5);
 
 impl Client {
-    /// The members, as the leader sees them.
+    /// Returns the leader's view of the cluster's members.
     ///
     /// # Errors
     /// See [`Error`].
@@ -23,13 +26,16 @@ impl Client {
         self.call(RequestBody::Members, part!(ResponseBody::Members(list) => list))
     }
 
-    /// Changes the members. Returns when the goal is committed, with a word on what that means or on what to do
-    /// next; the leader goes on with it. A goal that is already met is not an error. Repeating the replacement of a lost
-    /// directory while the new node is down replaces the new directory too.
+    /// Requests a membership change, and returns a message for the operator about its effect or the next
+    /// step.
+    ///
+    /// The call returns once the goal of the change is committed. The leader then works towards that goal in
+    /// the background. A goal that is already met is not an error. If you repeat the replacement of a lost
+    /// data directory while the new node is down, the new directory is replaced too.
     ///
     /// # Errors
-    /// [`Error::Members`] if it is refused: nothing was done then. All others leave it open only where
-    /// [`Error::is_definite`] says so.
+    /// [`Error::Members`] if the change was rejected and had no effect. For other errors, see
+    /// [`Error::is_definite`].
     pub fn change_members(&mut self, change: &MemberChange) -> Result<Reply<String>, Error> {
         check_change(change)?;
         let timeout = self.timeout;
@@ -39,8 +45,11 @@ impl Client {
         result
     }
 
-    /// An earlier copy of the request may have been applied, and its answer lost. So nothing is said to be refused after
-    /// that, and who has come in the place of a member since is not meant.
+    /// Retries `change` until it succeeds, is rejected, or `deadline` passes.
+    ///
+    /// An earlier attempt may have been applied and its response lost. After such an attempt, a rejection is
+    /// reported as an unknown outcome. A retry never affects a node that has replaced the original member in
+    /// the meantime.
     #[expect(clippy::disallowed_methods, reason = "the blocking client may sleep on its caller's thread")]
     fn look_and_change(&mut self, change: &MemberChange, deadline: Instant) -> Result<Reply<String>, Error> {
         let mut first = None;
@@ -54,7 +63,8 @@ impl Client {
             match error {
                 Error::MembersMoved | Error::Unknown { .. } if self.clock.now() < deadline => {
                     last = last.filter(|_| is_open).or(Some(error));
-                    // As a rule the last change is not committed yet, and nobody tells when it is.
+                    // Usually the previous change is not committed yet. There is no notification for that, so
+                    // poll.
                     thread::sleep(PAUSE);
                 }
                 Error::Members(why) if is_open => {
@@ -64,7 +74,7 @@ impl Client {
                     });
                 }
                 Error::Members(_) => return Err(error),
-                // There may have been no time left for another look.
+                // Prefer the earlier error: this attempt may have failed only because time ran out.
                 _ => return Err(last.unwrap_or(error)),
             }
         }
@@ -82,22 +92,23 @@ impl Client {
         let meant = leaving(before, change);
         let is_other = leaving(&list.value, change).iter().any(|found| !meant.contains(found));
         if is_other && matches!(change, MemberChange::Replace { new: None, .. }) {
-            return Ok(list.map(|_| "it is so already".to_owned()));
+            return Ok(list.map(|_| "nothing to change".to_owned()));
         }
         if is_other {
             return Err(Error::Members(
-                "another node has come in its place meanwhile: look at `member list`, and repeat the command if that \
-                 one is meant"
+                "another node has replaced this member in the meantime: check `member list`, and \
+                 repeat the command if it should apply to the new node"
                     .to_owned(),
             ));
         }
-        // Whoever removes by force has agreed to what is left then, and that is less now.
+        // With `force`, the operator accepted a specific set of remaining voters. Stop if that set has
+        // shrunk.
         if let MemberChange::Remove { ids, force: true } = change {
             let now = staying(&list.value);
             if let Some(id) = staying(before).iter().find(|id| !ids.contains(id) && !now.contains(id)) {
                 return Err(Error::Members(format!(
-                    "node {id} is leaving, or has left, meanwhile: look at `member list`, and repeat the command if it is \
-                     still meant"
+                    "node {id} has started leaving or has left in the meantime: check `member list`, \
+                     and repeat the command if you still want this change"
                 )));
             }
         }
@@ -108,14 +119,14 @@ impl Client {
     }
 }
 
-/// The voters that nobody has asked to leave.
+/// Returns the voters that are not being removed.
 fn staying(list: &MemberList) -> Vec<NodeId> {
     let records = list.members.iter().map(|member| &member.record);
     let stay = records.filter(|record| record.role == MemberRole::Voter && record.goal != Some(Goal::Leave));
     stay.map(|record| record.id).collect()
 }
 
-/// The directories that a change is to end the membership of.
+/// Returns the incarnations (data directory ids) of the members that `change` removes or replaces.
 fn leaving(list: &MemberList, change: &MemberChange) -> Vec<Incarnation> {
     let ids = match change {
         MemberChange::Replace { old, .. } => slice::from_ref(old),

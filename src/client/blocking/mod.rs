@@ -1,6 +1,7 @@
 //! The blocking [`Client`]: each call drives a [`Session`] over TCP on the caller's thread.
 
-/// Takes what an answer is asked for, if it is that answer.
+/// Builds a closure that extracts a value from a matching response body, and returns `None` for any other
+/// body.
 macro_rules! part {
     ($response:pat => $part:expr) => {
         |body| match body {
@@ -34,69 +35,75 @@ use crate::wire::client::{
     MAX_SCAN_PAIRS, Operation, Outcome, Request, RequestBody, ResponseBody, SessionInfo,
 };
 
-/// How to reach a cluster.
+/// The settings for [`Client::connect`].
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// `HOST:PORT` of at least one node, in order of preference for reads. One that lives is
-    /// enough: it tells of the others. Endpoints of different clusters give [`Error::DifferentClusters`].
+    /// The `HOST:PORT` of at least one node, in order of preference for reads. One live node is enough,
+    /// because the client learns the other members from it. If the endpoints belong to different clusters,
+    /// calls fail with [`Error::DifferentClusters`].
     pub endpoints: Vec<String>,
-    /// How long a call may take, retries and fail-over included.
+    /// The time limit for each call, including retries and failover.
     pub timeout: Duration,
-    /// Who this client is, for nodes that speak TLS.
+    /// The client's TLS key and certificate. `None` means plain TCP.
     pub tls: Option<Credential>,
 }
 
 impl Options {
-    /// These endpoints, and a timeout of 5 seconds.
+    /// Creates options for these `HOST:PORT` endpoints, with a timeout of 5 seconds and no TLS.
     pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Self {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
         Self { endpoints, timeout: Duration::from_secs(5), tls: None }
     }
 
-    /// The same with another timeout.
+    /// Sets the time limit for each call, including retries and failover.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
 
-    /// The same over TLS, as whoever this credential is for.
+    /// Enables TLS, and authenticates the client with `credential`.
     #[must_use]
     pub fn with_tls(self, credential: Credential) -> Self {
         Self { tls: Some(credential), ..self }
     }
 }
 
-/// What a compare-and-set came to.
+/// The result of [`Client::compare_and_set`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Comparison {
-    /// The value was as expected, and is the new one now.
+    /// The key had the expected value and was set to the new one.
     Set,
-    /// It was another.
+    /// The key did not have the expected value and was left unchanged.
     Mismatch {
-        /// The value as it was, cut to 1 KiB; `None` if the key was absent.
+        /// The key's actual value, truncated to 1 KiB, or `None` if the key does not exist.
         current: Option<Bytes>,
-        /// Whether `current` was cut.
+        /// Whether `current` holds only the first 1 KiB of the value.
         truncated: bool,
     },
 }
 
-/// Some rows of a scan, all of one revision.
+/// One page of results from [`Client::scan`]. All of its pairs were read at the same revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanPage {
-    /// Keys and values, in byte order of the keys.
+    /// The key-value pairs, sorted bytewise by key.
     pub pairs: Vec<(Bytes, Bytes)>,
-    /// Whether there are more after the last of them.
+    /// Whether more keys match. To fetch them, scan again with the last key of this page as `after`.
     pub more: bool,
 }
 
-/// How long a call waits before what keeps it is told of.
+/// How long a call may run before the client reports what is delaying it.
 const LONG_WAIT: Duration = Duration::from_secs(1);
 
-/// A blocking client of one cluster.
+/// A blocking client for one cluster.
 ///
-/// It makes a session for itself with its first write, and closes it when it is dropped, where
-/// that is safe. Connections are made when they are needed, and kept; a client that goes on asking connects to all
-/// members. Nothing happens on connections between the calls. To use one from several threads, make one client per thread.
+/// The client opens a session with its first write, so that retried writes are applied only once. Dropping
+/// the client closes the session if that is safe. Connections are opened on demand and reused, and a
+/// long-lived client gradually connects to all members. Connections are idle between calls. Use one client
+/// per thread.
+///
+/// A key is 1 byte to 4 KiB long, and a value at most 1 MiB. An empty key fails with [`Error::Invalid`], and
+/// an oversized key or value with [`Error::TooLarge`]. Any write can fail with [`Error::Unknown`], which
+/// means that it may have been applied.
 #[derive(Debug)]
 pub struct Client {
     session: Session,
@@ -106,18 +113,18 @@ pub struct Client {
     error_callback: Option<fn(&Error)>,
 }
 
-/// The calls.
+/// Configuration, reads and writes.
 impl Client {
-    /// A client for these endpoints. It waits for nothing: the first call connects, within its own
+    /// Creates a client without blocking. The first request opens a connection, within that request's
     /// timeout.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if there is no endpoint, or one is not `HOST:PORT`; [`Error::Unreachable`] if this
-    /// process may not open anything more.
+    /// [`Error::Invalid`] if there is no endpoint or one is not `HOST:PORT`. [`Error::Unreachable`] if the
+    /// process is out of file descriptors.
     #[expect(clippy::disallowed_methods, reason = "draws the seed for the deterministic session")]
     pub fn connect(options: Options) -> Result<Self, Error> {
         check_endpoints(&options.endpoints)?;
-        let no_poll = |error| Error::Unreachable(format!("this process can open nothing more: {error}"));
+        let no_poll = |error| Error::Unreachable(format!("cannot open a socket: {error}"));
         Ok(Self {
             session: Session::new(&options.endpoints, rand::random()),
             connections: NodeConnections::new(options.tls).map_err(no_poll)?,
@@ -127,7 +134,7 @@ impl Client {
         })
     }
 
-    /// Changes the timeout of the calls that follow.
+    /// Sets the time limit for each later call, including retries and failover.
     pub fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
     }
@@ -138,25 +145,37 @@ impl Client {
         self.connections.tls = Some(credential);
     }
 
-    /// Has this called once in each call that lasts for more than a second, with what keeps it: people may act on that
-    /// before the timeout is over.
+    /// Sets a callback that reports why a call is slow, so that a user can act before the timeout expires. It
+    /// runs at most once per call, after one second, and only if the cause is known.
     pub fn on_retryable_error(&mut self, error_callback: fn(&Error)) {
         self.error_callback = Some(error_callback);
     }
 
-    /// Sets a key.
+    /// Sets `key` (1 byte to 4 KiB) to `value` (at most 1 MiB). The write is applied at most once, even if it
+    /// is retried.
+    ///
+    /// # Errors
+    /// After [`Error::Unknown`] the write may have been applied. After any other error it was not.
     pub fn put(&mut self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Reply<()>, Error> {
         let operation = Operation::Put { key: copy(key), value: copy(value) };
         Ok(self.write(operation)?.map(|_| ()))
     }
 
-    /// Removes a key; whether it was there.
+    /// Deletes `key`, and returns whether it existed.
+    ///
+    /// # Errors
+    /// After [`Error::Unknown`] the key may have been deleted. After any other error it was not.
     pub fn delete(&mut self, key: impl AsRef<[u8]>) -> Result<Reply<bool>, Error> {
         let reply = self.write(Operation::Delete { key: copy(key) })?;
         Ok(reply.map(|outcome| outcome == Outcome::Done))
     }
 
-    /// Sets a key if it has this value; with `None`, if it is absent.
+    /// Atomically sets `key` to `new` if its current value is `expected`. With `expected` set to `None`, sets
+    /// the key only if it does not exist. A mismatch is not an error: it is returned as
+    /// [`Comparison::Mismatch`].
+    ///
+    /// # Errors
+    /// After [`Error::Unknown`] the write may have been applied. After any other error it was not.
     pub fn compare_and_set(
         &mut self,
         key: impl AsRef<[u8]>,
@@ -168,35 +187,53 @@ impl Client {
         Ok(reply.map(Comparison::of))
     }
 
-    /// Ends another client's session; whether there was one.
+    /// Closes the session of `client`, which discards its cached write results. Returns whether the session
+    /// existed.
     pub fn close_session(&mut self, client: ClientId) -> Result<Reply<bool>, Error> {
         let reply = self.write(Operation::CloseSession { client })?;
         Ok(reply.map(|outcome| outcome == Outcome::Done))
     }
 
-    /// Any write, under this client's own session.
+    /// Applies `operation` under this client's session, and returns its outcome.
+    ///
+    /// # Errors
+    /// After [`Error::Unknown`] the write may have been applied; retry it with [`Client::write_as`]. After
+    /// any other error it was not applied.
     pub fn write(&mut self, operation: Operation) -> Result<Reply<Outcome>, Error> {
         self.write_under(None, operation)
     }
 
-    /// Writes under the caller's own name for the write, which may have been sent before: it is
-    /// applied once, and the result is the first one's.
+    /// Applies `operation` under a client id and sequence number that the caller chooses. If this write was
+    /// already applied, even by another process, returns the original outcome without applying it again.
+    ///
+    /// # Errors
+    /// [`Error::SequenceReused`] if the id was used for a different write. [`Error::Unknown`] if the write
+    /// may have been applied.
     pub fn write_as(&mut self, identity: WriteId, operation: Operation) -> Result<Reply<Outcome>, Error> {
         self.write_under(Some(identity), operation)
     }
 
-    /// A key's value; linearizable, from the first endpoint that answers.
+    /// Returns the value of `key`, or `None` if the key does not exist.
+    ///
+    /// The read is linearizable: it reflects every write acknowledged before the call. Any node can serve it,
+    /// and the endpoints are tried in order.
     pub fn get(&mut self, key: impl AsRef<[u8]>) -> Result<Reply<Option<Bytes>>, Error> {
         self.get_from(key, false)
     }
 
-    /// A key's value as the endpoint has it, perhaps an old one; see [`Reply::revision`].
+    /// Returns the value of `key` in the local state of the first reachable endpoint, or `None` if the key is
+    /// not there. The value may be out of date: [`Reply::revision`] says how recent it is.
     pub fn get_stale(&mut self, key: impl AsRef<[u8]>) -> Result<Reply<Option<Bytes>>, Error> {
         self.get_from(key, true)
     }
 
-    /// One page of the rows whose keys begin with `prefix` and come after `after`, at most `limit`
-    /// of them, and at most 10,000 or 1 MiB; linearizable. An empty `after` is the same as `None`.
+    /// Returns one page of the key-value pairs whose keys start with `prefix` and sort after `after`.
+    ///
+    /// A page holds at most `limit` pairs, and never more than 10,000 pairs or 1 MiB. Each page is a separate
+    /// linearizable read. An empty `after` is the same as `None`.
+    ///
+    /// # Errors
+    /// [`Error::TooLarge`] if `prefix` or `after` is longer than 4 KiB.
     pub fn scan(
         &mut self,
         prefix: impl AsRef<[u8]>,
@@ -212,14 +249,17 @@ impl Client {
         self.call(body, part!(ResponseBody::Pairs { pairs, more } => ScanPage { pairs, more }))
     }
 
-    /// Asks the leader to hand over to node `to`; returns once that one leads.
+    /// Transfers leadership to node `to`, and returns once that node is the leader.
+    ///
+    /// # Errors
+    /// [`Error::TransferFailed`] if the leader rejected or aborted the transfer.
     pub fn transfer(&mut self, to: NodeId) -> Result<Reply<()>, Error> {
         self.call(RequestBody::Transfer { to }, |body| {
             matches!(body, ResponseBody::Transferred).then_some(())
         })
     }
 
-    /// The named sessions.
+    /// Lists the named sessions, which are those opened by writes under a caller-chosen client name.
     pub fn sessions(&mut self) -> Result<Reply<Vec<SessionInfo>>, Error> {
         self.call(RequestBody::ListSessions, part!(ResponseBody::Sessions(sessions) => sessions))
     }
@@ -251,14 +291,16 @@ impl Client {
     }
 }
 
-/// So often at most a call looks for what came before it: a node that never ends to talk must not keep it.
+/// The maximum number of polls for events that arrived between calls. Without a limit, a node that never
+/// stops sending could stall a call.
 const FIRST_LOOKS: usize = 16;
 
-/// Driving the session.
+/// The event loop that drives the session.
 impl Client {
-    /// Does what the session says until the request is over.
+    /// Performs the session's actions until the current request finishes.
     fn drive(&mut self) -> Result<Completion, Error> {
-        // Takes in what happened since the last call: behind a late answer may stand that its connection ended.
+        // First process what arrived since the last call: a late response may be followed by the end of its
+        // connection.
         for _ in 0..FIRST_LOOKS {
             if !self.wait(Instant::ZERO) {
                 break;
@@ -275,7 +317,7 @@ impl Client {
                     if report_at <= self.clock.now() {
                         report_at = Instant::MAX;
                         self.error_callback.iter().for_each(|error_callback| {
-                            self.session.hindrance().iter().for_each(error_callback)
+                            self.session.blocking_error().iter().for_each(error_callback)
                         });
                     }
                 }
@@ -286,7 +328,7 @@ impl Client {
 
     fn dial(&mut self, link: LinkId, address: String) {
         if let Err(error) = self.connections.dial(link, address) {
-            let why = format!("no thread to dial with: {error}");
+            let why = format!("cannot start a dial thread: {error}");
             self.session.on_lost(self.clock.now(), link, why.as_str());
         }
     }
@@ -302,7 +344,8 @@ impl Client {
         self.on_news(link, ConnectionEvent::Flushed(flushed));
     }
 
-    /// Waits for news until then, and says whether there was any.
+    /// Waits for connection events up to `until`, passes them to the session, and returns whether there were
+    /// any.
     fn wait(&mut self, until: Instant) -> bool {
         let timeout = until.since(self.clock.now());
         let news = self.connections.wait(timeout);
@@ -335,20 +378,22 @@ impl Client {
 }
 
 impl Drop for Client {
-    /// Closes the session, without waiting for the answer; a panic leaves it to end by itself.
+    /// Closes the session without waiting for the response. During a panic, leaves the session to expire.
     fn drop(&mut self) {
         if thread::panicking() {
             return;
         }
-        self.wait(Instant::ZERO); // what nobody has read would reset the connection at its close
-        if let Some((link, request)) = self.session.farewell() {
+        // Closing a socket with unread data would reset the connection, so read first.
+        self.wait(Instant::ZERO);
+        if let Some((link, request)) = self.session.close_request() {
             self.send(link, &request);
         }
     }
 }
 
 impl Comparison {
-    /// What the outcome of a compare-and-set says.
+    /// Converts the outcome of an [`Operation::CompareAndSet`]. `NotFound` becomes a mismatch with no current
+    /// value.
     #[must_use]
     pub fn of(outcome: Outcome) -> Self {
         match outcome {
@@ -359,9 +404,10 @@ impl Comparison {
     }
 }
 
-/// Takes the part of an answer that the question calls for; the session let no other pass.
+/// Extracts the result from a response body. The session has already checked that the body matches the
+/// request.
 fn reply<T>(response: Completion, take: impl FnOnce(ResponseBody) -> Option<T>) -> Reply<T> {
-    response.map(|body| take(body).expect("the session accepts only answers to the question"))
+    response.map(|body| take(body).expect("the session accepts only responses that match the request"))
 }
 
 fn copy(bytes: impl AsRef<[u8]>) -> Bytes {

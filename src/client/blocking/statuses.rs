@@ -1,4 +1,4 @@
-//! What each node says of itself, asked of all of them at once.
+//! Client calls that query the status of one node, or of all nodes in parallel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
@@ -13,40 +13,44 @@ use crate::wire::client::{NodeStatus, RequestBody, ResponseBody};
 /// How long [`Client::cluster_status`] waits for one node.
 const STATUS_LIMIT: Duration = Duration::from_secs(1);
 
-/// One node, as it was found.
+/// One node's entry in the result of [`Client::cluster_status`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeView {
-    /// Its id; `None` if nobody answers at the address, and nobody says whose it is.
+    /// The node's id, or `None` if the address is unreachable and no other node lists it as a member's.
     pub id: Option<NodeId>,
-    /// Where it answers, or else where it was looked for. Empty if nobody knows where it is.
+    /// The address where the node responded, or else the address that was tried. Empty if no address is
+    /// known.
     pub address: String,
-    /// What it says of itself, or why it says nothing.
+    /// The status that the node reported, or the reason it could not be reached.
     pub status: Result<NodeStatus, String>,
-    /// It answers at `address`, but not where clients are sent by the other nodes: that address, and why.
+    /// Set if the node responded at `address` but not at the address it advertises. Holds the advertised
+    /// address and the reason it failed.
     pub misdirected: Option<(String, String)>,
 }
 
-/// What is answered at each address that was asked, or why nothing.
-type Answers = BTreeMap<String, Result<NodeStatus, LastError>>;
+/// The status or the error from each address that was queried.
+type StatusResults = BTreeMap<String, Result<NodeStatus, LastError>>;
 
 impl Client {
-    /// The view of the first endpoint that answers.
+    /// Returns the status of the first endpoint that responds.
     pub fn status(&mut self) -> Result<Reply<NodeStatus>, Error> {
         self.call(RequestBody::Status, part!(ResponseBody::Status(status) => *status))
     }
 
-    /// All nodes that are named, and all members of which any of them knows: each with what it says of itself,
-    /// or why it says nothing within half the timeout, or a second.
+    /// Returns the status of every endpoint and of every member that they know of, sorted by node id.
+    ///
+    /// Each node gets half the timeout to respond, but at most one second. Unreachable nodes are included,
+    /// with the reason.
     ///
     /// # Errors
-    /// No node answers.
+    /// Fails if no node responds.
     pub fn cluster_status(&mut self) -> Result<Vec<NodeView>, Error> {
         let deadline = self.clock.now() + self.timeout;
-        let mut responses = Answers::new();
+        let mut responses = StatusResults::new();
         let mut unasked = self.session.endpoints();
         while !unasked.is_empty() && self.clock.now() < deadline {
             responses.extend(self.ask_for_statuses(unasked, deadline));
-            // Who answers may know of others.
+            // Next, query the members that the responses list and that have not been queried yet.
             let members = responses.values().flatten().flat_map(|status| &status.members);
             let addresses = members.map(|member| &member.address);
             let new = addresses.filter(|address| !address.is_empty() && !responses.contains_key(*address));
@@ -60,7 +64,7 @@ impl Client {
         Ok(views(&responses))
     }
 
-    fn ask_for_statuses(&self, addresses: BTreeSet<String>, deadline: Instant) -> Answers {
+    fn ask_for_statuses(&self, addresses: BTreeSet<String>, deadline: Instant) -> StatusResults {
         let timeout = (self.timeout / 2).min(STATUS_LIMIT).min(deadline.since(self.clock.now()));
         thread::scope(|scope| {
             let ask = |address: String| {
@@ -68,7 +72,8 @@ impl Client {
                 scope.spawn(move || (status_at(address.clone(), timeout, tls), address))
             };
             let asked: Vec<_> = addresses.into_iter().map(ask).collect();
-            let responses = asked.into_iter().map(|thread| thread.join().expect("asking does not panic"));
+            let responses =
+                asked.into_iter().map(|thread| thread.join().expect("a status query does not panic"));
             responses.map(|(response, address)| (address, response)).collect()
         })
     }
@@ -80,9 +85,11 @@ fn status_at(address: String, timeout: Duration, tls: Option<Credential>) -> Res
     client.status().map(|reply| reply.value).map_err(|_| client.session.first_error())
 }
 
-/// One view of each node, by id; and of each copy of one.
-fn views(responses: &Answers) -> Vec<NodeView> {
-    // Where each node of a cluster is said to be. There is more than one cluster if somebody mixed them up.
+/// Merges the responses into one view per node, sorted by id. A second process with the same id gets a
+/// separate view.
+fn views(responses: &StatusResults) -> Vec<NodeView> {
+    // The advertised addresses of each member. The key includes the cluster, since the endpoints may belong
+    // to several.
     let mut reported: BTreeMap<(ClusterId, NodeId), BTreeSet<&str>> = BTreeMap::new();
     for status in responses.values().flatten() {
         let Ok(cluster) = status.cluster else { continue };
@@ -96,7 +103,7 @@ fn views(responses: &Answers) -> Vec<NodeView> {
         .iter()
         .filter_map(|((cluster, id), reported)| member_view(responses, (*cluster, *id), reported));
     let is_of_member = |address: &str| reported.values().any(|reported| reported.contains(address));
-    // Two nodes that are in no cluster may have one id by mistake: each is shown.
+    // Show every node that is in no cluster, because two of them may share an id by mistake.
     let others = responses.iter().filter_map(|(address, response)| match response {
         Ok(status) if status.cluster.is_ok() => None,
         Err(_) if is_of_member(address) => None,
@@ -119,32 +126,33 @@ fn views(responses: &Answers) -> Vec<NodeView> {
     views
 }
 
-/// A node may answer under several names, but advertises one address.
+/// Returns whether two statuses come from the same process. A node can be reachable under several names, but
+/// it advertises only one address.
 fn is_same_process(one: &NodeStatus, other: &NodeStatus) -> bool {
     let local = [one, other].map(|status| status.members.iter().find(|member| member.id == status.id));
     (&one.cluster, one.id) == (&other.cluster, other.id) && !matches!(local, [Some(a), Some(b)] if a != b)
 }
 
-/// The view of a member that is `reported` to be at these addresses. `None` if a node in no cluster has taken its
-/// place: that one is shown.
+/// Returns the view of one member, given the addresses that the nodes list for it. Returns `None` if a node
+/// that is in no cluster has the member's id, because that node is shown instead.
 fn member_view(
-    responses: &Answers,
+    responses: &StatusResults,
     (cluster, id): (ClusterId, NodeId),
     reported: &BTreeSet<&str>,
 ) -> Option<NodeView> {
     let is_it = |status: &NodeStatus| (&status.cluster, status.id) == (&Ok(cluster), id);
     let local = responses.iter().filter_map(|(address, response)| Some((address, response.as_ref().ok()?)));
     let mut local = local.filter(|(_, status)| is_it(status)).collect::<Vec<_>>();
-    // The address that others are told comes first.
+    // Prefer a response from the advertised address.
     local.sort_by_key(|(address, _)| !reported.contains(address.as_str()));
     let elsewhere = reported.first().map(|address| {
         let why = match responses.get(*address) {
             Some(Ok(other)) if other.cluster.as_ref().is_ok_and(|theirs| *theirs != cluster) => {
-                format!("node {} of another cluster answers there", other.id)
+                format!("node {} of another cluster responds at that address", other.id)
             }
-            Some(Ok(other)) => format!("node {} answers there", other.id),
+            Some(Ok(other)) => format!("node {} responds at that address", other.id),
             Some(Err(last_error)) => last_error.why.clone(),
-            None => "no answer".to_owned(),
+            None => "no response".to_owned(),
         };
         ((*address).to_owned(), why)
     });
@@ -156,6 +164,6 @@ fn member_view(
     if responses.values().flatten().any(|status| status.cluster.is_err() && status.id == id) {
         return None;
     }
-    let (address, why) = elsewhere.unwrap_or_else(|| (String::new(), "nobody knows its address".to_owned()));
+    let (address, why) = elsewhere.unwrap_or_else(|| (String::new(), "its address is unknown".to_owned()));
     Some(NodeView { id: Some(id), address, status: Err(why), misdirected: None })
 }

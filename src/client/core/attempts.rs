@@ -1,44 +1,45 @@
-//! What may be said of a request after some of its copies were sent: the table of outcomes.
+//! Tracks the attempts of one request, and decides whether a failed request may have been applied.
 //!
-//! One request may be on its way in several copies. What became of each copy:
+//! A request can have several attempts in flight. The first table shows which attempts may have reached a
+//! node's log.
 //!
-//! | copy | it may be in a log |
+//! | state of the attempt | may be in a log |
 //! |---|---|
-//! | it was not written whole | no |
-//! | refused: any [`RequestError`] but `LeadershipLost` | no, and never will be |
-//! | refused: `LeadershipLost` | yes |
-//! | its connection was lost, or was given up | yes |
-//! | still waits for its answer | yes |
+//! | not completely written to the socket | no |
+//! | rejected with any error except `LeadershipLost` | no, and never will be |
+//! | rejected with `LeadershipLost` | yes |
+//! | its connection was lost or abandoned | yes |
+//! | still waiting for a response | yes |
 //!
-//! What an answer to one copy says of a write, by what may be true of the *other* copies. "Own"
-//! is a number that the session gave out itself, "given" one that the caller brought along and may
-//! have sent before, from another process.
+//! The second table shows what the response to one attempt means for a write, depending on the *other*
+//! attempts. A write's id is "generated" if the session assigned it. It is "given" if the caller supplied it,
+//! in which case another process may have sent the write before.
 //!
-//! | answer | no other copy may be in a log | another may be |
+//! | response | no other attempt may be in a log | another attempt may be |
 //! |---|---|---|
-//! | `Written` | the result | the result |
-//! | `NotLeader`, `NoLeader`, `NoCluster`, `LeadershipLost` | ask on | ask on |
-//! | `Busy` | ask again after a longer pause | the same |
-//! | `TooLarge`, `Malformed`, `TransferFailed`, `NoSpace`, `Members`, `MembersMoved`, `Forbidden` | that refusal, definite | unknown |
-//! | `SequenceReused` | that refusal, definite | the same |
-//! | `SessionExpired` of an unused id, own | once: a new session, ask on; then definite | the same |
-//! | `SessionExpired` of an unused id, given | that refusal, definite | the same |
-//! | `SessionExpired` otherwise, own | once: a new session, ask on; then definite | unknown |
+//! | `Written` | success | success |
+//! | `NotLeader`, `NoLeader`, `NoCluster`, `LeadershipLost` | retry | retry |
+//! | `Busy` | retry after a longer pause | the same |
+//! | `TooLarge`, `Malformed`, `TransferFailed`, `NoSpace`, `Members`, `MembersMoved`, `Forbidden` | definite error | unknown |
+//! | `SequenceReused` | definite error | the same |
+//! | `SessionExpired`, unused id, generated | retry once in a new session, then definite error | the same |
+//! | `SessionExpired`, unused id, given | definite error | the same |
+//! | `SessionExpired` otherwise, generated | retry once in a new session, then definite error | unknown |
 //! | `SessionExpired` otherwise, given | unknown | unknown |
-//! | `OutcomeForgotten`, own | that refusal, definite | unknown |
+//! | `OutcomeForgotten`, generated | definite error | unknown |
 //! | `OutcomeForgotten`, given | unknown | unknown |
-//! | none until the deadline | the last refusal, or "no node reachable": definite | unknown |
+//! | none before the deadline | definite: the last error, or "no node reachable" | unknown |
 //!
-//! `SequenceReused` speaks for all copies: the number has a result, and it is that of another write. Had any
-//! copy of this one been applied, the result would be its own; and none will be, since a number has one result.
-//! `Forbidden` does not: after `Client::set_tls`, connections may have certificates with different rights.
+//! `SequenceReused` holds for all attempts. A sequence number has only one result, and this one belongs to a
+//! different write, so no attempt of this write was or will be applied. `Forbidden` does not hold for all
+//! attempts: after `Client::set_tls`, connections may use certificates with different permissions.
 //!
-//! A new session is safe after `SessionExpired`, though the write changes its name: no copy under the old name was
-//! applied, or it would have been found, and an id that is found expired can never open a session again. Of an unused
-//! id that is known for all copies, of any other for those that have their answers.
+//! Retrying in a new session after `SessionExpired` changes the write's id. That is safe because no attempt
+//! under the old id was applied, and an expired id can never open a session again. If the id was unused, this
+//! is known for all attempts. Otherwise it is known only for those that got a response.
 //!
-//! Requests that leave no trace (reads, status) are never unknown: theirs is the middle column. One that
-//! any node may answer, a backup, ends with `NoSpace` only when every node has said so.
+//! Reads and status requests have no side effects, so the middle column always applies to them. A backup can
+//! be served by any node, so it fails with `NoSpace` only after every node has returned that error.
 
 use super::error::{Error, UnknownReason, WriteId};
 use super::known_nodes::LinkId;
@@ -46,55 +47,55 @@ use crate::time::Instant;
 use crate::types::{ClusterTime, Term};
 use crate::wire::client::RequestError;
 
-/// Who gave a write its name.
+/// The source of a write's client id and sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NamedBy {
-    /// The session itself.
+    /// The session generated them.
     Session,
-    /// The caller.
+    /// The caller supplied them.
     Caller,
-    /// Nobody: it is no write.
+    /// The request is not a write, so it has neither.
     Unnamed,
 }
 
-/// What a refusal of one copy means for the request.
+/// What the session does after a node rejects one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RetryDecision {
-    /// Ask another node, or the same one later.
+    /// Retry on another node, or on the same node in the next round.
     RetryNow,
-    /// Ask again after a pause that gives the nodes time to drain.
+    /// Retry after a pause that lets the node drain its queue.
     RetryLater,
-    /// Ask on under the id of a new session, made of this cluster time.
+    /// Retry in a new session, whose id is created from this cluster time.
     Renew(ClusterTime),
-    /// That is the end of it.
+    /// Fail the request with this error.
     Fail(Error),
 }
 
-/// One copy that waits for its answer.
+/// One transmission of a request that is waiting for its response.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Attempt {
     pub(super) request: u64,
     pub(super) link: LinkId,
     pub(super) sent_at: Instant,
-    /// Whether it was sent to the leader, as far as that was known.
+    /// Whether the attempt went to the node that the client considered the leader.
     pub(super) to_leader: bool,
-    /// The term of the newest leader that was known then.
+    /// The term of the newest known leader when the attempt was sent.
     pub(super) leader_term: Term,
-    /// When others are asked beside it.
-    pub(super) patient_until: Instant,
-    /// When its connection is given up, unless bytes move on it before.
+    /// When the hedge delay expires, and the request is also sent to other nodes.
+    pub(super) hedge_at: Instant,
+    /// When the connection is abandoned. Any progress on the connection postpones this.
     pub(super) give_up_at: Instant,
-    /// Others were asked beside it.
+    /// Whether the hedge delay has expired.
     pub(super) overdue: bool,
 }
 
-/// The copies of one request.
+/// The attempts of one request.
 #[derive(Debug, Default)]
 pub(super) struct Attempts {
     in_flight: Vec<Attempt>,
-    /// How many copies were sent.
+    /// The number of attempts sent so far.
     sent: u32,
-    /// Some copy that waits no more may be in a log.
+    /// Whether an attempt that is no longer in flight may be in a node's log.
     perhaps_logged: bool,
 }
 
@@ -104,14 +105,16 @@ impl Attempts {
         self.in_flight.push(attempt);
     }
 
-    /// This copy did not leave the process whole, so no node can have it. False if it is none of ours.
+    /// Removes an attempt that was not completely written, so no node can have received it. Returns `false`
+    /// if the attempt is not in flight.
     pub(super) fn on_not_sent(&mut self, request: u64, link: LinkId) -> bool {
         let was_ours = self.take(request, link).is_some();
         self.sent -= u32::from(was_ours);
         was_ours
     }
 
-    /// This copy was answered, over this connection. `None` if it is none of ours.
+    /// Removes and returns the attempt that got a response on `link`, or returns `None` if it is not in
+    /// flight.
     pub(super) fn on_answered(
         &mut self,
         request: u64,
@@ -123,7 +126,8 @@ impl Attempts {
         Some(attempt)
     }
 
-    /// Copies on this connection get no answer any more. Whether there were any.
+    /// Removes the attempts on a lost connection, and returns whether there were any. They may still be
+    /// applied.
     pub(super) fn on_link_lost(&mut self, link: LinkId) -> bool {
         let before = self.in_flight.len();
         self.in_flight.retain(|attempt| attempt.link != link);
@@ -136,21 +140,20 @@ impl Attempts {
         &mut self.in_flight
     }
 
-    /// No copy that was sent so far was applied, or will be, whatever it still gets for an answer.
+    /// Forgets all attempts, once it is certain that none of them was or will be applied.
     pub(super) fn on_all_void(&mut self) {
         self.in_flight.clear();
         self.perhaps_logged = false;
     }
 
-    /// Whether some copy waits, and not yet too long.
+    /// Returns whether an attempt is in flight and still within its hedge delay.
     pub(super) fn is_within_hedge_delay(&self) -> bool {
         self.in_flight.iter().any(|attempt| !attempt.overdue)
     }
 
-    /// The first moment at which some copy has waited too long for its next step.
+    /// Returns the earliest time at which an attempt becomes overdue or its connection is abandoned.
     pub(super) fn next_due(&self) -> Instant {
-        let due =
-            |attempt: &Attempt| if attempt.overdue { attempt.give_up_at } else { attempt.patient_until };
+        let due = |attempt: &Attempt| if attempt.overdue { attempt.give_up_at } else { attempt.hedge_at };
         self.in_flight.iter().map(due).min().unwrap_or(Instant::MAX)
     }
 
@@ -158,7 +161,7 @@ impl Attempts {
         self.sent
     }
 
-    /// Whether a copy, of those which have no definite answer, may be in a log or come to be.
+    /// Returns whether any attempt may be in a node's log, now or later.
     pub(super) fn perhaps_applied(&self) -> bool {
         self.perhaps_logged || !self.in_flight.is_empty()
     }
@@ -170,8 +173,8 @@ impl Attempts {
     }
 }
 
-/// The table of this module's head: what a refusal means for a request, where `doubt` says that
-/// another copy may be in a log.
+/// Decides what a rejection means for the request, following the table in the module docs. `doubt` is whether
+/// another attempt may be in a log.
 pub(super) fn meaning_of(
     rejection: &RequestError,
     named_by: NamedBy,
@@ -215,7 +218,7 @@ pub(super) fn meaning_of(
 mod tests {
     use super::*;
 
-    /// What the table says, in a word.
+    /// Returns a short label for the result of `meaning_of`.
     fn row(rejection: &RequestError, named_by: NamedBy, doubt: bool, renewed: bool) -> &'static str {
         match meaning_of(rejection, named_by, doubt, renewed, None) {
             RetryDecision::RetryNow => "ask on",
@@ -227,10 +230,10 @@ mod tests {
     }
 
     #[test]
-    fn refusal_means_what_its_row_of_the_table_says() {
+    fn retry_decisions_match_the_documented_table() {
         use NamedBy::{Caller, Session};
         let message = String::new;
-        // own: no doubt, doubt; given: no doubt, doubt
+        // The columns are: generated id without and with doubt, then given id without and with doubt.
         let expired = |unused| RequestError::SessionExpired { cluster_time: ClusterTime(1), unused };
         let rows: [(RequestError, [&str; 4]); 14] = [
             (RequestError::NotLeader { term: Term(1), leader: None }, ["ask on"; 4]),
@@ -258,14 +261,14 @@ mod tests {
     }
 
     #[test]
-    fn copies_leave_doubt_unless_refused_or_unsent() {
+    fn attempt_may_be_applied_unless_rejected_or_unsent() {
         let attempt = |request| Attempt {
             request,
             link: LinkId(request),
             sent_at: Instant::ZERO,
             to_leader: true,
             leader_term: Term(1),
-            patient_until: Instant::ZERO,
+            hedge_at: Instant::ZERO,
             give_up_at: Instant::ZERO,
             overdue: false,
         };
@@ -275,7 +278,7 @@ mod tests {
             what(&mut attempts);
             attempts.perhaps_applied()
         };
-        assert!(after(|_| {}), "it waits for its answer");
+        assert!(after(|_| {}), "the attempt is still in flight");
         assert!(!after(|attempts| assert!(attempts.on_not_sent(1, LinkId(1)))));
         assert!(!after(|attempts| assert!(attempts.on_answered(1, LinkId(1), true).is_some())));
         assert!(after(|attempts| assert!(attempts.on_answered(1, LinkId(1), false).is_some())));

@@ -1,4 +1,5 @@
-//! The session that a client makes for itself: its id, its numbers, and whether it may be closed.
+//! The ephemeral session that a client creates for its writes: its id, its sequence numbers, and when it is
+//! safe to close.
 
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -8,22 +9,24 @@ use super::known_nodes::LinkId;
 use crate::types::{ClientId, ClusterTime, Sequence};
 use crate::wire::client::ResponseBody;
 
-/// The numbers of one library id. The id is made for the first write, of the cluster's time.
+/// The client id and sequence numbers of an ephemeral session. The first write creates the id from the
+/// cluster time.
 ///
-/// A write that ends without a result takes the id with it: whoever asks for its outcome finds it kept for
-/// as long as a session lives. Were the next writes named by the same id they could acknowledge nothing
-/// any more, and the cluster would keep 256 results for as long as this client lives.
+/// After a write with an unknown outcome, the client switches to a new id. The old session then keeps that
+/// write's result until it expires, so the write can still be retried. Under the old id, later writes could
+/// not acknowledge any results without discarding that one, and the cluster would keep 256 results for the
+/// life of the client.
 ///
-/// Invariants: numbers are given out once, ascending from 1; every number below the one that was given out
-/// last has its answer.
+/// Invariants: each sequence number is assigned once, in ascending order from 1. Every write before the
+/// latest one has received its response.
 #[derive(Debug)]
 pub(super) struct EphemeralSession {
     client: Option<ClientId>,
     next: Sequence,
-    /// Copies that may yet arrive somewhere though their write has its answer.
+    /// The request id and connection of each attempt that is still in flight although its write has finished.
     strays: Vec<(u64, LinkId)>,
-    /// The session must end by itself: a copy of a write may still be under way, and would find a closed
-    /// session, which remembers no results.
+    /// Whether the session must be left to expire. A lost attempt may still arrive, and a closed session
+    /// would have no cached result to recognize it as a duplicate.
     never_close: bool,
 }
 
@@ -32,7 +35,7 @@ impl EphemeralSession {
         Self { client: None, next: Sequence(1), strays: Vec::new(), never_close: false }
     }
 
-    /// The name of the next write.
+    /// Returns the client id and sequence number for the next write. Creates the id on first use.
     pub(super) fn next_identity(&mut self, born: ClusterTime, rng: &mut StdRng) -> WriteId {
         let client = self.client.get_or_insert_with(|| ClientId::Ephemeral { born, nonce: rng.next_u64() });
         let sequence = self.next;
@@ -40,12 +43,12 @@ impl EphemeralSession {
         WriteId { client: client.clone(), sequence }
     }
 
-    /// A write is over; these copies of it have no answer yet.
+    /// Records the attempts that are still in flight when their write finishes.
     pub(super) fn leave_behind(&mut self, attempts: impl Iterator<Item = (u64, LinkId)>) {
         self.strays.extend(attempts);
     }
 
-    /// A copy that was left behind has its answer, if this is one.
+    /// Handles the response to an attempt of a write that has already finished. Ignores any other response.
     pub(super) fn on_stray_response(&mut self, request: u64, link: LinkId, response: &ResponseBody) {
         let settles = match response {
             ResponseBody::Error(error) => error.is_definite(),
@@ -70,21 +73,22 @@ impl EphemeralSession {
         self.never_close |= self.strays.len() < before;
     }
 
-    /// A copy was lost sight of: it may arrive at any time.
+    /// Records that an attempt was lost track of. It may arrive at any time, so the session must never be
+    /// closed.
     pub(super) fn on_attempt_lost(&mut self) {
         self.never_close = true;
     }
 
-    /// A write ended without a result: the next one is named anew, if there may be a question about this
-    /// one or its session is known to be gone.
+    /// Switches to a new id after a failed write, if the caller may still retry that write or the session is
+    /// gone.
     pub(super) fn on_failed(&mut self, error: &Error) {
         if let Error::SessionExpired | Error::OutcomeForgotten | Error::Unknown { .. } = error {
             *self = Self::new();
         }
     }
 
-    /// The name of the write that closes the session, if there may be one and it can be closed
-    /// without harm; the id is not used again.
+    /// Returns the id for the write that closes the session, and stops using the session. Returns `None` if
+    /// no session was opened or closing it is not safe.
     pub(super) fn take_to_close(&mut self) -> Option<WriteId> {
         let is_safe = !self.never_close && self.strays.is_empty();
         let old = is_safe.then(|| std::mem::replace(self, Self::new()))?;

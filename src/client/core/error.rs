@@ -1,60 +1,58 @@
-//! Why a call has no result, and whether it may have had an effect all the same.
+//! The client's errors, each of which says whether the request may have taken effect.
 
 use thiserror::Error;
 
 use crate::types::{ClientId, NodeId, Sequence};
 
-/// The name of one write: with it the very same write can be sent again, by anybody.
+/// The unique id of a write. Any process that has it can retry the write without applying it twice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteId {
-    /// Whose write it is.
+    /// The id of the session that the write belongs to.
     pub client: ClientId,
-    /// The client's number for it.
+    /// The write's sequence number within that session, starting at 1.
     pub sequence: Sequence,
 }
 
-/// Why a call has no result.
+/// The reason a client call failed.
 ///
-/// All but [`Error::Unknown`] are definite: the request had no effect and never will have one. Of a write
-/// that the caller named, this is said of the copies that this call sent; what became of earlier ones is
-/// as open as it was.
-/// Each message names the cause and what the caller can do about it.
+/// Every variant except [`Error::Unknown`] is *definite*: the request had no effect and never will. If the
+/// caller supplied the write's id, this covers only the attempts made by this call, not those of earlier
+/// calls with the same id.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Error {
-    /// The arguments make no request. The caller must change them; nothing was sent.
+    /// The arguments are invalid. Nothing was sent.
     #[error("{0}")]
     Invalid(String),
-    /// A key or value is above its limit. The caller must split it.
+    /// A key or value exceeds its size limit: 4 KiB for a key, 1 MiB for a value.
     #[error("too large: {0}")]
     TooLarge(String),
-    /// No node took a single byte of the request. Whoever runs the nodes can help.
+    /// The request could not be delivered to any node. The text gives the reason for each address.
     #[error("no node reachable ({0}): start a node, or correct the endpoints")]
     Unreachable(String),
-    /// No node that was reached lets this client in, or is let in by it: a certificate is missing or not accepted, or
-    /// not both ends speak TLS. The text names the cure; more tries are none.
+    /// Authentication failed: a certificate is missing or was rejected by either side, or only one side uses
+    /// TLS. Retrying does not help. The text says how to fix it.
     #[error("refused: {0}")]
     Unauthenticated(String),
-    /// Nodes answered, but none knew a leader. Whoever runs the nodes can help.
+    /// Nodes responded, but none of them knew a leader before the deadline.
     #[error(
-        "no leader found: a majority of the nodes must run with their data (`kv_client status` tells who does not); if \
-         their addresses have changed, start them with the new ones in --peers"
+        "no leader found: a majority of the nodes must be running with their data (see `kv_client \
+         status`). If their addresses have changed, restart them with the new addresses in --peers"
     )]
     NoLeader,
-    /// The nodes that answered follow a leader that cannot be reached from here: it runs, and the address that
-    /// clients are told is not right for this one. Whoever runs the nodes can help.
+    /// The cluster has a leader, but this client cannot reach it at its advertised address.
     #[error(
-        "node {leader} leads, but cannot be reached from here at {address}, where clients are sent ({cause}): \
-         name an address of it that can be reached, or start it with an --advertise that is right for its clients"
+        "node {leader} is the leader, but cannot be reached at its advertised address {address} \
+         ({cause}): add a reachable address for it to the endpoints, or correct its --advertise"
     )]
     LeaderUnreachable {
-        /// The leader.
+        /// The leader's node id.
         leader: NodeId,
-        /// Where clients are sent.
+        /// The `HOST:PORT` that the leader advertises to clients.
         address: String,
-        /// What came of that.
+        /// Why connecting to that address failed.
         cause: String,
     },
-    /// The nodes that answered are in no cluster. Whoever runs the nodes can help.
+    /// The nodes that responded have not bootstrapped or joined a cluster yet.
     #[error("no cluster yet: {0}")]
     NoCluster(String),
     /// The endpoints belong to different clusters; the text names both. All later calls of this client fail in the same
@@ -64,80 +62,95 @@ pub enum Error {
          without its data or from an old copy (see `kv_client status`)"
     )]
     DifferentClusters(String),
-    /// No answer came in time. The caller may ask again: that does no harm.
-    #[error("no answer before the deadline: ask again, or allow more time")]
+    /// No response arrived before the deadline. The request had no effect, so it is safe to retry.
+    #[error("no response before the deadline: retry, or increase the timeout")]
     TimedOut,
-    /// A cap of the cluster was reached until the deadline.
+    /// The cluster was at one of its limits, and retries did not succeed before the deadline. The text names
+    /// the limit.
     #[error("busy: {0}")]
     Busy(String),
-    /// The nodes' disks are nearly full. Whoever runs the nodes can help, and so can deleting keys. It is
-    /// not tried again: that would not make room.
+    /// A node's disk is nearly full. Free disk space or delete keys. The client does not retry, because that
+    /// would not help.
     #[error("no space: {0}")]
     NoSpace(String),
     /// A node could not decode the request, or found it invalid. The text says which.
-    #[error("refused as malformed: {0}")]
+    #[error("rejected as malformed: {0}")]
     Malformed(String),
-    /// The number names another write already. The caller must choose a new one.
-    #[error("seq reused: this client id used this number for another write: choose a new number")]
+    /// The client id and sequence number were already used for a different write. Choose a new sequence
+    /// number.
+    #[error(
+        "seq reused: this client id already used this sequence number for a different write; choose a \
+         new number"
+    )]
     SequenceReused,
-    /// The write's client id has no session any more, or came too late to open one, and the write was not
-    /// applied under it.
-    #[error("session expired, and this write was not applied: repeat it under a new client id")]
+    /// The write was not applied, because its session has expired or its client id is too old to open a
+    /// session.
+    #[error("session expired, and this write was not applied: retry it with a new client id")]
     SessionExpired,
-    /// The number lies below those that the session keeps, though it was never sent before.
-    #[error("outcome forgotten: the number lies below those that the session keeps: choose a higher one")]
+    /// The write was not applied, because its sequence number is lower than any for which the session keeps a
+    /// result.
+    #[error(
+        "outcome forgotten: the sequence number is lower than any that the session keeps; choose a \
+         higher one"
+    )]
     OutcomeForgotten,
-    /// Leadership was not handed over.
-    #[error("leadership not handed over: {0}")]
+    /// The leadership transfer was rejected or aborted. The text says why.
+    #[error("leadership transfer failed: {0}")]
     TransferFailed(String),
-    /// The members are not changed, and the text says why. Whoever runs the nodes can help.
+    /// The membership change was rejected. The text says why.
     #[error("{0}")]
     Members(String),
-    /// The members were changing all the time. The caller may look again.
-    #[error("the members are changing: look at `member list`, and repeat the command if it is still wanted")]
+    /// Other membership changes kept conflicting with this one until the deadline. Check the members and
+    /// retry.
+    #[error(
+        "the members are changing: check `member list`, and repeat the command if you still want this \
+         change"
+    )]
     MembersMoved,
-    /// This client's certificate does not have the right. Whoever runs the cluster can make one that has it.
+    /// The client's certificate lacks the permission for this request. Ask the cluster's operator for one
+    /// that has it.
     #[error("forbidden: {0}")]
     Forbidden(String),
-    /// The request may have been applied, or may yet be.
+    /// The outcome is unknown: the request may have been applied, or may still be applied later.
     #[error("outcome unknown: {reason}{}", ask_again(.identity.as_ref()))]
     Unknown {
-        /// Of a write: the name under which it can be asked about; sending the same write again
-        /// under it gives the result, or applies it if it never was. If it is too late for that, the error
-        /// says so. The result under an id that the client made for itself is kept for ten minutes, unless very many
-        /// others come.
+        /// The id of the write, or `None` for other requests. Retrying the write under this id returns its
+        /// original result, or applies it if it was never applied. If the result is no longer cached, the
+        /// retry fails with an error that says so. An ephemeral session keeps its results for ten minutes,
+        /// unless a flood of other sessions evicts it.
         identity: Option<WriteId>,
-        /// What left the outcome open.
+        /// Why the outcome is unknown.
         reason: UnknownReason,
     },
 }
 
-/// What left an outcome open.
+/// The reason for an [`Error::Unknown`].
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum UnknownReason {
-    /// The deadline passed after some node may have taken the request.
-    #[error("no answer before the deadline, it may yet be applied")]
+    /// The deadline passed after a node may have received the request.
+    #[error("no response before the deadline, and the request may still be applied")]
     Deadline,
-    /// Its session ended, and with it the memory of whether it was applied.
-    #[error("its session has ended and cannot tell any more, look at the data itself")]
+    /// The write's session has ended, so the cluster no longer knows whether the write was applied.
+    #[error("the session has ended, so read the data to see whether the write was applied")]
     SessionExpired,
-    /// Its session keeps no results that old.
-    #[error("its session keeps no results that old, look at the data itself")]
+    /// The write's session no longer keeps the result for such an old sequence number.
+    #[error("the session keeps no results that old, so read the data to see whether the write was applied")]
     OutcomeForgotten,
-    /// A later copy was refused for this reason; an earlier one may have been applied.
-    #[error("an earlier attempt may have been applied, a later one was refused ({0})")]
+    /// A retry was rejected for the given reason, but an earlier attempt may have been applied.
+    #[error("an earlier attempt may have been applied, and a later one was rejected ({0})")]
     LaterRejection(String),
 }
 
 impl Error {
-    /// Whether the request certainly had no effect and never will have one.
+    /// Returns `true` if the request certainly had no effect and never will. Only [`Error::Unknown`] returns
+    /// `false`.
     #[must_use]
     pub fn is_definite(&self) -> bool {
         !matches!(self, Error::Unknown { .. })
     }
 
-    /// The exit status of a command that ends so: 2 wrong usage, 3 outcome unknown, 4 refused and
-    /// certainly not applied.
+    /// Returns the exit status of `kv_client` for this error: 2 for invalid arguments, 3 for an unknown
+    /// outcome, and 4 for a request that was certainly not applied.
     #[must_use]
     pub fn exit_status(&self) -> u8 {
         match self {
@@ -147,7 +160,7 @@ impl Error {
         }
     }
 
-    /// A fixed word for programs.
+    /// Returns a stable, machine-readable name for this error, such as `no_leader`.
     #[must_use]
     pub fn word(&self) -> &'static str {
         match self {
@@ -177,7 +190,7 @@ impl Error {
 
 fn ask_again(identity: Option<&WriteId>) -> String {
     identity.map_or_else(String::new, |WriteId { client, sequence }| {
-        format!("; ask again with the same write as client {client}, sequence {sequence}")
+        format!("; retry the same write as client {client}, sequence {sequence}")
     })
 }
 
@@ -186,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_unknown_names_the_write_and_is_the_only_indefinite_one() {
+    fn unknown_error_includes_the_write_id_and_is_not_definite() {
         let identity = WriteId {
             client: ClientId::Named(crate::types::ClientName::new(b"billing").unwrap()),
             sequence: Sequence(7),

@@ -1,8 +1,8 @@
-//! The nodes as one client knows them: addresses, links, who seems to lead, who was silent lately.
+//! A client's view of the cluster: node addresses, connections, the presumed leader, and recent failures.
 //!
-//! Addresses come from the caller first and from every [`ServerHello`] after it. The order of the list
-//! is the order of preference. A node that failed to answer is *demoted* for a while: it is asked
-//! after the others, never left out, so that nothing is ever waited for while it is the last hope.
+//! The list starts with the caller's endpoints and grows with the members named in each server hello. Its
+//! order is the order of preference. A node that fails to respond is *demoted* for a while: it is tried after
+//! the others. It is never skipped, because it may be the only node left.
 
 use super::error::Error;
 use super::last_error::{LastError, none_reachable};
@@ -11,35 +11,35 @@ use crate::types::{ClusterId, NodeId, Term};
 use crate::wire::client::UnresponsiveLeader;
 use crate::wire::hello::{MemberAddress, ServerHello};
 
-/// How long a node that failed to answer stands behind the others, unless it is heard again.
+/// How long an unresponsive node is tried last. Any message from the node ends the demotion early.
 const DEMOTION: Duration = Duration::from_secs(5);
-/// How long a dial may take before others are dialled beside it.
+/// How long a dial may take before other nodes are dialled in parallel.
 pub(super) const DIAL_HEDGE_DELAY: Duration = Duration::from_millis(100);
-/// How long a dial, its handshake included, may take at all.
+/// The timeout for a dial, including its handshake.
 pub(in crate::client) const DIAL_LIMIT: Duration = Duration::from_secs(1);
 
-/// The trouble with an address of the leader that leads to somebody else.
-pub(super) const WRONG_NODE: &str = "another node answers there";
-/// The trouble with a node that has an empty directory.
+/// The error text for a leader address that leads to a different node.
+pub(super) const WRONG_NODE: &str = "another node responds at that address";
+/// The error text for a node that has an empty data directory.
 pub(super) const NO_CLUSTER: &str = "in no cluster";
 
-/// One dial and the connection that comes of it. Never used twice, so that what an old connection
-/// has still to say cannot be taken for a new one's words.
+/// Identifies one dial and the resulting connection. Ids are never reused, so a late event from an old
+/// connection cannot be mistaken for one from a new connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LinkId(pub u64);
 
-/// Which nodes may answer a request.
+/// Which nodes can serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
-    /// Only the leader takes it; others redirect, or keep it until they know one.
+    /// Only the leader. Other nodes redirect the client, or hold the request until they know a leader.
     Leader,
-    /// Any node, in the order of the list.
+    /// Any node, tried in list order.
     Any,
-    /// Only those that the caller gave: the question is about that very node.
+    /// Only the caller's endpoints, because the request is about the node itself.
     Given,
 }
 
-/// The state of the one connection to a node.
+/// The state of the client's single connection to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LinkState {
     Down,
@@ -50,40 +50,43 @@ pub(super) enum LinkState {
 #[derive(Debug)]
 pub(super) struct KnownNode {
     pub(super) address: String,
-    /// Whether the caller gave the address; others come and go with the members.
+    /// Whether the address is one of the caller's endpoints. Other addresses are added and removed as the
+    /// members change.
     pub(super) given: bool,
     pub(super) id: Option<NodeId>,
     pub(super) link: LinkState,
-    /// Whether its last welcome named a cluster.
+    /// Whether the node's latest server hello named a cluster.
     named_cluster: bool,
     /// The caller gave the address, the cluster does not list it, and no dial has shown yet which cluster it is in.
     needs_check: bool,
     demoted_until: Instant,
-    /// It had its turn in this round.
+    /// Whether the node has been tried in the current round.
     asked: bool,
-    /// It lost its connection in this round already and was given a second turn for it.
+    /// Whether the node has already been granted an extra try in this round after losing its connection.
     second_chance: bool,
-    /// A copy of the present request waits for its answer.
+    /// Whether an attempt of the current request is waiting for this node's response.
     awaited: bool,
-    /// Why it could not be asked last time.
+    /// Why the node could not be used last time. Cleared when a message from it arrives.
     pub(super) last_error: Option<LastError>,
-    /// The leader that it named last.
+    /// The leader that this node reported most recently.
     follows: Option<NodeId>,
-    /// The leader that it said last to be at its own address.
+    /// The leader that this node redirected to, if that leader's address leads back to this node.
     pub(super) hides: Option<NodeId>,
 }
 
-/// The nodes that a client knows.
+/// The nodes that a client knows about.
 ///
-/// Invariants: no two nodes have one address; addresses are not empty; the caller's stand first and
-/// stay; a link id belongs to at most one node.
+/// Invariants: addresses are unique and not empty. The caller's endpoints come first and are never removed. A
+/// link id belongs to at most one node.
 #[derive(Debug)]
 pub(super) struct KnownNodes {
     nodes: Vec<KnownNode>,
-    /// The newest leader heard of and its term. Zero and none: nothing heard.
+    /// The newest known leader, if any. `leader_term` is its term, or zero if no leader has been reported
+    /// yet.
     leader: Option<NodeId>,
     leader_term: Term,
-    /// The leader is known by what it did: its term may be a later one.
+    /// Whether `leader_term` is only a lower bound, because the leader was inferred from a response, which
+    /// has no term.
     term_is_least: bool,
     /// The first cluster that a node named, and that node's address.
     cluster: Option<(ClusterId, String)>,
@@ -110,17 +113,18 @@ impl KnownNodes {
         known
     }
 
-    /// The node to turn to next in this round; with `at_once`, only one to which something can be
-    /// done now, so that a dial under way does not hold up the others.
-    pub(super) fn next(&self, route: Route, now: Instant, at_once: bool) -> Option<usize> {
+    /// Returns the index of the best node not yet tried in this round. With `skip_dialling`, skips nodes that are
+    /// being dialled, so that a pending dial does not delay the others.
+    pub(super) fn next(&self, route: Route, now: Instant, skip_dialling: bool) -> Option<usize> {
         let may_ask = |index: &usize| {
             let node = &self.nodes[*index];
-            node.takes(route) && !node.asked && !node.awaited && !node.is_stuck(now, at_once)
+            node.takes(route) && !node.asked && !node.awaited && !node.is_stuck(now, skip_dialling)
         };
         (0..self.nodes.len()).filter(may_ask).min_by_key(|index| self.rank(*index, route, now))
     }
 
-    /// Lower is better: not demoted, then the leader, then a node that can be asked without a dial.
+    /// Returns a node's sort key; lower is better. Prefers nodes that are not demoted, then the leader, then
+    /// connected nodes.
     fn rank(&self, index: usize, route: Route, now: Instant) -> (bool, bool, bool, usize) {
         let node = &self.nodes[index];
         let to_leader = route == Route::Leader;
@@ -129,8 +133,9 @@ impl KnownNodes {
         (node.is_demoted(now), !is_leader, needs_dial, index)
     }
 
-    /// What to say if another round would find the same: the leader that others follow bars this client or is barred by it;
-    /// or nobody can be asked, since some do. With `if_refused` it is enough that nobody listens there now.
+    /// Returns the error to fail with if another round cannot help. That is the case if authentication with
+    /// the leader failed, or if no node is connected and authentication with at least one failed. With
+    /// `if_refused`, a refused connection counts like an authentication failure.
     pub(super) fn lost(&self, route: Route, if_refused: bool) -> Option<Error> {
         let unauthenticated =
             self.unreachable_leader().filter(|error| matches!(error, Error::Unauthenticated(_)));
@@ -145,12 +150,12 @@ impl KnownNodes {
         are_lost.then(|| self.none_reachable())
     }
 
-    /// Whether another round would find somebody to ask.
+    /// Returns whether a new round would have a node to try.
     pub(super) fn another_round_helps(&self, route: Route, now: Instant) -> bool {
         self.nodes.iter().any(|node| node.takes(route) && !node.awaited && !node.is_stuck(now, true))
     }
 
-    /// Gives every node another turn.
+    /// Starts a new round, in which every node can be tried again.
     pub(super) fn begin_round(&mut self) {
         for node in &mut self.nodes {
             node.asked = false;
@@ -158,7 +163,7 @@ impl KnownNodes {
         }
     }
 
-    /// Forgets who was asked and awaited: for the next request.
+    /// Resets the per-request state of every node.
     pub(super) fn begin_request(&mut self) {
         self.begin_round();
         self.nodes.iter_mut().for_each(|node| (node.awaited, node.hides) = (false, None));
@@ -172,7 +177,7 @@ impl KnownNodes {
         &self.nodes
     }
 
-    /// The node at the other end of a link; `None` if the link was given up.
+    /// Returns the index of the node connected over `link`, or `None` if the link was closed.
     pub(super) fn by_link(&self, link: LinkId) -> Option<usize> {
         self.nodes.iter().position(|node| node.link.id() == Some(link))
     }
@@ -181,17 +186,18 @@ impl KnownNodes {
         self.leader.is_some() && self.nodes[index].id == self.leader
     }
 
-    /// Whether clients are sent to another address for this node than the one at which it was found.
+    /// Returns whether the node advertises an address other than the caller's endpoints.
     pub(super) fn has_other_address(&self, index: usize) -> bool {
         self.nodes.iter().any(|node| !node.given && node.id == self.nodes[index].id)
     }
 
-    /// Whether a copy waits at the leader, under any address of it.
+    /// Returns whether an attempt is in flight to the leader, at any of its addresses.
     pub(super) fn leader_is_awaited(&self) -> bool {
         self.nodes.iter().any(|node| node.awaited && self.leader.is_some() && node.id == self.leader)
     }
 
-    /// Whether the newest leader heard of could not be reached lately, under any address of it.
+    /// Returns whether the known leader failed to respond recently and has no healthy connection at any of
+    /// its addresses.
     pub(super) fn leader_is_demoted(&self, now: Instant) -> bool {
         let leader = |node: &&KnownNode| self.leader.is_some() && node.id == self.leader;
         let responses = |node: &KnownNode| matches!(node.link, LinkState::Up { .. }) && !node.is_demoted(now);
@@ -199,13 +205,13 @@ impl KnownNodes {
             && !self.nodes.iter().filter(leader).any(responses)
     }
 
-    /// The leader to name to node `index` as silent, if there is one.
+    /// Returns the leader that a request to node `index` should report as unresponsive, if any.
     pub(super) fn unresponsive_leader_for(&self, index: usize, now: Instant) -> Option<UnresponsiveLeader> {
         let id = self.leader.filter(|_| self.leader_is_demoted(now) && !self.is_leader(index))?;
         Some(UnresponsiveLeader { id, term: self.leader_term })
     }
 
-    /// A node without a connection, under whatever address, of which nothing bad is known.
+    /// Returns a node that is not demoted and is not connected at any of its addresses.
     pub(super) fn unconnected(&self, now: Instant) -> Option<usize> {
         let is_up = |node: &KnownNode| matches!(node.link, LinkState::Up { .. });
         let is_known =
@@ -217,13 +223,13 @@ impl KnownNodes {
     pub(super) fn dial(&mut self, index: usize, now: Instant) -> LinkId {
         let link = LinkId(self.next_link);
         self.next_link += 1;
-        assert_eq!(self.nodes[index].link, LinkState::Down, "one connection to a node at a time");
+        assert_eq!(self.nodes[index].link, LinkState::Down, "a node has at most one connection");
         self.nodes[index].link = LinkState::Dialling { link, since: now };
         link
     }
 
-    /// A handshake was completed; whether it brought news of a leader. `None` if the node is not
-    /// in the cluster of those before: the link must be closed.
+    /// Records a completed handshake, and returns whether it revealed a newer leader. Returns `None` if the
+    /// node is not in the client's cluster, in which case the caller must close the link.
     pub(super) fn on_connected(
         &mut self,
         link: LinkId,
@@ -241,7 +247,8 @@ impl KnownNodes {
             }
             (Some((_, first)), Some(_)) if *needs_check && self.follows_rival(server_hello) => {
                 let both = format!(
-                    "{first} leads alone, and {address} has another leader under the same cluster id"
+                    "{first} leads a single-node cluster, but {address} has a different leader under \
+                     the same cluster id"
                 );
                 self.conflict.get_or_insert(Error::DifferentClusters(both));
                 return None;
@@ -297,7 +304,8 @@ impl KnownNodes {
         self.conflict.clone()
     }
 
-    /// The connections whose welcome named no cluster. Their nodes may have joined any since.
+    /// Returns the connections whose server hello named no cluster. Those nodes may have joined any cluster
+    /// since.
     pub(super) fn links_without_cluster(&self) -> impl Iterator<Item = LinkId> {
         self.nodes.iter().filter_map(|node| match node.link {
             LinkState::Up { link } if !node.named_cluster => Some(link),
@@ -305,15 +313,15 @@ impl KnownNodes {
         })
     }
 
-    /// A word of this node arrived: whatever was held against it is void.
+    /// Clears a node's demotion and last error, because a message from it has arrived.
     pub(super) fn on_heard(&mut self, index: usize) {
         let node = &mut self.nodes[index];
         node.demoted_until = Instant::ZERO;
         node.last_error = None;
     }
 
-    /// The link was lost, or never came to be. A node that broke off while it was `awaited` may be
-    /// asked once more in the same round: a live node may close an idle connection.
+    /// Records a lost connection or a failed dial. A node that disconnects with an attempt in flight gets one
+    /// more try in the same round, because a healthy node may close an idle connection.
     pub(super) fn on_lost(&mut self, index: usize, now: Instant, why: LastError) {
         let node = &mut self.nodes[index];
         let was_dialled =
@@ -331,13 +339,13 @@ impl KnownNodes {
         node.awaited = false;
     }
 
-    /// The node behind this link lets us wait: others first from now on.
+    /// Demotes the node on `link`, because it has not responded within the hedge delay.
     pub(super) fn on_unresponsive(&mut self, link: LinkId, now: Instant) {
-        self.demote(link, now, "no answer");
+        self.demote(link, now, "no response");
     }
 
-    /// The node behind this link takes no bytes any more. It stays awaited: the loss of the link is
-    /// still to come.
+    /// Demotes the node on `link`, because writing to it failed. It stays `awaited` until the loss of the
+    /// link is reported.
     pub(super) fn on_broken(&mut self, link: LinkId, now: Instant) {
         self.demote(link, now, "connection broken");
     }
@@ -348,15 +356,15 @@ impl KnownNodes {
         }
     }
 
-    /// Demotes nodes whose dial lasts long. Returns the dials that have lasted too long altogether,
-    /// and whether a slow one was begun no earlier than `began`.
+    /// Demotes nodes whose dial is slow. Returns the dials that have timed out, and whether any slow dial
+    /// started at or after `began`.
     pub(super) fn note_slow_dials(&mut self, now: Instant, began: Option<Instant>) -> (Vec<LinkId>, bool) {
         let (mut given_up, mut is_slow) = (Vec::new(), false);
         for node in &mut self.nodes {
             let LinkState::Dialling { link, since } = node.link else { continue };
             if since + DIAL_HEDGE_DELAY <= now {
-                // What came of the last one says more than that this one lasts.
-                let why = node.last_error.take().unwrap_or_else(|| "no answer".into());
+                // Keep the previous dial's error, which is more informative than a timeout.
+                let why = node.last_error.take().unwrap_or_else(|| "no response".into());
                 node.demote(now, why);
                 // A slow check says nothing about the members, so it is no reason to ask all of them.
                 is_slow |= !node.needs_check && began.is_some_and(|began| began <= since);
@@ -368,7 +376,7 @@ impl KnownNodes {
         (given_up, is_slow)
     }
 
-    /// When the next dial will have lasted too long for its next step.
+    /// Returns the earliest time at which a pending dial becomes slow or times out.
     pub(super) fn next_dial_due(&self, now: Instant) -> Instant {
         let due = |node: &KnownNode| match node.link {
             LinkState::Dialling { since, .. } if now < since + DIAL_HEDGE_DELAY => {
@@ -380,44 +388,44 @@ impl KnownNodes {
         self.nodes.iter().filter_map(due).min().unwrap_or(Instant::MAX)
     }
 
-    /// Whether a dial is under way that is still worth waiting for.
-    pub(super) fn dial_is_young(&self, route: Route, now: Instant) -> bool {
+    /// Returns whether a dial is in progress that is not yet considered slow.
+    pub(super) fn has_recent_dial(&self, route: Route, now: Instant) -> bool {
         let is_dialling = |node: &&KnownNode| matches!(node.link, LinkState::Dialling { .. });
         let mut dialling = self.nodes.iter().filter(is_dialling);
         dialling.any(|node| node.takes(route) && !node.is_stuck(now, false))
     }
 
-    /// The connection to the leader, if there is one.
+    /// Returns the connection to the leader, if one is open.
     pub(super) fn leader_link(&self) -> Option<LinkId> {
         let leader = |node: &&KnownNode| self.leader.is_some() && node.id == self.leader;
         let up = |node: &KnownNode| if let LinkState::Up { link } = node.link { Some(link) } else { None };
         self.nodes.iter().filter(leader).find_map(up)
     }
 
-    /// The node was sent the request.
+    /// Records that an attempt was sent to the node.
     pub(super) fn on_asked(&mut self, index: usize) {
         let node = &mut self.nodes[index];
         node.asked = true;
         node.awaited = true;
     }
 
-    /// The node's copy waits no more.
+    /// Records that the node has responded to its attempt.
     pub(super) fn on_answered(&mut self, index: usize) {
         self.nodes[index].awaited = false;
     }
 
-    /// Node `from` says that it does not lead in `term`, and perhaps who does; whether that is
-    /// news.
+    /// Handles a `NotLeader` redirect from node `from`, and returns whether it names a leader of a newer
+    /// term.
     ///
-    /// A hint at the node itself says nothing. A hint is followed at once only if it is newer than
-    /// the one before; otherwise the node waits for its turn, so that two nodes which point at each
-    /// other cannot keep us running.
+    /// A redirect to the node itself is ignored. Only a redirect with a newer term is followed immediately.
+    /// Otherwise the named node waits for its place in the round, so two nodes that point at each other
+    /// cannot cause a busy loop.
     pub(super) fn on_not_leader(&mut self, from: usize, term: Term, leader: Option<MemberAddress>) -> bool {
         if self.is_leader(from) {
             self.leader = None;
         }
         self.nodes[from].follows = leader.as_ref().map(|leader| leader.id);
-        let hidden = leader.as_ref().filter(|leader| self.nodes[from].stands_in_for(leader));
+        let hidden = leader.as_ref().filter(|leader| self.nodes[from].has_address_of(leader));
         self.nodes[from].hides = hidden.map(|leader| leader.id);
         let from_id = self.nodes[from].id;
         let Some(leader) = leader.filter(|leader| Some(leader.id) != from_id) else { return false };
@@ -425,18 +433,18 @@ impl KnownNodes {
         self.on_leader(term, leader.id)
     }
 
-    /// This node knows no leader.
+    /// Records that node `from` knows no leader.
     pub(super) fn on_no_leader(&mut self, from: usize) {
         self.nodes[from].follows = None;
     }
 
-    /// This node is in no cluster: it is asked after the others for a while.
+    /// Records that node `from` is in no cluster, and demotes it.
     pub(super) fn on_no_cluster(&mut self, from: usize, now: Instant) {
         self.nodes[from].follows = None;
         self.nodes[from].demote(now, NO_CLUSTER);
     }
 
-    /// What to say if others follow a leader that cannot be reached from here.
+    /// Returns the error to report if connected nodes follow a leader that this client cannot reach.
     pub(super) fn unreachable_leader(&self) -> Option<Error> {
         let leader = self.leader.filter(|_| self.leader_link().is_none())?;
         let hides = |node: &&KnownNode| node.hides == Some(leader) && node.follows == Some(leader);
@@ -450,7 +458,7 @@ impl KnownNodes {
         let follows =
             |node: &KnownNode| node.follows == Some(leader) && matches!(node.link, LinkState::Up { .. });
         let is_followed = self.nodes.iter().any(follows);
-        // The last address is the one that clients are told; those that the caller gave stand first.
+        // Search backwards to find the advertised address, since the caller's endpoints come first.
         let mut places = self.nodes.iter().rev().filter(|node| node.id == Some(leader));
         let (address, last_error) =
             places.find_map(|node| Some((&node.address, node.last_error.as_ref()?)))?;
@@ -462,7 +470,7 @@ impl KnownNodes {
         })
     }
 
-    /// Somebody says who leads in a term; whether that is news.
+    /// Records a report that `leader` leads in `term`, and returns whether that is new information.
     fn on_leader(&mut self, term: Term, leader: NodeId) -> bool {
         if term < self.leader_term || term == self.leader_term && self.leader.is_some() {
             return false;
@@ -471,7 +479,7 @@ impl KnownNodes {
         let is_news = term > self.leader_term && !was_seen_to_lead;
         (self.leader, self.leader_term, self.term_is_least) = (Some(leader), term, false);
         if is_news {
-            // One that is silent at this very moment stays what it is, whatever others say of it.
+            // A node with an attempt still in flight stays demoted, whatever other nodes report about it.
             let is_it = |node: &&mut KnownNode| node.id == Some(leader) && !node.awaited;
             for node in self.nodes.iter_mut().filter(is_it) {
                 node.asked = false;
@@ -481,34 +489,36 @@ impl KnownNodes {
         is_news
     }
 
-    /// This node leads, as an answer shows. Answers tell no term, but a term has one leader only: if
-    /// none was heard of since the question was asked, in `term_before`, it leads in a later one.
+    /// Records that `leader` served a request that only a leader can serve.
+    ///
+    /// Responses carry no term, but each term has at most one leader. So if the known term is still
+    /// `term_before`, as it was when the request was sent, a different leader must have a later term.
     pub(super) fn on_led(&mut self, leader: NodeId, term_before: Term) {
         if self.leader == Some(leader) || self.leader_term != term_before {
             return;
         }
         if self.leader.is_some() {
-            // It was a node that told the term, and nodes may tell anything: no claim ends the client.
+            // Saturate, because the term came from a node and a bogus value must not panic the client.
             self.leader_term = Term(self.leader_term.0.saturating_add(1));
         }
         (self.leader, self.term_is_least) = (Some(leader), true);
     }
 
-    /// The term of the newest leader heard of.
+    /// Returns the term of the newest known leader.
     pub(super) fn leader_term(&self) -> Term {
         self.leader_term
     }
 
-    /// What to say if no node could be asked.
+    /// Returns the error to report when no node could be reached.
     pub(super) fn none_reachable(&self) -> Error {
-        let unresponsive = LastError::from("no answer");
+        let unresponsive = LastError::from("no response");
         let troubles =
             self.nodes.iter().map(|node| (&node.address, node.last_error.as_ref().unwrap_or(&unresponsive)));
         none_reachable(troubles)
     }
 
-    /// Takes over a list of members; those that we learned, and that are members no more or moved, go.
-    /// An empty address says only that the node which gave the list does not know it.
+    /// Adopts a node's member list. Drops learned addresses that are no longer listed, unless they are in
+    /// use. An empty address means only that the reporting node does not know it.
     fn learn(&mut self, members: &[MemberAddress]) {
         members.iter().for_each(|member| self.add_member(member));
         if !members.is_empty() {
@@ -552,17 +562,17 @@ impl KnownNodes {
 }
 
 impl KnownNode {
-    /// Whether a dial is under way which has lasted too long to be waited for, or, `at_once`,
-    /// which has lasted at all.
-    fn is_stuck(&self, now: Instant, at_once: bool) -> bool {
+    /// Returns whether a dial is in progress and has become slow. With `skip_dialling`, any dial in progress
+    /// counts.
+    fn is_stuck(&self, now: Instant, skip_dialling: bool) -> bool {
         match self.link {
-            LinkState::Dialling { since, .. } => at_once || since + DIAL_HEDGE_DELAY <= now,
+            LinkState::Dialling { since, .. } => skip_dialling || since + DIAL_HEDGE_DELAY <= now,
             LinkState::Down | LinkState::Up { .. } => false,
         }
     }
 
-    /// Whether the address of this member has led to another node, as a name does that is out of date.
-    fn stands_in_for(&self, member: &MemberAddress) -> bool {
+    /// Returns whether `member`'s address led to this node instead of the member, as a stale DNS name can.
+    fn has_address_of(&self, member: &MemberAddress) -> bool {
         self.address == member.address && self.id != Some(member.id)
     }
 

@@ -1,4 +1,4 @@
-//! Why nodes cannot be asked.
+//! The most recent connection error of each node, and the error reported when no node is reachable.
 
 use std::io::{self, ErrorKind};
 
@@ -6,18 +6,19 @@ use super::error::Error;
 use crate::net::tls_error;
 use crate::wire::hello::{Reject, RejectReason};
 
-/// Why a node could not be asked.
+/// The reason a node could not be reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LastError {
-    /// In a few words for people.
+    /// A short description for error messages.
     pub(in crate::client) why: String,
-    /// One end does not accept what the other has shown of itself: that needs somebody who acts, and no more dials.
+    /// Whether authentication failed on either side. Redialling cannot fix that; an operator has to.
     pub(super) is_unauthenticated: bool,
     /// The connection was refused, the node is still loading, or the name does not resolve. A status request does not retry.
     pub(super) is_refused: bool,
 }
 
-/// What to say if none of these addresses answers: who is barred has something to do, whoever else is silent.
+/// Builds the error for a set of addresses that all failed. An authentication failure takes priority, because
+/// the user has to act on it.
 pub(in crate::client) fn none_reachable<'a>(
     troubles: impl Iterator<Item = (&'a String, &'a LastError)> + Clone,
 ) -> Error {
@@ -37,9 +38,9 @@ impl From<&str> for LastError {
 impl From<&io::Error> for LastError {
     fn from(error: &io::Error) -> Self {
         let why = match error.kind() {
-            ErrorKind::TimedOut => "no answer".to_owned(),
+            ErrorKind::TimedOut => "no response".to_owned(),
             _ if error.get_ref().is_some() => error.to_string(),
-            // The kind reads better than the system's text with its number.
+            // The error kind reads better than the OS message, which includes the errno.
             kind => kind.to_string(),
         };
         let rejection = error.get_ref().and_then(|inner| inner.downcast_ref::<Reject>());

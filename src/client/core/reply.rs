@@ -2,23 +2,25 @@
 
 use crate::types::{NodeId, Revision};
 
-/// A result, and how it came about.
+/// The result of a successful call, with details of how it was served.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply<T> {
-    /// The result.
+    /// The call's result, such as the value read or the outcome of a write.
     pub value: T,
-    /// The revision of the state that it reflects; of a write, the one that it made.
+    /// For a read, the revision of the state that was read. For a write, the revision at which it was
+    /// applied.
     pub revision: Revision,
-    /// The node that answered.
+    /// The node that sent the response.
     pub node: NodeId,
-    /// How many times the request was sent.
+    /// How many times the request was sent. It is 1 if there were no retries.
     pub attempts: u32,
-    /// Of a write: it had been applied, under the same identity, before this call began.
+    /// Whether this write had already been applied, under the same id, before the call started. Always
+    /// `false` for reads.
     pub cached: bool,
 }
 
 impl<T> Reply<T> {
-    /// The same reply with another value.
+    /// Transforms `value` with `to`, and keeps the other fields.
     pub fn map<U>(self, to: impl FnOnce(T) -> U) -> Reply<U> {
         let Self { value, revision, node, attempts, cached } = self;
         Reply { value: to(value), revision, node, attempts, cached }

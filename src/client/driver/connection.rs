@@ -1,5 +1,5 @@
-//! One connection to a node, as its client has it: a hello and requests go out, a welcome and answers come in. Its
-//! stream may be the blocking client's, one of a load's thousands, or a simulated one.
+//! The client side of one connection: sends the client hello and requests, and receives the server hello and
+//! responses. The blocking client, the benchmark and the simulator all use it.
 
 use std::collections::VecDeque;
 use std::io;
@@ -10,7 +10,7 @@ use crate::wire::frame::{self, Frame, FrameKind};
 use crate::wire::hello::{Reject, ServerHello};
 use crate::wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
 
-/// The first words on a connection.
+/// Returns the encoded client hello, which is the first frame on every connection.
 #[must_use]
 pub fn hello() -> Writer {
     let mut out = Writer::new();
@@ -18,42 +18,43 @@ pub fn hello() -> Writer {
     out
 }
 
-/// What a node says.
+/// A message from a node to a client.
 #[derive(Clone, Debug)]
 pub enum ServerFrame {
-    /// Its first words.
+    /// The server hello, which is the node's first message.
     ServerHello(ServerHello),
-    /// An answer.
+    /// The response to a request.
     Response(Response),
 }
 
-/// A stream, and what is said on it.
+/// A stream to a node, with the framing of the client protocol on top.
 #[derive(Debug)]
 pub struct NodeConnection<S> {
-    /// To wait for it, and to read from it.
+    /// The underlying stream. The caller polls it and reads from it.
     pub stream: Stream<S>,
-    /// Requests that have not left whole, each behind its end among all bytes that leave.
+    /// The requests that are not completely written yet, as (end offset in the output stream, request id).
     unsent: VecDeque<(u64, u64)>,
     has_server_hello: bool,
 }
 
 impl<S: Socket> NodeConnection<S> {
-    /// Begins to talk: the hello is the first that waits to leave.
+    /// Wraps `stream`, and queues the client hello as its first output.
     pub fn new(mut stream: Stream<S>) -> Self {
         stream.output().put(hello().as_slice());
         Self { stream, unsent: VecDeque::new(), has_server_hello: false }
     }
 
-    /// Queues a request behind what has not left yet.
+    /// Appends a request to the output buffer. Nothing is written until the next flush.
     pub fn queue(&mut self, request: &Request) {
         frame::encode(FrameKind::Request, self.stream.output(), |out| request.encode(out));
         self.unsent.push_back((self.stream.end_of_output(), request.id));
     }
 
-    /// Writes what the stream takes; whether it took any bytes.
+    /// Writes as much output as the stream accepts, and returns whether any bytes were written.
     ///
     /// # Errors
-    /// The requests that were not written whole, and never will be. What had arrived can still be read.
+    /// If the write fails, returns the ids of the requests that were not completely written. Input that has
+    /// already arrived can still be read.
     pub fn flush(&mut self) -> Result<bool, Vec<u64>> {
         let result = self.stream.flush();
         let written = self.stream.written();
@@ -64,17 +65,17 @@ impl<S: Socket> NodeConnection<S> {
         }
     }
 
-    /// Ends the connection. Gives the requests that were not written whole: a node takes no part of a frame, so it can
-    /// have none of them.
+    /// Closes the connection, and returns the ids of the requests that were not completely written. A node
+    /// ignores a partial frame, so none of them can have been applied.
     #[must_use]
     pub fn into_unsent(self) -> Vec<u64> {
         self.unsent.into_iter().map(|(_, request)| request).collect()
     }
 
-    /// The next thing that was said, once it has arrived.
+    /// Decodes the next message from the input buffer, or returns `None` if no complete frame has arrived.
     ///
     /// # Errors
-    /// It is nothing that belongs here, or the reason why the node closes the connection.
+    /// Fails if the frame is malformed or unexpected, or if the node rejects the connection.
     pub fn next_said(&mut self) -> io::Result<Option<ServerFrame>> {
         let Some(frame) =
             frame::cut(&mut self.stream.input, MAX_CLIENT_FRAME_BYTES).map_err(protocol_error)?
@@ -97,7 +98,7 @@ impl<S: Socket> NodeConnection<S> {
     }
 }
 
-/// A frame that is no answer: the node's reason to close, or nothing that belongs here.
+/// Converts an unexpected frame to an error. For a rejection, the error carries the node's reason.
 fn unexpected(frame: Frame) -> io::Error {
     let rejection =
         (frame.kind == FrameKind::Reject).then(|| Reject::decode(&mut Reader::new(frame.payload)));
@@ -109,7 +110,7 @@ fn unexpected(frame: Frame) -> io::Error {
 }
 
 fn protocol_error(error: impl std::fmt::Display) -> io::Error {
-    io::Error::other(format!("it is no node of this version: {error}"))
+    io::Error::other(format!("not a kvstore node of a compatible version: {error}"))
 }
 
 #[cfg(test)]
@@ -129,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_that_were_written_whole_may_have_arrived_and_no_others() {
+    fn failed_flush_returns_only_incompletely_written_requests() {
         let request =
             |id| Request { id, time_left_ms: 1, unresponsive_leader: None, body: RequestBody::Status };
         let hello = hello().len();
@@ -147,9 +148,9 @@ mod tests {
     }
 
     #[test]
-    fn connection_that_takes_no_more_is_read_to_its_end() {
+    fn connection_can_still_be_read_after_a_write_error() {
         let mut connection = connection([Ok(b"KV".to_vec())], [Err(ErrorKind::BrokenPipe.into())]);
-        assert_eq!(connection.flush(), Err(Vec::new()), "the hello is no request");
+        assert_eq!(connection.flush(), Err(Vec::new()), "the hello is not a request");
         let mut buffer = [0; 64];
         assert_eq!(connection.stream.read(&mut buffer).unwrap(), 2);
         assert_eq!(connection.stream.read(&mut buffer).unwrap_err().kind(), ErrorKind::UnexpectedEof);

@@ -1,8 +1,8 @@
-//! The connections of a blocking client: how they are dialled, and the poll on which its caller's thread waits.
+//! Dials the blocking client's connections, and polls them on the caller's thread.
 //!
-//! Names are resolved by a call that may take its time, so each dial has a thread, for as long as it
-//! lasts. Dials to the same name [share one lookup](super::lookups). All the rest happens on the caller's own thread, since another one
-//! that reads would cost every answer a switch between the two.
+//! Resolving a host name can block, so each dial runs on a short-lived thread. Dials to the same name [share
+//! one lookup](super::lookups). Everything else runs on the caller's thread, because a separate reader thread
+//! would add a context switch to every response.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
@@ -21,52 +21,56 @@ use crate::net::{Readiness, Stream, TcpSocket, finish_connect, resolve};
 use crate::time::{Clock, Duration, Instant};
 use crate::tls::Credential;
 
-/// Bytes that are read at once.
+/// The size of the read buffer.
 const READ_BYTES: usize = 64 << 10;
-/// The system's clock could not hold the longest timeout.
+/// The limit on a single poll timeout, because a very long one would overflow the system's time type.
 const LONGEST_WAIT: Duration = Duration::from_secs(3_600);
-/// How long one address of a name that has several may keep us from the next.
+/// The time limit for one address of a host name, when more addresses remain to be tried.
 const ADDRESS_LIMIT: Duration = Duration::from_millis(250);
 
 /// Shared by all clients in the process, because a lookup can outlive the client that started it.
 static LOOKUPS: Lookups = Lookups::new();
 
-/// What is new on a connection.
+/// An event on a connection.
 #[derive(Debug)]
 pub(in crate::client) enum ConnectionEvent {
-    /// What was unsent was tried again: see [`NodeConnection::flush`].
+    /// Buffered output was flushed. Holds the result of [`Connection::flush`].
     Flushed(Result<bool, Vec<u64>>),
-    /// The node said something.
+    /// A complete message arrived from the node.
     Frame(ServerFrame),
-    /// It is about to: some bytes have arrived.
+    /// Part of a message arrived.
     Progress,
-    /// The dial failed or the connection is over. Always the last, and to be followed
-    /// by [`NodeConnections::close`].
+    /// The dial failed or the connection was lost. This is always the last event, and the caller must then
+    /// call [`NodeConnections::close`].
     Lost(LastError),
 }
 
-/// What came of a dial.
+/// The result of a dial, as sent by its thread.
 type Dialled = (LinkId, io::Result<NodeConnection<TcpSocket>>);
 
-/// Invariant: whoever was dialled stands in `connections` until it is closed, with `None` while the dial
-/// lasts.
+/// The blocking client's open connections and pending dials.
+///
+/// Invariant: every dialled link stays in `connections` until it is closed. Its value is `None` while the
+/// dial is in progress.
 #[derive(Debug)]
 pub(in crate::client) struct NodeConnections {
     connections: BTreeMap<LinkId, Option<NodeConnection<TcpSocket>>>,
     dials: Receiver<Dialled>,
     reports: Sender<Dialled>,
-    /// Readable when a dial has ended.
+    /// The read end of the waker. It becomes readable when a dial finishes.
     wake_receiver: UnixStream,
-    /// Where those that dial ring it.
+    /// The write end of the waker, which dial threads write to.
     wake_sender: UnixStream,
     buffer: Vec<u8>,
-    /// Who this client is, where nodes speak TLS.
+    /// The key and certificate for new connections, or `None` for plain TCP.
     pub(in crate::client) tls: Option<Credential>,
 }
 
 impl NodeConnections {
+    /// Creates an empty set of connections.
+    ///
     /// # Errors
-    /// This process may not open anything more.
+    /// Fails if the process is out of file descriptors.
     pub(in crate::client) fn new(tls: Option<Credential>) -> io::Result<Self> {
         let (reports, dials) = mpsc::channel();
         let (wake_receiver, wake_sender) = UnixStream::pair()?;
@@ -76,14 +80,15 @@ impl NodeConnections {
         Ok(Self { connections, dials, reports, wake_receiver, wake_sender, buffer, tls })
     }
 
-    /// Begins to dial.
+    /// Starts dialling `address` on a new thread.
     ///
     /// # Errors
-    /// There is nothing to dial with: no thread, or no descriptor.
+    /// Fails if no thread or file descriptor is available.
     pub(in crate::client) fn dial(&mut self, link: LinkId, address: String) -> io::Result<()> {
         let (mut wake_sender, reports) = (self.wake_sender.try_clone()?, self.reports.clone());
         dial(address, self.tls.clone(), move |result| {
-            // If the client is gone, nobody wants to know; if the rope takes no more, the bell rings already.
+            // Both errors are harmless: either the client was dropped, or the waker is full and a wake-up is
+            // already pending.
             let _ = reports.send((link, result));
             let _ = wake_sender.write(&[1]);
         })?;
@@ -91,21 +96,22 @@ impl NodeConnections {
         Ok(())
     }
 
-    /// Closes a connection, or forgets its dial. Gives the requests that were not written whole.
+    /// Closes a connection or abandons its dial. Returns the ids of the requests that were not completely
+    /// written.
     pub(in crate::client) fn close(&mut self, link: LinkId) -> Vec<u64> {
         let connection = self.connections.remove(&link).flatten();
         connection.map_or_else(Vec::new, NodeConnection::into_unsent)
     }
 
-    /// A connection that is not being dialled any more.
+    /// Returns the connection for `link`, or `None` if it is closed or still being dialled.
     pub(in crate::client) fn get_mut(&mut self, link: LinkId) -> Option<&mut NodeConnection<TcpSocket>> {
         self.connections.get_mut(&link)?.as_mut()
     }
 
-    /// Waits for news, for so long at most.
+    /// Waits until there are events or the timeout expires, and returns the events.
     ///
-    /// Not all is read, however much there is: a node that never stops talking must not keep the session
-    /// from noticing its deadline.
+    /// Reads each connection only once, so a node that never stops sending cannot keep the session from
+    /// noticing its deadline.
     pub(in crate::client) fn wait(&mut self, timeout: Duration) -> Vec<(LinkId, ConnectionEvent)> {
         let mut news = Vec::new();
         for link in self.ready(timeout) {
@@ -122,7 +128,7 @@ impl NodeConnections {
         news
     }
 
-    /// Waits until connections have something to read, or take what is unsent: which.
+    /// Polls the sockets, and returns the links that are readable or can accept buffered output.
     fn ready(&self, timeout: Duration) -> Vec<LinkId> {
         let open = self.connections.iter().filter_map(|(link, open)| Some((*link, &open.as_ref()?.stream)));
         let (links, open): (Vec<_>, Vec<_>) = open.unzip();
@@ -135,20 +141,21 @@ impl NodeConnections {
         polled.push(PollFd::new(&self.wake_receiver, PollFlags::IN));
         let is_over = open.iter().any(|stream| stream.is_write_closed());
         let timeout = if is_over { Duration::ZERO } else { timeout.min(LONGEST_WAIT) };
-        let timeout = Timespec::try_from(timeout).expect("an hour is no time");
+        let timeout = Timespec::try_from(timeout).expect("one hour fits in a Timespec");
         match poll(&mut polled, Some(&timeout)) {
             Ok(_) | Err(Errno::INTR) => {}
-            Err(error) => panic!("the poll is broken: {error}"),
+            Err(error) => panic!("poll failed: {error}"),
         }
         if polled.last().is_some_and(|wake_receiver| !wake_receiver.revents().is_empty()) {
-            let _ = (&self.wake_receiver).read(&mut [0; 16]); // it is silent again, or rings once more
+            // Drain the waker. Any bytes left over only cause one more wake-up.
+            let _ = (&self.wake_receiver).read(&mut [0; 16]);
         }
         let has_news = |place: usize| !polled[place].revents().is_empty() || open[place].is_write_closed();
         (0..links.len()).filter(|place| has_news(*place)).map(|place| links[place]).collect()
     }
 }
 
-/// Writes what is unsent, and reads once.
+/// Flushes buffered output, reads once, and reports the resulting events.
 fn take_in(
     connection: &mut NodeConnection<TcpSocket>,
     buffer: &mut [u8],
@@ -160,7 +167,9 @@ fn take_in(
     }
     let read = connection.stream.read(buffer);
     if connection.stream.has_output() {
-        report(ConnectionEvent::Flushed(connection.flush())); // the next step of a handshake, and what waited for its end
+        // The read may have produced TLS handshake output, or released requests that waited for the
+        // handshake.
+        report(ConnectionEvent::Flushed(connection.flush()));
     }
     let over = loop {
         match connection.next_said() {
@@ -176,10 +185,10 @@ fn take_in(
     }
 }
 
-/// Dials a `HOST:PORT` on a thread of its own, which says hello there and hands on what came of it.
+/// Dials a `HOST:PORT` on a new thread, which sends the client hello and passes the result to the callback.
 ///
 /// # Errors
-/// There is no thread to dial with.
+/// Fails if the thread cannot be spawned.
 fn dial(
     address: String,
     tls: Option<Credential>,
@@ -196,8 +205,8 @@ fn connect(name: &str, tls: Option<&Credential>) -> io::Result<NodeConnection<Tc
     connect_to_one_of(&LOOKUPS.resolve(name, DIAL_LIMIT, resolve).map_err(unresolved)?, tls)
 }
 
-/// Tries every address of a name in turn. All together they have [`DIAL_LIMIT`], so that one at which
-/// nobody answers does not hide the next.
+/// Tries each address in order. The addresses share [`DIAL_LIMIT`], so an unresponsive one cannot use up the
+/// time for the rest.
 fn connect_to_one_of(
     addresses: &[SocketAddr],
     tls: Option<&Credential>,
@@ -212,8 +221,10 @@ fn connect_to_one_of(
     connected
 }
 
-/// Says hello, and waits until something comes back: for a process that stands still the system goes on taking
-/// connections. Nodes do not wait for a hello long, and this client's caller may be between two calls.
+/// Connects, sends the client hello, and waits until the node sends something back.
+///
+/// The wait is needed because the kernel accepts connections even for a stopped process. The hello is sent
+/// here because nodes do not wait long for it, and the client's thread may be between two calls.
 fn connect_to(
     address: &SocketAddr,
     limit: Duration,
@@ -227,17 +238,17 @@ fn connect_to(
     let mut stream = Stream::connected(stream.into());
     tls.map_or(Ok(()), |tls| stream.secure(tls.dial()))?;
     let mut connection = NodeConnection::new(stream);
-    let _ = connection.flush(); // if the stream has broken already, whoever reads it learns that
+    let _ = connection.flush(); // If the stream is already broken, the next read reports it.
     let left = limit.saturating_sub(clock.now().since(Instant::ZERO));
-    let left = Timespec::try_from(left).expect("a second is no time");
+    let left = Timespec::try_from(left).expect("the dial timeout fits in a Timespec");
     match poll(&mut [PollFd::new(connection.stream.socket(), PollFlags::IN)], Some(&left)) {
         Ok(0) => Err(ErrorKind::TimedOut.into()),
-        Ok(_) | Err(Errno::INTR) => Ok(connection), // a signal is no reason to leave the node
+        Ok(_) | Err(Errno::INTR) => Ok(connection), // An interrupted poll is no reason to abandon the node.
         Err(error) => Err(error.into()),
     }
 }
 
-/// How long to wait at each of so many addresses; the last one has all that is left.
+/// Splits the dial timeout among `count` addresses. The last address gets all the remaining time.
 fn shares(count: usize) -> impl Iterator<Item = Duration> {
     let mut left = DIAL_LIMIT;
     (0..count).map(move |tried| {
@@ -257,15 +268,15 @@ mod tests {
     use super::*;
     use crate::net::Socket as _;
 
-    /// Binds to a port that is free, below those from which dials come.
+    /// Binds to a free port below the ephemeral range that outgoing connections use.
     fn bind<T>(bind: impl FnMut(SocketAddr) -> io::Result<T>) -> T {
         let first = 15_000 + u16::try_from(std::process::id() % 10_000).unwrap();
         let addresses = (first..30_000).map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         addresses.map(bind).find_map(Result::ok).expect("a free port")
     }
 
-    /// A port on which dials get no answer at all: its queue of connections is full. The sockets keep
-    /// it so.
+    /// Returns a listener that never responds to dials because its accept queue is full, the sockets that
+    /// fill the queue, and its address.
     fn black_hole() -> (Socket, Vec<Socket>, SocketAddr) {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
         bind(|address| socket.bind(&address.into()));
@@ -282,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn dial_that_nobody_looks_after_says_hello() {
+    fn dial_thread_sends_the_hello_without_polling() {
         let listener = bind(TcpListener::bind);
         dial(listener.local_addr().unwrap().to_string(), None, drop).unwrap();
         let hello = super::super::connection::hello();
@@ -292,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn address_at_which_nobody_answers_does_not_hide_the_next_of_the_name() {
+    fn unresponsive_address_does_not_block_the_next_one() {
         let (hole, stopped, listener) = (black_hole(), bind(TcpListener::bind), bind(TcpListener::bind));
         let (stopped, live) = (stopped.local_addr().unwrap(), listener.local_addr().unwrap());
         thread::spawn(move || {
@@ -301,20 +312,20 @@ mod tests {
                 stream.write_all(b"welcome").unwrap();
                 stream
             };
-            listener.incoming().map(connected).collect::<Vec<_>>() // all stay open
+            listener.incoming().map(connected).collect::<Vec<_>>() // Keep all connections open.
         });
         for addresses in
             [vec![hole.2, live], vec![stopped, live], vec![hole.2, stopped, hole.2, live], vec![live, hole.2]]
         {
-            let connection = connect_to_one_of(&addresses, None).expect("one of them answers");
+            let connection = connect_to_one_of(&addresses, None).expect("one of the addresses responds");
             assert_eq!(connection.stream.socket().peer_address(), Some(live));
         }
-        let unused = connect_to_one_of(&[hole.2, stopped], None).expect_err("nobody answers");
+        let unused = connect_to_one_of(&[hole.2, stopped], None).expect_err("no address responds");
         assert_eq!(unused.kind(), ErrorKind::TimedOut);
     }
 
     #[test]
-    fn addresses_of_a_name_have_all_together_as_long_as_a_dial_is_waited_for() {
+    fn address_timeouts_add_up_to_the_dial_timeout() {
         for count in 1..50 {
             assert_eq!(shares(count).sum::<Duration>(), DIAL_LIMIT, "{count} addresses");
             assert!(shares(count).all(|share| !share.is_zero()), "one of {count} is never tried");

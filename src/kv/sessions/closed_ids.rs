@@ -1,36 +1,36 @@
-//! What is remembered of library ids whose session has ended.
+//! Remembers the ids of ephemeral sessions that have been closed.
 //!
-//! A young id may open a session, so one that was closed is remembered at least until it is too old for
-//! that. It takes 32 bytes, and is kept for longer while there is room. For as long as nothing younger than
-//! an id was forgotten, it is certain whether that id ever had a session.
+//! A recently created id is allowed to open a session, so a closed id must be remembered until it is too old
+//! to do so. Each takes 32 bytes and is kept longer if the quota allows. If an id is newer than every
+//! forgotten id, the node knows for certain whether it ever had a session.
 
 use super::ledger::Holder;
 use crate::kv::store::{Hash64, Keyed, Leaves, Tree};
 use crate::types::{ClientId, ClusterTime};
 use crate::wire::layout::layout;
 
-/// Set the hashes of what is here apart from those of other things.
+/// Domain separators for the hashes in this module.
 const CLOSED_DOMAIN: u64 = 6;
 const FORGOTTEN_DOMAIN: u64 = 7;
 
-/// A client's library id. Those that were born first come first.
+/// The id of an ephemeral session. Ids are ordered by creation time (`born`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EphemeralId {
     pub(crate) born: ClusterTime,
     pub(crate) nonce: u64,
 }
 
-/// The id of a closed session, and who is charged for remembering it.
+/// The id of a closed session, and the identity that is charged for remembering it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClosedId {
     pub(crate) id: EphemeralId,
     pub(crate) holder: Holder,
 }
 
-/// The library ids whose session was closed, and which ones may have been forgotten.
+/// The ids of closed ephemeral sessions, and a watermark for the ids that have been forgotten.
 ///
-/// Invariants: `digest` is the sum over `closed`; `forgotten` is the latest birth of all ids that had a session
-/// and are remembered no more.
+/// Invariants: `digest` is the sum of the hashes in `closed`. `forgotten` is the latest creation time of any
+/// id that had a session and is no longer remembered.
 #[derive(Clone)]
 pub(crate) struct ClosedIds {
     closed: Tree<Vec<ClosedId>>,
@@ -39,17 +39,17 @@ pub(crate) struct ClosedIds {
 }
 
 impl ClosedIds {
-    /// Nothing is remembered, and nothing was forgotten that was born after this moment.
+    /// Creates an empty set in which no id created after `forgotten` has been forgotten.
     pub(crate) fn new(forgotten: ClusterTime) -> Self {
         Self { closed: Tree::default(), digest: 0, forgotten }
     }
 
-    /// How many closed ids are remembered.
+    /// Returns the number of remembered ids.
     pub(crate) fn len(&self) -> usize {
         self.closed.len()
     }
 
-    /// The session of this id was closed. False if that was known.
+    /// Remembers the id of a closed session. Returns `false` if it was already remembered.
     pub(crate) fn on_closed(&mut self, closed: ClosedId) -> bool {
         let is_new = self.closed.insert(closed).is_none();
         if is_new {
@@ -58,12 +58,12 @@ impl ClosedIds {
         is_new
     }
 
-    /// The closed id that was born first.
+    /// Returns the closed id with the earliest creation time.
     pub(crate) fn oldest(&self) -> Option<EphemeralId> {
         self.closed.iter().next().map(|closed| closed.id)
     }
 
-    /// This id had a session, and is remembered no more. Returns its holder if it was closed.
+    /// Forgets an id that had a session. Returns its holder if it was remembered as closed.
     pub(crate) fn forget(&mut self, id: EphemeralId) -> Option<Holder> {
         self.forgotten = self.forgotten.max(id.born);
         let closed = self.closed.remove(&id)?;
@@ -71,27 +71,27 @@ impl ClosedIds {
         Some(closed.holder)
     }
 
-    /// Whether the session of this id was closed, as far as that is remembered.
+    /// Returns whether `id` is remembered as closed.
     pub(crate) fn is_closed(&self, id: EphemeralId) -> bool {
         self.closed.get(&id).is_some()
     }
 
-    /// Whether this id, which has no session, certainly never had one.
+    /// Returns whether `id`, which must have no open session, is certain never to have had one.
     pub(crate) fn is_unused(&self, id: EphemeralId) -> bool {
         self.forgotten < id.born && !self.is_closed(id)
     }
 
-    /// Nothing was forgotten that was born after this moment.
+    /// Returns the latest creation time of any forgotten id.
     pub(crate) fn forgotten(&self) -> ClusterTime {
         self.forgotten
     }
 
-    /// Equal for equal contents.
+    /// Returns a hash that depends only on the contents.
     pub(crate) fn digest(&self) -> u64 {
         self.digest.wrapping_add(Hash64::new(FORGOTTEN_DOMAIN).number(self.forgotten.0).finish())
     }
 
-    /// Takes the closed ids apart.
+    /// Consumes the set and returns its ids leaf by leaf.
     pub(crate) fn into_leaves(self) -> Leaves<Vec<ClosedId>> {
         self.closed.into_leaves()
     }
@@ -102,7 +102,7 @@ impl ClosedIds {
         self.closed.iter().map(|closed| closed.holder)
     }
 
-    /// The digest computed anew, after asserting the invariants.
+    /// Asserts the invariants, recomputing the digest from scratch, and returns the digest.
     #[cfg(test)]
     pub(crate) fn recomputed_digest(&self) -> u64 {
         let sum = self.closed.iter().fold(0_u64, |sum, id| sum.wrapping_add(id.hash()));
@@ -112,7 +112,7 @@ impl ClosedIds {
 }
 
 impl EphemeralId {
-    /// The id, unless it is a name.
+    /// Returns the ephemeral id in `client`, or `None` for a named client.
     pub(crate) fn of(client: &ClientId) -> Option<Self> {
         match *client {
             ClientId::Ephemeral { born, nonce } => Some(Self { born, nonce }),

@@ -1,6 +1,6 @@
-//! How much of the session limits each identity holds.
+//! Tracks how much of the session limits each client identity uses.
 //!
-//! The ledger is derived from the sessions, so it is in no snapshot and no digest.
+//! The ledger is derived from the sessions, so it is not part of snapshots or digests.
 
 use crate::kv::store::{Hash64, Keyed, Tree};
 use crate::types::account::Account;
@@ -10,7 +10,8 @@ use crate::wire::layout::layout;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Holder {
     pub(crate) account: Account,
-    /// The session's id was born after that write, so the session cannot be evicted one grace period later.
+    /// Whether the session id's creation time is later than that write. If so, the session cannot be evicted
+    /// one grace period after the write.
     pub(crate) is_postdated: bool,
 }
 
@@ -30,12 +31,12 @@ pub(crate) enum Resource {
     KeptBytes,
 }
 
-/// What one account holds, indexed by [`Resource`].
+/// The resources that one account uses, indexed by [`Resource`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Holding {
     account: Account,
     pub(crate) all: [u64; 2],
-    /// The part of `all` that belongs to postdated ids.
+    /// The part of `all` that belongs to ids with a creation time in the future.
     pub(crate) postdated: [u64; 2],
 }
 
@@ -54,7 +55,7 @@ impl Keyed for Holding {
 pub(crate) struct Ledger(Tree<Vec<Holding>>);
 
 impl Ledger {
-    /// Returns what `account` holds.
+    /// Returns the resources that `account` uses.
     pub(crate) fn holding(&self, account: Account) -> Holding {
         self.0.get(&account).copied().unwrap_or(Holding { account, ..Holding::default() })
     }
@@ -93,7 +94,7 @@ impl Ledger {
                 apply(&mut holding.postdated);
             }
         });
-        changed.expect("the holder of a session is in the ledger");
+        changed.expect("every session's holder is in the ledger");
     }
 
     /// Returns all holdings, ordered by account.

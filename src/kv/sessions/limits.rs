@@ -1,41 +1,44 @@
-//! How much sessions may take, and for how long.
+//! Limits on the number, size and lifetime of sessions.
 
 use crate::time::Duration;
 use crate::types::{ClientId, ClusterTime};
 
-/// What sessions may take. Every node must have the same limits, or their states drift apart; so
-/// they are constants of the format version, not options. The simulator has smaller ones.
+/// Limits on sessions.
+///
+/// Nodes with different limits would diverge, so the limits are part of the format version and not
+/// configurable. The simulator uses smaller ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionLimits {
-    /// How long a library session lives after its last write, in cluster time, if there is room.
+    /// How long an ephemeral session lives after its last write, in cluster time, unless it is evicted.
     pub lifetime: Duration,
-    /// For so long after its birth a library id may open a session, and for so long after its last write a session
-    /// is remembered, whether there is room or not. At most a lifetime.
+    /// How long after its creation an ephemeral id may open a session, and how long after its last write a
+    /// session is protected from eviction. Must not exceed `lifetime`.
     pub grace: Duration,
-    /// Results that one session keeps, at least 1.
+    /// The maximum number of results that one session keeps. Must be at least 1.
     pub window: usize,
-    /// The caps of all library sessions together.
+    /// The quota shared by all ephemeral sessions.
     pub ephemeral: Quota,
-    /// The caps of all named sessions together. They have their own: since they never expire, they
-    /// could otherwise lock out all others for ever.
+    /// The quota shared by all named sessions. They never expire, so without a separate quota they could lock
+    /// out all other clients permanently.
     pub named: Quota,
 }
 
-/// The caps of one kind of sessions.
+/// The limits shared by all sessions of one kind (ephemeral or named).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quota {
-    /// How many sessions are remembered, closed ones included.
+    /// The maximum number of sessions, including closed ones that are still remembered.
     pub sessions: usize,
-    /// How many bytes of results are kept: 64 for each, and the value that a mismatch carries.
+    /// The maximum total size of recorded results. Each counts as 64 bytes, plus the value in a
+    /// compare-and-set mismatch.
     pub kept_bytes: u64,
 }
 
 impl SessionLimits {
-    /// The limits of this format version.
+    /// The limits of the current format version.
     ///
-    /// Library sessions: those of 17,000 new clients a second within the grace, which take 140 MiB of
-    /// memory if each wrote once, and 32 MiB if each was closed. Named sessions: few enough that a list of all of
-    /// them fits in one answer.
+    /// The ephemeral quota holds one grace period of 17,000 new clients per second. That takes 140 MiB of
+    /// memory if each wrote once, or 32 MiB if each closed its session. The named quota is small enough for
+    /// the list of all named sessions to fit in one response.
     pub const STANDARD: SessionLimits = SessionLimits {
         lifetime: Duration::from_secs(600),
         grace: Duration::from_secs(30),
@@ -44,15 +47,14 @@ impl SessionLimits {
         named: Quota { sessions: 1 << 14, kept_bytes: 64 << 20 },
     };
 
-    /// From when the lifetime of a session is counted that was last alive at `alive`: rounded up to the
-    /// next thousandth of a lifetime. So a session that is written to all the time gets a new deadline
-    /// once in a while, and not with each write.
+    /// Rounds a session's last activity up to the next thousandth of the lifetime. The lifetime is counted
+    /// from the result, so a busy session's deadline moves only occasionally instead of on every write.
     pub(super) fn counted_from(&self, alive: ClusterTime) -> ClusterTime {
         let step_ms = u64::try_from(self.lifetime.as_millis() / 1000).unwrap_or(u64::MAX).max(1);
         ClusterTime(alive.0.checked_next_multiple_of(step_ms).unwrap_or(u64::MAX))
     }
 
-    /// The caps of this client's kind of sessions.
+    /// Returns the quota for this client's kind of session.
     pub(super) fn quota(&self, client: &ClientId) -> &Quota {
         match client {
             ClientId::Ephemeral { .. } => &self.ephemeral,

@@ -1,44 +1,44 @@
-//! All sessions: who may open one, how much they may keep, and when they end.
+//! The session table: opening sessions, enforcing their limits, and expiring them.
 //!
-//! A client sends a write as often as it must, always under the same client id and number, and it
-//! is applied once (the Raft paper's section 8, the thesis' 6.3). The table below is a part of the
-//! replicated state: the same entries give the same sessions on every node, and so every cap and
-//! every lifetime in it counts by entries and their stamps, never by a node's own clock or options.
+//! A client retries a write with the same client id and sequence number, and its session ensures that the
+//! write is applied only once (Raft paper section 8, thesis 6.3). Sessions are replicated state, so limits
+//! and lifetimes depend only on log entries and their timestamps, never on a node's clock or options.
 //!
 //! ```text
-//! the session                  the number                   answer
-//! ---------------------------  ---------------------------  ------------------------------------
-//! is open                      has a result, same content   that result, cached
-//!                              has a result, other content  SequenceReused
-//!                              lies below the floor         OutcomeForgotten
-//!                              is new, in any order         applied; Busy if no room for the result
-//! is unknown, named            any                          opened and applied; Busy if no room
-//! is unknown, library: young   any                          the same
-//!   too old, or was closed     any                          SessionExpired
-//!   born too far ahead         any                          SessionExpired
+//! session             sequence number                   response
+//! ------------------  --------------------------------  -----------------------------
+//! open                has a result, same operation      the cached result
+//!                     has a result, other operation     SequenceReused
+//!                     below the session's floor         OutcomeForgotten
+//!                     new, in any order                 applied, or Busy at the quota
+//! unknown, named      any                               opened and applied, or Busy
+//! unknown, ephemeral
+//!   recent id         any                               opened and applied, or Busy
+//!   old or closed id  any                               SessionExpired
+//!   far-future id     any                               SessionExpired
 //! ```
 //!
-//! **An id that had a session never opens another.** Let `G` be the [grace](SessionLimits::grace). An id opens a
-//! session only by an entry whose stamp is at most `born + G`. A session is forgotten only by an entry stamped
-//! `s > alive + G`, where `alive` is the later of birth and last write; the id of one that was closed, only if
-//! `s > born + G`. Stamps never fall, so every entry after that one is too late to open a session for this id, and a
-//! copy of a write that turns up then is refused, however late it comes.
+//! **An ephemeral id opens at most one session.** Let `G` be the [grace period](SessionLimits::grace) and
+//! `born` the id's creation time. Only an entry with a timestamp `t <= born + G` can open a session. A
+//! session is removed only at `t > alive + G`, where `alive` is the later of `born` and the last write. A
+//! closed id is forgotten only at `t > born + G`. Timestamps never decrease, so once an id is forgotten it is
+//! too old to open a session, and a delayed retry is rejected.
 //!
-//! **Sessions are remembered for a lifetime after their last write, while there is room.** At a cap, closed ids
-//! make room first, and then the sessions that were idle for longest, but nothing within the grace. So new
-//! clients find room for as long as the caps hold those that come within the grace.
+//! **A session lives for one lifetime after its last write, unless it is evicted.** When a quota is reached,
+//! closed ids are evicted first and then the sessions that have been idle longest, but nothing within its
+//! grace period. So new clients are accepted as long as the quota can hold one grace period's worth of them.
 //!
-//! **No identity fills a table.** A session is charged to the sender of its last write, which may take no more than its
-//! [allowance](Account::allowance). An id that is born in the future cannot be forgotten one grace period after its write,
-//! so an identity's postdated ids may hold only half of each limit. The other half frees up within the grace period, even
-//! where all clients share one identity.
+//! **No identity can fill a table.** A session is charged to the sender of its last write, which is limited
+//! to its [allowance](Account::allowance). An id with a creation time in the future ("postdated") cannot be
+//! evicted one grace period after its write, so an identity's postdated ids may use only half of each limit.
+//! The other half frees up within the grace period, even if all clients share one identity.
 //!
-//! **An id that is too old may be known for unused**: if nothing was forgotten that was born after it, then it
-//! never had a session. None of its writes was applied, and none will be. `SessionExpired` says so, and the client
-//! may send the write under another id, whatever became of earlier copies.
+//! **An old id can be proven unused.** If it is newer than every forgotten id, it never had a session, so
+//! none of its writes was or will be applied. `SessionExpired` reports this, and the client can then safely
+//! resend the write under a new id.
 //!
-//! **Named sessions never expire**, and one that was closed is unknown: a later write opens it
-//! anew. Whoever closes one says by it that no copy of its writes is under way.
+//! **Named sessions never expire.** A write under a closed name opens a new session, so a name must be closed
+//! only when none of its writes is still in flight.
 
 pub(super) mod closed_ids;
 mod ledger;
@@ -60,16 +60,17 @@ use closed_ids::{ClosedId, ClosedIds, EphemeralId};
 use ledger::{Holder, Holding, Ledger, Resource};
 use session::{Totals, WriteStatus, kept_bytes};
 
-/// One `ExpireSessions` ends at most this many, so that no turn of the event loop is long; the next
-/// one is due at once if there are more. Part of the format, like [`SessionLimits`].
+/// The maximum number of sessions that one `ExpireSessions` entry removes, which keeps each turn of the event
+/// loop short. If more are overdue, the next entry is due immediately. This is part of the format, like
+/// [`SessionLimits`].
 pub(super) const MAX_EXPIRED_PER_ENTRY: usize = 1000;
 
-/// One write ends at most this many idle sessions for the sake of its result, for the same reason. The largest result
-/// takes the room of 17 small ones.
+/// The maximum number of idle sessions that one write evicts, which keeps each turn of the event loop short.
+/// The largest result needs the space of 17 small ones.
 const MAX_ENDED_PER_WRITE: usize = 32;
 
-/// An id counts as postdated if it is born more than this fraction of the grace period (1 s) after its write. The clock
-/// of an honest client may run slightly ahead of the leader's.
+/// An id counts as postdated if its creation time is more than `grace / CLOCK_SLACK_DIVISOR` (1 s) after its
+/// write. An honest client's clock may run slightly ahead of the leader's.
 const CLOCK_SLACK_DIVISOR: u32 = 30;
 
 /// A write that is being recorded.
@@ -78,7 +79,7 @@ struct PendingWrite<'a> {
     write: &'a Write,
     timestamp: ClusterTime,
     holder: Holder,
-    /// What the holder held before anything was evicted for this write.
+    /// The holder's resource usage before anything was evicted for this write.
     held_before: Holding,
 }
 
@@ -105,8 +106,8 @@ impl SessionLimits {
         }
     }
 
-    /// Takes a write's acknowledgement, judges it by its session, and keeps `recorded` there if it is new.
-    /// The session's results may grow by `headroom` bytes.
+    /// Processes a write's acknowledgement, checks the write against its session, and stores `recorded` if
+    /// the write is new. The session's results may grow by at most `headroom` bytes.
     fn check_and_record(
         &self,
         session: &mut SessionState,
@@ -132,50 +133,54 @@ impl SessionLimits {
         }
     }
 
-    /// Names the cap that is reached, and what the reader can do.
+    /// Returns a `Busy` rejection that names the exhausted limit and says what to do.
     fn busy(&self, client: &ClientId, resource: Resource, limited_by: LimitedBy) -> SessionCheck {
         let limit = self.limit(client, resource);
-        let unit = if resource == Resource::Sessions { "sessions" } else { "bytes of kept results" };
+        let unit = if resource == Resource::Sessions { "sessions" } else { "bytes for recorded results" };
         let cause = match (limited_by, resource) {
             (LimitedBy::Quota, Resource::Sessions) => format!("all {limit} sessions are in use"),
-            (LimitedBy::Quota, Resource::KeptBytes) => format!("kept results fill {limit} bytes"),
+            (LimitedBy::Quota, Resource::KeptBytes) => {
+                format!("all {limit} bytes for recorded results are in use")
+            }
             (LimitedBy::Allowance, _) => format!("this identity has used its share of the {limit} {unit}"),
             (LimitedBy::PostdatedIds, _) => {
                 return SessionCheck::Rejected(RequestError::Busy(format!(
-                    "client ids born in the future hold half of the {limit} {unit}: reconnect, and make a new id from \
-                     the leader's cluster time"
+                    "client ids with a creation time in the future use half of the {limit} {unit}: \
+                     reconnect, and create a new id from the leader's cluster time"
                 )));
             }
         };
         SessionCheck::Rejected(RequestError::Busy(match client {
             ClientId::Ephemeral { .. } => {
                 let seconds = self.grace.as_secs();
-                format!("{cause}; sessions make room {seconds} s after their last write: try again later")
+                format!(
+                    "{cause}; a session can be evicted {seconds} s after its last write, so try again later"
+                )
             }
             ClientId::Named(_) => {
-                format!("{cause} (named sessions); end some with `kv_client session close ID`")
+                format!("{cause} (named sessions); close some with `kv_client session close ID`")
             }
         }))
     }
 }
 
-/// What is to be done with a write.
+/// A session's decision about a write.
 pub(super) enum SessionCheck {
-    /// Nothing: it was done before, and this is what came of it.
+    /// The write was already applied, with this result.
     Recorded(Recorded),
-    /// Nothing: it must not be done.
+    /// The write must not be applied.
     Rejected(RequestError),
-    /// Do it: it is new, and recorded now.
+    /// The write is new. Its result is now recorded, and the caller must apply it.
     New,
 }
 
-/// The sessions. A clone costs a few references and is a point in time.
+/// All sessions. Cloning takes constant time, and the clone does not see later changes.
 ///
 /// Invariants:
-/// - `ephemeral` and `named` hold the sessions of their kind of [`ClientId`].
-/// - `deadlines` has exactly one item for each library session, counted from its `alive`.
-/// - No id has a session and stands in `ended`.
-/// - No quota is exceeded; closed ids count as sessions.
+/// - Each table holds only sessions with its kind of [`ClientId`].
+/// - `deadlines` has exactly one item per ephemeral session, derived from the session's `alive` time.
+/// - No id has an open session and is also in `ended`.
+/// - No quota is exceeded. Closed ids count as sessions.
 #[derive(Clone)]
 pub(super) struct Sessions {
     pub(super) limits: SessionLimits,
@@ -195,34 +200,39 @@ struct Table {
     ledger: Ledger,
 }
 
-/// When a library session was alive for the last time, rounded up by [`SessionLimits::counted_from`].
+/// An ephemeral session's last activity, rounded up by [`SessionLimits::counted_from`]. Orders sessions for
+/// expiry and eviction.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Deadline {
     alive: ClusterTime,
     client: ClientId,
 }
 
-/// A part of the sessions that is being taken apart.
+/// The leaves of one session tree, which the snapshot writer consumes one at a time.
 pub(super) enum SessionLeaves {
     Sessions(Leaves<Vec<Arc<SessionState>>>),
     Closed(Leaves<Vec<ClosedId>>),
 }
 
 impl Sessions {
-    /// No sessions yet, and of ids that were born after `forgotten` none was forgotten.
+    /// Creates an empty table in which no id created after `forgotten` has been forgotten.
     ///
     /// # Panics
-    /// If the window is empty, or the grace longer than a lifetime: some write could not be recognised.
+    /// If the window is 0 or the grace period exceeds the lifetime. Such limits could miss a duplicate write.
     pub(super) fn new(limits: SessionLimits, forgotten: ClusterTime) -> Self {
-        assert!(limits.window > 0 && limits.grace <= limits.lifetime, "limits that forget too early");
+        assert!(
+            limits.window > 0 && limits.grace <= limits.lifetime,
+            "the window must be at least 1, and the grace period must not exceed the lifetime"
+        );
         let (ephemeral, named) = (Table::default(), Table::default());
         Self { limits, ephemeral, named, deadlines: Tree::default(), ended: ClosedIds::new(forgotten) }
     }
 
-    /// Judges a well-formed write in an entry with this stamp, and if it is new keeps `recorded`, what it comes to.
+    /// Checks a validated write against its session and, if the write is new, stores `recorded` as its
+    /// result.
     ///
-    /// Its acknowledgement counts first and whatever becomes of the write, so that it frees room even where
-    /// there is none for the write itself.
+    /// The write's acknowledgement is processed even if the write is rejected, so a client at its limit can
+    /// still free space.
     pub(super) fn record(
         &mut self,
         account: Account,
@@ -246,7 +256,7 @@ impl Sessions {
         check
     }
 
-    /// Judges the first write of a session, and opens that.
+    /// Opens a session for a client's first write, and records that write's result.
     fn record_first(&mut self, claim: &PendingWrite<'_>, recorded: &Recorded) -> SessionCheck {
         let PendingWrite { write, timestamp, holder, .. } = *claim;
         if let Some(error) = self.rejection_to_open(&write.client, timestamp) {
@@ -265,13 +275,14 @@ impl Sessions {
         check
     }
 
-    /// Why a client that has no session may not open one.
+    /// Returns the reason why a client without a session may not open one, or `None` if it may.
     ///
-    /// An id may well be born ahead of the stamp: a client learns the time from a leader that runs
-    /// ahead of the stamps in its log, and if that leader dies its successor starts over from those
-    /// stamps. Such a client must not be turned away, so its session just lives until its birth has
-    /// aged. It cannot be ahead by a lifetime, since a leader lets only a quarter of one pass without
-    /// an entry (`StateMachine::next_expiry`); an id that is was made up, and would live for ever.
+    /// An id's creation time can legitimately be later than the entry's timestamp. Clients get the time from
+    /// the leader, whose clock runs ahead of its log, and a new leader resumes from the log. Such an id is
+    /// accepted, and its lifetime counts from its creation time.
+    ///
+    /// A leader writes an entry at least every quarter of a lifetime (`StateMachine::next_expiry`). So an id
+    /// that is more than a lifetime ahead is forged, and is rejected because it might never expire.
     fn rejection_to_open(&self, client: &ClientId, timestamp: ClusterTime) -> Option<RequestError> {
         let id = EphemeralId::of(client)?;
         let is_old = timestamp.since(id.born) > self.limits.grace;
@@ -293,8 +304,8 @@ impl Sessions {
             }
         });
         let (holding, at) = (table.ledger.holding(account), resource as usize);
-        // An identity may always replace its evicted sessions. Otherwise the growth of other identities would lock it
-        // out although it holds nothing but idle sessions.
+        // An identity may always reuse what was just evicted from its own sessions. Otherwise other
+        // identities' growth could lock it out even though it holds only idle sessions.
         let evicted = claim.held_before.all[at] - holding.all[at];
         let allowance = account.allowance(holding.all[at], free).max(evicted);
         let postdated = limit.div_ceil(2).saturating_sub(holding.postdated[at]);
@@ -307,7 +318,8 @@ impl Sessions {
         }
     }
 
-    /// Evicts what is past the grace period until a write may take `needed` of a resource. Returns how much it may take.
+    /// Evicts sessions that are past the grace period until the write can take `needed` of `resource`.
+    /// Returns the amount that it can take, which may still be less.
     fn evict_for(&mut self, claim: &PendingWrite<'_>, resource: Resource, needed: u64) -> Headroom {
         let mut headroom = self.headroom(claim, resource);
         for _ in 0..MAX_ENDED_PER_WRITE {
@@ -319,7 +331,8 @@ impl Sessions {
         headroom
     }
 
-    /// Evicts a closed id if that frees the resource, or else an idle session. Returns whether there was one.
+    /// Evicts a closed id if that frees `resource`, or else an idle session. Returns whether anything was
+    /// evicted.
     fn evict_one(
         &mut self,
         &PendingWrite { write, timestamp, .. }: &PendingWrite<'_>,
@@ -338,8 +351,8 @@ impl Sessions {
         }
     }
 
-    /// Ends the library session that was idle for longest, for the sake of this client: not its own, and none within
-    /// the grace. Whether there was one.
+    /// Evicts the ephemeral session that has been idle longest, except the writing client's session and those
+    /// within the grace period. Returns whether a session was evicted.
     fn end_idlest(&mut self, sake_of: &ClientId, timestamp: ClusterTime) -> bool {
         let idlest = self.deadlines.iter().find(|deadline| deadline.client != *sake_of);
         let idlest = idlest.filter(|deadline| timestamp.since(deadline.alive) > self.limits.grace).cloned();
@@ -349,10 +362,10 @@ impl Sessions {
         })
     }
 
-    /// Forgets a library session.
+    /// Removes an ephemeral session and forgets its id.
     fn end(&mut self, deadline: &Deadline) {
         self.deadlines.remove(deadline);
-        self.ephemeral.remove(&deadline.client).expect("a deadline belongs to a session");
+        self.ephemeral.remove(&deadline.client).expect("every deadline belongs to a session");
         EphemeralId::of(&deadline.client).into_iter().for_each(|id| self.forget(id));
     }
 
@@ -363,7 +376,7 @@ impl Sessions {
         }
     }
 
-    /// A library session that was last alive at `before` was so at `after`.
+    /// Updates an ephemeral session's deadline after its last activity changed from `before` to `after`.
     fn move_deadline(&mut self, client: &ClientId, before: ClusterTime, after: ClusterTime) {
         let (before, after) = (self.limits.counted_from(before), self.limits.counted_from(after));
         if before != after && matches!(client, ClientId::Ephemeral { .. }) {
@@ -372,7 +385,7 @@ impl Sessions {
         }
     }
 
-    /// Takes a session in that is not there yet.
+    /// Inserts a new session. The client must not have one already.
     fn open(&mut self, session: SessionState) {
         if let client @ ClientId::Ephemeral { .. } = session.client() {
             let alive = self.limits.counted_from(session.alive());
@@ -381,7 +394,7 @@ impl Sessions {
         self.table_mut(&session.client().clone()).insert(session);
     }
 
-    /// The result of a write, if it was applied and its result is kept.
+    /// Returns the result of `write`, if it was applied and the result is still kept.
     pub(super) fn recorded(&self, write: &Write) -> Option<&Recorded> {
         match self.table(&write.client).sessions.get(&write.client)?.known(write) {
             WriteStatus::Recorded(recorded) => Some(recorded),
@@ -389,13 +402,15 @@ impl Sessions {
         }
     }
 
-    /// Whether there is a session of this client.
+    /// Returns whether `client` has an open session.
     pub(super) fn is_open(&self, client: &ClientId) -> bool {
         self.table(client).sessions.get(client).is_some()
     }
 
-    /// Ends a session because a client says so. A copy of its last write may still lie in some socket, so the id of a
-    /// library session is remembered; one that would expire at once is forgotten at once.
+    /// Closes a session at a client's request.
+    ///
+    /// A retry of its last write may still be in flight, so an ephemeral id is remembered as closed, unless
+    /// it is already older than the lifetime.
     pub(super) fn close(&mut self, client: &ClientId, timestamp: ClusterTime) {
         let Some(session) = self.table_mut(client).remove(client) else { return };
         let Some(id) = EphemeralId::of(client) else { return };
@@ -408,8 +423,8 @@ impl Sessions {
         }
     }
 
-    /// Forgets library sessions that were not alive for longer than the lifetime, and closed ids that were born
-    /// so long ago, each kind in this order; at most [`MAX_EXPIRED_PER_ENTRY`] of them. Says how many.
+    /// Removes ephemeral sessions that have been idle for longer than the lifetime, and then closed ids older
+    /// than the lifetime, oldest first. Returns the number removed, at most [`MAX_EXPIRED_PER_ENTRY`].
     pub(super) fn expire(&mut self, timestamp: ClusterTime) -> usize {
         let limits = self.limits;
         let is_overdue = |alive| timestamp.since(alive) > limits.lifetime;
@@ -425,7 +440,7 @@ impl Sessions {
         MAX_EXPIRED_PER_ENTRY
     }
 
-    /// The lowest stamp at which [`Sessions::expire`] finds something.
+    /// Returns the earliest timestamp at which [`Sessions::expire`] would remove something.
     pub(super) fn next_expiry(&self) -> Option<ClusterTime> {
         let session = self.deadlines.iter().next().map(|deadline| deadline.alive);
         let closed = self.ended.oldest().map(|id| self.limits.counted_from(id.born));
@@ -433,32 +448,32 @@ impl Sessions {
         Some(first.plus(self.limits.lifetime).plus(Duration::from_millis(1)))
     }
 
-    /// How long a library session lives after its last write.
+    /// Returns how long an ephemeral session lives after its last write.
     pub(super) fn lifetime(&self) -> Duration {
         self.limits.lifetime
     }
 
-    /// The named sessions, sorted by name.
+    /// Returns the named sessions, sorted by name.
     pub(super) fn named(&self) -> Vec<SessionInfo> {
         self.named.sessions.iter().filter_map(|session| session.info()).collect()
     }
 
-    /// How many sessions there are.
+    /// Returns the number of open sessions.
     pub(super) fn count(&self) -> usize {
         self.ephemeral.sessions.len() + self.named.sessions.len()
     }
 
-    /// What is remembered of library ids whose session has ended.
+    /// Returns the remembered ids of closed ephemeral sessions.
     pub(super) fn ended(&self) -> &ClosedIds {
         &self.ended
     }
 
-    /// How many bytes of results are kept.
+    /// Returns the total size of all recorded results, in bytes.
     pub(super) fn kept_bytes(&self) -> u64 {
         self.ephemeral.totals.kept_bytes + self.named.totals.kept_bytes
     }
 
-    /// What is used of each cap.
+    /// Returns the current usage of each session limit.
     pub(super) fn resources(&self) -> Vec<ResourceUsage> {
         let kinds = [
             ("library", &self.ephemeral, self.ended.len(), &self.limits.ephemeral),
@@ -475,13 +490,14 @@ impl Sessions {
         resources.collect()
     }
 
-    /// Equal for equal sessions.
+    /// Returns a hash that depends only on the sessions' contents.
     pub(super) fn digest(&self) -> u64 {
         let digests = [self.ephemeral.totals.digest, self.named.totals.digest, self.ended.digest()];
         digests.into_iter().fold(0, u64::wrapping_add)
     }
 
-    /// Takes the sessions apart: the library's, the named ones, and the closed ones.
+    /// Consumes the table and returns the leaves of the ephemeral sessions, the named sessions and the closed
+    /// ids.
     pub(super) fn into_leaves(self) -> [SessionLeaves; 3] {
         let Self { ephemeral, named, ended, .. } = self;
         [
@@ -491,7 +507,7 @@ impl Sessions {
         ]
     }
 
-    /// Puts a session of a snapshot in; false if there is one of this client already.
+    /// Inserts a session read from a snapshot. Returns `false` if its client already has one.
     pub(super) fn restore(&mut self, session: SessionState) -> bool {
         let is_new = !self.is_open(session.client());
         if is_new {
@@ -509,7 +525,7 @@ impl Sessions {
         is_new
     }
 
-    /// The digest computed anew, after asserting the invariants.
+    /// Asserts the invariants, recomputing the digest from scratch, and returns the digest.
     #[cfg(test)]
     pub(super) fn recomputed_digest(&self) -> u64 {
         for (table, quota) in [(&self.ephemeral, &self.limits.ephemeral), (&self.named, &self.limits.named)] {
@@ -555,7 +571,7 @@ impl Table {
         self.totals.add(session.totals());
         self.ledger.add(session.holder(), session.kept_bytes());
         let replaced = self.sessions.insert(Arc::new(session));
-        assert!(replaced.is_none(), "a session is opened once");
+        assert!(replaced.is_none(), "the client already has a session");
     }
 
     fn remove(&mut self, client: &ClientId) -> Option<Arc<SessionState>> {
@@ -565,7 +581,8 @@ impl Table {
         Some(session)
     }
 
-    /// Changes a session, if there is one. Every change passes here, so that the sums stay right.
+    /// Modifies the session of `client`, if it exists. All modifications go through this method, which keeps
+    /// the totals and the ledger up to date.
     fn change<R>(&mut self, client: &ClientId, change: impl FnOnce(&mut SessionState) -> R) -> Option<R> {
         self.sessions.update(client, |session| {
             let session = Arc::make_mut(session);

@@ -1,4 +1,4 @@
-//! One client's session: which of its writes were applied, and what they came to.
+//! One client's session: which of its writes were applied, and their results.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,50 +12,52 @@ use crate::wire::client::{Operation, Outcome, SessionInfo, Write};
 use crate::wire::layout::{layout, put, take};
 use crate::wire::{DecodeError, Reader, Writer};
 
-/// What a kept result counts for, apart from the value that a mismatch carries: what it takes in
+/// The bytes charged for one recorded result, excluding the value in a mismatch. This equals its size in
 /// memory.
 pub(crate) const RECORD_BYTES: u64 = 64;
 
-/// Set the hashes of sessions and of results apart from each other and from those of other things.
+/// Domain separators for the hashes of sessions, results and operations.
 const SESSION_DOMAIN: u64 = 2;
 const RECORD_DOMAIN: u64 = 3;
 const FINGERPRINT_DOMAIN: u64 = 4;
 
-/// The result of a write that was applied, at this revision, for the first and only time.
+/// The result of an applied write, kept so that retries get the same response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recorded {
-    /// The revision that the write made.
+    /// The revision at which the write was applied.
     pub revision: Revision,
-    /// What it came to.
+    /// Whether the write changed the data, and if not, why.
     pub outcome: Outcome,
 }
 
-/// What a session knows of a write.
+/// The result of looking up a write in a session.
 pub(crate) enum WriteStatus<'a> {
-    /// Nothing: it was never applied, and may be.
+    /// The write has not been applied yet.
     New,
-    /// It was applied.
+    /// The write was applied, with this result.
     Recorded(&'a Recorded),
-    /// Another write with its number was applied.
+    /// A different write with the same sequence number was applied.
     Reused,
-    /// Its number lies below the floor.
+    /// The sequence number is below the session's floor, so its result is no longer known.
     Forgotten,
 }
 
-/// Kept bytes and the digest of some part of the sessions. Both are sums.
+/// The total size and digest of a group of sessions or results. Both are sums, so they can be updated
+/// incrementally.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Totals {
     pub(crate) kept_bytes: u64,
     pub(crate) digest: u64,
 }
 
-/// A session.
+/// The recent results of one client's writes. Results below the sequence number `floor` have been forgotten.
 ///
 /// Invariants:
-/// - A write with a number at or above `floor` was applied if and only if it has a record. This is
-///   what makes writes exactly-once; below the floor nobody knows, so nothing is applied.
-/// - `records` ascend strictly by sequence, all at or above `floor`, at most a window of them.
-/// - `floor` never falls, and neither do the `last_*`.
+/// - A write at or above `floor` was applied if and only if it has a record. This makes writes exactly-once.
+///   A write below `floor` may have been applied, so it is always rejected.
+/// - `records` holds at most one window of results, all at or above `floor`, in strictly ascending sequence
+///   order.
+/// - `floor` and the `last_*` fields never decrease.
 /// - `records_totals` is the sum over `records`.
 #[derive(Clone)]
 pub(crate) struct SessionState {
@@ -69,7 +71,7 @@ pub(crate) struct SessionState {
     records_totals: Totals,
 }
 
-/// A write that was applied.
+/// The sequence number, fingerprint and result of an applied write.
 #[derive(Clone)]
 struct WriteRecord {
     sequence: Sequence,
@@ -81,7 +83,7 @@ layout! { struct WriteRecord { sequence, fingerprint, recorded } }
 layout! { struct Recorded { revision, outcome } }
 
 impl SessionState {
-    /// The session that `write` opens in an entry with this stamp, before its result is recorded.
+    /// Creates the session for a client's first write. The write's result is not recorded yet.
     pub(crate) fn open(holder: Holder, write: &Write, timestamp: ClusterTime) -> Self {
         Self {
             client: write.client.clone(),
@@ -90,18 +92,18 @@ impl SessionState {
             last_sequence: Sequence(0),
             last_revision: Revision(0),
             last_timestamp: timestamp,
-            // Most sessions are of commands that write once; by default there is room for four.
+            // Most sessions come from CLI commands that write once, so avoid the default capacity of four.
             records: VecDeque::with_capacity(1),
             records_totals: Totals::default(),
         }
     }
 
-    /// Whose session it is.
+    /// Returns the client that owns the session.
     pub(crate) fn client(&self) -> &ClientId {
         &self.client
     }
 
-    /// Returns who is charged for the session.
+    /// Returns the identity that is charged for the session.
     pub(crate) fn holder(&self) -> Holder {
         self.holder
     }
@@ -111,7 +113,7 @@ impl SessionState {
         self.holder = holder;
     }
 
-    /// Appends the session as a snapshot holds it.
+    /// Appends the session to `out` in the snapshot format.
     pub(crate) fn encode(&self, out: &mut Writer) {
         put(&self.client, out);
         put(&self.holder, out);
@@ -122,8 +124,8 @@ impl SessionState {
         out.list(self.records.iter(), |out, record| put(record, out));
     }
 
-    /// Takes a session of a snapshot. The caller compares the digest of the whole state, so the
-    /// invariants are not looked at here.
+    /// Decodes a session from a snapshot. The invariants are not checked, because the caller verifies the
+    /// digest of the whole state.
     pub(crate) fn decode(bytes: &mut Reader) -> Result<Self, DecodeError> {
         let mut session = Self {
             client: take(bytes, "client id")?,
@@ -139,8 +141,8 @@ impl SessionState {
         Ok(session)
     }
 
-    /// Up to when the session certainly was of use: its last write, or its birth if that lies
-    /// ahead (see `Sessions::rejection_to_open` for how it can). Expiry counts from here.
+    /// Returns the time from which the session's lifetime is counted: its last write, or its id's creation
+    /// time if that is later.
     pub(crate) fn alive(&self) -> ClusterTime {
         match self.client {
             ClientId::Ephemeral { born, .. } => born.max(self.last_timestamp),
@@ -148,7 +150,7 @@ impl SessionState {
         }
     }
 
-    /// What is known of a write.
+    /// Looks up `write` by sequence number, and compares its fingerprint with the recorded one.
     pub(crate) fn known(&self, write: &Write) -> WriteStatus<'_> {
         if write.sequence < self.floor {
             return WriteStatus::Forgotten;
@@ -162,23 +164,25 @@ impl SessionState {
         }
     }
 
-    /// The client has the answers to all its writes below `acknowledged`: forgets their results,
-    /// and applies none of them any more.
+    /// Forgets the results below `acknowledged`, which the client has received. Writes below that number are
+    /// rejected from now on.
     pub(crate) fn acknowledge(&mut self, acknowledged: Sequence) {
         self.floor = self.floor.max(acknowledged);
         while self.records.front().is_some_and(|record| record.sequence < self.floor) {
             self.forget_lowest();
         }
-        // No limit counts spare capacity, so a session must not keep that of a full window.
+        // Spare capacity is not charged to any limit, so release it when a full window shrinks.
         let needed = self.records.len() + 1;
         if self.records.capacity() > 4 * needed {
             self.records.shrink_to(2 * needed);
         }
     }
 
-    /// Keeps the result of a write that is [`WriteStatus::New`]; beyond `window` results the lowest is
-    /// forgotten. That may be this very one, if it comes after a full window of higher numbers:
-    /// then its caller still gets the result, and a copy of it is told that it is forgotten.
+    /// Records the result of a [`WriteStatus::New`] write, and forgets the lowest result if there are more
+    /// than `window`.
+    ///
+    /// The lowest may be this write itself, if the window is full of higher numbers. The client still gets
+    /// the result, but a retry is rejected as forgotten.
     pub(crate) fn record(
         &mut self,
         write: &Write,
@@ -186,7 +190,7 @@ impl SessionState {
         timestamp: ClusterTime,
         window: usize,
     ) {
-        let at = self.position(write.sequence).expect_err("a write is recorded once");
+        let at = self.position(write.sequence).expect_err("the write is already recorded");
         self.last_sequence = self.last_sequence.max(write.sequence);
         self.last_revision = recorded.revision;
         self.last_timestamp = timestamp;
@@ -199,41 +203,41 @@ impl SessionState {
         }
     }
 
-    /// Bytes of results that the session keeps.
+    /// Returns the size of the session's recorded results, in bytes.
     pub(crate) fn kept_bytes(&self) -> u64 {
         self.records_totals.kept_bytes
     }
 
-    /// Bytes that the next record frees because the window is full.
+    /// Returns the bytes that recording one more result would free, which is 0 unless the window is full.
     pub(crate) fn freed_by_next(&self, window: usize) -> u64 {
         let lowest = self.records.front().filter(|_| self.records.len() == window);
         lowest.map_or(0, |record| kept_bytes(&record.recorded.outcome))
     }
 
-    /// The session as people are shown it; `None` if it has no name.
+    /// Returns the session's entry for `session list`, or `None` if the session is ephemeral.
     pub(crate) fn info(&self) -> Option<SessionInfo> {
         let ClientId::Named(name) = &self.client else { return None };
         Some(SessionInfo {
             name: name.clone(),
             last_sequence: self.last_sequence,
-            kept_results: u32::try_from(self.records.len()).expect("a window is small"),
+            kept_results: u32::try_from(self.records.len()).expect("the window fits in a u32"),
             last_write: self.last_revision,
         })
     }
 
-    /// What the session adds to the sums over all sessions.
+    /// Returns this session's contribution to its table's totals.
     pub(crate) fn totals(&self) -> Totals {
         let hash = hash_client(self.holder.hash(Hash64::new(SESSION_DOMAIN)), &self.client)
             .number(self.floor.0)
             .number(self.last_sequence.0)
             .number(self.last_revision.0)
             .number(self.last_timestamp.0)
-            // Binds the records, whose own hashes do not name it, to this session.
+            // A record's hash does not include the client, so this ties the records to this session.
             .number(self.records_totals.digest);
         Totals { kept_bytes: self.records_totals.kept_bytes, digest: hash.finish() }
     }
 
-    /// The totals computed anew, after asserting the invariants.
+    /// Asserts the invariants, recomputing the totals from scratch, and returns the totals.
     #[cfg(test)]
     pub(crate) fn recomputed_totals(&self, window: usize) -> Totals {
         let mut sum = Totals::default();
@@ -258,7 +262,7 @@ impl SessionState {
 }
 
 impl WriteRecord {
-    /// Copies the value in it, as when it was recorded: a slice would keep the snapshot's bytes alive.
+    /// Copies the mismatch value into its own allocation. A slice would keep the whole snapshot buffer alive.
     fn with_owned_bytes(mut self) -> Self {
         if let Outcome::Mismatch { current: Some(value), .. } = &mut self.recorded.outcome {
             *value = Bytes::copy_from_slice(value);
@@ -290,20 +294,21 @@ impl Keyed for Arc<SessionState> {
 }
 
 impl Totals {
-    /// Counts a part in.
+    /// Adds `part` to the totals.
     pub(crate) fn add(&mut self, part: Totals) {
         self.kept_bytes += part.kept_bytes;
         self.digest = self.digest.wrapping_add(part.digest);
     }
 
-    /// Counts a part out.
+    /// Subtracts `part`, which must have been added before.
     pub(crate) fn subtract(&mut self, part: Totals) {
-        self.kept_bytes = self.kept_bytes.checked_sub(part.kept_bytes).expect("only what was added leaves");
+        self.kept_bytes =
+            self.kept_bytes.checked_sub(part.kept_bytes).expect("subtracted more bytes than were added");
         self.digest = self.digest.wrapping_sub(part.digest);
     }
 }
 
-/// What a kept result counts for.
+/// Returns the bytes charged for recording `outcome`.
 pub(crate) fn kept_bytes(outcome: &Outcome) -> u64 {
     match outcome {
         Outcome::Mismatch { current: Some(value), .. } => RECORD_BYTES + value.len() as u64,
@@ -311,8 +316,8 @@ pub(crate) fn kept_bytes(outcome: &Outcome) -> u64 {
     }
 }
 
-/// By what a session knows an operation again. Two operations of one client with one number and
-/// the same fingerprint pass for the same; by accident that happens once in 2^64.
+/// Returns the hash that distinguishes a retry from a different operation with the same sequence number. An
+/// accidental collision has a probability of 2^-64.
 fn fingerprint(operation: &Operation) -> u64 {
     let hash = Hash64::new(FINGERPRINT_DOMAIN);
     match operation {
@@ -357,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn record_counts_for_what_it_takes() {
+    fn record_is_charged_its_size_in_memory() {
         assert_eq!(size_of::<WriteRecord>() as u64, RECORD_BYTES);
     }
 }

@@ -11,7 +11,7 @@ fn write(client: &ClientId, sequence: u64, operation: Operation) -> Command {
     Command::Write(Write { client: client.clone(), sequence, acknowledged, operation })
 }
 
-/// A state with rows of many sizes and sessions of every kind.
+/// Returns a state with values of many sizes and sessions of every kind.
 fn example(pairs: u64) -> StateMachine {
     let mut state = StateMachine::new(SessionLimits::STANDARD);
     let named = ClientId::Named(ClientName::new(b"somebody").unwrap());
@@ -55,7 +55,7 @@ fn state_written_and_read_in_slices_of_any_size_has_the_same_digest() {
         for slice_bytes in [1, 7, 1000, 1 << 20] {
             let slices = encoded(&state, slice_bytes);
             assert!(slices.iter().rev().skip(1).all(|slice| slice.len() == slice_bytes));
-            assert_eq!(slices.concat(), whole, "slices are cut anywhere, the bytes are the same");
+            assert_eq!(slices.concat(), whole, "the bytes must not depend on the slice size");
             let read = decoded(&slices).unwrap();
             assert_eq!(read.digest(), state.digest());
             assert_eq!(read.store.recomputed_digest(), state.store.digest());
@@ -66,7 +66,7 @@ fn state_written_and_read_in_slices_of_any_size_has_the_same_digest() {
 }
 
 #[test]
-fn state_read_answers_and_goes_on_as_the_one_that_was_written() {
+fn restored_state_behaves_like_the_original() {
     let (mut state, mut read) = (example(400), decoded(&encoded(&example(400), 100)).unwrap());
     let named = ClientId::Named(ClientName::new(b"somebody").unwrap());
     for number in 390..450 {
@@ -75,7 +75,7 @@ fn state_read_answers_and_goes_on_as_the_one_that_was_written() {
         let command = write(&named, number, put);
         let responses =
             [&mut state, &mut read].map(|state| state.apply(revision, timestamp, command.clone()));
-        assert_eq!(responses[0], responses[1], "duplicates are known, new ones are new");
+        assert_eq!(responses[0], responses[1], "both states must detect the same duplicates");
     }
     assert_eq!(state.digest(), read.digest());
 }
@@ -99,19 +99,19 @@ fn snapshot_shows_no_change_made_while_it_is_written() {
 }
 
 #[test]
-fn snapshot_with_any_bit_flipped_is_an_error_or_the_same_state() {
+fn snapshot_with_any_bit_flipped_is_rejected() {
     let state = example(30);
     let bytes = encoded(&state, usize::MAX).concat();
     for bit in 0..bytes.len() * 8 {
         let mut damaged = bytes.clone();
         damaged[bit / 8] ^= 1 << (bit % 8);
         let read = decoded(&[damaged.into()]);
-        assert!(read.is_err(), "bit {bit} makes another state");
+        assert!(read.is_err(), "flipping bit {bit} was not detected");
     }
 }
 
 #[test]
-fn snapshot_cut_short_or_lengthened_is_an_error() {
+fn truncated_or_extended_snapshot_is_rejected() {
     let bytes = Bytes::from(encoded(&example(30), usize::MAX).concat());
     for count in 0..bytes.len() {
         assert!(decoded(&[bytes.slice(..count)]).is_err(), "{count} bytes");
@@ -121,20 +121,20 @@ fn snapshot_cut_short_or_lengthened_is_an_error() {
 }
 
 #[test]
-fn snapshot_of_an_unknown_version_is_refused_by_name() {
+fn snapshot_error_reports_the_unknown_version() {
     let mut bytes = encoded(&example(1), usize::MAX).concat();
     bytes[5] = 9;
     assert_eq!(decoded(&[bytes.into()]).unwrap_err(), SnapshotError::UnknownVersion(9));
 }
 
 #[test]
-fn length_far_beyond_any_item_is_refused_before_it_is_waited_for() {
+fn oversized_item_length_is_rejected_immediately() {
     let mut reader = SnapshotReader::new(SessionLimits::STANDARD);
     assert!(reader.feed(&[255; 5]).is_err());
 }
 
 #[test]
-fn rows_that_do_not_ascend_are_no_snapshot() {
+fn snapshot_with_unsorted_keys_is_rejected() {
     let whole = encoded(&example(700), usize::MAX).concat();
     let (mut items, mut rest) = (Vec::new(), &whole[..]);
     while let (before, Some(_)) = (rest, next_item(&mut rest).unwrap()) {
@@ -143,8 +143,8 @@ fn rows_that_do_not_ascend_are_no_snapshot() {
     assert_eq!((items[1][4], items[2][4]), (PAIR, PAIR));
     let read = |items: &[&[u8]]| decoded(&[Bytes::from(items.concat())]).map(|state| state.key_count());
     assert!(read(&items).is_ok());
-    let ascend = Err(SnapshotError::Contradiction("its keys do not ascend"));
-    assert_eq!(read(&[&items[..1], &[items[1], items[1]], &items[2..]].concat()), ascend, "one comes twice");
+    let ascend = Err(SnapshotError::Contradiction("its keys are not in ascending order"));
+    assert_eq!(read(&[&items[..1], &[items[1], items[1]], &items[2..]].concat()), ascend, "a duplicate key");
     items.swap(1, 2);
     assert_eq!(read(&items), ascend);
 }
@@ -163,14 +163,14 @@ fn id_whose_session_expired_is_not_reported_as_unused_after_a_snapshot() {
     assert_eq!([is_unused(3), is_unused(4)], [false, true]);
 }
 
-/// A node reserves disk space by this estimate.
+/// The estimate must not be too low, because a node uses it to reserve disk space.
 #[test]
-fn estimate_of_the_snapshot_size_is_an_upper_bound_and_close() {
+fn snapshot_size_estimate_is_a_close_upper_bound() {
     let state = example(700);
     let actual = encoded(&state, usize::MAX).concat().len() as u64;
     assert!(
         (actual..actual * 2).contains(&state.snapshot_bytes()),
-        "{} for {actual}",
+        "estimated {} bytes, actual size {actual}",
         state.snapshot_bytes()
     );
 }

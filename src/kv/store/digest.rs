@@ -1,38 +1,38 @@
-//! One 64-bit hash for two purposes: the fingerprint by which a session knows a write again, and
-//! the digest by which two nodes find out that their states differ.
+//! A 64-bit hash with two uses: the fingerprint with which a session recognizes a retry, and the digest with
+//! which nodes detect diverging states.
 //!
-//! A digest of many things is the wrapping sum of their hashes. It does not depend on their order
-//! or on how a tree holds them, and one change to the state is one subtraction and one addition.
+//! The digest of a collection is the wrapping sum of its items' hashes. So it is independent of order and
+//! tree shape, and changing an item costs one subtraction and one addition.
 //!
-//! Fingerprints are part of the replicated state, so this function is part of the format: it never
-//! changes within a format version. The standard library promises no such thing of its hashers. It
-//! guards against accidents, not against somebody who constructs a collision: who does so in a
-//! session gets an earlier answer of it. So nobody may write in a session whose other writers have more rights
-//! (`server/rights.rs`).
+//! Fingerprints are replicated state, so the function must not change within a format version. The standard
+//! library's hashers do not guarantee that.
+//!
+//! The hash is not cryptographic. A client that constructs a collision receives an earlier result from the
+//! same session, so the server does not let a client write to a session used by clients with more
+//! permissions.
 
-/// 2^64 divided by the golden ratio: odd, and its bits look random.
+/// 2^64 divided by the golden ratio: an odd number with well-mixed bits.
 const MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// A hash in the making. What goes in is told apart: each number is a word of its own, and bytes go
-/// in after their length.
+/// The state of a hash computation. Input boundaries are unambiguous: each number is a separate word, and
+/// byte strings are prefixed with their length.
 #[derive(Clone, Copy)]
 pub(crate) struct Hash64(u64);
 
 impl Hash64 {
-    /// Starts a hash. Different `domain`s keep different kinds of things apart.
+    /// Starts a hash. Each kind of hashed object uses a different `domain`.
     pub(crate) fn new(domain: u64) -> Self {
         Self(MULTIPLIER).number(domain)
     }
 
-    /// Takes in one word. For a given state this maps words one to one, so that two inputs that
-    /// differ in a single word never collide.
+    /// Hashes one word. This step is a bijection, so two inputs that differ in a single word never collide.
     #[must_use]
     pub(crate) fn number(self, word: u64) -> Self {
         let product = (self.0 ^ word).wrapping_mul(MULTIPLIER);
         Self(product ^ (product >> 32))
     }
 
-    /// Takes in a length and that many bytes, eight at a time, little-endian.
+    /// Hashes the length of `bytes`, and then their contents as little-endian 64-bit words.
     #[must_use]
     pub(crate) fn bytes(self, bytes: &[u8]) -> Self {
         let (words, rest) = bytes.as_chunks::<8>();
@@ -41,14 +41,15 @@ impl Hash64 {
         if rest.is_empty() {
             return hash;
         }
-        // The rest as a word, filled up with zeroes. A copy of unknown length would be a call.
+        // Pad the remaining bytes to a word with zeros. A variable-length copy would compile to a `memcpy`
+        // call.
         hash.number(match bytes.last_chunk() {
             Some(last) => u64::from_le_bytes(*last) >> (64 - 8 * rest.len()),
             None => rest.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte)),
         })
     }
 
-    /// Takes in 0, or 1 and the bytes.
+    /// Hashes 0 for `None`, or 1 followed by the bytes.
     #[must_use]
     pub(crate) fn option(self, bytes: Option<&[u8]>) -> Self {
         match bytes {
@@ -57,8 +58,8 @@ impl Hash64 {
         }
     }
 
-    /// The hash. Every bit of the input reaches every bit of it (the finalizer of MurmurHash3), as
-    /// sums of hashes need.
+    /// Returns the hash. The MurmurHash3 finalizer makes every input bit affect every output bit, which is
+    /// required for summing hashes.
     pub(crate) fn finish(self) -> u64 {
         let mut hash = self.0;
         hash = (hash ^ (hash >> 33)).wrapping_mul(0xFF51_AFD7_ED55_8CCD);
@@ -80,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_any_length_go_in_as_words_filled_up_with_zeroes() {
+    fn bytes_are_hashed_as_zero_padded_words() {
         for length in 0..=24_u8 {
             let mut bytes: Vec<u8> = (1..=length).collect();
             let hash = Hash64::new(1).bytes(&bytes);

@@ -1,15 +1,15 @@
-//! The rows of one leaf of the store, packed.
+//! The packed key-value pairs of one leaf of the store.
 //!
-//! They lie one behind the other in one piece of memory, keys ascending:
+//! The pairs are stored contiguously, in ascending key order:
 //!
 //! ```text
-//! bytes: | row 0 | row 1 | ...        ends: where each row ends, u32
-//! row:   bytes of the key, u16 | key | value
+//! bytes: | pair 0 | pair 1 | ...        ends: the end offset of each pair, u32
+//! pair:  key length u16 | key | value
 //! ```
 //!
-//! So a search touches a few neighbouring pages, however many keys there are; a leaf is copied for a
-//! snapshot by copying two pieces of memory; and a million small rows take little more than their
-//! bytes. With a piece of memory for each row, nearly every step of a search waits for the memory.
+//! A search therefore touches only a few adjacent pages, cloning a leaf copies just two buffers, and small
+//! pairs have little memory overhead. With one allocation per pair, almost every step of a search would be a
+//! cache miss.
 
 use std::ops::Range;
 
@@ -17,9 +17,9 @@ use smallvec::SmallVec;
 
 use super::tree::Leaf;
 
-/// A leaf that holds more is split at its next change, unless it is a single row.
+/// A leaf larger than this is split on its next change, unless it holds a single pair.
 const MAX_BYTES: usize = 8 << 10;
-/// A leaf that a removal leaves below this is joined with a neighbour, if one leaf holds both.
+/// A leaf that shrinks below this size is merged with a neighbour, if both fit in one leaf.
 const MIN_BYTES: usize = MAX_BYTES / 4;
 
 /// A key and its value.
@@ -30,15 +30,15 @@ pub(crate) struct KeyValue<'a> {
 }
 
 impl KeyValue<'_> {
-    /// Bytes of key and value.
+    /// Returns the combined size of the key and value, in bytes.
     pub(crate) fn len(&self) -> usize {
         self.key.len() + self.value.len()
     }
 }
 
-/// Some rows.
+/// A sorted run of key-value pairs in a single buffer.
 ///
-/// Invariants: `ends` ascends and its last is the length of `bytes`; keys ascend strictly.
+/// Invariants: `ends` is ascending and its last element equals `bytes.len()`. Keys are strictly ascending.
 #[derive(Clone, Default)]
 pub(crate) struct KeyValues {
     bytes: Vec<u8>,
@@ -46,19 +46,19 @@ pub(crate) struct KeyValues {
 }
 
 impl KeyValues {
-    /// A row.
+    /// Returns the pair at position `at`.
     pub(crate) fn pair(&self, at: usize) -> KeyValue<'_> {
         let (length, pair) = self.bytes[self.place(at)].split_at(2);
         let (key, value) = pair.split_at(usize::from(u16::from_le_bytes([length[0], length[1]])));
         KeyValue { key, value }
     }
 
-    /// All rows as they lie here, which is how a snapshot has them.
+    /// Returns the encoded bytes of each pair. Snapshots use the same encoding.
     pub(crate) fn encoded(&self) -> impl Iterator<Item = &[u8]> {
         (0..self.ends.len()).map(|at| &self.bytes[self.place(at)])
     }
 
-    /// Puts a row in at this place.
+    /// Inserts a pair at position `at`.
     ///
     /// # Panics
     /// If the key is longer than 65,535 bytes.
@@ -68,12 +68,13 @@ impl KeyValues {
         self.replace(at, pair);
     }
 
-    /// Puts a row behind the others, if its key is above theirs, and says whether it is. More are expected:
-    /// there is room for a full leaf at once, and what is left of it goes when the leaf is
-    /// [split](Leaf::split).
+    /// Appends a pair if its key sorts after all existing keys, and returns whether it did.
+    ///
+    /// More pairs are likely to follow, so this reserves capacity for a full leaf. The excess is released
+    /// when the leaf is [split](Leaf::split).
     ///
     /// # Panics
-    /// As [`KeyValues::insert`].
+    /// If the key is longer than 65,535 bytes.
     pub(crate) fn push(&mut self, pair: KeyValue<'_>) -> bool {
         let is_above = self.ends.len().checked_sub(1).is_none_or(|last| self.key(last) < pair.key);
         if is_above {
@@ -83,12 +84,12 @@ impl KeyValues {
         is_above
     }
 
-    /// Puts a row in the place of the one that is there.
+    /// Replaces the pair at position `at`.
     ///
     /// # Panics
-    /// As [`KeyValues::insert`].
+    /// If the key is longer than 65,535 bytes.
     pub(crate) fn replace(&mut self, at: usize, KeyValue { key, value }: KeyValue<'_>) {
-        let length = u16::try_from(key.len()).expect("keys have at most 4 KiB").to_le_bytes();
+        let length = u16::try_from(key.len()).expect("keys are at most 4 KiB long").to_le_bytes();
         let buffer = self.resize(at, length.len() + key.len() + value.len());
         let (length_buffer, buffer) = buffer.split_at_mut(length.len());
         let (key_buffer, value_buffer) = buffer.split_at_mut(key.len());
@@ -97,7 +98,7 @@ impl KeyValues {
         value_buffer.copy_from_slice(value);
     }
 
-    /// Takes a row out.
+    /// Removes the pair at position `at`.
     pub(crate) fn remove(&mut self, at: usize) {
         self.resize(at, 0);
         self.ends.remove(at);
@@ -111,7 +112,8 @@ impl KeyValues {
         self.start(at)..self.ends[at] as usize
     }
 
-    /// Makes room for so many bytes in the place of a row, and moves those behind it.
+    /// Resizes the slot of the pair at position `at` to `bytes`, shifts the later pairs, and returns the
+    /// slot.
     fn resize(&mut self, at: usize, bytes: usize) -> &mut [u8] {
         let Range { start, end } = self.place(at);
         let new_end = start + bytes;
@@ -121,7 +123,7 @@ impl KeyValues {
         if new_end > end {
             let more = new_end - end;
             if self.bytes.capacity() - self.bytes.len() < more {
-                // Doubling would leave a quarter of all memory empty, and there are many leaves.
+                // Grow by an eighth. Doubling would leave a quarter of the store's memory unused on average.
                 self.bytes.reserve_exact(more.max(self.bytes.len() / 8));
             }
             let behind = end..self.bytes.len();
@@ -140,9 +142,9 @@ impl KeyValues {
     }
 }
 
-/// Leaves are far below 4 GiB: they hold [`MAX_BYTES`] and one row more.
+/// Converts an offset to `u32`. It always fits, because a leaf holds at most [`MAX_BYTES`] plus one pair.
 fn to_end(offset: usize) -> u32 {
-    u32::try_from(offset).expect("a leaf is small")
+    u32::try_from(offset).expect("a leaf is smaller than 4 GiB")
 }
 
 impl Leaf for KeyValues {
@@ -192,12 +194,15 @@ impl Leaf for KeyValues {
 
 #[cfg(test)]
 impl KeyValues {
-    /// Asserts the invariants.
+    /// Asserts that the offsets and keys are sorted, and that little capacity is wasted.
     pub(crate) fn check(&self) {
         assert!(self.ends.is_sorted());
         assert_eq!(self.ends.last().map_or(0, |end| *end as usize), self.bytes.len());
         assert!((1..self.ends.len()).all(|at| self.key(at - 1) < self.key(at)));
-        assert!(self.bytes.capacity() <= self.bytes.len() * 2 + MAX_BYTES, "memory that nobody uses");
+        assert!(
+            self.bytes.capacity() <= self.bytes.len() * 2 + MAX_BYTES,
+            "the leaf has too much spare capacity"
+        );
     }
 }
 
@@ -214,10 +219,10 @@ mod tests {
     }
 
     #[test]
-    fn leaf_that_grew_at_its_end_stays_full_and_any_other_is_halved() {
+    fn leaf_splits_at_the_end_after_an_append_and_otherwise_in_half() {
         let lengths = |changed| {
             let mut left = pairs(&[1000; 9]);
-            let right = left.split(changed).expect("too much for one leaf");
+            let right = left.split(changed).expect("an oversized leaf is split");
             left.check();
             right.check();
             assert_eq!(right.pair(0).value[0] as usize, left.len());
@@ -228,16 +233,16 @@ mod tests {
     }
 
     #[test]
-    fn large_row_ends_up_alone() {
+    fn large_pair_is_split_into_a_separate_leaf() {
         let mut left = pairs(&[10, 10, 100_000, 10]);
-        let mut middle = left.split(0).expect("too much for one leaf");
-        let right = middle.split(0).expect("still too much");
+        let mut middle = left.split(0).expect("an oversized leaf is split");
+        let right = middle.split(0).expect("the second leaf is still oversized");
         assert_eq!([left.len(), middle.len(), right.len()], [2, 1, 1]);
         assert!(!middle.fits(&right) && !right.fits(&middle));
     }
 
     #[test]
-    fn rows_replaced_by_shorter_and_longer_ones_move_those_behind_them() {
+    fn resizing_a_pair_preserves_its_neighbours() {
         let mut pairs = pairs(&[5, 5, 5]);
         for size in [0, 3, 300, 0] {
             pairs.replace(1, KeyValue { key: &[1], value: &vec![9; size] });

@@ -1,4 +1,4 @@
-//! The data: keys and their values, ordered by key.
+//! The key-value data, ordered by key.
 
 mod digest;
 mod key_values;
@@ -16,23 +16,23 @@ use crate::wire::client::{MAX_SCAN_BYTES, MAX_SCAN_PAIRS};
 use key_values::KeyValue;
 use tree::SharedLeaf;
 
-/// Sets the hashes of rows apart from those of other things.
+/// Domain separator for the hashes of key-value pairs.
 const PAIR_DOMAIN: u64 = 1;
 
 /// One page of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StorePage {
-    /// Keys and values, in byte order of the keys.
+    /// The key-value pairs, in byte order of their keys.
     pub pairs: Vec<(Bytes, Bytes)>,
-    /// Whether there are more after the last of them.
+    /// Whether more matching keys follow this page.
     pub more: bool,
 }
 
-/// Values from here on are not copied for an answer: they would be there as often as they are asked for. So
-/// large a row has its leaf nearly for itself.
+/// Values of at least this size are shared with responses instead of copied, so concurrent reads do not
+/// multiply their memory use. Such a value fills most of its leaf, so keeping the leaf alive wastes little.
 const SHARED_BYTES: usize = 4 << 10;
 
-/// A value in a leaf that is kept for it.
+/// A reference to a value that keeps the value's leaf alive.
 struct SharedValue {
     pairs: SharedLeaf<KeyValues>,
     at: usize,
@@ -44,10 +44,9 @@ impl AsRef<[u8]> for SharedValue {
     }
 }
 
-/// An ordered map from keys to values. A clone costs one reference and is a point in time: no later
-/// change shows in it.
+/// An ordered map from keys to values. Cloning takes constant time, and the clone does not see later changes.
 ///
-/// Invariant: `sums` are those over all rows.
+/// Invariant: `sums` covers all key-value pairs.
 #[derive(Clone, Default)]
 pub(super) struct Store {
     pairs: Tree<KeyValues>,
@@ -56,11 +55,11 @@ pub(super) struct Store {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Sums {
-    /// Of the hashes, wrapping.
+    /// The wrapping sum of the hashes of all pairs.
     digest: u64,
-    /// Of the bytes of keys and values.
+    /// The total size of all keys and values.
     bytes: u64,
-    /// Of the bytes that ever came or went.
+    /// The total size of all pairs that were ever added or removed.
     changed_bytes: u64,
 }
 
@@ -83,32 +82,34 @@ fn hash(KeyValue { key, value }: KeyValue<'_>) -> u64 {
 }
 
 impl Store {
-    /// How many keys there are.
+    /// Returns the number of keys.
     pub(super) fn len(&self) -> usize {
         self.pairs.len()
     }
 
-    /// The sum of the hashes of all rows: equal for equal data, however it came about.
+    /// Returns the sum of the hashes of all pairs. It depends only on the data, not on the order of writes.
     pub(super) fn digest(&self) -> u64 {
         self.sums.digest
     }
 
-    /// Bytes of all keys and values.
+    /// Returns the total size of all keys and values, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         self.sums.bytes
     }
 
-    /// Bytes of all keys and values that were ever set, replaced or removed here. Each was looked at for that.
+    /// Returns the total bytes of all pairs that were ever added or removed. Each was hashed, so this
+    /// measures work done.
     pub(super) fn changed_bytes(&self) -> u64 {
         self.sums.changed_bytes
     }
 
-    /// The value of a key.
+    /// Returns the value of `key`, or `None` if the key does not exist.
     pub(super) fn get(&self, key: &[u8]) -> Option<&[u8]> {
         self.pairs.find(key).map(|(pairs, at)| pairs.pair(at).value)
     }
 
-    /// The same for an answer, which may have to wait until its client takes it. Small values are copied.
+    /// Returns the value of `key` as owned bytes, for a response that may outlive later writes. Small values
+    /// are copied and large ones are shared.
     pub(super) fn get_shared(&self, key: &[u8]) -> Option<Bytes> {
         let (pairs, at) = self.pairs.find(key)?;
         let value = pairs.pair(at).value;
@@ -118,10 +119,10 @@ impl Store {
         })
     }
 
-    /// Sets a key.
+    /// Sets `key` to `value`.
     ///
     /// # Panics
-    /// If the key is longer than 65,535 bytes; [`super::check_write`] refuses it earlier.
+    /// If the key is longer than 65,535 bytes. [`super::check_write`] rejects such keys earlier.
     pub(super) fn put(&mut self, key: &[u8], value: &[u8]) {
         let pair = KeyValue { key, value };
         self.sums.add(pair);
@@ -134,11 +135,11 @@ impl Store {
         });
     }
 
-    /// Sets a key if it is above all that are there, and says whether it is: faster than [`Store::put`],
-    /// where keys come in order.
+    /// Inserts `key` if it sorts after all existing keys, and returns whether it did. This is faster than
+    /// [`Store::put`] for sorted input.
     ///
     /// # Panics
-    /// As [`Store::put`].
+    /// If the key is longer than 65,535 bytes.
     pub(super) fn push(&mut self, key: &[u8], value: &[u8]) -> bool {
         let pair = KeyValue { key, value };
         let is_above = self.pairs.push(|pairs| pairs.push(pair));
@@ -148,7 +149,7 @@ impl Store {
         is_above
     }
 
-    /// Removes a key, and says whether it was there.
+    /// Removes `key`, and returns whether it existed.
     pub(super) fn delete(&mut self, key: &[u8]) -> bool {
         self.pairs.change(key, |pairs, at| {
             let Ok(at) = at else { return false };
@@ -158,9 +159,10 @@ impl Store {
         })
     }
 
-    /// One page of the rows whose keys begin with `prefix` and lie above `after`: at most `limit`
-    /// and [`MAX_SCAN_PAIRS`] rows, and at most [`MAX_SCAN_BYTES`] of keys and values unless a
-    /// single row is larger. So a page is empty only if nothing is left or `limit` is 0.
+    /// Returns one page of the key-value pairs whose keys start with `prefix` and sort after `after`.
+    ///
+    /// The page has at most `limit` and [`MAX_SCAN_PAIRS`] pairs, and at most [`MAX_SCAN_BYTES`] unless a
+    /// single pair is larger. It is empty only if no pairs are left or `limit` is 0.
     pub(super) fn scan(&self, prefix: &[u8], after: Option<&[u8]>, limit: u32) -> StorePage {
         let lower = match after {
             Some(after) if after >= prefix => Bound::Excluded(after),
@@ -179,12 +181,12 @@ impl Store {
         StorePage { pairs, more: false }
     }
 
-    /// Takes the store apart.
+    /// Consumes the store and returns its leaves in key order.
     pub(super) fn into_leaves(self) -> Leaves<KeyValues> {
         self.pairs.into_leaves()
     }
 
-    /// The digest computed anew, from every row.
+    /// Recomputes the digest from all key-value pairs.
     #[cfg(test)]
     pub(super) fn recomputed_digest(&self) -> u64 {
         let mut sums = Sums::default();
@@ -207,7 +209,7 @@ mod tests {
         page.pairs.into_iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
     }
 
-    /// All rows by pages of `limit`, as a client reads them.
+    /// Scans `prefix` in pages of `limit` pairs, as a client would.
     fn paged(store: &Store, prefix: &[u8], limit: u32) -> Vec<(Bytes, Bytes)> {
         let mut pairs: Vec<(Bytes, Bytes)> = Vec::new();
         loop {
@@ -221,12 +223,12 @@ mod tests {
         }
     }
 
-    /// Short keys of few letters, so that they share prefixes and come again.
+    /// Generates short keys from a small alphabet, so that keys repeat and share prefixes.
     fn key() -> impl Strategy<Value = Vec<u8>> {
         prop::collection::vec(prop_oneof![Just(0), Just(b'a'), Just(255)], 1..6)
     }
 
-    /// Mostly short; some so large that few, or only one, lie in a leaf.
+    /// Generates mostly short values, and some so large that only a few fit in a leaf.
     fn value() -> impl Strategy<Value = Vec<u8>> {
         let size = prop_oneof![8 => 0..4_usize, 4 => 50..400_usize, 1 => Just(3_000), 1 => Just(20_000)];
         (any::<u8>(), size).prop_map(|(byte, size)| vec![byte; size])
@@ -275,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn clone_is_a_point_in_time() {
+    fn clone_does_not_see_later_changes() {
         let mut store = Store::default();
         for number in 0..5000_u32 {
             store.put(&number.to_be_bytes(), b"before");
@@ -291,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn large_value_is_answered_without_a_copy_and_stays_as_it_was() {
+    fn large_value_is_shared_and_unaffected_by_later_writes() {
         let mut store = Store::default();
         store.put(b"large", &[1; SHARED_BYTES]);
         let [one, other] = [(), ()].map(|()| store.get_shared(b"large").unwrap());
@@ -301,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn digest_depends_on_the_data_and_not_on_how_it_came_about() {
+    fn digest_is_independent_of_write_order() {
         let (mut upwards, mut downwards) = (Store::default(), Store::default());
         for number in 0..1000_u32 {
             upwards.put(&number.to_be_bytes(), b"x");
@@ -334,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn scan_is_cut_at_the_row_limit_of_the_protocol() {
+    fn scan_stops_at_the_protocol_pair_limit() {
         let mut store = Store::default();
         for number in 0..=MAX_SCAN_PAIRS {
             store.put(&number.to_be_bytes(), b"");
@@ -346,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn scan_after_a_key_outside_the_prefix_starts_where_it_can() {
+    fn scan_after_a_key_outside_the_prefix_stays_within_the_prefix() {
         let mut store = Store::default();
         store.put(b"ab", b"");
         store.put(b"b1", b"");

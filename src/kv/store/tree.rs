@@ -1,24 +1,20 @@
-//! An ordered map whose clone is a point in time.
+//! A copy-on-write B+ tree: an ordered map that can be cloned in constant time.
 //!
-//! It is a B+-tree: items lie in leaves, branches only lead to them. Every node is under an
-//! [`Arc`], and a change copies the nodes on its path that somebody else still holds
-//! ([`Arc::make_mut`]). So a clone takes one reference, whatever the size, and shows no later
-//! change; the first change of a leaf after it copies that leaf and the two or three branches
-//! above. This is how a snapshot is taken between two turns of the event loop, and written out by another
-//! thread while writes go on.
+//! Items are stored in leaves, and branches hold only separator keys. Every node is behind an [`Arc`], and a
+//! write copies the nodes on its path that are still shared ([`Arc::make_mut`]). So a clone does not see
+//! later changes, and the first write to a leaf after cloning copies only that leaf and the two or three
+//! branches above it. This lets the event loop take a snapshot instantly and keep writing while another
+//! thread saves it. Cloning a `BTreeMap` would instead block the loop while every item is copied.
 //!
-//! What a leaf is made of is its own affair ([`Leaf`]): the rows of the store lie packed in one
-//! piece of memory ([`super::key_values`]), those of small maps in a vector.
+//! The [`Leaf`] trait defines how items are stored: packed into one buffer for the key-value data
+//! ([`super::key_values`]), or in a vector for small maps.
 //!
-//! The price is paid at the end: dropping a clone frees, all at once, what was replaced meanwhile
-//! and only the clone still held. So that is no work for the event loop either.
+//! Dropping a clone frees every node that was replaced since it was made. That can be slow, so it should not
+//! happen on the event loop.
 //!
-//! Why not the standard `BTreeMap`: its clone copies every item, which stops the loop for as long
-//! as there are keys.
-//!
-//! What is left out: nodes keep no link to their parent or siblings (a shared node has many), so an
-//! iterator carries the path to where it stands. And two neighbours are joined only where one node
-//! holds both, so that no change moves more than one node's worth.
+//! Nodes have no parent or sibling pointers, because a shared node has several parents. An iterator stores
+//! its path from the root instead. Neighbours are merged only if they fit in one node, so no change moves
+//! more than one node's contents.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -27,50 +23,51 @@ use std::slice;
 use std::sync::Arc;
 use std::vec;
 
-/// The most children of a branch, and items in a vector that is a leaf: few enough to be copied within
-/// microseconds, enough that four levels hold ten million items.
+/// The maximum number of children in a branch, or items in a vector leaf. A node can be copied in
+/// microseconds, and four levels hold ten million items.
 const MAX_WIDTH: usize = 64;
 
-/// A node that a removal leaves below this is joined with a neighbour, if one node holds both.
+/// A node that shrinks below this width is merged with a neighbour, if both fit in one node.
 const MIN_WIDTH: usize = 16;
 
-/// A run of items that ascend strictly by their keys.
+/// The contents of a leaf node: items in strictly ascending key order.
 pub(crate) trait Leaf: Clone + Default {
-    /// What items are ordered by and found by.
+    /// The type that items are sorted and looked up by.
     type Key: Ord + ?Sized;
-    /// A key of its own, without the rest of the item, as branches hold it.
+    /// An owned key, as stored in branches.
     type Separator: Borrow<Self::Key> + Clone;
 
-    /// How many items there are.
+    /// Returns the number of items.
     fn len(&self) -> usize;
 
-    /// The key of an item. It never changes while the item is in a tree.
+    /// Returns the key of the item at position `at`. A key must not change while its item is in a tree.
     fn key(&self, at: usize) -> &Self::Key;
 
-    /// A copy of the key of the first item, that keeps nothing else of the leaf alive.
+    /// Returns an owned copy of the first key. It must not keep the leaf's memory alive.
     fn separator(&self) -> Self::Separator;
 
-    /// Gives up a part at the end if there is too much for one leaf. The item at `changed` is what
-    /// grew: where that is the last one, keys may be coming in ascending order, and would leave a trail of
-    /// half-empty leaves if those were split in the middle.
+    /// Splits off and returns the upper part of the leaf if the leaf is too large.
+    ///
+    /// `changed` is the position of the item that grew. If it is the last item, only that item is split off.
+    /// Splitting in the middle would leave every leaf half empty when keys are inserted in ascending order.
     fn split(&mut self, changed: usize) -> Option<Self>;
 
-    /// Whether there is so little that it should be joined with a neighbour.
+    /// Returns whether the leaf is so small that it should be merged with a neighbour.
     fn is_sparse(&self) -> bool;
 
-    /// Whether one leaf holds this one's items and those of the next.
+    /// Returns whether the items of this leaf and `next` fit in one leaf.
     fn fits(&self, next: &Self) -> bool;
 
-    /// Takes over the items of the next leaf.
+    /// Appends the items of `next`, the leaf's right neighbour.
     fn append(&mut self, next: Self);
 }
 
-/// The ordered map.
+/// A copy-on-write B+ tree.
 ///
 /// Invariants:
-/// - All leaves are equally deep, and none is empty but for the only one of an empty tree.
-/// - A branch has 1 to [`MAX_WIDTH`] children; at least 2 if it is the root.
-/// - `len` is the number of items in all leaves.
+/// - All leaves are at the same depth. Only the root of an empty tree may be an empty leaf.
+/// - A branch has 1 to [`MAX_WIDTH`] children, and at least 2 if it is the root.
+/// - `len` is the total number of items.
 #[derive(Clone)]
 pub(crate) struct Tree<L: Leaf> {
     root: Arc<TreeNode<L>>,
@@ -83,35 +80,36 @@ enum TreeNode<L: Leaf> {
     Branch(Branch<L>),
 }
 
+/// An inner node of the tree.
+///
 /// Invariants:
-/// - There is one separator fewer than there are children, and separators ascend strictly.
-/// - Keys below `children[i]` are at or above `separators[i - 1]` and below `separators[i]`.
+/// - There is one fewer separator than children, and separators are strictly ascending.
+/// - Every key in `children[i]` is at least `separators[i - 1]` and less than `separators[i]`.
 #[derive(Clone)]
 struct Branch<L: Leaf> {
     separators: Vec<L::Separator>,
     children: Vec<Arc<TreeNode<L>>>,
 }
 
-/// What a branch gives up when it has too many children: the upper ones, and the lowest key that may lie
-/// there.
+/// The result of splitting a node: a separator key, and the new node to its right.
 type Split<L> = (<L as Leaf>::Separator, TreeNode<L>);
 
-/// The items from some key on, ascending: each as its leaf and its place there.
+/// An iterator over items in ascending key order. It yields each item's leaf and position.
 pub(crate) struct Iter<'a, L: Leaf> {
     leaf: &'a L,
     at: usize,
-    /// The children still to be visited of each branch on the path, the root's first.
+    /// For each branch on the path from the root, the children that remain to be visited.
     above: Vec<slice::Iter<'a, Arc<TreeNode<L>>>>,
 }
 
-/// A tree that is being taken apart, leaf by leaf and ascending. What only it still held is freed
-/// with each leaf, so that no call takes long.
+/// A consuming iterator over a tree's leaves, in key order. It frees unshared nodes as it goes, so no single
+/// call takes long.
 pub(crate) struct Leaves<L: Leaf> {
-    /// The children still to be visited of each branch on the path, the root's first.
+    /// For each branch on the path from the root, the children that remain to be visited.
     above: Vec<vec::IntoIter<Arc<TreeNode<L>>>>,
 }
 
-/// A leaf that stays as it is for as long as this lives.
+/// A shared reference to a leaf. Later writes to the tree do not change it.
 pub(crate) struct SharedLeaf<L: Leaf>(Arc<TreeNode<L>>);
 
 impl<L: Leaf> std::ops::Deref for SharedLeaf<L> {
@@ -120,7 +118,7 @@ impl<L: Leaf> std::ops::Deref for SharedLeaf<L> {
     fn deref(&self) -> &L {
         match &*self.0 {
             TreeNode::Leaf(leaf) => leaf,
-            TreeNode::Branch(_) => unreachable!("only leaves are given out"),
+            TreeNode::Branch(_) => unreachable!("a SharedLeaf always holds a leaf"),
         }
     }
 }
@@ -136,10 +134,10 @@ impl<L: Leaf> Iterator for Leaves<L> {
             };
             match &*node {
                 TreeNode::Leaf(_) => return Some(SharedLeaf(node)),
-                // Of a branch that is shared this copies some references.
+                // If the branch is shared, this clones only its separators and child pointers.
                 TreeNode::Branch(_) => match Arc::unwrap_or_clone(node) {
                     TreeNode::Branch(branch) => self.above.push(branch.children.into_iter()),
-                    TreeNode::Leaf(_) => unreachable!("it was a branch a moment ago"),
+                    TreeNode::Leaf(_) => unreachable!("the node was just matched as a branch"),
                 },
             }
         }
@@ -153,20 +151,21 @@ impl<L: Leaf> Default for Tree<L> {
 }
 
 impl<L: Leaf> Tree<L> {
-    /// How many items there are.
+    /// Returns the number of items.
     pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    /// Where the item with this key is: its leaf, and its place there.
+    /// Returns the leaf that contains `key`, and the item's position in that leaf.
     pub(crate) fn find(&self, key: &L::Key) -> Option<(&L, usize)> {
         match &**self.leaf_with(key) {
             TreeNode::Leaf(leaf) => position(leaf, key).ok().map(|at| (leaf, at)),
-            TreeNode::Branch(_) => unreachable!("the way ends at a leaf"),
+            TreeNode::Branch(_) => unreachable!("every path ends at a leaf"),
         }
     }
 
-    /// The leaf where the item with this key is, if there is one. The next change of it copies it.
+    /// Returns a shared reference to the leaf where `key` belongs. While it is held, a write to that leaf
+    /// copies the leaf first.
     pub(crate) fn share(&self, key: &L::Key) -> SharedLeaf<L> {
         SharedLeaf(Arc::clone(self.leaf_with(key)))
     }
@@ -179,8 +178,10 @@ impl<L: Leaf> Tree<L> {
         node
     }
 
-    /// Changes the leaf where the item with this key is (`Ok`: its place) or would be (`Err`). `act` may
-    /// put that item in, change all of it but its key, or take it out, and nothing else.
+    /// Calls `act` with the leaf where `key` belongs, and the item's position (`Ok`) or insertion point
+    /// (`Err`).
+    ///
+    /// `act` may only insert, modify or remove that one item, and must not change its key.
     pub(crate) fn change<R>(
         &mut self,
         key: &L::Key,
@@ -189,13 +190,14 @@ impl<L: Leaf> Tree<L> {
         self.change_at(Some(key), act)
     }
 
-    /// Changes the last leaf, without looking for a place: `act` may append an item whose key is above all
-    /// that are there, and nothing else.
+    /// Calls `act` with the last leaf, skipping the search. `act` may only append an item whose key sorts
+    /// after all existing keys.
     pub(crate) fn push<R>(&mut self, act: impl FnOnce(&mut L) -> R) -> R {
         self.change_at(None, |leaf, _| act(leaf))
     }
 
-    /// Without a key: at the end.
+    /// Calls `act` with the leaf for `key`, or the last leaf if `key` is `None`, and then rebalances the
+    /// tree.
     fn change_at<R>(
         &mut self,
         key: Option<&L::Key>,
@@ -216,7 +218,7 @@ impl<L: Leaf> Tree<L> {
         let result = act(leaf, at);
         let after = leaf.len();
         self.len = self.len - before + after;
-        // Few changes concern more than a leaf: then the way is gone once more.
+        // Most changes affect only the leaf, so a split or removal descends from the root a second time.
         if let Some(right) = leaf.split(at.unwrap_or_else(|at| at)) {
             self.add_leaf(key, right);
         } else if after < before {
@@ -225,7 +227,7 @@ impl<L: Leaf> Tree<L> {
         result
     }
 
-    /// Puts in what the leaf on the way to `key` gave up.
+    /// Inserts `leaf`, which was split off the leaf for `key`. Adds a new root if the old root splits.
     fn add_leaf(&mut self, key: Option<&L::Key>, leaf: L) {
         let added = (leaf.separator(), TreeNode::Leaf(leaf));
         let upper = match Arc::make_mut(&mut self.root) {
@@ -238,7 +240,7 @@ impl<L: Leaf> Tree<L> {
         }
     }
 
-    /// Something was taken out of the leaf on the way to `key`.
+    /// Rebalances the path to `key` after an item was removed.
     fn tidy(&mut self, key: Option<&L::Key>) {
         if let TreeNode::Branch(branch) = Arc::make_mut(&mut self.root) {
             branch.tidy(key);
@@ -250,7 +252,7 @@ impl<L: Leaf> Tree<L> {
         }
     }
 
-    /// The items from `lower` on, ascending.
+    /// Returns an iterator over the items from `lower` onwards, in ascending order.
     pub(crate) fn range(&self, lower: Bound<&L::Key>) -> Iter<'_, L> {
         let mut above = Vec::new();
         let mut node = &*self.root;
@@ -276,14 +278,14 @@ impl<L: Leaf> Tree<L> {
         }
     }
 
-    /// Takes the tree apart.
+    /// Consumes the tree and returns its leaves in key order.
     pub(crate) fn into_leaves(self) -> Leaves<L> {
         Leaves { above: vec![vec![self.root].into_iter()] }
     }
 }
 
 impl<L: Leaf> TreeNode<L> {
-    /// Items of a leaf, children of a branch.
+    /// Returns the number of items in a leaf, or of children in a branch.
     fn width(&self) -> usize {
         match self {
             TreeNode::Leaf(leaf) => leaf.len(),
@@ -305,7 +307,7 @@ impl<L: Leaf> TreeNode<L> {
         }
     }
 
-    /// Takes over what lies in the next sibling, from `separator` on.
+    /// Merges the right sibling `next` into this node. `separator` is the key between the two.
     fn append(&mut self, separator: L::Separator, next: TreeNode<L>) {
         match (self, next) {
             (TreeNode::Leaf(leaf), TreeNode::Leaf(next)) => leaf.append(next),
@@ -314,24 +316,24 @@ impl<L: Leaf> TreeNode<L> {
                 branch.separators.extend(next.separators);
                 branch.children.extend(next.children);
             }
-            _ => unreachable!("siblings are equally deep"),
+            _ => unreachable!("siblings are at the same depth"),
         }
     }
 }
 
 impl<L: Leaf> Branch<L> {
-    /// Which child has `key`, if any has.
+    /// Returns the index of the child whose range contains `key`.
     fn child_with(&self, key: &L::Key) -> usize {
         self.separators.partition_point(|separator| separator.borrow() <= key)
     }
 
-    /// The same; without a key it is the last one.
+    /// Returns the index of the child for `key`, or of the last child if `key` is `None`.
     fn way_to(&self, key: Option<&L::Key>) -> usize {
         key.map_or(self.children.len() - 1, |key| self.child_with(key))
     }
 
-    /// Puts a leaf in behind the one on the way to `key`, and gives up the upper half of the children if
-    /// there are too many.
+    /// Inserts a leaf after the leaf for `key`. If this branch overflows, splits it and returns the upper
+    /// half.
     fn add_leaf(&mut self, key: Option<&L::Key>, added: Split<L>) -> Option<Split<L>> {
         let at = self.way_to(key);
         let (separator, child) = match Arc::make_mut(&mut self.children[at]) {
@@ -346,12 +348,12 @@ impl<L: Leaf> Branch<L> {
         let middle = self.children.len() / 2;
         let children = self.children.split_off(middle);
         let separators = self.separators.split_off(middle);
-        let separator = self.separators.pop().expect("a separator stands before each child but the first");
+        let separator = self.separators.pop().expect("every child except the first has a separator");
         Some((separator, TreeNode::Branch(Branch { separators, children })))
     }
 
-    /// On the way to `key`, from below: removes a child that has nothing left, or joins one that has little with
-    /// a neighbour. Whether there is one child less.
+    /// Rebalances the path to `key` from the bottom up: removes an empty child, or merges a sparse child with
+    /// a neighbour. Returns whether this branch lost a child.
     fn tidy(&mut self, key: Option<&L::Key>) -> bool {
         let (at, before) = (self.way_to(key), self.children.len());
         if let TreeNode::Branch(branch) = Arc::make_mut(&mut self.children[at])
@@ -395,7 +397,7 @@ impl<'a, L: Leaf> Iterator for Iter<'a, L> {
     }
 }
 
-/// Where in a leaf the key is, or would be.
+/// Binary searches `leaf` for `key`, and returns its position (`Ok`) or insertion point (`Err`).
 fn position<L: Leaf>(leaf: &L, key: &L::Key) -> Result<usize, usize> {
     let (mut low, mut high) = (0, leaf.len());
     while low < high {
@@ -409,13 +411,12 @@ fn position<L: Leaf>(leaf: &L, key: &L::Key) -> Result<usize, usize> {
     Err(low)
 }
 
-/// An item of a small map, which carries its own key. Cloning one must be cheap: a reference or a few
-/// words.
+/// An item that contains its own key. It must be cheap to clone, such as an `Arc` or a few words.
 pub(crate) trait Keyed: Clone {
-    /// What items are ordered by and found by.
+    /// The type that items are sorted and looked up by.
     type Key: Ord + Clone;
 
-    /// The item's key. It never changes while the item is in a tree.
+    /// Returns the item's key, which must not change while the item is in a tree.
     fn key(&self) -> &Self::Key;
 }
 
@@ -454,17 +455,17 @@ impl<T: Keyed> Leaf for Vec<T> {
 }
 
 impl<T: Keyed> Tree<Vec<T>> {
-    /// The item with this key.
+    /// Returns the item with this key, if any.
     pub(crate) fn get(&self, key: &T::Key) -> Option<&T> {
         self.find(key).map(|(items, at)| &items[at])
     }
 
-    /// Changes the item with this key in place, if there is one; its key must stay what it is.
+    /// Modifies the item with this key in place, if it exists. `act` must not change the key.
     pub(crate) fn update<R>(&mut self, key: &T::Key, act: impl FnOnce(&mut T) -> R) -> Option<R> {
         self.change(key, |items, at| at.ok().map(|at| act(&mut items[at])))
     }
 
-    /// Puts an item in, and gives back the one that had the same key.
+    /// Inserts `item`, and returns the item that it replaced, if any.
     pub(crate) fn insert(&mut self, item: T) -> Option<T> {
         let key = item.key().clone();
         self.change(&key, |items, at| match at {
@@ -476,13 +477,13 @@ impl<T: Keyed> Tree<Vec<T>> {
         })
     }
 
-    /// Takes the item with this key out. Nothing is copied if there is none.
+    /// Removes and returns the item with this key. If there is none, no shared node is copied.
     pub(crate) fn remove(&mut self, key: &T::Key) -> Option<T> {
         self.find(key)?;
         self.change(key, |items, at| at.ok().map(|at| items.remove(at)))
     }
 
-    /// All items, ascending.
+    /// Returns an iterator over all items in ascending key order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
         self.range(Bound::Unbounded).map(|(items, at)| &items[at])
     }
@@ -504,7 +505,7 @@ mod tests {
 
     type Pairs = Tree<Vec<(u16, u32)>>;
 
-    /// Asserts the invariants of a node and gives its depth.
+    /// Asserts the invariants of a subtree and returns its depth.
     fn check(node: &TreeNode<Vec<(u16, u32)>>, root: bool, keys: (Bound<u16>, Bound<u16>)) -> usize {
         use std::ops::RangeBounds;
         match node {
@@ -538,7 +539,7 @@ mod tests {
         assert!(tree.iter().copied().eq(model.iter().map(|(key, value)| (*key, *value))));
     }
 
-    /// A pass over many keys: a run that ascends or descends, or a scatter; in or out.
+    /// A series of inserts or removals over ascending, descending or scattered keys.
     #[derive(Clone, Debug)]
     struct Pass {
         insert: bool,
@@ -558,7 +559,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(48))]
 
         #[test]
-        fn tree_after_any_passes_equals_the_model_and_its_clones_stay_what_they_were(passes in passes()) {
+        fn tree_matches_the_model_and_its_clones_are_unchanged(passes in passes()) {
             let (mut tree, mut model) = (Pairs::default(), BTreeMap::new());
             let mut clones = Vec::new();
             for (number, pass) in passes.iter().enumerate() {
@@ -595,7 +596,7 @@ mod tests {
     }
 
     #[test]
-    fn item_changed_in_place_changes_in_no_clone() {
+    fn update_in_place_does_not_affect_clones() {
         let mut tree = Pairs::default();
         for key in 0..1000 {
             tree.insert((key, 1));
@@ -607,7 +608,7 @@ mod tests {
     }
 
     #[test]
-    fn tree_taken_apart_gives_every_item_and_leaves_its_clones_whole() {
+    fn into_leaves_yields_every_item_and_does_not_affect_clones() {
         for count in [0, 1, 64, 65, 10_000] {
             let mut tree = Pairs::default();
             let model: BTreeMap<u16, u32> = (0..count).map(|key| (key, u32::from(key) * 3)).collect();
@@ -620,7 +621,7 @@ mod tests {
     }
 
     #[test]
-    fn tree_of_which_little_is_left_has_few_leaves() {
+    fn sparse_leaves_are_merged() {
         let mut tree = Pairs::default();
         let mut model: BTreeMap<u16, u32> = (0..6000).map(|key| (key, 0)).collect();
         model.iter().for_each(|(key, value)| _ = tree.insert((*key, *value)));
@@ -630,7 +631,7 @@ mod tests {
         }
         assert_same(&tree, &model);
         let leaves = tree.into_leaves().count();
-        assert!(leaves <= model.len() / MIN_WIDTH + 1, "{leaves} leaves of {} items", model.len());
+        assert!(leaves <= model.len() / MIN_WIDTH + 1, "{leaves} leaves for {} items", model.len());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! One identity cannot use up the session limits for the others.
+//! Tests that one client identity cannot exhaust the session limits for other identities.
 
 use super::*;
 
@@ -19,7 +19,9 @@ fn put_as(applier: &mut Applier, account: Account, client: &ClientId, sequence: 
 
 /// Opens sessions until one is rejected as busy, and returns how many were opened.
 fn flood(applier: &mut Applier, account: Account, client: impl Fn(u64) -> ClientId) -> u64 {
-    (0..1000).find(|number| is_busy(&put_as(applier, account, &client(*number), 1))).expect("a limit")
+    (0..1000)
+        .find(|number| is_busy(&put_as(applier, account, &client(*number), 1)))
+        .expect("a limit is reached within 1000 sessions")
 }
 
 fn is_new(applied: &Applied) -> bool {
@@ -36,7 +38,7 @@ fn identity_at_its_share_of_any_session_limit_leaves_capacity_for_another() {
             assert_eq!(flood(&mut applier, ALICE, |number| client(100 + number)), 3);
             assert_eq!(put_as(&mut applier, MALLORY, &client(0), 1), cached(1));
             let next = Command::write(MALLORY, acknowledging(put(&client(0), 2), 2));
-            assert!(is_new(&applier.apply(next)), "a write that takes nothing more is applied");
+            assert!(is_new(&applier.apply(next)), "a write that needs no extra space must be applied");
         }
     }
 }

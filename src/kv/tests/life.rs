@@ -1,9 +1,9 @@
-//! The life of a session, and how many there may be.
+//! Tests of session expiry, closing and eviction.
 
 use super::*;
 
 #[test]
-fn library_id_as_old_as_the_grace_opens_a_session_and_an_older_one_does_not() {
+fn ephemeral_id_opens_a_session_only_within_the_grace_period() {
     let mut applier = Applier::new();
     applier.at(5000);
     assert_eq!(applier.put(&ephemeral(5000 - GRACE_MS, 1), 1), done(1));
@@ -12,7 +12,7 @@ fn library_id_as_old_as_the_grace_opens_a_session_and_an_older_one_does_not() {
 }
 
 #[test]
-fn id_too_old_to_begin_with_is_known_for_unused_unless_a_younger_one_was_forgotten() {
+fn old_id_is_reported_as_unused_unless_a_newer_id_was_forgotten() {
     let (mut applier, used) = (Applier::new(), ephemeral(100, 1));
     applier.at(100).put(&used, 1);
     applier.at(101 + LIFETIME_MS);
@@ -21,50 +21,58 @@ fn id_too_old_to_begin_with_is_known_for_unused_unless_a_younger_one_was_forgott
     for (born, unused) in [(99, false), (100, false), (101, true)] {
         assert_eq!(applier.put(&ephemeral(born, 2), 1), expired(applier.now_ms, unused), "born at {born}");
     }
-    assert_eq!(applier.put(&used, 1), expired(applier.now_ms, false), "it was applied");
+    assert_eq!(applier.put(&used, 1), expired(applier.now_ms, false), "this id had a write applied");
 }
 
 #[test]
-fn library_id_born_ahead_of_the_log_lives_until_its_birth_has_aged() {
+fn lifetime_of_a_future_id_counts_from_its_creation_time() {
     let (mut applier, client) = (Applier::new(), ephemeral(5000 + LIFETIME_MS, 1));
     assert_eq!(applier.at(5000).put(&client, 1), done(1));
     assert_eq!(applier.at(5000 + 2 * LIFETIME_MS).expire(), 0);
     assert_eq!(applier.put(&client, 1), cached(1));
     assert_eq!(applier.at(5001 + 2 * LIFETIME_MS).expire(), 1);
-    assert_eq!(applier.put(&client, 1), expired(5001 + 2 * LIFETIME_MS, false), "never applied again");
+    assert_eq!(
+        applier.put(&client, 1),
+        expired(5001 + 2 * LIFETIME_MS, false),
+        "the write must not be applied again"
+    );
 }
 
 #[test]
-fn library_id_born_too_far_ahead_is_refused_with_the_time() {
+fn id_too_far_in_the_future_is_rejected_with_the_cluster_time() {
     let mut applier = Applier::new();
     for born_ms in [5001 + LIFETIME_MS, u64::MAX] {
-        // A copy that is under way for long may yet be applied.
+        // The id is not reported as unused, because a long-delayed attempt could still be applied.
         assert_eq!(applier.at(5000).put(&ephemeral(born_ms, 1), 1), expired(5000, false));
     }
     assert_eq!(applier.machine.session_count(), 0);
 }
 
 #[test]
-fn library_session_lives_a_lifetime_after_its_last_write() {
+fn ephemeral_session_expires_one_lifetime_after_its_last_write() {
     let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     applier.at(100).put(&client, 1);
     applier.at(900).put(&client, 2);
-    assert_eq!(applier.machine.next_expiry(), ClusterTime(900 + LIFETIME_MS / 4), "idle comes first");
+    assert_eq!(
+        applier.machine.next_expiry(),
+        ClusterTime(900 + LIFETIME_MS / 4),
+        "the idle proposal is due first"
+    );
     assert_eq!(applier.at(900 + LIFETIME_MS).expire(), 0);
     assert_eq!(applier.machine.next_expiry(), ClusterTime(901 + LIFETIME_MS));
-    assert_eq!(applier.put(&client, 1), cached(1), "long after the id itself has aged");
+    assert_eq!(applier.put(&client, 1), cached(1), "the session outlives its id's grace period");
     assert_eq!(applier.at(901 + LIFETIME_MS).expire(), 1);
     assert_eq!(applier.machine.kept_bytes(), 0);
 }
 
 #[test]
-fn library_session_overdue_but_not_yet_expired_still_knows_its_writes() {
+fn overdue_session_keeps_its_results_until_it_is_expired() {
     let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     applier.put(&client, 1);
     applier.at(9 * LIFETIME_MS);
     assert_eq!(applier.put(&client, 1), cached(1));
     assert_eq!(applier.put(&client, 2), done(3));
-    assert_eq!(applier.expire(), 0, "it was written to just now");
+    assert_eq!(applier.expire(), 0, "the session was just written to");
 }
 
 #[test]
@@ -78,21 +86,21 @@ fn write_committed_after_the_eviction_of_its_session_is_not_applied_again() {
 }
 
 #[test]
-fn library_id_whose_session_expired_at_the_first_moment_is_known_as_old() {
-    // Of a lifetime of a thousandth that is no whole step, as the standard one's 600 ms.
+fn id_cannot_reopen_its_session_right_after_expiry() {
+    // Use a lifetime whose deadlines are rounded (to 10 ms), as the standard lifetime's are (to 600 ms).
     let limits = SessionLimits { lifetime: Duration::from_secs(10), grace: Duration::from_secs(10), ..SMALL };
     for born in 0..25 {
         let mut applier = Applier { machine: StateMachine::new(limits), now_ms: born };
         let client = ephemeral(born, 1);
         applier.put(&client, 1);
-        let expiry = (born..).find(|now_ms| applier.at(*now_ms).expire() == 1).expect("it expires");
-        assert!(expiry > born + 10_000, "born at {born}, gone at {expiry}");
+        let expiry = (born..).find(|now_ms| applier.at(*now_ms).expire() == 1).expect("the session expires");
+        assert!(expiry > born + 10_000, "created at {born}, expired at {expiry}");
         assert_eq!(applier.put(&client, 1), expired(expiry, false), "born at {born}");
     }
 }
 
 #[test]
-fn sessions_expire_at_most_a_thousand_an_entry() {
+fn one_entry_expires_at_most_a_thousand_sessions() {
     let mut machine = StateMachine::new(SessionLimits::STANDARD);
     let count = sessions::MAX_EXPIRED_PER_ENTRY as u64 + 1;
     for nonce in 1..=count {
@@ -116,7 +124,7 @@ fn named_session_never_expires() {
 }
 
 #[test]
-fn named_session_closed_is_opened_anew_by_the_next_write() {
+fn closed_named_session_is_reopened_by_the_next_write() {
     let (mut applier, client) = (Applier::new(), named("one"));
     applier.put(&client, 7);
     let closer = ephemeral(0, 1);
@@ -127,22 +135,30 @@ fn named_session_closed_is_opened_anew_by_the_next_write() {
 }
 
 #[test]
-fn close_sent_again_is_answered_alike_and_spares_a_session_opened_between() {
+fn retried_close_is_cached_and_does_not_close_a_reopened_session() {
     let (mut applier, client) = (Applier::new(), named("one"));
     applier.put(&client, 1);
     for closer in [ephemeral(0, 1), named("two")] {
         let revision = applier.machine.revision().0 + 1;
         assert_eq!(applier.close(&closer, 1, &client), done(revision));
-        assert_eq!(applier.close(&closer, 1, &client), cached(revision), "it did exist");
+        assert_eq!(
+            applier.close(&closer, 1, &client),
+            cached(revision),
+            "the retry reports that the session existed"
+        );
         assert_eq!(applier.put(&client, 1), done(revision + 2));
         assert_eq!(applier.close(&closer, 1, &client), cached(revision));
-        assert_eq!(applier.put(&client, 1), cached(revision + 2), "the one opened between is still there");
+        assert_eq!(
+            applier.put(&client, 1),
+            cached(revision + 2),
+            "the reopened session must survive the retry"
+        );
         assert_eq!(applier.close(&closer, 1, &named("other")), REUSED);
     }
 }
 
 #[test]
-fn name_cannot_close_itself() {
+fn named_session_cannot_close_itself() {
     let (mut applier, client) = (Applier::new(), named("one"));
     applier.put(&client, 1);
     assert!(matches!(applier.close(&client, 2, &client), Applied::Rejected(RequestError::Malformed(_))));
@@ -150,7 +166,7 @@ fn name_cannot_close_itself() {
 }
 
 #[test]
-fn library_session_closed_does_not_apply_a_late_copy_of_its_writes() {
+fn closed_ephemeral_session_rejects_late_retries() {
     let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     applier.put(&client, 1);
     assert_eq!(applier.close(&client, 2, &client), done(2));
@@ -160,12 +176,12 @@ fn library_session_closed_does_not_apply_a_late_copy_of_its_writes() {
     assert_eq!(applier.close(&client, 2, &client), expired(0, false));
     assert_eq!(applier.close(&ephemeral(0, 2), 1, &client), not_found(6));
     assert_eq!(applier.at(LIFETIME_MS).expire(), 0);
-    assert_eq!(applier.at(LIFETIME_MS + 1).expire(), 2, "the closed one, and the other");
+    assert_eq!(applier.at(LIFETIME_MS + 1).expire(), 2, "the closed id and the other session expire");
     assert_eq!(applier.put(&client, 1), expired(LIFETIME_MS + 1, false));
 }
 
 #[test]
-fn session_closed_after_a_long_life_leaves_nothing_behind() {
+fn closing_a_session_older_than_the_lifetime_forgets_its_id() {
     let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     for now_ms in [0, LIFETIME_MS, 2 * LIFETIME_MS] {
         applier.at(now_ms).put(&client, now_ms + 1);
@@ -176,7 +192,7 @@ fn session_closed_after_a_long_life_leaves_nothing_behind() {
 }
 
 #[test]
-fn list_of_sessions_shows_the_named_ones_by_name() {
+fn session_list_shows_named_sessions_sorted_by_name() {
     let mut applier = Applier::new();
     applier.put(&ephemeral(0, 1), 1);
     applier.put(&named("two"), 9);
@@ -189,27 +205,35 @@ fn list_of_sessions_shows_the_named_ones_by_name() {
     assert_eq!((last, revision, infos[1].kept_results), (Sequence(9), Revision(4), 2));
 }
 
-// The caps.
+// Quotas.
 
 #[test]
-fn session_beyond_the_cap_is_busy_until_another_was_idle_for_the_grace() {
+fn new_session_at_the_limit_is_busy_until_another_can_be_evicted() {
     let mut applier = Applier::new();
     for nonce in 1..=3 {
         applier.at(nonce).put(&ephemeral(0, nonce), 1);
     }
     let late = ephemeral(4, 4);
     assert!(is_busy(&applier.put(&late, 1)));
-    assert_eq!(applier.machine.get(put(&late, 1).operation.key().unwrap()), None, "busy is definite");
-    assert_eq!(applier.put(&ephemeral(0, 1), 2), done(5), "those that are open go on");
-    assert_eq!(applier.put(&named("one"), 1), done(6), "the other kind has its own cap");
+    assert_eq!(
+        applier.machine.get(put(&late, 1).operation.key().unwrap()),
+        None,
+        "a Busy write must not be applied"
+    );
+    assert_eq!(applier.put(&ephemeral(0, 1), 2), done(5), "open sessions can still write");
+    assert_eq!(applier.put(&named("one"), 1), done(6), "named sessions have a separate quota");
     assert!(is_busy(&applier.at(2 + GRACE_MS).put(&late, 1)));
     assert_eq!(applier.at(3 + GRACE_MS).put(&late, 1), done(8));
-    assert_eq!(applier.put(&ephemeral(0, 2), 1), expired(3 + GRACE_MS, false), "it was idle for longest");
+    assert_eq!(
+        applier.put(&ephemeral(0, 2), 1),
+        expired(3 + GRACE_MS, false),
+        "the longest-idle session is evicted"
+    );
     assert_eq!(applier.put(&ephemeral(0, 1), 1), cached(1));
 }
 
 #[test]
-fn closed_session_makes_room_before_one_that_is_idle_and_not_within_the_grace() {
+fn closed_id_is_evicted_first_but_only_after_its_grace_period() {
     let mut applier = Applier::new();
     let [idle, closed, other] = [ephemeral(0, 1), ephemeral(1, 2), ephemeral(2, 3)];
     applier.put(&idle, 1);
@@ -218,17 +242,21 @@ fn closed_session_makes_room_before_one_that_is_idle_and_not_within_the_grace() 
     }
     applier.close(&closed, 2, &closed);
     let now_ms = 1 + GRACE_MS;
-    assert!(applier.at(now_ms).machine.resources()[0].used == 3, "a closed one counts");
-    assert_eq!(applier.put(&ephemeral(now_ms, 4), 1), done(5), "the idle one is older than the closed one");
+    assert!(applier.at(now_ms).machine.resources()[0].used == 3, "a closed id counts towards the quota");
+    assert_eq!(
+        applier.put(&ephemeral(now_ms, 4), 1),
+        done(5),
+        "only the idle session is past its grace period"
+    );
     assert_eq!(applier.put(&idle, 1), expired(now_ms, false));
     let now_ms = 2 + GRACE_MS;
     assert_eq!(applier.at(now_ms).put(&ephemeral(now_ms, 5), 1), done(7));
-    assert_eq!(applier.put(&closed, 1), expired(now_ms, false), "never applied again");
+    assert_eq!(applier.put(&closed, 1), expired(now_ms, false), "the write must not be applied again");
     assert_eq!(applier.put(&other, 1), cached(3));
 }
 
 #[test]
-fn named_session_beyond_the_cap_is_busy_until_one_is_closed() {
+fn new_named_session_at_the_limit_is_busy_until_one_is_closed() {
     let mut applier = Applier::new();
     applier.put(&named("one"), 1);
     applier.put(&named("two"), 1);
@@ -239,7 +267,7 @@ fn named_session_beyond_the_cap_is_busy_until_one_is_closed() {
 }
 
 #[test]
-fn result_beyond_the_cap_of_kept_bytes_is_busy_until_others_are_acknowledged() {
+fn write_at_the_result_limit_is_busy_until_results_are_acknowledged() {
     let mut applier = Applier::new();
     for (nonce, sequences) in [(1, 1..=4), (2, 1..=4), (3, 1..=2)] {
         sequences.for_each(|sequence| drop(applier.put(&ephemeral(0, nonce), sequence)));
@@ -247,14 +275,22 @@ fn result_beyond_the_cap_of_kept_bytes_is_busy_until_others_are_acknowledged() {
     assert_eq!(applier.machine.kept_bytes(), SMALL.ephemeral.kept_bytes);
     let error = put(&ephemeral(0, 3), 3);
     assert!(is_busy(&applier.write(error.clone())));
-    assert_eq!(applier.machine.get(error.operation.key().unwrap()), None, "busy is definite");
-    assert_eq!(applier.put(&ephemeral(0, 1), 5), done(12), "it takes the place of an older result");
-    assert_eq!(applier.write(acknowledging(put(&ephemeral(0, 2), 4), 4)), cached(8), "frees three");
+    assert_eq!(applier.machine.get(error.operation.key().unwrap()), None, "a Busy write must not be applied");
+    assert_eq!(
+        applier.put(&ephemeral(0, 1), 5),
+        done(12),
+        "the result replaces an older one in a full window"
+    );
+    assert_eq!(
+        applier.write(acknowledging(put(&ephemeral(0, 2), 4), 4)),
+        cached(8),
+        "the acknowledgement frees three results"
+    );
     assert_eq!(applier.write(error), done(14));
 }
 
 #[test]
-fn result_beyond_the_cap_of_kept_bytes_ends_others_that_are_idle_and_never_the_writers_own_session() {
+fn write_at_the_result_limit_evicts_only_other_idle_sessions() {
     let mut applier = Applier::new();
     for (nonce, sequences) in [(1, 1..=4), (2, 1..=4), (3, 1..=2)] {
         sequences.for_each(|sequence| drop(applier.at(nonce).put(&ephemeral(0, nonce), sequence)));
@@ -262,14 +298,19 @@ fn result_beyond_the_cap_of_kept_bytes_ends_others_that_are_idle_and_never_the_w
     applier.at(3 + GRACE_MS);
     assert_eq!(applier.put(&ephemeral(0, 1), 5), done(11));
     assert_eq!(applier.put(&ephemeral(0, 1), 2), cached(2));
-    assert_eq!(applier.put(&ephemeral(0, 2), 1), expired(3 + GRACE_MS, false), "the idlest but the writer");
+    assert_eq!(
+        applier.put(&ephemeral(0, 2), 1),
+        expired(3 + GRACE_MS, false),
+        "the longest-idle session other than the writer's is evicted"
+    );
     assert_eq!(applier.put(&ephemeral(0, 3), 1), cached(9));
 }
 
-/// A thousandth of the standard room and of 10,000 new clients a second, for an hour. Half of them close their
-/// session, a quarter acknowledges nothing, and a copy of each first write comes once more, some time later.
+/// Simulates an hour of 10,000 new clients per second, with the rate and the quota scaled down by 1000. Half
+/// of the clients close their session, a quarter never acknowledge, and first writes are retried after a
+/// delay.
 #[test]
-fn new_clients_find_room_for_ever_and_none_of_their_writes_is_applied_twice() {
+fn steady_stream_of_new_clients_is_accepted_without_duplicate_writes() {
     const CLIENTS_A_SECOND: u64 = 10;
     let Quota { sessions, kept_bytes } = SessionLimits::STANDARD.ephemeral;
     let ephemeral_quota = Quota { sessions: sessions / 1000, kept_bytes: kept_bytes / 1000 };
@@ -298,7 +339,8 @@ fn new_clients_find_room_for_ever_and_none_of_their_writes_is_applied_twice() {
         let next = write(&client(number), 2, next);
         let acknowledged = if number % 4 == 3 { 0 } else { 2 };
         apply(now_ms, Command::Write(acknowledging(next, acknowledged)));
-        // Up to a minute and a half later: in time for the grace, and too late for it.
+        // Retry a write from up to 90 s ago, so that some retries are within the grace period and some are
+        // not.
         let (late, _) = apply(now_ms, first(number.saturating_sub(number * 7 % (90 * CLIENTS_A_SECOND))));
         assert!(!matches!(late, Applied::Written { cached: false, .. }), "client {number}: {late:?}");
         if expiry <= ClusterTime(now_ms) {
@@ -308,7 +350,7 @@ fn new_clients_find_room_for_ever_and_none_of_their_writes_is_applied_twice() {
 }
 
 #[test]
-fn acknowledgement_in_a_refused_write_counts() {
+fn acknowledgement_in_a_rejected_write_takes_effect() {
     let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     applier.put(&client, 1);
     applier.put(&client, 2);
@@ -318,7 +360,7 @@ fn acknowledgement_in_a_refused_write_counts() {
 }
 
 #[test]
-fn bounds_show_use_and_cap_of_both_kinds() {
+fn resources_show_usage_and_limit_of_both_session_kinds() {
     let mut applier = Applier::new();
     applier.put(&ephemeral(0, 1), 1);
     applier.put(&ephemeral(0, 2), 1);
@@ -332,7 +374,7 @@ fn bounds_show_use_and_cap_of_both_kinds() {
 }
 
 #[test]
-fn list_of_as_many_sessions_as_there_can_be_fits_one_answer() {
+fn largest_session_list_fits_in_one_response() {
     use crate::wire::MAX_CLIENT_FRAME_BYTES;
     use crate::wire::client::{Response, ResponseBody};
     let name = ClientName::new(&[7; ClientName::MAX_BYTES]).unwrap();

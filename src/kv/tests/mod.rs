@@ -1,4 +1,4 @@
-//! Every answer that a session can give, and the properties that hold whatever is applied.
+//! Tests of every response that a session can give, and property tests over random command sequences.
 
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ mod life;
 const LIFETIME_MS: u64 = 1000;
 const GRACE_MS: u64 = 250;
 
-/// Limits that a test reaches.
+/// Limits that are small enough for tests to reach.
 const SMALL: SessionLimits = SessionLimits {
     lifetime: Duration::from_millis(LIFETIME_MS),
     grace: Duration::from_millis(GRACE_MS),
@@ -22,7 +22,7 @@ const SMALL: SessionLimits = SessionLimits {
     named: Quota { sessions: 2, kept_bytes: 2000 },
 };
 
-/// A state machine at some cluster time, which gives each command the next revision.
+/// A test driver that applies each command at the next revision and the cluster time `now_ms`.
 struct Applier {
     machine: StateMachine,
     now_ms: u64,
@@ -50,12 +50,12 @@ impl Applier {
         self.apply(Command::Write(write))
     }
 
-    /// A put of one's own key.
+    /// Applies a put to a key that is unique to `client` and `sequence`.
     fn put(&mut self, client: &ClientId, sequence: u64) -> Applied {
         self.write(put(client, sequence))
     }
 
-    /// `closer` ends the session of `client` by its write of this number.
+    /// Applies a write from `closer` that closes the session of `client`.
     fn close(&mut self, closer: &ClientId, sequence: u64, client: &ClientId) -> Applied {
         self.write(write(closer, sequence, Operation::CloseSession { client: client.clone() }))
     }
@@ -80,7 +80,7 @@ fn write(client: &ClientId, sequence: u64, operation: Operation) -> Write {
     Write { client: client.clone(), sequence: Sequence(sequence), acknowledged: Sequence(0), operation }
 }
 
-/// The put that this client sends under this number.
+/// Returns a put to a key that is unique to `client` and `sequence`.
 fn put(client: &ClientId, sequence: u64) -> Write {
     let key = Bytes::from(format!("{client} {sequence}"));
     write(client, sequence, Operation::Put { key, value: Bytes::from_static(b"value") })
@@ -126,22 +126,26 @@ fn expired(now_ms: u64, unused: bool) -> Applied {
     Applied::Rejected(RequestError::SessionExpired { cluster_time: ClusterTime(now_ms), unused })
 }
 
-// One write and its copies.
+// Retries of a write.
 
 #[test]
-fn write_sent_twice_is_applied_once_and_answered_alike() {
+fn retried_write_is_applied_once_and_gets_the_same_result() {
     for client in [ephemeral(0, 1), named("one")] {
         let (mut applier, write) = (Applier::new(), put(&client, 1));
         let key = write.operation.key().unwrap();
         assert_eq!(applier.write(write.clone()), done(1));
         applier.write(put_of(&named("other"), key.clone(), Bytes::new()));
         assert_eq!(applier.write(write.clone()), cached(1));
-        assert_eq!(applier.machine.get(key), Some(Bytes::new()), "the other's write still stands");
+        assert_eq!(
+            applier.machine.get(key),
+            Some(Bytes::new()),
+            "the retry must not overwrite the other client's value"
+        );
     }
 }
 
 #[test]
-fn number_used_for_another_write_is_refused_as_reused() {
+fn sequence_number_reused_for_another_write_is_rejected() {
     let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     applier.write(write(&client, 1, compare_and_set(None, "value")));
     let key = Bytes::from_static(b"key");
@@ -153,7 +157,7 @@ fn number_used_for_another_write_is_refused_as_reused() {
 }
 
 #[test]
-fn delete_of_a_missing_key_is_a_result_and_stays_one() {
+fn retried_delete_of_a_missing_key_gets_the_recorded_result() {
     let (mut applier, client) = (Applier::new(), named("one"));
     let delete = write(&client, 1, Operation::Delete { key: Bytes::from_static(b"key") });
     let not_found = |cached| Applied::Written { revision: Revision(1), outcome: Outcome::NotFound, cached };
@@ -169,7 +173,7 @@ fn delete_of_a_missing_key_is_a_result_and_stays_one() {
 }
 
 #[test]
-fn failed_compare_is_a_result_and_stays_one() {
+fn retried_compare_and_set_gets_the_recorded_mismatch() {
     let (mut applier, client) = (Applier::new(), named("one"));
     let failing = write(&client, 1, compare_and_set(Some("old"), "new"));
     let absent = Outcome::Mismatch { current: None, truncated: false };
@@ -181,7 +185,7 @@ fn failed_compare_is_a_result_and_stays_one() {
 }
 
 #[test]
-fn value_in_a_mismatch_is_cut_and_counted() {
+fn value_in_a_mismatch_is_truncated_and_charged() {
     for (length, kept) in [(0, 0), (1024, 1024), (1025, 1024)] {
         let (mut applier, client) = (Applier::new(), named("one"));
         applier.write(put_of(&client, Bytes::from_static(b"key"), Bytes::from(vec![7; length])));
@@ -194,7 +198,7 @@ fn value_in_a_mismatch_is_cut_and_counted() {
 }
 
 #[test]
-fn compares_of_many_clients_on_one_key_have_one_winner() {
+fn competing_compare_and_sets_have_one_winner() {
     let mut applier = Applier::new();
     let clients = [ephemeral(0, 1), ephemeral(0, 2), ephemeral(0, 3), named("one"), named("two")];
     let winners = clients.iter().filter(|client| {
@@ -205,7 +209,7 @@ fn compares_of_many_clients_on_one_key_have_one_winner() {
 }
 
 #[test]
-fn name_that_spells_a_library_id_is_another_session() {
+fn name_that_looks_like_an_ephemeral_id_is_a_separate_session() {
     let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     let name = named(&client.to_string());
     let key = Bytes::from_static(b"key");
@@ -217,7 +221,7 @@ fn name_that_spells_a_library_id_is_another_session() {
 }
 
 #[test]
-fn look_up_before_the_log_knows_results_and_nothing_else() {
+fn recorded_returns_results_but_never_rejections() {
     let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     assert_eq!(applier.machine.recorded(&put(&client, 1)), None);
     applier.put(&client, 1);
@@ -231,7 +235,7 @@ fn look_up_before_the_log_knows_results_and_nothing_else() {
     assert_eq!(applier.machine.recorded(&put(&client, 2)), None, "closed");
 }
 
-// The window.
+// The window of recorded results.
 
 #[test]
 fn numbers_within_the_window_are_applied_in_any_order() {
@@ -279,18 +283,22 @@ fn new_number_below_a_full_window_is_applied_once_and_not_kept() {
     assert_eq!(applier.put(&client, 5), done(5));
     assert_eq!(applier.put(&client, 5), FORGOTTEN);
     assert_eq!(applier.put(&client, 10), cached(1));
-    assert_eq!(applier.put(&client, 6), done(8), "above the floor and never applied");
+    assert_eq!(applier.put(&client, 6), done(8), "6 is above the floor and was never applied");
 }
 
 #[test]
-fn acknowledgement_moves_the_floor_for_good() {
+fn acknowledgement_raises_the_floor_permanently() {
     let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     applier.put(&client, 1);
     applier.put(&client, 3);
     assert_eq!(applier.write(acknowledging(put(&client, 4), 3)), done(3));
     assert_eq!(applier.put(&client, 1), FORGOTTEN, "applied and acknowledged");
-    assert_eq!(applier.put(&client, 2), FORGOTTEN, "given up: a late first copy is not applied either");
-    assert_eq!(applier.put(&client, 3), cached(2), "the lowest that is still kept");
+    assert_eq!(
+        applier.put(&client, 2),
+        FORGOTTEN,
+        "the client abandoned this write, so a late first attempt is rejected"
+    );
+    assert_eq!(applier.put(&client, 3), cached(2), "the lowest result that is still kept");
     assert_eq!(applier.write(acknowledging(put(&client, 5), 1)), done(7), "an older acknowledgement");
     assert_eq!(applier.put(&client, 2), FORGOTTEN);
 }
@@ -312,7 +320,7 @@ fn acknowledgement_of_the_write_itself_is_malformed_and_changes_nothing() {
 }
 
 #[test]
-fn highest_number_of_all_is_applied_once() {
+fn maximum_sequence_number_is_applied_once() {
     let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     assert_eq!(applier.write(acknowledging(put(&client, u64::MAX), u64::MAX)), done(1));
     assert_eq!(applier.put(&client, u64::MAX), cached(1));
@@ -320,7 +328,7 @@ fn highest_number_of_all_is_applied_once() {
 }
 
 #[test]
-fn nonsense_is_refused_by_the_request_alone() {
+fn invalid_write_is_rejected_without_consulting_the_state() {
     let client = named("one");
     let bytes = |length: usize| Bytes::from(vec![7; length]);
     let sized = |key, value| put_of(&client, bytes(key), bytes(value));
@@ -347,7 +355,7 @@ fn entry_without_a_command_moves_revision_and_time() {
 }
 
 #[test]
-#[should_panic(expected = "one after the other")]
+#[should_panic(expected = "must be applied in order")]
 fn entry_applied_twice_panics() {
     let mut machine = StateMachine::new(SMALL);
     machine.advance(Revision(1), ClusterTime(0));
@@ -355,14 +363,14 @@ fn entry_applied_twice_panics() {
 }
 
 #[test]
-#[should_panic(expected = "one after the other")]
+#[should_panic(expected = "must be applied in order")]
 fn entry_skipped_panics() {
     StateMachine::new(SMALL).advance(Revision(2), ClusterTime(0));
 }
 
 #[test]
-#[should_panic(expected = "lies before")]
-fn stamp_that_falls_panics() {
+#[should_panic(expected = "is earlier than the cluster time")]
+fn decreasing_timestamp_panics() {
     let mut machine = StateMachine::new(SMALL);
     machine.advance(Revision(1), ClusterTime(5));
     machine.advance(Revision(2), ClusterTime(4));
@@ -398,11 +406,15 @@ fn digest_covers_data_sessions_revision_and_time() {
         after(Some(Command::Write(close(&ephemeral(0, 2), 3))), 0),
     ];
     assert_eq!(BTreeSet::from(digests).len(), digests.len());
-    assert_eq!(after(Some(Command::ExpireSessions), 0), after(None, 0), "it found nothing");
+    assert_eq!(
+        after(Some(Command::ExpireSessions), 0),
+        after(None, 0),
+        "an expiry that removes nothing acts like a no-op"
+    );
 }
 
 #[test]
-fn clone_is_a_point_in_time_of_data_and_sessions() {
+fn clone_does_not_see_later_data_or_session_changes() {
     let mut applier = Applier::new();
     let client = named("one");
     applier.put(&client, 1);
@@ -416,8 +428,8 @@ fn clone_is_a_point_in_time_of_data_and_sessions() {
     assert_eq!(applied, cached(1));
 }
 
-/// A command of few clients with few numbers, how much time goes by before it, and how old its client is then: an id
-/// comes back as an older one.
+/// Generates a delay and a command, using few clients and sequence numbers so that they repeat. An ephemeral
+/// id holds an age in place of its creation time, which `dated` converts.
 fn step() -> impl Strategy<Value = (u64, Command)> {
     let client = prop_oneof![
         2 => (0..10_u64, 0..2_u64).prop_map(|(age, nonce)| ephemeral(age, nonce)),
@@ -444,8 +456,8 @@ fn step() -> impl Strategy<Value = (u64, Command)> {
     (prop_oneof![4 => Just(0), 2 => 0..GRACE_MS, 1 => 0..LIFETIME_MS], command)
 }
 
-/// The steps with the moment of each, and with ids that were born where their age says, counted in thirds of a grace.
-/// The youngest are born ahead.
+/// Converts each step's delay to a timestamp, and each id's age (in thirds of a grace period) to a creation
+/// time. The smallest ages give creation times in the future.
 fn dated(steps: Vec<(u64, Command)>) -> Vec<(u64, Command)> {
     const AGE_MS: u64 = GRACE_MS / 3;
     let mut now_ms = 0;
@@ -482,7 +494,7 @@ proptest! {
                     let response = (write.operation.clone(), revision, outcome);
                     let key = (write.client.clone(), write.sequence);
                     prop_assert_eq!(cached, before.recorded(write).is_some() && revision < applier.machine.revision());
-                    prop_assert!(!unused.contains(&write.client), "a write under an id that was told to be unused");
+                    prop_assert!(!unused.contains(&write.client), "applied a write whose id was reported as unused");
                     wrote.insert(write.client.clone());
                     if cached {
                         prop_assert_eq!(first_responses.get(&key), Some(&response));
@@ -490,13 +502,13 @@ proptest! {
                     } else {
                         prop_assert!(first_responses.insert(key, response).is_none(), "applied twice");
                         if let Operation::CloseSession { client: closed @ ClientId::Named(_) } = &write.operation {
-                            // Only here may a number be used again.
+                            // Closing a named session is the only way to reuse a sequence number.
                             first_responses.retain(|(client, _), _| client != closed);
                         }
                     }
                 }
                 (Some(write), Applied::Rejected(RequestError::SessionExpired { unused: true, .. })) => {
-                    prop_assert!(!wrote.contains(&write.client), "it was used");
+                    prop_assert!(!wrote.contains(&write.client), "an id that has written was reported as unused");
                     unused.insert(write.client.clone());
                     prop_assert!(!data_changed);
                 }

@@ -1,4 +1,4 @@
-//! A stream of bytes over a socket that never blocks.
+//! A buffered byte stream over a non-blocking socket, with optional TLS.
 
 use std::io::{self, ErrorKind};
 
@@ -8,16 +8,19 @@ use super::{Readiness, Socket};
 use crate::tls::{Tls, TlsError};
 use crate::wire::Writer;
 
-/// Output that has left keeps as much memory for what comes next, and no more: there are thousands.
+/// The largest output buffer that is kept for reuse once it is empty. It is small because there can be
+/// thousands of streams.
 const KEPT_BYTES: usize = 1 << 10;
 
-/// What is sealed at once, before a write.
+/// The maximum number of plaintext bytes to encrypt before each write.
 const SEALED_BYTES: usize = 64 << 10;
 
-/// Bytes in, bytes out. What they mean is its owner's business. With TLS, `input` and output are its plaintext.
+/// A socket with input and output buffers and its readiness state. The stream does not interpret the bytes.
+/// With TLS, both buffers hold plaintext.
 ///
-/// Invariants: `readable` and `writable` are false only if the last read or write proved it, and no event came since.
-/// `read_closed` and `write_closed` never become false again. Bytes leave in the order in which they were queued.
+/// Invariants: `readable` and `writable` are false only if the last read or write showed that the socket is
+/// not ready, and no event has arrived since. `read_closed` and `write_closed` are never cleared. Bytes are
+/// sent in the order in which they were queued.
 #[derive(Debug)]
 pub struct Stream<S> {
     socket: S,
@@ -26,32 +29,32 @@ pub struct Stream<S> {
     writable: bool,
     read_closed: bool,
     write_closed: bool,
-    /// What has arrived. Its owner takes from the front what it can use, and then calls [`Stream::compact`].
+    /// The received bytes. The caller consumes them from the front, and then calls [`Stream::compact`].
     pub input: BytesMut,
-    /// The most that `input` held since its memory was its own.
+    /// The largest length of `input` since it was last compacted.
     held: usize,
     output: OutputBuffer,
     written: u64,
     secured: Option<Box<TlsLayer>>,
 }
 
-/// What a stream with TLS has besides.
+/// The additional state of a stream that uses TLS.
 #[derive(Debug)]
 struct TlsLayer {
     tls: Tls,
-    /// Records that the socket has not taken.
+    /// Encrypted records that have not been written to the socket yet.
     records: OutputBuffer,
-    /// How many bytes of output they hold.
+    /// The number of plaintext bytes in `records`.
     sealed: usize,
 }
 
 impl<S: Socket> Stream<S> {
-    /// Over a socket that is connected. It is taken for ready until it proves not to be.
+    /// Wraps a connected socket. It is assumed to be ready until a read or write shows otherwise.
     pub fn connected(socket: S) -> Self {
         Self { is_connected: true, readable: true, writable: true, ..Self::dialled(socket) }
     }
 
-    /// Over a socket that will be connected: see [`Stream::finish_connect`].
+    /// Wraps a socket that is still connecting. See [`Stream::finish_connect`].
     pub fn dialled(socket: S) -> Self {
         Self {
             socket,
@@ -68,49 +71,50 @@ impl<S: Socket> Stream<S> {
         }
     }
 
-    /// From now on the stream speaks TLS. What has arrived is the beginning of that.
+    /// Switches the stream to TLS. Any bytes already in `input` are processed as the start of the handshake.
     ///
     /// # Errors
-    /// It cannot go on.
+    /// Returns `InvalidData` if TLS rejects those bytes.
     pub fn secure(&mut self, tls: Tls) -> io::Result<()> {
         self.secured = Some(Box::new(TlsLayer { tls, records: OutputBuffer::default(), sealed: 0 }));
         let cipher = std::mem::take(&mut self.input);
-        self.take_in(&cipher)
+        self.append_input(&cipher)
     }
 
-    /// Answers the other end's hello, if it waits for that: see [`Tls::respond`].
+    /// Responds to the peer's TLS `ClientHello`, if the handshake is waiting for that step.
     ///
     /// # Errors
-    /// It cannot go on.
+    /// Returns `InvalidData` if the handshake fails.
     pub fn respond_to_hello(&mut self) -> io::Result<()> {
         let Some(secured) = &mut self.secured else { return Ok(()) };
         let result = secured.tls.respond(&mut self.input);
         self.on_opened(result)
     }
 
-    /// Its TLS, if it has any.
+    /// Returns the TLS session, or `None` for a plaintext stream.
     pub fn tls(&self) -> Option<&Tls> {
         self.secured.as_ref().map(|secured| &secured.tls)
     }
 
-    /// Gives the socket back, which closes it when it is dropped. With TLS, a last record says that this is no accident.
+    /// Returns the underlying socket. With TLS and no pending output, first sends a `close_notify` alert to
+    /// signal a clean shutdown.
     pub fn into_socket(mut self) -> S {
         if !self.read_closed
             && !self.has_output()
             && let Some(secured) = &mut self.secured
         {
             secured.tls.end();
-            let _ = self.flush(); // if it cannot leave now, the other end hears of no end but the socket's
+            let _ = self.flush(); // best effort: otherwise the peer only sees the TCP close
         }
         self.socket
     }
 
-    /// The socket, to wait for it.
+    /// Returns the underlying socket, for example to poll it.
     pub fn socket(&self) -> &S {
         &self.socket
     }
 
-    /// Takes in what an event says.
+    /// Records the readiness that an event reported.
     pub fn on_event(&mut self, readiness: Readiness) {
         self.readable |= readiness.readable || readiness.read_closed;
         self.writable |= readiness.writable || readiness.write_closed;
@@ -118,15 +122,15 @@ impl<S: Socket> Stream<S> {
         self.write_closed |= readiness.write_closed;
     }
 
-    /// Whether its dial has succeeded.
+    /// Returns whether the connection has been established.
     pub fn is_connected(&self) -> bool {
         self.is_connected
     }
 
-    /// Looks whether it has by now.
+    /// Checks whether the connection attempt has succeeded. Returns `false` while it is in progress.
     ///
     /// # Errors
-    /// It never will.
+    /// Returns the reason why the attempt failed.
     pub fn finish_connect(&mut self) -> io::Result<bool> {
         if !self.is_connected && self.socket.finish_connect()? {
             (self.is_connected, self.readable, self.writable) = (true, true, true);
@@ -134,44 +138,46 @@ impl<S: Socket> Stream<S> {
         Ok(self.is_connected)
     }
 
-    /// Whether there may be something to read.
+    /// Returns whether a read may return data or the end of the stream.
     pub fn is_readable(&self) -> bool {
         self.is_connected && self.readable
     }
 
-    /// Whether the other end has closed, or will: nothing new comes of it.
+    /// Returns whether the peer has closed its sending direction. Earlier data may still be unread.
     pub fn is_read_closed(&self) -> bool {
         self.read_closed
     }
 
-    /// Whether the other end will take no more: nothing queued can ever be delivered.
+    /// Returns whether the peer accepts no more data, so that queued output can never be delivered.
     pub fn is_write_closed(&self) -> bool {
         self.write_closed
     }
 
-    /// Reads once, as much as `buffer` holds, and adds it to `input`; how many bytes that were. The buffer is shared by
-    /// all streams, so that an idle one needs none.
+    /// Reads from the socket once and appends the data to `input`. Returns the number of bytes read, or 0 if
+    /// none were available. `buffer` is scratch space shared by all streams, so an idle stream needs no read
+    /// buffer.
     ///
     /// # Errors
-    /// The stream has ended: `UnexpectedEof` if the other end closed it in good order.
+    /// Any error ends the stream. `UnexpectedEof` means that the peer closed the connection.
     pub fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.tls().is_some_and(Tls::has_ended) {
             return Err(end());
         }
         match self.socket.read(buffer) {
             Ok(0) if self.tls().is_some_and(|tls| !tls.may_seal()) => {
-                let why =
-                    "it ended the connection where TLS begins: is it a node that was started with --tls?";
+                let why = "the peer closed the connection during the TLS handshake: is it a node that was \
+                     started with --tls?";
                 Err(io::Error::new(ErrorKind::UnexpectedEof, why))
             }
             Ok(0) => Err(end()),
             Ok(count) => {
-                // A short read proves the socket empty, unless the stream's end is behind it.
+                // A short read proves that the socket is empty, unless the end of the stream is still to be
+                // read.
                 self.readable = count == buffer.len() || self.read_closed;
-                self.take_in(&buffer[..count])?;
+                self.append_input(&buffer[..count])?;
                 Ok(count)
             }
-            // It has broken, and all that had arrived before is read.
+            // The connection has failed, and all data received before the failure has been read.
             Err(error) if error.kind() == ErrorKind::WouldBlock && self.write_closed => Err(end()),
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
                 self.readable = false;
@@ -182,8 +188,9 @@ impl<S: Socket> Stream<S> {
         }
     }
 
-    /// Takes in what was read. Of TLS nothing stays inside but a part of a record: no event would tell of it.
-    fn take_in(&mut self, bytes: &[u8]) -> io::Result<()> {
+    /// Appends received bytes to `input`, decrypting them if needed. All complete TLS records must be
+    /// decrypted now, because no event would report data that is buffered inside TLS.
+    fn append_input(&mut self, bytes: &[u8]) -> io::Result<()> {
         let result = match &mut self.secured {
             Some(secured) => secured.tls.open(bytes, &mut self.input),
             None => {
@@ -196,22 +203,22 @@ impl<S: Socket> Stream<S> {
 
     fn on_opened(&mut self, result: Result<(), TlsError>) -> io::Result<()> {
         self.held = self.held.max(self.input.len());
-        // Its end is still to be told.
+        // Stay readable, so that the next read reports the end of the TLS session.
         self.readable |= self.tls().is_some_and(Tls::has_ended);
         result.map_err(|error| {
-            let _ = self.flush(); // the reason, for the other end
+            let _ = self.flush(); // send the TLS alert, so that the peer learns the reason
             io::Error::new(ErrorKind::InvalidData, error)
         })
     }
 
-    /// How many bytes there are of something that has not arrived whole, or was not taken from `input` yet.
+    /// Returns the number of received bytes that have not been consumed, including any partial TLS record.
     pub fn arriving(&self) -> usize {
         self.input.len() + self.tls().map_or(0, Tls::arriving)
     }
 
-    /// What was taken from `input` shares its memory with what is left. Once that is the smaller part it gets memory
-    /// of its own, so that a few bytes do not keep much alive; a stream without input keeps none. No byte is copied
-    /// more than once by this.
+    /// Moves the rest of `input` to a new allocation once at least half of it has been consumed. Otherwise a
+    /// few remaining bytes would keep a large buffer allocated. An empty input keeps no memory, and the
+    /// amortized cost is at most one copy per byte.
     pub fn compact(&mut self) {
         if self.held > 0 && self.input.len() <= self.held / 2 {
             self.input = BytesMut::from(&self.input[..]);
@@ -219,18 +226,18 @@ impl<S: Socket> Stream<S> {
         }
     }
 
-    /// Where to append what shall leave.
+    /// Returns the output buffer. Bytes appended to it are sent by `flush`.
     pub fn output(&mut self) -> &mut Writer {
         &mut self.output.bytes
     }
 
-    /// Bytes that wait to leave.
+    /// Returns the number of buffered bytes that have not been written to the socket.
     pub fn unsent(&self) -> usize {
         self.output.len() + self.secured.as_ref().map_or(0, |secured| secured.records.len())
     }
 
-    /// Whether a flush would write anything if the socket took it: the output of TLS waits for its handshake, which has
-    /// something to say itself.
+    /// Returns whether a flush has anything to write. During a TLS handshake, handshake messages count but
+    /// application data does not.
     pub fn has_output(&self) -> bool {
         match self.secured.as_deref() {
             None => self.output.len() > 0,
@@ -240,21 +247,22 @@ impl<S: Socket> Stream<S> {
         }
     }
 
-    /// How many bytes of output have left; of TLS, those in records that have left whole.
+    /// Returns the total number of output bytes written to the socket. With TLS, counts the plaintext of
+    /// fully written records.
     pub fn written(&self) -> u64 {
         self.written
     }
 
-    /// What [`Stream::written`] will be once all has left that waits.
+    /// Returns the value that [`Stream::written`] will have once all queued output has been written.
     pub fn end_of_output(&self) -> u64 {
         let sealed = self.secured.as_ref().map_or(0, |secured| secured.sealed);
         self.written + (sealed + self.output.len()) as u64
     }
 
-    /// Writes as much as the socket takes. How many bytes that were.
+    /// Writes queued output until the socket would block. Returns the number of bytes written.
     ///
     /// # Errors
-    /// The stream takes no more. What has arrived can still be read.
+    /// Fails if the connection is broken, and discards the queued output. Received data can still be read.
     pub fn flush(&mut self) -> io::Result<u64> {
         let mut taken = 0;
         while self.is_connected && self.writable && self.seal() {
@@ -277,7 +285,8 @@ impl<S: Socket> Stream<S> {
         Ok(taken)
     }
 
-    /// Makes records of the next output once those before have left. Whether there is anything to write.
+    /// Encrypts more output once the previous TLS records have been written. Returns whether there is
+    /// anything to write.
     fn seal(&mut self) -> bool {
         let Some(TlsLayer { tls, records, sealed }) = self.secured.as_deref_mut() else {
             return self.output.len() > 0;
@@ -304,7 +313,7 @@ impl<S: Socket> Stream<S> {
     }
 }
 
-/// Why a stream with TLS cannot go on, if an error says that.
+/// Returns the TLS error inside an I/O error from a stream, if there is one.
 #[must_use]
 pub fn tls_error(error: &io::Error) -> Option<&TlsError> {
     error.get_ref()?.downcast_ref()
@@ -314,13 +323,14 @@ fn end() -> io::Error {
     io::Error::new(ErrorKind::UnexpectedEof, "connection closed")
 }
 
-/// What waits to leave, in one piece.
+/// A contiguous buffer of bytes that are waiting to be written.
 ///
-/// Invariant: of what has left, no more is kept than is still to leave; no cap would know of it.
+/// Invariant: the written prefix is never longer than the unwritten rest. Memory limits count only the rest,
+/// so a longer prefix would escape them.
 #[derive(Debug, Default)]
 struct OutputBuffer {
     bytes: Writer,
-    /// How many of them have left.
+    /// The length of the prefix of `bytes` that has already been written.
     written: usize,
 }
 
@@ -333,7 +343,7 @@ impl OutputBuffer {
         &self.bytes.as_slice()[self.written..]
     }
 
-    /// So many more have left.
+    /// Marks `count` more bytes as written, and drops the written prefix once it is longer than the rest.
     fn advance(&mut self, count: usize) {
         self.written += count;
         if self.written <= self.len() {

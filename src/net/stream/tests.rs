@@ -35,7 +35,7 @@ fn short_read_proves_the_socket_empty_and_a_full_one_does_not() {
 }
 
 #[test]
-fn short_read_with_the_end_announced_is_followed_by_another_to_the_end() {
+fn short_read_after_the_peer_closed_stays_readable_until_eof() {
     let mut stream = stream([Ok(b"last".to_vec()), Ok(Vec::new())]);
     stream.on_event(Readiness { read_closed: true, ..READABLE });
     assert_eq!(read(&mut stream).unwrap(), 4);
@@ -44,7 +44,7 @@ fn short_read_with_the_end_announced_is_followed_by_another_to_the_end() {
 }
 
 #[test]
-fn interrupted_read_is_tried_again() {
+fn interrupted_read_is_retried() {
     let mut stream = stream([Err(ErrorKind::Interrupted.into()), Ok(b"one".to_vec())]);
     assert_eq!(read(&mut stream).unwrap(), 0);
     assert!(stream.is_readable());
@@ -52,7 +52,7 @@ fn interrupted_read_is_tried_again() {
 }
 
 #[test]
-fn write_goes_out_at_once_and_waits_for_an_event_only_when_refused() {
+fn write_waits_for_an_event_only_after_it_would_block() {
     let mut stream = stream([]);
     stream.socket.writes = [Ok(5), Err(would_block()), Ok(1 << 20)].into();
     stream.output().put(b"payload");
@@ -60,7 +60,7 @@ fn write_goes_out_at_once_and_waits_for_an_event_only_when_refused() {
     assert_eq!((stream.written(), stream.unsent()), (5, 2));
     stream.output().put(b"second");
     stream.flush().unwrap();
-    assert_eq!(stream.written(), 5, "no write without an event");
+    assert_eq!(stream.written(), 5, "a blocked stream must not write until the next event");
     stream.on_event(WRITABLE);
     stream.flush().unwrap();
     assert_eq!(stream.unsent(), 0);
@@ -68,7 +68,7 @@ fn write_goes_out_at_once_and_waits_for_an_event_only_when_refused() {
 }
 
 #[test]
-fn output_of_which_most_has_left_is_not_kept_for_the_rest() {
+fn mostly_written_output_buffer_shrinks() {
     let mut stream = stream([]);
     stream.output().put(&[7; 10_000]);
     stream.socket.writes = [Ok(4_000), Ok(4_000), Err(would_block()), Ok(2_000), Ok(100)].into();
@@ -81,7 +81,7 @@ fn output_of_which_most_has_left_is_not_kept_for_the_rest() {
 }
 
 #[test]
-fn output_that_has_left_keeps_little_memory() {
+fn fully_written_output_keeps_little_memory() {
     for bytes in [10, 100_000] {
         let mut stream = stream([]);
         stream.output().put(&vec![7; bytes]);
@@ -92,7 +92,7 @@ fn output_that_has_left_keeps_little_memory() {
 }
 
 #[test]
-fn input_that_was_taken_is_not_kept_alive_by_the_few_bytes_behind_it() {
+fn leftover_input_does_not_keep_a_large_buffer_allocated() {
     let mut stream = stream([Ok(vec![7; 100_001])]);
     while stream.input.len() < 100_001 {
         read(&mut stream).unwrap();
@@ -102,11 +102,11 @@ fn input_that_was_taken_is_not_kept_alive_by_the_few_bytes_behind_it() {
     stream.compact();
     assert_eq!((taken.len(), &stream.input[..]), (100_000, &[7][..]));
     let capacity = stream.input.capacity();
-    assert!(capacity < 1 << 10, "a byte waits in memory with room for {capacity} more");
+    assert!(capacity < 1 << 10, "one leftover byte keeps a buffer of {capacity} bytes allocated");
 }
 
 #[test]
-fn write_to_a_closed_socket_is_an_end_and_what_waited_is_dropped() {
+fn write_to_a_closed_socket_fails_and_drops_queued_output() {
     let mut stream = stream([]);
     stream.socket.writes = [Err(ErrorKind::BrokenPipe.into())].into();
     stream.output().put(b"payload");
@@ -133,7 +133,7 @@ fn dialled_stream_keeps_its_output_until_it_is_connected() {
 }
 
 #[test]
-fn dial_that_is_refused_is_an_end() {
+fn refused_dial_is_an_error() {
     let connects = [Err(ErrorKind::ConnectionRefused.into())].into();
     let mut stream = Stream::dialled(ScriptedSocket { connects, ..ScriptedSocket::default() });
     assert_eq!(stream.finish_connect().unwrap_err().kind(), ErrorKind::ConnectionRefused);

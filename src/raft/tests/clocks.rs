@@ -1,4 +1,4 @@
-//! Clocks may begin anywhere.
+//! Tests that Raft works for any starting value of the clock.
 
 use super::cluster::{Cluster, member};
 use crate::raft::{Config, Raft};
@@ -6,9 +6,9 @@ use crate::time::{Duration, Instant};
 use crate::types::NodeId;
 use crate::wire::entry::HardState;
 
-/// Deadlines near the end of time saturate instead of wrapping.
+/// Deadlines near `Instant::MAX` saturate instead of wrapping.
 #[test]
-fn core_near_the_end_of_time_does_not_wrap() {
+fn deadlines_near_the_maximum_instant_do_not_wrap() {
     let end = u64::MAX;
     for start in [0, end / 2, end - 1_000_000_000, end - 1] {
         let start = Instant::from_nanos(start);

@@ -1,5 +1,5 @@
-//! Cores in a cluster of their own: a network of single messages, disks that keep exactly what was
-//! written, and around every call into a node all that Raft promises (`checks.rs`).
+//! An in-memory cluster of Raft nodes. Tests deliver messages one by one, and each disk keeps exactly what
+//! was written. The safety properties in `checks.rs` are checked after every call into a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,17 +15,18 @@ use crate::wire::codec::Writer;
 use crate::wire::entry::{Configuration, Entry, HardState, Member, MemberRecord, MemberRole, Payload};
 use crate::wire::peer::Message;
 
-/// A node of these tests is a directory: 13 is the second one of member 3.
+/// Returns the member for a test node. A test node stands for one data directory: node 13 is the second
+/// directory of member 3.
 pub(super) fn member(node: NodeId) -> Member {
     Member { id: NodeId(node.0 % 10), incarnation: Incarnation(node.0) }
 }
 
-/// The other way round.
+/// Returns the test node for `member`.
 pub(super) fn node_of(member: Member) -> NodeId {
     NodeId(member.incarnation.0)
 }
 
-/// A configuration with these voters and these learners.
+/// Returns a configuration with the given voters and learners.
 pub(super) fn configuration(
     voters: impl IntoIterator<Item = u64>,
     learners: impl IntoIterator<Item = u64>,
@@ -44,7 +45,7 @@ pub(super) fn configuration(
     Configuration::new(bootstrap.cluster, 1, records).expect("ids are distinct")
 }
 
-/// What a node finds again after a crash.
+/// The state that survives a crash.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
     pub(super) hard_state: HardState,
@@ -57,15 +58,15 @@ impl Disk {
         self.entries.get(offset).map(|entry| entry.term)
     }
 
-    /// Keeps of a batch its hard state, if `with_hard_state`, and the first `count` entries: all of
-    /// it, or what a crash in the middle leaves.
+    /// Stores the first `count` entries of a batch and, if `with_hard_state` is set, its hard state. A
+    /// partial write simulates a crash.
     fn write(&mut self, ready: &Ready, with_hard_state: bool, count: usize) {
         if let Some(hard_state) = ready.hard_state.filter(|_| with_hard_state) {
             let old = self.hard_state;
             let kept = old.term < hard_state.term
                 || old == hard_state
                 || (old.term == hard_state.term && old.voted_for.is_none());
-            assert!(kept, "the disk's {old:?} is followed by {hard_state:?}");
+            assert!(kept, "the stored {old:?} must not be replaced by {hard_state:?}");
             self.hard_state = hard_state;
         }
         for entry in ready.entries.iter().take(count) {
@@ -75,18 +76,18 @@ impl Disk {
     }
 }
 
-/// One node: a process that runs, or only its disk.
+/// A test node: its disk and, while it is running, its Raft state.
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) raft: Option<Raft>,
     pub(super) disk: Disk,
     pub(super) applied: Vec<Entry>,
     writing: Option<Ready>,
-    /// How often it was started. Also the generation by which evidence of its death is true.
+    /// The number of times that the node has started. Evidence of a death refers to one such boot.
     pub(super) boots: u64,
 }
 
-/// A message under way.
+/// A message that has been sent but not delivered.
 #[derive(Clone, Debug)]
 pub(super) struct InFlightMessage {
     pub(super) from: NodeId,
@@ -94,29 +95,29 @@ pub(super) struct InFlightMessage {
     pub(super) message: Message,
 }
 
-/// The cluster. Nothing happens in it by itself, not even time.
+/// A test cluster. Nothing happens until the test asks for it, not even the passing of time.
 #[derive(Debug)]
 pub(super) struct Cluster {
     pub(super) now: Instant,
     pub(super) nodes: BTreeMap<NodeId, Node>,
-    /// What was sent and is not delivered, oldest first.
+    /// Messages sent but not yet delivered, oldest first.
     pub(super) network: Vec<InFlightMessage>,
-    /// Directions in which nothing arrives.
+    /// The (sender, receiver) pairs between which all messages are lost.
     pub(super) cuts: BTreeSet<(NodeId, NodeId)>,
-    /// Processes that are stopped: they do nothing, and what arrives waits for them.
+    /// Paused nodes. They take no steps, and messages to them stay queued.
     pub(super) stopped: BTreeSet<NodeId>,
     pub(super) checks: Checks,
     pub(super) events: Vec<(NodeId, RaftEvent)>,
-    /// Changes to the default settings of each node.
+    /// Adjusts the default settings of each node.
     tune: fn(&mut Config),
     configuration: Configuration,
-    /// The referee's report, if anybody reads it.
+    /// The report lines so far, or `None` if reporting is off.
     report: Option<Vec<String>>,
 }
 
 impl Cluster {
-    /// `count` nodes that run and belong to no cluster yet.
-    pub(super) fn unfounded(count: u64, tune: fn(&mut Config)) -> Self {
+    /// Creates `count` running nodes that do not belong to a cluster yet.
+    pub(super) fn without_bootstrap(count: u64, tune: fn(&mut Config)) -> Self {
         let mut cluster = Self {
             now: Instant::from_millis(1000),
             nodes: BTreeMap::new(),
@@ -133,21 +134,22 @@ impl Cluster {
         cluster
     }
 
-    /// A node with an empty directory starts.
+    /// Starts a new node with an empty disk.
     pub(super) fn add(&mut self, id: NodeId) {
         let node = Node { raft: None, disk: Disk::default(), applied: vec![], writing: None, boots: 0 };
         self.nodes.insert(id, node);
         self.start(id);
     }
 
-    /// `count` nodes that run, linked to each other, each with the founding entry on its disk.
+    /// Creates `count` running, connected nodes, each with the bootstrap entry on its disk.
     pub(super) fn bootstrapped(count: u64, tune: fn(&mut Config)) -> Self {
         Self::bootstrapped_by(count, count, tune)
     }
 
-    /// The same, but only the first so many are members.
+    /// Creates `count` running, connected nodes. Only the first `members` of them are members and have the
+    /// bootstrap entry.
     pub(super) fn bootstrapped_by(members: u64, count: u64, tune: fn(&mut Config)) -> Self {
-        let mut cluster = Self::unfounded(count, tune);
+        let mut cluster = Self::without_bootstrap(count, tune);
         cluster.configuration = configuration(1..=members, []);
         let bootstrap = cluster.bootstrap_entry();
         for id in cluster.ids().into_iter().filter(|id| id.0 <= members) {
@@ -159,12 +161,12 @@ impl Cluster {
         cluster
     }
 
-    /// From now on everything that happens is written down.
+    /// Starts recording a report of everything that happens.
     pub(super) fn begin_report(&mut self) {
         self.report = Some(Vec::new());
     }
 
-    /// What was written down since the last call.
+    /// Takes the report lines recorded since the last call.
     pub(super) fn take_report(&mut self) -> Vec<String> {
         self.report.as_mut().map(std::mem::take).unwrap_or_default()
     }
@@ -175,7 +177,7 @@ impl Cluster {
         }
     }
 
-    /// The founding configuration as entry 1.
+    /// Returns log entry 1, which holds the bootstrap configuration.
     pub(super) fn bootstrap_entry(&self) -> Entry {
         let payload = Payload::Configuration(self.configuration.clone());
         Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, payload)
@@ -189,7 +191,7 @@ impl Cluster {
         self.nodes.iter().filter(|(_, node)| node.raft.is_some()).map(|(id, _)| *id).collect()
     }
 
-    /// Those that run and are not stopped.
+    /// Returns the nodes that are running and not paused.
     fn awake(&self) -> Vec<NodeId> {
         self.running().into_iter().filter(|id| !self.stopped.contains(id)).collect()
     }
@@ -202,16 +204,16 @@ impl Cluster {
         self.nodes.get_mut(&id).unwrap_or_else(|| panic!("there is no node {id}"))
     }
 
-    /// The core of a node that runs.
+    /// Returns the Raft state of a running node.
     pub(super) fn raft(&self, id: NodeId) -> &Raft {
-        self.node(id).raft.as_ref().unwrap_or_else(|| panic!("node {id} does not run"))
+        self.node(id).raft.as_ref().unwrap_or_else(|| panic!("node {id} is not running"))
     }
 
     /// Starts a node from its disk.
     pub(super) fn start(&mut self, id: NodeId) {
         let (now, tune) = (self.now, self.tune);
         let node = self.node_mut(id);
-        assert!(node.raft.is_none(), "node {id} runs already");
+        assert!(node.raft.is_none(), "node {id} is already running");
         node.boots += 1;
         node.applied.clear();
         let mut config = Config::new(member(id), id.0 * 1000 + node.boots);
@@ -221,15 +223,16 @@ impl Cluster {
         self.say(|| format!("n{id} starts"));
     }
 
-    /// Ends a node's process. Its disk keeps what was written, and nothing of a batch under way.
+    /// Crashes a node. Its disk keeps completed writes and loses the batch in progress.
     pub(super) fn crash(&mut self, id: NodeId) {
         self.crash_keeping(id, false, 0);
     }
 
-    /// Ends a node's process in the middle of a write that got so far.
+    /// Crashes a node during a write. Its disk keeps the first `count` entries of the batch and, if
+    /// `with_hard_state` is set, the hard state.
     pub(super) fn crash_keeping(&mut self, id: NodeId, with_hard_state: bool, count: usize) {
         let node = self.node_mut(id);
-        assert!(node.raft.take().is_some(), "node {id} does not run");
+        assert!(node.raft.take().is_some(), "node {id} is not running");
         if let Some(ready) = node.writing.take() {
             node.disk.write(&ready, with_hard_state, count);
         }
@@ -237,16 +240,16 @@ impl Cluster {
         self.say(|| format!("n{id} dies"));
     }
 
-    /// Entries in the batch that is being written.
+    /// Returns the number of entries in the batch that the node is writing.
     pub(super) fn entries_being_written(&self, id: NodeId) -> usize {
         self.node(id).writing.as_ref().map_or(0, |ready| ready.entries.len())
     }
 
-    /// Calls into a node's core, with every check before and after.
+    /// Calls `f` on a node's Raft state, then checks all invariants and reports what changed.
     pub(super) fn call<T>(&mut self, id: NodeId, f: impl FnOnce(&mut Raft, Instant) -> T) -> T {
         let (now, reports) = (self.now, self.report.is_some());
         let node = self.nodes.get_mut(&id).unwrap_or_else(|| panic!("there is no node {id}"));
-        let raft = node.raft.as_mut().unwrap_or_else(|| panic!("node {id} does not run"));
+        let raft = node.raft.as_mut().unwrap_or_else(|| panic!("node {id} is not running"));
         let before = invariants::InvariantState::of(raft);
         let snapshot = reports.then(|| Snapshot::of(raft));
         let result = f(raft, now);
@@ -258,24 +261,24 @@ impl Cluster {
             self.say(|| format!("n{id} {changes}"));
         }
         self.checks.observe(&self.nodes, id, &before);
-        // Of who has won the change of role tells.
+        // Skip `Won` events, because the report already shows the role change.
         for event in events.into_iter().filter(|event| !matches!(event, RaftEvent::Won { .. })) {
             self.say(|| format!("n{id} event: {}", report::event(&event)));
             self.events.push((id, event));
         }
         for read in reads {
-            self.checks.on_read_answered(id, read);
+            self.checks.on_read_completed(id, read);
             self.say(|| format!("n{id} {}", report::read(&read)));
         }
         result
     }
 
-    /// A node learns that its link to a peer is there.
+    /// Notifies node `id` that its link to `peer` is up.
     pub(super) fn link_up(&mut self, id: NodeId, peer: NodeId) {
         self.call(id, |raft, now| raft.on_link_up(now, member(peer)));
     }
 
-    /// Both ends of each link of this node learn that it is there.
+    /// Connects node `id` to every other running node, notifying both sides.
     pub(super) fn link_to_all(&mut self, id: NodeId) {
         for peer in self.running().into_iter().filter(|peer| *peer != id) {
             self.link_up(id, peer);
@@ -283,7 +286,7 @@ impl Cluster {
         }
     }
 
-    /// Every node that runs is linked to every other that runs.
+    /// Connects every pair of running nodes.
     pub(super) fn link_all(&mut self) {
         for id in self.running() {
             for peer in self.running().into_iter().filter(|peer| *peer != id) {
@@ -307,10 +310,10 @@ impl Cluster {
 
     pub(super) fn tick(&mut self, id: NodeId) {
         self.call(id, Raft::tick);
-        // A loop that sleeps until the next deadline must not spin.
+        // An event loop that sleeps until the next deadline must not spin.
         let (raft, now) = (self.raft(id), self.now);
         let is_calm = raft.next_deadline() > now || raft.has_ready(now);
-        assert!(is_calm, "node {id} wants to be ticked again at once, for nothing");
+        assert!(is_calm, "node {id} requests another tick immediately but has no work");
     }
 
     pub(super) fn propose(&mut self, id: NodeId, command: &str) -> Result<LogIndex, ProposeError> {
@@ -319,7 +322,7 @@ impl Cluster {
         self.call(id, |raft, _| raft.propose(timestamp, command))
     }
 
-    /// Registers a read. Whatever is committed anywhere by now it must see.
+    /// Starts a read, which must see every entry that any node has committed so far.
     pub(super) fn read(&mut self, id: NodeId) -> u64 {
         let batch = self.checks.on_read_registered(id);
         self.call(id, |raft, _| raft.read_index(batch));
@@ -338,8 +341,8 @@ impl Cluster {
         self.call(id, |raft, now| raft.transfer_leadership(now, member(to)))
     }
 
-    /// The first half of a turn's end: what promises nothing leaves, what is committed is applied,
-    /// the rest is being written.
+    /// Runs the first half of the end of a turn: sends the messages that need no write, applies committed
+    /// entries, and starts the write.
     pub(super) fn ready(&mut self, id: NodeId) {
         let mut ready = self.call(id, |raft, now| raft.ready(now));
         self.send(id, std::mem::take(&mut ready.messages));
@@ -350,14 +353,15 @@ impl Cluster {
         self.node_mut(id).writing = Some(ready);
     }
 
-    /// The second half: all of it is durable, and the promises leave.
+    /// Runs the second half of the end of a turn: completes the write and sends the messages that waited for
+    /// it.
     pub(super) fn advance(&mut self, id: NodeId) {
         let node = self.node_mut(id);
-        let ready = node.writing.take().unwrap_or_else(|| panic!("node {id} writes nothing"));
+        let ready = node.writing.take().unwrap_or_else(|| panic!("node {id} has no write in progress"));
         node.disk.write(&ready, true, usize::MAX);
         let promises = self.call(id, |raft, now| raft.advance(now, ready.mark));
         if !promises.is_empty() {
-            self.say(|| format!("n{id} has it on disk"));
+            self.say(|| format!("n{id} finishes writing"));
         }
         self.send(id, promises);
         self.apply(id);
@@ -390,13 +394,13 @@ impl Cluster {
             if !is_lost {
                 let mut bytes = Writer::new();
                 message.encode(&mut bytes);
-                let message = Message::decode(bytes.into_bytes()).expect("what is sent can be read");
+                let message = Message::decode(bytes.into_bytes()).expect("an encoded message can be decoded");
                 self.network.push(InFlightMessage { from, to, message });
             }
         }
     }
 
-    /// Delivers one message, wherever it comes from, unless its receiver is dead.
+    /// Delivers a message, even across a partition. Drops it if the receiver is not running.
     pub(super) fn deliver(&mut self, flight: InFlightMessage) {
         let InFlightMessage { from, to, message } = flight;
         if self.node(to).raft.is_some() {
@@ -404,12 +408,12 @@ impl Cluster {
         }
     }
 
-    /// Whether a node has something to do at the end of this turn.
+    /// Returns whether a node has pending output and is not busy writing.
     pub(super) fn has_ready(&self, id: NodeId) -> bool {
         !self.is_writing(id) && self.raft(id).has_ready(self.now)
     }
 
-    /// Finishes turns and delivers messages until there is nothing left of either. No time passes.
+    /// Completes turns and delivers messages until the cluster is idle. No time passes.
     pub(super) fn run(&mut self) {
         for _ in 0..10_000 {
             let mut is_quiet = true;
@@ -436,10 +440,11 @@ impl Cluster {
                 return;
             }
         }
-        panic!("the cluster never comes to rest: somebody always has something to do");
+        panic!("the cluster is still not idle after 10,000 iterations");
     }
 
-    /// Lets time pass: nodes tick when they asked to, disks and the network take no time.
+    /// Advances time by `duration`, ticking each node at its deadlines. Disks and the network have no
+    /// latency.
     pub(super) fn elapse(&mut self, duration: Duration) {
         let end = self.now + duration;
         self.run();
@@ -455,7 +460,7 @@ impl Cluster {
         }
     }
 
-    /// The node that leads in the highest term, if one leads at all.
+    /// Returns the leader with the highest term, if there is one.
     pub(super) fn leader(&self) -> Option<NodeId> {
         let leads = |id: &NodeId| self.raft(*id).leader() == Some(member(*id));
         self.running().into_iter().filter(leads).max_by_key(|id| self.raft(*id).term())

@@ -1,5 +1,5 @@
-//! Messages written by hand: `Heartbeat term=1 round=2 commit=0`. What is not said is zero, false
-//! or nothing.
+//! Parses handwritten messages such as `Heartbeat term=1 round=2 commit=0`. Omitted fields default to zero,
+//! false or `None`.
 
 use crate::types::{ClusterTime, LogIndex, NodeId, Term};
 use crate::wire::entry::{Entry, Payload};
@@ -8,9 +8,9 @@ use crate::wire::peer::{
     PreVoteResponse, ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse, TimeoutNow,
 };
 
-/// Reads the kind and its fields.
+/// Parses a message from its type name followed by its fields.
 pub(super) fn message(words: &[&str]) -> Message {
-    let (kind, fields) = words.split_first().expect("a kind of message");
+    let (kind, fields) = words.split_first().expect("a message starts with its type");
     let fields = Fields(fields);
     let term = Term(fields.number("term"));
     match *kind {
@@ -24,7 +24,7 @@ pub(super) fn message(words: &[&str]) -> Message {
         }
         "RequestVote" => {
             let (last_log_index, last_log_term) = fields.position("last");
-            let leadership_transfer = fields.flag("hand-over");
+            let leadership_transfer = fields.flag("transfer");
             Message::RequestVote(RequestVote { term, last_log_index, last_log_term, leadership_transfer })
         }
         "RequestVoteResponse" => {
@@ -58,7 +58,7 @@ pub(super) fn message(words: &[&str]) -> Message {
             Message::ReadIndexResponse(ReadIndexResponse { term, request, read_index })
         }
         "TimeoutNow" => Message::TimeoutNow(TimeoutNow { term }),
-        _ => panic!("{kind} is no kind of message"),
+        _ => panic!("unknown message type {kind}"),
     }
 }
 
@@ -77,14 +77,15 @@ impl<'a> Fields<'a> {
         self.get(key).map_or(0, |value| value.parse().expect("a number"))
     }
 
-    /// `index@term`
+    /// Parses a field of the form `index@term`.
     fn position(&self, key: &str) -> (LogIndex, Term) {
         let (index, term) =
             self.get(key).map_or(("0", "0"), |value| value.split_once('@').expect("a position"));
         (LogIndex(index.parse().expect("an index")), Term(term.parse().expect("a term")))
     }
 
-    /// `prev=2@1 entries=1,2 commit=2`: the terms of the entries that follow `prev`.
+    /// Parses the fields of an AppendEntries, such as `prev=2@1 entries=1,2 commit=2`. `entries` lists the
+    /// terms of the entries after `prev`.
     fn append_entries(&self, term: Term) -> Message {
         let (prev_log_index, prev_log_term) = self.position("prev");
         let terms = self.get("entries").unwrap_or_default().split(',').filter(|term| !term.is_empty());

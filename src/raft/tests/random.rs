@@ -1,13 +1,13 @@
-//! The core under a hostile network and hostile disks, by seed.
+//! Seeded random tests of Raft under network and disk faults.
 //!
-//! Messages are lost, doubled, late and out of order; links break and come back; nodes are cut off
-//! from each other, one way or both; processes die between any two calls, in the middle of a write
-//! too, and start again from what their disk kept; disks are slow, and a node that writes does
-//! nothing else. Evidence of a death is given late or never, but is always true. Then all faults
-//! end but for those that last for ever, and the cluster must agree, answer, and come to rest.
+//! Messages are lost, duplicated, delayed and reordered. Links break and reconnect, and nodes are partitioned
+//! in one or both directions. Processes crash between any two calls or during a write, and restart from their
+//! disks. Disks are slow, and a node does nothing else while it writes. Evidence of a death may be late or
+//! missing, but is never false. Finally all temporary faults stop, and the cluster must converge, serve
+//! requests and become idle.
 //!
-//! A failure prints its seed. `RAFT_SEED=7 cargo test --lib raft::tests::random -- --nocapture`
-//! plays seed 7 alone and prints what happened.
+//! A failure prints its seed. `RAFT_SEED=7 cargo test --lib raft::tests::random -- --nocapture` replays seed
+//! 7 and prints a trace.
 
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -17,7 +17,7 @@ use crate::raft::RaftEvent;
 use crate::time::Duration;
 use crate::types::{LogIndex, NodeId, Term};
 
-/// Names the seed of a run that fails.
+/// A guard that prints the seed if the test panics.
 struct Replay(u64);
 
 impl Drop for Replay {
@@ -25,13 +25,15 @@ impl Drop for Replay {
         if std::thread::panicking() {
             let seed = self.0;
             eprintln!(
-                "seed {seed} failed; RAFT_SEED={seed} cargo test --lib raft::tests::random -- --nocapture"
+                "seed {seed} failed; replay it with RAFT_SEED={seed} cargo test --lib \
+                 raft::tests::random -- --nocapture"
             );
         }
     }
 }
 
-/// Plays one seed. Gives how much was achieved, so that a test can tell that it tested something.
+/// Runs one seed. Returns the commit index and the numbers of reads and elections, so that the test can check
+/// that the run did useful work.
 fn play(seed: u64, lasting: impl Fn(&mut StdRng, u64) -> Vec<(NodeId, NodeId)>) -> (LogIndex, u64, u64) {
     let _replay = Replay(seed);
     let mut simulation = Simulation::new(seed);
@@ -42,7 +44,7 @@ fn play(seed: u64, lasting: impl Fn(&mut StdRng, u64) -> Vec<(NodeId, NodeId)>) 
     simulation.calm_down(&cuts);
     simulation.expect_rest(&cuts);
     let checks = &simulation.cluster.checks;
-    (checks.committed_index(), checks.reads_answered, checks.elections)
+    (checks.committed_index(), checks.reads_completed, checks.elections)
 }
 
 fn seeds(range: std::ops::Range<u64>) -> Vec<u64> {
@@ -53,7 +55,7 @@ fn seeds(range: std::ops::Range<u64>) -> Vec<u64> {
 }
 
 #[test]
-fn core_under_random_faults_keeps_every_promise_and_recovers() {
+fn raft_stays_safe_under_random_faults_and_recovers() {
     let (mut committed, mut reads, mut elections) = (0, 0, 0);
     let seeds = seeds(0..150);
     for seed in &seeds {
@@ -64,13 +66,16 @@ fn core_under_random_faults_keeps_every_promise_and_recovers() {
     }
     let runs = seeds.len() as u64;
     println!("{runs} runs: {committed} entries, {reads} reads, {elections} elections");
-    assert!(committed > 20 * runs && reads > 20 * runs && elections > runs, "the runs do next to nothing");
+    assert!(
+        committed > 20 * runs && reads > 20 * runs && elections > runs,
+        "the runs had too few commits, reads or elections"
+    );
 }
 
-/// Links that are broken for ever, one way or both, as long as some node still reaches a majority
-/// both ways: a leader, and no term that rises (Cloudflare's outage of November 2020).
+/// One link is permanently broken in one or both directions. As long as some node can still exchange messages
+/// with a majority, the leader and term must be stable (compare Cloudflare's outage of November 2020).
 #[test]
-fn core_with_a_link_broken_for_ever_has_a_lasting_leader() {
+fn leader_is_stable_with_a_permanently_broken_link() {
     for seed in seeds(1000..1080) {
         play(seed, |rng, nodes| {
             if nodes < 3 {
@@ -86,9 +91,9 @@ fn core_with_a_link_broken_for_ever_has_a_lasting_leader() {
     }
 }
 
-/// Disks slower than a candidate's patience delay an election; they must not prevent it.
+/// Disks slower than a candidate's timeout may delay an election but must not prevent it.
 #[test]
-fn election_with_disks_slower_than_patience_is_won_in_few_terms() {
+fn election_with_slow_disks_is_won_in_few_terms() {
     for seed in seeds(2000..2030) {
         let _replay = Replay(seed);
         let mut simulation = Simulation::new(seed);
@@ -103,27 +108,30 @@ fn election_with_disks_slower_than_patience_is_won_in_few_terms() {
             RaftEvent::Elected { term, .. } => Some(*term),
             _ => None,
         });
-        assert!(elected.is_some_and(|term| term < Term(12)), "elected in {elected:?}");
+        assert!(
+            elected.is_some_and(|term| term < Term(12)),
+            "expected a leader before term 12, got {elected:?}"
+        );
     }
 }
 
-/// A leader dies on a calm network, and its peers see the proof (their redial is refused) within
-/// some milliseconds. Of five nodes two may begin, if the first one's vote takes its disk longer than
-/// the second one's turn is away; the first wins all the same.
+/// The leader dies on a fault-free network, and its peers' redials are refused within milliseconds. With five
+/// nodes, a second candidate may start if the first one's disk write takes longer than the stagger delay. The
+/// first still wins.
 #[test]
-fn failover_with_evidence_takes_a_moment_and_rarely_a_third_election() {
+fn failover_with_evidence_is_fast_and_rarely_needs_three_elections() {
     failovers(3000..3100, true, 60, 250, 2);
 }
 
-/// The same, but nobody learns of it except by silence. Two survivors of four may collide, since
-/// their timeouts are drawn from 100 ms and an election takes some of them; hardly ever twice.
+/// The leader dies, and its peers notice only by timeout. Two survivors may split the vote, because their
+/// timeouts lie within 100 ms and an election takes several. That rarely happens twice.
 #[test]
-fn failover_by_timeout_takes_a_timeout_and_rarely_a_third_election() {
+fn failover_by_timeout_rarely_needs_three_elections() {
     failovers(4000..4100, false, 260, 450, 2);
 }
 
-/// Nine of ten fail-overs take at most `usual_ms`, all at most `worst_ms`, and nine of ten need at
-/// most so many elections.
+/// Asserts that 90% of failovers take at most `usual_ms`, all take at most `worst_ms`, and 90% need at most
+/// `elections` elections.
 fn failovers(
     range: std::ops::Range<u64>,
     with_evidence: bool,
@@ -137,18 +145,19 @@ fn failovers(
     let (usual, worst) = (times[times.len() * 9 / 10], times[times.len() - 1]);
     let repeated = runs.iter().filter(|(_, count)| *count > elections).count();
     println!("median {:?}, 90 % {usual:?}, worst {worst:?}, repeated {repeated}", times[times.len() / 2]);
-    assert!(usual <= Duration::from_millis(usual_ms), "90 % took up to {usual:?}");
-    assert!(worst <= Duration::from_millis(worst_ms), "one took {worst:?}");
-    assert!(repeated * 10 <= runs.len(), "{repeated} needed more than {elections} elections");
+    assert!(usual <= Duration::from_millis(usual_ms), "the 90th percentile of failover time is {usual:?}");
+    assert!(worst <= Duration::from_millis(worst_ms), "the slowest failover took {worst:?}");
+    assert!(repeated * 10 <= runs.len(), "{repeated} failovers needed more than {elections} elections");
 }
 
-/// Kills a leader; how long until the next one committed its first entry, and by how many elections.
+/// Kills the leader. Returns the time until the next leader commits its first entry, and the number of
+/// elections started.
 fn failover(seed: u64, with_evidence: bool) -> (Duration, usize) {
     let _replay = Replay(seed);
     let mut simulation = Simulation::calm(seed, 3 + 2 * (seed % 2));
     let rest = simulation.cluster.now + Duration::from_secs(1);
     simulation.run_until(rest, false);
-    let leader = simulation.cluster.leader().expect("a calm cluster has a leader");
+    let leader = simulation.cluster.leader().expect("a fault-free cluster has a leader");
     simulation.cluster.events.clear();
     let died = simulation.cluster.now;
     simulation.kill(leader, with_evidence);
@@ -160,5 +169,5 @@ fn failover(seed: u64, with_evidence: bool) -> (Duration, usize) {
     });
     let started = |(_, event): &&(NodeId, RaftEvent)| matches!(event, RaftEvent::ElectionStarted { .. });
     let elections = events.iter().filter(started).count();
-    (committed.expect("a new leader").since(died), elections)
+    (committed.expect("a new leader is elected").since(died), elections)
 }

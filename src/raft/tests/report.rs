@@ -1,4 +1,4 @@
-//! The words of the referee's report.
+//! Formats messages, events and state changes for the reports in golden scripts.
 
 use crate::raft::{Raft, RaftEvent, ReadState, Ready};
 use crate::types::{LogIndex, Term};
@@ -6,7 +6,7 @@ use crate::wire::client::RoleName;
 use crate::wire::entry::{Entry, HardState, Member, Payload};
 use crate::wire::peer::{AppendResult, InstallResult, Message};
 
-/// What of a node is told when it changes.
+/// The parts of a node's state whose changes appear in the report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Snapshot {
     role: RoleName,
@@ -32,7 +32,7 @@ impl Snapshot {
     }
 }
 
-/// What changed, or nothing.
+/// Describes the differences between two states, or returns `None` if there are none.
 pub(super) fn changes(before: &Snapshot, after: &Snapshot) -> Option<String> {
     let mut parts = Vec::new();
     if before.hard_state.term != after.hard_state.term {
@@ -49,7 +49,7 @@ pub(super) fn changes(before: &Snapshot, after: &Snapshot) -> Option<String> {
     match after.leader.filter(|_| may_follow(after.role)) {
         Some(leader) if before.leader != after.leader => parts.push(format!("follows n{leader}")),
         None if before.leader.is_some() && may_follow(before.role) => {
-            parts.push(format!("follows n{} no more", before.leader.unwrap_or_default()));
+            parts.push(format!("stops following n{}", before.leader.unwrap_or_default()));
         }
         _ => {}
     }
@@ -58,8 +58,8 @@ pub(super) fn changes(before: &Snapshot, after: &Snapshot) -> Option<String> {
         parts.push(format!("commit {} -> {}", before.committed, after.committed));
     }
     match (before.transferring_to, after.transferring_to) {
-        (None, Some(to)) => parts.push(format!("begins to hand over to n{to}")),
-        (Some(to), None) => parts.push(format!("hands over to n{to} no more")),
+        (None, Some(to)) => parts.push(format!("starts a transfer to n{to}")),
+        (Some(to), None) => parts.push(format!("ends the transfer to n{to}")),
         _ => {}
     }
     (!parts.is_empty()).then(|| parts.join(", "))
@@ -85,7 +85,7 @@ pub(super) fn role(role: RoleName) -> &'static str {
     }
 }
 
-/// `[2@1 3@1=x]`: index, term, and the command if it is one.
+/// Formats entries as `[2@1 3@1=x]`: index, term and, if there is one, the command.
 pub(super) fn entries(entries: &[Entry]) -> String {
     let words: Vec<String> = entries.iter().map(entry).collect();
     format!("[{}]", words.join(" "))
@@ -100,7 +100,7 @@ fn entry(entry: &Entry) -> String {
     }
 }
 
-/// A batch on its way to the disk, or nothing.
+/// Describes the state that `ready` asks to persist, or returns `None` if there is none.
 pub(super) fn write(ready: &Ready) -> Option<String> {
     let mut parts = Vec::new();
     if let Some(HardState { term, voted_for }) = ready.hard_state {
@@ -122,7 +122,7 @@ pub(super) fn message(message: &Message) -> String {
         Message::PreVoteResponse(m) => format!("PreVoteResponse term={} {}", m.term, vote(m.vote_granted)),
         Message::RequestVote(m) => {
             let last = position(m.last_log_index, m.last_log_term);
-            let mark = if m.leadership_transfer { " hand-over" } else { "" };
+            let mark = if m.leadership_transfer { " transfer" } else { "" };
             format!("RequestVote term={} last={last}{mark}", m.term)
         }
         Message::RequestVoteResponse(m) => {
@@ -147,7 +147,7 @@ pub(super) fn message(message: &Message) -> String {
         Message::ReadIndex(m) => format!("ReadIndex term={}", m.term),
         Message::ReadIndexResponse(m) => match m.read_index {
             Some(index) => format!("ReadIndexResponse term={} index={index}", m.term),
-            None => format!("ReadIndexResponse term={} refused", m.term),
+            None => format!("ReadIndexResponse term={} rejected", m.term),
         },
         Message::TimeoutNow(m) => format!("TimeoutNow term={}", m.term),
         Message::InstallSnapshot(m) => {
@@ -169,7 +169,7 @@ pub(super) fn message(message: &Message) -> String {
 }
 
 fn vote(granted: bool) -> &'static str {
-    if granted { "granted" } else { "refused" }
+    if granted { "granted" } else { "rejected" }
 }
 
 pub(super) fn event(event: &RaftEvent) -> String {
@@ -183,13 +183,13 @@ pub(super) fn event(event: &RaftEvent) -> String {
         }
         RaftEvent::NewLeader { leader, term } => format!("new leader n{leader}, term={term}"),
         RaftEvent::SteppingDown { from, to } => format!("stepping down, term {from} -> {to}"),
-        RaftEvent::ProtocolViolation { from, what } => format!("n{from} broke the protocol: {what}"),
+        RaftEvent::ProtocolViolation { from, what } => format!("protocol violation by n{from}: {what}"),
     }
 }
 
 pub(super) fn read(read: &ReadState) -> String {
     match read.read_index {
         Some(index) => format!("may read at {index} (read {})", read.batch),
-        None => format!("must ask again (read {})", read.batch),
+        None => format!("must retry (read {})", read.batch),
     }
 }

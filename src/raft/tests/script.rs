@@ -1,33 +1,34 @@
-//! Golden scripts: blocks of commands, each followed by `---` and the report that it must give.
+//! Runs golden scripts. A script consists of blocks of commands, each followed by `---` and the expected
+//! report.
 //!
-//! A line that begins with `#` is a comment, a blank line ends a block. Nodes are numbers.
+//! Lines that start with `#` are comments, and a blank line ends a block. Nodes are identified by number.
 //!
-//! | command | what it does |
+//! | command | effect |
 //! |---|---|
-//! | `cluster 3 [unfounded] [small]` | that many nodes, linked; `small`: 40 bytes an append, a window of 2 |
-//! | `disk 2 term=3 vote=1 log=1,1,3` | restarts node 2 from this disk; entries from index 2 on have these terms |
-//! | `bootstrap 1` | founds the cluster on node 1 |
-//! | `tick 2 [+200ms]` | lets time pass (for all, though nobody else looks), then ticks node 2 |
-//! | `campaign 1` | ticks node 1 at the moment of its next deadline |
-//! | `leader 1` | that, and all that follows: it shall lead; reports nothing |
-//! | `wait 10ms` | lets time pass, nobody ticks |
-//! | `elapse 1s` | lets time pass, all tick, work and hear each other; reports roles and events only |
-//! | `ready 1`, `advance 1` | the first and the second half of a turn's end: before and after its disk |
-//! | `persist [1 ...]` | both |
-//! | `deliver [1 2] [Kind]` | delivers what is under way, all or from 1 to 2 (`*`: any), of that kind |
-//! | `drop`, `duplicate`, `delay` (same words) | loses it, sends it twice, sets it aside |
-//! | `late` | puts what was set aside back on its way |
-//! | `run` | turns and deliveries until nothing is left to do; no time passes |
-//! | `send 2 1 Heartbeat term=1 ...` | a message as it would be written by nobody but the script |
-//! | `propose 1 x ...`, `read 2`, `transfer 1 2` | a client's wishes; each word is one command |
-//! | `members 1 1,2,3 4 leaving=3` | node 1 shall change the members: voters, learners, and who is to leave |
-//! | `resign 1` | node 1 is about to leave |
-//! | `cut 1 2`, `cut 1 > 2`, `heal` | nothing arrives, both ways or one; all arrives again |
-//! | `link-down 2 1`, `link-up 2 1`, `peer-dead 2 1`, `unread 2 1` | what node 2 learns of its link to 1 |
-//! | `crash 1`, `restart 1` | ends the process; starts it from its disk |
-//! | `empty 3` | node 3 dies and its disk is lost; node 13 starts, with the same id and an empty directory |
-//! | `stop 1`, `continue 1` | it does nothing of `run` and `elapse`, and what is sent to it waits; it goes on |
-//! | `status`, `log` | all nodes |
+//! | `cluster 3 [no-bootstrap] [small]` | creates 3 connected nodes; `small` sets 40 bytes per append and a window of 2 messages |
+//! | `disk 2 term=3 vote=1 log=1,1,3` | restarts node 2 with this disk state; `log` lists the terms of the entries from index 2 |
+//! | `bootstrap 1` | bootstraps the cluster on node 1 |
+//! | `tick 2 [+200ms]` | advances the shared clock, then ticks only node 2 |
+//! | `campaign 1` | advances to node 1's next deadline and ticks it |
+//! | `leader 1` | like `campaign`, then runs until node 1 is the leader; reports nothing |
+//! | `wait 10ms` | advances the clock without ticking any node |
+//! | `elapse 1s` | runs the whole cluster for that long; reports only events and reads |
+//! | `ready 1`, `advance 1` | ends node 1's turn in two steps: before and after the disk write |
+//! | `persist [1 ...]` | runs `ready` and `advance` |
+//! | `deliver [1 2] [Kind]` | delivers messages in flight, optionally only from 1 to 2 (`*` matches any node) or of one type |
+//! | `drop`, `duplicate`, `delay` | drops, duplicates or holds back messages, selected as for `deliver` |
+//! | `late` | puts the messages that were held back in flight again |
+//! | `run` | completes turns and delivers messages until the cluster is idle; no time passes |
+//! | `send 2 1 Heartbeat term=1 ...` | delivers a forged message from node 2 to node 1 |
+//! | `propose 1 x ...`, `read 2`, `transfer 1 2` | makes client requests; `propose` appends one command per word |
+//! | `members 1 1,2,3 4 leaving=3` | asks node 1 to change to these voters, learners and leaving member |
+//! | `resign 1` | makes node 1 transfer leadership as if it were about to leave |
+//! | `cut 1 2`, `cut 1 > 2`, `heal` | drops messages in both directions or in one; `heal` removes all cuts |
+//! | `link-down 2 1`, `link-up 2 1`, `peer-dead 2 1`, `unread 2 1` | notifies node 2 about its link to node 1 |
+//! | `crash 1`, `restart 1` | crashes node 1; restarts it from its disk |
+//! | `empty 3` | crashes node 3 and starts node 13, which has the same id and an empty disk |
+//! | `stop 1`, `continue 1` | pauses or resumes node 1; `run` and `elapse` skip it and keep its messages queued |
+//! | `status`, `log` | prints the state or the log of every node |
 
 use std::path::PathBuf;
 
@@ -39,20 +40,21 @@ use crate::time::Duration;
 use crate::types::{ClusterTime, LogIndex, NodeId, Term};
 use crate::wire::entry::{Configuration, Entry, Goal, HardState, Payload};
 
-/// Plays a script and compares; with `UPDATE_GOLDEN=1` in the environment, writes what came out.
+/// Runs a script and compares the reports with the expected ones. If `UPDATE_GOLDEN` is set, rewrites the
+/// script instead.
 pub(super) fn check(name: &str) {
     let path = directory().join(name);
     let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     let played = play(&text);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        std::fs::write(&path, &played).expect("the script can be written");
+        std::fs::write(&path, &played).expect("the script file is writable");
     } else if text != played {
         let name = path.display();
-        panic!("{name} went another way (-: expected, +: now)\n{}", difference(&text, &played));
+        panic!("the report of {name} differs (-: expected, +: actual)\n{}", difference(&text, &played));
     }
 }
 
-/// Where the scripts are.
+/// Returns the directory that contains the scripts.
 pub(super) fn directory() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src/raft/testscripts")
 }
@@ -63,12 +65,12 @@ fn play(text: &str) -> String {
     for block in text.trim().split("\n\n") {
         let commands: Vec<&str> = block.lines().take_while(|line| *line != "---").collect();
         let mut lines: Vec<String> = commands.iter().map(|line| (*line).to_owned()).collect();
-        let is_said = commands.iter().any(|line| !line.starts_with('#'));
-        if is_said {
+        let has_commands = commands.iter().any(|line| !line.starts_with('#'));
+        if has_commands {
             lines.push("---".to_owned());
             let said: Vec<&&str> = commands.iter().filter(|line| !line.starts_with('#')).collect();
             for command in &said {
-                // With several commands in a block, each stands above what it did.
+                // If a block has several commands, echo each one above its output.
                 lines.extend((said.len() > 1).then(|| format!("> {command}")));
                 lines.extend(stage.play(command));
             }
@@ -78,10 +80,10 @@ fn play(text: &str) -> String {
     out.join("\n\n") + "\n"
 }
 
-/// Both texts line by line, with what is only in one of them marked.
+/// Returns a line-by-line diff of the two texts.
 fn difference(expected: &str, played: &str) -> String {
     let (old, new): (Vec<&str>, Vec<&str>) = (expected.lines().collect(), played.lines().collect());
-    // longest[i][j]: the longest common run of lines, in order, of old[i..] and new[j..].
+    // longest[i][j] is the length of the longest common subsequence of old[i..] and new[j..].
     let mut longest = vec![vec![0_usize; new.len() + 1]; old.len() + 1];
     for i in (0..old.len()).rev() {
         for j in (0..new.len()).rev() {
@@ -107,17 +109,17 @@ fn difference(expected: &str, played: &str) -> String {
 
 struct ScriptRunner {
     cluster: Option<Cluster>,
-    /// Messages set aside, to arrive late.
+    /// Messages held back by `delay` until the `late` command.
     aside: Vec<InFlightMessage>,
 }
 
-/// The words of a command after the first.
+/// The arguments of a script command.
 struct Arguments<'a>(Vec<&'a str>);
 
 impl Arguments<'_> {
     fn id(&self, place: usize) -> NodeId {
-        let word = self.0.get(place).unwrap_or_else(|| panic!("word {place} of {:?} is missing", self.0));
-        NodeId(word.parse().unwrap_or_else(|_| panic!("{word} is no node")))
+        let word = self.0.get(place).unwrap_or_else(|| panic!("argument {place} of {:?} is missing", self.0));
+        NodeId(word.parse().unwrap_or_else(|_| panic!("{word} is not a node number")))
     }
 
     fn ids(&self) -> Vec<NodeId> {
@@ -139,7 +141,7 @@ impl Arguments<'_> {
         })
     }
 
-    /// Which messages are meant: `[from to] [Kind]`.
+    /// Returns whether a message matches the filter `[from to] [Kind]`.
     fn selects(&self, flight: &InFlightMessage) -> bool {
         let is = |word: &str, id: NodeId| word == "*" || word == id.to_string();
         let kind = report::message(&flight.message);
@@ -149,13 +151,13 @@ impl Arguments<'_> {
             [wanted] => *wanted == kind,
             [from, to] => is(from, flight.from) && is(to, flight.to),
             [from, to, wanted] => is(from, flight.from) && is(to, flight.to) && *wanted == kind,
-            more => panic!("{more:?} names no messages"),
+            more => panic!("{more:?} is not a valid message filter"),
         }
     }
 }
 
 impl ScriptRunner {
-    /// Plays one command and gives the report.
+    /// Runs one command and returns its report lines.
     fn play(&mut self, line: &str) -> Vec<String> {
         let mut words = line.split_whitespace();
         let command = words.next().expect("a command");
@@ -170,7 +172,7 @@ impl ScriptRunner {
             "deliver" | "drop" | "duplicate" | "delay" | "late" => network(cluster, aside, command, &words),
             "wait" | "tick" | "campaign" | "leader" | "elapse" => time(cluster, command, &words),
             "ready" | "advance" | "persist" | "run" => turn(cluster, command, &words),
-            "propose" | "read" | "transfer" | "members" => wish(cluster, command, &words),
+            "propose" | "read" | "transfer" | "members" => client_request(cluster, command, &words),
             "status" | "log" => look(cluster, command),
             "send" => {
                 let (from, to) = (words.id(0), words.id(1));
@@ -179,7 +181,7 @@ impl ScriptRunner {
                 cluster.say(|| format!("n{from} -> n{to} {}", report::message(&message)));
                 cluster.deliver(InFlightMessage { from, to, message });
             }
-            _ => circumstance(cluster, command, &words),
+            _ => environment(cluster, command, &words),
         }
         let report = cluster.take_report();
         if command == "leader" {
@@ -188,7 +190,7 @@ impl ScriptRunner {
         if command != "elapse" {
             return report;
         }
-        // Much is said while time goes by; what matters is who became what.
+        // `elapse` produces many messages, so keep only events and read results.
         let matters = |line: &String| line.contains(" event: ") || line.contains("(read ");
         report.into_iter().filter(matters).collect()
     }
@@ -203,7 +205,7 @@ fn cluster(words: &Arguments) -> Cluster {
     };
     let tune = if words.has("small") { small } else { |_: &mut Config| {} };
     let mut cluster = match words.0.iter().find_map(|word| word.strip_prefix("members=")) {
-        _ if words.has("unfounded") => Cluster::unfounded(count, tune),
+        _ if words.has("no-bootstrap") => Cluster::without_bootstrap(count, tune),
         Some(members) => Cluster::bootstrapped_by(members.parse().expect("a number"), count, tune),
         None => Cluster::bootstrapped(count, tune),
     };
@@ -216,7 +218,7 @@ fn network(cluster: &mut Cluster, aside: &mut Vec<InFlightMessage>, command: &st
     let selected = |flight: &InFlightMessage| words.selects(flight);
     let flights = std::mem::take(&mut cluster.network);
     let (chosen, rest): (Vec<_>, Vec<_>) = flights.into_iter().partition(selected);
-    assert!(command == "late" || !chosen.is_empty(), "{command} {:?} finds no message", words.0);
+    assert!(command == "late" || !chosen.is_empty(), "{command} {:?} matches no message", words.0);
     cluster.network = rest;
     match command {
         "deliver" => chosen.into_iter().for_each(|flight| cluster.deliver(flight)),
@@ -243,9 +245,9 @@ fn time(cluster: &mut Cluster, command: &str, words: &Arguments) {
             cluster.now = cluster.now.max(cluster.raft(id).next_deadline());
             cluster.tick(id);
             if command == "leader" {
-                // Until its followers know that all of this is committed.
+                // Run until the followers know that the leader's first entry is committed.
                 cluster.elapse(Duration::from_millis(10));
-                assert_eq!(cluster.leader(), Some(id), "node {id} should lead");
+                assert_eq!(cluster.leader(), Some(id), "node {id} should be the leader");
             }
         }
     }
@@ -266,7 +268,7 @@ fn turn(cluster: &mut Cluster, command: &str, words: &Arguments) {
     }
 }
 
-fn wish(cluster: &mut Cluster, command: &str, words: &Arguments) {
+fn client_request(cluster: &mut Cluster, command: &str, words: &Arguments) {
     let id = words.id(0);
     let rejection = match command {
         "propose" => {
@@ -286,11 +288,11 @@ fn wish(cluster: &mut Cluster, command: &str, words: &Arguments) {
         }
     };
     if let Some(rejection) = rejection {
-        cluster.say(|| format!("n{id} refuses: {rejection}"));
+        cluster.say(|| format!("n{id} rejects: {rejection}"));
     }
 }
 
-/// The same members, of which this one is to leave.
+/// Returns the configuration with the member `leaving` marked as leaving.
 fn with_leaving(now: &Configuration, leaving: Option<NodeId>) -> Configuration {
     let mut records = now.records().to_vec();
     let leaving = records.iter_mut().filter(|record| Some(record.id) == leaving);
@@ -298,10 +300,10 @@ fn with_leaving(now: &Configuration, leaving: Option<NodeId>) -> Configuration {
     Configuration::new(now.cluster, now.cluster_version, records).expect("ids are distinct")
 }
 
-fn circumstance(cluster: &mut Cluster, command: &str, words: &Arguments) {
+fn environment(cluster: &mut Cluster, command: &str, words: &Arguments) {
     match command {
         "disk" => disk(cluster, words),
-        "found" => cluster.bootstrap(words.id(0)),
+        "bootstrap" => cluster.bootstrap(words.id(0)),
         "crash" => words.ids().into_iter().for_each(|id| cluster.crash(id)),
         "empty" => {
             let (old, new) = (words.id(0), NodeId(words.id(0).0 + 10));
@@ -330,7 +332,7 @@ fn circumstance(cluster: &mut Cluster, command: &str, words: &Arguments) {
             cluster.call(id, |raft, now| raft.on_unread(now, Some(member(peer))));
         }
         "resign" => _ = cluster.call(words.id(0), Raft::resign),
-        _ => panic!("{command} is no command"),
+        _ => panic!("unknown command {command}"),
     }
 }
 
@@ -357,7 +359,7 @@ fn disk(cluster: &mut Cluster, words: &Arguments) {
 fn look(cluster: &mut Cluster, command: &str) {
     for id in cluster.ids() {
         let line = match &cluster.node(id).raft {
-            None => "does not run".to_owned(),
+            None => "is not running".to_owned(),
             Some(raft) if command == "status" => {
                 let vote = raft.hard_state().voted_for.map_or("-".to_owned(), |id| format!("n{id}"));
                 let leader = raft.leader().map_or("-".to_owned(), |id| format!("n{id}"));

@@ -1,5 +1,5 @@
-//! A cluster in time: a network that loses, doubles and delays, disks that take their time, and
-//! faults. Everything is drawn from one seed.
+//! A discrete-event simulation of a Raft cluster, with an unreliable network, slow disks and injected faults.
+//! One seed determines all random choices.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,17 +10,17 @@ use super::cluster::{Cluster, InFlightMessage, member};
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
 
-/// How bad it gets in one run. Each is drawn by the seed, and often is none.
+/// The fault settings of one run. They are drawn from the seed, and each kind of fault is often disabled.
 #[derive(Debug)]
 pub(super) struct FaultRates {
     pub(super) nodes: u64,
-    /// Of a hundred messages.
+    /// The percentage of messages that are lost.
     pub(super) lost: u32,
     pub(super) doubled: u32,
     pub(super) latency_max_ms: u64,
     pub(super) disk_min_ms: u64,
     pub(super) disk_max_ms: u64,
-    /// Mean time between two faults.
+    /// The mean time between faults, in milliseconds.
     fault_every_ms: u64,
     crashes: bool,
     cuts: bool,
@@ -47,7 +47,7 @@ impl FaultRates {
     }
 }
 
-/// What will happen at some moment.
+/// An event scheduled for a future time.
 #[derive(Debug)]
 enum SimEvent {
     Arrives(InFlightMessage),
@@ -63,7 +63,7 @@ enum SimEvent {
         id: NodeId,
         peer: NodeId,
     },
-    /// Evidence that the process that `peer` ran as `boot` is dead.
+    /// Node `id` gets evidence that boot number `boot` of `peer` has died.
     PeerIsDead {
         id: NodeId,
         peer: NodeId,
@@ -77,7 +77,7 @@ enum SimEvent {
     },
 }
 
-/// What waits for a node that is busy writing.
+/// An input to a node. Inputs are queued while the node is writing to disk.
 #[derive(Debug)]
 enum Input {
     Message(InFlightMessage),
@@ -118,7 +118,7 @@ impl Simulation {
         Self { cluster, rng, conditions, queue: BTreeMap::new(), sequence: 0, waiting, proposals: 0 }
     }
 
-    /// A cluster of `nodes` without any fault: a local network, quick disks.
+    /// Creates a cluster of `nodes` nodes with a fast, reliable network and fast disks.
     pub(super) fn calm(seed: u64, nodes: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let drawn = FaultRates::draw(&mut rng);
@@ -136,7 +136,7 @@ impl Simulation {
 
     fn schedule(&mut self, after_ms: u64, happening: SimEvent) {
         self.sequence += 1;
-        // Not all at whole milliseconds, so that orders differ.
+        // Add sub-millisecond jitter, so that the order of events varies.
         let jitter = Duration::from_micros(self.rng.random_range(0..1000));
         let at = self.cluster.now + Duration::from_millis(after_ms) + jitter;
         self.queue.insert((at, self.sequence), happening);
@@ -154,7 +154,7 @@ impl Simulation {
         (!ids.is_empty()).then(|| ids[self.rng.random_range(0..ids.len())])
     }
 
-    /// Lets everything happen until `end`.
+    /// Runs the simulation until `end`, injecting faults if `faults` is set.
     pub(super) fn run_until(&mut self, end: Instant, faults: bool) {
         let mut next_fault = self.cluster.now;
         let mut next_client = self.cluster.now;
@@ -173,7 +173,7 @@ impl Simulation {
             let now = self.cluster.now;
             self.cluster.say(|| format!("--- {now}"));
             if at == queued_at {
-                let (_, happening) = self.queue.pop_first().expect("the first was just seen");
+                let (_, happening) = self.queue.pop_first().expect("the queue is not empty");
                 self.happen(happening);
             } else if at == tick_at {
                 let (_, id) = tick.expect("a tick is due");
@@ -208,7 +208,10 @@ impl Simulation {
             }
             SimEvent::PeerIsDead { id, peer, boot } => {
                 let node = self.cluster.node(peer);
-                assert!(node.boots > boot || node.raft.is_none(), "false evidence");
+                assert!(
+                    node.boots > boot || node.raft.is_none(),
+                    "the simulation reported the death of a running process"
+                );
                 (id, Input::PeerDead(peer))
             }
             SimEvent::DiskIsDone { id, boot } => {
@@ -243,7 +246,7 @@ impl Simulation {
             self.waiting.get_mut(&id).unwrap().push_back(input);
         } else {
             self.take(id, input);
-            // Often several messages are read in one turn.
+            // Sometimes delay the end of the turn, so that one turn handles several messages.
             if self.percent(20) {
                 let boot = self.cluster.node(id).boots;
                 self.schedule(0, SimEvent::TurnEnds { id, boot });
@@ -262,7 +265,7 @@ impl Simulation {
         }
     }
 
-    /// After a write: first all that came in meanwhile, then what is due.
+    /// Handles the inputs that arrived during a write, and then the expired timeouts.
     fn catch_up(&mut self, id: NodeId) {
         while let Some(input) = self.waiting.get_mut(&id).unwrap().pop_front() {
             self.take(id, input);
@@ -271,7 +274,7 @@ impl Simulation {
         self.end_turn(id);
     }
 
-    /// Works off what a turn left to do, until the disk is needed.
+    /// Processes a node's pending output until it is idle or has to wait for the disk.
     fn end_turn(&mut self, id: NodeId) {
         for _ in 0..1000 {
             if !self.cluster.has_ready(id) {
@@ -292,10 +295,10 @@ impl Simulation {
             self.cluster.advance(id);
             self.dispatch();
         }
-        panic!("node {id} always has something to do");
+        panic!("node {id} never becomes idle");
     }
 
-    /// Puts what was sent on its way, or loses it.
+    /// Schedules the delivery of sent messages, randomly dropping or duplicating some.
     fn dispatch(&mut self) {
         for flight in std::mem::take(&mut self.cluster.network) {
             let copies = match (self.percent(self.conditions.lost), self.percent(self.conditions.doubled)) {
@@ -332,7 +335,7 @@ impl Simulation {
         }
     }
 
-    /// One end learns that the link is gone, and soon that there is a new one.
+    /// Notifies node `id` that its link to `peer` is down and, shortly afterwards, up again.
     fn break_link(&mut self, id: NodeId, peer: NodeId) {
         let (down, up) = (self.up_to(30), self.up_to(60));
         self.schedule(down, SimEvent::LinkGoesDown { id, peer });
@@ -342,7 +345,7 @@ impl Simulation {
     pub(super) fn crash(&mut self, id: NodeId) {
         let with_hard_state = self.percent(50);
         let entries = self.cluster.entries_being_written(id) as u64;
-        // A write goes from front to back: no entry without the hard state before it.
+        // The hard state is written first, so no entries survive without it.
         let count = if with_hard_state { self.up_to(entries) } else { 0 };
         self.cluster.crash_keeping(id, with_hard_state, usize::try_from(count).unwrap());
         self.waiting.get_mut(&id).unwrap().clear();
@@ -361,8 +364,8 @@ impl Simulation {
         self.schedule(downtime, SimEvent::Restarts(id));
     }
 
-    /// Ends a node's process for good; its peers see at once that the link is lost, and, with
-    /// evidence, soon that its redial is refused.
+    /// Kills a node permanently. With `with_evidence`, its peers see the link drop immediately and their
+    /// redial refused soon after. Otherwise they are not notified.
     pub(super) fn kill(&mut self, id: NodeId, with_evidence: bool) {
         let boot = self.cluster.node(id).boots;
         self.cluster.crash(id);
@@ -384,7 +387,7 @@ impl Simulation {
         for peer in self.cluster.running().into_iter().filter(|peer| *peer != id) {
             let at = 1 + self.up_to(10);
             self.schedule(at, SimEvent::LinkComesUp { id, peer });
-            // Its peers see the higher boot number in its handshake.
+            // The peers see a higher boot number in the handshake, which proves that the old process died.
             self.schedule(at, SimEvent::LinkGoesDown { id: peer, peer: id });
             self.schedule(at + 1, SimEvent::PeerIsDead { id: peer, peer: id, boot: boot - 1 });
             self.schedule(at + 2, SimEvent::LinkComesUp { id: peer, peer: id });
@@ -431,7 +434,7 @@ impl Simulation {
         self.end_turn(id);
     }
 
-    /// No more faults, but for directions that stay cut for ever.
+    /// Stops all faults, except that the directions in `lasting` stay cut.
     pub(super) fn calm_down(&mut self, lasting: &[(NodeId, NodeId)]) {
         self.conditions.lost = 0;
         self.conditions.doubled = 0;
@@ -445,17 +448,18 @@ impl Simulation {
         self.reconnect();
     }
 
-    /// One leader, whose term stays; all that it can talk to have and apply its log; no read waits.
+    /// Asserts that the cluster has recovered: the leader and term are stable, and every node connected to
+    /// the leader has applied its log and has no pending reads.
     pub(super) fn expect_rest(&mut self, lasting: &[(NodeId, NodeId)]) {
         self.run_until(self.cluster.now + Duration::from_secs(3), false);
         let leader = self.cluster.leader().expect("a healed cluster has a leader");
         let term = self.cluster.raft(leader).term();
         let committed = self.cluster.checks.committed_index();
-        self.cluster.propose(leader, "last").expect("a leader at rest takes proposals");
+        self.cluster.propose(leader, "last").expect("an idle leader accepts proposals");
         self.end_turn(leader);
         self.run_until(self.cluster.now + Duration::from_secs(1), false);
-        assert_eq!(self.cluster.raft(leader).term(), term, "the term of a healed cluster stays");
-        assert_eq!(self.cluster.leader(), Some(leader), "so does its leader");
+        assert_eq!(self.cluster.raft(leader).term(), term, "the term of a healed cluster is stable");
+        assert_eq!(self.cluster.leader(), Some(leader), "the leader of a healed cluster is stable");
         assert!(self.cluster.checks.committed_index() > committed, "proposals are committed");
         let is_cut = |a, b| lasting.contains(&(a, b)) || lasting.contains(&(b, a));
         let joined: Vec<NodeId> = self.cluster.ids().into_iter().filter(|id| !is_cut(*id, leader)).collect();
@@ -464,13 +468,17 @@ impl Simulation {
         assert_eq!(self.cluster.raft(leader).log().uncommitted_bytes(), 0, "nothing is left to commit");
         for id in joined {
             let raft = self.cluster.raft(id);
-            assert_eq!((raft.term(), raft.leader()), (term, Some(member(leader))), "n{id} follows");
+            assert_eq!(
+                (raft.term(), raft.leader()),
+                (term, Some(member(leader))),
+                "n{id} follows the leader in its term"
+            );
             assert_eq!(raft.log().applied(), last, "n{id} applied everything");
-            assert_eq!(self.cluster.checks.open_reads(id), 0, "n{id} has no read left");
+            assert_eq!(self.cluster.checks.open_reads(id), 0, "n{id} has no pending reads");
         }
     }
 
-    /// Nobody asks for anything any more; what is under way arrives.
+    /// Runs for 300 ms without new client requests, so that the messages in flight arrive.
     fn drain(&mut self, joined: &[NodeId]) {
         let end = self.cluster.now + Duration::from_millis(300);
         while self.cluster.now < end {
@@ -481,7 +489,7 @@ impl Simulation {
             let queued = self.queue.first_key_value().map_or(Instant::MAX, |((at, _), _)| *at);
             self.cluster.now = self.cluster.now.max(deadline.min(queued).min(end));
             if queued <= self.cluster.now {
-                let (_, happening) = self.queue.pop_first().expect("the first was just seen");
+                let (_, happening) = self.queue.pop_first().expect("the queue is not empty");
                 self.happen(happening);
             } else if deadline <= self.cluster.now {
                 self.cluster.tick(id);

@@ -1,4 +1,4 @@
-//! Links that take their time: much is under way on each, and a heartbeat lies behind all of it.
+//! Tests flow control on slow links, where heartbeats queue behind entries.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,16 +10,16 @@ use crate::types::NodeId;
 use crate::wire::codec::Writer;
 use crate::wire::peer::Message;
 
-/// How long a link takes for as much as one AppendEntries holds: 100 Mbit/s and 1 MiB, say, though it is
-/// less here, all in proportion, for the test's own sake.
+/// The time that a link needs to transmit one full AppendEntries. It corresponds to 1 MiB at 100 Mbit/s; the
+/// test scales down both size and bandwidth to run faster.
 const PER_APPEND: Duration = Duration::from_millis(80);
 const APPEND_BYTES: u32 = 4 << 10;
 
-/// One direction of a link: messages arrive in order, each when all its bytes have passed.
+/// One direction of a link. Messages arrive in order, each once all its bytes have been transmitted.
 #[derive(Default)]
 struct Line {
     free_at: Instant,
-    /// When each leaves and arrives.
+    /// The messages in flight, each with its send time and arrival time.
     in_flight: VecDeque<(Instant, Instant, InFlightMessage)>,
 }
 
@@ -27,7 +27,7 @@ impl Line {
     fn send(&mut self, now: Instant, per_append: Duration, flight: InFlightMessage) {
         let mut bytes = Writer::new();
         flight.message.encode(&mut bytes);
-        let length = u32::try_from(bytes.into_bytes().len()).expect("a message");
+        let length = u32::try_from(bytes.into_bytes().len()).expect("a message is smaller than 4 GiB");
         self.free_at = self.free_at.max(now) + per_append * length / APPEND_BYTES;
         self.in_flight.push_back((now, self.free_at, flight));
     }
@@ -39,12 +39,13 @@ impl Line {
 
 struct Run {
     cluster: Cluster,
-    /// What a heartbeat took to arrive, at most, on the links that replaced the first.
+    /// The longest heartbeat latency, measured after the links were reconnected.
     longest_heartbeat: Duration,
     most_in_flight: usize,
 }
 
-/// A leader that is given as much as it takes, on links that all have this bandwidth.
+/// Runs a leader under maximum write load, on links that take `per_append` to transmit one full
+/// AppendEntries.
 fn lead_for(duration: Duration, per_append: Duration) -> Run {
     let mut cluster = Cluster::bootstrapped(3, |config| {
         config.max_append_bytes = APPEND_BYTES as usize;
@@ -52,7 +53,7 @@ fn lead_for(duration: Duration, per_append: Duration) -> Run {
         config.max_uncommitted_bytes = 16 * config.max_append_bytes;
     });
     cluster.elapse(Duration::from_millis(500));
-    let leader = cluster.leader().expect("somebody leads");
+    let leader = cluster.leader().expect("a leader is elected");
     cluster.events.clear();
     let mut lines: BTreeMap<(NodeId, NodeId), Line> = BTreeMap::new();
     let (begin, command) = (cluster.now, "x".repeat(1 << 10));
@@ -92,30 +93,34 @@ fn lead_for(duration: Duration, per_append: Duration) -> Run {
 }
 
 #[test]
-fn leader_whose_links_are_full_of_entries_stays() {
+fn leader_with_saturated_links_does_not_step_down() {
     let run = lead_for(Duration::from_secs(3), PER_APPEND);
     let cluster = &run.cluster;
     let reported: Vec<String> =
         cluster.events.iter().map(|(id, event)| format!("n{id} {}", report::event(event))).collect();
     let is_calm = |(_, event): &(NodeId, RaftEvent)| matches!(event, RaftEvent::ProtocolViolation { .. });
     assert!(cluster.events.iter().all(is_calm), "{reported:?}");
-    let leader = cluster.leader().expect("it leads on");
-    assert!(cluster.raft(leader).log().committed().0 > 60, "much was committed");
+    let leader = cluster.leader().expect("the cluster still has a leader");
+    assert!(cluster.raft(leader).log().committed().0 > 60, "more than 60 entries were committed");
 }
 
-/// One AppendEntries is under way at most, and a heartbeat that leaves behind it arrives right behind it,
-/// though entries wait all the time and the window may be eight times as wide.
+/// Although entries are always waiting and the configured window is eight times larger, at most one
+/// AppendEntries is in flight ahead of a heartbeat.
 #[test]
 fn heartbeat_on_a_slow_link_waits_behind_one_append_only() {
     let run = lead_for(Duration::from_secs(3), PER_APPEND);
     let most = PER_APPEND + PER_APPEND / 8;
-    assert!(run.longest_heartbeat <= most, "{} ms", run.longest_heartbeat.as_millis());
+    assert!(
+        run.longest_heartbeat <= most,
+        "the slowest heartbeat took {} ms",
+        run.longest_heartbeat.as_millis()
+    );
 }
 
 #[test]
-fn window_of_a_fast_link_is_as_wide_as_it_may_be() {
+fn window_on_a_fast_link_grows_to_its_limit() {
     let run = lead_for(Duration::from_secs(3), PER_APPEND / 10);
-    let leader = run.cluster.leader().expect("it leads on");
+    let leader = run.cluster.leader().expect("the cluster still has a leader");
     let widest = run.cluster.raft(leader).config().window_bytes;
-    assert!(run.most_in_flight > widest * 7 / 8, "{} bytes", run.most_in_flight);
+    assert!(run.most_in_flight > widest * 7 / 8, "at most {} bytes were in flight", run.most_in_flight);
 }

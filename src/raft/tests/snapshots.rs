@@ -1,4 +1,4 @@
-//! What the core knows of snapshots. Their bytes are the replica's, and tested there.
+//! Tests how Raft tracks snapshots. The replica handles the snapshot data, which is tested there.
 
 use bytes::Bytes;
 
@@ -14,7 +14,7 @@ const BEHIND: NodeId = NodeId(3);
 const NOTHING: LogLimits = LogLimits { trailing_bytes: 0, max_bytes: 0 };
 const PLENTY: LogLimits = LogLimits { trailing_bytes: 0, max_bytes: usize::MAX };
 
-/// Node 1 leads; node 3 misses twenty entries, all of which a snapshot of node 1 stands for.
+/// Returns a cluster in which node 3 is missing 20 entries, and a snapshot of leader 1 that covers them.
 fn one_behind() -> (Cluster, Snapshot) {
     let mut cluster = Cluster::bootstrapped(3, |_| {});
     cluster.now = cluster.raft(LEADER).next_deadline();
@@ -27,7 +27,7 @@ fn one_behind() -> (Cluster, Snapshot) {
         cluster.propose(LEADER, "x").unwrap();
         cluster.run();
     }
-    // From here on a log has a beginning that is gone: what compares whole logs does not apply.
+    // The log is about to be compacted, so disable the checks that compare whole logs.
     cluster.checks.is_forged = true;
     let snapshot = cluster.raft(LEADER).next_snapshot().expect("entries are applied");
     let saved = snapshot.clone();
@@ -39,7 +39,7 @@ fn id_of(snapshot: &Snapshot) -> SnapshotId {
     SnapshotId { index: snapshot.index, term: snapshot.term, bytes: 10_000, checksum: 7 }
 }
 
-/// Removes so many entries from the leader's log at most. Whether there are more to remove.
+/// Frees up to `max_entries` entries of the leader's log. Returns whether more can be freed.
 fn compact(cluster: &mut Cluster, max_entries: usize, limits: LogLimits) -> bool {
     cluster.call(LEADER, |raft, now| raft.compact(now, max_entries, limits))
 }
@@ -61,16 +61,16 @@ fn chunk(cluster: &Cluster, snapshot: SnapshotId) -> Message {
 }
 
 #[test]
-fn follower_that_lacks_what_is_gone_is_sent_a_snapshot_and_matches_when_it_is_installed() {
+fn follower_behind_the_compacted_log_catches_up_by_snapshot() {
     let (mut cluster, snapshot) = one_behind();
     assert!(!compact(&mut cluster, 1000, NOTHING));
-    assert_eq!(cluster.raft(LEADER).log().first_index(), snapshot.index.next(), "compacted to its tip");
+    assert_eq!(cluster.raft(LEADER).log().first_index(), snapshot.index.next(), "the whole log is compacted");
     cluster.cuts.clear();
     cluster.link_up(LEADER, BEHIND);
     cluster.run();
     assert_eq!(receivers(&cluster), [(BEHIND, snapshot.index)]);
 
-    // The last chunk was received, and nothing follows from it.
+    // Receiving the last chunk does not advance the match index; only installing the snapshot does.
     respond(&mut cluster, id_of(&snapshot), InstallResult::Received { chunk: 0, offset: 10_000 });
     assert_eq!(receivers(&cluster), [(BEHIND, snapshot.index)]);
     let inputs = cluster.call(LEADER, |raft, _| raft.take_snapshot_inputs());
@@ -87,18 +87,25 @@ fn follower_that_lacks_what_is_gone_is_sent_a_snapshot_and_matches_when_it_is_in
 }
 
 #[test]
-fn entries_after_a_snapshot_on_its_way_are_kept_within_the_bound() {
+fn entries_are_kept_for_a_lagging_follower_until_it_stalls() {
     let (mut cluster, snapshot) = one_behind();
-    // Node 3 lacks them all: as long as there is room they stay for it.
+    // Node 3 still needs these entries, so they are kept while the log is within its size limit.
     assert!(!compact(&mut cluster, 1000, PLENTY));
     assert!(cluster.raft(LEADER).log().first_index() < snapshot.index);
     cluster.link_down(LEADER, BEHIND);
     cluster.now += Duration::from_secs(5);
     assert!(!compact(&mut cluster, 1000, PLENTY));
-    assert!(cluster.raft(LEADER).log().first_index() < snapshot.index, "a link that is lost may come back");
+    assert!(
+        cluster.raft(LEADER).log().first_index() < snapshot.index,
+        "entries are kept while the link may still recover"
+    );
     cluster.now += Duration::from_secs(5);
     assert!(!compact(&mut cluster, 1000, PLENTY));
-    assert_eq!(cluster.raft(LEADER).log().first_index(), snapshot.index.next(), "it answers nothing");
+    assert_eq!(
+        cluster.raft(LEADER).log().first_index(),
+        snapshot.index.next(),
+        "entries are freed once the follower has stalled"
+    );
 }
 
 #[test]
@@ -110,7 +117,7 @@ fn entries_that_only_a_dead_follower_lacks_are_not_kept() {
 }
 
 #[test]
-fn snapshot_on_its_way_goes_on_over_a_new_link_though_there_is_a_later_one() {
+fn snapshot_transfer_resumes_on_a_new_link_despite_a_newer_snapshot() {
     let (mut cluster, snapshot) = one_behind();
     compact(&mut cluster, 1000, NOTHING);
     cluster.cuts.clear();
@@ -127,37 +134,37 @@ fn snapshot_on_its_way_goes_on_over_a_new_link_though_there_is_a_later_one() {
     assert_eq!(receivers(&cluster), [(BEHIND, snapshot.index)]);
     cluster.now += Duration::from_secs(10);
     cluster.run();
-    assert_eq!(receivers(&cluster), [(BEHIND, later.index)], "it took nothing of it");
+    assert_eq!(receivers(&cluster), [(BEHIND, later.index)], "a stalled follower gets the latest snapshot");
 }
 
 #[test]
 fn compaction_removes_a_bounded_number_at_a_time() {
     let (mut cluster, snapshot) = one_behind();
-    assert!(compact(&mut cluster, 5, NOTHING), "there is more to remove");
+    assert!(compact(&mut cluster, 5, NOTHING), "more entries can be freed");
     assert_eq!(cluster.raft(LEADER).log().first_index(), LogIndex(6));
     assert!(!compact(&mut cluster, 1000, NOTHING));
     assert_eq!(cluster.raft(LEADER).log().first_index(), snapshot.index.next());
 }
 
 #[test]
-fn chunk_of_what_is_here_already_is_answered_as_installed_once_it_is_durable() {
+fn chunk_of_an_unneeded_snapshot_is_acknowledged_after_the_write() {
     let (mut cluster, snapshot) = one_behind();
     let message = chunk(&cluster, id_of(&snapshot));
     let follower = NodeId(2);
     cluster.deliver(InFlightMessage { from: LEADER, to: follower, message });
     assert_eq!(cluster.call(follower, |raft, _| raft.take_snapshot_inputs()), []);
-    let says_installed = |cluster: &Cluster| {
+    let reports_installed = |cluster: &Cluster| {
         let says = |flight: &InFlightMessage| matches!(&flight.message, Message::InstallSnapshotResponse(m) if m.result == InstallResult::Installed);
         cluster.network.iter().any(says)
     };
     cluster.ready(follower);
-    assert!(!says_installed(&cluster), "it is a promise");
+    assert!(!reports_installed(&cluster), "the response waits for the disk write");
     cluster.advance(follower);
-    assert!(says_installed(&cluster));
+    assert!(reports_installed(&cluster));
 }
 
 #[test]
-fn chunk_that_is_needed_is_snapshot_inputs_and_counts_as_hearing_the_leader() {
+fn needed_chunk_goes_to_the_caller_and_resets_the_election_timer() {
     let (mut cluster, snapshot) = one_behind();
     cluster.now += Duration::from_millis(100);
     let (message, before) = (chunk(&cluster, id_of(&snapshot)), cluster.raft(BEHIND).next_deadline());
@@ -168,7 +175,7 @@ fn chunk_that_is_needed_is_snapshot_inputs_and_counts_as_hearing_the_leader() {
 }
 
 #[test]
-fn snapshot_has_the_members_as_of_its_own_entry() {
+fn snapshot_has_the_configuration_at_its_index() {
     let (mut cluster, _) = one_behind();
     cluster.propose(LEADER, "x").unwrap();
     cluster.run();
@@ -176,10 +183,14 @@ fn snapshot_has_the_members_as_of_its_own_entry() {
     cluster.change(LEADER, configuration([1, 2], [])).unwrap();
     cluster.run();
     let snapshot = cluster.raft(LEADER).next_snapshot().expect("an entry is applied");
-    assert_eq!(snapshot.configuration, configuration([1, 2, 3], []), "the change may still be undone");
+    assert_eq!(
+        snapshot.configuration,
+        configuration([1, 2, 3], []),
+        "an uncommitted change is not in the snapshot"
+    );
 }
 
-/// A node in term 3 with entries 2 to 30 of term 2, none of which it knows to be committed.
+/// Returns a node in term 3 with uncommitted entries 2 to 30 from term 2.
 fn with_uncommitted_entries() -> Raft {
     let cluster = Cluster::bootstrapped(3, |_| {});
     let command = |index| {
@@ -199,13 +210,13 @@ fn snapshot_is_needed_unless_the_log_is_known_to_hold_its_last_entry() {
         raft.needs_snapshot(&SnapshotId { index, term, bytes: 10_000, checksum: 7 })
     };
     assert!(!needs(1, 0), "committed");
-    assert!(!needs(20, 2), "it matches");
-    assert!(needs(20, 3), "a log that is long enough, with others' entries in it");
-    assert!(needs(31, 2), "beyond the end");
+    assert!(!needs(20, 2), "the log has the snapshot's last entry");
+    assert!(needs(20, 3), "the log has an entry of a different term at that index");
+    assert!(needs(31, 2), "the snapshot is beyond the end of the log");
 }
 
 #[test]
-fn install_that_nobody_sent_is_a_violation() {
+fn acknowledging_an_unsent_snapshot_is_a_violation() {
     let (mut cluster, snapshot) = one_behind();
     let beyond = SnapshotId { index: snapshot.index.plus(5), ..id_of(&snapshot) };
     respond(&mut cluster, beyond, InstallResult::Installed);
@@ -215,17 +226,17 @@ fn install_that_nobody_sent_is_a_violation() {
 }
 
 #[test]
-fn chunk_of_what_is_here_already_commits_it() {
+fn chunk_of_an_unneeded_snapshot_advances_the_commit_index() {
     let mut raft = with_uncommitted_entries();
     let snapshot = SnapshotId { index: LogIndex(20), term: Term(2), bytes: 10_000, checksum: 7 };
     let chunk = InstallSnapshot { term: Term(3), snapshot, offset: 0, chunk: vec![1; 10].into() };
     raft.step(Instant::ZERO, member(LEADER), Message::InstallSnapshot(chunk));
-    assert_eq!(raft.take_snapshot_inputs(), [], "it matches");
-    assert_eq!(raft.log().committed(), LogIndex(20), "what a snapshot stands for is committed");
+    assert_eq!(raft.take_snapshot_inputs(), [], "the log already has the snapshot's last entry");
+    assert_eq!(raft.log().committed(), LogIndex(20), "entries covered by a snapshot are committed");
 }
 
 #[test]
-fn follower_is_known_to_have_what_is_committed_and_no_more() {
+fn acknowledged_index_is_limited_to_the_commit_index() {
     let mut cluster = Cluster::bootstrapped(5, |_| {});
     cluster.now = cluster.raft(LEADER).next_deadline();
     cluster.tick(LEADER);
@@ -239,11 +250,14 @@ fn follower_is_known_to_have_what_is_committed_and_no_more() {
     let committed = raft.log().committed();
     assert_eq!(crate::raft::invariants::counted_of(raft, member(NodeId(2))).unwrap().0, committed.next());
     let known = raft.acknowledged().find(|(id, _)| *id == member(NodeId(2))).unwrap().1;
-    assert_eq!(known, committed, "it may yet have to give up the rest, and would pass for an old copy then");
+    assert_eq!(
+        known, committed,
+        "uncommitted entries must not count: truncating them would look like a stale data directory"
+    );
 }
 
 #[test]
-fn vote_for_a_directory_that_was_lost_is_none_for_its_successor() {
+fn vote_is_not_repeated_for_a_new_incarnation_of_the_candidate() {
     let mut raft = with_uncommitted_entries();
     let mut grants = |incarnation| {
         let candidate = Member { id: LEADER, incarnation: Incarnation(incarnation) };

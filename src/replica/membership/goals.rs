@@ -1,4 +1,5 @@
-//! From what operators want to a goal in the configuration, or to the reason why there is none.
+//! Translates an operator's `member` command into a goal in the configuration, or into an error that says
+//! what to do instead.
 
 use std::collections::BTreeMap;
 
@@ -11,19 +12,19 @@ use crate::wire::address::parse_reachable;
 use crate::wire::client::MemberChange;
 use crate::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
 
-/// What a command comes to.
+/// The effect of a membership command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ChangePlan {
-    /// It is so already.
+    /// The configuration already satisfies the command.
     Nothing,
-    /// This goal is to be written.
+    /// The leader should propose this configuration, which contains the new goal.
     Change(Configuration),
 }
 
-/// The configuration with the goal of a command in it.
+/// Returns the configuration that records `change` as a goal.
 ///
 /// # Errors
-/// Why there is none, and what to do: for people.
+/// A message for the operator that says why the change was rejected and what to do instead.
 pub(super) fn plan(
     now: &Configuration,
     facts: &ClusterFacts,
@@ -31,23 +32,24 @@ pub(super) fn plan(
 ) -> Result<ChangePlan, String> {
     let next = match change {
         MemberChange::Add { id: NodeId(0), .. } | MemberChange::Replace { new: Some(NodeId(0)), .. } => {
-            return Err("the id of a node is 1 or more".to_owned());
+            return Err("a node id must be at least 1".to_owned());
         }
         MemberChange::Move { address, .. } if parse_reachable(address).as_ref() != Some(address) => {
-            return Err(format!("{address:?} is no HOST:PORT at which others reach a node"));
+            return Err(format!("{address:?} is not a HOST:PORT address that other nodes can connect to"));
         }
         MemberChange::Add { id, read_only } => match now.record(*id) {
             Some(_) if let Some(new) = successor(now, *id) => {
                 return Err(format!(
-                    "node {new} takes the place of node {id}: member remove {new} keeps node {id}"
+                    "node {new} is replacing node {id}. To keep node {id}, run: member remove {new}"
                 ));
             }
             Some(record) if record.role == MemberRole::Reader && !read_only => {
-                return Err(format!("node {id} is read-only: member promote {id} gives it a vote"));
+                return Err(format!("node {id} is read-only. To make it a voter, run: member promote {id}"));
             }
             Some(record) if record.role != MemberRole::Reader && *read_only => {
                 return Err(format!(
-                    "node {id} was added with a vote: member remove {id} --wait, then add it again"
+                    "node {id} was added as a voter. To make it read-only, run: member remove {id} \
+                     --wait, then add it again"
                 ));
             }
             Some(record) if record.goal == Some(Goal::Leave) => with_record(now, *id, stay),
@@ -59,7 +61,9 @@ pub(super) fn plan(
         },
         MemberChange::Promote { id } => match known(now, *id)?.role {
             MemberRole::Reader if let Some(new) = successor(now, *id) => {
-                return Err(format!("node {new} takes the place of node {id}: member promote {new}"));
+                return Err(format!(
+                    "node {new} is replacing node {id}. Promote the new node instead: member promote {new}"
+                ));
             }
             MemberRole::Reader => with_record(now, *id, |record| {
                 record.role = MemberRole::Joining;
@@ -78,20 +82,24 @@ pub(super) fn plan(
                 |other: &&MemberRecord| other.address == *address && facts.is_responsive(other.member());
             if let Some(other) = now.records().iter().find(is_there) {
                 return Err(format!(
-                    "node {} answers at {address}: name the address at which others reach node {id}",
+                    "node {} is already running at {address}: give the address at which other nodes \
+                     reach node {id}",
                     other.id
                 ));
             }
             if facts.is_responsive(record.member()) {
                 let found = &record.address;
-                return Err(format!("node {id} answers at {found}: a wrong address would lock it out"));
+                return Err(format!(
+                    "node {id} is still responding at {found}: it cannot be moved, because a wrong \
+                     address would lock it out"
+                ));
             }
             with_addresses(now, &BTreeMap::from([(*id, address.clone())]))
         }
         MemberChange::Replace { old, new } => return replace(now, facts, *old, new.unwrap_or(*old)),
         MemberChange::Remove { ids, force } => return remove(now, facts, ids, *force),
     };
-    next.map(ChangePlan::Change).ok_or_else(|| "there is no such cluster".to_owned())
+    next.map(ChangePlan::Change).ok_or_else(|| "the change would produce an invalid configuration".to_owned())
 }
 
 /// Returns whether `change` repeats a replacement that has finished.
@@ -105,7 +113,8 @@ pub(super) fn is_finished_replacement(log: &Log, facts: &ClusterFacts, change: &
     };
     let mut history = log.configuration_history().filter_map(|configuration| configuration.record(*old));
     if successor.id == *old {
-        // Every healthy member responds, so success also requires proof of an earlier directory.
+        // Every healthy member responds, so also require evidence that this id used to have a different data
+        // directory.
         let had_other_directory =
             history.any(|record| record.directory.is_some() && record.directory != successor.directory);
         had_other_directory && facts.is_responsive(successor.member())
@@ -115,7 +124,7 @@ pub(super) fn is_finished_replacement(log: &Log, facts: &ClusterFacts, change: &
     }
 }
 
-/// Somebody has changed his mind.
+/// Cancels a member's pending removal.
 fn stay(record: &mut MemberRecord) {
     record.goal = record.goal.filter(|goal| *goal != Goal::Leave);
 }
@@ -125,7 +134,7 @@ fn invited(id: NodeId, read_only: bool) -> MemberRecord {
     MemberRecord { id, directory: None, address: String::new(), role, goal: None, cluster_version: 0 }
 }
 
-/// The other node that is to take a member's place.
+/// Returns the id of the node that is replacing member `id`, if it is a different id.
 fn successor(now: &Configuration, id: NodeId) -> Option<NodeId> {
     match now.record(id)?.goal {
         Some(Goal::ReplacedBy(new)) if new != id => Some(new),
@@ -153,40 +162,47 @@ fn replace(
     }
     if let Some(other) = successor(now, old) {
         return Err(format!(
-            "node {other} takes the place of node {old} already: member remove {other} first"
+            "node {other} is already replacing node {old}. To cancel that first, run: member remove \
+             {other}"
         ));
     }
-    // Somebody else may have asked for that a moment ago, and was told that it will be so.
+    // Do not cancel a removal implicitly: another operator may just have requested it and received a
+    // confirmation.
     let mut both = [old, new].into_iter().filter_map(|id| now.record(id));
     if let Some(MemberRecord { id, role, .. }) = both.find(|record| record.goal == Some(Goal::Leave)) {
         let keep = if *role == MemberRole::Reader { "promote" } else { "add" };
-        return Err(format!("node {id} is leaving: member {keep} {id} keeps it"));
+        return Err(format!("node {id} is being removed. To keep it, run: member {keep} {id}"));
     }
     if new != old && is_voter(now, new) {
-        return Err(format!("node {new} votes already: to let node {old} go, member remove {old}"));
+        return Err(format!("node {new} is already a voter. To remove node {old}, run: member remove {old}"));
     }
     let is_taken =
         |record: &&MemberRecord| new != old && record.id != old && successor(now, record.id) == Some(new);
     let taken = now.records().iter().find(is_taken);
     if let Some(taken) = taken {
         let (other, free) = (taken.id, free_id(now));
-        return Err(format!("node {new} takes the place of node {other}: member replace {old} {free}"));
+        return Err(format!(
+            "node {new} is already replacing node {other}. Use a free id: member replace {old} {free}"
+        ));
     }
-    // It goes itself, and would never vote.
+    // The proposed successor is itself being replaced, so it would never become a voter.
     if let Some(other) = successor(now, new).filter(|_| new != old) {
         let free = free_id(now);
-        return Err(format!("node {other} takes the place of node {new}: member replace {old} {free}"));
+        return Err(format!(
+            "node {new} is itself being replaced by node {other}. Use a free id: member replace {old} \
+             {free}"
+        ));
     }
     if new == old && facts.is_responsive(record.member()) {
         return Err(format!(
-            "node {old} answers: if it is the new one, all is done. Else stop it first, or name its successor: member \
-             replace {old} {}",
+            "node {old} is responding, so it may already have been replaced. If not, stop it first, \
+             or replace it with a new id: member replace {old} {}",
             free_id(now)
         ));
     }
     let is_reader = record.role == MemberRole::Reader;
     let next = with_records(now, |records| {
-        // Whose place the old one was to take, the new one takes, too.
+        // If the old node was itself replacing a member, the new node replaces that member too.
         let goes =
             |record: &&mut MemberRecord| record.id == old || record.goal == Some(Goal::ReplacedBy(old));
         records.iter_mut().filter(goes).for_each(|record| record.goal = goal);
@@ -219,25 +235,27 @@ fn remove(
     let replaced = leaving.iter().find_map(|old| Some((old, successor(now, *old).filter(is_to_come)?)));
     if let Some((old, new)) = replaced {
         return Err(format!(
-            "node {new} takes the place of node {old}, which leaves then: member remove {new} undoes that"
+            "node {new} is already replacing node {old}, which will then be removed. To cancel that, \
+             run: member remove {new}"
         ));
     }
     let next = with_records(now, |records| {
         for record in records {
             match record.goal {
                 _ if leaving.contains(&record.id) => record.goal = Some(Goal::Leave),
-                // Whose place it was to take stays, also if it has its vote already.
+                // Removing a successor cancels the replacement, even if the successor is already a voter.
                 Some(Goal::ReplacedBy(new)) if leaving.contains(&new) => record.goal = None,
                 _ => {}
             }
         }
     });
-    let next = next.ok_or_else(|| "there is no such cluster".to_owned())?;
+    let next = next.ok_or_else(|| "the change would produce an invalid configuration".to_owned())?;
     check_removal(now, facts, &next, &leaving, force)?;
     Ok(ChangePlan::Change(next))
 }
 
-/// Whether this goal leaves enough voters. A change that could not be committed is not begun.
+/// Checks that a removal leaves a responsive majority of voters. Unless `force` is set, also rejects a
+/// removal after which the cluster could no longer survive a failure.
 fn check_removal(
     now: &Configuration,
     facts: &ClusterFacts,
@@ -253,7 +271,8 @@ fn check_removal(
     let comes = |record: &&mut MemberRecord| {
         record.role == MemberRole::Joining && facts.is_responsive(record.member())
     };
-    // Who is on its way in may yet fail, and counts only if nobody else is left: the last voter waits for it.
+    // A joining node may still fail, so count it only if no voter would be left. The last voter then waits
+    // for it.
     let left = with_records(next, |records| records.retain(stays)).or_else(|| {
         with_records(next, |records| {
             records.retain(stays);
@@ -273,13 +292,15 @@ fn check_removal(
         let voter = if count == 1 { "voter" } else { "voters" };
         let voters = in_words(&left.voters().collect::<Vec<_>>());
         return Err(format!(
-            "would leave {voter} {voters}, and {} {is} silent: the cluster would stop. Remove {} first",
+            "removal would leave {voter} {voters}, and {} {is} unresponsive: the cluster would stop. \
+             Remove {} first",
             in_words(&unresponsive),
             nodes_in_words(&unresponsive)
         ));
     }
     let needs_force = shrinks && before > 0 && after <= 0;
-    // Whoever agrees to a smaller cluster must know how small it becomes.
+    // `--force` must name every voter that is leaving, so that the operator knows how small the cluster
+    // becomes.
     let is_other = |record: &&MemberRecord| {
         record.role == MemberRole::Voter && record.goal == Some(Goal::Leave) && !ids.contains(&record.id)
     };
@@ -287,29 +308,32 @@ fn check_removal(
     if needs_force && !others.is_empty() {
         let all: Vec<String> = ids.iter().chain(&others).map(ToString::to_string).collect();
         let all = all.join(" ");
-        return Err(format!("others are leaving already: if you mean that, member remove {all} --force"));
+        return Err(format!(
+            "other voters are already being removed. To remove them all, run: member remove {all} --force"
+        ));
     }
     if needs_force && !force {
-        let could =
-            if count == 1 { "the last one could not".to_owned() } else { format!("none of {count} could") };
+        let remaining = if count == 1 { "1 voter".to_owned() } else { format!("{count} voters") };
         return Err(format!(
-            "{} of {all} voters may fail now, {could}: add --force if you mean it",
+            "{} of {all} voters may fail now, but none could with {remaining}: add --force to proceed",
             few(before)
         ));
     }
     Ok(())
 }
 
-/// Nobody would be left who votes. As long as another member is there, or is to come, no data need be lost.
+/// Returns the error for a removal that would leave no voter. If possible, it suggests a replacement, which
+/// preserves the data.
 fn advice_to_the_last(now: &Configuration, facts: &ClusterFacts, ids: &[NodeId]) -> String {
     let others = now.records().iter().map(|record| record.id).filter(|id| !ids.contains(id));
     let mut pairs = others.flat_map(|new| ids.iter().map(move |old| (*old, new)));
     match pairs.find(|(old, new)| is_voter(now, *old) && replace(now, facts, *old, *new).is_ok()) {
         Some((old, new)) => {
             format!(
-                "no voter would be left. To let node {new} take the place of node {old}: member replace {old} {new}"
+                "no voter would be left. To replace node {old} with node {new}, run: member replace \
+                 {old} {new}"
             )
         }
-        None => "the last voter cannot leave: stop it instead".to_owned(),
+        None => "the last voter cannot be removed: stop it instead".to_owned(),
     }
 }

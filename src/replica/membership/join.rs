@@ -1,12 +1,13 @@
-//! How a node comes into a cluster, and how it learns that it was removed.
+//! How a node joins a cluster, and how it learns that it was removed.
 //!
-//! A node gets its first state in one way: it is **admitted**, and takes everything from the leader. One node founds: it
-//! stores entry 1, which names all that were met, and admits the others. Whoever comes later was invited by a command,
-//! and asks a member to come in; the leader fills in its directory, and when that is committed it is admitted like the
-//! others.
+//! A node joins when a member accepts it, and then receives all state from the leader. To bootstrap a
+//! cluster, one node stores entry 1, which lists the initial members, and accepts the others. A later node
+//! must be invited with a `member` command. It sends a join request, the leader records its data directory in
+//! the configuration, and the node is accepted once that entry is committed.
 //!
-//! Who is admitted votes and takes entries at once, and stores to which cluster it belongs with the first of them. Until
-//! then it has promised nothing that another cluster could break, and a founder that is lost may be replaced.
+//! An accepted node takes part in Raft immediately, but stores its cluster id only together with its first
+//! entries. Until then it has made no promises and may join a different cluster, so a failed bootstrap node
+//! can be replaced.
 
 use std::collections::BTreeMap;
 
@@ -23,24 +24,25 @@ const MAX_REMOVED: usize = 256;
 /// Which cluster this node belongs to, and which members that cluster has removed.
 #[derive(Debug, Default)]
 pub(super) struct JoinState {
-    /// To which cluster the directory belongs, as its disk has it.
+    /// The cluster that this data directory belongs to, as stored on disk.
     join_record: Option<JoinRecord>,
-    /// This node was admitted by this member, with this configuration; or it was away, and was told the present one. That
-    /// is of use until its log has come as far: a snapshot may be older, and name nobody who is still there.
+    /// The last join confirmation: the cluster, its configuration, and the member that sent it. A node that
+    /// was offline for a long time also receives one. The configuration is needed until the local log catches
+    /// up, because an older snapshot may list no current member.
     joined: Option<(JoinRecord, Configuration, Member)>,
     /// The members whose removal this process has applied, with its index. A restart rebuilds this from the entries
     /// after the snapshot.
     removed: BTreeMap<Member, LogIndex>,
-    /// Rises whenever `joined` or `removed` changes.
+    /// Incremented whenever a field above changes, so that callers can detect changes cheaply.
     version: u64,
 }
 
-/// What a configuration without this node means for this node.
+/// The effect on this node of a configuration that does not contain it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Removal {
-    /// Nothing: this node is in no cluster, or joined after that configuration.
+    /// No effect: this node is not in a cluster, or it joined after that configuration.
     Ignored,
-    /// This node had stored nothing of the cluster. It may join again, or join another cluster.
+    /// This node had not stored any of the cluster's state. It may join again, or join another cluster.
     JoinCancelled,
     /// The removal is durable. The process must exit.
     Permanent,
@@ -51,17 +53,17 @@ impl JoinState {
         Self { join_record, ..Self::default() }
     }
 
-    /// To which cluster this node belongs; none before it is admitted.
+    /// Returns the cluster that this node belongs to, or `None` before it has joined one.
     pub(super) fn join_record(&self) -> Option<JoinRecord> {
         self.join_record.or(self.unstored())
     }
 
-    /// What is to be stored with the first entries.
+    /// Returns the join record if it still has to be stored, which happens together with the first entries.
     pub(super) fn unstored(&self) -> Option<JoinRecord> {
         self.joined.as_ref().filter(|_| self.join_record.is_none()).map(|(join_record, ..)| *join_record)
     }
 
-    /// That is stored.
+    /// Marks the join record as stored on disk.
     pub(super) fn on_stored(&mut self) {
         if let Some(join_record) = self.unstored() {
             self.join_record = Some(join_record);
@@ -80,7 +82,9 @@ impl JoinState {
         self.joined = Some((join_record, configuration, by));
     }
 
-    /// A member says that this node belongs to its cluster. If its log is older than that, it learns who is linked, and where.
+    /// Handles a member's confirmation that this node belongs to its cluster. If the local log does not reach
+    /// the enclosed configuration yet, keeps that configuration to learn the current members and their
+    /// addresses.
     pub(super) fn on_join_accept(
         &mut self,
         from: Member,
@@ -93,7 +97,8 @@ impl JoinState {
         let (stored, known) = (self.join_record, &self.joined);
         let is_of_another = match (stored, known) {
             (Some(stored), _) => stored.cluster != cluster,
-            // Whoever was let in by a founder that is lost, or lost its entry, may follow another one.
+            // Nothing is stored yet, so switch clusters if the node that accepted this one has disconnected
+            // or bootstrapped again.
             (None, Some((known, _, by))) => known.cluster != cluster && *by != from && members.is_linked(*by),
             (None, None) => false,
         };
@@ -104,26 +109,27 @@ impl JoinState {
             return;
         }
         if stored.is_none() && known.as_ref().is_none_or(|(known, ..)| known.cluster != cluster) {
-            log::info!("admitted to cluster={cluster} by node {from}");
+            log::info!("joined cluster={cluster} through node {from}");
         }
         self.join(from, index, configuration);
     }
 
-    /// Before its first entry, a node takes part only in the cluster that admitted it last.
+    /// Returns whether to handle messages from `from`. While its log is empty, a node listens only to members
+    /// of the cluster that accepted it last.
     pub(super) fn is_heard(&self, from: Member, raft: &Raft) -> bool {
         let is_new = raft.log().last_index() == LogIndex::ZERO;
         let joined = self.joined.as_ref().filter(|_| is_new);
         joined.is_none_or(|(_, configuration, _)| configuration.member(from.id) == Some(from))
     }
 
-    /// The members, by the log or, before there is one, by what admitted this node.
+    /// Returns the log's latest configuration or, if there is none yet, the one received when joining.
     pub(super) fn known_members<'a>(&'a self, raft: &'a Raft) -> Option<&'a Configuration> {
         let joined = self.joined.as_ref().map(|(_, configuration, _)| configuration);
         raft.configuration().or(joined)
     }
 
-    /// The configurations by which links are kept: the last that is known to be committed, and all later ones; among
-    /// them that by which this node was admitted, as long as its log is older.
+    /// Returns the configurations whose members this node keeps links to: the last committed one and all
+    /// later ones. Includes the configuration received when joining, until the log reaches it.
     pub(super) fn configurations(&self, raft: &Raft) -> Vec<Configuration> {
         let log = raft.log();
         let joined = self.joined.as_ref();
@@ -147,7 +153,7 @@ impl JoinState {
         self.version += 1;
     }
 
-    /// Handles the news that the configuration at `index` does not contain this node.
+    /// Handles a notification that the configuration at `index` does not contain this node.
     pub(super) fn on_removed(
         &mut self,
         index: LogIndex,
@@ -157,7 +163,7 @@ impl JoinState {
             return Ok(Removal::Ignored);
         }
         let Some(join_record) = self.join_record else {
-            log::info!("removed from the cluster before anything of it was stored");
+            log::info!("this node was removed from the cluster before it stored any data");
             self.joined = None;
             self.version += 1;
             return Ok(Removal::JoinCancelled);

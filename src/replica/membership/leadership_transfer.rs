@@ -1,5 +1,4 @@
-//! Handing leadership over, because a client asks for it or because this node is told to leave
-//! (thesis 3.10).
+//! Leadership transfer (Raft thesis 3.10), at a client's request or because this node is shutting down.
 
 use super::Membership;
 use crate::raft::{Raft, TransferError};
@@ -9,16 +8,17 @@ use crate::types::{NodeId, Term};
 use crate::wire::client::{RequestError, ResponseBody};
 use crate::wire::entry::{Member, MemberRecord, MemberRole};
 
-/// Clients that wait for a hand-over; more are refused as busy.
+/// The maximum number of clients that can wait for a leadership transfer. Further requests are rejected as
+/// busy.
 const MAX_ASKED: usize = 1024;
 
-/// Hand-overs that somebody waits for.
+/// The pending leadership transfer requests, and the state of a graceful shutdown.
 #[derive(Debug, Default)]
 pub(crate) struct LeadershipTransfers {
     asked: Vec<TransferRequest>,
-    /// To whom Raft was handing over when that was last noted: when it began, or in this turn.
+    /// The target of Raft's transfer when it was last checked, used to detect that a transfer has ended.
     in_flight: Option<Member>,
-    /// This node is leaving, at this moment at the latest.
+    /// The deadline for exiting, if this node is shutting down.
     exit_at: Option<Instant>,
 }
 
@@ -26,31 +26,31 @@ pub(crate) struct LeadershipTransfers {
 struct TransferRequest {
     waiter: Waiter,
     to: Member,
-    /// The term that this node led then.
+    /// This node's term when the transfer was requested.
     term: Term,
 }
 
 impl LeadershipTransfers {
-    /// Notes what Raft does now; whether a hand-over ended since the last time.
+    /// Records Raft's current transfer target, and returns whether a transfer has ended since the last call.
     pub(crate) fn note_transfer(&mut self, now_to: Option<Member>) -> bool {
         let ended = self.in_flight.is_some() && now_to.is_none();
         self.in_flight = now_to;
         ended
     }
 
-    /// A connection is closed: nobody is told what becomes of the hand-overs it asked for.
+    /// Drops the requests of a closed connection. A transfer that has already started continues.
     pub(crate) fn on_client_gone(&mut self, client: ClientConnection) {
         self.asked.retain(|asked| asked.waiter.client != client);
     }
 
-    /// SIGTERM: hands leadership over if this node leads, so that nobody waits for an election.
+    /// Starts a graceful shutdown. A leader transfers leadership first, so that clients do not have to wait
+    /// for an election.
     pub(crate) fn begin_shutdown(&mut self, now: Instant, raft: &mut Raft, membership: &Membership) {
         self.exit_at = Some(now + raft.config().election_max);
         self.resign(now, raft, membership);
     }
 
-    /// If a hand-over failed and this node is leaving, or found nobody linked, there may be a follower
-    /// to try now.
+    /// Retries the leadership transfer during shutdown, after it failed or no follower was connected.
     pub(crate) fn resign_again(&mut self, now: Instant, raft: &mut Raft, membership: &Membership) {
         if self.exit_at.is_some() && raft.transferring_to().is_none() {
             self.resign(now, raft, membership);
@@ -60,7 +60,7 @@ impl LeadershipTransfers {
     fn resign(&mut self, now: Instant, raft: &mut Raft, membership: &Membership) {
         if let Some(to) = raft.resign(now) {
             self.in_flight = Some(to);
-            log::info!("handing over to id={to} port={}", membership.port(to, raft));
+            log::info!("transferring leadership to id={to} port={}", membership.port(to, raft));
         }
     }
 
@@ -68,7 +68,7 @@ impl LeadershipTransfers {
     pub(crate) fn may_exit(&self, now: Instant, is_idle: bool, raft: &Raft) -> bool {
         let Some(exit_at) = self.exit_at else { return false };
         let may_leave = if raft.is_leader() {
-            // There is nobody to hand over to, and never will be.
+            // The only voter has no successor to wait for.
             raft.log().voters().len() == 1
         } else {
             is_idle
@@ -76,12 +76,12 @@ impl LeadershipTransfers {
         may_leave || now >= exit_at
     }
 
-    /// When a leaving process must look at `may_exit` again, at the latest.
+    /// Returns the shutdown deadline, or `None` if this node is not shutting down.
     pub(crate) fn exit_at(&self) -> Option<Instant> {
         self.exit_at
     }
 
-    /// Starts the transfer to another node that a client has asked for.
+    /// Starts a leadership transfer to node `to` at a client's request.
     pub(crate) fn request(
         &mut self,
         now: Instant,
@@ -93,13 +93,13 @@ impl LeadershipTransfers {
         let record = raft.configuration().and_then(|members| members.record(to));
         let hint = match record {
             Some(record) if record.role == MemberRole::Reader => {
-                format!("member promote {to} gives it a vote")
+                format!("to make it a voter, run: member promote {to}")
             }
             _ => "see `kv_client status`".to_owned(),
         };
         let to = record.and_then(MemberRecord::member).unwrap_or_default();
         if !waiter.account.may_join(self.asked.iter().map(|asked| asked.waiter.account), MAX_ASKED) {
-            return Err(busy("too many requests wait for a hand-over"));
+            return Err(busy("too many requests are waiting for a leadership transfer"));
         }
         raft.transfer_leadership(now, to).map_err(|error| match error {
             TransferError::NotLeader => membership.not_leader(raft),
@@ -110,9 +110,11 @@ impl LeadershipTransfers {
         Ok(())
     }
 
-    /// Answers those whose hand-over is decided: the target leads, another does, or this node goes
-    /// on leading. It failed for certain only if this node leads as before and the target was not
-    /// told that its order holds; else it may yet come to lead, or did and was followed by another.
+    /// Responds to the transfer requests whose outcome is known.
+    ///
+    /// A transfer has definitely failed only if this node is still the leader in the same term and never
+    /// confirmed the transfer to the target. Otherwise the target may still become leader, or may already
+    /// have been, so the client gets `LeadershipLost`.
     pub(crate) fn respond_to_transfers(&mut self, raft: &Raft, responder: &mut Responder<'_>) {
         let leader = raft.leader();
         let in_flight = raft.transferring_to();
@@ -120,10 +122,10 @@ impl LeadershipTransfers {
         for TransferRequest { waiter, to, term } in self.asked.extract_if(.., |asked| !is_open(asked)) {
             if leader == Some(to) {
                 responder.respond(waiter, ResponseBody::Transferred);
-            } else if !raft.is_leader() || term != raft.term() || raft.has_confirmed_order(to) {
+            } else if !raft.is_leader() || term != raft.term() || raft.has_confirmed_transfer(to) {
                 responder.reject(waiter, RequestError::LeadershipLost);
             } else {
-                let message = format!("node {to} did not take over in time; see `kv_client status`");
+                let message = format!("node {to} did not become leader in time; see `kv_client status`");
                 responder.reject(waiter, RequestError::TransferFailed(message));
             }
         }

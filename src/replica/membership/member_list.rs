@@ -1,4 +1,5 @@
-//! What people are told of the members: `member list`, and what a change comes to.
+//! Builds the text that operators see: the output of `member list`, and the result of each membership
+//! command.
 
 use super::goals::plan;
 use super::members::Members;
@@ -12,12 +13,14 @@ use crate::wire::client::{MemberChange, MemberInfo, MemberList, SeenMembers};
 use crate::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
 use crate::wire::peer::{DiskSpace, SpaceLevel};
 
-/// So many members a new node is told of. One that lives is enough, and all might not fit into an answer.
+/// The maximum number of addresses in the `--peers` option suggested for a new node. One live peer is enough,
+/// and a full list might not fit in a response.
 const NAMED_PEERS: usize = 3;
 
-/// The members, for `member list`.
+/// Builds the response to `member list`, or returns `None` if there is no configuration.
 ///
-/// `snapshot_progress` returns the bytes received, total bytes and start time of a snapshot that is being sent to a member.
+/// `snapshot_progress` returns the bytes received, total bytes and start time of a snapshot that is being
+/// sent to a member.
 pub(super) fn member_list(
     now: Instant,
     facts: &ClusterFacts,
@@ -55,7 +58,8 @@ pub(super) fn member_list(
     })
 }
 
-/// What whoever looks at the members now names when asking for others.
+/// Returns the version of the current configuration. A client includes it in a membership change, so that the
+/// leader can reject a change based on an outdated list.
 pub(crate) fn seen_members(raft: &Raft) -> SeenMembers {
     SeenMembers { term: raft.term(), index: raft.log().configured_at() }
 }
@@ -67,7 +71,8 @@ fn version_of(member: Member, facts: &ClusterFacts, members: &Members) -> String
     members.version_of(member)
 }
 
-/// `place` says how far a member is that answers.
+/// Returns a member's state for `member list`. `place` describes its replication progress, or is `None` if it
+/// is unresponsive.
 fn state_of(
     now: &Configuration,
     facts: &ClusterFacts,
@@ -76,8 +81,8 @@ fn state_of(
 ) -> String {
     let goal = match record.goal {
         Some(Goal::Leave) => ", leaving".to_owned(),
-        Some(Goal::ReplacedBy(id)) if id == record.id => ", awaits a new directory".to_owned(),
-        Some(Goal::ReplacedBy(id)) => format!(", until node {id} votes"),
+        Some(Goal::ReplacedBy(id)) if id == record.id => ", waiting for a new directory".to_owned(),
+        Some(Goal::ReplacedBy(id)) => format!(", being replaced by node {id}"),
         None => String::new(),
     };
     let Some(member) = record.member() else {
@@ -91,12 +96,12 @@ fn state_of(
     let Some(place) = place else { return format!("silent{goal}") };
     let cut_off = facts.cut_off(now, member);
     if record.role == MemberRole::Joining && !cut_off.is_empty() {
-        return format!("{place}, not reached by {}{goal}", nodes_in_words(&cut_off));
+        return format!("{place}, unreachable from {}{goal}", nodes_in_words(&cut_off));
     }
     format!("{place}{goal}")
 }
 
-/// How many voters may fail now, and what the cluster waits for.
+/// Returns the summary line of `member list`: how many voters may fail, and what the cluster is waiting for.
 fn summary(now: &Configuration, facts: &ClusterFacts, space: &Space) -> String {
     let learners =
         now.records().iter().filter(|record| record.role != MemberRole::Voter && record.goal.is_none());
@@ -105,7 +110,7 @@ fn summary(now: &Configuration, facts: &ClusterFacts, space: &Space) -> String {
     [may_fail(now, facts)].into_iter().chain(remarks.into_iter().flatten()).collect::<Vec<_>>().join("; ")
 }
 
-/// Why a member that answers has no vote yet, or is no use as a reader yet.
+/// Explains why a responsive member is not a voter yet, or why a read-only member is not ready yet.
 fn describe_lag(
     now: &Configuration,
     facts: &ClusterFacts,
@@ -120,7 +125,7 @@ fn describe_lag(
     if level != SpaceLevel::Enough {
         let (free, needed) = (mebibytes(free_bytes), mebibytes(reserve_bytes));
         return Some(format!(
-            "the disk of node {id} has no room for the data: {free} are free, and {needed} needed"
+            "node {id} does not have enough disk space for the data: {free} free, {needed} needed"
         ));
     }
     if record.role == MemberRole::Reader {
@@ -133,24 +138,26 @@ fn describe_lag(
     if !cut_off.is_empty() {
         let place = place_of(record);
         return Some(format!(
-            "node {id} gets its vote once it is reached at {place} by {}",
+            "node {id} becomes a voter once it is reachable at {place} from {}",
             nodes_in_words(&cut_off)
         ));
     }
-    Some(format!("node {id} gets a vote once it has caught up"))
+    Some(format!("node {id} becomes a voter once it has caught up"))
 }
 
-/// Which silent voter keeps somebody from its vote, and what helps.
+/// If an unresponsive voter blocks this member's promotion, returns a message that names the voter and
+/// suggests a fix.
 pub(super) fn held_up(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -> Option<String> {
     let (id, unresponsive) = (record.id, held_up_by(now, facts, record)?);
-    let why = format!("node {id} gets its vote once node {unresponsive} is back or replaced");
-    // It may be on its way to another place, or the silent one have a successor.
+    let why = format!("node {id} becomes a voter once node {unresponsive} is back or replaced");
+    // Suggest the command only if it would be accepted. Either node may already be part of another
+    // replacement.
     let replace = MemberChange::Replace { old: unresponsive, new: Some(id) };
     let would_help = plan(now, facts, &replace).is_ok();
     Some(if would_help { format!("{why}: member replace {unresponsive} {id}") } else { why })
 }
 
-/// What a command comes to, where people have something to do after it.
+/// Describes an accepted membership change, including what the operator has to do next.
 pub(super) fn describe_next_steps(
     now: &Configuration,
     facts: &ClusterFacts,
@@ -159,14 +166,14 @@ pub(super) fn describe_next_steps(
 ) -> String {
     let what = match change {
         MemberChange::Add { id, .. } if now.record(*id).is_none() => format!("node {id} is invited"),
-        MemberChange::Add { id, .. } => format!("node {id} stays"),
-        MemberChange::Promote { id } => format!("node {id} gets a vote once it has caught up"),
+        MemberChange::Add { id, .. } => format!("node {id} remains a member"),
+        MemberChange::Promote { id } => format!("node {id} becomes a voter once it has caught up"),
         MemberChange::Replace { old, new: None } => {
-            format!("a new directory may take the place of node {old}")
+            format!("node {old} may now rejoin with a new data directory")
         }
         MemberChange::Replace { old, new: Some(new) } => {
-            let is_invited = if now.record(*new).is_none() { "is invited, and " } else { "" };
-            format!("node {new} {is_invited}takes the place of node {old}")
+            let is_invited = if now.record(*new).is_none() { "is invited and " } else { "" };
+            format!("node {new} {is_invited}will replace node {old}")
         }
         MemberChange::Remove { ids, .. } => {
             let leaving = now.records().iter().map(|record| record.id).filter(|id| ids.contains(id));
@@ -176,9 +183,9 @@ pub(super) fn describe_next_steps(
             };
             let staying: Vec<NodeId> = now.records().iter().filter(stays).map(|record| record.id).collect();
             let staying = (!staying.is_empty())
-                .then(|| format!(". Not replaced any more: {}", nodes_in_words(&staying)));
+                .then(|| format!(". No longer being replaced: {}", nodes_in_words(&staying)));
             format!(
-                "on the way out: {}. What runs ends by itself: do not stop it before{}",
+                "removing {}. Each node exits once it is removed: do not stop it earlier{}",
                 nodes_in_words(&leaving),
                 staying.unwrap_or_default()
             )
@@ -189,15 +196,15 @@ pub(super) fn describe_next_steps(
     [what].into_iter().chain(start).collect::<Vec<_>>().join(". ")
 }
 
-/// The same where nothing changes.
+/// Describes a membership command that changes nothing.
 pub(super) fn describe_no_change(now: &Configuration, facts: &ClusterFacts, change: &MemberChange) -> String {
     let more = match change {
-        // The id may be mistyped.
+        // Point out unknown ids, since they may be typos.
         MemberChange::Remove { ids, .. } if ids.iter().all(|id| now.record(*id).is_none()) => {
-            Some(format!("Not among the members: {}", nodes_in_words(ids)))
+            Some(format!("Not in the cluster: {}", nodes_in_words(ids)))
         }
         MemberChange::Replace { old, .. } if now.record(*old).is_none() => {
-            Some(format!("Not among the members: node {old}"))
+            Some(format!("Not in the cluster: node {old}"))
         }
         MemberChange::Replace { old, new: None }
             if now
@@ -208,11 +215,11 @@ pub(super) fn describe_no_change(now: &Configuration, facts: &ClusterFacts, chan
         }
         _ => start_line(now, facts, now, change),
     };
-    ["it is so already".to_owned()].into_iter().chain(more).collect::<Vec<_>>().join(". ")
+    ["nothing to change".to_owned()].into_iter().chain(more).collect::<Vec<_>>().join(". ")
 }
 
-/// How the node is started that a change waits for, if it waits for one. It asks these members to be let in, and learns of
-/// the others then.
+/// Returns the command line for starting the node that `change` waits for, if there is one. The node sends
+/// its join request to the listed peers, and learns the other members from them.
 fn start_line(
     now: &Configuration,
     facts: &ClusterFacts,
@@ -242,21 +249,21 @@ fn start_line(
         _ => String::new(),
     };
     Some(format!(
-        "On its machine, with the --host, --advertise and --tls that it needs:\n    \
+        "Run this on its machine, adding --host, --advertise and --tls as needed:\n    \
          kvstore --id {id} --port {} --peers {} --join{alone}",
         port.unwrap_or("PORT"),
         peers.join(",")
     ))
 }
 
-/// How many voters may fail now.
+/// Describes how many more voters may fail before the cluster loses its majority.
 fn may_fail(now: &Configuration, facts: &ClusterFacts) -> String {
     let voters = now.voters().count();
     let more = if voters == 1 { "voter" } else { "voters" };
     format!("{voters} {more}: {} may fail", few(facts.may_fail(now)))
 }
 
-/// Which voters do not answer, and what helps.
+/// Names the unresponsive voters and says how to recover them.
 fn unresponsive_voters(now: &Configuration, facts: &ClusterFacts) -> Option<String> {
     let is_unresponsive =
         |record: &&MemberRecord| record.role == MemberRole::Voter && !facts.is_responsive(record.member());
@@ -264,36 +271,38 @@ fn unresponsive_voters(now: &Configuration, facts: &ClusterFacts) -> Option<Stri
     if unresponsive.len() > 1 && unresponsive.iter().all(|record| record.goal.is_none()) {
         let ids: Vec<NodeId> = unresponsive.iter().map(|record| record.id).collect();
         return Some(format!(
-            "{} are silent: start them, or see the logs of those that run. If a directory is lost: member replace ID. If \
-             one runs elsewhere: member move ID ADDRESS",
+            "{} are unresponsive: start them, or check their logs if they are running. If a data \
+             directory is lost: member replace ID. If an address has changed: member move ID ADDRESS",
             nodes_in_words(&ids)
         ));
     }
     let MemberRecord { id, goal, .. } = unresponsive.first()?;
     let hint = match goal {
         None => format!(
-            ": start it, or see its log if it runs. If its directory is lost: member replace {id}. If it runs elsewhere: \
-             member move {id} ADDRESS"
+            ": start it, or check its log if it is running. If its data directory is lost: member \
+             replace {id}. If its address has changed: member move {id} ADDRESS"
         ),
         Some(Goal::ReplacedBy(new)) if new == id => {
             ": move its old directory aside and start it with an empty directory".to_owned()
         }
-        Some(Goal::ReplacedBy(new)) => format!(", and node {new} takes its place"),
-        Some(Goal::Leave) => " and leaves".to_owned(),
+        Some(Goal::ReplacedBy(new)) => format!(", and node {new} is replacing it"),
+        Some(Goal::Leave) => " and is being removed".to_owned(),
     };
-    Some(format!("node {id} is silent{hint}"))
+    Some(format!("node {id} is unresponsive{hint}"))
 }
 
-/// Who is invited, or is to come with a new directory; of voters that is told elsewhere.
+/// Names the non-voters that have yet to join, or to rejoin with a new data directory. Voters are reported as
+/// unresponsive instead.
 fn awaited(now: &Configuration) -> Option<String> {
     let may_come = |record: &&MemberRecord| record.is_awaited() && record.goal != Some(Goal::Leave);
     let awaited = now.records().iter().filter(|record| record.role != MemberRole::Voter).filter(may_come);
     let ids: Vec<NodeId> = awaited.map(|record| record.id).collect();
     let is = if ids.len() == 1 { "is" } else { "are" };
-    (!ids.is_empty()).then(|| format!("{} {is} awaited", nodes_in_words(&ids)))
+    (!ids.is_empty()).then(|| format!("{} {is} expected to join", nodes_in_words(&ids)))
 }
 
-/// Somebody without a vote who has come and does not answer. It may never have been reached: then its address is wrong.
+/// Names a non-voter that has joined but is unresponsive. If it was never reachable, its address is probably
+/// wrong.
 fn unresponsive_learner(now: &Configuration, facts: &ClusterFacts) -> Option<String> {
     let is_unresponsive = |record: &&MemberRecord| {
         record.role != MemberRole::Voter
@@ -304,24 +313,27 @@ fn unresponsive_learner(now: &Configuration, facts: &ClusterFacts) -> Option<Str
     let record = now.records().iter().find(is_unresponsive)?;
     let (id, place) = (record.id, place_of(record));
     Some(format!(
-        "node {id} is silent: start it, so that all others reach it at {place}, or see its log if it runs. If its \
-         directory is lost: member replace {id}. If it runs elsewhere: member move {id} ADDRESS"
+        "node {id} is unresponsive: start it so that all other nodes can reach it at {place}, or \
+         check its log if it is running. If its data directory is lost: member replace {id}. If its \
+         address has changed: member move {id} ADDRESS"
     ))
 }
 
-/// Where a node must be reached: at another address than the log has for somebody else, if it has none for this one.
+/// Returns a member's address for use in a message. An empty address means that another member has the same
+/// one, so the text asks for a unique address.
 fn place_of(record: &MemberRecord) -> &str {
-    if record.address.is_empty() { "an --advertise of its own" } else { &record.address }
+    if record.address.is_empty() { "a unique --advertise address" } else { &record.address }
 }
 
-/// How much of a snapshot there is after so long, and how long the rest takes if it goes on like that.
+/// Describes the progress of a snapshot transfer, with an estimate of the remaining time at the average rate
+/// so far.
 fn progress(received: u64, size: u64, took: Duration) -> String {
     let left = ((size - received) * took.as_secs()).checked_div(received).filter(|left| *left > 0);
     let left = left.map(|left| format!(", about {left} s")).unwrap_or_default();
     format!("{} % of {}{left}", received * 100 / size.max(1), mebibytes(size))
 }
 
-/// A small number in words, as it stands in a sentence.
+/// Formats a count for use in a sentence: "none", "one", "two", or digits.
 pub(super) fn few(number: i64) -> String {
     match number {
         i64::MIN..=0 => "none".to_owned(),
@@ -336,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn newcomer_is_told_how_long_it_still_takes_once_that_is_known() {
+    fn snapshot_progress_shows_the_remaining_time_once_it_is_known() {
         let after =
             |received: u64, seconds| progress(received << 20, 1000 << 20, Duration::from_secs(seconds));
         assert_eq!(after(0, 5), "0 % of 1000.0 MiB");

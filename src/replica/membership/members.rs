@@ -1,4 +1,4 @@
-//! Where the members are, and how far each was seen to have come.
+//! Tracks each member's address, links and high-water mark (the furthest progress it is known to have made).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,34 +10,35 @@ use crate::wire::entry::{HighWaterMark, Member, MemberRecord};
 use crate::wire::hello::MemberAddress;
 use crate::wire::peer::PeerStatus;
 
-/// What links told of the members. Who they are stands in the configuration alone.
+/// Information about the members that was learned from peer links. Only the configuration defines membership.
 #[derive(Debug)]
 pub(super) struct Members {
-    /// Where this node is, and where linked members were found. Empty where they are not where they say.
+    /// The addresses of this node and of connected members. An address is empty if the member was not reached
+    /// at the address it advertises.
     addresses: BTreeMap<Member, String>,
     seen: BTreeMap<Member, MemberSighting>,
-    /// To whom others have links, and the version of their programs, as they told last.
+    /// Each member's links and program version, from its last status message.
     notices: BTreeMap<Member, (Vec<Member>, String)>,
-    /// Those that are linked: since when, and what their programs support.
+    /// For each connected member, when it connected and which cluster versions it supports.
     linked: BTreeMap<Member, (Instant, VersionRange)>,
-    /// Rises whenever a member reports a different set of links.
+    /// Incremented whenever a member reports a different set of links.
     links_version: u64,
-    /// Rises whenever a member is seen to have come further.
+    /// Incremented whenever a member's high-water mark rises.
     progress_version: u64,
 }
 
-/// How far a member was seen to have come.
+/// A member's high-water mark, and which components still have to learn of it.
 #[derive(Debug, Default)]
 struct MemberSighting {
     high_water_mark: HighWaterMark,
-    /// Storage has not been told.
+    /// Whether the mark has risen since it was last passed to storage.
     is_unstored: bool,
-    /// The links have not.
-    is_unjudged: bool,
+    /// Whether the mark has risen since it was last passed to the link layer.
+    is_unpublished: bool,
 }
 
 impl Members {
-    /// `high_water_mark` as storage recovered it.
+    /// Starts from the high-water marks that storage has recovered.
     pub(super) fn new(
         local: Member,
         local_address: String,
@@ -52,7 +53,7 @@ impl Members {
         Self { addresses, seen, notices: reported, linked, links_version: 0, progress_version: 0 }
     }
 
-    /// There is a link to this boot of a member.
+    /// Records a new link to `peer`, and raises its high-water mark to the boot number `boot`.
     pub(super) fn on_link_up(
         &mut self,
         now: Instant,
@@ -62,18 +63,19 @@ impl Members {
         versions: VersionRange,
     ) {
         self.addresses.insert(peer, address.to_owned());
-        // One link may take the place of another one to the same process.
+        // A link can replace another link to the same process, so keep the original connection time.
         self.linked.entry(peer).or_insert((now, versions));
         self.on_high_water_mark(peer, HighWaterMark { boot, ..HighWaterMark::default() });
     }
 
-    /// The link to a member was lost.
+    /// Records that the link to `peer` was lost.
     pub(super) fn on_link_down(&mut self, peer: Member) {
         self.linked.remove(&peer);
         self.addresses.remove(&peer);
     }
 
-    /// The cluster has removed this member. Its address goes with its link: a later entry may have let it in again.
+    /// Forgets a removed member. Its address is kept until its link closes, because a later entry may have
+    /// added it again.
     pub(super) fn forget(&mut self, member: Member) {
         self.seen.remove(&member);
         self.notices.remove(&member);
@@ -93,71 +95,72 @@ impl Members {
         self.progress_version
     }
 
-    /// To whom these members have links, as they say.
+    /// Returns all nodes to which the members in `by` report having a link.
     pub(super) fn vouched(&self, by: &[Member]) -> BTreeSet<Member> {
         by.iter().flat_map(|member| self.links_of(*member)).collect()
     }
 
-    /// The members that are linked.
+    /// Returns the members to which this node has a link.
     pub(super) fn linked(&self) -> Vec<Member> {
         self.linked.keys().copied().collect()
     }
 
-    /// Whether there is a link to a member now.
+    /// Returns whether this node currently has a link to `member`.
     pub(super) fn is_linked(&self, member: Member) -> bool {
         self.linked.contains_key(&member)
     }
 
-    /// Since when a member is linked without a break, and what its program supports.
+    /// Returns since when `member` has been continuously connected, and which cluster versions it supports.
     pub(super) fn program_of(&self, member: Member) -> Option<(Instant, VersionRange)> {
         self.linked.get(&member).copied()
     }
 
-    /// To whom a member has links, as it says.
+    /// Returns the links that `member` last reported.
     pub(super) fn links_of(&self, member: Member) -> Vec<Member> {
         self.notices.get(&member).map(|(links, _)| links.clone()).unwrap_or_default()
     }
 
-    /// The version of a member's program; empty until it tells.
+    /// Returns the program version that `member` last reported, or an empty string.
     pub(super) fn version_of(&self, member: Member) -> String {
         self.notices.get(&member).map(|(_, version)| version.clone()).unwrap_or_default()
     }
 
-    /// Where a linked member was found, if that is where it says that it is. Of this node, its own word.
+    /// Returns a connected member's address, if it was reached at the address it advertises. For this node,
+    /// returns the advertised address.
     pub(super) fn found_address(&self, member: Member) -> Option<&String> {
         self.addresses.get(&member).filter(|address| !address.is_empty())
     }
 
-    /// This member has come so far, at least.
+    /// Raises the high-water mark of `member`. The mark never decreases.
     pub(super) fn on_high_water_mark(&mut self, member: Member, high_water_mark: HighWaterMark) {
         let seen = self.seen.entry(member).or_default();
         if seen.high_water_mark.raise_to(high_water_mark) {
-            (seen.is_unstored, seen.is_unjudged) = (true, true);
+            (seen.is_unstored, seen.is_unpublished) = (true, true);
             self.progress_version += 1;
         }
     }
 
-    /// The boot of this member that is linked, or was linked last, has acknowledged so much.
+    /// Raises a member's high-water mark after its latest known boot acknowledged the log up to `index`.
     pub(super) fn on_acknowledged(&mut self, member: Member, index: LogIndex) {
-        // Nothing is noted any more of who was removed, and has a last word.
+        // Ignore a late acknowledgement from a removed member.
         if let Some(boot) = self.seen.get(&member).map(|seen| seen.high_water_mark.boot) {
             self.on_high_water_mark(member, HighWaterMark { boot, index, ..HighWaterMark::default() });
         }
     }
 
-    /// How far each other member is known to have come, ids ascending.
+    /// Returns the high-water mark of each other member, ordered by id.
     pub(super) fn high_water_mark(&self) -> impl Iterator<Item = (Member, HighWaterMark)> {
         self.seen.iter().map(|(id, seen)| (*id, seen.high_water_mark))
     }
 
-    /// Takes what is to be stored with the next write.
+    /// Takes the high-water marks that must be stored with the next log write.
     pub(super) fn take_unstored(&mut self) -> Vec<(Member, HighWaterMark)> {
         self.take_news(|seen| &mut seen.is_unstored)
     }
 
-    /// Takes what links are to be judged by from now on.
-    pub(super) fn take_unjudged(&mut self) -> Vec<(Member, HighWaterMark)> {
-        self.take_news(|seen| &mut seen.is_unjudged)
+    /// Takes the updated high-water marks that the link layer must check new links against.
+    pub(super) fn take_unpublished(&mut self) -> Vec<(Member, HighWaterMark)> {
+        self.take_news(|seen| &mut seen.is_unpublished)
     }
 
     fn take_news(
@@ -171,20 +174,22 @@ impl Members {
         news.collect()
     }
 
-    /// Where clients reach a member: where it was found or else as the configuration has it.
+    /// Returns the address to give to clients for a member: the verified one if known, or else the one in the
+    /// configuration.
     pub(super) fn address(&self, record: &MemberRecord) -> MemberAddress {
         let found = record.member().and_then(|member| self.found_address(member));
         MemberAddress { id: record.id, address: found.unwrap_or(&record.address).clone() }
     }
 
-    /// A member's port, for log lines; a question mark until it is known.
+    /// Returns a member's port for log lines, or `?` if it is unknown.
     pub(super) fn port<'a>(&'a self, member: Member, raft: &'a Raft) -> &'a str {
         let noted = || Some(&raft.configuration()?.record(member.id)?.address);
         let address = self.found_address(member).or_else(noted);
         address.and_then(|address| Some(address.rsplit_once(':')?.1)).unwrap_or("?")
     }
 
-    /// All members that have come, this node included, ids ascending. Before the founding: those that are linked.
+    /// Returns the addresses of all members that have joined, including this node, ordered by id. Before
+    /// bootstrap, returns this node and its connected peers.
     pub(super) fn all_addresses(&self, raft: &Raft) -> Vec<MemberAddress> {
         let Some(configuration) = raft.configuration() else {
             let linked = self.addresses.iter();
@@ -211,18 +216,18 @@ mod tests {
     }
 
     #[test]
-    fn what_a_member_reached_only_rises_and_is_told_once_to_each() {
+    fn high_water_mark_only_rises_and_each_consumer_takes_it_once() {
         let mut members =
             Members::new(member(1), "a:1".to_owned(), vec![(member(2), high_water_mark(3, 0, 70))]);
         members.on_high_water_mark(member(2), high_water_mark(2, 0, 80));
         members.on_high_water_mark(member(2), high_water_mark(3, 0, 60));
         assert_eq!(members.take_unstored(), [(member(2), high_water_mark(3, 80, 80))]);
-        assert_eq!(members.take_unjudged(), [(member(2), high_water_mark(3, 80, 80))]);
+        assert_eq!(members.take_unpublished(), [(member(2), high_water_mark(3, 80, 80))]);
         members.on_link_up(Instant::ZERO, member(2), BootNumber(4), "b:2", VersionRange::SUPPORTED);
         members.on_acknowledged(member(2), LogIndex(90));
-        assert_eq!(members.take_unjudged(), [(member(2), high_water_mark(4, 80, 90))]);
+        assert_eq!(members.take_unpublished(), [(member(2), high_water_mark(4, 80, 90))]);
         assert_eq!(members.take_unstored(), [(member(2), high_water_mark(4, 80, 90))]);
-        assert_eq!((members.take_unstored(), members.take_unjudged()), (vec![], vec![]));
+        assert_eq!((members.take_unstored(), members.take_unpublished()), (vec![], vec![]));
     }
 
     #[test]

@@ -1,10 +1,10 @@
-//! Who belongs to the cluster, and what this node knows about each member.
+//! Cluster membership, and this node's information about each member.
 //!
 //! The configuration itself is in the Raft log. [`Membership`] owns the state around it:
 //!
 //! - [`join`]: which cluster this node belongs to.
 //! - [`members`]: the address, links and progress of each member.
-//! - [`peer_status`]: the status message in which this node shares that knowledge.
+//! - [`peer_status`]: the status message in which this node shares that information.
 //! - [`reconfiguration`]: how a leader adds, promotes and removes members.
 //!
 //! [`leadership_transfer`] moves leadership to another member, on request or at shutdown.
@@ -58,13 +58,13 @@ pub(super) struct Membership {
     members: Members,
     announcements: Announcements,
     reconfiguration: Reconfiguration,
-    /// The list of the members, if somebody has asked for it in this turn.
+    /// The response to `member list`, cached for the current turn.
     listed: Option<MemberList>,
 }
 
-// This node's place in the cluster.
+// Joining and leaving a cluster.
 impl Membership {
-    /// Starts from the `join_record` and the progress of `peers` that storage has recovered.
+    /// Starts from the join record and the peers' high-water marks that storage has recovered.
     pub(super) fn new(
         now: Instant,
         local: LocalNode,
@@ -84,7 +84,7 @@ impl Membership {
     /// Creates a new cluster with `configuration` as its first entry.
     pub(super) fn bootstrap(&mut self, now: Instant, configuration: Configuration, raft: &mut Raft) {
         let ids: Vec<String> = configuration.members().map(|member| member.to_string()).collect();
-        log::info!("founded cluster={} members={}", configuration.cluster, ids.join(","));
+        log::info!("bootstrapped cluster={} members={}", configuration.cluster, ids.join(","));
         self.join.join(raft.member(), LogIndex(1), configuration.clone());
         raft.bootstrap(now, configuration);
     }
@@ -103,7 +103,7 @@ impl Membership {
         self.join_record().is_some() && self.join.is_heard(peer, raft)
     }
 
-    /// Handles the news that the configuration at `index` does not contain this node.
+    /// Handles a notification that the configuration at `index` does not contain this node.
     pub(super) fn on_removed(
         &mut self,
         index: LogIndex,
@@ -112,7 +112,7 @@ impl Membership {
         self.join.on_removed(index, storage)
     }
 
-    /// Returns the admission if it still has to be stored, together with the first entries.
+    /// Returns the join record if it still has to be stored, which happens together with the first entries.
     pub(super) fn unstored_join_record(&self) -> Option<JoinRecord> {
         self.join.unstored()
     }
@@ -121,7 +121,8 @@ impl Membership {
         self.join.on_stored();
     }
 
-    /// Makes durable to which cluster this node belongs, where its first entry is a snapshot's.
+    /// Stores which cluster this node belongs to. This is needed when its first state arrives as a snapshot
+    /// instead of as log entries.
     pub(super) fn store_join_record(&mut self, storage: &mut Storage<impl Disk>) -> Result<(), WriteError> {
         let join_record = self.join.unstored();
         storage.persist(&Batch { join_record, ..Batch::default() })?;
@@ -149,7 +150,8 @@ impl Membership {
         self.announcements.on_link_down(peer);
     }
 
-    /// A member tells how it stands.
+    /// Handles a peer's status message: records its links, its free disk space, and the high-water marks that
+    /// it reports.
     pub(super) fn on_peer_status(
         &mut self,
         from: Member,
@@ -159,7 +161,7 @@ impl Membership {
     ) {
         let Some(configuration) = raft.configuration() else { return };
         let is_known = configuration.member(from.id) == Some(from);
-        // A log that is far behind may know nobody who is still there.
+        // Also accept any connected peer, because a log that is far behind may list no current member.
         if is_known || self.members.is_linked(from) {
             self.members.on_status(from, status);
             space.on_peer_report(from, status.disk_space);
@@ -174,14 +176,14 @@ impl Membership {
         }
     }
 
-    /// A leader learns of its followers by their acknowledgements.
+    /// Raises the followers' high-water marks from the acknowledgements that this leader has received.
     pub(super) fn note_acknowledged(&mut self, raft: &Raft) {
         for (id, index) in raft.acknowledged() {
             self.members.on_acknowledged(id, index);
         }
     }
 
-    /// Sends this node's status, including the free space in `disk_space`, to the peers that are due to receive it.
+    /// Sends this node's status, including its free disk space, to the peers that are due to receive it.
     pub(super) fn send_status(
         &mut self,
         now: Instant,
@@ -219,8 +221,8 @@ impl Membership {
     }
 
     /// Takes the high-water marks that have risen since they were last passed to the links.
-    pub(super) fn take_unjudged_progress(&mut self) -> Vec<(Member, HighWaterMark)> {
-        self.members.take_unjudged()
+    pub(super) fn take_unpublished_progress(&mut self) -> Vec<(Member, HighWaterMark)> {
+        self.members.take_unpublished()
     }
 
     /// Returns the configurations whose members this node keeps links to.
@@ -228,7 +230,8 @@ impl Membership {
         self.join.configurations(raft)
     }
 
-    /// To whom others have links, as they say: the members of the last configuration, and whoever is linked.
+    /// Returns the nodes to which other members report having a link. Only reports from current members and
+    /// connected peers count.
     pub(super) fn vouched(&self, raft: &Raft) -> BTreeSet<Member> {
         let members = raft.configuration().into_iter().flat_map(Configuration::members);
         let members: Vec<Member> = members.chain(self.members.linked()).collect();
@@ -239,7 +242,8 @@ impl Membership {
         self.join.removed_members()
     }
 
-    /// Returns a number that rises whenever the result of one of the three methods above may have changed.
+    /// Returns a number that increases whenever the configurations, the reported links or the removed members
+    /// may have changed.
     pub(super) fn version(&self, raft: &Raft) -> u64 {
         raft.log().configuration_version() + self.join.version() + self.members.links_version()
     }
@@ -306,7 +310,7 @@ impl Membership {
         self.reconfiguration.step(now, raft, &self.members, space);
     }
 
-    /// A configuration is committed: what was noted of the members that it removes goes with their rows.
+    /// Forgets the members that the committed configuration at `index` removes, and records their removal.
     pub(super) fn forget_removed(
         &mut self,
         index: LogIndex,
@@ -345,8 +349,8 @@ impl Membership {
     }
 }
 
-/// Whether this node is on its way in, as far as its log knows. It may take long until it has what a read needs, and
-/// others have that.
+/// Returns whether this node is still joining, according to its log. A joining node may be far behind, so it
+/// redirects reads to the leader.
 pub(super) fn is_joining(raft: &Raft) -> bool {
     let record = raft.configuration().and_then(|all| all.record(raft.member().id));
     record.is_none_or(|record| record.member() != Some(raft.member()) || record.role == MemberRole::Joining)

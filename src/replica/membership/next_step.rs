@@ -1,12 +1,12 @@
-//! From the goals of a configuration to the next one.
+//! Decides the next configuration change that moves the cluster towards its membership goals.
 //!
-//! The configuration in the log holds goals: who shall come, leave or be replaced. A command only [writes a
-//! goal](super::goals). Whoever leads takes the [next step](next_step) towards it, again and again, until there is none. That step
-//! depends on the configuration and on what the leader knows of each member, and on nothing else. So a goal
-//! survives every leader.
+//! An operator's command only [records a goal](super::goals) in the configuration: a node should join, leave
+//! or be replaced. The leader then repeatedly takes the [next step](next_step) until none is left. Each step
+//! depends only on the configuration and on the leader's view of the members, so a new leader can continue
+//! where the old one stopped.
 //!
-//! A step changes one voter at most, and none unless a majority of the voters after it answers and is up to date: a change
-//! that cannot commit would stop the cluster.
+//! A step adds or removes at most one voter, and only if a majority of the resulting voters is responsive and
+//! up to date. A change that cannot commit would stop the cluster.
 
 use std::collections::BTreeMap;
 
@@ -15,43 +15,44 @@ use crate::types::NodeId;
 use crate::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
 use crate::wire::peer::JoinRequest;
 
-/// What a leader knows of its cluster besides the configuration.
+/// The leader's view of the cluster, apart from the configuration.
 #[derive(Clone, Debug)]
 pub(super) struct ClusterFacts {
     pub(super) local: Member,
-    /// Where others have found this node.
+    /// This node's address, if a peer has confirmed it or no peer is responsive.
     pub(super) local_address: Option<String>,
     pub(super) members: BTreeMap<Member, MemberFacts>,
-    /// Who wants to come in.
+    /// The pending join requests.
     pub(super) join_requests: BTreeMap<NodeId, JoinRequest>,
-    /// Whether the cluster may go on to another level.
+    /// The inputs for deciding whether to raise the cluster version.
     pub(super) upgrade: Upgrade,
 }
 
-/// What a leader knows of another member.
+/// The leader's view of one other member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct MemberFacts {
-    /// It is linked, and was heard a moment ago.
+    /// Whether the member is connected and was heard from within the minimum election timeout.
     pub(super) is_responsive: bool,
-    /// It lacks no more than the last second of the log, and has the last configuration, so it was alive after the
-    /// command. `is_responsive` alone would not do: that still holds for a voter that froze a moment ago.
+    /// Whether the member has the latest configuration and is at most one second behind the log. This proves
+    /// that it was alive after the operator's command, whereas a voter that just froze still counts as
+    /// responsive.
     pub(super) is_current: bool,
-    /// It keeps up with every commit, and its disk has room.
+    /// Whether the member keeps up with commits and has enough disk space.
     pub(super) is_ready: bool,
-    /// To whom it has links.
+    /// The nodes to which the member reports having a link.
     pub(super) links: Vec<Member>,
-    /// Where it was found, if that is where it says that it is.
+    /// The member's address, if it was reached at the address it advertises.
     pub(super) address: Option<String>,
-    /// What it runs; none while it is not linked.
+    /// The member's supported cluster versions and connection time, or `None` while it is disconnected.
     pub(super) program: Option<Program>,
 }
 
-/// What a leader does next.
+/// The leader's next action towards a membership goal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MembershipStep {
-    /// Appends this configuration.
+    /// Propose this configuration.
     Change(Configuration),
-    /// Gives way, since it is to leave itself.
+    /// Transfer leadership, because the leader itself is being removed.
     LeadershipTransfer,
 }
 
@@ -67,7 +68,7 @@ impl ClusterFacts {
             .is_some_and(|fact| fact.is_responsive && fact.is_ready)
     }
 
-    /// Whether a majority of these voters answers and is up to date.
+    /// Returns whether a majority of the voters in `configuration` is responsive and up to date.
     fn has_majority(&self, configuration: &Configuration) -> bool {
         let is_well = |voter: &Member| {
             *voter == self.local
@@ -76,14 +77,15 @@ impl ClusterFacts {
         configuration.voters().filter(is_well).count() > configuration.voters().count() / 2
     }
 
-    /// How many more voters may fail before there is no majority; negative if there is none.
+    /// Returns how many more voters may fail before the majority is lost. The result is negative if it is
+    /// already lost.
     pub(super) fn may_fail(&self, configuration: &Configuration) -> i64 {
         let all = configuration.voters().count();
         let answering = configuration.voters().filter(|voter| self.is_responsive(Some(*voter))).count();
         count(answering) - count(all / 2 + 1)
     }
 
-    /// The voters that answer and have no link to this member.
+    /// Returns the responsive voters that have no link to `member`.
     pub(super) fn cut_off(&self, configuration: &Configuration, member: Member) -> Vec<Member> {
         let has_link = |voter: &Member| {
             *voter == self.local || self.members.get(voter).is_some_and(|fact| fact.links.contains(&member))
@@ -94,10 +96,11 @@ impl ClusterFacts {
 }
 
 fn count(members: usize) -> i64 {
-    i64::try_from(members).expect("members are few")
+    i64::try_from(members).expect("the number of members fits in an i64")
 }
 
-/// The configuration with other rows. `None` if there is no such configuration.
+/// Returns a copy of `now` with `change` applied to its members, or `None` if the result is not a valid
+/// configuration.
 pub(super) fn with_records(
     now: &Configuration,
     change: impl FnOnce(&mut Vec<MemberRecord>),
@@ -119,7 +122,7 @@ pub(super) fn with_record(
     })
 }
 
-/// The configuration without a member, and without the goals that name it.
+/// Returns a copy of `now` without member `id`, and without the replacement goals that refer to it.
 fn without(now: &Configuration, id: NodeId) -> Option<Configuration> {
     with_records(now, |records| {
         records.retain(|record| record.id != id);
@@ -128,7 +131,7 @@ fn without(now: &Configuration, id: NodeId) -> Option<Configuration> {
     })
 }
 
-/// The next step towards the goals: the first that may be taken now. One that may not holds up no other.
+/// Returns the highest-priority step that is safe to take now. A blocked step does not delay the others.
 pub(super) fn next_step(now: &Configuration, facts: &ClusterFacts) -> Option<MembershipStep> {
     let mut steps = unresponsive_leavers(now, facts)
         .chain(votes_are_given(now, facts))
@@ -144,7 +147,8 @@ pub(super) fn next_step(now: &Configuration, facts: &ClusterFacts) -> Option<Mem
     })
 }
 
-/// Who is to leave and is silent goes first: each silent voter makes majorities harder to reach.
+/// Yields the removal of each leaving member that is unresponsive. These come first, because an unresponsive
+/// voter makes a majority harder to reach.
 fn unresponsive_leavers(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = MembershipStep> {
     let may_leave = |record: &&MemberRecord| {
         let is_due = match record.goal {
@@ -167,8 +171,8 @@ pub(super) fn is_voter(now: &Configuration, id: NodeId) -> bool {
     now.record(id).is_some_and(|record| record.role == MemberRole::Voter)
 }
 
-/// A member that is ready gets its vote once all voters can reach it. While one of them is silent, only if more may fail
-/// afterwards.
+/// Yields the promotion of each joining member that has caught up and that all responsive voters can reach.
+/// While a voter is unresponsive, a member is promoted only if that lets more voters fail.
 fn votes_are_given(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = MembershipStep> {
     now.records().iter().filter_map(|record| {
         let is_due =
@@ -183,7 +187,8 @@ fn votes_are_given(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<I
     })
 }
 
-/// A silent voter that keeps a member which is ready from its vote: with both, no more could fail than without.
+/// Returns an unresponsive voter that blocks this ready member's promotion. The promotion is blocked if it
+/// would not increase the number of voters that may fail.
 pub(super) fn held_up_by(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -> Option<NodeId> {
     let unresponsive = now.voters().find(|voter| !facts.is_responsive(Some(*voter)))?;
     let next = with_record(now, record.id, |record| record.role = MemberRole::Voter)?;
@@ -191,7 +196,8 @@ pub(super) fn held_up_by(now: &Configuration, facts: &ClusterFacts, record: &Mem
     (is_ready && facts.may_fail(&next) <= facts.may_fail(now)).then_some(unresponsive.id)
 }
 
-/// The others go first who are to leave: then all is done by one leader.
+/// Yields the removal of each leaving member other than the leader. The leader goes last, so that one leader
+/// can complete all the other steps.
 fn responsive_leavers(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = MembershipStep> {
     let is_other =
         |record: &&MemberRecord| record.member() != Some(facts.local) && may_leave(now, facts, record);
@@ -202,8 +208,8 @@ fn responsive_leavers(now: &Configuration, facts: &ClusterFacts) -> impl Iterato
         .map(MembershipStep::Change)
 }
 
-/// This node goes when there is nothing else to do: its successor may yet have to come. If all others have gone first,
-/// and nobody is to come, it stays.
+/// Returns a leadership transfer if the leader itself is due to leave. If it is the last voter and no node is
+/// joining, cancels its removal instead.
 fn leader_leaves(now: &Configuration, facts: &ClusterFacts) -> Option<MembershipStep> {
     now.record(facts.local.id).filter(|record| may_leave(now, facts, record))?;
     if now.voters().count() > 1 {
@@ -215,7 +221,8 @@ fn leader_leaves(now: &Configuration, facts: &ClusterFacts) -> Option<Membership
         .map(MembershipStep::Change)
 }
 
-/// Who is to leave and answers stays until nobody is on the way in.
+/// Returns whether a responsive member can be removed now. A voter stays until joining nodes, or its
+/// successor, have become voters.
 fn may_leave(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -> bool {
     let is_joining = |record: &MemberRecord| {
         record.role == MemberRole::Joining
@@ -233,8 +240,8 @@ fn may_leave(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -
     }
 }
 
-/// The first directory that comes takes an invitation, or the place of one that is lost. If that one answers after all,
-/// it is not lost.
+/// Yields the steps that assign an invited or replaced id to the first data directory that asks to join with
+/// it. Cancels a replacement if the supposedly lost directory responds again.
 fn newcomers_are_filled_in(
     now: &Configuration,
     facts: &ClusterFacts,
@@ -246,7 +253,7 @@ fn newcomers_are_filled_in(
         }
         let JoinRequest { member, address } = facts.join_requests.get(&record.id)?;
         let takes_it = (record.directory.is_none() || is_lost) && record.member() != Some(*member);
-        // Whose address that is, or was, is settled once the newcomer is found there.
+        // If another member has this address, leave it empty until the new node has been reached there.
         let is_free = now.records().iter().all(|other| other.id == record.id || other.address != *address);
         let come = with_record(now, record.id, |record| {
             record.directory = Some(member.incarnation);
@@ -261,7 +268,8 @@ fn newcomers_are_filled_in(
     })
 }
 
-/// All members are noted where they were found, in one entry: some may have each other's addresses.
+/// Returns a step that updates all changed member addresses. It uses a single entry, because members may have
+/// swapped addresses.
 fn addresses_are_noted(now: &Configuration, facts: &ClusterFacts) -> Option<MembershipStep> {
     let found = |record: &MemberRecord| match record.member()? {
         local if local == facts.local => facts.local_address.clone(),
@@ -272,7 +280,8 @@ fn addresses_are_noted(now: &Configuration, facts: &ClusterFacts) -> Option<Memb
     (next != *now).then_some(MembershipStep::Change(next))
 }
 
-/// The configuration with these members at these addresses. Whoever else was there is nowhere then.
+/// Returns a copy of `now` with the addresses in `found`. Clears the address of any other member that had one
+/// of them.
 pub(super) fn with_addresses(now: &Configuration, found: &BTreeMap<NodeId, String>) -> Option<Configuration> {
     with_records(now, |records| {
         for record in records {

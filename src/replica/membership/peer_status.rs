@@ -1,13 +1,15 @@
-//! What members tell each other of themselves, besides consensus: how far each has come, and what room
-//! its disk has (see `replica/space`).
+//! The status message that members exchange outside Raft: their high-water marks and free disk space (see
+//! `replica/space`).
 //!
-//! A directory that is put back from an old copy forgets what it acknowledged, and its vote could
-//! make others forget it too. Nothing in it can tell. So every member remembers how far each other
-//! one had come: a boot, and an index up to which its disk has the log **and** which is committed,
-//! since only what is committed is never taken back. A leader sees that of its followers with each
-//! acknowledgement; everybody tells everybody, at most once a heartbeat and only news, what it
-//! knows of all, and repeats it now and then in case it was lost. It is stored with the next write of
-//! the log: nothing waits for it. Who comes back below is not linked to (`server/peers/may_link.rs`).
+//! A node restored from an old copy of its data directory has forgotten entries that it acknowledged, and its
+//! vote could make the cluster lose them. The node cannot detect this itself. So every member keeps a
+//! high-water mark for each other member: a boot number, and a log index that is both on that member's disk
+//! **and** committed. (Uncommitted entries may legitimately be truncated.) A node that comes back below its
+//! mark is denied a link.
+//!
+//! The leader learns the marks from acknowledgements. Every member sends all marks to its peers when they
+//! change, at most once per heartbeat, and repeats them periodically in case a message was lost. The marks
+//! are stored with the next log write, so they need no sync of their own.
 
 use std::collections::BTreeSet;
 
@@ -19,20 +21,20 @@ use crate::types::BootNumber;
 use crate::wire::entry::{Configuration, HighWaterMark, Member};
 use crate::wire::peer::{DiskSpace, JoinRequest, Message, PeerStatus, SpaceLevel};
 
-/// After so many heartbeats without news the last are told again.
+/// An unchanged status is sent again after this many heartbeat intervals.
 const REPEATED_AFTER_HEARTBEATS: u32 = 10;
 
-/// What was told of this node's status.
+/// Decides when to send this node's status, and to which peers.
 #[derive(Debug)]
 pub(super) struct Announcements {
     /// The boot number of this process.
     boot: BootNumber,
-    /// What was said of this node itself.
+    /// This node's high-water mark and disk space in the last broadcast.
     last_sent: Option<(HighWaterMark, DiskSpace)>,
     sent_at: Instant,
-    /// [`Members::progress_version`] at `sent_at`.
-    told_progress_version: u64,
-    /// Linked since then: to be told at once.
+    /// The value of [`Members::progress_version`] at the last broadcast.
+    sent_progress_version: u64,
+    /// Newly connected peers, which receive the status immediately.
     newcomers: BTreeSet<Member>,
 }
 
@@ -42,7 +44,7 @@ impl Announcements {
             boot,
             last_sent: None,
             sent_at: Instant::ZERO,
-            told_progress_version: 0,
+            sent_progress_version: 0,
             newcomers: BTreeSet::new(),
         }
     }
@@ -55,20 +57,22 @@ impl Announcements {
         self.newcomers.remove(&peer);
     }
 
-    /// How far this node itself has come.
+    /// Returns this node's high-water mark: its boot number, and the last index that is both committed and on
+    /// its disk.
     pub(super) fn high_water_mark(&self, raft: &Raft) -> HighWaterMark {
         let log = raft.log();
         let index = log.committed().min(log.stable());
         HighWaterMark { boot: self.boot, index, ..HighWaterMark::default() }
     }
 
-    /// When the others are to be told: news soon, and anything again after a while.
+    /// Returns when the next broadcast is due: one heartbeat after the last if the status has changed, and
+    /// otherwise after [`REPEATED_AFTER_HEARTBEATS`].
     pub(super) fn deadline(&self, space: DiskSpace, raft: &Raft, members: &Members) -> Instant {
-        let Some((told_reached, told_space)) = self.last_sent else { return Instant::ZERO };
-        let has_news = members.progress_version() != self.told_progress_version
-            || self.high_water_mark(raft) != told_reached
-            || is_worth_reporting(told_space, space);
-        let heartbeats = if has_news { 1 } else { REPEATED_AFTER_HEARTBEATS };
+        let Some((sent_mark, sent_space)) = self.last_sent else { return Instant::ZERO };
+        let has_update = members.progress_version() != self.sent_progress_version
+            || self.high_water_mark(raft) != sent_mark
+            || is_worth_reporting(sent_space, space);
+        let heartbeats = if has_update { 1 } else { REPEATED_AFTER_HEARTBEATS };
         self.sent_at + raft.config().heartbeat * heartbeats
     }
 
@@ -87,7 +91,7 @@ impl Announcements {
             self.newcomers.extend(configuration.members().filter(|member| *member != raft.member()));
             self.last_sent = Some((self.high_water_mark(raft), space));
             self.sent_at = now;
-            self.told_progress_version = members.progress_version();
+            self.sent_progress_version = members.progress_version();
             report_address_to_leader(raft, members, transport);
         }
         if self.newcomers.is_empty() {
@@ -111,7 +115,7 @@ impl Announcements {
         let others = members.high_water_mark().filter(|(member, _)| is_member(member));
         let mut high_water_mark: Vec<(Member, HighWaterMark)> = others.chain([local]).collect();
         high_water_mark.sort_unstable_by_key(|(member, _)| *member);
-        // Only for those whom this node itself knows: who is told believes it.
+        // Report only links to members of this node's configuration, because the receiver trusts this list.
         let links = members.linked().into_iter().filter(is_member).collect();
         let version = env!("CARGO_PKG_VERSION").to_owned();
         PeerStatus { disk_space: space, high_water_mark, links, version }
@@ -124,7 +128,8 @@ fn is_worth_reporting(before: DiskSpace, now: DiskSpace) -> bool {
     before.level != now.level || now.level != SpaceLevel::Enough && has_other_mebibytes
 }
 
-/// A leader does not see where others find it: they tell it, if that is not what the log has.
+/// Sends the leader the address at which this node reached it, if that differs from the configuration. The
+/// leader cannot verify its address itself.
 fn report_address_to_leader(raft: &Raft, members: &Members, transport: &mut impl Transport) {
     let Some(leader) = raft.leader().filter(|leader| *leader != raft.member()) else { return };
     let noted = raft.configuration().and_then(|configuration| configuration.record(leader.id));

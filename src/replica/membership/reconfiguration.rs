@@ -21,11 +21,12 @@ use crate::wire::cluster_version::{Release, VersionRange, after};
 use crate::wire::entry::{Goal, Member, MemberRecord};
 use crate::wire::peer::{JoinRequest, Message, SpaceLevel};
 
-/// Who lacks more than was written in this time is not up to date.
+/// A member counts as up to date if it has every entry older than this.
 const CURRENT: Duration = Duration::from_secs(1);
-/// Who asked to come in and does not ask again is forgotten.
+/// A join request is dropped if it is not repeated within this time.
 const JOIN_REQUEST_TTL: Duration = Duration::from_secs(2);
-/// How long a leader that is to leave waits after a hand-over that failed, at first.
+/// The initial delay before a leader that is being removed retries its leadership transfer. It doubles on
+/// each attempt.
 const TRANSFER_PAUSE: Duration = Duration::from_secs(1);
 
 /// The state that a leader needs to change the configuration.
@@ -35,19 +36,19 @@ pub(super) struct Reconfiguration {
     started: Instant,
     /// The cluster versions that this program supports.
     versions: VersionRange,
-    /// How long all members must have run a new release before the cluster uses what it brings.
+    /// How long all members must have run a new release before the cluster version is raised.
     upgrade_after: Duration,
-    /// Those who were invited and ask to come in, and when they asked last.
+    /// The pending join requests, with the time at which each was last received.
     join_requests: BTreeMap<NodeId, (JoinRequest, Instant)>,
-    /// Since when this node leads, if it does.
+    /// When this node became leader, or `None` if it is not the leader.
     leads_since: Option<Instant>,
-    /// When the next step is looked for.
+    /// When to check for the next membership step.
     look_at: Instant,
-    /// The last index of the log at each look of the last second.
+    /// Samples of the last log index over the past second, used to decide which members are up to date.
     lengths: VecDeque<(Instant, LogIndex)>,
-    /// A hand-over of a leader that is to leave is not tried before this, and what the next pause is.
+    /// The earliest time for the next leadership transfer attempt, and the delay to use after it.
     leadership_transfer: Option<(Instant, Duration)>,
-    /// Clients whose changes are on their way, and what they are told then.
+    /// The clients whose changes are not applied yet, each with the message to send on success.
     awaited: Vec<(Waiter, String)>,
 }
 
@@ -81,14 +82,16 @@ impl Reconfiguration {
             false => plan(configuration, facts, change).map_err(RequestError::Members)?,
         };
         let (next, reported) = match planned {
-            // That it is so must be committed, too: others may have elected another leader, and changed it.
+            // Commit even an unchanged configuration: a newer leader may have changed it without this node's
+            // knowledge.
             ChangePlan::Nothing => (configuration.clone(), describe_no_change(configuration, facts, change)),
             ChangePlan::Change(next) => {
                 let reported = describe_next_steps(configuration, facts, &next, change);
                 (next, reported)
             }
         };
-        // Who asked to come in before this was not meant: it may be a directory that was removed.
+        // Drop earlier join requests for the affected ids, because they may come from a removed data
+        // directory.
         let unchanged: Vec<MemberRecord> = next
             .records()
             .iter()
@@ -104,18 +107,18 @@ impl Reconfiguration {
         Ok(index)
     }
 
-    /// A client's change is applied, or lost: what it is told if it is applied.
+    /// Forgets the change that `waiter` requested, and returns its success message.
     pub(super) fn take_notice(&mut self, waiter: Waiter) -> Option<String> {
         let at = self.awaited.iter().position(|(other, _)| *other == waiter)?;
         Some(self.awaited.swap_remove(at).1)
     }
 
-    /// A client's connection is closed.
+    /// Drops the success messages that were waiting for a closed connection.
     pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
         self.awaited.retain(|(waiter, _)| waiter.client != client);
     }
 
-    /// Somebody who was invited asks this node to be let in. The leader learns of it in this turn.
+    /// Queues a join request from an invited node. It is handled, or forwarded to the leader, in this turn.
     pub(super) fn on_join_request(&mut self, now: Instant, join_request: JoinRequest) {
         self.look_at = now;
         self.join_requests.insert(join_request.member.id, (join_request, now));
@@ -129,7 +132,8 @@ impl Reconfiguration {
         }
     }
 
-    /// A leader takes the next step towards the goals of the configuration: once a heartbeat, and after each step.
+    /// Takes the next step towards the membership goals, if this node is the leader. Checks once per
+    /// heartbeat, and immediately after each step.
     pub(super) fn step(&mut self, now: Instant, raft: &mut Raft, members: &Members, space: &Space) {
         if !raft.is_leader() {
             (self.leads_since, self.leadership_transfer) = (None, None);
@@ -146,7 +150,7 @@ impl Reconfiguration {
             self.lengths.pop_front();
         }
         self.join_requests.retain(|_, (_, at)| now.since(*at) < JOIN_REQUEST_TTL);
-        // Who voted was heard then, dead or alive: that says nothing after its election.
+        // A new leader's last-contact times are not reliable yet, so wait one election timeout.
         if raft.log().has_uncommitted_configuration() || now.since(since) < raft.config().election_min {
             return;
         }
@@ -158,7 +162,7 @@ impl Reconfiguration {
                 let is_begun = raft.change_configuration(now, next).is_ok();
                 if let Some(cluster_version) = raised.filter(|_| is_begun) {
                     log::info!(
-                        "all members understand level {}: the cluster goes on to it",
+                        "all members support cluster version {}: upgrading the cluster",
                         Release(cluster_version)
                     );
                 }
@@ -169,14 +173,15 @@ impl Reconfiguration {
         }
     }
 
-    /// This leader is to leave: the next one finds the goal in its log.
+    /// Transfers leadership because this node is being removed. The next leader finds the goal in its log and
+    /// completes the removal.
     fn transfer_before_leaving(&mut self, now: Instant, raft: &mut Raft, members: &Members) {
         let (not_before, pause) = self.leadership_transfer.unwrap_or((now, TRANSFER_PAUSE));
         if now < not_before || raft.transferring_to().is_some() {
             return;
         }
         let configuration = raft.configuration();
-        // Whose place somebody is to take may lead until then, which may be long.
+        // A member that is being replaced may still lead, since its successor may take a long time to join.
         let may_lead = |member: Member| {
             let record = configuration.and_then(|all| all.record(member.id));
             record.is_some_and(|record| record.goal != Some(Goal::Leave))
@@ -184,7 +189,10 @@ impl Reconfiguration {
         if let Some(to) = raft.successor(may_lead)
             && raft.transfer_leadership(now, to).is_ok()
         {
-            log::info!("handing over to id={to} port={}: this node is to leave", members.port(to, raft));
+            log::info!(
+                "transferring leadership to id={to} port={}: this node is being removed",
+                members.port(to, raft)
+            );
             self.leadership_transfer = Some((now + pause, pause * 2));
         }
     }
@@ -216,7 +224,8 @@ impl Reconfiguration {
         let join_requests =
             self.join_requests.iter().map(|(id, (join_request, _))| (*id, join_request.clone()));
         let join_requests: BTreeMap<NodeId, JoinRequest> = join_requests.collect();
-        // Its own word counts only where nobody can be misled by it.
+        // Trust this node's advertised address only if a peer has confirmed it, or if no responsive peer
+        // could be misled by it.
         let (local, address) = (raft.member(), members.found_address(raft.member()));
         let is_found =
             join_requests.get(&local.id).is_some_and(|join_request| Some(&join_request.address) == address);

@@ -1,7 +1,7 @@
-//! How the leader raises the level of its cluster after an upgrade (see `wire/level.rs`).
+//! How the leader raises the cluster version after a rolling upgrade.
 //!
-//! Once a level is raised no program of an earlier release can take part any more. So every member must first have run a new
-//! one for a while without a break: time to find out that it is a bad one, and to go back.
+//! Once the version is raised, older releases can no longer take part. So every member must first run the new
+//! release without interruption for a while, which gives the operator time to notice a problem and roll back.
 
 use super::next_step::{ClusterFacts, MembershipStep, with_record};
 use crate::time::Duration;
@@ -9,22 +9,22 @@ use crate::types::{NodeId, nodes_in_words};
 use crate::wire::cluster_version::{Release, VersionRange};
 use crate::wire::entry::{Configuration, Member, MemberRecord};
 
-/// The program that a linked member runs.
+/// The cluster versions that a connected member supports, and how long it has been running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Program {
     pub(super) versions: VersionRange,
-    /// How long the member has been linked without a break.
+    /// How long the member has been continuously connected.
     pub(super) runs_for: Duration,
 }
 
-/// What the leader knows of this besides the members' programs.
+/// The leader's local inputs for deciding whether to raise the cluster version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Upgrade {
-    /// Its own program.
+    /// The leader's supported versions and uptime.
     pub(super) local: Program,
-    /// The next level of the cluster, if its own program knows one.
+    /// The next cluster version, if the leader's release knows one.
     pub(super) next: Option<u32>,
-    /// How long all must have run a program that knows it.
+    /// How long every member must have run a release that supports the next version.
     pub(super) after: Duration,
 }
 
@@ -36,21 +36,23 @@ impl ClusterFacts {
         }
     }
 
-    /// The highest level that a member supports, as it says itself or, if it is silent, as it did last.
+    /// Returns the highest cluster version that a member supports. For a disconnected member, uses the
+    /// version recorded in the configuration.
     fn highest(&self, record: &MemberRecord) -> u32 {
         let program = record.member().and_then(|member| self.program(member));
         program.map_or(record.cluster_version, |program| program.versions.highest)
     }
 }
 
-/// The configuration says what each member's program supports.
+/// Returns a step that records a member's highest supported version in the configuration, if it has changed.
 pub(super) fn note_versions(now: &Configuration, facts: &ClusterFacts) -> Option<MembershipStep> {
     let changed = now.records().iter().find(|record| facts.highest(record) != record.cluster_version)?;
     with_record(now, changed.id, |record| record.cluster_version = facts.highest(changed))
         .map(MembershipStep::Change)
 }
 
-/// The cluster goes on to the next level when all who have come know it for long enough.
+/// Returns a step that raises the cluster version, once every member that has joined has supported the next
+/// version for long enough.
 pub(super) fn raise_cluster_version(now: &Configuration, facts: &ClusterFacts) -> Option<MembershipStep> {
     let next = facts.upgrade.next?;
     let is_tried =
@@ -61,14 +63,14 @@ pub(super) fn raise_cluster_version(now: &Configuration, facts: &ClusterFacts) -
     all_have.then_some(MembershipStep::Change(raised))
 }
 
-/// At which level the cluster is, and what the next one waits for: for people.
+/// Describes the cluster version for `member list`, and what the next upgrade is waiting for.
 pub(super) fn describe_cluster_version(now: &Configuration, facts: &ClusterFacts) -> String {
     let come = || now.records().iter().filter(|record| record.directory.is_some());
     let cluster_version = Release(now.cluster_version);
     let Some(next) =
         come().map(|record| facts.highest(record)).filter(|highest| *highest > now.cluster_version).min()
     else {
-        return format!("Cluster level {cluster_version}");
+        return format!("Cluster version {cluster_version}");
     };
     let names = |records: Vec<&MemberRecord>| {
         let ids: Vec<NodeId> = records.iter().map(|record| record.id).collect();
@@ -79,19 +81,24 @@ pub(super) fn describe_cluster_version(now: &Configuration, facts: &ClusterFacts
     if !old.is_empty() {
         let old = names(old);
         return format!(
-            "Cluster level {cluster_version}; for {next_name}, install kvstore {next_name} or later on {old}"
+            "Cluster version {cluster_version}; to upgrade to {next_name}, install kvstore \
+             {next_name} or later on {old}"
         );
     }
     let program = |record: &MemberRecord| facts.program(record.member()?);
     let unresponsive: Vec<&MemberRecord> = come().filter(|record| program(record).is_none()).collect();
     if !unresponsive.is_empty() {
-        return format!("Cluster level {cluster_version}; {next_name} waits for {}", names(unresponsive));
+        return format!(
+            "Cluster version {cluster_version}; the upgrade to {next_name} is waiting for {}",
+            names(unresponsive)
+        );
     }
     let shortest = come().filter_map(program).map(|program| program.runs_for).min().unwrap_or_default();
     let left = facts.upgrade.after.saturating_sub(shortest).as_secs();
     let left = if left < 120 { format!("{left} s") } else { format!("{} min", left / 60) };
     format!(
-        "Cluster level {cluster_version}; {next_name} follows in {left}, and until then each node can go back"
+        "Cluster version {cluster_version}; upgrading to {next_name} in {left}. Until then, any node \
+         can be rolled back"
     )
 }
 
@@ -117,13 +124,14 @@ mod tests {
         Configuration::bootstrap(ClusterId(1), 1, voters).unwrap()
     }
 
-    /// Node 1 leads; each node's program and how many seconds it runs, or none if it is silent.
+    /// Returns the view of leader 1. Each element gives a node's supported versions and uptime in seconds, or
+    /// `None` if it is unresponsive.
     fn facts(programs: &[Option<(VersionRange, u64)>]) -> ClusterFacts {
         let program = |&(versions, secs): &(VersionRange, u64)| Program {
             versions,
             runs_for: Duration::from_secs(secs),
         };
-        let local = program(programs[0].as_ref().expect("the leader runs"));
+        let local = program(programs[0].as_ref().expect("the leader is running"));
         let next = (local.versions == NEW).then_some(2);
         let fact = |(id, it): (u64, &Option<_>)| {
             let fact = MemberFacts {
@@ -139,7 +147,7 @@ mod tests {
         ClusterFacts { local: member(1), local_address, members, join_requests, upgrade }
     }
 
-    /// The cluster's level and the members', after all steps that can be taken.
+    /// Takes all possible steps, and returns the cluster version and each member's recorded version.
     fn versions_after(mut now: Configuration, programs: &[Option<(VersionRange, u64)>]) -> (u32, Vec<u32>) {
         let mut known = facts(programs);
         while let Some(step) = next_step(&now, &known) {
@@ -151,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn level_is_raised_once_all_have_run_the_new_program_for_long_enough() {
+    fn cluster_version_is_raised_once_all_members_ran_the_new_release_long_enough() {
         let tried = Some((NEW, 600));
         assert_eq!(versions_after(cluster(3), &[tried; 3]), (2, vec![2, 2, 2]));
         let one_is_not = [Some((NEW, 599)), Some((OLD, 9999)), None];
@@ -162,13 +170,13 @@ mod tests {
         assert_eq!(
             versions_after(cluster(3), &[Some((NEW, 1)), tried, tried]).0,
             1,
-            "the leader has just begun"
+            "the leader has only just started"
         );
         assert_eq!(versions_after(cluster(3), &[Some((OLD, 9999)), tried, tried]), (1, vec![1, 2, 2]));
     }
 
     #[test]
-    fn node_that_is_only_invited_holds_up_no_level_and_one_that_has_gone_back_does() {
+    fn rolled_back_node_blocks_the_upgrade_but_an_invited_node_does_not() {
         let invited = MemberRecord {
             id: NodeId(4),
             directory: None,
@@ -184,26 +192,26 @@ mod tests {
     }
 
     #[test]
-    fn people_are_told_who_is_missing_for_the_next_level() {
+    fn upgrade_status_names_the_nodes_it_is_waiting_for() {
         let reported = |programs: &[_]| describe_cluster_version(&cluster(3), &facts(programs));
         let (old, new) = (Some((OLD, 600)), Some((NEW, 240)));
-        assert_eq!(reported(&[old; 3]), "Cluster level 0.1");
+        assert_eq!(reported(&[old; 3]), "Cluster version 0.1");
         assert_eq!(
             reported(&[old, new, old]),
-            "Cluster level 0.1; for 0.2, install kvstore 0.2 or later on nodes 1 and 3"
+            "Cluster version 0.1; to upgrade to 0.2, install kvstore 0.2 or later on nodes 1 and 3"
         );
         assert_eq!(
             reported(&[new, new, None]),
-            "Cluster level 0.1; for 0.2, install kvstore 0.2 or later on node 3"
+            "Cluster version 0.1; to upgrade to 0.2, install kvstore 0.2 or later on node 3"
         );
         assert_eq!(
             reported(&[new; 3]),
-            "Cluster level 0.1; 0.2 follows in 6 min, and until then each node can go back"
+            "Cluster version 0.1; upgrading to 0.2 in 6 min. Until then, any node can be rolled back"
         );
         let known_as_new = with_record(&cluster(3), NodeId(3), |record| record.cluster_version = 2).unwrap();
         assert_eq!(
             describe_cluster_version(&known_as_new, &facts(&[new, new, None])),
-            "Cluster level 0.1; 0.2 waits for node 3"
+            "Cluster version 0.1; the upgrade to 0.2 is waiting for node 3"
         );
     }
 }

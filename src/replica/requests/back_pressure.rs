@@ -1,16 +1,17 @@
-//! When the log is full: first nobody is read, then everybody is told.
+//! Back-pressure for a full uncommitted log: stop reading from clients, and after 150 ms without a commit,
+//! reply `Busy`.
 
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
 
-/// How long requests are left in their sockets while the uncommitted log is at its cap and nothing is
-/// committed. Well before clients give up, and long after a disk that works has answered.
+/// How long requests stay unread while the uncommitted log is full and nothing commits. This is well below
+/// client timeouts and well above the sync time of a healthy disk.
 const LOG_FULL_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// Tracks how long the leader's uncommitted log has been full without progress.
 #[derive(Debug, Default)]
 pub(super) struct BackPressure {
-    /// Since when this leader's uncommitted log is at its cap, at this commit index.
+    /// When the uncommitted log became full, and the commit index at that time.
     full_since: Option<(Instant, LogIndex)>,
 }
 

@@ -42,7 +42,7 @@ pub(super) struct Requests {
     reads: Reads,
     writes: Writes,
     back_pressure: BackPressure,
-    /// The leader and term for which parked requests were last looked through.
+    /// The leader and term at the last call to `observe_leader`.
     leader_seen: (Option<Member>, Term),
 }
 
@@ -107,7 +107,7 @@ impl Requests {
     /// Records whether the uncommitted log is full at the end of a turn.
     pub(super) fn update_back_pressure(&mut self, now: Instant, raft: &Raft) {
         let free_bytes = free_uncommitted_bytes(raft);
-        // An identity reaches its share before the log is full, and needs the same back pressure.
+        // An identity reaches its share of the log before the log is full, and needs the same back-pressure.
         let is_full = free_bytes == 0 || self.writes.is_still_throttled(free_bytes);
         self.back_pressure.update(now, is_full && raft.is_leader(), raft.log().committed());
     }
@@ -126,7 +126,7 @@ impl Requests {
 
 // Parked requests.
 impl Requests {
-    /// The request waits for a leader, for as long as it may.
+    /// Parks a request until a leader is known. Rejects it if too many are parked or its deadline has passed.
     pub(super) fn park(
         &mut self,
         now: Instant,
@@ -134,7 +134,7 @@ impl Requests {
         timers: &mut Timers,
     ) -> Result<(), RequestError> {
         if !self.parking.allows(&pending) {
-            return Err(busy("too many requests wait for a leader"));
+            return Err(busy("too many requests are waiting for a leader"));
         }
         if now >= pending.leave_at {
             return Err(RequestError::NoLeader);
@@ -178,7 +178,7 @@ impl Requests {
     }
 
     fn check_read_limit(&self, read: &PendingRequest) -> Result<(), RequestError> {
-        if self.reads.allows(read) { Ok(()) } else { Err(busy("too many reads are under way")) }
+        if self.reads.allows(read) { Ok(()) } else { Err(busy("too many reads are in progress")) }
     }
 
     /// Drops the reads of the connections that closed in this turn.
@@ -218,13 +218,15 @@ impl Requests {
 impl Requests {
     /// Rejects a write if its account has too many writes waiting.
     pub(super) fn check_write_limit(&self, account: Account) -> Result<(), RequestError> {
-        if self.writes.allows(account) { Ok(()) } else { Err(busy("too many writes are under way")) }
+        if self.writes.allows(account) { Ok(()) } else { Err(busy("too many writes are in progress")) }
     }
 
     /// Rejects a write that exceeds its account's share of the uncommitted log.
     pub(super) fn check_log_share(&mut self, waiter: Waiter, raft: &Raft) -> Result<(), RequestError> {
         if self.writes.throttle(waiter, free_uncommitted_bytes(raft)) {
-            return Err(busy("this identity's earlier writes wait for a majority of disks"));
+            return Err(busy(
+                "too many writes from this identity are waiting for a majority of nodes to store them",
+            ));
         }
         Ok(())
     }
@@ -234,7 +236,7 @@ impl Requests {
         self.writes.find_in_flight(log, write)
     }
 
-    /// Puts a command into the log, and has its client wait for the entry to be applied.
+    /// Proposes `command` to Raft, and makes `waiter` wait until the entry is applied.
     pub(super) fn propose(
         &mut self,
         waiter: Waiter,
@@ -296,18 +298,19 @@ impl Requests {
     }
 }
 
-/// Returns how many bytes the uncommitted log may still grow.
+/// Returns the free capacity of the uncommitted log, in bytes.
 fn free_uncommitted_bytes(raft: &Raft) -> usize {
     raft.config().max_uncommitted_bytes.saturating_sub(raft.log().uncommitted_bytes())
 }
 
-/// What a client is told of an applied command; an entry of its own has the entry's revision.
+/// Converts the result of a command into a response and its revision. A write carries the revision at which
+/// it was first applied, and a rejection carries `revision`.
 fn response_of(applied: Applied, revision: Revision) -> (Revision, ResponseBody) {
     match applied {
         Applied::Written { revision, outcome, cached } => {
             (revision, ResponseBody::Written { outcome, cached })
         }
         Applied::Rejected(error) => (revision, ResponseBody::Error(error)),
-        Applied::Expired { .. } => unreachable!("no client waits for an expiry"),
+        Applied::Expired { .. } => unreachable!("no client waits for a session expiry"),
     }
 }

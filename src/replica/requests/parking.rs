@@ -1,4 +1,4 @@
-//! Requests that wait for a leader.
+//! Parked requests: requests that wait until a leader is known.
 
 use std::collections::BTreeSet;
 
@@ -8,11 +8,13 @@ use super::pending::{Backlog, PendingRequest};
 use crate::replica::transport::ClientConnection;
 use crate::timer_wheel::TimerKey;
 
-/// The parked requests.
+/// The requests that wait until a leader is known.
 ///
-/// Invariants: each has its timer in the replica's wheel; there are at most `MAX_PARKED`; `backlog`
-/// counts them, and stays below `MAX_BYTES` except for the last one that came. `of_clients` has the slot of each
-/// beside its client, so that thousands who leave at once cost no look at all of them.
+/// Invariants:
+/// - Each request has a timer in the replica's timer wheel.
+/// - There are at most `MAX_PARKED` requests. `backlog` counts them, and only the newest may take it past
+///   `MAX_BYTES`.
+/// - `of_clients` indexes the slots by connection, so closing a connection does not scan all requests.
 #[derive(Debug, Default)]
 pub(super) struct Parking {
     parked: Slab<(PendingRequest, TimerKey)>,
@@ -21,16 +23,17 @@ pub(super) struct Parking {
 }
 
 impl Parking {
-    /// More are refused as busy.
+    /// The maximum number of parked requests. Further requests are rejected as busy.
     pub(super) const MAX_PARKED: usize = 4096;
-    /// Keys and values beyond this are refused as busy too: requests may be large.
+    /// The limit on the total size of keys and values in parked requests. Further requests are rejected as
+    /// busy.
     pub(super) const MAX_BYTES: usize = 32 << 20;
 
     pub(super) fn len(&self) -> usize {
         self.parked.len()
     }
 
-    /// Bytes of keys and values in all of them.
+    /// Returns the total size of the keys and values in all parked requests.
     pub(super) fn bytes(&self) -> usize {
         self.backlog.bytes().total()
     }
@@ -40,34 +43,34 @@ impl Parking {
         self.backlog.allows(pending.waiter(), Self::MAX_PARKED, Self::MAX_BYTES)
     }
 
-    /// The slot that `park` takes next, for the timer to name.
+    /// Returns the slot that the next call to `park` will use, so that the request's timer can refer to it.
     pub(super) fn vacant(&self) -> usize {
         self.parked.vacant_key()
     }
 
     pub(super) fn park(&mut self, mut pending: PendingRequest, timer: TimerKey) {
-        assert!(self.allows(&pending), "the caller refuses what is too much");
+        assert!(self.allows(&pending), "the caller must check the limits first");
         pending.request.body.detach();
         self.backlog.add(pending.waiter());
         self.of_clients.insert((pending.client, self.parked.vacant_key()));
         self.parked.insert((pending, timer));
     }
 
-    /// Takes the request whose timer fired; `None` if it has left, and the slot perhaps belongs to
-    /// another now.
+    /// Takes the request whose timer fired. Returns `None` if that request is gone, even if its slot has been
+    /// reused.
     pub(super) fn take(&mut self, slot: usize, timer: TimerKey) -> Option<PendingRequest> {
         let is_same = self.parked.get(slot).is_some_and(|(_, key)| *key == timer);
         is_same.then(|| self.remove(slot).0)
     }
 
-    /// Takes all, in the order of their slots, each with the timer to cancel.
+    /// Takes all requests in slot order, each with the timer that the caller must cancel.
     pub(super) fn take_all(&mut self) -> Vec<(PendingRequest, TimerKey)> {
         self.backlog = Backlog::default();
         self.of_clients.clear();
         self.parked.drain().collect()
     }
 
-    /// Takes those of a connection that is gone; gives their timers.
+    /// Removes the requests of a closed connection, and returns their timers.
     pub(super) fn take_of(&mut self, client: ClientConnection) -> Vec<TimerKey> {
         let of_client = self.of_clients.range((client, 0)..=(client, usize::MAX));
         let slots: Vec<usize> = of_client.map(|(_, slot)| *slot).collect();

@@ -5,28 +5,30 @@ use crate::time::{Duration, Instant};
 use crate::types::account::{Account, Usage};
 use crate::wire::client::Request;
 
-/// How long a request waits for a leader at most; then its client may know better where to ask.
+/// The maximum time that a request waits for a leader. After that, the client is better off trying another
+/// node.
 const PARKING_TIME: Duration = Duration::from_millis(150);
 
-/// A request, whose it is, and until when it may wait here.
+/// A pending request, with its sender and its parking deadline.
 #[derive(Debug)]
 pub(crate) struct PendingRequest {
     pub(super) client: ClientConnection,
     pub(super) account: Account,
     pub(crate) request: Request,
-    /// Set when the request first arrives, so that parking it again gains it no time.
+    /// The parking deadline. It is set on arrival, so parking the request again does not extend it.
     pub(super) leave_at: Instant,
 }
 
 impl PendingRequest {
     pub(super) fn new(now: Instant, client: ClientConnection, account: Account, request: Request) -> Self {
         let time_left = Duration::from_millis(u64::from(request.time_left_ms));
-        // The answer must get there before its client gives up, and a definite no becomes unknown.
+        // Leave a quarter of the client's time for the response. If the client timed out first, a definite
+        // rejection would become an unknown outcome.
         let may_wait = time_left - time_left / 4;
         Self { client, account, leave_at: now + may_wait.min(PARKING_TIME), request }
     }
 
-    /// Who is to be answered.
+    /// Returns the information needed to respond to this request.
     pub(crate) fn waiter(&self) -> Waiter {
         let bytes = self.request.body.payload_bytes();
         Waiter { client: self.client, account: self.account, request: self.request.id, bytes }

@@ -1,4 +1,4 @@
-//! Reads on their way: from a read index to the state that reflects it.
+//! Pending reads, which wait for a read index and then for the state machine to reach it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -8,38 +8,41 @@ use crate::replica::transport::ClientConnection;
 use crate::types::LogIndex;
 use crate::wire::client::RequestBody;
 
-/// Reads that are not answered yet, and writes whose recorded results wait for a read round.
+/// The pending reads. Retried writes of named sessions also wait here before their recorded result is
+/// returned.
 ///
-/// A linearizable read (thesis 6.4) passes through three places: `turn`, until the turn ends and all its
-/// reads are asked for as one batch; `asked`, until the leader has confirmed a read index for the batch;
-/// `confirmed`, until that index is applied here. A stale one begins at the last of them. There, scans stand apart:
-/// each may take as long as thousands of others, which go first.
+/// A linearizable read (Raft thesis 6.4) passes through three queues:
 ///
-/// Invariants: `backlog` counts all three, and stays below `MAX_BYTES` except for the
-/// last one that came.
+/// 1. `turn`, until the turn ends and one read index is requested for the whole batch.
+/// 2. `asked`, until the leader has confirmed that read index.
+/// 3. `confirmed`, until this node has applied that index. Stale reads start here. Scans are queued
+///    separately and served last, because one scan can cost as much as thousands of gets.
+///
+/// Invariant: `backlog` counts all three queues, and only the newest read may take it past `MAX_BYTES`.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     turn: Vec<PendingRequest>,
     asked: BTreeMap<u64, Vec<PendingRequest>>,
-    /// All others first, then the scans.
+    /// Reads by read index. Element 1 holds the scans, and element 0 all other reads.
     confirmed: [BTreeMap<LogIndex, VecDeque<PendingRequest>>; 2],
-    /// Whose connections were closed in this turn.
+    /// The connections that closed in this turn.
     gone: BTreeSet<ClientConnection>,
     last_batch: u64,
     backlog: Backlog,
 }
 
 impl Reads {
-    /// More are refused as busy.
+    /// The maximum number of pending reads. Further reads are rejected as busy.
     pub(super) const MAX_READS: usize = 1 << 16;
-    /// Keys and prefixes (and the values of writes that are looked up) beyond this are refused as busy too.
+    /// The limit on the total size of keys, prefixes and values in pending reads. Further reads are rejected
+    /// as busy.
     pub(super) const MAX_BYTES: usize = 32 << 20;
 
     pub(super) fn len(&self) -> usize {
         self.backlog.requests().total()
     }
 
-    /// Bytes of keys, prefixes and values in all of them.
+    /// Returns the total size of the keys, prefixes and values in all pending reads.
     pub(super) fn bytes(&self) -> usize {
         self.backlog.bytes().total()
     }
@@ -54,7 +57,7 @@ impl Reads {
         self.turn.push(read);
     }
 
-    /// A read for which the state at `applied`, or any later one, will do.
+    /// Queues a read that the state at `applied`, or any later state, can serve.
     pub(super) fn push_stale(&mut self, applied: LogIndex, mut read: PendingRequest) {
         self.count_in(&mut read);
         self.confirm(applied, read);
@@ -65,12 +68,12 @@ impl Reads {
         self.confirmed[usize::from(is_scan)].entry(index).or_default().push_back(read);
     }
 
-    /// Whether a batch is to be asked for.
+    /// Returns whether any read still needs a read index to be requested.
     pub(super) fn has_turn(&self) -> bool {
         !self.turn.is_empty()
     }
 
-    /// The turn ends: gives the number of the batch to ask for, if there are reads.
+    /// Groups this turn's reads into a batch and returns its number, or `None` if there are no reads.
     pub(super) fn begin_batch(&mut self) -> Option<u64> {
         if self.turn.is_empty() {
             return None;
@@ -80,7 +83,8 @@ impl Reads {
         Some(self.last_batch)
     }
 
-    /// A batch got its read index; gives its reads back if they must be asked for again.
+    /// Records the read index of a batch. If the batch got none, returns its reads so that they can be routed
+    /// again.
     pub(super) fn on_read_state(&mut self, state: ReadState) -> Vec<PendingRequest> {
         let batch = self.asked.remove(&state.batch).unwrap_or_default();
         match state.read_index {
@@ -95,13 +99,13 @@ impl Reads {
         }
     }
 
-    /// A connection is closed.
+    /// Marks a connection as closed, so that `forget_gone` drops its reads.
     pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
         self.gone.insert(client);
     }
 
-    /// Forgets the reads of those that are gone. One look at all of them does for all clients of a turn, of whom
-    /// thousands may leave at once.
+    /// Drops the reads of all connections that closed in this turn. It uses a single pass, because thousands
+    /// of clients may disconnect together.
     pub(super) fn forget_gone(&mut self) {
         let clients = std::mem::take(&mut self.gone);
         if clients.is_empty() {
@@ -125,18 +129,18 @@ impl Reads {
         }
     }
 
-    /// Whether the state at `applied` answers some read.
+    /// Returns whether the state at `applied` can serve any pending read.
     pub(super) fn has_answerable(&self, applied: LogIndex) -> bool {
         let mut first = self.confirmed.iter().filter_map(BTreeMap::first_key_value);
         first.any(|(index, _)| *index <= applied)
     }
 
-    /// Takes the next read that the state at `applied` answers.
+    /// Takes the next read that the state at `applied` can serve. Scans come last.
     pub(super) fn next_answerable(&mut self, applied: LogIndex) -> Option<PendingRequest> {
         (0..self.confirmed.len()).find_map(|kind| self.next_of(kind, applied))
     }
 
-    /// The same, if it is a scan.
+    /// Takes the next scan that the state at `applied` can serve.
     pub(super) fn next_scan(&mut self, applied: LogIndex) -> Option<PendingRequest> {
         self.next_of(1, applied)
     }
@@ -151,7 +155,7 @@ impl Reads {
         read
     }
 
-    /// Takes all, wherever they are.
+    /// Takes the reads from all queues.
     pub(super) fn take_all(&mut self) -> Vec<PendingRequest> {
         let Self { turn, asked, confirmed, .. } = std::mem::take(self);
         let asked = asked.into_values().flatten();

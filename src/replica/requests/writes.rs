@@ -1,4 +1,4 @@
-//! Writes on their way: from their entry in the log to the answer.
+//! Pending writes, which wait for their log entry to be applied.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,10 +12,10 @@ use crate::types::{ClientId, LogIndex, Term};
 use crate::wire::client::{Command, Write};
 use crate::wire::entry::{Entry, Payload};
 
-/// Those of one entry: as a rule, the one client that sent it.
+/// The clients that wait for one entry. Usually there is exactly one.
 pub(crate) type Waiters = SmallVec<[Waiter; 1]>;
 
-/// An entry that somebody waits for.
+/// A log entry and the clients that wait for it.
 #[derive(Debug)]
 struct AwaitedEntry {
     index: LogIndex,
@@ -29,33 +29,32 @@ impl AwaitedEntry {
     }
 }
 
-/// The clients that wait for entries, and the writes that are in the log but not applied.
+/// The clients that wait for log entries, and an index of the writes that are in the log but not yet applied.
 ///
-/// Applying an entry is the law: it finds out by the session whether a write is a duplicate.
-/// `in_flight` only spares the log a second copy, by letting a resend wait for the first; so it may
-/// miss one, but whoever is told to wait must find the very same write in that entry. It is kept while this
-/// node leads, and begins with the last entries of the log when it is elected.
+/// Sessions detect duplicates when entries are applied. `in_flight` is only an optimization that lets a retry
+/// wait for the original entry instead of adding another. It may miss a write, but must never match a
+/// different one. Only the leader maintains it, starting from the end of its log when it is elected.
 ///
-/// Who waits names the entry by its term too: a leader that was deposed and elected again may give
-/// an index a second time while clients still wait for what it held the first time.
+/// Entries are identified by index and term, because a re-elected leader may reuse an index that clients are
+/// still waiting for.
 ///
-/// Invariants: `awaited` ascends strictly by index and term, and `backlog` counts all in it. Entries come at its end
-/// and leave at its beginning, but for a few after a change of leader.
+/// Invariants: `awaited` is strictly ascending by index and term, and `backlog` counts its waiters. It is
+/// used as a FIFO queue, except briefly after a leader change.
 #[derive(Debug, Default)]
 pub(super) struct Writes {
     awaited: VecDeque<AwaitedEntry>,
     backlog: Backlog,
     /// The last write that was rejected because its identity held its share of the uncommitted log.
     throttled: Option<Waiter>,
-    /// By `hint`.
+    /// The log index of each unapplied write, keyed by `hint`.
     in_flight: BTreeMap<u64, LogIndex>,
 }
 
 impl Writes {
-    /// More are refused as busy.
+    /// The maximum number of waiting writes. Further writes are rejected as busy.
     pub(super) const MAX_WAITERS: usize = 1 << 16;
-    /// So many entries does an elected node look through, before its first heartbeat: some milliseconds' work. After a
-    /// restart of all nodes, none of what they hold is known to be applied, and that may be millions.
+    /// The maximum number of entries that a new leader indexes before its first heartbeat, which takes a few
+    /// milliseconds. After a restart of the whole cluster, millions of entries may be unapplied.
     const MAX_LOOKED_THROUGH: u64 = 1 << 12;
 
     pub(super) fn waiters(&self) -> usize {
@@ -78,14 +77,16 @@ impl Writes {
         is_throttled
     }
 
-    /// Returns whether the last write that was throttled would still be.
+    /// Returns whether the most recently throttled write would still be throttled.
     pub(super) fn is_still_throttled(&mut self, free_bytes: usize) -> bool {
         self.throttled.take().is_some_and(|waiter| self.throttle(waiter, free_bytes))
     }
 
-    /// By what a write is looked for: its client's random bits and its number. Others may share it, which costs
-    /// a copy in the log and no more. Names have none: they may be used anew, so nobody waits for their writes
-    /// but those who sent them.
+    /// Returns the `in_flight` key of a write, derived from its client's nonce and its sequence number. A
+    /// collision only costs a duplicate log entry.
+    ///
+    /// Returns `None` for a named session. Names can be reused, so their retries never wait for an earlier
+    /// entry.
     fn hint(write: &Write) -> Option<u64> {
         match write.client {
             ClientId::Ephemeral { nonce, .. } => Some(nonce.wrapping_add(write.sequence.0)),
@@ -93,7 +94,7 @@ impl Writes {
         }
     }
 
-    /// `waiter` wants the answer of the entry at `index`, proposed in `term`.
+    /// Makes `waiter` wait for the entry with this `index` and `term`.
     pub(super) fn wait_for(&mut self, index: LogIndex, term: Term, waiter: Waiter) {
         self.backlog.add(waiter);
         let at = match self.awaited.back() {
@@ -106,7 +107,7 @@ impl Writes {
         }
     }
 
-    /// A command of a client is in the log. Only writes are sent again under their old name.
+    /// Indexes a write that was appended to the log, so that its retries can find it.
     pub(super) fn on_proposed(&mut self, index: LogIndex, command: &Command) {
         if let Some(write) = command.as_write()
             && let Some(hint) = Self::hint(write)
@@ -115,7 +116,7 @@ impl Writes {
         }
     }
 
-    /// The entry that holds this very write already, if it is in the log and not applied.
+    /// Returns the index of an unapplied entry that contains exactly this write.
     pub(super) fn find_in_flight(&self, log: &Log, write: &Write) -> Option<LogIndex> {
         let index = *self.in_flight.get(&Self::hint(write)?)?;
         let command = command_of(log.entry(index)?)?;
@@ -126,7 +127,7 @@ impl Writes {
         is_same.then_some(index)
     }
 
-    /// Takes those who wait for an entry that was applied.
+    /// Takes the clients that wait for an entry that was just applied.
     pub(super) fn on_applied(&mut self, index: LogIndex, term: Term) -> Waiters {
         let awaited = self.find(index, term).ok().and_then(|at| self.awaited.remove(at));
         let waiters = awaited.map(|awaited| awaited.waiters).unwrap_or_default();
@@ -134,13 +135,13 @@ impl Writes {
         waiters
     }
 
-    /// Where an entry is in `awaited`, or would be.
+    /// Returns an entry's position in `awaited` (`Ok`), or its insertion point (`Err`).
     fn find(&self, index: LogIndex, term: Term) -> Result<usize, usize> {
         self.awaited.binary_search_by_key(&(index, term), AwaitedEntry::entry)
     }
 
-    /// Takes those who wait for entries up to `index`, all of which are applied by now: other
-    /// entries took the place of theirs.
+    /// Takes the clients that still wait for entries up to the applied `index`. Another leader has
+    /// overwritten their entries.
     pub(super) fn take_overwritten(&mut self, index: LogIndex) -> Vec<Waiter> {
         let mut waiters = Vec::new();
         while let Some(first) = self.awaited.pop_front_if(|first| first.index <= index) {
@@ -150,8 +151,7 @@ impl Writes {
         waiters
     }
 
-    /// Takes those at the end whose entries the log holds no more: a new leader's log ends before
-    /// them, or has others in their place.
+    /// Takes the clients whose entries a new leader has truncated from the end of the log.
     pub(super) fn take_lost(&mut self, log: &Log) -> Vec<Waiter> {
         let mut waiters = Vec::new();
         while let Some(last) = self.awaited.pop_back_if(|last| log.term_at(last.index) != Some(last.term)) {
@@ -161,15 +161,15 @@ impl Writes {
         waiters
     }
 
-    /// A write was applied: it is recorded now, no longer in flight.
+    /// Removes an applied write from the in-flight index.
     pub(super) fn on_recorded(&mut self, write: &Write) {
         if let Some(hint) = Self::hint(write) {
             self.in_flight.remove(&hint);
         }
     }
 
-    /// This node was elected: what its log holds and has not applied is in flight. Clients send again what they sent
-    /// last, so the last entries will do.
+    /// Rebuilds the in-flight index after this node is elected. Clients retry only their latest writes, so
+    /// indexing the end of the log is enough.
     pub(super) fn on_elected(&mut self, log: &Log) {
         self.in_flight.clear();
         let last = log.last_index().0.saturating_sub(Self::MAX_LOOKED_THROUGH);
@@ -180,7 +180,8 @@ impl Writes {
         }
     }
 
-    /// This node leads no more. Who waits goes on waiting: the entries may yet be applied.
+    /// Clears the in-flight index after this node loses leadership. Clients keep waiting, because their
+    /// entries may still be committed.
     pub(super) fn forget_in_flight(&mut self) {
         self.in_flight.clear();
     }
@@ -198,7 +199,7 @@ mod tests {
     use crate::wire::client::Operation;
 
     #[test]
-    fn elected_node_with_a_long_log_that_is_not_applied_looks_through_the_end_of_it() {
+    fn new_leader_indexes_only_the_end_of_a_long_unapplied_log() {
         let write = |index: u64| Write {
             client: ClientId::Ephemeral { born: ClusterTime::ZERO, nonce: index << 32 },
             sequence: Sequence(1),
@@ -217,7 +218,7 @@ mod tests {
         assert_eq!(
             writes.find_in_flight(&log, &write(1)),
             None,
-            "it may get another copy, which does nothing"
+            "an old write is not indexed, so its retry only adds a harmless duplicate entry"
         );
     }
 }

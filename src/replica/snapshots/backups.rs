@@ -1,13 +1,12 @@
-//! Snapshots on demand, and their bytes for clients that make backups.
+//! Takes snapshots on request, and streams them to clients as backups.
 //!
-//! A backup is the file of a snapshot, byte for byte, so all that a node does for one is to see that
-//! it has a snapshot that is young enough, and to read from it. What "young enough" means: the first
-//! request of a backup is a linearizable read, and the snapshot must reach the index that this node
-//! had applied when the read was due. So all that was acknowledged before the backup began is in it.
+//! A backup is an exact copy of a snapshot file. Its first request is handled as a linearizable read, and
+//! then waits for a snapshot that covers the applied index at that point. So a backup contains every write
+//! that was acknowledged before it started.
 //!
-//! One request gives one chunk, which the disk reads beside the loop. A file that is being read stays readable when the node
-//! takes a newer snapshot; it is closed with the client's connection, or when the client has asked for
-//! nothing more for a while.
+//! Each request returns one chunk, which is read from disk in the background. An open file stays readable
+//! even if the node takes a newer snapshot. It is closed after its last chunk, when the client disconnects,
+//! or after 30 s without a request.
 
 use std::collections::BTreeMap;
 
@@ -19,17 +18,17 @@ use crate::types::account::Account;
 use crate::wire::client::{RequestError, ResponseBody};
 use crate::wire::entry::SnapshotId;
 
-/// Who waits for a snapshot of this node's.
+/// A client that waits for this node to take a snapshot.
 #[derive(Clone, Copy, Debug)]
 struct SnapshotWaiter {
     waiter: Waiter,
-    /// It must reach this index.
+    /// The log index that the snapshot must cover.
     at_least: LogIndex,
-    /// Its bytes are wanted, too.
+    /// Whether the client also wants to download the snapshot.
     for_backup: bool,
 }
 
-/// A request for some bytes.
+/// A request for one chunk of a snapshot file.
 #[derive(Clone, Copy, Debug)]
 struct ChunkRequest {
     waiter: Waiter,
@@ -37,19 +36,21 @@ struct ChunkRequest {
     offset: u64,
 }
 
-/// A backup's file, open for a client.
+/// A snapshot file that a client is downloading.
 #[derive(Debug)]
 struct OpenBackup<F> {
     snapshot: OpenSnapshot<F>,
     account: Account,
-    /// When bytes of it were asked for last, or given.
+    /// When the client last requested a chunk.
     used_at: Instant,
 }
 
-/// The demand for snapshots and their bytes.
+/// The pending snapshot requests and running backups.
 ///
-/// Invariants: at most `MAX_WAITERS` wait; those of them that make a backup, the files that are open,
-/// and those that are about to be are at most `MAX_BACKUPS` together; a client has one file open at most.
+/// Invariants:
+/// - At most `MAX_WAITERS` clients wait for a snapshot.
+/// - At most `MAX_BACKUPS` backups are running or waiting to start.
+/// - Each client has at most one file open.
 #[derive(Debug)]
 pub(super) struct Backups<F> {
     chunk_bytes: usize,
@@ -59,19 +60,19 @@ pub(super) struct Backups<F> {
 }
 
 impl<F> Backups<F> {
-    /// More who wait for a snapshot are refused as busy.
+    /// The maximum number of clients that can wait for a snapshot. Further requests are rejected as busy.
     const MAX_WAITERS: usize = 64;
-    /// More backups at a time are refused as busy.
+    /// The maximum number of concurrent backups. Further backups are rejected as busy.
     pub(super) const MAX_BACKUPS: usize = 4;
-    /// Who asks for nothing more for so long gives its place to others. It may go on later, if there is a
-    /// place then, and the snapshot is still this node's.
+    /// A backup that is idle for this long loses its slot. It can resume later if a slot is free and its
+    /// snapshot is still the current one.
     const MAX_PAUSE: Duration = Duration::from_secs(30);
 
     pub(super) fn new(chunk_bytes: usize) -> Self {
         Self { chunk_bytes, demands: Vec::new(), open: BTreeMap::new(), asked: Vec::new() }
     }
 
-    /// Backups under way, and about to be.
+    /// Returns the number of backups that are running or about to start.
     pub(super) fn len(&self) -> usize {
         self.accounts().count()
     }
@@ -84,30 +85,34 @@ impl<F> Backups<F> {
         self.open.values().map(|reading| reading.account).chain(waiters.map(|waiter| waiter.account))
     }
 
-    /// Why a client gets no bytes now.
+    /// Returns a `Busy` error if this client already has a request pending, or if no backup slot is free.
     fn rejection(&self, Waiter { client, account, .. }: Waiter) -> Option<RequestError> {
         let waits = self.asked.iter().any(|asked| asked.waiter.client == client)
             || self.demands.iter().any(|demand| demand.for_backup && demand.waiter.client == client);
         if waits {
             return Some(RequestError::Busy(
-                "the next bytes of a backup can be asked for once those before came".to_owned(),
+                "a backup request is already pending on this connection: wait for its response \
+                 before requesting the next chunk"
+                    .to_owned(),
             ));
         }
         let count = self.len();
         let is_full =
             !self.open.contains_key(&client) && !account.may_join(self.accounts(), Self::MAX_BACKUPS);
         is_full.then(|| {
-            RequestError::Busy(format!("{count} backups are being made here: ask another node, or later"))
+            RequestError::Busy(format!(
+                "this node is already serving {count} backups: try another node, or try again later"
+            ))
         })
     }
 
-    /// Whether somebody waits for a snapshot that reaches further than this one.
+    /// Returns whether any client needs a newer snapshot than `snapshot`.
     pub(super) fn wants_beyond(&self, snapshot: Option<SnapshotId>) -> bool {
         let snapshot_index = snapshot.map(|snapshot| snapshot.index);
         self.demands.iter().any(|demand| Some(demand.at_least) > snapshot_index)
     }
 
-    /// Whether [`Self::serve`] has something to do.
+    /// Returns whether [`Self::serve`] can make progress immediately.
     pub(super) fn has_work(&self, snapshot: Option<SnapshotId>) -> bool {
         let snapshot_index = snapshot.map(|snapshot| snapshot.index);
         let is_being_read = |asked: &ChunkRequest| {
@@ -117,8 +122,8 @@ impl<F> Backups<F> {
             || self.demands.iter().any(|demand| Some(demand.at_least) <= snapshot_index)
     }
 
-    /// Gives the places of those up who paused for too long. There is a turn soon enough without a timer
-    /// of its own: a node that has a snapshot is a member, and wakes for heartbeats or elections.
+    /// Closes the files of backups that have been idle for too long. This needs no timer, because heartbeats
+    /// and election timeouts wake the event loop often enough.
     fn give_up_idle(&mut self, now: Instant) {
         self.open.retain(|_, reading| now.since(reading.used_at) < Self::MAX_PAUSE);
     }
@@ -129,7 +134,8 @@ impl<F> Backups<F> {
         self.open.remove(&client);
     }
 
-    /// Whether the bytes of this snapshot can be had without another.
+    /// Returns whether `client` can read `snapshot`: it is the current snapshot, or the client still has it
+    /// open.
     pub(super) fn has(
         &self,
         client: ClientConnection,
@@ -143,7 +149,7 @@ impl<F> Backups<F> {
         self.open.get(&client).is_some_and(|reading| reading.snapshot.id() == snapshot)
     }
 
-    /// Queues a request for the bytes from `offset` on, of a snapshot that this node [has](Self::has).
+    /// Queues a request for the chunk at `offset`. The snapshot must be [available](Self::has).
     pub(super) fn request_chunk(
         &mut self,
         now: Instant,
@@ -153,7 +159,7 @@ impl<F> Backups<F> {
     ) -> Result<(), RequestError> {
         if offset > snapshot.bytes {
             return Err(RequestError::Malformed(format!(
-                "offset {offset} in a backup of {} bytes",
+                "offset {offset} is beyond the end of the backup ({} bytes)",
                 snapshot.bytes
             )));
         }
@@ -167,7 +173,7 @@ impl<F> Backups<F> {
         Ok(())
     }
 
-    /// The read with which a backup begins is due: everything up to what is applied belongs in it.
+    /// Starts a backup that must contain all entries up to `applied`.
     pub(super) fn begin(&mut self, waiter: Waiter, applied: LogIndex) -> Result<(), RequestError> {
         if let Some(error) = self.rejection(waiter) {
             return Err(error);
@@ -176,7 +182,7 @@ impl<F> Backups<F> {
         self.push_demand(SnapshotWaiter { waiter, at_least: applied, for_backup: true })
     }
 
-    /// Makes `waiter` wait for a durable snapshot that reaches the index `at_least`.
+    /// Makes `waiter` wait for a durable snapshot that covers the index `at_least`.
     pub(super) fn wait_for_snapshot(
         &mut self,
         waiter: Waiter,
@@ -188,7 +194,7 @@ impl<F> Backups<F> {
     fn push_demand(&mut self, demand: SnapshotWaiter) -> Result<(), RequestError> {
         let Waiter { account, .. } = demand.waiter;
         if !account.may_join(self.demands.iter().map(|demand| demand.waiter.account), Self::MAX_WAITERS) {
-            return Err(busy("too many wait for a snapshot"));
+            return Err(busy("too many requests are waiting for a snapshot"));
         }
         self.demands.push(demand);
         Ok(())
@@ -197,12 +203,13 @@ impl<F> Backups<F> {
     /// Rejects all clients that wait for a snapshot, because the disk has no space for one.
     pub(super) fn reject_waiting(&mut self, responder: &mut Responder<'_>) {
         for SnapshotWaiter { waiter, .. } in std::mem::take(&mut self.demands) {
-            let why = "the node's disk has no room for a snapshot: free some space".to_owned();
+            let why = "the node does not have enough disk space for a snapshot: free some space".to_owned();
             responder.reject(waiter, RequestError::NoSpace(why));
         }
     }
 
-    /// Answers those whose snapshot is durable, and gives each backup its next bytes.
+    /// Responds to the clients whose snapshot is now durable, and sends each backup the chunk that it
+    /// requested.
     pub(super) fn serve(
         &mut self,
         now: Instant,
@@ -227,7 +234,7 @@ impl<F> Backups<F> {
         Ok(())
     }
 
-    /// False if the disk has not read the chunk yet.
+    /// Responds with the requested chunk. Returns `false` if the background read has not finished yet.
     fn give_chunk(
         &mut self,
         now: Instant,
@@ -239,13 +246,13 @@ impl<F> Backups<F> {
         if !self.has_open(client, asked.snapshot) {
             let Some(snapshot) = storage.open_snapshot()? else { return Ok(true) };
             if snapshot.id() != asked.snapshot {
-                // A newer one has taken its place in the meantime: the backup begins anew with that.
+                // A newer snapshot has replaced the requested one, so restart the backup with the new one.
                 (asked.snapshot, asked.offset) = (snapshot.id(), 0);
             }
             self.open.insert(client, OpenBackup { snapshot, account: asked.waiter.account, used_at: now });
         }
         let ChunkRequest { waiter, snapshot, offset } = *asked;
-        let reading = self.open.get_mut(&client).expect("it was just put there");
+        let reading = self.open.get_mut(&client).expect("the file was just opened");
         let read = storage.read_snapshot(&mut reading.snapshot, offset, self.chunk_bytes)?;
         let Some(chunk) = read else { return Ok(false) };
         if offset + chunk.len() as u64 == snapshot.bytes {

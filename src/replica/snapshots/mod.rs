@@ -1,13 +1,13 @@
-//! Keeping the log bounded: taking snapshots, [sending](sending) them to followers that lack what
-//! the log no longer has, and [taking them over](receiving).
+//! Limits the size of the log by taking snapshots. Also [sends](sending) snapshots to followers that need
+//! compacted entries, and [receives](receiving) them from the leader.
 //!
-//! A snapshot is a clone of the state at one applied entry, which is written beside the loop: the clone is
-//! handed to the disk, and dropped there. So is what is not wanted any more, a state that was replaced or a
-//! snapshot that was given up, as dropping it would stop the loop. What is released because of a snapshot, on
-//! disk and in memory, is released when it is durable and recorded, and not before.
+//! A snapshot is a clone of the state machine at one applied entry, written by a background thread. That
+//! thread also drops clones, replaced states and cancelled snapshots, because freeing them would block the
+//! event loop. Log entries are released, on disk and in memory, only after the snapshot is durable and
+//! recorded.
 //!
-//! What is sent and received goes in chunks of a bounded size, at the end of a turn: for each follower one, of
-//! which the next leaves when it is answered for. So requests, heartbeats and other followers never wait long.
+//! Transfers advance at the end of each turn, by at most one chunk per follower, so they never delay requests
+//! or heartbeats for long.
 
 mod backups;
 mod receiving;
@@ -30,27 +30,29 @@ use backups::Backups;
 use receiving::ReceivedSnapshot;
 use sending::Sender;
 
-/// Entries that one turn removes from the log in memory.
+/// The maximum number of entries that one turn removes from the in-memory log.
 const COMPACT_ENTRIES: usize = 4096;
-/// What an entry takes of the log on disk besides its own bytes, in a record of its own.
+/// The estimated on-disk overhead of a log entry, assuming that it is written in a separate record.
 const RECORD_OVERHEAD_BYTES: u64 = 64;
 
-/// When snapshots are taken, and how much is done at once.
+/// Settings for when snapshots are taken, their chunk size, and how much of the log stays in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotOptions {
-    /// No snapshot is taken while the log after the last one is smaller than this, nor while it is
-    /// smaller than half of that snapshot.
+    /// The minimum log size that triggers a snapshot. The log must also reach half the size of the last
+    /// snapshot.
     pub floor_bytes: u64,
-    /// The bytes of the state in one piece of a snapshot, 1 to [`MAX_SNAPSHOT_CHUNK_BYTES`]; also those of a
-    /// chunk that is sent.
+    /// The size of the slices in which a snapshot is written and sent, from 1 to
+    /// [`MAX_SNAPSHOT_CHUNK_BYTES`].
     pub slice_bytes: usize,
     /// How much of the log stays in memory for followers that are behind.
     pub log_limits: LogLimits,
 }
 
 impl SnapshotOptions {
-    /// A snapshot once the log has `floor_bytes`. Of the log before it, an eighth of that is kept in memory,
-    /// 8 MiB at most, and twice that while a follower wants it, 128 MiB at most.
+    /// Returns options that take a snapshot once the log reaches `floor_bytes`.
+    ///
+    /// An eighth of `floor_bytes` (at most 8 MiB) of older entries stays in memory. While a follower needs
+    /// them, that grows to twice `floor_bytes` (at most 128 MiB).
     #[must_use]
     pub fn for_log(floor_bytes: u64) -> Self {
         let at_most = |bytes: u64, most: usize| usize::try_from(bytes).map_or(most, |bytes| bytes.min(most));
@@ -67,40 +69,40 @@ impl Default for SnapshotOptions {
     }
 }
 
-/// What is under way with snapshots on this node.
+/// The snapshots that this node is writing, receiving, sending, or serving as backups.
 pub(super) struct Snapshots<D: Disk> {
     options: SnapshotOptions,
-    /// Those of the sessions in a snapshot that is read.
+    /// The session limits for a state machine built from a received snapshot.
     limits: SessionLimits,
     work: SnapshotWork,
-    /// Chunks from the leader that wait for the disk.
+    /// Chunks from the leader that are waiting to be written to disk.
     waiting: VecDeque<(Member, InstallSnapshot)>,
-    /// One that was sent and could not be taken over, and until when it is not received again.
+    /// A snapshot from the leader that was unusable, and the time until which it is ignored.
     rejected: Option<(SnapshotId, Instant)>,
-    /// The log after the last snapshot, about as it lies on disk.
+    /// The approximate on-disk size of the entries applied since the last snapshot.
     log_bytes: u64,
-    /// There was no room for a snapshot, and none was saved since: no other is begun before this.
+    /// The earliest time to retry after a snapshot did not fit on disk. Cleared when a snapshot succeeds.
     no_space_until: Option<Instant>,
-    /// What the leader's snapshot takes, for which there was no room, and until when that counts: it is offered again
-    /// and again.
+    /// The size of a snapshot from the leader that did not fit, and when this record expires. The leader
+    /// renews it by offering the snapshot again.
     offered: Option<(u64, Instant)>,
-    /// The last snapshot.
+    /// The size of the last snapshot.
     last_bytes: u64,
-    /// Since when this turn is held up by work for snapshots or for compaction, if it does any.
+    /// When this turn's snapshot or compaction work started, if there is any.
     busy_since: Option<Instant>,
-    /// How long such work held up a turn at most, since people were told.
+    /// The longest time that snapshot work has delayed a turn since the last `snapshot saved` log line.
     longest_turn: Duration,
     sender: Sender<D::File>,
     backups: Backups<D::File>,
 }
 
-/// The one snapshot that is written to this node's disk.
+/// The snapshot that is being written to disk. There is at most one at a time.
 enum SnapshotWork {
     None,
-    /// The disk writes this node's own.
+    /// A snapshot of the local state is being written.
     Writing {
         index: LogIndex,
-        /// The log before it, which counts again if it is given up.
+        /// The size of the log that the snapshot covers. It is added back if the snapshot is cancelled.
         log_bytes: u64,
     },
     Receiving {
@@ -108,7 +110,7 @@ enum SnapshotWork {
         offset: u64,
         reader: SnapshotReader,
     },
-    /// All of it has come, and not all is on the disk.
+    /// All chunks have arrived, but they are not all on disk yet.
     Received(ReceivedSnapshot),
 }
 
@@ -117,7 +119,10 @@ impl<D: Disk> Snapshots<D> {
     /// Starts with `last`, the snapshot that storage has recovered.
     pub(super) fn new(options: SnapshotOptions, limits: SessionLimits, last: Option<SnapshotId>) -> Self {
         let slice_bytes = options.slice_bytes;
-        assert!((1..=MAX_SNAPSHOT_CHUNK_BYTES).contains(&slice_bytes), "a slice of {slice_bytes} bytes");
+        assert!(
+            (1..=MAX_SNAPSHOT_CHUNK_BYTES).contains(&slice_bytes),
+            "invalid snapshot slice size: {slice_bytes} bytes"
+        );
         Self {
             options,
             limits,
@@ -147,7 +152,7 @@ impl<D: Disk> Snapshots<D> {
         self.log_bytes += entry.encoded().len() as u64 + RECORD_OVERHEAD_BYTES;
     }
 
-    /// The index of this node's own snapshot that is being written.
+    /// Returns the index of the local snapshot that is being written, if any.
     pub(super) fn being_written(&self) -> Option<LogIndex> {
         match &self.work {
             SnapshotWork::Writing { index, .. } => Some(*index),
@@ -155,7 +160,7 @@ impl<D: Disk> Snapshots<D> {
         }
     }
 
-    /// Whether there is something to do that waits for nothing.
+    /// Returns whether any snapshot work can be done immediately.
     pub(super) fn has_work(
         &self,
         now: Instant,
@@ -172,12 +177,13 @@ impl<D: Disk> Snapshots<D> {
             || self.is_due(now, raft, storage, state, space)
     }
 
-    /// When to look again whether the disk has room for a snapshot.
+    /// Returns when to retry a snapshot that did not fit on disk.
     pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
         self.no_space_until.filter(|until| now < *until)
     }
 
-    /// A part of all that is under way, so that the turn stays short.
+    /// Advances sending, receiving, compaction and backups by a small amount each, so that the turn stays
+    /// short.
     pub(super) fn step(
         &mut self,
         now: Instant,
@@ -199,7 +205,7 @@ impl<D: Disk> Snapshots<D> {
         if let SnapshotWork::Receiving { id, .. } = &self.work
             && !raft.needs_snapshot(id)
         {
-            self.stop(storage); // the log got there by itself
+            self.stop(storage); // the log has caught up without the snapshot
         }
         self.sender.send_chunks(now, raft, storage, transport)?;
         raft.compact(now, COMPACT_ENTRIES, self.log_limits());
@@ -215,17 +221,20 @@ impl<D: Disk> Snapshots<D> {
         Ok(())
     }
 
-    /// How much of the log stays in memory for a follower that is behind: up to twice the size of the last snapshot.
-    /// Half of that size is written before the next one is due. And whoever can take entries as fast as they are
-    /// written has taken a snapshot before as much again is written: so it finds the entries that follow.
+    /// Returns how much of the log stays in memory for a lagging follower. The limit is raised to twice the
+    /// size of the last snapshot.
+    ///
+    /// The log grows by half a snapshot before the next one is due. A follower that can keep up with writes
+    /// downloads a snapshot before the log grows by that snapshot's size. So the entries that follow the
+    /// snapshot are still available to it.
     fn log_limits(&self) -> LogLimits {
         let LogLimits { trailing_bytes, max_bytes } = self.options.log_limits;
         let wanted_bytes = usize::try_from(2 * self.last_bytes).unwrap_or(usize::MAX);
         LogLimits { trailing_bytes, max_bytes: max_bytes.max(wanted_bytes) }
     }
 
-    /// The size of the log at which a snapshot is due on this node. Nodes differ in it, so that
-    /// those on one disk do not all take theirs at once.
+    /// Returns the log size that triggers a snapshot. It varies by node id, so that nodes that share a disk
+    /// do not take snapshots at the same time.
     fn threshold(&self, id: NodeId) -> u64 {
         let common = self.options.floor_bytes.max(self.last_bytes / 2);
         common.saturating_add(common / 8 * (id.0 % 4))
@@ -252,7 +261,11 @@ impl<D: Disk> Snapshots<D> {
     /// Starts writing a snapshot of `state` in the background.
     pub(super) fn begin(&mut self, raft: &Raft, storage: &mut Storage<D>, state: &StateMachine) {
         let Some(snapshot) = raft.next_snapshot() else { return };
-        assert_eq!(state.revision(), snapshot.index.into(), "the state is that of the applied index");
+        assert_eq!(
+            state.revision(),
+            snapshot.index.into(),
+            "the state machine must be at the snapshot's index"
+        );
         let (state, log_bytes) = (state.clone(), std::mem::take(&mut self.log_bytes));
         self.work = SnapshotWork::Writing { index: snapshot.index, log_bytes };
         let (expected_bytes, slice_bytes) = (state.snapshot_bytes(), self.options.slice_bytes);
@@ -261,7 +274,7 @@ impl<D: Disk> Snapshots<D> {
         storage.write_snapshot(snapshot, expected_bytes, slices);
     }
 
-    /// This node's own snapshot is durable: from its record on the log begins after it.
+    /// Records that the local snapshot is durable, which allows the log before it to be discarded.
     pub(super) fn save(&mut self, raft: &mut Raft, storage: &mut Storage<D>) -> Result<(), WriteError> {
         let (id, snapshot) = storage.save_snapshot()?;
         let longest_ms = std::mem::take(&mut self.longest_turn).as_secs_f64() * 1e3;
@@ -278,13 +291,13 @@ impl<D: Disk> Snapshots<D> {
         Ok(())
     }
 
-    /// Gives up the snapshot that is being written or received.
+    /// Cancels the snapshot that is being written or received.
     pub(super) fn stop(&mut self, storage: &mut Storage<D>) {
         let work = std::mem::replace(&mut self.work, SnapshotWork::None);
         if let SnapshotWork::Writing { log_bytes, .. } = work {
             self.log_bytes += log_bytes;
         }
-        storage.drop_aside(work);
+        storage.drop_in_background(work);
         storage.abandon_snapshot();
     }
 
@@ -306,7 +319,7 @@ impl<D: Disk> Snapshots<D> {
     }
 }
 
-// A full disk.
+// Handling a full disk.
 impl<D: Disk> Snapshots<D> {
     /// Cancels the snapshot that is being written or received, because the disk filled up.
     pub(super) fn on_disk_full(
@@ -316,9 +329,9 @@ impl<D: Disk> Snapshots<D> {
         storage: &mut Storage<D>,
         responder: &mut Responder<'_>,
     ) {
-        let whose = if self.being_written().is_some() { "of this node" } else { "of the leader" };
+        let subject = if self.being_written().is_some() { "a snapshot" } else { "the leader's snapshot" };
         self.stop(storage);
-        self.on_no_space(now, whose, raft, responder);
+        self.on_no_space(now, subject, raft, responder);
     }
 
     /// Allows the next snapshot immediately, because the disk became low on space or recovered.
@@ -326,21 +339,21 @@ impl<D: Disk> Snapshots<D> {
         self.no_space_until = None;
     }
 
-    /// There is no room for a snapshot, or for the rest of one: none is begun for a while.
-    fn on_no_space(&mut self, now: Instant, whose: &str, raft: &Raft, responder: &mut Responder<'_>) {
+    /// Pauses snapshots after one did not fit on disk, and rejects the clients that wait for one.
+    fn on_no_space(&mut self, now: Instant, subject: &str, raft: &Raft, responder: &mut Responder<'_>) {
         let before = self.no_space_until.replace(now + timeout(raft.member().id));
         if before.is_none() {
-            log::warn!("no room for a snapshot {whose}: until there is, the log grows; free some space");
+            log::warn!("not enough disk space for {subject}: free some space, or the log will keep growing");
         }
         self.reject_waiting(responder);
     }
 
-    /// Whether a snapshot found no room so shortly ago that none is begun.
+    /// Returns whether snapshots are paused because one recently did not fit on disk.
     fn is_waiting_for_space(&self, now: Instant) -> bool {
         self.no_space_until.is_some_and(|until| now < until)
     }
 
-    /// There is no room for a snapshot: nobody shall wait for one, unless it is being written.
+    /// Rejects the clients that wait for a snapshot, unless one is currently being written.
     fn reject_waiting(&mut self, responder: &mut Responder<'_>) {
         if self.being_written().is_none() {
             self.backups.reject_waiting(responder);
@@ -359,7 +372,8 @@ impl<D: Disk> Snapshots<D> {
         self.sender.progress(member)
     }
 
-    /// A client asks for a snapshot. One that is being written will do.
+    /// Makes `waiter` wait for a snapshot of the current state, or for the snapshot that is already being
+    /// written.
     pub(super) fn request_snapshot(&mut self, waiter: Waiter, applied: LogIndex) -> Result<(), RequestError> {
         self.backups.wait_for_snapshot(waiter, self.being_written().unwrap_or(applied))
     }

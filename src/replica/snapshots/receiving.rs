@@ -1,9 +1,10 @@
-//! A follower takes over its leader's snapshot, chunk by chunk.
+//! Receives the leader's snapshot on a follower, chunk by chunk.
 //!
-//! The disk gets the chunks beside the loop, and the state is built of them as they come. When all of both is
-//! done, the snapshot takes the place of log and state.
+//! Each chunk is written to disk in the background and decoded into a new state machine. When both are
+//! complete, the snapshot replaces the follower's log and state.
 //!
-//! These are methods of [`Snapshots`] because a node writes one snapshot at a time: receiving one cancels its own.
+//! These are methods of [`Snapshots`] because a node writes one snapshot at a time: receiving one cancels a
+//! local one.
 
 use std::fmt::Display;
 
@@ -18,13 +19,15 @@ use crate::time::{Duration, Instant};
 use crate::wire::entry::{Member, SnapshotId};
 use crate::wire::peer::{InstallResult, InstallSnapshot};
 
-/// How long a snapshot that cannot be taken over is not received again: the leader goes on offering it,
-/// and as a rule nothing changes but that it takes another one, or that a newer program is started here.
+/// How long an unusable snapshot is ignored. The leader keeps offering it, but retrying is pointless until
+/// the leader takes a new snapshot or this node is upgraded.
 const PAUSE: Duration = Duration::from_secs(30);
-/// How long the room is kept in mind that a snapshot of the leader needs. It is offered again sooner than that.
+/// How long to remember the size of a snapshot that did not fit. The leader repeats its offer more often than
+/// this.
 const OFFER_TTL: Duration = Duration::from_secs(10);
 
-/// Chunks that wait here at most: as many as a leader has under way. More are dropped, and sent again.
+/// The maximum number of queued chunks, equal to the number that a leader keeps in flight. Further chunks are
+/// dropped, and the leader resends them.
 const MAX_WAITING: usize = 64;
 
 /// A snapshot from the leader that has arrived completely.
@@ -40,14 +43,15 @@ impl<D: Disk> Snapshots<D> {
         self.offered.filter(|(_, until)| now < *until).map_or(0, |(bytes, _)| bytes)
     }
 
-    /// A chunk waits to be taken; what is too much is dropped, and sent again.
+    /// Queues a chunk from the leader. If the queue is full, the chunk is dropped and the leader resends it.
     pub(super) fn push_waiting(&mut self, from: Member, chunk: InstallSnapshot) {
         if self.waiting.len() < MAX_WAITING {
             self.waiting.push_back((from, chunk));
         }
     }
 
-    /// Takes the next chunk of the leader's snapshot, if that is what it is.
+    /// Handles a snapshot chunk from the leader. If it is not the next expected chunk, responds with the
+    /// expected offset.
     pub(super) fn on_chunk(
         &mut self,
         now: Instant,
@@ -59,15 +63,15 @@ impl<D: Disk> Snapshots<D> {
     ) {
         let InstallSnapshot { snapshot: id, offset, chunk, .. } = message;
         if !raft.needs_snapshot(&id) {
-            return; // the leader learns it when it asks again
+            return; // the leader finds out when it next asks for progress
         }
         if matches!(&self.work, SnapshotWork::Received(received) if received.id == id) {
-            // That it is installed is said once the disk has all of it.
+            // Only acknowledge the bytes. `Installed` is sent once the whole snapshot is on disk.
             let received = InstallResult::Received { chunk: offset, offset: id.bytes };
             return raft.respond_to_chunk(from, id, received);
         }
         if !self.is_receiving(&id) && self.would_reject(now, &id) {
-            return; // nothing is kept for who is not answered
+            return; // without a response, the leader does not retain log entries for this node
         }
         if offset == 0 && !self.is_receiving(&id) && !self.begin_receiving(now, id, raft, storage, responder)
         {
@@ -84,7 +88,8 @@ impl<D: Disk> Snapshots<D> {
         }
     }
 
-    /// Whether this snapshot would not be received now: it was refused, or there is no room for any.
+    /// Returns whether to ignore this snapshot, because it was recently found unusable or the disk is too
+    /// full.
     fn would_reject(&self, now: Instant, id: &SnapshotId) -> bool {
         let is_rejected = self.rejected.is_some_and(|(rejected, until)| rejected == *id && now < until);
         is_rejected || self.is_waiting_for_space(now)
@@ -94,9 +99,10 @@ impl<D: Disk> Snapshots<D> {
         matches!(&self.work, SnapshotWork::Receiving { id: local, .. } if local == id)
     }
 
-    /// Begins to receive; false if there is no room for it. Another snapshot that was being received is
-    /// given up for it: the leader knows what is needed. So is one of this node's own, but not for one that
-    /// does not fit: it may make room.
+    /// Starts receiving a snapshot. Returns `false` if it does not fit on disk.
+    ///
+    /// Any other incoming snapshot is cancelled. A local snapshot is cancelled only if the new one fits,
+    /// because finishing the local one may free space.
     fn begin_receiving(
         &mut self,
         now: Instant,
@@ -110,7 +116,7 @@ impl<D: Disk> Snapshots<D> {
         }
         if !storage.has_space_for(id.bytes) {
             self.offered = Some((id.bytes, now + OFFER_TTL));
-            self.on_no_space(now, "of the leader", raft, responder);
+            self.on_no_space(now, "the leader's snapshot", raft, responder);
             return false;
         }
         self.offered = None;
@@ -137,7 +143,8 @@ impl<D: Disk> Snapshots<D> {
         let offset = *offset;
         let payloads = match storage.write_received(chunk) {
             Ok(payloads) => payloads,
-            // Who has it so on his disk finds that out by sending it from its beginning.
+            // Allow an immediate retry: if the leader's file is damaged, it detects that when it resends from
+            // the start.
             Err(error @ (SnapshotFileError::Damaged { .. } | SnapshotFileError::NotASnapshot)) => {
                 return self.abandon_received(from, &error, storage);
             }
@@ -152,7 +159,7 @@ impl<D: Disk> Snapshots<D> {
         }
         let SnapshotWork::Receiving { reader, .. } = std::mem::replace(&mut self.work, SnapshotWork::None)
         else {
-            unreachable!("its last chunk was just received");
+            unreachable!("the last chunk was just received");
         };
         match reader.finish() {
             Ok(state) if state.revision() == id.index.into() => {
@@ -163,19 +170,19 @@ impl<D: Disk> Snapshots<D> {
                 now,
                 from,
                 id,
-                &"its state has another revision than its header",
+                &"its state is incomplete, or its revision differs from the index in its header",
                 storage,
             ),
         }
     }
 
-    /// Gives up the snapshot that is received.
+    /// Logs why the incoming snapshot is unusable, and cancels it.
     fn abandon_received(&mut self, from: Member, why: &dyn Display, storage: &mut Storage<D>) {
         log::error!("node {from} sent a snapshot that cannot be used: {why}");
         self.stop(storage);
     }
 
-    /// The same for one that is intact, and would be refused again.
+    /// Cancels an intact but unusable snapshot, and ignores it for [`PAUSE`], since a retry would fail too.
     fn reject_snapshot(
         &mut self,
         now: Instant,
@@ -195,10 +202,10 @@ impl<D: Disk> Snapshots<D> {
         storage: &mut Storage<D>,
     ) -> Option<ReceivedSnapshot> {
         let SnapshotWork::Received(received) = std::mem::replace(&mut self.work, SnapshotWork::None) else {
-            unreachable!("only what was received is whole")
+            unreachable!("only a fully received snapshot can finish writing")
         };
         if !raft.needs_snapshot(&received.id) {
-            storage.drop_aside(received.state);
+            storage.drop_in_background(received.state);
             storage.abandon_snapshot();
             return None;
         }
@@ -216,7 +223,7 @@ impl<D: Disk> Snapshots<D> {
         let ReceivedSnapshot { id, from, state: received_state } = received;
         let (_, snapshot) = storage.install_snapshot()?;
         raft.on_snapshot_installed(snapshot);
-        storage.drop_aside(std::mem::replace(state, received_state));
+        storage.drop_in_background(std::mem::replace(state, received_state));
         (self.last_bytes, self.log_bytes, self.no_space_until) = (id.bytes, 0, None);
         raft.respond_to_chunk(from, id, InstallResult::Installed);
         log::info!("snapshot installed index={} term={} bytes={}", id.index, id.term, id.bytes);

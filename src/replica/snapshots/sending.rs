@@ -1,14 +1,14 @@
-//! A leader sends its snapshot to followers that lack what its log no longer has, chunk by chunk.
+//! Sends the leader's snapshot, chunk by chunk, to followers that need compacted log entries.
 //!
-//! Several chunks are under way, in the same [window](crate::raft::SnapshotReceiver) as entries, so that heartbeats stay
-//! in time. The follower takes them in their order and answers each; on a link nothing is lost, so the
-//! next ones leave without waiting. Where something is missing all the same (the link or the follower's process was
-//! another one, or had no room), an answer says so, and the leader goes back to where the follower is. If no
-//! answer comes, an empty chunk asks for one: over a slow link, nothing is sent twice.
+//! Chunks are pipelined within the same [window](crate::raft::SnapshotReceiver) as entries, so heartbeats are
+//! not delayed. The follower processes chunks in order and acknowledges each. A chunk can be lost if the link
+//! reconnects, the follower restarts, or its queue is full. The follower then reports the offset that it
+//! expects, and the leader rewinds to it. If no response arrives, the leader probes with an empty chunk, so
+//! nothing is sent twice over a slow link.
 //!
-//! The file stays open until its last byte was taken: a newer snapshot of the leader's disturbs nobody.
+//! The file stays open until the transfer completes, so taking a newer snapshot does not interrupt it.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 
 use crate::raft::{Raft, SnapshotReceiver};
 use crate::replica::transport::Transport;
@@ -17,20 +17,21 @@ use crate::time::Instant;
 use crate::wire::entry::Member;
 use crate::wire::peer::{InstallResult, InstallSnapshot, InstallSnapshotResponse, Message};
 
-/// A snapshot on its way to one follower.
+/// The transfer of a snapshot to one follower.
 ///
-/// Invariant: `received` <= `sent` <= the size of its file.
+/// Invariant: `received` <= `sent` <= the size of the file.
 struct OutgoingSnapshot<F> {
     snapshot: OpenSnapshot<F>,
-    /// When it began.
+    /// When the transfer started.
     began: Instant,
-    /// The follower has the bytes before this.
+    /// The number of bytes that the follower has acknowledged.
     received: u64,
-    /// Those before this have left.
+    /// The number of bytes that have been sent.
     sent: u64,
-    /// The follower took the last chunk that it answered: more than one may be under way.
+    /// Whether the follower accepted the last chunk that it responded to. If so, several chunks may be in
+    /// flight.
     is_flowing: bool,
-    /// If it says nothing until then, it is asked.
+    /// When to probe the follower with an empty chunk if it has not responded.
     ask_at: Instant,
 }
 
@@ -39,14 +40,15 @@ impl<F> OutgoingSnapshot<F> {
         usize::try_from(self.sent - self.received).unwrap_or(usize::MAX)
     }
 
-    /// Whether the next chunk may leave.
+    /// Returns whether there is another chunk to send and the window allows it.
     fn may_send(&self, chunk_bytes: usize, window_bytes: usize) -> bool {
         let in_flight = self.in_flight();
         let has_capacity = self.is_flowing && in_flight.saturating_add(chunk_bytes) <= window_bytes;
         self.sent < self.snapshot.id().bytes && (in_flight == 0 || has_capacity)
     }
 
-    /// The follower answers the chunk that began at `chunk`, and waits for the bytes from `offset` on.
+    /// Handles the follower's response to the chunk that started at `chunk`. The follower expects the bytes
+    /// from `offset` next.
     fn on_response(&mut self, chunk: u64, offset: u64) {
         self.is_flowing = offset >= chunk;
         if self.is_flowing {
@@ -55,7 +57,7 @@ impl<F> OutgoingSnapshot<F> {
         } else if chunk <= self.sent {
             (self.received, self.sent) = (offset, offset);
         }
-        // What is refused beyond what was sent left before the last step back.
+        // Otherwise the rejected chunk was sent before the last rewind, so ignore the response.
     }
 }
 
@@ -70,14 +72,15 @@ impl<F> Sender<F> {
         Self { chunk_bytes, transfers: BTreeMap::new() }
     }
 
-    /// There is another link to this member: what was under way may be lost.
+    /// Probes `peer` immediately after it reconnects, because chunks in flight may have been lost.
     pub(super) fn on_link_up(&mut self, now: Instant, peer: Member) {
         if let Some(transfer) = self.transfers.get_mut(&peer) {
             transfer.ask_at = now;
         }
     }
 
-    /// Who is to be sent a snapshot, with as much under way as its window and the chunks allow.
+    /// Returns the followers that need a snapshot, with each window also limited to the maximum number of
+    /// chunks in flight.
     fn receivers(&self, raft: &Raft) -> impl Iterator<Item = SnapshotReceiver> {
         let most_bytes = raft.config().window_messages.saturating_mul(self.chunk_bytes);
         raft.snapshot_receivers().map(move |receiver| SnapshotReceiver {
@@ -86,13 +89,13 @@ impl<F> Sender<F> {
         })
     }
 
-    /// Of a snapshot that a member is sent: how many bytes it has, how many there are, and since when it is sent.
+    /// Returns the bytes received, total bytes and start time of the snapshot that is being sent to `member`.
     pub(super) fn progress(&self, member: Member) -> Option<(u64, u64, Instant)> {
         let transfer = self.transfers.get(&member)?;
         Some((transfer.received, transfer.snapshot.id().bytes, transfer.began))
     }
 
-    /// Whether the next chunk may leave for somebody.
+    /// Returns whether a chunk can be sent to any follower immediately.
     pub(super) fn has_chunk_to_send(&self, raft: &Raft) -> bool {
         let transfers = &self.transfers;
         let may_send = |receiver: SnapshotReceiver| {
@@ -103,7 +106,7 @@ impl<F> Sender<F> {
         !transfers.is_empty() && self.receivers(raft).any(may_send)
     }
 
-    /// One chunk to each follower that is sent a snapshot, as far as its window has room.
+    /// Sends at most one chunk to each follower that needs a snapshot, if its window allows it.
     pub(super) fn send_chunks(
         &mut self,
         now: Instant,
@@ -112,7 +115,7 @@ impl<F> Sender<F> {
         transport: &mut impl Transport,
     ) -> Result<(), WriteError> {
         let receivers: Vec<SnapshotReceiver> = self.receivers(raft).collect();
-        // What was sent and installed in the meantime may not reach far enough any more.
+        // Drop transfers that are no longer needed, or whose snapshot is now too old for the follower.
         self.transfers.retain(|id, transfer| {
             let reaches = transfer.snapshot.id().index;
             receivers.iter().any(|receiver| receiver.id == *id && receiver.at_least <= reaches)
@@ -135,21 +138,22 @@ impl<F> Sender<F> {
         transport: &mut impl Transport,
     ) -> Result<(), WriteError> {
         let to = receiver.id;
-        if !self.transfers.contains_key(&to) {
-            let Some(snapshot) = storage.open_snapshot()? else { return Ok(()) };
-            let (index, bytes) = (snapshot.id().index, snapshot.id().bytes);
-            log::info!("sending a snapshot to id={to} index={index} bytes={bytes}");
-            let transfer = OutgoingSnapshot {
-                snapshot,
-                began: now,
-                received: 0,
-                sent: 0,
-                is_flowing: false,
-                ask_at: now,
-            };
-            self.transfers.insert(to, transfer);
-        }
-        let transfer = self.transfers.get_mut(&to).expect("it was just put there");
+        let transfer = match self.transfers.entry(to) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let Some(snapshot) = storage.open_snapshot()? else { return Ok(()) };
+                let (index, bytes) = (snapshot.id().index, snapshot.id().bytes);
+                log::info!("sending a snapshot to id={to} index={index} bytes={bytes}");
+                entry.insert(OutgoingSnapshot {
+                    snapshot,
+                    began: now,
+                    received: 0,
+                    sent: 0,
+                    is_flowing: false,
+                    ask_at: now,
+                })
+            }
+        };
         let max_bytes = match transfer.may_send(self.chunk_bytes, receiver.window_bytes) {
             true => self.chunk_bytes,
             false if now >= transfer.ask_at => 0,
@@ -157,7 +161,8 @@ impl<F> Sender<F> {
         };
         let offset = transfer.sent;
         let read = storage.read_snapshot(&mut transfer.snapshot, offset, max_bytes)?;
-        let Some(chunk) = read else { return Ok(()) }; // the disk reads it, and wakes the loop then
+        // The background read wakes the event loop when it finishes.
+        let Some(chunk) = read else { return Ok(()) };
         transfer.sent += chunk.len() as u64;
         transfer.ask_at = now + raft.config().election_max;
         raft.on_chunks(to, transfer.in_flight());
@@ -166,7 +171,7 @@ impl<F> Sender<F> {
         Ok(())
     }
 
-    /// A follower says how far it is. An answer to another transfer changes nothing.
+    /// Handles a follower's response to a chunk. Responses about a different snapshot are ignored.
     pub(super) fn on_chunk_response(
         &mut self,
         now: Instant,

@@ -22,12 +22,12 @@ use crate::wire::entry::Member;
 use crate::wire::peer::{DiskSpace, SpaceLevel};
 use peer_disks::PeerDisks;
 
-/// How often the disk is asked at most.
+/// The minimum interval between measurements of free disk space.
 const PERIOD: Duration = Duration::from_millis(100);
-/// A leader that is low tries to hand over again after so many maximum election timeouts: one try takes
-/// one of them at most.
+/// The interval between a low-space leader's attempts to transfer leadership, in maximum election timeouts.
+/// One attempt takes at most one timeout.
 const TRANSFER_TIMEOUTS: u32 = 2;
-/// Segments of the log that are kept in reserve, besides a snapshot.
+/// The number of log segments that the reserve includes, in addition to a snapshot.
 const RESERVED_SEGMENTS: u64 = 2;
 /// Log capacity that deletes must leave for elections and expiry, unless segments are smaller than this.
 const LOG_MARGIN_BYTES: u64 = 4 << 20;
@@ -44,14 +44,15 @@ pub(super) struct Space {
     disk_space: DiskSpace,
     peers: PeerDisks,
     looked_at: Option<Instant>,
-    /// Bytes that this leader took since the last look, and between the one before and that: the rooms that others
-    /// tell are of then.
+    /// The bytes that this leader accepted in the current and the previous measurement period. The peers'
+    /// reports may not reflect them yet.
     taken_bytes: [usize; 2],
-    /// When this leader last tried to hand over, and to whom; it is forgotten with its leadership.
-    handed_over: Option<(Instant, Member)>,
-    /// There was no room for the log's next segment: it is not made before this.
+    /// The time and target of the last leadership transfer attempt. Cleared when this node stops being the
+    /// leader.
+    last_transfer: Option<(Instant, Member)>,
+    /// The earliest time to retry creating a spare log segment after one did not fit.
     no_segment_until: Option<Instant>,
-    /// A spare segment would take space that the next snapshot needs, or would not fit at all.
+    /// Whether a spare log segment would take space that the next snapshot needs, or would not fit at all.
     is_too_full_for_spare: bool,
 }
 
@@ -69,7 +70,7 @@ impl Space {
         self.peers.disk_space(peer)
     }
 
-    /// For people.
+    /// Returns the disk information shown in `status`.
     pub(super) fn disk_status(&self) -> DiskStatus {
         let DiskSpace { free_bytes, reserve_bytes, .. } = self.disk_space;
         DiskStatus { fsync: self.fsync, free_bytes, reserve_bytes }
@@ -87,7 +88,7 @@ impl Space {
         self.peers.on_report(peer, space);
     }
 
-    /// A write of so many bytes is in the log.
+    /// Records that this leader appended a write with `bytes` of keys and values.
     pub(super) fn on_taken(&mut self, bytes: usize) {
         self.taken_bytes[0] += bytes + ENTRY_OVERHEAD_BYTES;
     }
@@ -111,7 +112,7 @@ impl Space {
         self.taken_bytes = [0, self.taken_bytes[0]];
         self.peers.forget_disk_space(now, raft.config().election_max);
         let before = self.disk_space.level;
-        // The next snapshot is the leader's, if it offers one.
+        // Reserve space for the leader's snapshot if it is larger than a local one would be.
         self.disk_space = self.space_now(before, offered_bytes.max(state.snapshot_bytes()), storage);
         let has_changed = (before == SpaceLevel::Enough) != (self.disk_space.level == SpaceLevel::Enough);
         if has_changed {
@@ -127,7 +128,8 @@ impl Space {
         snapshot_bytes: u64,
         storage: &mut Storage<impl Disk>,
     ) -> DiskSpace {
-        // The next snapshot can use this room. Without it, each new snapshot would make a tight disk seem full for a moment.
+        // The next snapshot can use the space that is still being freed. Ignoring it would make a nearly full
+        // disk look full after every snapshot.
         let freeing_bytes = storage.freeing_bytes();
         let Some(free_bytes) = storage.free_bytes() else { return DiskSpace::default() };
         let snapshot_bytes = snapshot_bytes.saturating_sub(freeing_bytes);
@@ -164,25 +166,27 @@ impl Space {
         }
     }
 
-    /// There is no room for the log's next segment: it is not made for a while.
+    /// Pauses the creation of spare log segments after one did not fit on disk.
     pub(super) fn on_no_space_for_segment(&mut self, now: Instant, id: NodeId) {
         self.no_segment_until = Some(now + timeout(id));
     }
 
-    /// Has the log's next segment made, as soon as it may be. Where the disk is low, gives back what is kept beyond
-    /// that: the reserve has no use for it.
+    /// Asks storage to prepare a spare log segment when that is allowed. If space is low, also deletes any
+    /// spare segments beyond the first.
     pub(super) fn prepare_segment(&self, now: Instant, raft: &Raft, storage: &mut Storage<impl Disk>) {
         let is_early = self.no_segment_until.is_some_and(|until| now < until);
         if self.disk_space.level != SpaceLevel::Enough {
             storage.give_back();
         }
-        // Without a leader the disk is kept free for votes; without room, for the log itself.
+        // During an election, keep the disk idle so that votes sync quickly. On a nearly full disk, leave the
+        // space to the log.
         if raft.leader().is_some() && !self.is_too_full_for_spare && !is_early {
             storage.prepare_segment();
         }
     }
 
-    /// Whether a snapshot is worth taking early: the disk is low, and the log before it would go.
+    /// Returns whether to take a snapshot early: space is low, the snapshot fits, and it would let old log
+    /// segments be deleted.
     pub(super) fn would_free_space(
         &self,
         log_bytes: u64,
@@ -194,7 +198,7 @@ impl Space {
             && self.disk_space.free_bytes >= storage.reserve_bytes(state.snapshot_bytes(), 1)
     }
 
-    /// Rejects `operation` if the disks cannot take it now.
+    /// Rejects `operation` if this leader, or too many voters, lack the disk space for it.
     pub(super) fn check_write(
         &self,
         operation: &Operation,
@@ -212,7 +216,8 @@ impl Space {
                 "node {id} has {free} of disk left, less than its reserve of {reserve}: {advice}"
             )));
         }
-        // A burst must not overrun a disk between two measurements. This passes within two periods, so clients retry.
+        // Limit bursts, so that a disk cannot fill up between two measurements. The limit resets within two
+        // periods, so clients can retry.
         let bytes = (operation.payload_bytes() + self.taken_bytes.iter().sum::<usize>()) as u64;
         let overrun = self.blocking_disk(raft, |space| {
             let surplus_bytes = space.free_bytes.saturating_sub(space.reserve_bytes);
@@ -224,7 +229,8 @@ impl Space {
         )))
     }
 
-    /// Returns the fullest disk that fails `has_space`, if this leader's disk fails it or no majority passes it.
+    /// Returns the fullest disk that blocks a write. A write is blocked if the leader's disk fails the given
+    /// check, or if no majority of the voters' disks passes it.
     fn blocking_disk(
         &self,
         raft: &Raft,
@@ -244,15 +250,15 @@ impl Space {
         rooms.filter(|(_, space)| !has_space(*space)).min_by_key(|(_, space)| space.free_bytes)
     }
 
-    /// A leader that is low gives way if a majority of the others are not.
+    /// Transfers leadership if this leader is low on space and a majority of the voters is not.
     fn transfer_if_low_on_space(&mut self, now: Instant, raft: &mut Raft) {
         if !raft.is_leader() {
-            self.handed_over = None;
+            self.last_transfer = None;
             return;
         }
         let is_low = self.disk_space.level != SpaceLevel::Enough;
         let pause = raft.config().election_max * TRANSFER_TIMEOUTS;
-        let is_early = self.handed_over.is_some_and(|(then, _)| now.since(then) < pause);
+        let is_early = self.last_transfer.is_some_and(|(then, _)| now.since(then) < pause);
         if !is_low || is_early || raft.transferring_to().is_some() {
             return;
         }
@@ -264,19 +270,19 @@ impl Space {
             let mut rooms = self.peers.rooms();
             rooms.any(|(member, space)| member == id && space.level == SpaceLevel::Enough)
         };
-        // Who was tried in vain may hear nothing, or be asleep: another one's turn comes.
-        let tried = self.handed_over.map(|(_, to)| to);
+        // Prefer a different target after a failed attempt, since the last one may be unreachable or frozen.
+        let tried = self.last_transfer.map(|(_, to)| to);
         let another = raft.successor(|id| has_space(id) && Some(id) != tried);
         if let Some(to) = another.or_else(|| raft.successor(has_space))
             && raft.transfer_leadership(now, to).is_ok()
         {
-            self.handed_over = Some((now, to));
-            log::warn!("handing over to id={to}, whose disk has more room");
+            self.last_transfer = Some((now, to));
+            log::warn!("transferring leadership to id={to}, which has more free disk space");
         }
     }
 
-    /// How many voters, this one included, have room, and how many have not. Who has not been linked for a
-    /// while is not counted.
+    /// Returns how many voters' disks pass the given check and how many fail it, including this node's.
+    /// Voters that have been disconnected for a while are not counted.
     fn count_by_space(&self, raft: &Raft, has_space: impl Fn(DiskSpace) -> bool) -> (usize, usize) {
         let voters = raft.log().voters();
         let others = self.peers.rooms().filter(|(member, _)| voters.contains(*member));
@@ -296,16 +302,19 @@ fn quorum(raft: &Raft) -> Option<usize> {
 fn announce_space(space: DiskSpace, state: &StateMachine) {
     let (free, reserve) = (mebibytes(space.free_bytes), mebibytes(space.reserve_bytes));
     match space.level {
-        SpaceLevel::Enough => log::info!("the disk has room again: {free} are free, {reserve} in reserve"),
+        SpaceLevel::Enough => {
+            log::info!("the disk has enough free space again: {free} free, reserve {reserve}")
+        }
         SpaceLevel::Low | SpaceLevel::None => log::warn!(
-            "the disk is nearly full: {free} are free, less than the reserve of {reserve}. Writes that need this node \
-             are rejected: {}",
+            "the disk is nearly full: {free} free, less than the reserve of {reserve}. Writes that \
+             need this node are rejected: {}",
             advice(space, state)
         ),
     }
 }
 
-/// Returns what ends a shortage. Suggests deleting keys only if deletes are accepted and can lower the reserve enough.
+/// Returns advice on how to recover from low disk space. Suggests deleting keys only if deletes are accepted
+/// and can lower the reserve enough.
 fn advice(space: DiskSpace, state: &StateMachine) -> String {
     let missing_bytes = space.reserve_bytes.saturating_sub(space.free_bytes);
     let deleting_helps = space.level == SpaceLevel::Low && state.data_bytes() >= missing_bytes;
@@ -313,13 +322,13 @@ fn advice(space: DiskSpace, state: &StateMachine) -> String {
     format!("free some space on that disk (at least {} MiB){alternative}", missing_bytes.div_ceil(1 << 20))
 }
 
-/// How long a node tries nothing again for which there was no room. Nodes that share a disk differ in it,
-/// so that one of them finds what the others gave back.
+/// Returns how long to wait before retrying a file that did not fit on disk. It varies by node id, so that
+/// nodes that share a disk do not compete for freed space at the same moment.
 pub(super) fn timeout(id: NodeId) -> Duration {
     Duration::from_secs(1 + id.0 % 4)
 }
 
-#[expect(clippy::cast_precision_loss, reason = "for people, one digit behind the point")]
+#[expect(clippy::cast_precision_loss, reason = "the value is only displayed, with one decimal place")]
 pub(super) fn mebibytes(bytes: u64) -> String {
     format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }

@@ -9,10 +9,10 @@ use crate::wire::peer::DiskSpace;
 /// The last report of each peer that is linked, or was linked recently.
 #[derive(Debug, Default)]
 pub(super) struct PeerDisks {
-    /// What room the disks have of those that are linked (enough, until they tell), or were a moment
-    /// ago: a link that flaps says nothing about a disk.
+    /// The disk space of each peer, assumed sufficient until it reports. A report is kept briefly after a
+    /// disconnect, because a flapping link says nothing about the disk.
     rooms: BTreeMap<Member, DiskSpace>,
-    /// Those in `rooms` that are not linked, and since when.
+    /// The peers that are currently disconnected, and since when.
     unlinked: BTreeMap<Member, Instant>,
 }
 
@@ -30,19 +30,19 @@ impl PeerDisks {
         self.rooms.insert(peer, space);
     }
 
-    /// Forgets the rooms of members that have not been linked for so long.
+    /// Forgets the reports of peers that have been disconnected for at least `unlinked_for`.
     pub(super) fn forget_disk_space(&mut self, now: Instant, unlinked_for: Duration) {
         for (peer, _) in self.unlinked.extract_if(.., |_, since| now.since(*since) >= unlinked_for) {
             self.rooms.remove(&peer);
         }
     }
 
-    /// What room a member's disk has: enough, until it tells.
+    /// Returns what `member` last reported. A member that has not reported counts as having enough space.
     pub(super) fn disk_space(&self, member: Member) -> DiskSpace {
         self.rooms.get(&member).copied().unwrap_or_default()
     }
 
-    /// The room of each member that is linked, or was a moment ago.
+    /// Returns the disk space of each peer that is connected or was connected recently.
     pub(super) fn rooms(&self) -> impl Iterator<Item = (Member, DiskSpace)> {
         self.rooms.iter().map(|(id, space)| (*id, *space))
     }
@@ -54,14 +54,14 @@ mod tests {
     use crate::types::{Incarnation, NodeId};
 
     #[test]
-    fn room_of_a_member_is_forgotten_once_it_was_not_linked_for_so_long() {
+    fn disk_report_is_forgotten_after_a_long_disconnect() {
         let peer = Member { id: NodeId(2), incarnation: Incarnation(2) };
         let mut disks = PeerDisks::default();
         disks.on_link_up(peer);
         disks.on_link_down(Instant::from_millis(10), peer);
         disks.on_link_up(peer);
         disks.forget_disk_space(Instant::from_millis(500), Duration::from_millis(250));
-        assert_eq!(disks.rooms().count(), 1, "it is linked");
+        assert_eq!(disks.rooms().count(), 1, "a connected peer is not forgotten");
         disks.on_link_down(Instant::from_millis(500), peer);
         disks.forget_disk_space(Instant::from_millis(749), Duration::from_millis(250));
         assert_eq!(disks.rooms().count(), 1);

@@ -9,7 +9,8 @@ use crate::wire::client::Command;
 /// Paces the leader's `ExpireSessions` proposals.
 #[derive(Debug)]
 pub(crate) struct SessionExpiry {
-    /// The last proposal to expire sessions is given this long to be applied, and no longer than it takes.
+    /// The earliest time for the next proposal. This gives the previous one time to be applied, and is reset
+    /// once it is.
     not_before: Instant,
 }
 
@@ -23,7 +24,7 @@ impl SessionExpiry {
         clock.moment_of(state.next_expiry()).map(|deadline| deadline.max(self.not_before))
     }
 
-    /// The leader's wake-up to expire sessions.
+    /// Proposes `ExpireSessions` if this node is the leader and an expiry is due.
     pub(crate) fn propose(
         &mut self,
         now: Instant,
@@ -34,12 +35,13 @@ impl SessionExpiry {
         self.not_before = now + raft.config().election_max;
         let time = clock.read(now, state.cluster_time());
         if raft.is_leader() && time >= state.next_expiry() {
-            // If it is refused now, the timer is armed again all the same.
+            // If the proposal fails, the timer fires again and retries it.
             let _ = raft.propose(time, Command::ExpireSessions.to_bytes());
         }
     }
 
-    /// Sessions were expired, perhaps not all that are overdue: the next proposal need not wait.
+    /// Allows the next proposal immediately, because the entry that was just applied may have left overdue
+    /// sessions.
     pub(crate) fn on_applied(&mut self) {
         self.not_before = Instant::ZERO;
     }

@@ -1,24 +1,25 @@
-//! What a replica waits for.
+//! The timers that wake a replica.
 
 use crate::time::Instant;
 use crate::timer_wheel::{TimerKey, TimerWheel};
 
-/// Why it is to be woken.
+/// The purpose of a timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplicaTimer {
-    /// Raft's next deadline: elections, heartbeats, the loss of a quorum.
+    /// Raft's next deadline: an election, a heartbeat or a quorum check.
     Raft,
-    /// A parked request has waited long enough.
+    /// The deadline of the request that is parked in `slot`.
     Parked { slot: usize },
-    /// The leader proposes to expire sessions.
+    /// The leader is due to propose a session expiry.
     Expiry,
-    /// There is news for the other members.
+    /// This node's status is due to be sent to its peers.
     Announcements,
-    /// A snapshot that waits for the disk may be gone on with.
+    /// A snapshot that did not fit on disk can be retried.
     Snapshot,
 }
 
-/// The replica's timer wheel. Each parked request has a timer; every other kind of [`ReplicaTimer`] exists at most once.
+/// The replica's timer wheel. Each parked request has a timer; every other kind of [`ReplicaTimer`]
+/// exists at most once.
 pub(crate) struct Timers {
     wheel: TimerWheel<ReplicaTimer>,
     raft: Armed,
@@ -64,8 +65,10 @@ impl Timers {
         self.wheel.cancel(key);
     }
 
-    /// Keeps each of these timers at its deadline or before: a deadline that moved later (as with every
-    /// heartbeat heard) leaves the timer where it is, to fire for nothing once.
+    /// Sets each timer to fire no later than its deadline.
+    ///
+    /// A timer is never postponed. If its deadline moves later, as it does with every heartbeat, the timer
+    /// fires early once and is then set again.
     pub(crate) fn arm(&mut self, deadlines: Deadlines) {
         arm(&mut self.wheel, &mut self.raft, deadlines.raft, ReplicaTimer::Raft);
         arm(&mut self.wheel, &mut self.expiry, deadlines.expiry, ReplicaTimer::Expiry);

@@ -9,29 +9,30 @@ use crate::wire::client::{ResourceUsage, Response, SecurityStatus};
 use crate::wire::entry::Member;
 use crate::wire::peer::Message;
 
-/// A client's connection, as the server names it; opaque here.
+/// An opaque id for a client connection, assigned by the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientConnection(pub u64);
 
-/// Where messages and answers go. The server's message bus implements it, and the simulator.
+/// Sends a replica's peer messages and client responses. The server and the simulator each implement it.
 pub trait Transport {
-    /// Queues a message to a member. Without a link to it the message is dropped: Raft sends again.
+    /// Queues a message to a member. If there is no link to the member, the message is dropped and Raft
+    /// resends it later.
     fn send(&mut self, to: Member, message: &Message);
-    /// Queues an answer. If the connection is gone it is dropped: the client asks again.
+    /// Queues a response. If the connection is closed, the response is dropped and the client retries.
     fn reply(&mut self, client: ClientConnection, response: &Response);
-    /// Writes out what is queued, as far as the sockets take it now.
+    /// Writes as much queued data as the sockets accept without blocking.
     fn flush(&mut self);
-    /// The disk has taken some, and it is later now than when the turn began.
+    /// Reports the current time after a disk sync, which may be well after the start of the turn.
     fn on_synced(&mut self, _now: Instant) {}
-    /// What is bounded on the way, for `status`; nothing, unless an implementation says so.
+    /// Returns the usage of the transport's limits, for `status`. The default is an empty list.
     fn resources(&self) -> Vec<ResourceUsage> {
         Vec::new()
     }
-    /// Who can read and write what passes here, for `status`.
+    /// Returns the transport's encryption and authentication settings, for `status`.
     fn security(&self) -> SecurityStatus {
         SecurityStatus::default()
     }
-    /// While this node is in no cluster: what it waits for, in words.
+    /// Describes what this node is waiting for while it is not in a cluster.
     fn waiting_for(&self) -> String {
         String::new()
     }

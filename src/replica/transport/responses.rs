@@ -5,13 +5,13 @@ use crate::types::Revision;
 use crate::types::account::Account;
 use crate::wire::client::{RequestError, Response, ResponseBody};
 
-/// Whose request waits for its answer.
+/// Identifies a request that is waiting for its response, and the account that is charged for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Waiter {
     pub(crate) client: ClientConnection,
     pub(crate) account: Account,
     pub(crate) request: u64,
-    /// Bytes of keys and values in the request.
+    /// The total size of the keys and values in the request, in bytes.
     pub(crate) bytes: usize,
 }
 
@@ -31,9 +31,11 @@ impl Responses {
         Responder { queue: &mut self.queue, revision }
     }
 
-    /// Lets the answers of this turn leave. Some tell what only the transport knows.
+    /// Sends all queued responses. Fills in the parts of status and no-cluster responses that only the
+    /// transport knows.
     pub(crate) fn send(&mut self, transport: &mut impl Transport) {
-        // Looked up once for all who ask in a turn: it takes longer the more connections there are.
+        // Compute the transport's limits at most once per call, because the cost grows with the number of
+        // connections.
         let mut resources = None;
         for (client, mut response) in self.queue.drain(..) {
             match &mut response.body {

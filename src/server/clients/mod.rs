@@ -1,14 +1,16 @@
-//! Clients: their introductions and requests, what they may ask and leave unread, and the answers that wait for them.
+//! Client connections: the handshake, requests, permissions, back-pressure and queued responses.
 //!
-//! [`Clients`] owns the state of each client connection and the memory limits that all clients share. `permissions` decides
-//! what a certificate allows, and `shares` tracks which client uses most of a limit.
+//! [`Clients`] owns the state of each client connection and the memory limits that all clients share.
+//! `permissions` decides what a certificate allows, and `shares` tracks which client uses most of a limit.
 //!
-//! A client may ask for more in one breath than could ever wait as bytes: a thousand gets of large
-//! values are a few kilobytes. Its answers are values that the store holds anyway; bytes are made of
-//! them one after the other, as the client takes those before. So it is never closed for having
-//! asked, only for not reading. But the store may not hold these values any longer, so what waits in
-//! this way is bounded too: a read beyond that is refused as busy. What was done is not undone by a
-//! lack of room, and "busy" would say that it was not: with that answer its client is closed.
+//! A few kilobytes of pipelined gets can request more data than fits in an output buffer. Once a client's
+//! buffer is full, further responses are *withheld*: they are queued without being encoded, and share their
+//! values with the store. They are encoded as the client reads. A client is therefore never disconnected for
+//! requesting a lot, only for not reading.
+//!
+//! A withheld response keeps its value alive even if the store drops it, so withheld bytes are limited too.
+//! At that limit, the response to a read is replaced with `Busy`. The response to a write cannot be replaced,
+//! because `Busy` would claim that the write was not applied, so the connection is closed instead.
 
 mod permissions;
 mod shares;
@@ -35,62 +37,67 @@ use crate::wire::frame::{self, FrameKind, HEADER_BYTES};
 use crate::wire::hello::{ClientHello, Reject};
 use crate::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, Writer};
 
-/// How long a client may ask nothing. Its library connects again when it has something to ask.
+/// A client that sends no request for this long is disconnected. The client library reconnects for its next
+/// request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// A client with more output than this waiting is not read until half of it has left.
+/// When a client has more unsent output than this, the node stops reading from it until the output drops to
+/// half.
 pub(super) const SOFT_OUTPUT_BYTES: usize = 1 << 20;
-/// A client that waits for so many answers is not read until it has half of them.
+/// The most requests that one client may have in flight. At the limit, the node stops reading from it until
+/// half are answered.
 const MAX_UNANSWERED: usize = 1024;
-/// All output that clients have not taken, together. Beyond it, the identity that has left most loses the
-/// connection that has left most.
+/// The limit on unsent output across all clients. When it is exceeded, the node picks the identity with the
+/// most unsent output and closes that identity's connection with the largest backlog.
 const ALL_OUTPUT_BYTES: usize = 256 << 20;
-/// What one client may have sent of a frame that is not complete, the last of it in a record that is not, either.
+/// The most input buffered for one client: an incomplete frame plus an incomplete TLS record.
 const CLIENT_INPUT_BYTES: usize = MAX_CLIENT_FRAME_BYTES as usize + HEADER_BYTES + MAX_RECORD_BYTES;
-/// All that clients have sent of frames that are not complete, together. Beyond it, the identity that has sent most
-/// loses the connection whose frame has taken longest: others complete theirs within milliseconds.
+/// The limit on incomplete frames across all clients. When it is exceeded, the node picks the identity with
+/// the most buffered input and closes its connection with the oldest incomplete frame. Healthy clients finish
+/// a frame within milliseconds.
 pub(super) const ALL_INPUT_BYTES: usize = 256 << 20;
-/// What the withheld answers of one client hold on to. A read beyond it is refused as busy.
+/// The most memory that one client's withheld responses may keep alive. Beyond it, reads are rejected with
+/// `Busy`.
 pub(super) const WITHHELD_BYTES: usize = 64 << 20;
-/// The same, of all clients together.
+/// The most memory that the withheld responses of all clients may keep alive.
 pub(super) const ALL_WITHHELD_BYTES: usize = 256 << 20;
-/// What one flush writes to clients, but for the last one's; the rest waits for the next, behind what
-/// nodes are sent.
+/// A flush stops writing to clients after this many bytes. The remaining clients wait for the next flush, so
+/// that they do not delay messages to other nodes.
 const FLUSH_BYTES: u64 = 4 << 20;
-/// A write counts as so much at least: a thousand small answers take their time, too.
+/// The minimum that one socket write counts towards `FLUSH_BYTES`, because many small writes also take time.
 const LEAST_WRITE_BYTES: u64 = 4 << 10;
 
 /// Sorts before every other connection id.
 const FIRST_ID: ConnectionId = ConnectionId { generation: 0, slot: 0 };
 
-/// A client that was welcomed.
+/// The state of a client that has sent its hello.
 #[derive(Debug)]
 struct ClientState {
-    /// Whose certificate it has shown; nobody's in plain text.
+    /// The identity in the client's certificate, or `None` on a plain-text connection.
     identity: Option<Identity>,
     account: Account,
-    /// When it asked last.
-    asked_at: Instant,
-    /// Requests that were passed on and have no answer yet.
+    /// When the client sent its last request.
+    last_request_at: Instant,
+    /// The number of requests in flight, including those whose response is withheld.
     unanswered: usize,
-    /// Answers behind more output than it may have waiting. Their values are the store's own; bytes of them are
-    /// made once the client has taken those before.
+    /// Responses that are not encoded yet because the output buffer is full. They share their values with the
+    /// store.
     withheld: VecDeque<Response>,
-    /// What these hold on to.
+    /// The bytes that the responses in `withheld` keep alive.
     withheld_bytes: usize,
-    /// What has come of a frame that is not complete, and since when.
+    /// The bytes received of an incomplete frame. `input_since` is when that frame began.
     input_bytes: usize,
     input_since: Instant,
-    /// Output that it did not take, as it was counted last.
+    /// The size of the client's unsent output when it was last counted.
     output_bytes: usize,
 }
 
 impl ClientState {
-    /// It was let in at this time.
+    /// Creates the state of a client that was accepted at `now`.
     fn new(identity: Option<Identity>, now: Instant) -> Self {
         Self {
             account: Account::of(identity.as_ref()),
             identity,
-            asked_at: now,
+            last_request_at: now,
             unanswered: 0,
             withheld: VecDeque::new(),
             withheld_bytes: 0,
@@ -100,24 +107,24 @@ impl ClientState {
         }
     }
 
-    /// How many requests it may still ask now; none if it must take answers first.
+    /// Returns how many more requests may be read from the client, or 0 if it has too much unsent output.
     fn available(&self, unsent: usize) -> usize {
         if unsent > SOFT_OUTPUT_BYTES { 0 } else { MAX_UNANSWERED - self.unanswered }
     }
 
-    /// Until when it may ask nothing.
+    /// Returns when the client's idle timeout expires. A client with a request in flight is never idle.
     fn idle_at(&self, now: Instant) -> Instant {
-        if self.unanswered > 0 { now + IDLE_TIMEOUT } else { self.asked_at + IDLE_TIMEOUT }
+        if self.unanswered > 0 { now + IDLE_TIMEOUT } else { self.last_request_at + IDLE_TIMEOUT }
     }
 }
 
 /// How many clients have each number of requests in flight, so that the maximum is known without visiting every client.
 #[derive(Debug)]
-struct InFlight {
+struct InFlightHistogram {
     clients_by_count: Box<[u32]>,
 }
 
-impl InFlight {
+impl InFlightHistogram {
     fn new() -> Self {
         Self { clients_by_count: vec![0; MAX_UNANSWERED + 1].into_boxed_slice() }
     }
@@ -138,29 +145,30 @@ impl InFlight {
     }
 }
 
-/// All clients, the memory that they use together, and those that wait for a flush.
+/// The state of all client connections, their combined memory use, and the queue of clients that wait for a
+/// flush.
 ///
 /// Invariant: `clients` has exactly the connections that are a `ConnectionKind::Client`.
 #[derive(Debug)]
 pub(super) struct Clients {
     clients: ConnectionMap<ClientState>,
-    /// Of frames that are not complete.
+    /// The bytes of incomplete frames, by connection and account.
     input: AccountShares,
-    /// Whose these are, by account and by when the frame began.
+    /// The connections with an incomplete frame, ordered by account and then by when the frame began.
     slowest: BTreeSet<(Account, Instant, ConnectionId)>,
-    /// What withheld answers hold on to.
+    /// The bytes that withheld responses keep alive, by connection and account.
     withheld: AccountShares,
-    /// Of those that did not take all of it when they were last written to, or could not be written to in their turn.
+    /// The unsent bytes of clients whose last write was partial or postponed, by connection and account.
     output: AccountShares,
-    in_flight: InFlight,
-    /// Who has output for the next flush, so that none takes more than its share of a turn: withheld answers that were
-    /// released, and what is more than one flush may write.
+    in_flight: InFlightHistogram,
+    /// Clients whose output waits for the next flush, so that no client takes too much of one turn. Either
+    /// the last flush used up `FLUSH_BYTES`, or it has just encoded their withheld responses.
     postponed: VecDeque<ConnectionId>,
     counts: RequestCounts,
 }
 
 impl Clients {
-    /// None.
+    /// Creates an empty set of clients.
     pub(super) fn new() -> Self {
         Self {
             clients: ConnectionMap::default(),
@@ -168,13 +176,13 @@ impl Clients {
             slowest: BTreeSet::new(),
             withheld: AccountShares::default(),
             output: AccountShares::default(),
-            in_flight: InFlight::new(),
+            in_flight: InFlightHistogram::new(),
             postponed: VecDeque::new(),
             counts: RequestCounts::default(),
         }
     }
 
-    /// Whether somebody waits for the next flush.
+    /// Returns whether any client is waiting for the next flush.
     pub(super) fn has_work(&self) -> bool {
         !self.postponed.is_empty()
     }
@@ -194,7 +202,8 @@ impl Clients {
         connections.get(id)?.stalls_at().into_iter().chain([idle_at]).min()
     }
 
-    /// Somebody introduces itself as a client.
+    /// Handles a client's hello: checks its certificate, registers the client and notifies the node through
+    /// `inbox`.
     pub(super) fn on_hello<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -212,7 +221,8 @@ impl Clients {
         Ok(())
     }
 
-    /// Passes a request on if its client has the right to it, and answers it otherwise.
+    /// Decodes a request and queues it in `inbox`. Responds with an error if it is malformed or the client
+    /// lacks permission.
     ///
     /// # Errors
     /// The request has no id to respond to, or the client's certificate is that of a removed node.
@@ -226,12 +236,12 @@ impl Clients {
         let Some(client) = self.clients.get_mut(id) else { return Ok(()) };
         // The connections of a removed node are closed over several turns.
         connections.encryption().check_client(client.identity.as_ref())?;
-        client.asked_at = connections.now();
+        client.last_request_at = connections.now();
         self.in_flight.set(client, client.unanswered + 1);
         let (request, rejected) = match Request::decode(payload) {
             Ok(request) => {
                 self.counts.on_request(&request.body);
-                // Before anybody looks whether it has a result already: that may hold a value.
+                // Check permissions before the session lookup, because a cached result may contain a value.
                 let Err(rejected) = permissions::check(client.identity.as_ref(), &request.body) else {
                     inbox.push_back(Inbound::Request(ClientConnection(id.to_u64()), request));
                     return Ok(());
@@ -243,19 +253,21 @@ impl Clients {
             }
             Err(RequestDecodeError { id: Some(request), error }) => (
                 request,
-                RequestError::Malformed(format!("{error}: use a client and a node of the same version")),
+                RequestError::Malformed(format!(
+                    "{error}: use the same kvstore version for the client and the node"
+                )),
             ),
             Err(RequestDecodeError { id: None, error }) => {
                 return Err(malformed(format!("request: {error}")));
             }
         };
-        // The answer reflects no state at all.
+        // The response does not depend on the store's state, so it carries revision 0.
         let response = Response { id: request, revision: Revision(0), body: ResponseBody::Error(rejected) };
         self.respond(connections, id, &response);
         Ok(())
     }
 
-    /// A client's connection has ended.
+    /// Releases the state of a closed client connection and notifies the node through `inbox`.
     pub(super) fn on_gone<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -268,7 +280,8 @@ impl Clients {
         inbox.push_back(Inbound::ClientGone(ClientConnection(id.to_u64())));
     }
 
-    /// A client was read from. Keeps what clients have sent of incomplete frames within its bound.
+    /// Updates a client's buffered input after a read, and closes connections while the total exceeds
+    /// `ALL_INPUT_BYTES`.
     pub(super) fn on_read<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
         let Some((connection, client)) = connections.get(id).zip(self.clients.get_mut(id)) else { return };
         let bytes = connection.stream.arriving();
@@ -285,11 +298,16 @@ impl Clients {
             && let Some((account, _)) = self.input.largest_holder()
             && let Some(&(_, _, slowest)) = self.slowest.range((account, Instant::ZERO, FIRST_ID)..).next()
         {
-            self.give_up(connections, slowest, "its frame took longest while memory was short");
+            self.give_up(
+                connections,
+                slowest,
+                "the input memory limit was reached, and this client had the oldest incomplete frame",
+            );
         }
     }
 
-    /// Answers a client: now, or once it has taken the answers before.
+    /// Queues a response for a client, or withholds it if the client has not read enough of its earlier
+    /// responses.
     pub(super) fn respond<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -310,7 +328,7 @@ impl Clients {
             }
             self.in_flight.set(client, client.unanswered.saturating_sub(1));
             if unsent > connections.limits().client_output_bytes {
-                return self.give_up(connections, id, "it does not read its answers");
+                return self.give_up(connections, id, "the client is not reading its responses");
             }
             return connections.note_output(id);
         }
@@ -322,17 +340,19 @@ impl Clients {
             let now = client.withheld_bytes + bytes;
             self.withheld.update(client.account, id, &mut client.withheld_bytes, now);
             client.withheld.push_back(response.clone());
-        } else if is_of_a_read(response) {
+        } else if is_read_response(response) {
             client.withheld.push_back(busy(response));
         } else {
-            self.give_up(connections, id, "it does not read its answers");
+            self.give_up(connections, id, "the client is not reading its responses");
         }
     }
 
-    /// Writes out what is queued, as much as one flush may: to those first who have waited since the last one.
+    /// Writes queued output to clients, up to about `FLUSH_BYTES`. Clients postponed by an earlier flush go
+    /// first.
     pub(super) fn flush<S: Socket>(&mut self, connections: &mut Connections<S>) {
         let mut left_bytes = FLUSH_BYTES;
-        // No more than there are now: a client whose withheld answers this releases waits for the next flush.
+        // Visit only the clients queued now. A client that this loop postpones again waits for the next
+        // flush.
         for _ in 0..self.postponed.len() {
             if left_bytes > 0
                 && let Some(id) = self.postponed.pop_front()
@@ -350,17 +370,23 @@ impl Clients {
         while self.output.sum() > ALL_OUTPUT_BYTES
             && let Some((_, slowest)) = self.output.largest_holder()
         {
-            self.give_up(connections, slowest, "it left more unread than any other");
+            self.give_up(
+                connections,
+                slowest,
+                "the output memory limit was reached, and this client had the most unread output",
+            );
         }
     }
 
-    /// Writes to a client, which then has room again: for answers that were withheld, or for requests.
+    /// Writes a client's output, then uses the freed buffer space to encode withheld responses or resume
+    /// reading. Returns the bytes to count towards `FLUSH_BYTES`.
     fn write<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) -> u64 {
         let written = connections.flush(id).max(LEAST_WRITE_BYTES);
         let Some((ConnectionSlot { stream, .. }, client)) =
             connections.get_mut(id).zip(self.clients.get_mut(id))
         else {
-            // Who speaks HTTP is read again once its answer has left.
+            // Not a client, so this is an HTTP connection. Its next request is read once the response has
+            // been sent.
             connections.enlist(id);
             return written;
         };
@@ -388,7 +414,7 @@ impl Clients {
         written
     }
 
-    /// A client is written to by the next flush. What waits for it counts from now on.
+    /// Defers a client's output to the next flush, and counts that output towards `ALL_OUTPUT_BYTES`.
     fn postpone<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
         let Some(connection) = connections.get_mut(id) else { return };
         connection.defer_flush();
@@ -398,13 +424,13 @@ impl Clients {
         self.postponed.push_back(id);
     }
 
-    /// A client must go: what it holds is not counted any more.
+    /// Closes a client's connection and stops counting its memory immediately.
     fn give_up<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId, why: &'static str) {
         self.forget(id);
         connections.fail(id, CloseCause::Local(why));
     }
 
-    /// What a client has sent or has not taken is dropped with it.
+    /// Drops a client's withheld responses and removes its usage from all shared counters.
     fn forget(&mut self, id: ConnectionId) {
         let Some(client) = self.clients.get_mut(id) else { return };
         self.slowest.remove(&(client.account, client.input_since, id));
@@ -415,8 +441,8 @@ impl Clients {
         self.in_flight.set(client, 0);
     }
 
-    /// Each bound, with the largest use of any one client where it holds for each. It takes no longer the more
-    /// clients there are.
+    /// Returns the name, usage and maximum of each limit. A per-client limit reports the highest usage of any
+    /// client. This does not iterate over the clients.
     pub(super) fn resources(&self, limits: &Limits) -> [(&'static str, usize, usize); 7] {
         [
             ("client_requests", self.in_flight.max(), MAX_UNANSWERED),
@@ -430,8 +456,8 @@ impl Clients {
     }
 }
 
-/// Whether the answer tells what was found, not what was done: then it can be asked for again.
-fn is_of_a_read(response: &Response) -> bool {
+/// Returns whether `response` belongs to a read, which the client can safely retry.
+fn is_read_response(response: &Response) -> bool {
     use ResponseBody::{BackupChunk, Members, Pairs, Sessions, Status, Value};
     matches!(
         response.body,
@@ -439,7 +465,7 @@ fn is_of_a_read(response: &Response) -> bool {
     )
 }
 
-/// What an answer holds on to while it is withheld.
+/// Returns how many bytes `response` keeps alive while it is withheld.
 fn held_bytes(response: &Response) -> usize {
     match &response.body {
         // These may quote a key. Other errors are short, and `MAX_UNANSWERED` limits their number.
@@ -461,9 +487,9 @@ fn held_bytes(response: &Response) -> usize {
     }
 }
 
-/// Instead of the answer to a read that would hold on to too much.
+/// Returns the `Busy` error that replaces a read's response when too much is withheld.
 fn busy(response: &Response) -> Response {
-    let hint = "too many answers are unread: read them, then ask again".to_owned();
+    let hint = "too many unread responses: read them, then retry".to_owned();
     Response { body: ResponseBody::Error(RequestError::Busy(hint)), ..*response }
 }
 

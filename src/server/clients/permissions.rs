@@ -1,20 +1,22 @@
-//! Who may ask what. Rights stand in the certificate of whoever asks, so this needs no leader and no state.
+//! Authorization of client requests. Permissions are part of the client's certificate, so checking them needs
+//! neither a leader nor replicated state.
 
 use crate::types::ClientId;
 use crate::types::identity::{Identity, Permission, Principal};
 use crate::wire::client::{Operation, RequestBody, RequestError, Write};
 
-/// What one must have the right to, to be given an answer.
+/// Returns the permission that a request requires.
 ///
-/// There is no arm for "all else": a new request is nobody's until it is decided whose it is.
+/// The match has no wildcard arm, so a new request type does not compile until it is assigned a permission.
 fn needs<'a>(identity: &'a Identity, body: &'a RequestBody) -> Permission<'a> {
     match body {
         RequestBody::Write(Write { client, operation, .. }) => match operation {
             Operation::Put { key, .. } | Operation::Delete { key } | Operation::CompareAndSet { key, .. } => {
                 Permission::Write(key.as_ref().into())
             }
-            // As each client that wrote does when it leaves. It takes room in the log and among the sessions, so whoever may
-            // write nothing may not do it either. A name, which people choose, is no proof of whose a session is.
+            // A client that has written closes its ephemeral session when it exits. That adds a log entry, so
+            // it requires some write permission. Closing a named session requires `admin`, because knowing a
+            // name does not prove ownership.
             Operation::CloseSession { client: closed @ ClientId::Ephemeral { .. } } if closed == client => {
                 any_write(identity)
             }
@@ -31,7 +33,8 @@ fn needs<'a>(identity: &'a Identity, body: &'a RequestBody) -> Permission<'a> {
     }
 }
 
-/// A right to write that somebody has; all of them if there is none.
+/// Returns one of the write permissions of `identity`. If it has none, returns the permission to write every
+/// key.
 fn any_write(identity: &Identity) -> Permission<'_> {
     let permissions =
         if let Principal::User { permissions, .. } = identity.who() { &permissions[..] } else { &[] };
@@ -42,24 +45,26 @@ fn any_write(identity: &Identity) -> Permission<'_> {
         .unwrap_or(Permission::Write(b""[..].into()))
 }
 
-/// Refuses what somebody may not ask. Who has no identity speaks plain text, where that is allowed, and may do everything.
+/// Rejects a request that `identity` has no permission for. A plain-text client has no identity and may send
+/// any request.
 pub(super) fn check(identity: Option<&Identity>, body: &RequestBody) -> Result<(), RequestError> {
     let Some(identity) = identity else { return Ok(()) };
     let needed = needs(identity, body);
     if !identity.may(&needed) {
         return Err(RequestError::Forbidden(format!(
-            "this needs the right {needed}, and {} does not have it: whoever runs the cluster can make a certificate that \
-             has it",
+            "{} lacks the permission {needed}. Ask the cluster's operator for a \
+             certificate that grants it",
             identity.who()
         )));
     }
-    // Whoever writes under a name may be told what others were told there, and use up its numbers.
+    // A client that uses a session name can read that session's cached results and use up its sequence
+    // numbers. The name therefore requires the same permission as a key with that name.
     let RequestBody::Write(Write { client: ClientId::Named(name), .. }) = body else { return Ok(()) };
     let needed = Permission::Write(name.as_bytes().into());
     if !identity.may(&needed) {
         return Err(RequestError::Forbidden(format!(
-            "to write under the name {name} needs the right {needed}, as a key of that name does, and {} does not have it: \
-             take a name (--client-id) that begins like a key that you may write",
+            "the client name {name} requires the permission {needed}, which {} \
+             lacks. Choose a --client-id that starts with a key prefix that you may write",
             identity.who()
         )));
     }
@@ -78,7 +83,8 @@ mod tests {
         RequestBody::Write(Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation })
     }
 
-    /// Each request there is, by the last of these who may send it: no right, read:app/, write:app/, admin.
+    /// Returns every kind of request with the lowest permission that allows it: 0 is none, 1 `read:app/`, 2
+    /// `write:app/`, 3 `admin`.
     fn requests() -> Vec<(usize, RequestBody)> {
         let local = ClientId::Ephemeral { born: ClusterTime(1), nonce: 2 };
         let other = ClientId::Ephemeral { born: ClusterTime(1), nonce: 3 };
@@ -126,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn each_request_is_answered_to_those_who_have_the_right_and_to_nobody_else() {
+    fn each_request_requires_its_permission() {
         let users = ["", "?can=read:app/", "?can=write:app/", "?can=admin"];
         for (last, body) in requests() {
             for (number, permissions) in users.iter().enumerate() {

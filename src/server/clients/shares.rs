@@ -1,14 +1,15 @@
-//! Who takes how much of something that all share.
+//! Tracks how much of a shared memory limit each connection and each account uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::net::ConnectionId;
 use crate::types::account::Account;
 
-/// How much each connection takes of one thing. Who takes most is known at any time, and costs nobody a look at all of
-/// them: a crowd must not stop the loop, least of all when it is to be made smaller.
+/// Each connection's share of one resource. Finding the largest share takes logarithmic time, so the event
+/// loop does not stall when it has to evict some of a large number of connections.
 ///
-/// Invariant: `by_size` has every connection that takes some, and `sum` is over them.
+/// Invariant: `by_size` contains every connection with a nonzero share, and `sum` is the total of those
+/// shares.
 #[derive(Debug)]
 struct Shares<Id = ConnectionId> {
     by_size: BTreeSet<(usize, Id)>,
@@ -22,7 +23,8 @@ impl<Id> Default for Shares<Id> {
 }
 
 impl<Id: Copy + Ord> Shares<Id> {
-    /// A connection takes `now`. It keeps its `share`, as it was until now.
+    /// Changes the share of `id` to `now`. The caller stores `share`, which holds the old value and is
+    /// updated here.
     fn update(&mut self, id: Id, share: &mut usize, now: usize) {
         if *share == now {
             return;
@@ -37,20 +39,21 @@ impl<Id: Copy + Ord> Shares<Id> {
         *share = now;
     }
 
-    /// What all of them take.
+    /// Returns the total of all shares.
     fn sum(&self) -> usize {
         self.sum
     }
 
-    /// Who takes most, and how much that is.
+    /// Returns the largest share and its holder.
     fn largest(&self) -> Option<(usize, Id)> {
         self.by_size.last().copied()
     }
 }
 
-/// [`Shares`] of connections that are also summed by account, so that the identity that holds most can be made to pay.
+/// [`Shares`] of connections that are also summed by account, so that eviction can target the identity that
+/// uses the most.
 ///
-/// Invariant: `by_account` and `accounts` have exactly the accounts whose connections hold something.
+/// Invariant: `by_account` and `accounts` contain exactly the accounts with a nonzero share.
 #[derive(Debug, Default)]
 pub(crate) struct AccountShares {
     connections: Shares,
@@ -74,12 +77,12 @@ impl AccountShares {
         self.connections.update(id, share, now);
     }
 
-    /// Returns what all connections hold together.
+    /// Returns the total share of all connections.
     pub(crate) fn sum(&self) -> usize {
         self.connections.sum()
     }
 
-    /// Returns what the connections of `account` hold together.
+    /// Returns the total share of the connections of `account`.
     pub(super) fn held_by(&self, account: Account) -> usize {
         self.by_account.get(&account).map_or(0, Shares::sum)
     }
@@ -89,7 +92,7 @@ impl AccountShares {
         self.connections.largest().map_or(0, |(share, _)| share)
     }
 
-    /// Returns the account that holds most, and its connection that holds most.
+    /// Returns the account with the largest total share, and that account's largest connection.
     pub(super) fn largest_holder(&self) -> Option<(Account, ConnectionId)> {
         let (_, account) = self.accounts.largest()?;
         Some((account, self.by_account.get(&account)?.largest()?.1))
@@ -104,37 +107,37 @@ mod tests {
     use super::*;
 
     thread_local! {
-        static LOOKS: Cell<usize> = const { Cell::new(0) };
+        static COMPARISONS: Cell<usize> = const { Cell::new(0) };
     }
 
-    /// A connection that counts how often somebody looks at it.
+    /// A connection id that counts how often it is compared.
     #[derive(Clone, Copy, PartialEq, Eq)]
-    struct TrackedChange(usize);
+    struct CountingId(usize);
 
-    impl Ord for TrackedChange {
+    impl Ord for CountingId {
         fn cmp(&self, other: &Self) -> Ordering {
-            LOOKS.set(LOOKS.get() + 1);
+            COMPARISONS.set(COMPARISONS.get() + 1);
             self.0.cmp(&other.0)
         }
     }
 
-    impl PartialOrd for TrackedChange {
+    impl PartialOrd for CountingId {
         fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
             Some(self.cmp(other))
         }
     }
 
-    /// How many looks it takes to close a hundred of so many clients, who all take the same.
-    fn looks_at(crowd: usize) -> usize {
+    /// Returns how many comparisons it takes to evict 100 of `crowd` clients with equal shares.
+    fn count_comparisons(crowd: usize) -> usize {
         let mut shares = Shares::default();
-        (0..crowd).for_each(|client| shares.update(TrackedChange(client), &mut 0, 7));
-        LOOKS.set(0);
+        (0..crowd).for_each(|client| shares.update(CountingId(client), &mut 0, 7));
+        COMPARISONS.set(0);
         for left in (crowd - 100..crowd).rev() {
-            let (mut bytes, client) = shares.largest().expect("there are more");
+            let (mut bytes, client) = shares.largest().expect("clients remain");
             shares.update(client, &mut bytes, 0);
             assert_eq!(shares.sum(), left * 7);
         }
-        LOOKS.get()
+        COMPARISONS.get()
     }
 
     #[test]
@@ -150,8 +153,11 @@ mod tests {
     }
 
     #[test]
-    fn client_that_takes_most_is_found_with_as_few_looks_in_a_crowd_of_any_size() {
-        let (few, many) = (looks_at(1_000), looks_at(64_000));
-        assert!(many < 2 * few + 500 && many < 100 * 64, "{few} looks at 1,000 clients, {many} at 64,000");
+    fn finding_the_largest_share_scales_logarithmically() {
+        let (few, many) = (count_comparisons(1_000), count_comparisons(64_000));
+        assert!(
+            many < 2 * few + 500 && many < 100 * 64,
+            "{few} comparisons with 1,000 clients, {many} with 64,000"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! One connection: its stream, what is at the other end, and how long it has kept this node waiting.
+//! A single connection: its stream, the kind of remote end, and the timestamps that detect a stall.
 
 use std::io;
 
@@ -11,63 +11,66 @@ use crate::tls::TlsError;
 use crate::wire::frame::FrameError;
 use crate::wire::hello::Reject;
 
-/// How long the rest of a request may take to arrive, and output may wait without any progress.
+/// How long an incomplete request may take to arrive, and how long queued output may make no progress.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
-/// In heartbeats.
+/// The longest time that the node waits for a leader's partly received frame, in heartbeat intervals.
 const MAX_FRAME_HEARTBEATS: u32 = 32;
 
-/// Who is behind a connection.
+/// What is at the remote end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConnectionKind {
-    /// It came in and has not said what it is.
+    /// An accepted connection that has not identified itself yet.
     Unknown,
-    /// We dialled this entry, and it has not answered.
+    /// An outgoing connection to this address book entry, waiting for the remote node's hello.
     Dialled(usize),
-    /// We ask at this entry whether others' claims are true.
+    /// A dial-back to this address book entry, which verifies incoming connections that claim to be that
+    /// node.
     DialBack(usize),
-    /// It came in and says that it is a node. It is not read before that is confirmed.
+    /// An accepted connection that claims to be a node. It is not read until a dial-back confirms the claim.
     Claimant,
-    /// A node that has introduced itself.
+    /// A node that has completed the handshake.
     Peer,
-    /// A client that has introduced itself.
+    /// A client that has sent its hello.
     Client,
-    /// A probe, a collector or a browser.
+    /// An HTTP client, such as a health probe, a metrics collector or a browser.
     Http,
-    /// It is told why, if it was refused, and closed. What arrives is thrown away until the other end closes:
-    /// closing at once, with input unread, would reset the connection and lose the last frame.
+    /// A connection that is being closed gracefully. Its input is discarded until the remote end closes,
+    /// because closing a socket with unread input resets the connection and can lose the last frame sent.
     Closing,
 }
 
-/// How soon a connection is served.
+/// The priority with which a connection is read and flushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Priority {
-    /// Before all clients.
+    /// Served before any client. Used for nodes and for unidentified connections.
     First,
-    /// After the nodes.
+    /// Served after the nodes. Used for clients and for closing connections.
     Later,
-    /// It is not read for the time being.
+    /// Not read until the connection is given another priority.
     Never,
 }
 
-/// A stream, and who is behind it.
+/// A stream and the state that the event loop keeps for it.
 #[derive(Debug)]
 pub(crate) struct ConnectionSlot<S> {
     pub(super) id: ConnectionId,
     pub(crate) stream: Stream<S>,
     pub(super) kind: ConnectionKind,
     pub(super) rank: Priority,
-    /// The input may hold more than was taken in the last turn.
+    /// Whether the input buffer may hold frames that the last turn did not process.
     pub(super) has_more: bool,
-    /// Since when the rest is awaited of what has begun to arrive, and when bytes came last.
+    /// When the incomplete frame or request in the input buffer began to arrive.
     pub(super) input_since: Option<Instant>,
+    /// When bytes last arrived.
     pub(super) heard_at: Instant,
-    /// Something comes again and again within this time, unless the other end has fallen silent.
+    /// The interval within which input is expected, if the remote end is sending regularly.
     pub(super) due_within: Option<Duration>,
-    /// Since when nothing has left of the output that waits.
+    /// Since when the queued output has made no progress. `None` if nothing is queued.
     pub(super) output_since: Option<Instant>,
     pub(super) timer: Option<(Instant, TimerKey)>,
     pub(super) is_ready: bool,
-    /// It stands among those with output, here or with its owner.
+    /// Whether the connection is already queued for a flush, by `Connections` or by the module that serves
+    /// it.
     pub(super) is_dirty: bool,
 }
 
@@ -98,12 +101,13 @@ impl<S: Socket> ConnectionSlot<S> {
         self.input_since
     }
 
-    /// Records whether the input may hold another frame or request. No event would report that one.
+    /// Records whether the input buffer may hold another frame or request. The poll reports no event for
+    /// buffered input.
     pub(crate) fn set_has_more(&mut self, has_more: bool) {
         self.has_more = has_more;
     }
 
-    /// Makes the other end count as unresponsive if it sends nothing for `interval`.
+    /// Treats the remote end as unresponsive if it sends nothing for `interval`.
     pub(crate) fn expect_input_every(&mut self, interval: Duration) {
         self.due_within = Some(interval);
     }
@@ -113,48 +117,51 @@ impl<S: Socket> ConnectionSlot<S> {
         self.is_dirty = true;
     }
 
-    /// Whether there may be something to read, or something read and not yet taken.
+    /// Returns whether the socket may be readable or the input buffer holds unprocessed frames.
     pub(crate) fn has_input(&self) -> bool {
         self.stream.is_readable() || self.has_more
     }
 
-    /// When it has kept this node waiting for too long, if it does.
+    /// Returns when the connection times out for lack of progress, or `None` if no input or output is
+    /// pending.
     pub(crate) fn stalls_at(&self) -> Option<Instant> {
         let input = self.input_since.filter(|_| !self.has_input());
         let since = input.into_iter().chain(self.output_since).min()?;
         Some(since + PROGRESS_TIMEOUT)
     }
 
-    /// Whether nothing has come for longer than it may take: for `timeout`, if nothing is due sooner.
+    /// Returns whether the remote end has sent nothing within its expected interval or, if it has none,
+    /// within the given timeout.
     pub(crate) fn is_unresponsive(&self, now: Instant, timeout: Duration) -> bool {
         now.since(self.heard_at) > self.due_within.unwrap_or(timeout)
     }
 
-    /// Whether the rest of what lies in the input may be waited for as for the message that it will be: more of it came
-    /// within a heartbeat, and it does not take for ever. That bears a MiB on a link of 10 Mbit/s; a leader that is
-    /// slower, or drips, is none.
+    /// Returns whether the incomplete frame in the input buffer is worth waiting for: bytes arrived within
+    /// the last heartbeat interval, and the frame began less than `MAX_FRAME_HEARTBEATS` intervals ago. That
+    /// allows 1 MiB at 10 Mbit/s, but keeps a leader that trickles bytes from delaying an election
+    /// indefinitely.
     pub(crate) fn may_end_soon(&self, now: Instant, heartbeat: Duration) -> bool {
         let is_young = |since| now.since(since) < heartbeat * MAX_FRAME_HEARTBEATS;
         self.input_since.is_some_and(is_young) && now.since(self.heard_at) < heartbeat
     }
 }
 
-/// Why a connection ended.
+/// Why a connection was closed.
 #[derive(Debug, Error)]
 pub(crate) enum CloseCause {
-    /// The system says so: closed by the other end, reset, refused, timed out.
+    /// The socket failed: the connection was closed by the remote end, reset, refused or timed out.
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// What arrived is not our protocol.
+    /// The input is not a valid frame.
     #[error("{0}")]
     Frame(#[from] FrameError),
-    /// This node refuses the other end, and tells it why.
+    /// This node rejects the remote end and sends it the reason.
     #[error("{}", .0.message)]
     Rejecting(Reject),
-    /// The other end has refused this node.
+    /// The remote end has rejected this node.
     #[error("refused")]
     Rejected,
-    /// This node wants it so.
+    /// This node closed the connection for the given reason, which is only logged.
     #[error("{0}")]
     Local(&'static str),
 }
@@ -166,7 +173,7 @@ impl From<Reject> for CloseCause {
 }
 
 impl CloseCause {
-    /// Why TLS has failed, if that is the cause.
+    /// Returns the TLS error that closed the connection, if there was one.
     pub(crate) fn tls_error(&self) -> Option<&TlsError> {
         if let Self::Io(error) = self { net::tls_error(error) } else { None }
     }

@@ -1,13 +1,15 @@
-//! How many may be connected: clients up to a cap, nodes always, and nobody unknown for long.
+//! Limits on the number of connections, which keep clients and idle connections from locking out other nodes.
 //!
-//! Nodes and clients use one port, and the first frame shows which of the two a connection is. So
-//! the caps apply at two moments. At the first frame: a client beyond the cap gets a refusal that
-//! says so. Before it: if too many connections have not introduced themselves, the oldest of them
-//! makes room for the newest. The same holds, apart, for connections that say they are nodes and are
-//! not confirmed. So neither clients nor silent connections can take the place of a node.
+//! Nodes and clients share one port, and only the first frame shows which of the two a connection is. The
+//! limits therefore apply at two points:
 //!
-//! With TLS an introduction comes a round trip after the hello. So of unknown connections it is the oldest of those
-//! who are most: who has said nothing, who has said hello, or who has said that it is a node.
+//! * Before the first frame: if too many connections are unidentified, the oldest is closed. Connections that
+//!   claim to be nodes but are not verified yet have a separate limit that works the same way.
+//! * At the first frame: a client beyond the client limit is rejected with an explanation.
+//!
+//! With TLS, the first frame arrives one round trip after the TLS hello. To protect handshakes in progress,
+//! unidentified connections form three groups: no TLS hello yet, a TLS hello, and a node's TLS hello. The
+//! oldest connection of the largest group is closed.
 
 use std::collections::BTreeSet;
 
@@ -16,62 +18,66 @@ use crate::types::account::{Account, Usage};
 use crate::wire::MAX_MEMBERS;
 use crate::wire::hello::DialBack;
 
-/// Descriptors for everything but connections: log files, poll, signals, listener, standard
-/// streams, and a few to spare.
+/// File descriptors reserved for everything except connections: log files, the poll, signals, the listener,
+/// the standard streams and a few spares.
 const RESERVED_DESCRIPTORS: u64 = 32;
-/// A link each way to every node, one of the boot before, and an inquiry each way.
+/// File descriptors per peer: a link in each direction, a stale link from its previous boot, and a dial-back
+/// in each direction.
 const DESCRIPTORS_PER_PEER: u64 = 5;
-/// There is room for one more peer for each so many descriptors, whoever is a member at the start.
+/// The limits reserve space for one peer per this many file descriptors, so that the cluster can grow without
+/// a restart.
 const DESCRIPTORS_PER_JOINING: u64 = 64;
-/// Connections that must fit in beside: some of each kind that is limited here.
+/// The minimum number of file descriptors for non-peer connections, enough for at least one of each kind.
 const LEAST_CONNECTIONS: u64 = 8;
-/// The most clients, whatever the system would allow.
+/// The maximum number of client connections, however many file descriptors are available.
 const MAX_CLIENTS: u64 = 65_536;
-/// The most connections that have not introduced themselves, or are being refused.
+/// The maximum number of connections that are unidentified or being closed.
 const MAX_UNKNOWN: u64 = 256;
-/// The most connections that say they are nodes and are not confirmed.
+/// The maximum number of unverified connections that claim to be nodes.
 const MAX_CLAIMS: u64 = DialBack::MAX_DIALS as u64;
 
-/// The most connections that speak HTTP.
+/// The maximum number of HTTP connections, not counting viewers.
 const MAX_HTTP: u64 = 64;
-/// The most that watch this node.
+/// The maximum number of viewers (HTTP connections that receive the event stream).
 const MAX_VIEWERS: u64 = 16;
 
-/// Connections accepted in one turn, at most.
+/// The maximum number of connections accepted in one turn of the event loop.
 const ACCEPTS_PER_TURN: usize = 64;
 
-/// A client with more output than this waiting is closed.
+/// A client connection is closed if it has more than this many bytes of unsent output.
 const CLIENT_OUTPUT_BYTES: usize = 8 << 20;
-/// A link with more output than this waiting is closed: what was queued is Raft's to send again.
+/// A link to a node is closed if it has more than this many bytes of unsent output. Raft resends what is
+/// lost.
 const PEER_OUTPUT_BYTES: usize = 16 << 20;
 
-/// How many connections there may be, and how much may wait to leave on each.
+/// Limits on the number of connections and on the unsent output of each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Clients.
+    /// The maximum number of client connections.
     pub clients: usize,
-    /// Connections that have not introduced themselves, or are being refused.
+    /// The maximum number of connections that are unidentified or being closed.
     pub unknown: usize,
-    /// Connections that say they are nodes and are not confirmed.
+    /// The maximum number of unverified connections that claim to be nodes.
     pub claims: usize,
-    /// Connections that speak HTTP, but for viewers.
+    /// The maximum number of HTTP connections, not counting viewers.
     pub http: usize,
-    /// Connections over HTTP that watch this node.
+    /// The maximum number of viewers (HTTP connections that receive the event stream).
     pub viewers: usize,
-    /// Bytes that one client has not taken yet; above the largest answer by a mebibyte at least.
+    /// The maximum unsent output per client, in bytes. Must exceed the largest response by at least 1 MiB.
     pub client_output_bytes: usize,
-    /// Bytes that one node has not taken yet; above all that Raft may have under way to it.
+    /// The maximum unsent output per link to a node, in bytes. Must exceed what Raft may have in flight to
+    /// one node.
     pub peer_output_bytes: usize,
 }
 
 impl Limits {
-    /// How many files a process must be allowed to open for a node with so many peers.
+    /// Returns the minimum limit on open files that a node with `peers` other nodes needs.
     pub(crate) fn least_descriptors(peers: usize) -> u64 {
         RESERVED_DESCRIPTORS + DESCRIPTORS_PER_PEER * peers as u64 + LEAST_CONNECTIONS
     }
 
-    /// What `descriptors`, the process' limit on open files, leaves beside the needs of a node
-    /// with so many peers, and of some who may join.
+    /// Derives the limits from `descriptors`, the process's limit on open files, after reserving enough for
+    /// `peers` other nodes and for nodes that join later.
     #[must_use]
     pub fn for_descriptors(descriptors: u64, peers: usize) -> Self {
         let joining = (descriptors / DESCRIPTORS_PER_JOINING).min(MAX_MEMBERS as u64);
@@ -95,24 +101,23 @@ impl Limits {
     }
 }
 
-/// Who counts against the limits.
+/// Tracks which connections count against each limit.
 ///
-/// Invariant: `unknown`, `claims` and `http` never hold more than their limits between two calls, and no
-/// connection stands in two of them.
+/// Invariant: between calls, `unknown`, `claims` and `http` are within their limits, and no connection is in
+/// more than one of them.
 #[derive(Debug)]
 pub(super) struct ConnectionLimits {
     limits: Limits,
     clients: Usage,
-    /// By what they have said in TLS: nothing, hello, hello as a node.
+    /// Unidentified connections, grouped by TLS progress: no hello yet, a hello, a node's hello.
     unknown: [BTreeSet<ConnectionId>; 3],
     claims: BTreeSet<ConnectionId>,
-    /// Who asked last is last. They are few.
+    /// HTTP connections, least recently used first. There are few, so a `Vec` is enough.
     http: Vec<ConnectionId>,
     viewers: Vec<ConnectionId>,
 }
 
 impl ConnectionLimits {
-    /// Of no connections yet.
     pub(super) fn new(limits: Limits) -> Self {
         Self {
             limits,
@@ -128,13 +133,14 @@ impl ConnectionLimits {
         &self.limits
     }
 
-    /// How many may be accepted within one turn. No more than may be unknown: those who make room for
-    /// others keep their descriptors until the turn's end.
+    /// Returns how many connections may be accepted in one turn. This never exceeds the limit on unidentified
+    /// connections, because an evicted connection keeps its file descriptor until the end of the turn.
     pub(super) fn accepts_per_turn(&self) -> usize {
         self.limits.unknown.min(ACCEPTS_PER_TURN)
     }
 
-    /// Somebody came in, or is being refused. If that makes one too many, the one to be closed.
+    /// Counts a connection that was just accepted or is being closed. If that exceeds the limit, returns the
+    /// connection to evict.
     pub(super) fn on_unknown(&mut self, connection: ConnectionId) -> Option<ConnectionId> {
         self.forget(connection);
         self.unknown[0].insert(connection);
@@ -143,7 +149,8 @@ impl ConnectionLimits {
         most.filter(|_| is_too_much).and_then(BTreeSet::pop_first)
     }
 
-    /// An unknown connection has said hello in TLS, perhaps as a node.
+    /// Records that an unidentified connection has sent its TLS hello. `is_node` is whether the hello claims
+    /// to come from a node.
     pub(super) fn on_hello(&mut self, connection: ConnectionId, is_node: bool) {
         if self.unknown[0].remove(&connection) {
             self.unknown[1 + usize::from(is_node)].insert(connection);
@@ -154,33 +161,34 @@ impl ConnectionLimits {
         self.unknown.iter().map(BTreeSet::len).sum()
     }
 
-    /// An unknown connection says that it is a node. If that makes one too many of those, the one to be closed.
+    /// Counts a connection that claims to be a node. If that exceeds the limit, returns the oldest claim,
+    /// which the caller must close.
     pub(super) fn on_claim(&mut self, connection: ConnectionId) -> Option<ConnectionId> {
         self.forget(connection);
         self.claims.insert(connection);
         if self.claims.len() > self.limits.claims { self.claims.pop_first() } else { None }
     }
 
-    /// A connection speaks HTTP, and asks something now or has just come. If that makes one too many of those, the one
-    /// to be closed.
+    /// Marks an HTTP connection as the most recently used. If there are too many, returns the least recently
+    /// used one, which the caller must close.
     pub(super) fn on_http(&mut self, connection: ConnectionId) -> Option<ConnectionId> {
         self.forget(connection);
         self.http.push(connection);
         (self.http.len() > self.limits.http).then(|| self.http.remove(0))
     }
 
-    /// A connection that speaks HTTP watches this node from now on.
+    /// Counts an HTTP connection as a viewer from now on.
     pub(super) fn on_viewer(&mut self, connection: ConnectionId) {
         self.forget(connection);
         self.viewers.push(connection);
     }
 
-    /// Who watches this node.
+    /// Returns the HTTP connections that receive the event stream.
     pub(super) fn viewers(&self) -> &[ConnectionId] {
         &self.viewers
     }
 
-    /// A connection was recognised as a node's or a client's, or closed.
+    /// Stops counting a connection that was closed, or was identified as a node or a client.
     pub(super) fn forget(&mut self, connection: ConnectionId) {
         self.unknown.iter_mut().for_each(|alike| _ = alike.remove(&connection));
         self.claims.remove(&connection);
@@ -188,7 +196,7 @@ impl ConnectionLimits {
         self.viewers.retain(|viewer| *viewer != connection);
     }
 
-    /// A client introduces itself: whether there is room for it. If so, it counts from now on.
+    /// Counts a new client against `account` if the limit allows it. Returns whether the client is accepted.
     pub(super) fn accept_client(&mut self, account: Account) -> bool {
         let is_allowed = self.clients.allows(account, 1, self.limits.clients);
         self.clients.add(account, usize::from(is_allowed));
@@ -200,13 +208,12 @@ impl ConnectionLimits {
         self.clients.total()
     }
 
-    /// A client that was admitted is gone.
+    /// Stops counting a closed client connection against `account`.
     pub(super) fn on_client_gone(&mut self, account: Account) {
         self.clients.remove(account, 1);
     }
 
-    /// How many clients there are, connections that have not said, nodes that are not confirmed, connections that speak
-    /// HTTP, and viewers.
+    /// Returns the name, current usage and maximum of each connection limit.
     pub(super) fn counts(&self) -> [(&'static str, usize, usize); 5] {
         let Limits { clients, unknown, claims, http, viewers, .. } = self.limits;
         [
@@ -232,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_leave_room_for_files_and_nodes_whatever_the_system_allows() {
+    fn limits_reserve_descriptors_for_files_and_nodes() {
         for (descriptors, viewers, expected) in [
             (0, 1, limits(3, 2, 1, 1)),
             (64, 1, limits(12, 5, 2, 2)),
@@ -245,14 +252,14 @@ mod tests {
     }
 
     #[test]
-    fn turn_lets_in_no_more_than_may_be_unknown() {
+    fn accepts_per_turn_do_not_exceed_the_unknown_limit() {
         let of = |unknown| ConnectionLimits::new(limits(1, unknown, 1, 1));
         assert_eq!(of(6).accepts_per_turn(), 6);
         assert_eq!(of(256).accepts_per_turn(), ACCEPTS_PER_TURN);
     }
 
     #[test]
-    fn unknown_beyond_the_cap_pushes_out_the_oldest() {
+    fn unknown_connection_over_the_limit_evicts_the_oldest() {
         let mut counted = ConnectionLimits::new(limits(1, 2, 1, 1));
         assert_eq!(counted.on_unknown(connection(1)), None);
         assert_eq!(counted.on_unknown(connection(2)), None);
@@ -262,23 +269,31 @@ mod tests {
     }
 
     #[test]
-    fn unknown_beyond_the_cap_pushes_out_one_of_those_who_are_most() {
+    fn unknown_connection_over_the_limit_evicts_from_the_largest_group() {
         let mut counted = ConnectionLimits::new(limits(1, 4, 1, 1));
         for id in 1..=4 {
             assert_eq!(counted.on_unknown(connection(id)), None);
         }
         counted.on_hello(connection(1), false);
         counted.on_hello(connection(2), true);
-        assert_eq!(counted.on_unknown(connection(5)), Some(connection(3)), "it has said nothing");
+        assert_eq!(
+            counted.on_unknown(connection(5)),
+            Some(connection(3)),
+            "the oldest connection without a TLS hello is evicted"
+        );
         counted.on_hello(connection(4), false);
         assert_eq!(counted.on_unknown(connection(6)), Some(connection(5)));
         counted.on_hello(connection(6), false);
-        assert_eq!(counted.on_unknown(connection(7)), Some(connection(1)), "most have said hello");
+        assert_eq!(
+            counted.on_unknown(connection(7)),
+            Some(connection(1)),
+            "the group with a TLS hello is now the largest"
+        );
         assert_eq!(counted.counts()[1].1, 4);
     }
 
     #[test]
-    fn http_connection_beyond_the_cap_pushes_out_the_one_that_asked_nothing_for_longest() {
+    fn http_limit_evicts_the_least_recently_used_connection() {
         let mut counted = ConnectionLimits::new(limits(1, 2, 1, 2));
         for id in [1, 2, 1] {
             assert_eq!(counted.on_http(connection(id)), None);
@@ -287,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn claim_beyond_the_cap_pushes_out_the_oldest_and_nobody_unknown() {
+    fn claim_over_the_limit_evicts_only_the_oldest_claim() {
         let mut counted = ConnectionLimits::new(limits(1, 2, 2, 1));
         assert_eq!(counted.on_unknown(connection(9)), None);
         assert_eq!(counted.on_claim(connection(1)), None);
@@ -297,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn client_beyond_the_cap_is_refused_until_one_goes() {
+    fn client_limit_frees_a_slot_when_a_client_disconnects() {
         let mut counted = ConnectionLimits::new(limits(1, 2, 1, 1));
         assert!(counted.accept_client(Account::ANONYMOUS));
         assert!(!counted.accept_client(Account::ANONYMOUS));

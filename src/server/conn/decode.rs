@@ -5,12 +5,12 @@ use bytes::Bytes;
 use crate::wire::hello::{Reject, RejectReason};
 use crate::wire::{DecodeError, Reader};
 
-/// The refusal of what cannot be understood.
+/// Returns the rejection for input that cannot be decoded.
 pub(crate) fn malformed(message: String) -> Reject {
     Reject::new(RejectReason::Malformed, message)
 }
 
-/// Decodes a whole payload; `what` names it in the refusal.
+/// Decodes a payload, which must have no trailing bytes. `what` names the payload in the error message.
 pub(crate) fn decode_all<T>(
     what: &str,
     payload: Bytes,

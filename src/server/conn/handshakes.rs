@@ -1,6 +1,9 @@
-//! The budget of TLS handshakes that others begin. Each takes two steps of some tenths of a millisecond, and whoever can
-//! reach the port can begin as many as he likes: so they take as long as all else in a turn, or one step if that is
-//! longer, and the newest go first. In a storm most of the others belong to clients that have given up.
+//! Limits the time that each turn spends on incoming TLS handshakes.
+//!
+//! A handshake has two steps that each take a fraction of a millisecond, and any host that can reach the port
+//! can start any number of them. Handshakes therefore get only as much time as the rest of the turn took, but
+//! at least one step. The newest go first, because under overload most older ones belong to clients that have
+//! given up.
 
 use super::{CloseCause, ConnectionKind, Connections};
 use crate::net::{ConnectionId, Socket};
@@ -8,25 +11,27 @@ use crate::server::metrics::HandshakeEnd;
 use crate::time::{Duration, Instant};
 use crate::tls::Tls;
 
-/// Steps in one turn, at most: 3 ms on a slow machine.
+/// The maximum number of TLS handshake steps per turn. They take about 3 ms on a slow machine.
 pub(crate) const STEPS_PER_TURN: usize = 8;
-/// Steps of those that say they are nodes, besides. A crowd that lies about it delays no more than other nodes' dials.
+/// Additional handshake steps per turn for connections that claim to be nodes. False claims can delay only
+/// the dials of other nodes.
 pub(crate) const NODE_STEPS_PER_TURN: usize = 2;
-/// Who has waited for longer is closed: it has given up, or will before its turn comes.
+/// How long a handshake may wait for a step. After that it is closed, since the remote end has probably given
+/// up.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// While so many wait, nobody is accepted.
+/// No connections are accepted while this many handshakes are waiting.
 const MAX_WAITING: usize = 64;
 
-/// Which of the two queues.
+/// The queue in which a TLS handshake waits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Queue {
-    /// Of those that say they are nodes.
+    /// Connections that claim to be nodes.
     Nodes,
-    /// Of all others.
+    /// All other connections.
     Others,
 }
 
-/// Who waits for a step, since when; the newest is last.
+/// Connections that wait for a TLS handshake step, oldest first, with the time at which each was queued.
 #[derive(Debug, Default)]
 pub(crate) struct Handshakes {
     nodes: Vec<(Instant, ConnectionId)>,
@@ -42,14 +47,15 @@ impl Handshakes {
         self.nodes.is_empty() && self.others.is_empty()
     }
 
-    /// Queues a connection whose next step is costly, once that step has something to begin with.
+    /// Queues a connection if its next TLS handshake step is expensive and the input for that step has
+    /// arrived.
     pub(crate) fn postpone<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
         let Some(connection) = connections.get(id) else { return };
         let Some(tls) = connection.stream.tls() else { return };
         if !is_costly(connections, id) || !(connection.stream.is_readable() || tls.is_greeted()) {
             return;
         }
-        let is_node = tls.says_it_is_a_node();
+        let is_node = tls.claims_to_be_node();
         connections.on_tls_hello(id, is_node);
         let queue = if is_node { &mut self.nodes } else { &mut self.others };
         if queue.iter().all(|(_, other)| *other != id) {
@@ -57,19 +63,21 @@ impl Handshakes {
         }
     }
 
-    /// Closes those that have waited for too long.
+    /// Closes the connections that have waited too long for a handshake step.
     pub(crate) fn close_late<S: Socket>(&mut self, connections: &mut Connections<S>) {
         let now = connections.now();
         for queue in [&mut self.nodes, &mut self.others] {
             let late = queue.iter().take_while(|(since, _)| now.since(*since) > TIMEOUT).count();
             for (_, id) in queue.drain(..late) {
-                give_up(connections, id, "no time for its handshake");
+                give_up(connections, id, "the TLS handshake waited too long in the queue");
             }
         }
     }
 
-    /// Takes the newest of a queue that is worth a step. One that has said hello and closed is not. One that has closed
-    /// after its second step is: a request may have come with that.
+    /// Takes the newest connection in `queue` that is worth a handshake step.
+    ///
+    /// A connection that closed right after its TLS hello is dropped. One that closed after finishing its
+    /// side of the handshake is kept, because a request may have arrived with it.
     pub(crate) fn next<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -85,20 +93,20 @@ impl Handshakes {
             if stream.is_some_and(|stream| !(is_hello && stream.is_read_closed())) {
                 return Some(id);
             }
-            give_up(connections, id, "it has given up its handshake");
+            give_up(connections, id, "the remote end closed during the TLS handshake");
         }
         None
     }
 }
 
-/// Whether a connection must wait for its step before it is read.
+/// Returns whether a connection must wait for an expensive TLS handshake step before it is read.
 pub(crate) fn is_costly<S: Socket>(connections: &Connections<S>, id: ConnectionId) -> bool {
     let connection =
         connections.get(id).filter(|connection| !matches!(connection.kind, ConnectionKind::Closing));
     connection.and_then(|connection| connection.stream.tls()).is_some_and(Tls::is_costly)
 }
 
-/// Before its handshake is over, nobody looks after a connection who would have to be told.
+/// Closes a connection during its TLS handshake. No module serves it yet, so none has to be notified.
 fn give_up<S: Socket>(connections: &mut Connections<S>, id: ConnectionId, why: &'static str) {
     connections.count_handshake(HandshakeEnd::GivenUp);
     connections.close(id, &CloseCause::Local(why));

@@ -1,4 +1,5 @@
-//! Warnings about others, who may repeat what they do wrong as often as they like: each line is logged once in a while.
+//! Rate-limited warnings. A remote peer can repeat an error as often as it likes, so repeats of a line are
+//! suppressed.
 
 use std::collections::BTreeMap;
 
@@ -6,15 +7,15 @@ use log::warn;
 
 use crate::time::{Duration, Instant};
 
-/// The same line appears once in this time.
+/// An identical line is logged at most once in this period.
 const PERIOD: Duration = Duration::from_secs(10);
-/// What passes by itself is over before this.
+/// How long a condition that is usually transient must persist before it is logged.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// So many different lines appear in this time, at most.
+/// The maximum number of distinct lines logged per `PERIOD`.
 const MAX_LINES: usize = 64;
 
-/// Lines about this node and those of its list, and lines about strangers. Each kind is counted apart, so that no
-/// stranger can silence a line that somebody needs.
+/// Rate-limits warnings. Warnings about unauthenticated peers have a separate limit, so that a flood of them
+/// cannot suppress a warning about this node or its cluster.
 #[derive(Debug, Default)]
 pub(super) struct RateLimitedLog {
     local: Lines,
@@ -23,25 +24,25 @@ pub(super) struct RateLimitedLog {
 }
 
 impl RateLimitedLog {
-    /// Logs a line, unless it was logged lately, or too many others were.
+    /// Logs a warning, unless the same line or too many other lines were logged recently.
     pub(super) fn warn(&mut self, now: Instant, line: String) {
         self.local.warn(now, line);
     }
 
-    /// The same of what most often passes by itself: only if it comes again after a while.
+    /// Logs a warning about a condition that is usually transient, but only once the condition has persisted.
     pub(super) fn warn_if_it_lasts(&mut self, now: Instant, line: String) {
         if self.passing.has_lasted(now, &line) {
             self.local.warn(now, line);
         }
     }
 
-    /// The same of somebody who may be anybody.
+    /// Logs a warning that an unauthenticated peer can cause, under a separate rate limit.
     pub(super) fn warn_of_unauthenticated(&mut self, now: Instant, line: String) {
         self.unauthenticated.warn(now, line);
     }
 }
 
-/// The lines that were written lately.
+/// Recently logged lines, with the time at which each was logged.
 #[derive(Debug, Default)]
 struct Lines {
     last: BTreeMap<String, Instant>,
@@ -61,7 +62,7 @@ impl Lines {
     }
 }
 
-/// Lines that wait to be worth a warning: when each came first, and last.
+/// Warnings that are held back until they persist, with the times of their first and latest occurrence.
 #[derive(Debug, Default)]
 struct Passing {
     seen: BTreeMap<String, (Instant, Instant)>,
@@ -86,27 +87,27 @@ mod tests {
     #[test]
     fn line_repeated_within_the_period_is_not_logged_again() {
         let mut lines = Lines::default();
-        lines.warn(Instant::ZERO, "a stranger".to_owned());
-        assert!(!lines.permits(Instant::from_millis(9_999), "a stranger"));
-        assert!(lines.permits(Instant::from_millis(9_999), "another stranger"));
-        assert!(lines.permits(Instant::from_millis(10_000), "a stranger"));
+        lines.warn(Instant::ZERO, "a warning".to_owned());
+        assert!(!lines.permits(Instant::from_millis(9_999), "a warning"));
+        assert!(lines.permits(Instant::from_millis(9_999), "another warning"));
+        assert!(lines.permits(Instant::from_millis(10_000), "a warning"));
     }
 
     #[test]
-    fn line_about_what_passes_is_logged_only_if_it_comes_again_after_a_while() {
+    fn transient_warning_is_logged_only_if_it_persists() {
         let mut passing = Passing::default();
         let mut came = |ms| passing.has_lasted(Instant::from_millis(ms), "too early");
         assert_eq!([0, 1_999, 2_000].map(&mut came), [false, false, true]);
-        assert!(!came(12_000), "it had passed");
+        assert!(!came(12_000), "the earlier occurrences have expired");
     }
 
     #[test]
-    fn flood_of_lines_about_strangers_is_cut_off_and_silences_nothing_else() {
+    fn flood_of_unauthenticated_warnings_is_limited_and_suppresses_no_others() {
         let mut log = RateLimitedLog::default();
         for number in 0..1000 {
             log.warn_of_unauthenticated(Instant::ZERO, number.to_string());
         }
         assert_eq!(log.unauthenticated.last.len(), MAX_LINES);
-        assert!(log.local.permits(Instant::ZERO, "no connections are accepted for now"));
+        assert!(log.local.permits(Instant::ZERO, "cannot accept connections"));
     }
 }

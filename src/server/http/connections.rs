@@ -1,6 +1,7 @@
-//! Connections that speak HTTP: one request at a time, and the next is read once its answer has left.
+//! HTTP connections. Each handles one request at a time: the next request is read once the response has been
+//! sent.
 //!
-//! A viewer is one that was answered with a stream of events, which never ends.
+//! A *viewer* is a connection that receives the endless stream of server-sent events for the live view.
 
 use super::protocol::{
     self, AfterResponse, HttpResponse, HttpRoute, LAST, MAX_HEAD_BYTES, RequestOrigin, ResponseOptions,
@@ -10,35 +11,36 @@ use crate::server::conn::{CloseCause, ConnectionKind, ConnectionMap, ConnectionS
 use crate::server::metrics::ElectionSteps;
 use crate::time::{Duration, Instant};
 
-/// How long a request may take to arrive.
+/// The time allowed for a request head to arrive, counted from its first byte.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a connection may ask nothing: longer than collectors pause, so that they keep theirs.
+/// How long an idle connection stays open. This is longer than a typical scrape interval, so Prometheus can
+/// reuse its connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// What may wait for one viewer. Beyond it, it is told nothing until it has read some.
+/// The most unsent output for one viewer. At this limit, the viewer gets no new events until it reads.
 pub(crate) const VIEWER_OUTPUT_BYTES: usize = 64 << 10;
-/// Steps were lost that a viewer has not seen.
+/// The event that notifies a viewer that election steps were dropped before it received them.
 const GAP: &str = "event: gap\ndata: {}\n\n";
-/// What a viewer says is thrown away; so much of it at once.
-const THROWN_AWAY_BYTES: usize = 1 << 10;
+/// The most bytes read from a viewer in one call. Input from viewers is discarded.
+const DISCARD_BYTES: usize = 1 << 10;
 
-/// What is known of one of them.
+/// The state of one HTTP connection.
 #[derive(Debug)]
 struct HttpConnection {
     listener: ListenerKind,
-    /// How the answer must look that it waits for.
-    owed: Option<ResponseOptions>,
-    /// What follows once its last answer has left.
+    /// The options for the pending response, or `None` if no request is waiting for one.
+    pending_response: Option<ResponseOptions>,
+    /// What to do with the connection once the latest response has been sent.
     then: AfterResponse,
-    /// When it got its last answer, or came.
+    /// When the latest response was queued, or when the connection began if there was none.
     responded_at: Instant,
-    /// The next step that it is told of, if it watches this node.
+    /// The number of the next election step to send, or `None` if the connection is not a viewer.
     next_step: Option<u64>,
 }
 
 impl HttpConnection {
-    /// When the connection has kept this node waiting for too long; `now` if its TLS handshake is not over.
+    /// Returns when the connection times out, or `now` if its TLS handshake is incomplete.
     fn due<S: Socket>(&self, connection: &ConnectionSlot<S>, now: Instant) -> Option<Instant> {
-        // At the address of `--http`, a connection counts as HTTP before its handshake.
+        // On the `--http` listener, a connection counts as HTTP even before its TLS handshake completes.
         if connection.stream.tls().is_some_and(|tls| !tls.may_seal()) {
             return Some(now);
         }
@@ -57,7 +59,8 @@ pub(crate) struct HttpConnections {
 }
 
 impl HttpConnections {
-    /// A connection begins as HTTP does, or came in where nothing else is spoken.
+    /// Starts treating a connection as HTTP, because its first byte looks like HTTP or it arrived on the
+    /// `--http` listener.
     pub(crate) fn begin<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -67,7 +70,7 @@ impl HttpConnections {
         let responded_at = connections.now();
         let http = HttpConnection {
             listener,
-            owed: None,
+            pending_response: None,
             then: AfterResponse::KeepAlive,
             responded_at,
             next_step: None,
@@ -80,10 +83,11 @@ impl HttpConnections {
         connections.on_http_activity(id);
     }
 
-    /// One connection's turn: returns the page of the next request, if the answer to the last one has left.
+    /// Reads the connection's next request and returns its route. Reads nothing until the previous response
+    /// has been sent.
     ///
     /// # Errors
-    /// The connection must end.
+    /// Returns the cause if the connection must be closed.
     pub(crate) fn read<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -95,14 +99,19 @@ impl HttpConnections {
         if http.next_step.is_some() {
             return read_viewer(connections, id).map(|()| None);
         }
-        if http.owed.is_some() || stream.unsent() > 0 {
-            // It is read again once that has left; unless it can never take it.
+        if http.pending_response.is_some() || stream.unsent() > 0 {
+            // Reading resumes once the response is sent. If the peer can no longer receive it, close the
+            // connection.
             let never = stream.is_write_closed();
-            return if never { Err(CloseCause::Local("it takes no answers any more")) } else { Ok(None) };
+            return if never {
+                Err(CloseCause::Local("the client can no longer receive responses"))
+            } else {
+                Ok(None)
+            };
         }
         match http.then {
             AfterResponse::KeepAlive => {}
-            AfterResponse::Close => return Err(CloseCause::Local("it has its last answer")),
+            AfterResponse::Close => return Err(CloseCause::Local("the final response was sent")),
             AfterResponse::Reject => {
                 connections.dismiss(id);
                 return Ok(None);
@@ -127,7 +136,8 @@ impl HttpConnections {
         Ok(page)
     }
 
-    /// Reads until a request is complete. Returns the page that it asks for, or the response that rejects it.
+    /// Reads until a request is complete or no more input is available. Returns the request's route, or the
+    /// response that rejects it.
     fn read_request<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -138,31 +148,34 @@ impl HttpConnections {
             let rejection = connections.identify(id).err();
             let Some((connection, http)) = self.get_mut(connections, id) else { break };
             let stream = &mut connection.stream;
-            // In TLS a browser finds out by itself who is behind a name.
+            // The `Host` check against DNS rebinding is not needed with TLS, where the browser verifies the
+            // host name.
             let is_loopback = stream.tls().is_none() && stream.socket().is_at_loopback();
             let unauthenticated = rejection.as_ref().filter(|_| http.listener == ListenerKind::Main);
             let unauthenticated = unauthenticated.map(|rejection| rejection.message.as_str());
-            let entrance = RequestOrigin { listener: http.listener, is_loopback, unauthenticated };
-            if let Some(request) = protocol::cut(&mut stream.input, entrance) {
-                // It is looked at again once the answer has left.
+            let request_origin = RequestOrigin { listener: http.listener, is_loopback, unauthenticated };
+            if let Some(request) = protocol::cut(&mut stream.input, request_origin) {
+                // The buffer may hold another request, so check it again once the response has been sent.
                 connection.set_has_more(true);
-                http.owed = Some(request.options);
+                http.pending_response = Some(request.options);
                 connections.on_http_activity(id);
                 return Ok(Some(request.page));
             }
             connection.set_has_more(false);
-            // TLS may bring bytes for ever and no text.
+            // Limit the bytes read, because a peer can send TLS records without any plaintext indefinitely.
             if !connection.stream.is_readable() || read_bytes >= MAX_HEAD_BYTES {
                 break;
             }
-            // What was not taken for a request is shorter than the longest head.
+            // This cannot underflow: `cut` leaves input in the buffer only if it is shorter than
+            // `MAX_HEAD_BYTES`.
             let available = MAX_HEAD_BYTES - connection.stream.input.len();
             read_bytes += connections.read(id, available)?;
         }
         Ok(None)
     }
 
-    /// Answers the request that a connection waits for.
+    /// Queues the response to a connection's pending request. An event stream response turns the connection
+    /// into a viewer.
     pub(crate) fn respond<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -173,7 +186,7 @@ impl HttpConnections {
         let Some((ConnectionSlot { stream, .. }, http)) = self.get_mut(connections, id) else {
             return;
         };
-        let Some(options) = http.owed.take() else { return };
+        let Some(options) = http.pending_response.take() else { return };
         (http.then, http.responded_at) = (options.then, now);
         response.encode(options, stream.output());
         match response.first_step() {
@@ -187,8 +200,10 @@ impl HttpConnections {
         connections.note_output(id);
     }
 
-    /// Tells all viewers of new steps, and of this node's state if it is given. One that has too much waiting is not
-    /// told of the state, since the next one says it all; steps wait for it as long as they are kept.
+    /// Sends new election steps to all viewers, and the node's `state` if given.
+    ///
+    /// A viewer with a full buffer skips the state, because the next state replaces it. It receives the steps
+    /// later, unless `steps` has dropped them by then.
     pub(crate) fn update_viewers<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -233,7 +248,7 @@ impl HttpConnections {
         self.states.get(id)?.due(connections.get(id)?, connections.now())
     }
 
-    /// Returns a connection and its state, unless it has ended or is closing.
+    /// Returns a connection and its HTTP state, or `None` if it is closed or closing.
     fn get_mut<'a, S: Socket>(
         &'a mut self,
         connections: &'a mut Connections<S>,
@@ -252,9 +267,9 @@ pub(crate) fn reject_plain_text<S: Socket>(connections: &mut Connections<S>, id:
     connections.dismiss(id);
 }
 
-/// A viewer has nothing to say; but its end is heard.
+/// Reads and discards a viewer's input. Reading is still needed to detect that the viewer has disconnected.
 fn read_viewer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) -> Result<(), CloseCause> {
-    connections.read(id, THROWN_AWAY_BYTES)?;
+    connections.read(id, DISCARD_BYTES)?;
     if let Some(connection) = connections.get_mut(id) {
         connection.stream.input.clear();
         connection.set_has_more(false);

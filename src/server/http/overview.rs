@@ -1,4 +1,4 @@
-//! What the live view is told of a node, again and again.
+//! The summary of a node's state that is sent periodically to the live view.
 
 use serde_json::{Value, json};
 
@@ -10,14 +10,15 @@ use crate::wire::client::{NodeStatus, ResourceUsage, RoleName};
 use crate::wire::entry::{MemberRecord, MemberRole};
 use crate::wire::hello::MemberAddress;
 
-/// How many of the last entries are told with their terms.
+/// The number of most recent log entries whose terms are sent to the view.
 const LAST_ENTRIES: u64 = 24;
-/// How many of the fullest bounds are told.
+/// The number of resource limits sent to the view, starting with the fullest.
 const FULLEST_RESOURCES: usize = 5;
-/// An election timer that starts anew more often than this is not told: nobody would see it run.
+/// The election timer is shown only if the heartbeat interval is at least this long. Otherwise it resets too
+/// fast to see.
 const VISIBLE_HEARTBEAT: Duration = Duration::from_millis(100);
 
-/// All that the view shows of a node, but for steps.
+/// Returns everything that the live view shows about a node as JSON, except the election steps.
 pub(super) fn state<D: Disk>(node: &NodeRef<'_, D>) -> Value {
     let status = node.status();
     let (raft, log) = (node.replica.raft(), node.replica.raft().log());
@@ -26,7 +27,7 @@ pub(super) fn state<D: Disk>(node: &NodeRef<'_, D>) -> Value {
     let is_timed = status.role != RoleName::Leader && raft.config().heartbeat >= VISIBLE_HEARTBEAT;
     let deadline = Some(raft.next_deadline()).filter(|at| is_timed && *at < Instant::MAX);
     let commits = &node.replica.counters().commits;
-    let classes = commits.up_to_bounds().map(|(resource, count)| json!([resource.as_micros(), count]));
+    let classes = commits.cumulative_buckets().map(|(resource, count)| json!([resource.as_micros(), count]));
     json!({
         "node": status.id.0,
         "cluster": status.cluster.is_ok(),
@@ -66,7 +67,7 @@ fn members<D: Disk>(node: &NodeRef<'_, D>, status: &NodeStatus) -> Vec<Value> {
 }
 
 fn fullest(mut resources: Vec<ResourceUsage>) -> Vec<Value> {
-    // As integers they can be compared; no cap is so large that a thousandth of it would be lost.
+    // Sort by usage in parts per million, because floats are not `Ord`.
     resources.sort_by_key(|resource| {
         std::cmp::Reverse(resource.used.saturating_mul(1_000_000) / resource.limit.max(1))
     });

@@ -1,4 +1,4 @@
-//! What each page shows of a node.
+//! Builds the response for each HTTP route from the node's state.
 
 use bytes::Bytes;
 
@@ -13,42 +13,43 @@ use crate::wire::client::RoleName;
 use crate::wire::hello::MemberAddress;
 use crate::wire::peer::Message;
 
-/// One file: it asks nobody but the members, and takes what they tell for text.
+/// The live view. It is a single file that contacts only cluster members and never interprets their data as
+/// HTML.
 const VIEW: &str = include_str!("view.html");
-/// The text of the metrics is made at most once in this time. Who asks sooner gets the same: so many who ask cost no
-/// more than copies.
+/// How long the rendered metrics are cached. This keeps frequent scrapes cheap.
 const METRICS_PERIOD: Duration = Duration::from_millis(100);
 
-/// How often it is looked whether viewers are to be told of something.
-const LOOK_PERIOD: Duration = Duration::from_millis(100);
-/// How often they are told in any case.
+/// How often the node checks whether the state shown to viewers has changed.
+const STATE_CHECK_PERIOD: Duration = Duration::from_millis(100);
+/// How often viewers receive the node's state even if it has not changed.
 const VIEWER_UPDATE_PERIOD: Duration = Duration::from_secs(1);
 
-/// What must be remembered for the pages.
+/// The state that the HTTP pages keep between requests.
 #[derive(Debug, Default)]
 pub(crate) struct Pages {
-    /// What was committed when this node first heard a leader.
-    committed_then: Option<LogIndex>,
+    /// The leader's commit index in the first `AppendEntries` that this process received. The node is not
+    /// ready before applying it.
+    first_leader_commit: Option<LogIndex>,
     metrics: Option<(Instant, Bytes)>,
-    /// The snapshot that the log began with.
+    /// The snapshot index at the last call of `has_new_snapshot`.
     snapshot: LogIndex,
-    /// The state that viewers were told, and when.
+    /// When a state was last sent to viewers, and that state.
     last_sent: Option<(Instant, serde_json::Value)>,
-    /// When it is looked again whether it has changed.
+    /// When to check next whether the state has changed.
     next_look: Instant,
 }
 
 impl Pages {
-    /// A member sends a message.
+    /// Records the leader's commit index if `message` is the first `AppendEntries` since the process started.
     pub(crate) fn on_message(&mut self, message: &Message) {
-        if self.committed_then.is_none()
+        if self.first_leader_commit.is_none()
             && let Message::AppendEntries(append) = message
         {
-            self.committed_then = Some(append.leader_commit);
+            self.first_leader_commit = Some(append.leader_commit);
         }
     }
 
-    /// Shows a page. `may_watch` returns whether the limit on viewers allows the connection to become one.
+    /// Returns the response for `page`. `may_watch` returns whether the viewer limit allows one more viewer.
     pub(crate) fn show<D: Disk>(
         &mut self,
         now: Instant,
@@ -61,7 +62,7 @@ impl Pages {
             HttpRoute::Alive => yes_or_no(None),
             HttpRoute::Ready => yes_or_no(self.not_ready_reason(node.replica)),
             HttpRoute::Leading => {
-                // Whoever leads and has not heard a majority for a while may have been replaced.
+                // A leader that has not heard from a majority recently may already have been replaced.
                 let is_leader = leads(node.replica) && node.replica.raft().is_sticky(now);
                 yes_or_no((!is_leader).then_some("not leader"))
             }
@@ -72,12 +73,14 @@ impl Pages {
                     () if origin.as_ref().is_some_and(|origin| !is_of_member(origin, &members)) => {
                         HttpResponse::line(
                             "403 Forbidden",
-                            "only pages of a member may watch: open one by its address",
+                            "the Origin is not a cluster member: open the live view at a member's \
+                             address",
                         )
                     }
-                    () if !may_watch() => {
-                        HttpResponse::line("503 Service Unavailable", "as many watch this node as may")
-                    }
+                    () if !may_watch() => HttpResponse::line(
+                        "503 Service Unavailable",
+                        "too many viewers are connected to this node",
+                    ),
                     () => {
                         (self.last_sent, self.next_look) = (None, now);
                         HttpResponse::events(node.network.steps().after(seen), origin)
@@ -94,16 +97,17 @@ impl Pages {
         }
     }
 
-    /// What viewers are to be told of this node's state now: what has changed, ten times a second at most, and once a
-    /// second in any case.
+    /// Returns the state to send to viewers, if an update is due: at most every 100 ms when it changes, and
+    /// otherwise once a second.
     pub(crate) fn news<D: Disk>(&mut self, now: Instant, node: &NodeRef<'_, D>) -> Option<String> {
         if now < self.next_look {
             return None;
         }
-        // At the same moments on all nodes, as far as their clocks agree: a view compares them.
-        let since_look =
-            Duration::from_micros(node.network.steps().micros_at(now)).as_nanos() % LOOK_PERIOD.as_nanos();
-        self.next_look = now + (LOOK_PERIOD - Duration::from_nanos(since_look as u64));
+        // Align updates to the wall clock, so that the view compares states that all nodes sampled at about
+        // the same time.
+        let since_look = Duration::from_micros(node.network.steps().micros_at(now)).as_nanos()
+            % STATE_CHECK_PERIOD.as_nanos();
+        self.next_look = now + (STATE_CHECK_PERIOD - Duration::from_nanos(since_look as u64));
         let state = overview::state(node);
         let is_reported =
             |(then, reported): &(Instant, _)| *reported == state && now.since(*then) < VIEWER_UPDATE_PERIOD;
@@ -111,34 +115,36 @@ impl Pages {
             return None;
         }
         let (_, state) = self.last_sent.insert((now, state));
-        // For the difference between clocks; it is no news.
+        // The view uses `at_us` to estimate the clock offset. It is outside `state`, so that it does not
+        // count as a change.
         Some(format!(
             "{{\"at_us\":{},\"state\":{state}}}",
             node.network.steps().micros_at(node.network.now())
         ))
     }
 
-    /// When to look again whether there is something to tell viewers.
+    /// Returns when to check next for an update to send to viewers.
     pub(crate) fn next_look(&self) -> Instant {
         self.next_look
     }
 
-    /// Whether the log begins with another snapshot than when this was asked last.
+    /// Returns whether the snapshot `index` has changed since the previous call.
     pub(crate) fn has_new_snapshot(&mut self, index: LogIndex) -> bool {
         std::mem::replace(&mut self.snapshot, index) != index
     }
 
-    /// Why this node does not serve clients, if it does not.
+    /// Returns why this node is not ready to serve clients, or `None` if it is ready.
     fn not_ready_reason<D: Disk>(&self, replica: &Replica<D>) -> Option<&'static str> {
         let (log, local) = (replica.raft().log(), replica.raft().config().member);
-        let has_caught_up = match self.committed_then {
+        let has_caught_up = match self.first_leader_commit {
             Some(index) => log.applied() >= index,
-            // It has led since its start: then by the first entry of its term it has applied all before.
+            // No other leader has sent entries since startup. A leader has caught up once it applies an entry
+            // of its current term.
             None => leads(replica) && log.term_at(log.applied()) == Some(replica.raft().term()),
         };
         match () {
             () if replica.exit_at().is_some() => Some("leaving"),
-            () if replica.join_record().is_none() => Some("not founded"),
+            () if replica.join_record().is_none() => Some("not bootstrapped"),
             () if replica.leader().is_none() => Some("no leader"),
             () if !has_caught_up => Some("catching up"),
             // Uncommitted configurations count too: stopping another node could still undo the promotion.
@@ -163,7 +169,8 @@ fn leads<D: Disk>(replica: &Replica<D>) -> bool {
     replica.raft().role_name() == RoleName::Leader
 }
 
-/// Whether a page comes from a member. At loopback addresses a member may be called by any of its names.
+/// Returns whether an `Origin` header names a cluster member. For a loopback origin, only the port has to
+/// match.
 fn is_of_member(origin: &str, members: &[MemberAddress]) -> bool {
     let address = origin.strip_prefix("https://").or(origin.strip_prefix("http://"));
     let Some(address) = address else { return false };
@@ -206,7 +213,7 @@ mod tests {
         fn flush(&mut self) {}
     }
 
-    /// Node 2 of a cluster of two that has not been founded.
+    /// Returns node 2 of a two-node cluster that has not been bootstrapped.
     fn follower(directory: &TempDir) -> Replica<FileDisk> {
         let disk = FileDisk::open(directory.path()).unwrap();
         let options =
@@ -230,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn page_of_a_member_may_watch_and_no_other() {
+    fn only_member_origins_may_read_events() {
         let member = |id, address: &str| MemberAddress { id: NodeId(id), address: address.to_owned() };
         let members = [member(1, "127.0.0.1:9001"), member(2, "db2:9002")];
         for (origin, expected) in [
@@ -249,10 +256,10 @@ mod tests {
     }
 
     #[test]
-    fn node_is_ready_once_it_has_applied_what_was_committed_when_it_first_heard_a_leader() {
+    fn node_is_ready_after_applying_the_first_commit_index_it_received() {
         let directory = TempDir::new().unwrap();
         let (mut replica, mut pages) = (follower(&directory), Pages::default());
-        assert_eq!(pages.not_ready_reason(&replica), Some("not founded"));
+        assert_eq!(pages.not_ready_reason(&replica), Some("not bootstrapped"));
         let member = |id| Member { id: NodeId(id), incarnation: Incarnation(id) };
         let voters = [(member(1), "a:1".to_owned()), (member(2), "b:2".to_owned())];
         let configuration = Configuration::bootstrap(ClusterId(1), 0, voters).unwrap();

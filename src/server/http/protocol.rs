@@ -1,7 +1,7 @@
-//! HTTP, as much of it as probes, collectors and browsers need: GET and HEAD, one request after the other.
+//! The subset of HTTP/1.1 that probes, Prometheus and browsers need: GET and HEAD, one request at a time.
 //!
-//! Bytes in, bytes out: which connection they belong to is the business of `connections`, and what a page shows is that of
-//! `pages`. No page shows a key, a value or a client's name, and none changes anything.
+//! This module only parses and encodes bytes. `connections` manages the connections, and `pages` builds the
+//! content. No page reveals a key, a value or a client name, and no request changes any state.
 
 use std::net::IpAddr;
 
@@ -12,115 +12,119 @@ use crate::net::ListenerKind;
 use crate::types::BootNumber;
 use crate::wire::Writer;
 
-/// The longest head of a request.
+/// The maximum size of a request head (the request line and headers).
 pub(crate) const MAX_HEAD_BYTES: usize = 8 << 10;
-/// The most fields in it.
+/// The maximum number of headers in a request.
 const MAX_FIELDS: usize = 32;
-/// By this a browser asks again half a second after its stream has broken.
+/// Starts an event stream. It makes the browser reconnect 500 ms after the stream breaks.
 const RECONNECT: &[u8] = b"retry: 500\n\n";
 
-/// Something to look at.
+/// The page that an HTTP request asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HttpRoute {
-    /// The live view of the whole cluster, for a browser.
+    /// `/`: the live view of the cluster, for a browser.
     View,
-    /// Whether the loop turns.
+    /// `/livez`: whether the event loop is running.
     Alive,
-    /// Whether this node serves clients.
+    /// `/readyz`: whether this node is ready to serve clients.
     Ready,
-    /// Whether it leads.
+    /// `/readyz?leader`: whether this node is the leader.
     Leading,
-    /// Figures for Prometheus.
+    /// `/metrics`: metrics in the Prometheus text format.
     Metrics,
-    /// What `kv_client status` tells of this node.
+    /// `/status`: this node's part of `kv_client status`, as JSON.
     Status,
-    /// Its state and the steps of elections, as they come.
+    /// `/events`: a stream of this node's state and election steps, for the live view.
     Events(Viewer),
 }
 
-/// Who wants to watch.
+/// The headers of a request for the event stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Viewer {
-    /// Where the page came from that asks, if that is another place than this node.
+    /// The `Origin` header, which a browser sends if the page was served from another address.
     pub origin: Option<String>,
-    /// The last step that it has seen.
+    /// The boot number and step number of the last election step that the viewer received, from
+    /// `Last-Event-ID`.
     pub seen: Option<(BootNumber, u64)>,
 }
 
-/// A request, and how its answer must look.
+/// A parsed HTTP request.
 #[derive(Debug, PartialEq, Eq)]
 pub struct HttpRequest {
-    /// What is asked for; or why nothing is shown.
+    /// The requested route, or the error response to send instead.
     pub page: Result<HttpRoute, HttpResponse>,
-    /// How to answer.
+    /// How to encode the response and what to do after sending it.
     pub options: ResponseOptions,
 }
 
-/// How an answer must look.
+/// How to encode a response and what to do after sending it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResponseOptions {
-    /// Only its head is wanted.
+    /// Whether the request was a HEAD request, so that the body is omitted.
     pub is_head: bool,
-    /// What follows it.
+    /// What happens to the connection after the response.
     pub then: AfterResponse,
 }
 
-/// That of an answer to what cannot be understood.
+/// The options for the final response on a connection whose input is invalid.
 pub(crate) const LAST: ResponseOptions = ResponseOptions { is_head: false, then: AfterResponse::Reject };
 
-/// What becomes of a connection after an answer.
+/// What happens to a connection after a response has been sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AfterResponse {
-    /// The next request may follow.
+    /// Keep the connection open for the next request.
     KeepAlive,
-    /// It is closed.
+    /// Close the connection once the response is written.
     Close,
-    /// The same, once the other end had time to read the answer: more may still arrive from it, and closing with that
-    /// unread would take the answer back.
+    /// Close the connection after the peer has had time to read the response. The peer may still be sending,
+    /// and closing a socket with unread input resets the connection, which can discard the response.
     Reject,
 }
 
-/// Where a request came in.
+/// How a request reached this node. This determines which pages it may access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestOrigin<'a> {
-    /// The door.
+    /// The listener that accepted the connection.
     pub listener: ListenerKind,
-    /// Only programs on this machine come in so, and one of them may be a browser with a page of a stranger.
+    /// Whether the request arrived in plain text on a loopback address. Its `Host` header is then checked to
+    /// prevent DNS rebinding.
     pub is_loopback: bool,
-    /// Why whoever asks may only probe. Who speaks plain text where that is allowed, has shown a good certificate, or came in
-    /// where none is asked for, may see all.
+    /// Why the client failed authentication, which restricts it to the probes. `None` gives access to all
+    /// pages: the client has a valid certificate, uses plain text where that is allowed, or connected to the
+    /// `--http` listener.
     pub unauthenticated: Option<&'a str>,
 }
 
-/// An answer, but for the manner.
+/// An HTTP response. [`ResponseOptions`] control how it is encoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpResponse {
     status: &'static str,
     content_type: &'static str,
     body: Body,
-    /// The page that may read it, if it comes from elsewhere.
+    /// The origin that may read this response through CORS, for a cross-origin request.
     reader: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Body {
     Whole(Bytes),
-    /// Events follow until the connection ends, from this step on.
+    /// An event stream that starts at this election step and lasts until the connection closes.
     Events(u64),
 }
 
 impl HttpResponse {
-    /// Something that is there.
+    /// Returns a `200 OK` response with `body`.
     pub(super) fn ok(content_type: &'static str, body: impl Into<Bytes>) -> Self {
         Self { status: "200 OK", content_type, body: Body::Whole(body.into()), reader: None }
     }
 
-    /// The beginning of a stream of events, with all steps from this one on.
+    /// Returns a response that starts an event stream at election step `from`. `reader` is the origin to
+    /// allow through CORS.
     pub(crate) fn events(from: u64, reader: Option<String>) -> Self {
         Self { status: "200 OK", content_type: "text/event-stream", body: Body::Events(from), reader }
     }
 
-    /// One line of text.
+    /// Returns a response whose body is one line of plain text.
     pub(crate) fn line(status: &'static str, line: &str) -> Self {
         let body = Body::Whole(format!("{line}\n").into());
         Self { status, content_type: "text/plain; charset=utf-8", body, reader: None }
@@ -128,10 +132,10 @@ impl HttpResponse {
 
     /// Returns the response to a plain-text request on a port that requires TLS.
     pub(crate) fn tls_only() -> Self {
-        Self::line("400 Bad Request", "this node speaks TLS only: ask https://")
+        Self::line("400 Bad Request", "this node requires TLS: use https://")
     }
 
-    /// The step from which on events follow, if they do.
+    /// Returns the first election step to send, or `None` if this response is not an event stream.
     pub(super) fn first_step(&self) -> Option<u64> {
         match self.body {
             Body::Events(from) => Some(from),
@@ -139,7 +143,7 @@ impl HttpResponse {
         }
     }
 
-    /// Appends the answer as it leaves.
+    /// Appends the encoded response to `out`.
     pub(crate) fn encode(&self, options: ResponseOptions, out: &mut Writer) {
         let Self { status, content_type, body, reader } = self;
         let is_stream = matches!(body, Body::Events(_));
@@ -151,7 +155,8 @@ impl HttpResponse {
         let is_last = options.then != AfterResponse::KeepAlive || is_stream;
         let connection = if is_last { "Connection: close\r\n" } else { "" };
         let reader = reader.as_ref().map(|reader| {
-            // A page in plain text may be anybody's: it gets nothing by the certificate of whoever looks at it.
+            // A page served over plain HTTP can be forged, so it must not read data with the user's client
+            // certificate.
             let is_safe = reader.starts_with("https://");
             let credentials = if is_safe { "Access-Control-Allow-Credentials: true\r\n" } else { "" };
             format!("Access-Control-Allow-Origin: {reader}\r\n{credentials}")
@@ -168,21 +173,23 @@ impl HttpResponse {
     }
 }
 
-/// Whether a connection that begins with this byte speaks HTTP. Frames begin with a `K`, as no method does.
+/// Returns whether a connection that starts with `byte` is HTTP. Binary frames start with `K`, and no
+/// standard HTTP method does.
 pub(crate) fn is_first_byte(byte: u8) -> bool {
     byte.is_ascii_uppercase() && byte != b'K'
 }
 
-/// Takes a request from the front of `input`, if all of its head is there. What is no request gets a last answer.
-pub fn cut(input: &mut BytesMut, entrance: RequestOrigin<'_>) -> Option<HttpRequest> {
+/// Removes one request from the front of `input`, or returns `None` if its head is incomplete. Invalid input
+/// yields an error response that closes the connection.
+pub fn cut(input: &mut BytesMut, request_origin: RequestOrigin<'_>) -> Option<HttpRequest> {
     let mut fields = [EMPTY_HEADER; MAX_FIELDS];
     let mut head = httparse::Request::new(&mut fields);
     let is_too_long = input.len() >= MAX_HEAD_BYTES;
     let (request, taken) = match head.parse(&input[..input.len().min(MAX_HEAD_BYTES)]) {
-        Ok(Status::Complete(taken)) => (request(&head, entrance), taken),
+        Ok(Status::Complete(taken)) => (request(&head, request_origin), taken),
         Ok(Status::Partial) if !is_too_long => return None,
         Ok(Status::Partial) | Err(Error::TooManyHeaders) => {
-            let most = format!("a head may have {MAX_HEAD_BYTES} bytes and {MAX_FIELDS} fields");
+            let most = format!("the request head exceeds {MAX_HEAD_BYTES} bytes or {MAX_FIELDS} headers");
             (HttpRequest::rejected("431 Request Header Fields Too Large", &most), input.len())
         }
         Err(error) => (HttpRequest::rejected("400 Bad Request", &error.to_string()), input.len()),
@@ -192,60 +199,60 @@ pub fn cut(input: &mut BytesMut, entrance: RequestOrigin<'_>) -> Option<HttpRequ
 }
 
 impl HttpRequest {
-    /// Whatever follows on the connection cannot be understood, or is not wanted.
+    /// Returns a request that gets an error response, after which the connection is closed and further input
+    /// is ignored.
     fn rejected(status: &'static str, why: &str) -> Self {
         Self { page: Err(HttpResponse::line(status, why)), options: LAST }
     }
 }
 
-fn request(head: &httparse::Request<'_, '_>, entrance: RequestOrigin<'_>) -> HttpRequest {
+fn request(head: &httparse::Request<'_, '_>, request_origin: RequestOrigin<'_>) -> HttpRequest {
     let values = |name: &'static str| {
         let fields = head.headers.iter().filter(move |field| field.name.eq_ignore_ascii_case(name));
         fields.map(|field| field.value.trim_ascii())
     };
     let is_head = head.method == Some("HEAD");
     if !is_head && head.method != Some("GET") {
-        return HttpRequest::rejected(
-            "405 Method Not Allowed",
-            "nothing can be changed here: GET and HEAD only",
-        );
+        return HttpRequest::rejected("405 Method Not Allowed", "only GET and HEAD are supported");
     }
     if values("transfer-encoding").next().is_some() || values("content-length").any(|length| length != b"0") {
-        return HttpRequest::rejected("400 Bad Request", "a request has no body here");
+        return HttpRequest::rejected("400 Bad Request", "requests must not have a body");
     }
     let is_old = head.version == Some(0);
     let hosts = values("host").count();
     if hosts > 1 || hosts == 0 && !is_old {
-        return HttpRequest::rejected("400 Bad Request", "a request names one Host");
+        return HttpRequest::rejected("400 Bad Request", "requests must have exactly one Host header");
     }
-    if entrance.is_loopback && !values("host").all(is_this_machine) {
-        let why = "at a loopback address this node answers to localhost and to loopback addresses only";
+    if request_origin.is_loopback && !values("host").all(is_this_machine) {
+        let why = "on a loopback address, the Host header must be localhost or a loopback address";
         return HttpRequest::rejected("403 Forbidden", why);
     }
     let is_close = |option: &[u8]| option.trim_ascii().eq_ignore_ascii_case(b"close");
     let is_last = is_old || values("connection").any(|value| value.split(|sign| *sign == b',').any(is_close));
     let text = |name| values(name).next().and_then(|value| str::from_utf8(value).ok());
-    let watcher = || Viewer {
+    let viewer = || Viewer {
         origin: text("origin").map(str::to_owned),
         seen: text("last-event-id").and_then(|id| {
             let (boot, number) = id.split_once('-')?;
             Some((BootNumber(boot.parse().ok()?), number.parse().ok()?))
         }),
     };
-    let page = page(head.path.unwrap_or_default(), entrance.listener, watcher);
-    let page = page.and_then(|page| match (&page, entrance.unauthenticated) {
+    let page = page(head.path.unwrap_or_default(), request_origin.listener, viewer);
+    let page = page.and_then(|page| match (&page, request_origin.unauthenticated) {
         (HttpRoute::Alive | HttpRoute::Ready | HttpRoute::Leading, _) | (_, None) => Ok(page),
         (_, Some(why)) => Err(HttpResponse::line(
             "403 Forbidden",
-            &format!("only /livez and /readyz are shown to you: {why}"),
+            &format!("only /livez and /readyz are available without a valid certificate: {why}"),
         )),
     });
     let then = if is_last { AfterResponse::Close } else { AfterResponse::KeepAlive };
     HttpRequest { page, options: ResponseOptions { is_head, then } }
 }
 
-/// A page of a stranger can point a name of its own at this machine, and would be allowed to read what it finds there:
-/// its browser takes that for the stranger's. But it says the name.
+/// Returns whether `host` is `localhost` or a loopback address, with or without a port.
+///
+/// This prevents DNS rebinding: a malicious site can point its domain at 127.0.0.1, and the browser then lets
+/// the site read the responses. Such a request still has the site's domain in its `Host` header.
 pub(super) fn is_this_machine(host: &[u8]) -> bool {
     let Ok(host) = str::from_utf8(host) else { return false };
     let name = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -258,10 +265,10 @@ pub(super) fn is_this_machine(host: &[u8]) -> bool {
 fn page(
     target: &str,
     listener: ListenerKind,
-    watcher: impl Fn() -> Viewer,
+    viewer: impl Fn() -> Viewer,
 ) -> Result<HttpRoute, HttpResponse> {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    // Some balancers cannot ask without a value.
+    // Also accept `leader=...`, because some load balancers cannot send a query parameter without a value.
     let is_leader = |field: &str| field.split('=').next() == Some("leader");
     match (path, listener) {
         ("/", ListenerKind::Main) => Ok(HttpRoute::View),
@@ -270,14 +277,16 @@ fn page(
         ("/readyz", _) => Ok(HttpRoute::Ready),
         ("/metrics", _) => Ok(HttpRoute::Metrics),
         ("/status", ListenerKind::Main) => Ok(HttpRoute::Status),
-        ("/events", ListenerKind::Main) => Ok(HttpRoute::Events(watcher())),
+        ("/events", ListenerKind::Main) => Ok(HttpRoute::Events(viewer())),
         (_, ListenerKind::Main) => {
-            let known = "here are /, /livez, /readyz, /readyz?leader, /metrics, /status and /events";
+            let known = "not found; available paths: /, /livez, /readyz, /readyz?leader, /metrics, /status and \
+                 /events";
             Err(HttpResponse::line("404 Not Found", known))
         }
-        (_, ListenerKind::Http) => {
-            Err(HttpResponse::line("404 Not Found", "here are /livez, /readyz, /readyz?leader and /metrics"))
-        }
+        (_, ListenerKind::Http) => Err(HttpResponse::line(
+            "404 Not Found",
+            "not found; available paths: /livez, /readyz, /readyz?leader and /metrics",
+        )),
     }
 }
 
@@ -288,10 +297,14 @@ mod tests {
     const REMOTE: RequestOrigin<'_> =
         RequestOrigin { listener: ListenerKind::Main, is_loopback: false, unauthenticated: None };
 
-    /// What comes of these bytes: for each request its page or status, and whether the connection goes on.
-    fn asked_at(entrance: RequestOrigin<'_>, bytes: &[u8]) -> Vec<(Result<HttpRoute, &'static str>, bool)> {
+    /// Parses `bytes`. Returns each request's route or error status, and whether the connection stays open
+    /// after it.
+    fn asked_at(
+        request_origin: RequestOrigin<'_>,
+        bytes: &[u8],
+    ) -> Vec<(Result<HttpRoute, &'static str>, bool)> {
         let mut input = BytesMut::from(bytes);
-        let requests = std::iter::from_fn(|| cut(&mut input, entrance));
+        let requests = std::iter::from_fn(|| cut(&mut input, request_origin));
         requests
             .map(|request| {
                 (
@@ -311,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn each_page_is_found_and_a_query_that_means_nothing_is_ignored() {
+    fn paths_map_to_routes_and_unknown_query_parameters_are_ignored() {
         for (target, page) in [
             ("/", HttpRoute::View),
             ("/livez", HttpRoute::Alive),
@@ -337,12 +350,14 @@ mod tests {
     }
 
     #[test]
-    fn who_watches_says_where_its_page_is_from_and_what_it_has_seen() {
+    fn events_request_parses_origin_and_last_event_id() {
         let seen = |id: &str| {
             let head = format!("GET /events HTTP/1.0\r\nOrigin: http://b:2\r\nLast-Event-ID: {id}\r\n\r\n");
-            let Ok(HttpRoute::Events(watcher)) = asked(&head).remove(0).0 else { panic!("no events") };
-            assert_eq!(watcher.origin.as_deref(), Some("http://b:2"));
-            watcher.seen
+            let Ok(HttpRoute::Events(viewer)) = asked(&head).remove(0).0 else {
+                panic!("expected the events route")
+            };
+            assert_eq!(viewer.origin.as_deref(), Some("http://b:2"));
+            viewer.seen
         };
         assert_eq!(seen("9-412"), Some((BootNumber(9), 412)));
         for none in ["", "9", "9-", "-1", "9-x", "9-18446744073709551616"] {
@@ -351,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn request_cut_anywhere_is_the_same_request() {
+    fn requests_split_at_any_byte_parse_the_same() {
         let bytes =
             b"GET /metrics HTTP/1.1\r\nHost: db1\r\n\r\nHEAD /livez HTTP/1.1\r\nhost: db1\r\nConnection: Close\r\n\r\n";
         for at in 0..bytes.len() {
@@ -359,16 +374,16 @@ mod tests {
             let mut requests: Vec<HttpRequest> = std::iter::from_fn(|| cut(&mut input, REMOTE)).collect();
             input.extend_from_slice(&bytes[at..]);
             requests.extend(std::iter::from_fn(|| cut(&mut input, REMOTE)));
-            let manners: Vec<ResponseOptions> = requests.iter().map(|request| request.options).collect();
+            let options_seen: Vec<ResponseOptions> = requests.iter().map(|request| request.options).collect();
             let expected = [(false, AfterResponse::KeepAlive), (true, AfterResponse::Close)];
             let expected = expected.map(|(is_head, then)| ResponseOptions { is_head, then });
-            assert_eq!(manners, expected, "cut at {at}");
+            assert_eq!(options_seen, expected, "split at byte {at}");
             assert_eq!(requests[0].page, Ok(HttpRoute::Metrics));
         }
     }
 
     #[test]
-    fn head_of_8_kib_is_taken_and_one_byte_more_is_not() {
+    fn request_head_over_the_size_or_header_limit_is_rejected() {
         let head = |bytes: usize| {
             let begin = "GET /livez HTTP/1.0\r\nX: ";
             format!("{begin}{}\r\n\r\n", "x".repeat(bytes - begin.len() - 4))
@@ -383,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_get_or_has_a_body_gets_a_last_answer() {
+    fn invalid_or_unsupported_request_closes_the_connection() {
         let head = |begin: &str| format!("{begin} HTTP/1.1\r\nHost: db1\r\n\r\nGET /livez HTTP/1.0\r\n\r\n");
         for (bytes, status) in [
             (head("POST /livez").as_str(), "405 Method Not Allowed"),
@@ -404,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn name_that_points_at_this_machine_is_refused_at_a_loopback_address_only() {
+    fn foreign_host_header_is_rejected_only_on_loopback() {
         let seen = |host: &str, is_loopback| {
             let head = format!("GET /livez HTTP/1.1\r\nHost: {host}\r\n\r\n");
             asked_at(RequestOrigin { is_loopback, ..REMOTE }, head.as_bytes()).remove(0).0
@@ -420,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn page_in_plain_text_gets_nothing_by_the_certificate_of_who_looks_at_it() {
+    fn cors_credentials_are_allowed_only_for_https_origins() {
         for (reader, expected) in [("http://db2:9002", false), ("https://db2:9002", true)] {
             let mut out = Writer::new();
             HttpResponse::events(0, Some(reader.to_owned())).encode(LAST, &mut out);
@@ -431,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn answer_to_head_has_the_length_and_no_body() {
+    fn head_response_has_content_length_but_no_body() {
         let response = HttpResponse::line("200 OK", "ok");
         let text = |options| {
             let mut out = Writer::new();

@@ -1,20 +1,21 @@
-//! From bytes to whoever understands them, within budgets.
+//! Reads connections within per-turn budgets and dispatches their frames.
 //!
-//! The bus reads connections and cuts frames out of their input. It decides nothing about them, but passes each on:
+//! The bus splits each connection's input into frames and passes them to the module that serves the
+//! connection:
 //!
 //! ```text
-//! MessageBus            reads within budgets; dispatches frames, timers and closed connections
-//!   Links               other nodes: dials, introductions, messages
-//!   Clients             requests, permissions, responses that wait
-//!   HttpConnections     probes, collectors, viewers
-//!   Handshakes          connections that wait for an expensive step of TLS
-//!     Connections       the sockets, their timers and limits, and which of them have work
+//! MessageBus            reads within budgets; dispatches frames, timers and closes
+//!   Links               other nodes: dials, hellos, Raft messages
+//!   Clients             requests, permissions, pending responses
+//!   HttpConnections     health probes, metrics collectors, viewers
+//!   Handshakes          connections that wait for an expensive TLS step
+//!     Connections       the sockets, their timers and limits, and the ready queues
 //! ```
 //!
-//! Each calls only those that are indented further. All that the replica must learn leaves as an [`Inbound`], in the order
-//! in which it happened; what the replica has to say comes in by its [`Transport`].
+//! Each part calls only the parts that are indented further. Events for the replica are queued in order as
+//! [`Inbound`] values, and the replica sends through the bus's [`Transport`] implementation.
 //!
-//! There is no poll here: readiness and time are handed in, by the server's loop or by a simulator.
+//! The bus never polls. The server's event loop or a simulator passes in readiness events and the time.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -48,40 +49,42 @@ use crate::wire::{MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_PEER_FRAME_BYTES}
 const HELLO_BUDGET: ReadBudget = ReadBudget { bytes: MAX_HELLO_BYTES as usize + HEADER_BYTES, frames: 1 };
 const CLIENT_BUDGET: ReadBudget = ReadBudget { bytes: 64 << 10, frames: 128 };
 const PEER_BUDGET: ReadBudget = ReadBudget { bytes: 1 << 20, frames: usize::MAX };
-/// What is read in one turn of all who have not introduced themselves, in bytes, but for the last one's.
+/// The number of bytes read per turn from all unidentified connections together. The last read may exceed it.
 const UNAUTHENTICATED_BYTES: usize = 1 << 20;
 
-/// How much may be read in one turn, so that nobody starves another.
+/// A limit on how much is read in one turn, so that one connection cannot starve the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadBudget {
-    /// Bytes read from the socket, at most. Small records of TLS count as more.
+    /// The maximum number of bytes to read. Small TLS records count as more than their size.
     pub bytes: usize,
-    /// Frames cut out of them, at most.
+    /// The maximum number of frames to process.
     pub frames: usize,
 }
 
 impl ReadBudget {
-    /// Nothing.
+    /// A budget of zero bytes and zero frames.
     pub const NONE: Self = Self { bytes: 0, frames: 0 };
 
-    /// Takes off what was used.
+    /// Subtracts `used` from the budget, saturating at zero.
     pub fn spend(&mut self, used: ReadBudget) {
         self.bytes = self.bytes.saturating_sub(used.bytes);
         self.frames = self.frames.saturating_sub(used.frames);
     }
 
-    /// Whether of one of the two nothing is left.
+    /// Returns whether either the bytes or the frames are used up.
     #[must_use]
     pub fn is_spent(&self) -> bool {
         self.bytes == 0 || self.frames == 0
     }
 }
 
-/// All connections of a node, and who is behind them.
+/// Owns all connections of a node and dispatches their input.
 ///
-/// Invariants: of each client that was admitted, exactly one `ClientHello` and one `ClientGone`
-/// leave; of each member, `LinkUp` and `LinkDown` by turns, but for an `Up` after an `Up` where
-/// another link took over, or has shown where the member is.
+/// Invariants:
+///
+/// * Each accepted client produces exactly one `ClientHello` and one `ClientGone`.
+/// * For each member, `LinkUp` and `LinkDown` alternate, except that `LinkUp` repeats when another connection
+///   replaces the link or the member's address is verified.
 pub struct MessageBus<S: Socket> {
     connections: Connections<S>,
     links: Links,
@@ -90,15 +93,15 @@ pub struct MessageBus<S: Socket> {
     handshakes: Handshakes,
     inbox: Inbox,
     steps: ElectionSteps,
-    /// What was read in this turn of all who have not introduced themselves.
+    /// Bytes read from unidentified connections in this turn.
     unauthenticated_bytes: usize,
-    /// Timers that fire now.
+    /// A reusable buffer for the timers that have fired.
     fired: Vec<(TimerKey, ConnectionTimer)>,
 }
 
 impl<S: Socket> MessageBus<S> {
-    /// A bus that accepts from `driver` and dials the entries that `peers` was made with. The first dials
-    /// begin at once.
+    /// Creates a bus that accepts connections from `driver`, and immediately starts dialling the addresses in
+    /// `peers`.
     pub fn new(
         driver: S::Driver,
         peers: Peers,
@@ -124,37 +127,38 @@ impl<S: Socket> MessageBus<S> {
         bus
     }
 
-    /// Records election steps in `steps`, which knows this boot and the wall clock.
+    /// Makes the bus record election steps in `steps`, which carries the boot number and the wall-clock
+    /// origin.
     pub(super) fn with_steps(self, steps: ElectionSteps) -> Self {
         Self { steps, ..self }
     }
 
-    /// Each `HOST:PORT` whose name must be looked up, since the last call. What comes of it goes to
-    /// [`MessageBus::on_looked_up`], whenever that is.
+    /// Takes each `HOST:PORT` that needs a DNS lookup. The caller passes the results to
+    /// [`MessageBus::on_looked_up`] when they arrive.
     pub fn take_look_ups(&mut self) -> Vec<String> {
         self.links.take_look_ups()
     }
 
-    /// The name service has told where a `HOST:PORT` is, or why it cannot.
+    /// Handles the result of the DNS lookup for `address`.
     pub fn on_looked_up(&mut self, now: Instant, address: &str, found: &Result<Vec<SocketAddr>, String>) {
         self.connections.set_now(now);
         self.links.on_looked_up(&mut self.connections, address, found);
         self.settle();
     }
 
-    /// The next thing that has happened.
+    /// Takes the oldest event that the node has not handled yet.
     pub fn next_inbound(&mut self) -> Option<Inbound> {
         self.inbox.pop_front()
     }
 
-    /// The log says something else of the members.
+    /// Applies a change of the cluster's membership to the links and to the accepted certificates.
     pub fn set_membership(&mut self, membership: MembershipView) {
         self.links.set_membership(&mut self.connections, membership);
         self.settle();
     }
 
-    /// How far this node's disk has come, how much is committed, whether a leader is known, and what was seen of other members since the last
-    /// call.
+    /// Passes the replica's state to the link rules: its last durable index, its commit index, whether it
+    /// knows a leader, and the high-water marks of other members that have changed since the last call.
     pub fn set_peer_status(
         &mut self,
         last_index: LogIndex,
@@ -166,17 +170,17 @@ impl<S: Socket> MessageBus<S> {
         self.settle();
     }
 
-    /// An event names a connection. One that was closed meanwhile is no longer known.
+    /// Records a readiness event for a connection. Events for closed connections are ignored.
     pub fn on_event(&mut self, id: ConnectionId, readiness: Readiness) {
         self.connections.on_event(id, readiness);
     }
 
-    /// An event says that somebody wants to connect.
+    /// Records that a listener may have connections waiting to be accepted.
     pub fn on_listener_ready(&mut self, listener: ListenerKind) {
         self.connections.on_listener_ready(listener);
     }
 
-    /// Whether something is left to do for which no event will come.
+    /// Returns whether work is pending that no poll event will announce, so the next poll must not block.
     #[must_use]
     pub fn has_work(&self) -> bool {
         self.connections.has_work()
@@ -185,26 +189,26 @@ impl<S: Socket> MessageBus<S> {
             || !self.handshakes.is_empty()
     }
 
-    /// How many nodes (and connections that have not said what they are) may have input.
+    /// Returns how many node connections and unidentified connections may have input.
     #[must_use]
     pub fn ready_peers(&self) -> usize {
         self.connections.ready(Priority::First)
     }
 
-    /// How many clients may have input.
+    /// Returns how many client connections may have input.
     #[must_use]
     pub fn ready_clients(&self) -> usize {
         self.connections.ready(Priority::Later)
     }
 
-    /// The link to a member.
+    /// Returns the connection that is the link to `node`, if there is one.
     #[must_use]
     pub fn link(&self, node: Member) -> Option<ConnectionId> {
         self.links.link(node)
     }
 
-    /// Reads from the node that has waited longest, within its budget; or from somebody unknown, if there is time for more of
-    /// those in this turn.
+    /// Reads from the node connection or unidentified connection that has waited longest. An unidentified
+    /// connection is requeued instead if this turn's budget for such connections is used up.
     pub fn read_next_peer(&mut self, now: Instant) {
         self.connections.set_now(now);
         let Some(id) = self.connections.next_ready(Priority::First) else { return };
@@ -220,8 +224,8 @@ impl<S: Socket> MessageBus<S> {
         self.settle();
     }
 
-    /// Reads from the client that has waited longest, within its budget. How much that was: a frame at least,
-    /// since a crowd of whom each sends a byte takes its time, too.
+    /// Reads from the client that has waited longest, and returns the budget used. A read counts as at least
+    /// one frame, because many clients that each send a single byte also take time.
     pub fn read_next_client(&mut self, now: Instant) -> ReadBudget {
         self.connections.set_now(now);
         let Some(id) = self.connections.next_ready(Priority::Later) else { return ReadBudget::NONE };
@@ -231,7 +235,7 @@ impl<S: Socket> MessageBus<S> {
         ReadBudget { frames: frames.max(1), bytes: self.connections.work() }
     }
 
-    /// Lets in who waits outside, a bounded number at once.
+    /// Accepts waiting connections, up to the limit for one turn.
     pub fn accept(&mut self, now: Instant) {
         self.connections.set_now(now);
         for _ in 0..self.connections.accepts_per_turn() {
@@ -246,8 +250,8 @@ impl<S: Socket> MessageBus<S> {
         self.settle();
     }
 
-    /// Does as many steps of TLS handshakes as the turn has time for that began at `now`: one at least. `clock` tells
-    /// the time.
+    /// Runs TLS handshake steps for at most as long as the turn that began at `now` has taken so far, but
+    /// runs at least one step. `clock` returns the current time.
     pub fn shake_hands(&mut self, now: Instant, mut clock: impl FnMut() -> Instant) {
         self.connections.set_now(now);
         self.unauthenticated_bytes = 0;
@@ -269,13 +273,14 @@ impl<S: Socket> MessageBus<S> {
         self.flush();
     }
 
-    /// When [`MessageBus::fire_timers`] must be called at the latest.
+    /// Returns the latest time at which [`MessageBus::fire_timers`] must be called, or `None` if no timer is
+    /// set.
     #[must_use]
     pub fn next_wake(&self) -> Option<Instant> {
         self.connections.next_wake()
     }
 
-    /// Fires what is due.
+    /// Handles all timers that are due at `now`.
     pub fn fire_timers(&mut self, now: Instant) {
         let mut fired = std::mem::take(&mut self.fired);
         self.connections.advance_timers(now, &mut fired);
@@ -292,7 +297,7 @@ impl<S: Socket> MessageBus<S> {
         self.settle();
     }
 
-    /// Answers a client's introduction.
+    /// Queues the server's hello in response to a client's hello.
     pub fn server_hello(&mut self, client: ClientConnection, server_hello: &ServerHello) {
         self.connections
             .queue(ConnectionId::from_u64(client.0), FrameKind::ServerHello, |out| server_hello.encode(out));
@@ -346,15 +351,15 @@ impl<S: Socket> MessageBus<S> {
         self.connections.set_renewal_error(error);
     }
 
-    /// Puts out who is unwanted, and closes the sockets of what has ended, as many of both as one turn may. Call it at the
-    /// turn's end.
+    /// Closes connections whose certificate is no longer accepted and releases closed sockets, up to the
+    /// per-turn limits. Call this at the end of each turn.
     pub fn reap(&mut self) {
         self.connections.evict_unwanted();
         self.settle();
         self.connections.reap();
     }
 
-    /// Closes what cannot go on, and does what the rules of links ask for, until there is nothing more.
+    /// Closes failed connections and runs the effects queued by `Links`, until neither produces more work.
     fn settle(&mut self) {
         loop {
             while let Some((id, cause)) = self.connections.next_failed() {
@@ -366,14 +371,16 @@ impl<S: Socket> MessageBus<S> {
         }
     }
 
-    /// One connection's turn, unless it waits for a step of its handshake. How many frames it gave.
+    /// Reads from a connection, unless it must wait for a TLS handshake step. Returns the number of frames
+    /// processed.
     fn read(&mut self, id: ConnectionId, budget: ReadBudget) -> usize {
         let frames = if handshakes::is_costly(&self.connections, id) { 0 } else { self.read_now(id, budget) };
         self.handshakes.postpone(&mut self.connections, id);
         frames
     }
 
-    /// The same, whatever it takes.
+    /// Reads from a connection even if that runs an expensive TLS handshake step. Returns the number of
+    /// frames processed.
     fn read_now(&mut self, id: ConnectionId, mut budget: ReadBudget) -> usize {
         let Some(connection) = self.connections.get(id) else { return 0 };
         let (stream, kind) = (&connection.stream, connection.kind());
@@ -392,9 +399,9 @@ impl<S: Socket> MessageBus<S> {
             self.clients.on_read(&mut self.connections, id);
             result
         } else if stream.is_write_closed() {
-            Err(CloseCause::Local("it takes no answers any more"))
+            Err(CloseCause::Local("the client can no longer receive responses"))
         } else {
-            Ok(()) // it is read again once its answers have left
+            Ok(()) // reading resumes once the client's responses have been sent
         };
         if let Err(cause) = result {
             self.end(id, cause);
@@ -402,7 +409,7 @@ impl<S: Socket> MessageBus<S> {
         frames
     }
 
-    /// Reads within the budget, and takes in each whole frame.
+    /// Reads from a connection within `budget` and dispatches each complete frame, counting them in `frames`.
     fn read_frames(
         &mut self,
         id: ConnectionId,
@@ -410,7 +417,7 @@ impl<S: Socket> MessageBus<S> {
         frames: &mut usize,
     ) -> Result<(), CloseCause> {
         let mut bytes = 0;
-        // It may have ended by its last frame.
+        // Look the connection up in each iteration, because the previous frame may have closed it.
         loop {
             if self.connections.kind(id) == Some(ConnectionKind::Unknown) && !self.detect_protocol(id)? {
                 break;
@@ -444,8 +451,8 @@ impl<S: Socket> MessageBus<S> {
         Ok(())
     }
 
-    /// Finds out from its first byte whether an unknown connection speaks TLS, HTTP or frames. Returns whether frames may be
-    /// read from it.
+    /// Detects from the first byte whether an unidentified connection uses TLS, HTTP or the binary protocol.
+    /// Returns whether frames may be read from it.
     fn detect_protocol(&mut self, id: ConnectionId) -> Result<bool, CloseCause> {
         if !self.connections.detect_tls(id)? {
             return Ok(false);
@@ -458,14 +465,14 @@ impl<S: Socket> MessageBus<S> {
             (true, true) => self.http.begin(&mut self.connections, id, ListenerKind::Main),
             (true, false) => http::reject_plain_text(&mut self.connections, id),
             (false, false) => {
-                let why = "this node speaks TLS only: give a certificate with --tls FILE";
+                let why = "this node requires TLS; pass a credential with --tls FILE";
                 self.end(id, Reject::new(RejectReason::Certificate, why).into());
             }
         }
         Ok(false)
     }
 
-    /// Passes a frame to whoever looks after its sender.
+    /// Passes a frame to the module that serves its connection.
     fn on_frame(&mut self, id: ConnectionId, Frame { kind, payload }: Frame) -> Result<(), Reject> {
         let Self { connections, links, clients, inbox, steps, .. } = self;
         let Some(connection_kind) = connections.kind(id) else { return Ok(()) };
@@ -485,11 +492,15 @@ impl<S: Socket> MessageBus<S> {
             (ConnectionKind::Dialled(entry), FrameKind::PeerHello) => {
                 links.on_hello(connections, id, Some(entry), payload)?
             }
-            // This proves what a refused connection proves: the process that had this address before is dead.
+            // Like "connection refused", a node that is still loading proves that the previous process at
+            // this address has exited.
             (ConnectionKind::Dialled(_) | ConnectionKind::DialBack(_), FrameKind::Reject)
                 if is_loading(&payload) =>
             {
-                let error = io::Error::new(ErrorKind::ConnectionRefused, "it is loading its data directory");
+                let error = io::Error::new(
+                    ErrorKind::ConnectionRefused,
+                    "the node is still loading its data directory",
+                );
                 self.end(id, CloseCause::Io(error));
             }
             (ConnectionKind::Dialled(_) | ConnectionKind::Peer, FrameKind::Reject) => {
@@ -499,15 +510,15 @@ impl<S: Socket> MessageBus<S> {
             (ConnectionKind::DialBack(entry), FrameKind::Confirmation) => {
                 links.on_confirmation(connections, id, entry, payload)?
             }
-            // The dial of the same address is refused, too, and logs why.
+            // The regular dial to the same address is also rejected, and logs the reason.
             (ConnectionKind::DialBack(_), FrameKind::Reject) => self.end(id, CloseCause::Rejected),
             (ConnectionKind::Closing, _) => {}
-            (_, kind) => return Err(malformed(format!("no frame of kind {kind:?} is expected here"))),
+            (_, kind) => return Err(malformed(format!("unexpected {kind:?} frame on this connection"))),
         }
         Ok(())
     }
 
-    /// One step of the handshake of the next in a queue.
+    /// Runs one TLS handshake step for the next connection in `queue`.
     fn handshake_step(&mut self, queue: Queue) {
         let Some(id) = self.handshakes.next(&mut self.connections, queue) else { return };
         let Some(ConnectionSlot { stream, .. }) = self.connections.get_mut(id) else { return };
@@ -522,7 +533,8 @@ impl<S: Socket> MessageBus<S> {
         }
     }
 
-    /// A connection is to be looked at: it had a time by which something was due, or may have stalled.
+    /// Handles a connection's timer: closes the connection if its deadline has passed, and otherwise sets the
+    /// timer again.
     fn on_connection_timer(&mut self, id: ConnectionId, key: TimerKey) {
         let now = self.connections.now();
         if !self.connections.on_timer(id, key) {
@@ -540,12 +552,15 @@ impl<S: Socket> MessageBus<S> {
             Some(at) if at > now => self.connections.set_timer(id, at),
             Some(_) => {
                 let rejection = self.links.rejection_of_overdue(id);
-                self.end(id, rejection.map_or(CloseCause::Local("it took too long"), CloseCause::Rejecting));
+                self.end(
+                    id,
+                    rejection.map_or(CloseCause::Local("the connection timed out"), CloseCause::Rejecting),
+                );
             }
         }
     }
 
-    /// Ends a connection, and tells whoever looked after it.
+    /// Closes a connection and notifies the module that served it.
     fn end(&mut self, id: ConnectionId, cause: CloseCause) {
         match self.connections.end(id, cause) {
             Some((ConnectionKind::Client, _)) => {
@@ -575,7 +590,7 @@ impl<S: Socket> Transport for MessageBus<S> {
         self.connections.set_now(now);
     }
 
-    /// To nodes first and all of it, to clients as much as one flush may.
+    /// Writes output to all nodes first, then to clients up to the limit for one flush.
     fn flush(&mut self) {
         loop {
             let nodes = self.connections.take_dirty(Priority::First);
@@ -591,7 +606,8 @@ impl<S: Socket> Transport for MessageBus<S> {
         self.settle();
     }
 
-    /// Each bound, with the largest use of any one connection where it holds for each.
+    /// Returns each limit with its current usage. For a per-connection limit, the usage is the highest of any
+    /// connection.
     fn resources(&self) -> Vec<ResourceUsage> {
         let limits = self.connections.limits();
         let most_others = |bytes: fn(&ConnectionSlot<S>) -> usize| {

@@ -52,12 +52,12 @@ fn cluster_of(ids: &[u64]) -> Configuration {
         .unwrap()
 }
 
-/// Some nodes without replicas, on one network and at one time.
+/// A set of message buses without replicas that share an in-memory network and a simulated clock.
 struct World {
     network: Network,
     now: Instant,
     nodes: Vec<TestNode>,
-    /// Who signs the nodes' certificates, if they speak TLS, and whether they take plain text, too.
+    /// The CA that signs the nodes' certificates, or `None` if the nodes do not use TLS.
     ca: Option<TestCa>,
     takes_plain: bool,
     limits: Limits,
@@ -85,7 +85,7 @@ impl World {
         })
     }
 
-    /// Nodes 1 to `count`, founded and linked.
+    /// Returns a bootstrapped cluster of nodes 1 to `count`, all linked to each other.
     fn bootstrapped(count: u64) -> Self {
         Self::new().bootstrap(count)
     }
@@ -107,7 +107,7 @@ impl World {
         self.start_at(id, id, boot, list, configuration);
     }
 
-    /// The same at the address that another node has, or had.
+    /// Starts node `id` at the address that normally belongs to node `place`.
     fn start_at(
         &mut self,
         place: u64,
@@ -140,7 +140,7 @@ impl World {
         self.nodes.push(TestNode { id, at: address(place), bus, inbound: Vec::new() });
     }
 
-    /// The process dies: its listener and its sockets are gone.
+    /// Simulates a crash of node `id`, which closes its listener and its sockets.
     fn kill(&mut self, id: u64) {
         let at = self.node(id).at;
         self.network.stop_listening(at);
@@ -151,13 +151,13 @@ impl World {
         self.nodes.iter_mut().find(|node| node.id == id).unwrap()
     }
 
-    /// What was told since the last call, but for where the list has whom.
+    /// Takes the events that node `id` has received since the last call.
     fn inbound(&mut self, id: u64) -> Vec<Inbound> {
         let inbound = std::mem::take(&mut self.node(id).inbound).into_iter();
         inbound.collect()
     }
 
-    /// Turns of all nodes until nothing moves any more.
+    /// Runs turns on all nodes until none has work left.
     fn settle(&mut self) {
         for _ in 0..1000 {
             let now = self.now;
@@ -167,16 +167,16 @@ impl World {
                 return;
             }
         }
-        panic!("the nodes never come to rest");
+        panic!("the nodes still have work after 1000 turns");
     }
 
-    /// One turn of one node.
+    /// Runs one turn of the node at index `place`. Returns whether it had work.
     fn turn_of(&mut self, place: usize) -> bool {
         let (network, now) = (self.network.clone(), self.now);
         self.nodes[place].turn(&network, now)
     }
 
-    /// Time passes, a millisecond at once.
+    /// Advances the clock by `millis`, one millisecond at a time, and lets the nodes run after each.
     fn pass(&mut self, millis: u64) {
         for _ in 0..millis {
             self.settle();
@@ -193,7 +193,7 @@ impl World {
         TestClient { socket, received: BytesMut::new(), is_closed: false }
     }
 
-    /// A client that has introduced itself, and its name.
+    /// Connects a client to `node` and sends its hello. Returns the client and its connection ID.
     fn connected(&mut self, node: u64) -> (TestClient, ClientConnection) {
         let mut client = self.client(node);
         client.send(FrameKind::ClientHello, |_| {});
@@ -205,7 +205,7 @@ impl World {
 }
 
 impl TestNode {
-    /// One turn as the server's loop has it; whether anything happened.
+    /// Runs one turn in the same order as the server's event loop. Returns whether there was any work.
     fn turn(&mut self, network: &Network, now: Instant) -> bool {
         let (events, is_listener_ready) = network.take_events(self.at);
         let moved = !events.is_empty() || is_listener_ready || self.bus.has_work();
@@ -223,7 +223,7 @@ impl TestNode {
         }
         self.bus.accept(now);
         self.bus.flush();
-        // All else has taken long, so that there is time for as many handshakes as there may ever be.
+        // Pretend that the turn took a second, so that the maximum number of handshake steps runs.
         self.bus.shake_hands(now, || now + Duration::from_secs(1));
         self.inbound.extend(std::iter::from_fn(|| self.bus.next_inbound()));
         self.bus.reap();
@@ -231,7 +231,7 @@ impl TestNode {
     }
 }
 
-/// The other end of a connection, played by a test.
+/// The client end of a connection, driven by the test.
 struct TestClient {
     socket: MemorySocket,
     received: BytesMut,
@@ -254,7 +254,7 @@ impl TestClient {
         self.send(FrameKind::Request, |out| request(id).encode(out));
     }
 
-    /// Everything that has arrived.
+    /// Returns all complete frames that have arrived.
     fn receive(&mut self) -> Vec<Frame> {
         let mut buffer = [0; 4096];
         loop {
@@ -274,7 +274,7 @@ impl TestClient {
 
     fn rejection(&mut self) -> RejectReason {
         let frames = self.receive();
-        let last = frames.last().expect("a refusal");
+        let last = frames.last().expect("a rejection frame arrives");
         assert_eq!(last.kind, FrameKind::Reject);
         Reject::decode(&mut Reader::new(last.payload.clone())).unwrap().reason
     }
@@ -295,7 +295,7 @@ fn heartbeat(round: u64) -> Message {
 }
 
 #[test]
-fn link_that_takes_nothing_is_closed_at_its_cap() {
+fn link_is_closed_when_its_output_exceeds_the_limit() {
     let mut world = World::bootstrapped(2);
     let bytes = vec![7; 1 << 20];
     let link = world.node(1).bus.link(member(2)).unwrap();
@@ -309,13 +309,13 @@ fn link_that_takes_nothing_is_closed_at_its_cap() {
 }
 
 #[test]
-fn accepting_out_of_descriptors_pauses_and_recovers_by_itself() {
+fn accept_pauses_when_out_of_descriptors_and_then_resumes() {
     let mut world = World::bootstrapped(1);
     world.network.fail_accept(address(1), &[EMFILE]);
     let mut client = world.client(1);
     client.send(FrameKind::ClientHello, |_| {});
     world.settle();
-    assert_eq!(world.inbound(1), [], "and the loop does not spin: it has settled");
+    assert_eq!(world.inbound(1), [], "accepting is paused, and the loop does not spin");
     world.pass(101);
     assert!(matches!(world.inbound(1)[..], [Inbound::ClientHello(..)]));
 }

@@ -1,5 +1,5 @@
-//! The last steps of elections as this node saw them, for those who want to watch them slowly: most are over within
-//! milliseconds.
+//! Records the recent election steps that this node observed. Most elections take only milliseconds, so the
+//! live view replays them in slow motion.
 
 use std::cell::OnceCell;
 use std::collections::VecDeque;
@@ -11,43 +11,43 @@ use crate::time::{Duration, Instant};
 use crate::types::{BootNumber, NodeId, Term};
 use crate::wire::peer::Message;
 
-/// Steps that are kept.
+/// The number of most recent steps to keep.
 const KEPT: usize = 512;
 
-/// Which way a message went.
+/// Whether this node sent or received a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Direction {
-    /// This node sent it.
+    /// This node sent the message.
     Out,
-    /// It came in.
+    /// This node received the message.
     In,
 }
 
-/// What happened.
+/// A kind of event in an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StepKind {
     LinkLost,
-    /// A redial was refused, or reached a later process: the one behind the lost link is dead.
+    /// The peer's process is known to be dead, because a reconnect was refused or reached a newer process.
     KnownDead,
     PreVoteRequest(Direction),
-    /// Whether it was granted.
+    /// The flag is whether the pre-vote was granted.
     PreVoteResponse(Direction, bool),
     VoteRequest(Direction),
-    /// Whether it was granted.
+    /// The flag is whether the vote was granted.
     VoteResponse(Direction, bool),
-    /// This node asks for votes, and why.
+    /// This node started an election for the given cause.
     ElectionStarted(Cause),
     Elected,
-    /// The new leader's first entry is committed: from now on it serves.
+    /// The new leader committed its first entry and can now serve clients.
     FirstCommit,
     NewLeader,
     SteppingDown,
-    /// The log begins with a later snapshot.
+    /// The log now starts after a newer snapshot.
     Snapshot,
 }
 
 impl StepKind {
-    /// The step that a message is, if it belongs to an election, and its term.
+    /// Returns the step and term of an election message, or `None` for any other message.
     fn of(message: &Message, way: Direction) -> Option<(Self, Term)> {
         Some(match message {
             Message::PreVote(m) => (StepKind::PreVoteRequest(way), m.term),
@@ -58,7 +58,8 @@ impl StepKind {
         })
     }
 
-    /// For the view: its name, and what there is to say of it.
+    /// Returns the step's name in the event stream, and its direction, vote result and cause where they
+    /// apply.
     fn describe(self) -> (&'static str, Option<Direction>, Option<bool>, Option<Cause>) {
         match self {
             StepKind::LinkLost => ("link lost", None, None, None),
@@ -83,28 +84,29 @@ struct ElectionStep {
     what: StepKind,
     member: Option<NodeId>,
     term: Term,
-    /// As viewers are told of it: made for the first of them.
+    /// The step encoded as a server-sent event. It is built when the first viewer needs it.
     event: OnceCell<Box<str>>,
 }
 
-/// The ring of them. Each has a number, counted from 0 in each boot.
+/// A ring buffer of the most recent election steps. Steps are numbered from 0 each time the process starts.
 #[derive(Debug, Default)]
 pub(crate) struct ElectionSteps {
     kept: VecDeque<ElectionStep>,
-    /// The number of the next one.
+    /// The number that the next step will get.
     next: u64,
     boot: BootNumber,
-    /// What the clocks on the walls said at the origin of this node's time, counted from 1970.
+    /// The wall-clock time of `Instant::ZERO`, as a duration since the Unix epoch.
     origin: Duration,
 }
 
 impl ElectionSteps {
-    /// None yet, in this boot, whose time began so long after 1970.
+    /// Creates an empty buffer. `origin` is the wall-clock time of `Instant::ZERO`, as a duration since the
+    /// Unix epoch.
     pub(crate) fn new(boot: BootNumber, origin: Duration) -> Self {
         Self { boot, origin, ..Self::default() }
     }
 
-    /// Something happened.
+    /// Records a step, and drops the oldest one if the buffer is full.
     pub(crate) fn note(&mut self, at: Instant, what: StepKind, member: Option<NodeId>, term: Term) {
         if self.kept.len() == KEPT {
             self.kept.pop_front();
@@ -113,14 +115,14 @@ impl ElectionSteps {
         self.next += 1;
     }
 
-    /// A message passed between this node and another one. Most are no steps.
+    /// Records a message sent to or received from `member`, if it is part of an election.
     pub(crate) fn on_message(&mut self, at: Instant, way: Direction, member: NodeId, message: &Message) {
         if let Some((what, term)) = StepKind::of(message, way) {
             self.note(at, what, Some(member), term);
         }
     }
 
-    /// Notes that the part of node `local` in the cluster has changed.
+    /// Records a change of role or leader on this node, whose id is `local`.
     pub(crate) fn on_role_event(&mut self, now: Instant, local: NodeId, event: RaftEvent) {
         let (at, what, member, term) = match event {
             RaftEvent::ElectionStarted { term, cause } => {
@@ -135,19 +137,21 @@ impl ElectionSteps {
         self.note(at, what, Some(member), term);
     }
 
-    /// Microseconds between 1970 and a moment.
+    /// Converts `at` to microseconds since the Unix epoch.
     pub(crate) fn micros_at(&self, at: Instant) -> u64 {
         let since = self.origin + at.since(Instant::ZERO);
         u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// From which number on somebody is to be told who has seen the step of this id, or none.
+    /// Returns the number of the first step to send to a viewer whose last received step is `seen`. Returns 0
+    /// if `seen` is `None` or is not a step of this process.
     pub(crate) fn after(&self, seen: Option<(BootNumber, u64)>) -> u64 {
         let seen = seen.filter(|(boot, number)| *boot == self.boot && *number < self.next);
         seen.map_or(0, |(_, number)| number + 1)
     }
 
-    /// The events from a number on, and the number of the first of them: a higher one, if some were lost.
+    /// Returns the number of the first available step at or after `number`, and the encoded events from that
+    /// step on. The returned number is higher than `number` if steps have been dropped.
     pub(crate) fn events_from(&self, number: u64) -> (u64, impl Iterator<Item = &str>) {
         let oldest = self.next - self.kept.len() as u64;
         let first = number.max(oldest);
@@ -184,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_back_gets_what_it_has_not_seen() {
+    fn reconnecting_viewer_gets_the_steps_it_missed() {
         let steps = steps(3);
         let reported = |seen| {
             let (first, events) = steps.events_from(steps.after(seen));
@@ -193,12 +197,12 @@ mod tests {
         assert_eq!(reported(None), (0, 3));
         assert_eq!(reported(Some((BootNumber(9), 1))), (2, 1));
         assert_eq!(reported(Some((BootNumber(9), 2))), (3, 0));
-        assert_eq!(reported(Some((BootNumber(8), 2))), (0, 3), "all of another boot are news");
-        assert_eq!(reported(Some((BootNumber(9), 7))), (0, 3), "nobody can have seen that");
+        assert_eq!(reported(Some((BootNumber(8), 2))), (0, 3), "a viewer of an earlier boot gets all steps");
+        assert_eq!(reported(Some((BootNumber(9), 7))), (0, 3), "an id from the future is ignored");
     }
 
     #[test]
-    fn steps_beyond_the_last_ones_are_lost() {
+    fn oldest_steps_are_dropped_when_the_buffer_is_full() {
         let steps = steps(KEPT as u64 + 10);
         let (number, mut events) = steps.events_from(9);
         let first = events.next().unwrap();
@@ -210,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn view_has_words_for_each_step_of_an_election() {
+    fn view_has_text_for_each_election_step() {
         let view = include_str!("../http/view.html");
         for what in [
             StepKind::LinkLost,
@@ -226,10 +230,13 @@ mod tests {
             StepKind::SteppingDown,
         ] {
             let (name, ..) = what.describe();
-            assert!(view.contains(&format!("\"{name}\": (s) =>")), "no words for {name}");
+            assert!(view.contains(&format!("\"{name}\": (s) =>")), "the view has no text for {name}");
         }
         for cause in [Cause::Timeout, Cause::LostConnection, Cause::LeadershipTransfer, Cause::Bootstrap] {
-            assert!(view.contains(&format!("\"{}\": \"", cause.as_str())), "no words for {cause:?}");
+            assert!(
+                view.contains(&format!("\"{}\": \"", cause.as_str())),
+                "the view has no text for {cause:?}"
+            );
         }
     }
 }

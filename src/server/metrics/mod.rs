@@ -1,7 +1,7 @@
-//! What a node measures, and the Prometheus text that reports it.
+//! A node's metrics and their Prometheus text format.
 //!
-//! `traffic` defines the counters and `steps` the recent election steps. Each is owned by the part of the server that updates
-//! it. A [`NodeRef`] borrows them all, and [`prometheus`] formats it.
+//! `traffic` defines the counters, and `election_steps` records recent elections. Each is owned by the part
+//! of the server that updates it. A [`NodeRef`] borrows them all, and [`prometheus`] formats them.
 
 mod election_steps;
 mod process;

@@ -1,10 +1,10 @@
-//! The resources that this process uses.
+//! The CPU time and memory that this process uses.
 
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Processor time that this process has taken.
+/// Returns the CPU time that this process has used.
 pub(super) fn processor_time() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }

@@ -1,7 +1,7 @@
-//! The figures of a node as Prometheus reads them: its text format, version 0.0.4.
+//! Formats a node's metrics in the Prometheus text format, version 0.0.4.
 //!
-//! `docs/metrics.md` says what each is for; a test compares the two. Labels have few values, and never a client's name:
-//! each value is a time series for ever.
+//! `docs/metrics.md` documents each metric, and a test checks that the two match. Every label value creates a
+//! time series, so labels have few possible values and never contain a client name.
 
 use std::fmt::{Display, Write};
 use std::sync::LazyLock;
@@ -13,21 +13,21 @@ use crate::storage::Disk;
 use crate::wire::client::{NodeStatus, RoleName};
 use crate::wire::entry::{Configuration, Member};
 
-/// Prometheus 3 takes nothing that does not say what it is.
+/// The content type of `/metrics`. Prometheus 3 rejects a response without a known content type.
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
-/// What all names begin with, but for those that every process has.
+/// The prefix of all metric names, except the standard `process_` metrics.
 const PREFIX: &str = "kvstore_";
-/// Room for all of the text, most often.
+/// The initial buffer capacity, which usually fits the whole output.
 const USUAL_BYTES: usize = 32 << 10;
-const NO_ERROR: &str = "a string takes all that is written to it";
+const NO_ERROR: &str = "writing to a String cannot fail";
 
-/// The bounds of all histograms, as they are written.
+/// The upper bounds of the histogram buckets in seconds, formatted once and shared by all histograms.
 static BOUNDS: LazyLock<Vec<String>> = LazyLock::new(|| {
     let none = Histogram::default();
-    none.up_to_bounds().map(|(bound, _)| bound.as_secs_f64().to_string()).collect()
+    none.cumulative_buckets().map(|(bound, _)| bound.as_secs_f64().to_string()).collect()
 });
 
-/// All figures.
+/// Returns all metrics of `node` in the Prometheus text format.
 pub(crate) fn text<D: Disk>(node: &NodeRef<'_, D>) -> String {
     let status = node.status();
     let mut out = Exposition { text: String::with_capacity(USUAL_BYTES), name: String::new() };
@@ -37,20 +37,20 @@ pub(crate) fn text<D: Disk>(node: &NodeRef<'_, D>) -> String {
     members(&mut out, node);
     storage(&mut out, node, &status);
     clients(&mut out, node);
-    out.family("counter", "handshakes_total", "TLS handshakes that others began, by their end.");
+    out.family("counter", "handshakes_total", "Incoming TLS handshakes, by result.");
     node.network.handshake_counts().iter().for_each(|(result, count)| out.sample_of("result", result, count));
-    out.family("gauge", "bound_used", "What is used of each bound of docs/bounds.md.");
+    out.family("gauge", "bound_used", "Current usage of each resource limit in docs/bounds.md.");
     status.resources.iter().for_each(|resource| out.sample_of("bound", &resource.name, resource.used));
-    out.family("gauge", "bound_limit", "The cap of each bound of docs/bounds.md.");
+    out.family("gauge", "bound_limit", "Maximum of each resource limit in docs/bounds.md.");
     status.resources.iter().for_each(|resource| out.sample_of("bound", &resource.name, resource.limit));
     let expires =
         status.security.certificate_expires.map_or("+Inf".to_owned(), |expires| expires.to_string());
     let help = "When the node's certificate or a CA in its chain expires, in seconds since 1970.";
     out.single("gauge", "certificate_expiry_timestamp_seconds", help, expires);
-    out.family("gauge", "build_info", "The version that runs; always 1.");
+    out.family("gauge", "build_info", "Always 1. The label gives the running version.");
     out.sample_of("version", &status.version, 1);
     let seconds = processor_time().as_secs_f64();
-    out.single("counter", "process_cpu_seconds_total", "Processor time of this process.", seconds);
+    out.single("counter", "process_cpu_seconds_total", "CPU time used by this process.", seconds);
     out.family("gauge", "process_resident_memory_bytes", "Resident memory of this process.");
     if let Some(bytes) = resident_bytes() {
         out.sample("", bytes);
@@ -61,48 +61,59 @@ pub(crate) fn text<D: Disk>(node: &NodeRef<'_, D>) -> String {
 fn consensus<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeStatus) {
     let is_leader = status.role == RoleName::Leader;
     let counters = node.replica.counters();
-    out.single("gauge", "has_leader", "Whether this node knows a leader.", u8::from(status.leader.is_some()));
-    out.single("gauge", "is_leader", "Whether this node leads.", u8::from(is_leader));
-    out.single("gauge", "term", "The term of this node.", status.term);
-    let help = "How often this node learned of a new leader, or of a new term of the old one.";
+    out.single(
+        "gauge",
+        "has_leader",
+        "1 if this node knows the leader, else 0.",
+        u8::from(status.leader.is_some()),
+    );
+    out.single("gauge", "is_leader", "1 if this node is the leader, else 0.", u8::from(is_leader));
+    out.single("gauge", "term", "Current Raft term of this node.", status.term);
+    let help = "Times this node learned of a new leader, including a leader re-elected in a new term.";
     out.single("counter", "leader_changes_total", help, counters.leader_changes);
-    out.family("counter", "elections_total", "Elections that this node began, by their cause.");
+    out.family("counter", "elections_total", "Elections that this node started, by cause.");
     for (cause, count) in &counters.elections {
         out.sample_of("cause", cause, count);
     }
-    out.single("gauge", "commit_index", "The last log entry known to be committed.", status.commit);
-    out.single("gauge", "applied_index", "The last log entry that was applied.", status.applied);
+    out.single("gauge", "commit_index", "Index of the last log entry known to be committed.", status.commit);
+    out.single("gauge", "applied_index", "Index of the last applied log entry.", status.applied);
 }
 
 fn durations<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     let counters = node.replica.counters();
-    let help = "Fail-overs that this node won: from the last word of the old leader to each step.";
+    let help = "Time from the old leader's last message to each phase of a failover that this node won.";
     out.family("histogram", "failover_duration_seconds", help);
     for (phase, histogram) in &counters.failovers {
         out.histogram(&format!("phase=\"{phase}\""), histogram);
     }
-    let help = "On the leader: from the proposal of an entry to its answer.";
+    let help = "Time from proposing an entry to responding to the client, measured on the leader.";
     out.family("histogram", "commit_duration_seconds", help);
     out.histogram("", &counters.commits);
-    out.family("histogram", "log_sync_duration_seconds", "Writes of the log, each with its sync.");
+    out.family("histogram", "log_sync_duration_seconds", "Time to write and sync the log.");
     out.histogram("", &counters.syncs);
-    out.family("histogram", "turn_duration_seconds", "Turns of the event loop.");
+    out.family("histogram", "turn_duration_seconds", "Duration of each event loop turn.");
     out.histogram("", node.turn_durations);
-    out.single("counter", "long_turns_total", "Turns that took longer than a heartbeat.", node.long_turns);
+    out.single(
+        "counter",
+        "long_turns_total",
+        "Event loop turns longer than the heartbeat interval.",
+        node.long_turns,
+    );
 }
 
 fn quorum<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     let (local, configuration) = (node.replica.raft().config().member, node.replica.configuration());
     let voters: Vec<Member> = configuration.into_iter().flat_map(Configuration::voters).collect();
-    out.single("gauge", "voters", "Members that have a vote.", voters.len());
-    let help = "How many more voters may fail, as seen from this node; negative without a majority.";
+    out.single("gauge", "voters", "Number of voting members.", voters.len());
+    let help = "Additional voter failures the cluster can tolerate, as seen by this node. Negative without a \
+         majority.";
     out.family("gauge", "tolerated_failures", help);
     if !voters.is_empty() {
         let connected = voters.iter().filter(|voter| **voter == local || node.network.hears(**voter)).count();
         out.sample("", connected as i64 - (voters.len() / 2 + 1) as i64);
     }
     let is_joining = configuration.is_none_or(|configuration| is_joining(configuration, local));
-    out.single("gauge", "is_joining", "Whether this node has yet to finish joining.", u8::from(is_joining));
+    out.single("gauge", "is_joining", "1 while this node is still joining, else 0.", u8::from(is_joining));
 }
 
 fn members<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
@@ -110,20 +121,20 @@ fn members<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     let configuration = node.replica.configuration();
     let members = configuration.into_iter().flat_map(|configuration| configuration.members());
     let others: Vec<Member> = members.filter(|member| *member != local).collect();
-    let help = "Whether there is a link to the other member, and something comes over it.";
+    let help = "1 if the other member is connected and responsive, else 0.";
     out.family("gauge", "link_up", help);
     for member in &others {
         out.sample_of("member", member.id, u8::from(node.network.hears(*member)));
     }
     let acknowledged: Vec<_> = node.replica.raft().acknowledged().collect();
-    let help = "On the leader: how soon the member answers heartbeats, smoothed.";
+    let help = "Smoothed heartbeat round-trip time to the member, reported by the leader.";
     out.family("gauge", "round_trip_seconds", help);
     for (member, _) in &acknowledged {
         if let Some(took) = node.network.round_trips().get(member.id) {
             out.sample_of("member", member.id, took.as_secs_f64());
         }
     }
-    let help = "On the leader: committed entries that the member has not acknowledged.";
+    let help = "Committed entries that the member has not acknowledged, reported by the leader.";
     out.family("gauge", "member_lag_entries", help);
     let committed = node.replica.raft().log().committed();
     for (member, index) in &acknowledged {
@@ -133,12 +144,12 @@ fn members<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
 
 fn storage<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeStatus) {
     let (replica, state) = (node.replica, node.replica.state());
-    out.single("gauge", "log_bytes", "The log after the last snapshot.", replica.log_bytes());
-    out.single("gauge", "snapshot_bytes", "The last snapshot.", replica.snapshot_bytes());
-    out.single("gauge", "keys", "Keys that are stored.", state.key_count());
-    out.single("gauge", "data_bytes", "Keys and values that are stored.", state.data_bytes());
-    // Some disks do not say.
-    out.family("gauge", "disk_free_bytes", "What the disk can still take.");
+    out.single("gauge", "log_bytes", "Size of the log since the latest snapshot.", replica.log_bytes());
+    out.single("gauge", "snapshot_bytes", "Size of the latest snapshot.", replica.snapshot_bytes());
+    out.single("gauge", "keys", "Number of stored keys.", state.key_count());
+    out.single("gauge", "data_bytes", "Total size of the stored keys and values.", state.data_bytes());
+    // The sample is omitted if the file system does not report its free space.
+    out.family("gauge", "disk_free_bytes", "Free space on the data directory's disk.");
     if status.disk.free_bytes < u64::MAX {
         out.sample("", status.disk.free_bytes);
     }
@@ -148,16 +159,16 @@ fn storage<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeSt
 
 fn clients<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     let counts = node.network.request_counts();
-    out.family("counter", "requests_total", "Requests of clients, by kind.");
+    out.family("counter", "requests_total", "Client requests, by kind.");
     counts.requests().for_each(|(kind, count)| out.sample_of("kind", kind, count));
-    out.family("counter", "responses_total", "Answers to clients, by what they came to.");
+    out.family("counter", "responses_total", "Responses to clients, by result.");
     counts.responses().for_each(|(result, count)| out.sample_of("result", result, count));
 }
 
-/// The text as it grows: families, each with its samples.
+/// Builds the output text, one metric family and its samples at a time.
 struct Exposition {
     text: String,
-    /// The family that the next samples belong to.
+    /// The name of the metric family that the next samples belong to.
     name: String,
 }
 
@@ -170,7 +181,7 @@ impl Exposition {
         writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}").expect(NO_ERROR);
     }
 
-    /// A family of one sample.
+    /// Writes a metric family that has one unlabelled sample.
     fn single(&mut self, kind: &str, name: &str, help: &str, value: impl Display) {
         self.family(kind, name, help);
         self.sample("", value);
@@ -181,15 +192,16 @@ impl Exposition {
         writeln!(self.text, "{suffix} {value}").expect(NO_ERROR);
     }
 
-    /// Nothing that a label says needs to be escaped: numbers, and words of this program.
+    /// Writes a sample with one label. Label values are not escaped, because they are only numbers and fixed
+    /// strings.
     fn sample_of(&mut self, label: &str, of: impl Display, value: impl Display) {
         self.sample(format_args!("{{{label}=\"{of}\"}}"), value);
     }
 
-    /// `label` is in the form of the format, if there is any.
+    /// Writes a histogram's buckets, sum and count. `label` is either empty or formatted as `name="value"`.
     fn histogram(&mut self, label: &str, histogram: &Histogram) {
         let comma = if label.is_empty() { "" } else { "," };
-        for (bound, (_, count)) in BOUNDS.iter().zip(histogram.up_to_bounds()) {
+        for (bound, (_, count)) in BOUNDS.iter().zip(histogram.cumulative_buckets()) {
             self.sample(format_args!("_bucket{{{label}{comma}le=\"{bound}\"}}"), count);
         }
         self.sample(format_args!("_bucket{{{label}{comma}le=\"+Inf\"}}"), histogram.count());

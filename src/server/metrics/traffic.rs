@@ -1,4 +1,4 @@
-//! What passes between this node and others, counted for those who watch it.
+//! Metrics about network traffic: client requests, TLS handshakes and heartbeat round trips.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,14 @@ use crate::types::NodeId;
 use crate::wire::client::{Outcome, RequestBody, RequestError, ResponseBody};
 use crate::wire::peer::{Heartbeat, HeartbeatResponse};
 
-/// The kinds of requests, as they are counted.
+/// The values of the `kind` label on requests.
 const KINDS: [&str; 4] = ["write", "get", "scan", "other"];
-/// What answers come to.
+/// The values of the `result` label on responses.
 const RESULTS: [&str; 7] = ["ok", "no", "busy", "no space", "not leader", "no leader", "refused"];
-/// What became of TLS handshakes that others began. `given up` is by either end, for want of time.
+/// The values of the `result` label on incoming TLS handshakes. `given up` means that either side abandoned
+/// the handshake.
 const HANDSHAKES: [&str; 3] = ["ok", "failed", "given up"];
-/// A heartbeat that was not answered within this time is not waited for any more.
+/// A round-trip measurement is abandoned if the heartbeat gets no response within this time.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Client requests and responses since the process started.
@@ -24,7 +25,7 @@ pub(crate) struct RequestCounts {
 }
 
 impl RequestCounts {
-    /// A client asks.
+    /// Counts a client request by its kind.
     pub(crate) fn on_request(&mut self, body: &RequestBody) {
         let kind = match body {
             RequestBody::Write(_) => 0,
@@ -35,7 +36,7 @@ impl RequestCounts {
         self.requests[kind] += 1;
     }
 
-    /// A client is answered.
+    /// Counts a response by its result.
     pub(crate) fn on_response(&mut self, body: &ResponseBody) {
         use ResponseBody::{Error as No, Value, Written};
         let result = match body {
@@ -50,18 +51,18 @@ impl RequestCounts {
         self.responses[result] += 1;
     }
 
-    /// How many requests came, by kind.
+    /// Returns the number of requests of each kind.
     pub(super) fn requests(&self) -> impl Iterator<Item = (&'static str, u64)> {
         KINDS.into_iter().zip(self.requests)
     }
 
-    /// How many answers were given, by what they came to.
+    /// Returns the number of responses with each result.
     pub(super) fn responses(&self) -> impl Iterator<Item = (&'static str, u64)> {
         RESULTS.into_iter().zip(self.responses)
     }
 }
 
-/// What became of a TLS handshake, in the order of `HANDSHAKES`.
+/// The result of a TLS handshake. The variants are in the same order as `HANDSHAKES`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum HandshakeEnd {
     Ok,
@@ -76,12 +77,12 @@ pub(crate) struct HandshakeCounts {
 }
 
 impl HandshakeCounts {
-    /// A TLS handshake that somebody else began has come to its end.
+    /// Counts an incoming TLS handshake by its result.
     pub(crate) fn record(&mut self, end: HandshakeEnd) {
         self.handshakes[end as usize] += 1;
     }
 
-    /// How many TLS handshakes others began, by what became of them.
+    /// Returns the number of incoming TLS handshakes with each result.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> {
         HANDSHAKES.into_iter().zip(self.handshakes)
     }
@@ -93,17 +94,17 @@ pub(crate) struct RoundTrips {
     by_member: BTreeMap<NodeId, RoundTrip>,
 }
 
-/// How soon a follower answers heartbeats.
+/// The heartbeat round-trip measurement for one follower.
 #[derive(Debug, Default)]
 struct RoundTrip {
-    /// The round that is waited for, and when it began. One at a time is enough.
+    /// The heartbeat round being timed, and when it was sent. Only one round is timed at a time.
     asked: Option<(u64, Instant)>,
-    /// The last ones, smoothed as TCP does it.
+    /// The round-trip time, smoothed as in TCP: each new sample has a weight of 1/8.
     took: Option<Duration>,
 }
 
 impl RoundTrips {
-    /// This leader asks a follower whether it follows.
+    /// Starts timing a heartbeat sent to follower `to`, unless an earlier one is still being timed.
     pub(crate) fn on_heartbeat(&mut self, now: Instant, to: NodeId, heartbeat: &Heartbeat) {
         let trip = self.by_member.entry(to).or_default();
         if heartbeat.round > 0 && trip.asked.is_none_or(|(_, then)| now.since(then) > TIMEOUT) {
@@ -111,7 +112,7 @@ impl RoundTrips {
         }
     }
 
-    /// A follower does.
+    /// Updates the round-trip time to `from` if `response` acknowledges the round being timed.
     pub(crate) fn on_heartbeat_answered(&mut self, now: Instant, from: NodeId, response: &HeartbeatResponse) {
         let Some(trip) = self.by_member.get_mut(&from) else { return };
         if let Some((_, then)) = trip.asked.take_if(|(round, _)| response.round >= *round) {
@@ -120,7 +121,7 @@ impl RoundTrips {
         }
     }
 
-    /// How soon a member answered this leader's heartbeats.
+    /// Returns the smoothed round-trip time to `member`, or `None` if it has not been measured.
     pub(crate) fn get(&self, member: NodeId) -> Option<Duration> {
         self.by_member.get(&member)?.took
     }
@@ -132,7 +133,7 @@ mod tests {
     use crate::types::{LogIndex, Term};
 
     #[test]
-    fn round_trip_is_that_of_the_round_that_was_waited_for() {
+    fn round_trip_times_one_heartbeat_round_at_a_time() {
         let mut trips = RoundTrips::default();
         let (member, at) = (NodeId(2), Instant::from_millis);
         let beat = |round| Heartbeat { term: Term(1), commit: LogIndex(1), round };

@@ -8,7 +8,8 @@ use crate::time::Instant;
 use crate::wire::client::NodeStatus;
 use crate::wire::entry::{Configuration, Goal, Member, MemberRole};
 
-/// What the message bus measures. This is a trait because the bus depends on this module.
+/// The measurements that the message bus provides. This is a trait to avoid an import cycle, as the bus
+/// depends on this module.
 pub(crate) trait NetworkMetrics: Transport {
     /// Returns the latest time that the bus has seen. After a disk sync, this is later than the start of the turn.
     fn now(&self) -> Instant;
@@ -20,17 +21,17 @@ pub(crate) trait NetworkMetrics: Transport {
     fn steps(&self) -> &ElectionSteps;
 }
 
-/// The parts of a node that are reported, borrowed for one report.
+/// Borrows the parts of a node that the metrics and HTTP pages report on.
 pub(crate) struct NodeRef<'a, D: Disk> {
     pub(crate) replica: &'a Replica<D>,
     pub(crate) network: &'a dyn NetworkMetrics,
     pub(crate) turn_durations: &'a Histogram,
-    /// How many turns took longer than a heartbeat.
+    /// The number of event loop turns that took longer than the heartbeat interval.
     pub(crate) long_turns: u64,
 }
 
 impl<D: Disk> NodeRef<'_, D> {
-    /// What the node tells in `kv_client status`.
+    /// Returns the node's status as shown by `kv_client status`.
     pub(crate) fn status(&self) -> NodeStatus {
         let mut status = self.replica.status();
         status.resources.extend(self.network.resources());
@@ -42,9 +43,11 @@ impl<D: Disk> NodeRef<'_, D> {
     }
 }
 
-/// Returns whether `member` has yet to take its place in `configuration`. A read-only member never gets a vote, so it does
-/// not wait for one. A replacement is joining until the node that it replaces is removed, which counts towards the
-/// majority until then.
+/// Returns whether `member` is still joining `configuration`.
+///
+/// A read-only member does not wait for promotion, because it never votes. A replacement node is joining
+/// until the node that it replaces has been removed, because the old node counts towards the majority until
+/// then.
 pub(crate) fn is_joining(configuration: &Configuration, member: Member) -> bool {
     let local = configuration.record(member.id).filter(|local| local.member() == Some(member));
     let mut others = configuration.records().iter().filter(|other| other.id != member.id);

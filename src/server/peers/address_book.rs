@@ -1,21 +1,23 @@
-//! The addresses of other nodes, and the rules for where a member may be.
+//! The addresses of other nodes, and the rules for when a member is trusted at a new address.
 //!
-//! Where a member is: at the address that the log has for it, as long as it may be there.
+//! A clone of a member's data directory has the same ID, incarnation and boot number, and two processes that
+//! act as one member could elect two leaders. Only the address distinguishes them. A member is therefore
+//! trusted at another address only once its address in the log **refuses connections or leads to a different
+//! node**.
 //!
-//! A copy of a member's directory has its id, its incarnation and its boot number, and two processes of one member
-//! could elect two leaders. Only the address tells them apart. So whoever is found elsewhere, or comes from there, is
-//! believed only once the address in the log **leads nowhere or to another node**. If nothing answers there at all, that may be
-//! a cable. Then the addresses of `--peers` count while no leader is known: after all nodes have moved at once, nothing else is
-//! left. Otherwise people must say where the member is (`kv_client member move`).
+//! If the address in the log does not respond at all, the network may be partitioned. In that case the
+//! addresses in `--peers` are trusted while no leader is known, because nothing else helps after all nodes
+//! have moved together. Otherwise the operator must run `kv_client member move`.
 //!
-//! What was found there a moment ago is not enough for a node that comes from elsewhere: a machine is often stopped to be
-//! cloned, and started again. So the address in the log is asked, and its name looked up, after that node has come.
+//! An earlier check is not enough for a connection from a new address, because a machine is often stopped,
+//! cloned and then started again. The address in the log is resolved and checked again after that connection
+//! arrives.
 //!
-//! A member may also stay where it is and advertise another name. It is linked by the old one, and asked for at the new one
-//! until it answers there: then the leader notes that.
+//! A member may also stay in place and advertise a new name. It stays linked through the old name and is
+//! dialled back at the new one. Once it responds there, the leader records the new name.
 //!
-//! An address in the log keeps nobody else away: whoever is not at its own may be at that of another member, which may
-//! have moved, too, or be dead.
+//! An address is not reserved for the member that the log lists there. A member that has moved may be at the
+//! address of another member, which may itself have moved or failed.
 
 use std::ops::{Index, IndexMut, Range};
 
@@ -33,19 +35,20 @@ use crate::wire::MAX_MEMBERS;
 use crate::wire::entry::{Configuration, Member};
 use crate::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject, RejectReason};
 
-/// More entries than this are not kept: those of `--peers`, of members, and of some who say that they have moved.
+/// The maximum size to which the address book grows. It holds `--peers`, the members' addresses, and
+/// addresses that moved nodes advertise.
 const MAX_ENTRIES: usize = 4 * MAX_MEMBERS;
-/// More entries than this are not kept of nodes that only say where they are.
+/// The maximum number of entries for addresses that are known only from a node's hello.
 const MAX_CLAIMED: usize = 16;
 
-/// Where a node may be besides the address that the log has for it.
+/// Where a member may be trusted in addition to its address in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum AlternateAddresses {
-    /// Nowhere.
+    /// Only at its address in the log.
     No,
-    /// At the addresses of `--peers`.
+    /// Also at the addresses in `--peers`.
     Listed,
-    /// There, and where it says itself that it is.
+    /// Also at the addresses in `--peers` and at the address that it advertises.
     Anywhere,
 }
 
@@ -73,7 +76,7 @@ impl IndexMut<usize> for AddressBook {
     }
 }
 
-// Entries.
+// Finding and adding entries.
 impl AddressBook {
     pub(super) fn new(listed: Vec<PeerEntry>, heartbeat: Duration) -> Self {
         Self { diallers: listed.into_iter().map(Dialler::new).collect(), heartbeat }
@@ -96,7 +99,7 @@ impl AddressBook {
         self.iter().position(|dialler| dialler.address() == address)
     }
 
-    /// Whether `--peers` has this address.
+    /// Returns whether `address` is in `--peers`.
     fn is_listed(&self, address: &str) -> bool {
         self.iter().any(|dialler| dialler.is_listed() && dialler.address() == address)
     }
@@ -109,7 +112,8 @@ impl AddressBook {
         })
     }
 
-    /// The entry at which a node says that it is. None if there are too many.
+    /// Returns the entry for the address that `hello` advertises, adding it if needed. Returns `None` if the
+    /// book is full.
     pub(super) fn entry_of_claimed(&mut self, hello: &PeerHello) -> Option<usize> {
         self.find(&hello.advertise).or_else(|| {
             let claimed = self.iter().filter(|dialler| !dialler.is_of_cluster()).count();
@@ -118,8 +122,8 @@ impl AddressBook {
         })
     }
 
-    /// Each member has an entry at its address. One that is not needed any more makes room for another. Gives the
-    /// entries that wait to be dialled, and at which no member was expected before.
+    /// Ensures that every member's address in the log has an entry, and dials the new entries. Returns the
+    /// existing entries that have gained a member and are waiting to be dialled.
     pub(super) fn place_members(
         &mut self,
         now: Instant,
@@ -134,9 +138,9 @@ impl AddressBook {
         };
         let mut expected = Vec::new();
         for (entry, dialler) in self.diallers.iter_mut().enumerate() {
-            let had_member = dialler.is_members();
+            let had_member = dialler.has_logged_member();
             dialler.set_noted(noted_at(dialler.address()), view.is_member());
-            if !had_member && dialler.is_members() && dialler.is_waiting() {
+            if !had_member && dialler.has_logged_member() && dialler.is_waiting() {
                 expected.push(entry);
             }
         }
@@ -151,7 +155,8 @@ impl AddressBook {
         expected
     }
 
-    /// An entry that does not stand in `--peers`: in the place of one that is not needed, or a new one if `may_grow`.
+    /// Adds an entry that is not in `--peers`. Reuses an unused entry if there is one, and otherwise appends
+    /// if `may_grow`.
     fn add_entry(&mut self, dialler: Dialler, may_grow: bool) -> Option<usize> {
         if let Some(unused) = self.diallers.iter().position(Dialler::is_unused) {
             self.diallers[unused] = dialler;
@@ -164,7 +169,7 @@ impl AddressBook {
     }
 }
 
-// Dials and their results.
+// Starting dials and handling their results.
 impl AddressBook {
     /// Starts a name lookup for `entry`, if one is due.
     pub(super) fn look_up(&mut self, now: Instant, entry: usize, effects: &mut Vec<Effect>) {
@@ -173,7 +178,8 @@ impl AddressBook {
         }
     }
 
-    /// Dials an entry and, if it is a name, has it looked up beside that.
+    /// Dials `entry` if it has a known socket address. If it is a host name, also starts a DNS lookup in
+    /// parallel.
     pub(super) fn dial(&mut self, now: Instant, entry: usize, effects: &mut Vec<Effect>) {
         self.look_up(now, entry, effects);
         let addresses = self[entry].addresses();
@@ -204,7 +210,7 @@ impl AddressBook {
         self.iter().filter_map(Dialler::dial).find(|dial| dial.connection == connection)
     }
 
-    /// A dial that has ended is not confirmed any more.
+    /// Forgets the dial that opened `connection`, so that this node no longer confirms it to a dial-back.
     pub(super) fn end_dial(&mut self, connection: ConnectionId) {
         self.diallers.iter_mut().for_each(|dialler| dialler.end_dial(connection));
     }
@@ -214,17 +220,17 @@ impl AddressBook {
         self.diallers.iter_mut().for_each(|dialler| dialler.on_loopback(number));
     }
 
-    /// An entry that was dialled has answered.
+    /// Records the hello with which the node at `entry` responded to a dial.
     pub(super) fn learn(&mut self, view: &ClusterView, entry: usize, hello: &PeerHello) {
-        self.note_way(entry, hello.member());
+        self.note_link_entry(entry, hello.member());
         self[entry].on_handshake(hello.member());
         if !view.is_member() {
             self[entry].set_report(hello);
         }
     }
 
-    /// A node that answered a dial before says something newer, on whatever connection. A later boot
-    /// of it may have met fewer than its report says.
+    /// Updates a node's bootstrap report from a newer hello on any connection. After a restart, the node may
+    /// have met fewer nodes than it reported before.
     pub(super) fn learn_again(&mut self, hello: &PeerHello) {
         self.diallers.iter_mut().for_each(|dialler| dialler.update_report(hello));
     }
@@ -239,8 +245,9 @@ impl AddressBook {
         self.diallers.iter_mut().for_each(Dialler::on_bootstrapped);
     }
 
-    /// The link to a member leads to this entry.
-    pub(super) fn note_way(&mut self, entry: usize, member: Member) {
+    /// Records that the link to `member` goes through `entry`, and not through other entries at which it was
+    /// seen.
+    pub(super) fn note_link_entry(&mut self, entry: usize, member: Member) {
         for (other, dialler) in self.diallers.iter_mut().enumerate() {
             if other != entry && dialler.node() == Some(member) {
                 dialler.on_linked_elsewhere();
@@ -261,14 +268,15 @@ impl AddressBook {
             let dialler = &mut self.diallers[entry];
             if dialler.node() != Some(node) {
                 if dialler.is_waiting_fallback() {
-                    // As long as all were linked, it was seldom looked at.
+                    // This entry was dialled only rarely while all members were linked, so shorten its pause.
                     effects.push(Effect::DialAfter(entry, MAX_PAUSE));
                 }
                 continue;
             }
             let is_wanted = dialler.on_link_lost(settled);
             if is_wanted || dialler.is_waiting() {
-                // Drawn in any case: a second loss soon after this one shall not be redialled at once again.
+                // Advance the backoff even if the pause is unused, so that a second loss soon after this one
+                // is not redialled immediately.
                 let pause = dialler.next_pause(self.heartbeat, random);
                 match is_wanted {
                     true => self.dial(now, entry, effects),
@@ -287,7 +295,8 @@ impl AddressBook {
         }
     }
 
-    /// Builds the response to another node's dial-back: the dials that this node made and may have meant for that node.
+    /// Builds the response to another node's dial-back. It confirms each listed dial that this node made and
+    /// may have intended for that node.
     pub(super) fn confirmation(&mut self, view: &ClusterView, dial_back: &DialBack) -> Confirmation {
         let is_listed = self.is_listed(&dial_back.advertise);
         self.diallers.iter_mut().for_each(|dialler| dialler.note_misled_dial(dial_back, is_listed));
@@ -306,15 +315,16 @@ impl AddressBook {
     }
 }
 
-// Where a member may be.
+// Deciding at which addresses a member is trusted.
 impl AddressBook {
-    /// Where else this node may be.
+    /// Returns where member `id` may be trusted in addition to its address in the log.
     pub(super) fn elsewhere(&self, view: &ClusterView, id: NodeId) -> AlternateAddresses {
         let all = self.noted_for(id).map(|dialler| elsewhere_by(view, id, dialler.seen()));
         all.min().unwrap_or(AlternateAddresses::Anywhere)
     }
 
-    /// Refuses a member that answers a dial at this entry, while it may still be where the log has it.
+    /// Rejects a member that responded to a dial of `entry` while it may still be at a different address in
+    /// the log.
     pub(super) fn check_place(
         &mut self,
         view: &ClusterView,
@@ -326,9 +336,9 @@ impl AddressBook {
         {
             return Ok(());
         }
-        self[entry].on_other_way(member);
-        // The other end takes this connection for a link already, and must be told.
-        let message = format!("node {id} is looked for at its address in the log first");
+        self[entry].on_member_at_other_address(member);
+        // The remote node already treats this connection as a link, so it needs an explicit rejection.
+        let message = format!("node {id} has a different address in the log, which is checked first");
         Err(Reject::new(RejectReason::Early, message))
     }
 
@@ -340,10 +350,11 @@ impl AddressBook {
         })
     }
 
-    /// Whether a dial of this entry may lead to a node that others reach at `advertise`: not if `--peers`
-    /// gives the entry to another one or has that address elsewhere, and not if another member was
-    /// found where this dial leads since this node started. A member may always be where it says and where
-    /// the log has it, whatever `--peers` says.
+    /// Returns whether a dial of `entry` may legitimately reach `node`, which advertises `advertise`.
+    ///
+    /// Once this node is in a cluster, a node's advertised address and its address in the log are always
+    /// accepted. Otherwise the result is `false` if the entry is assigned to another node, if `advertise` is
+    /// a different entry in `--peers`, or if another member has responded at the dialled address.
     pub(super) fn may_lead_to(
         &self,
         view: &ClusterView,
@@ -360,20 +371,20 @@ impl AddressBook {
         dialler.expected().or(found.map(|found| found.id)).is_none_or(|known| known == node) && !is_elsewhere
     }
 
-    /// Whether this node was looked for at an address, and not found.
+    /// Returns whether `address` was checked and `member` was not found there.
     pub(super) fn is_missing_at(&self, address: &str, member: Member) -> bool {
         self.find(address).is_some_and(|entry| {
             ![ProbeResult::Unknown, ProbeResult::Node(member)].contains(&self[entry].seen())
         })
     }
 
-    /// The entries at which the log has a node.
+    /// Returns the entries whose address the log records for node `id`.
     fn noted_for(&self, id: NodeId) -> impl Iterator<Item = &Dialler> {
         self.iter().filter(move |dialler| dialler.is_noted(id))
     }
 }
 
-/// Returns where else node `id` may be, given what was seen at one address that the log has for it.
+/// Returns where else member `id` may be trusted, given what was seen at one of its addresses in the log.
 fn elsewhere_by(view: &ClusterView, id: NodeId, seen: ProbeResult) -> AlternateAddresses {
     match seen {
         ProbeResult::ConnectionRefused => AlternateAddresses::Anywhere,

@@ -1,64 +1,66 @@
-//! Where the node of an entry of `--peers` may be.
+//! The socket addresses of one address book entry.
 //!
-//! An entry is an address, or a name that leads to some. A name may lead elsewhere tomorrow: a container
-//! comes back with another address, a service moves. So the name is asked for again whenever its entry is
-//! dialled, but beside the dial. The answer may take half a minute, and the address that answered last is
-//! right nearly always. All addresses of a name are tried, one after the other.
+//! An entry is either an IP address or a host name. A name's addresses can change, for example when a
+//! container restarts, so each dial also triggers a DNS lookup. The dial does not wait for it: a lookup can
+//! take 30 seconds, and the address that responded last is almost always still correct. All addresses of a
+//! name are tried in turn.
 
 use std::net::SocketAddr;
 
 use crate::time::{Duration, Instant};
 use crate::wire::entry::Member;
 
-/// A name is asked for once in this time, at most: a dead node is dialled more often than that.
+/// The minimum time between DNS lookups of one name. A node that is down is dialled more often than this.
 pub(super) const LOOK_UP_PAUSE: Duration = Duration::from_millis(500);
-/// More addresses than this of one name are not tried.
+/// The maximum number of addresses that are tried for one host name.
 const MAX_ADDRESSES: usize = 16;
 
-/// What the last dial or inquiry at an entry found.
+/// The result of the latest dial or dial-back to an address book entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum ProbeResult {
-    /// Nothing yet that tells.
+    /// There is no result yet.
     #[default]
     Unknown,
-    /// Who answers there. That may become a member later.
+    /// This node responded. It is not necessarily a member.
     Node(Member),
-    /// Nobody listens there, or nobody who is a node.
+    /// The connection was refused, so no node listens there.
     ConnectionRefused,
-    /// No answer at all.
+    /// There was no response.
     NoResponse,
 }
 
-/// The addresses of one entry.
+/// The socket addresses that one address book entry resolves to.
 #[derive(Debug)]
 pub(super) struct Addresses {
-    /// In the order of the name service. Once there are some, there always are.
+    /// The addresses in the resolver's order. A failed lookup never clears them.
     known: Vec<SocketAddr>,
-    /// The one at which the node answered last, if it is still among them.
+    /// The address at which the node last responded, if it is still in `known`.
     answered: Option<SocketAddr>,
-    /// The one at which a dial ended in a refusal last. A node is there, so it is tried next. Otherwise, behind silent
-    /// addresses, two nodes would each take too long to verify the other's dial, and refuse each other for ever.
-    refused: Option<SocketAddr>,
-    /// None if the entry is an address and no name.
+    /// The address at which a dial last ended in a rejection. A node listens there, so it is tried early.
+    /// Otherwise two nodes whose names resolve to unresponsive addresses first would always time out
+    /// verifying each other's dials.
+    rejected: Option<SocketAddr>,
+    /// The DNS lookup state, or `None` if the entry is an IP address.
     look_up: Option<LookUp>,
 }
 
-/// When a name may be asked for.
+/// The state of the DNS lookups for one host name.
 #[derive(Debug, Default)]
 struct LookUp {
-    is_under_way: bool,
+    is_in_flight: bool,
     not_before: Instant,
-    /// When the last one began, and the last one that found addresses.
+    /// When the latest lookup started.
     began: Instant,
     found_as_of: Instant,
 }
 
 impl Addresses {
-    /// Those of a `HOST:PORT`.
+    /// Creates the address list for a `HOST:PORT`. For a host name, it is empty until the first lookup
+    /// succeeds.
     pub(super) fn of(entry: &str) -> Self {
         let known: Vec<SocketAddr> = entry.parse().into_iter().collect();
         let look_up = known.is_empty().then(LookUp::default);
-        Self { known, answered: None, refused: None, look_up }
+        Self { known, answered: None, rejected: None, look_up }
     }
 
     pub(super) fn is_name(&self) -> bool {
@@ -69,31 +71,32 @@ impl Addresses {
         !self.known.is_empty()
     }
 
-    /// The last moment at which these are known to have been the right ones.
+    /// Returns the latest time at which the addresses are known to have been current.
     pub(super) fn as_of(&self, now: Instant) -> Instant {
         self.look_up.as_ref().map_or(now, |look_up| look_up.found_as_of)
     }
 
-    /// An answer of the name service is under way.
+    /// Returns whether a DNS lookup is in flight.
     pub(super) fn is_looked_up(&self) -> bool {
-        self.look_up.as_ref().is_some_and(|look_up| look_up.is_under_way)
+        self.look_up.as_ref().is_some_and(|look_up| look_up.is_in_flight)
     }
 
-    /// The entry is dialled, or asked something: whether its name must be asked for now.
+    /// Marks a DNS lookup as started if one is due. Returns whether the caller must perform it.
     pub(super) fn begin_look_up(&mut self, now: Instant) -> bool {
-        let may_begin = |look_up: &&mut LookUp| !look_up.is_under_way && look_up.not_before <= now;
+        let may_begin = |look_up: &&mut LookUp| !look_up.is_in_flight && look_up.not_before <= now;
         let look_up = self.look_up.as_mut().filter(may_begin);
         let begins = look_up.is_some();
         if let Some(look_up) = look_up {
-            *look_up = LookUp { is_under_way: true, not_before: now + LOOK_UP_PAUSE, began: now, ..*look_up };
+            *look_up = LookUp { is_in_flight: true, not_before: now + LOOK_UP_PAUSE, began: now, ..*look_up };
         }
         begins
     }
 
-    /// The name service has answered: with these addresses, or in vain. Whether there is a new one among them.
+    /// Stores the result of a DNS lookup, which is empty if the lookup failed. Returns whether it contains a
+    /// new address.
     pub(super) fn on_looked_up(&mut self, mut found: Vec<SocketAddr>) -> bool {
         if let Some(look_up) = &mut self.look_up {
-            look_up.is_under_way = false;
+            look_up.is_in_flight = false;
             if !found.is_empty() {
                 look_up.found_as_of = look_up.began;
             }
@@ -108,26 +111,26 @@ impl Addresses {
         has_new
     }
 
-    /// The node has answered at this address: it is the first to try from now on.
+    /// Records that the node responded at `address`, which is tried first from now on.
     pub(super) fn on_answered(&mut self, address: SocketAddr) {
         if self.known.contains(&address) {
             self.answered = Some(address);
         }
     }
 
-    /// A dial to this address ends in a refusal, by either side.
-    pub(super) fn on_connection_refused(&mut self, address: SocketAddr) {
-        self.refused = Some(address);
+    /// Records that a dial to `address` ended in a rejection by either side.
+    pub(super) fn on_rejected(&mut self, address: SocketAddr) {
+        self.rejected = Some(address);
     }
 
-    /// Where the node answered last; none if its name does not lead there any more.
+    /// Returns the address at which the node last responded, unless the name no longer resolves to it.
     pub(super) fn answered(&self) -> Option<SocketAddr> {
         self.answered
     }
 
-    /// The first that was not tried.
+    /// Returns the most promising address that is not in `tried`.
     pub(super) fn next(&self, tried: &[SocketAddr]) -> Option<SocketAddr> {
-        let preferred = [self.answered, self.refused].into_iter().flatten();
+        let preferred = [self.answered, self.rejected].into_iter().flatten();
         let preferred = preferred.filter(|address| self.known.contains(address));
         preferred.chain(self.known.iter().copied()).find(|address| !tried.contains(address))
     }
@@ -142,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_that_is_an_address_is_never_looked_up() {
+    fn ip_address_is_never_looked_up() {
         for entry in ["10.0.0.1:9001", "[::1]:9001", "[fe80::1%2]:9001"] {
             let mut addresses = Addresses::of(entry);
             assert!(addresses.is_known() && !addresses.is_name(), "{entry}");
@@ -151,10 +154,13 @@ mod tests {
     }
 
     #[test]
-    fn name_is_asked_for_once_at_a_time_and_not_too_often() {
+    fn lookups_do_not_overlap_and_are_rate_limited() {
         let mut addresses = Addresses::of("db2:9001");
         assert!(addresses.begin_look_up(Instant::ZERO));
-        assert!(!addresses.begin_look_up(Instant::from_millis(30_000)), "the first is not answered");
+        assert!(
+            !addresses.begin_look_up(Instant::from_millis(30_000)),
+            "the first lookup is still in flight"
+        );
         addresses.on_looked_up(Vec::new());
         assert!(addresses.begin_look_up(Instant::from_millis(30_000)));
         addresses.on_looked_up(vec![address(1)]);
@@ -163,11 +169,11 @@ mod tests {
     }
 
     #[test]
-    fn address_at_which_a_node_refused_is_tried_before_those_of_which_nothing_is_known() {
+    fn address_that_rejected_a_dial_is_tried_before_untested_ones() {
         let mut addresses = Addresses::of("db2:9001");
         let all = || (1..=5).map(address).collect();
         addresses.on_looked_up(all());
-        addresses.on_connection_refused(address(5));
+        addresses.on_rejected(address(5));
         addresses.on_looked_up(all());
         assert_eq!((addresses.next(&[]), addresses.answered()), (Some(address(5)), None));
         addresses.on_answered(address(3));
@@ -180,14 +186,14 @@ mod tests {
     }
 
     #[test]
-    fn address_that_answered_last_is_tried_first_while_the_name_leads_there() {
+    fn last_good_address_is_tried_first_while_the_name_resolves_to_it() {
         let mut addresses = Addresses::of("db2:9001");
         assert!(addresses.on_looked_up(vec![address(1), address(2), address(3)]));
         addresses.on_answered(address(2));
-        assert!(!addresses.on_looked_up(vec![address(3), address(1), address(2)]), "nothing is new");
+        assert!(!addresses.on_looked_up(vec![address(3), address(1), address(2)]), "no address is new");
         assert_eq!(addresses.next(&[]), Some(address(2)));
         assert_eq!(addresses.next(&[address(2), address(3)]), Some(address(1)));
-        assert!(!addresses.on_looked_up(Vec::new()), "a name service that fails changes nothing");
+        assert!(!addresses.on_looked_up(Vec::new()), "a failed lookup changes nothing");
         assert_eq!(addresses.answered(), Some(address(2)));
         assert!(addresses.on_looked_up(vec![address(4)]));
         assert_eq!((addresses.answered(), addresses.next(&[])), (None, Some(address(4))));

@@ -1,14 +1,19 @@
-//! How a cluster begins: who may found it, and what is missing until then.
+//! The rules for bootstrapping a cluster, and the reasons why a node may still have to wait.
 //!
-//! Every node dials every entry of its list and learns who answers: id, incarnation, cluster, and
-//! whom that node has met. Only the node with the **lowest id** founds, and only when it has met
-//! **every** entry, **all ids differ**, **none is in a cluster**, and **all report the same set**.
-//! So no two nodes can found two clusters out of one set of directories: whoever founds has been
-//! told by all others that they know the same set, and in that set one id is the lowest.
+//! Every node dials each address in `--peers` and learns the remote node's ID, incarnation and cluster, and
+//! which nodes it has met. A node bootstraps only if:
 //!
-//! An empty directory does not prove that there is no cluster: the disk may not be mounted. So each node also has a
-//! [`Veto`]. While it applies, the node does not bootstrap and leaves itself out of the set that it reports, which
-//! stops the other nodes too.
+//! * it has met every address in `--peers`,
+//! * all IDs differ, and its ID is the lowest,
+//! * no node is already in a cluster, and
+//! * all nodes report the same set of nodes.
+//!
+//! One set of data directories therefore cannot form two clusters: all nodes agree on the set, and only one
+//! ID in it is the lowest.
+//!
+//! An empty directory does not prove that there is no cluster: the disk may not be mounted. So each node also
+//! has a [`Veto`]. While it applies, the node does not bootstrap and leaves itself out of the set that it
+//! reports, which stops the other nodes too.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,38 +23,39 @@ use crate::types::{ClusterId, NodeId, in_words};
 use crate::wire::cluster_version::VersionRange;
 use crate::wire::entry::Member;
 
-/// What one entry of the list has told, on a link that stands now and was dialled by us.
+/// The bootstrap state that a node in `--peers` reported when this node dialled it. It is valid only while
+/// the link lasts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PeerReport {
-    /// Who answered.
+    /// The node that responded.
     pub member: Member,
-    /// The `HOST:PORT` at which others reach it, as it says itself.
+    /// The `HOST:PORT` that the node advertises.
     pub address: String,
-    /// Its cluster, if it is in one.
+    /// The node's cluster, if it has one.
     pub cluster: Option<ClusterId>,
-    /// Whom it has met; itself, too, once all of its list have answered.
+    /// The nodes that it has met. Includes the node itself once it agrees to a bootstrap.
     pub met: Vec<Member>,
-    /// What its program supports.
+    /// The cluster versions that the node supports.
     pub versions: VersionRange,
 }
 
-/// What a node knows of itself.
+/// The local node, as input to the bootstrap decision.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BootstrapNode<'a> {
-    /// Who it is.
+    /// This node's ID and incarnation.
     pub member: Member,
-    /// Where others reach it.
+    /// The `HOST:PORT` that this node advertises.
     pub address: &'a str,
 }
 
-/// One entry of the list, as the rules see it.
+/// One address in `--peers`, as input to the bootstrap decision.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PeerListEntry<'a> {
-    /// Where.
+    /// The `HOST:PORT` as written in `--peers`.
     pub address: &'a str,
-    /// What it told; none while there is no link to it.
+    /// The report of the node at this address, or `None` while there is no link to it.
     pub report: Option<&'a PeerReport>,
-    /// Why it told nothing, if there is more to say than that nobody answers.
+    /// Why there is no report, if more is known than that the address does not respond.
     pub last_error: Option<&'a DialError>,
 }
 
@@ -62,12 +68,12 @@ impl PeerListEntry<'_> {
     }
 }
 
-/// What follows from all that was told.
+/// Whether this node bootstraps a cluster now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Decision {
-    /// This node founds a cluster of these members.
+    /// This node bootstraps a cluster with these members.
     Bootstrap(Vec<Member>),
-    /// Not this node, or not yet.
+    /// This node waits, for the given reason.
     Wait(WaitReason),
 }
 
@@ -76,7 +82,7 @@ pub(super) enum Decision {
 pub enum Veto {
     /// The node has just started, and an existing cluster may still dial it within this many redial pauses.
     Delay(u32),
-    /// This node of this cluster has dialled it.
+    /// The given node, a member of the given cluster, has dialled this node.
     Dialled(NodeId, ClusterId),
     /// The node was started with `--join`.
     Join,
@@ -88,9 +94,9 @@ impl fmt::Display for Veto {
             Veto::Delay(_) => f.write_str("waiting briefly in case an existing cluster dials this node"),
             Veto::Dialled(id, cluster) => write!(
                 f,
-                "node {id} of cluster {cluster} has dialled this node, so it will not bootstrap. Check that \
-                 --data-dir is mounted, or name a member in --peers; for a new cluster, stop that one and restart \
-                 this node"
+                "this node will not bootstrap because node {id} of cluster {cluster} has dialled it. \
+                 Check that --data-dir is mounted, or name a member in --peers; to create a new \
+                 cluster, stop the existing one and restart this node"
             ),
             Veto::Join => f.write_str(
                 "the data directory is empty and --join forbids a bootstrap. Check that --data-dir is mounted, or \
@@ -100,28 +106,29 @@ impl fmt::Display for Veto {
     }
 }
 
-/// Why a node does not found. Its text is what the log says once a second.
+/// Why a node has no cluster yet. The node logs this once per second.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WaitReason {
-    /// Entries that did not answer yet.
+    /// These addresses in `--peers` have not responded yet.
     Missing(Vec<String>),
-    /// An entry answers, but one side refuses the other: why.
+    /// A node responded, but one side rejected the other. Holds the log line.
     Rejected(String),
-    /// Two entries, or an entry and this node, have one id.
+    /// The nodes at these addresses have the same ID. One of them may be this node.
     SameId(NodeId, Vec<String>),
-    /// Several entries lead to one node.
+    /// Several addresses in `--peers` lead to the same node.
     SameNode(NodeId, Vec<String>),
-    /// No entry leads to any node but this one.
+    /// Every address in `--peers` leads back to this node.
     Alone(Vec<String>),
-    /// An entry is in a cluster already: that cluster's members may tell us that we belong to it.
+    /// A node in `--peers` already has a cluster, which may invite this node.
     InCluster(NodeId, String, ClusterId),
-    /// An entry has met others than we have: it has not met all yet, or its list differs.
+    /// A node in `--peers` reports a different set of nodes: it has not met all of them yet, or its `--peers`
+    /// differs.
     OtherSet(NodeId, String, Vec<NodeId>),
-    /// This node is let in, and has nothing yet.
+    /// This node has been accepted into a cluster, but has not received any log entry yet.
     Joined,
-    /// This node takes no part in a bootstrap.
+    /// This node has vetoed the bootstrap.
     Veto(Veto),
-    /// All is well; the node with the lowest id founds.
+    /// All nodes agree, and this node waits for the node with the lowest ID to bootstrap.
     Bootstrapper(NodeId),
 }
 
@@ -129,44 +136,52 @@ impl fmt::Display for WaitReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             WaitReason::Missing(addresses) => {
-                write!(f, "no link yet to {}: start it, or correct --peers", addresses.join(", "))
+                write!(
+                    f,
+                    "no link yet to {}; start the missing nodes, or correct --peers",
+                    addresses.join(", ")
+                )
             }
             WaitReason::Rejected(line) => f.write_str(line),
             WaitReason::Veto(veto) => veto.fmt(f),
-            WaitReason::Joined => f.write_str("this node is let in, and takes the data from the leader"),
+            WaitReason::Joined => {
+                f.write_str("this node has joined the cluster and is waiting for data from the leader")
+            }
             WaitReason::SameNode(id, at) => write!(
                 f,
-                "node {id} is in --peers more than once, as {}: leave one of them, and correct the other if \
-                 another node is meant",
+                "node {id} is in --peers more than once, as {}; remove the duplicate, or correct it \
+                 if you meant another node",
                 in_words(at)
             ),
             WaitReason::Alone(at) => write!(
                 f,
-                "{} in --peers is this node itself: correct that, or the name, if another node is meant; for a \
-                 cluster of one leave it out",
+                "{} in --peers is this node itself; correct the address if you meant another node, \
+                 or remove it for a single-node cluster",
                 in_words(at)
             ),
             WaitReason::SameId(id, at) => {
-                write!(f, "id {id} is used twice, at {}: give each node its own --id", in_words(at))
+                write!(f, "id {id} is used twice, at {}; give each node a different --id", in_words(at))
             }
             WaitReason::InCluster(id, address, cluster) => write!(
                 f,
-                "node {id} at {address} is in cluster {cluster} already: a member lets this node in once it is invited"
+                "node {id} at {address} already belongs to cluster {cluster}; this node joins once \
+                 it is invited with kv_client member add"
             ),
             WaitReason::OtherSet(id, address, met) => {
                 let met: Vec<String> = met.iter().map(|id| format!("node {id}")).collect();
-                let met = if met.is_empty() { "nobody".to_owned() } else { met.join(", ") };
+                let met = if met.is_empty() { "no nodes".to_owned() } else { met.join(", ") };
                 write!(
                     f,
-                    "node {id} at {address} has met {met} so far: each must list all the others. If they do, see its log"
+                    "node {id} at {address} has reached {met} so far; check that each node lists all \
+                     the others in --peers, then check that node's log"
                 )
             }
-            WaitReason::Bootstrapper(id) => write!(f, "waiting for node {id} to found it"),
+            WaitReason::Bootstrapper(id) => write!(f, "waiting for node {id} to bootstrap the cluster"),
         }
     }
 }
 
-/// Applies the rules.
+/// Decides whether this node bootstraps a cluster, given the state of each address in `--peers`.
 #[must_use]
 pub(super) fn decide(local: BootstrapNode<'_>, entries: &[PeerListEntry<'_>]) -> Decision {
     let BootstrapNode { member, address } = local;
@@ -194,7 +209,7 @@ pub(super) fn decide(local: BootstrapNode<'_>, entries: &[PeerListEntry<'_>]) ->
     }
 }
 
-/// Whom this node has met: itself, and who answered.
+/// Returns this node and every node that has responded to a dial.
 #[must_use]
 pub(super) fn met(local: Member, entries: &[PeerListEntry<'_>]) -> BTreeSet<Member> {
     let reports = entries.iter().filter_map(|entry| entry.report);
@@ -208,15 +223,16 @@ fn last_error(entry: &PeerListEntry<'_>) -> Option<WaitReason> {
             Some(WaitReason::SameNode(*id, vec![entry.address.to_owned(), other.clone()]))
         }
         DialError::Other(id) => Some(WaitReason::Rejected(format!(
-            "node {id} answers at {}, and --peers has another id for that address: correct the id or the address",
+            "node {id} responds at {}, but --peers gives a different id for that address; correct \
+             the id or the address",
             entry.address
         ))),
         DialError::NoAddress(_) => None,
     }
 }
 
-/// To count it once would be no mistake if one of the entries is too many, but if one is mistyped, the
-/// cluster would begin without the node that was meant.
+/// Detects a node that is listed twice in `--peers`. The duplicate is not simply ignored: if it is a typo,
+/// the cluster would start without the node that was meant.
 fn same_node(entries: &[PeerListEntry<'_>]) -> Option<WaitReason> {
     let member = |entry: &PeerListEntry<'_>| entry.report.map(|report| report.member);
     entries.iter().filter_map(member).find_map(|one| {
@@ -272,7 +288,7 @@ mod tests {
         })
     }
 
-    /// Node `local` with one entry a report.
+    /// Returns the bootstrap decision of the given node, with one `--peers` address per report.
     fn decision(local: u64, reports: &[Option<PeerReport>]) -> Decision {
         let addresses = ["b:2", "c:3"];
         let entries: Vec<PeerListEntry<'_>> = reports
@@ -296,27 +312,29 @@ mod tests {
     }
 
     #[test]
-    fn lowest_id_that_met_all_and_hears_the_same_from_all_founds() {
+    fn lowest_id_bootstraps_when_all_reports_agree() {
         let all = [report(2, &[1, 2, 3]), report(3, &[3, 2, 1])];
         assert_eq!(decision(1, &all), Decision::Bootstrap(vec![member(1), member(2), member(3)]));
     }
 
     #[test]
-    fn higher_id_that_hears_the_same_from_all_waits_for_the_lowest() {
+    fn higher_id_waits_for_the_lowest_when_all_reports_agree() {
         let all = [report(1, &[1, 2, 3]), report(3, &[1, 2, 3])];
         assert_eq!(waiting(2, &all), WaitReason::Bootstrapper(NodeId(1)));
     }
 
     #[test]
-    fn entry_that_was_not_met_is_named() {
+    fn unreached_peer_is_named_in_the_wait_reason() {
         let waiting = waiting(1, &[report(2, &[1, 2]), None]);
         assert_eq!(waiting, WaitReason::Missing(vec!["c:3".to_owned()]));
         assert!(waiting.to_string().contains("c:3"));
     }
 
     #[test]
-    fn entry_that_has_not_met_all_holds_the_founding() {
-        for (met, said) in [(&[1, 2][..], "has met node 1, node 2 so far"), (&[], "has met nobody so far")] {
+    fn peer_that_has_not_met_all_nodes_blocks_bootstrap() {
+        for (met, said) in
+            [(&[1, 2][..], "has reached node 1, node 2 so far"), (&[], "has reached no nodes so far")]
+        {
             let waiting = waiting(1, &[report(2, &[1, 2, 3]), report(3, met)]);
             assert!(matches!(waiting, WaitReason::OtherSet(NodeId(3), ..)));
             assert!(waiting.to_string().contains(said), "{waiting}");
@@ -324,13 +342,13 @@ mod tests {
     }
 
     #[test]
-    fn entry_whose_list_is_longer_holds_the_founding() {
+    fn peer_with_a_longer_list_blocks_bootstrap() {
         let waiting = waiting(1, &[report(2, &[1, 2, 3, 4]), report(3, &[1, 2, 3])]);
         assert!(matches!(waiting, WaitReason::OtherSet(NodeId(2), ..)));
     }
 
     #[test]
-    fn entry_that_met_another_incarnation_holds_the_founding() {
+    fn peer_that_met_another_incarnation_blocks_bootstrap() {
         let mut stale = report(2, &[1, 2, 3]).unwrap();
         stale.met[2].incarnation = Incarnation(7);
         let waiting = waiting(1, &[Some(stale), report(3, &[1, 2, 3])]);
@@ -338,33 +356,34 @@ mod tests {
     }
 
     #[test]
-    fn entry_in_a_cluster_holds_the_founding_even_if_another_is_missing() {
+    fn peer_in_a_cluster_is_reported_even_if_another_peer_is_missing() {
         let mut other = report(2, &[2]).unwrap();
         other.cluster = Some(ClusterId(9));
         assert!(matches!(waiting(1, &[Some(other), None]), WaitReason::InCluster(NodeId(2), ..)));
     }
 
     #[test]
-    fn node_that_is_listed_twice_is_named_with_both_entries_and_founds_nothing() {
+    fn node_listed_twice_blocks_bootstrap_and_both_addresses_are_named() {
         let waiting = waiting(1, &[report(2, &[1, 2]), report(2, &[1, 2])]);
         assert_eq!(waiting, WaitReason::SameNode(NodeId(2), vec!["b:2".to_owned(), "c:3".to_owned()]));
         assert!(waiting.to_string().starts_with("node 2 is in --peers more than once, as b:2 and c:3"));
     }
 
     #[test]
-    fn entry_that_refuses_this_node_or_has_no_address_is_named_with_the_reason() {
-        let rejection = DialError::Rejected("b:2 refuses this node: id 1 is taken".to_owned(), None);
+    fn rejection_and_dns_failure_appear_in_the_wait_reason() {
+        let rejection = DialError::Rejected("b:2 rejected this node: id 1 is taken".to_owned(), None);
         let no_address = DialError::NoAddress("Name or service not known".to_owned());
-        let said = |troubles: [Option<&DialError>; 2]| {
+        let said = |errors: [Option<&DialError>; 2]| {
             let entry = |(address, last_error)| PeerListEntry { address, report: None, last_error };
-            let entries = ["b:2", "c:3"].into_iter().zip(troubles).map(entry).collect::<Vec<_>>();
+            let entries = ["b:2", "c:3"].into_iter().zip(errors).map(entry).collect::<Vec<_>>();
             match decide(BootstrapNode { member: member(1), address: "a:1" }, &entries) {
                 Decision::Wait(waiting) => waiting.to_string(),
                 found => panic!("{found:?}"),
             }
         };
-        assert_eq!(said([None, Some(&rejection)]), "b:2 refuses this node: id 1 is taken");
-        let missing = "no link yet to b:2, c:3 (Name or service not known): start it, or correct --peers";
+        assert_eq!(said([None, Some(&rejection)]), "b:2 rejected this node: id 1 is taken");
+        let missing = "no link yet to b:2, c:3 (Name or service not known); start the missing nodes, or correct \
+             --peers";
         assert_eq!(said([None, Some(&no_address)]), missing);
     }
 

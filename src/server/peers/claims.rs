@@ -1,19 +1,16 @@
-//! Whether an incoming connection comes from the node that it names.
+//! Verifies that an incoming connection comes from the node that its hello names.
 //!
-//! Nodes share no secret, and anybody can repeat what a node says of itself. But only the node's own
-//! process answers at the address that `--peers` gives for it. So that is where this node asks: each
-//! dial has a random number, which its hello shows, and an [`DialBack`] at the known address asks which
-//! of these numbers are dials of the node that answers there.
+//! Nodes share no secret, so any process can replay a node's hello. But only the real node listens at its
+//! known address, so this node connects there to ask. Every dial carries a random number in its hello, and a
+//! **dial-back** asks the node at the known address which of these numbers belong to its dials.
 //!
-//! The inquiry says who asks, and a node confirms only a dial that may have been meant for that one.
-//! Otherwise somebody who took a dead member's address could pass a dial to it on to another member,
-//! and stand between the two from then on.
+//! The dial-back names its sender, and a node confirms only dials that it may have intended for that sender.
+//! Otherwise an attacker who took over a failed member's address could forward a dial to another member and
+//! relay all traffic between the two.
 //!
-//! Until then the connection is a **claim**: it is not read any further and not answered, it takes
-//! no link's place, and no boot that it names is believed. A flood of claims costs an inquiry now
-//! and then, all of them in one.
-//!
-//! [`DialBack`]: crate::wire::hello::DialBack
+//! Until it is confirmed, the connection is a **claim**: it is not read, gets no response and replaces no
+//! link, and its boot number is not trusted. One dial-back covers many claims and dial-backs are
+//! rate-limited, so a flood of claims is cheap.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +24,7 @@ use crate::types::NodeId;
 use crate::wire::entry::Member;
 use crate::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
 
-/// A connection that has come in, and is not confirmed.
+/// An incoming connection that claims to be a node and is not verified yet.
 #[derive(Debug)]
 struct Claim {
     hello: PeerHello,
@@ -45,7 +42,7 @@ impl Claims {
         self.claims.get(&connection).map(|claim| &claim.hello)
     }
 
-    /// What those say of themselves who wait to be confirmed.
+    /// Returns the hello of every unverified connection.
     pub(super) fn claimants(&self) -> impl Iterator<Item = &PeerHello> {
         self.claims.values().map(|claim| &claim.hello)
     }
@@ -62,7 +59,8 @@ impl Claims {
     ) -> Result<Vec<usize>, Reject> {
         let is_shown = links.hellos().chain(self.claimants()).any(|other| other.dial == hello.dial);
         if hello.dial == DialNumber::NONE || is_shown {
-            let why = "its connection has no number: run the same version of kvstore on both nodes";
+            let why = "its hello has a missing or reused dial number; run the same version of kvstore on both \
+                 nodes";
             return Err(not_confirmed(view, hello.node, why));
         }
         if view.is_member() && book.elsewhere(view, hello.node) == AlternateAddresses::Anywhere {
@@ -81,7 +79,8 @@ impl Claims {
         }
         let local = view.local_id();
         let why = format!(
-            "--peers of node {local} has no address for it: add {id}=HOST:PORT there, and start node {local} again"
+            "node {local} has no address for it; add {id}=HOST:PORT to --peers of node {local} and \
+             restart that node"
         );
         Err(not_confirmed(view, id, &why))
     }
@@ -90,7 +89,7 @@ impl Claims {
         self.claims.remove(&connection).map(|claim| claim.hello)
     }
 
-    /// The dials that an entry may know of.
+    /// Returns the dial numbers of the claims that a dial-back to `entry` could confirm.
     pub(super) fn claimed_at(
         &self,
         view: &ClusterView,
@@ -126,8 +125,8 @@ impl Claims {
         self.claims.iter().filter(|(_, claim)| is_decided(claim)).map(|(connection, _)| *connection).collect()
     }
 
-    /// Whether a node is to be asked at an entry: where it is known to be or, as long as that is not
-    /// known, wherever it may be.
+    /// Returns whether claims to be `node` should be checked at `entry`. That is the node's known address or,
+    /// if it has none, any address at which it could be.
     fn may_respond(
         &self,
         view: &ClusterView,
@@ -153,7 +152,8 @@ impl Claims {
         }
         let is_at =
             |dialler: &Dialler| dialler.expected().or(dialler.node().map(|member| member.id)) == Some(node);
-        // Not of a node that was met at another entry too: one of the two names has led elsewhere since.
+        // A node that was seen at two entries does not rule either out, because one of the names may point
+        // elsewhere by now.
         let is_there = |other: Member| book.iter().filter(|d| d.node() == Some(other)).count() == 1;
         let is_another = dialler.node().is_some_and(|other| links.is_linked(other) && is_there(other));
         let may_be_at = dialler.expected().is_none() && !dialler.is_local() && !is_another;
@@ -161,7 +161,8 @@ impl Claims {
         is_at(dialler) || may_be_at && !is_elsewhere
     }
 
-    /// Nobody has confirmed this claim in the time that there is for it.
+    /// Returns the rejection for a claim that was not confirmed in time, or `None` if the connection is not a
+    /// claim.
     #[must_use]
     pub(super) fn rejection_of_overdue(
         &self,
@@ -173,7 +174,8 @@ impl Claims {
         let hello = self.get(claim)?;
         let (id, local) = (hello.node, view.local_id());
         if hello.cluster.is_some() && !view.has_joined() {
-            // One member in `--peers` is enough, so it is no mistake that this one is not found there.
+            // A joining node needs only one member in `--peers`, so failing to verify the other members is
+            // not a configuration error.
             return Some(rejection_before_join(view));
         }
         let mut asked = book.entries().filter(|entry| self.may_respond(view, book, links, *entry, id));
@@ -186,22 +188,22 @@ impl Claims {
         let noted = view.membership().record(id).map(|record| &record.address);
         let why = if noted.is_some_and(|noted| !noted.is_empty() && noted != moved_to) {
             let hint = match view.has_leader() {
-                true => format!("kv_client --port {} member move {id} {moved_to}", view.local_port()),
-                false => format!("start nodes {local} and {id} with the new addresses in --peers"),
+                true => format!("run kv_client --port {} member move {id} {moved_to}", view.local_port()),
+                false => format!("restart nodes {local} and {id} with the new addresses in --peers"),
             };
             format!(
-                "it says that it is at {moved_to}, but the cluster has it at {first}, where nothing answers: if it has \
-                 moved, {hint}"
+                "it advertises {moved_to}, but its recorded address {first} does not respond; if it \
+                 has moved, {hint}"
             )
         } else if noted.is_some() {
             format!(
-                "node {id} does not answer at {moved_to}, its own address: it must be reachable there from node {local}, \
-                 too"
+                "node {id} does not respond at its advertised address {moved_to}; make sure that \
+                 node {local} can reach that address"
             )
         } else {
             format!(
-                "node {id} does not answer at {first}{others} in --peers of node {local}: node {id} must be \
-                 reachable from there, too; if the address is wrong, correct it and start node {local} again"
+                "node {id} does not respond at {first}{others} in --peers of node {local}; make sure \
+                 that node {local} can reach it, or correct the address and restart node {local}"
             )
         };
         Some(not_confirmed(view, id, &why))
@@ -212,27 +214,29 @@ impl Claims {
 pub(super) fn denial(view: &ClusterView, dialler: &Dialler, hello: &PeerHello) -> Reject {
     let (id, local, at) = (hello.node, view.local_id(), dialler.address());
     let advertise = &hello.advertise;
-    let why = if dialler.is_members() && advertise != at {
+    let why = if dialler.has_logged_member() && advertise != at {
         format!(
-            "node {id} runs at {at} with the same data directory, so what runs at {advertise} is a copy: stop \
-             it. One more node begins with an empty directory and an id of its own"
+            "node {id} is already running at {at} with the same data directory, so the process at \
+             {advertise} is a clone. Stop the clone; to add a node, start it with an empty directory \
+             and a new --id"
         )
     } else {
         format!(
-            "node {id} at {at} did not open this connection: correct the address of node {id} in --peers of \
-             node {local}, or that of node {local}, {}, in --peers of node {id}, and start that node again",
+            "node {id} at {at} did not open this connection; check the address of node {id} in \
+             --peers of node {local}, and the address of node {local} ({}) in --peers of node {id}, \
+             then restart the node that you corrected",
             view.local_address()
         )
     };
     not_confirmed(view, id, &why)
 }
 
-/// What a member of a cluster is told by a node that is in none.
+/// Returns the rejection that a node without a cluster sends to a cluster member that it cannot verify.
 fn rejection_before_join(view: &ClusterView) -> Reject {
-    Reject::new(RejectReason::Early, format!("node {} is not let in yet", view.local_id()))
+    Reject::new(RejectReason::Early, format!("node {} has not joined the cluster yet", view.local_id()))
 }
 
-/// Both ends log this: it names the nodes, and nothing that strangers may have made up.
+/// Builds the rejection for an unverified claim. Both ends log the message, so it names both nodes.
 fn not_confirmed(view: &ClusterView, claimed: NodeId, why: &str) -> Reject {
     let local = view.local_id();
     let message = format!("node {local} cannot verify a connection from node {claimed}: {why}");

@@ -9,21 +9,22 @@ use super::cluster_view::ClusterView;
 use super::dialler::Dialler;
 use crate::time::{Duration, Instant};
 
-/// How long the only voter waits for an answer from where it was before.
-const DOUBT: Duration = Duration::from_secs(2);
+/// How long a sole voter waits for a response from its previous address and from `--peers` before it may
+/// lead.
+const CLONE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether this node itself is a copy.
+/// Whether this node runs on a cloned data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CloneSuspicion {
-    /// Nothing says so.
+    /// There is no sign that this node is a clone.
     None,
-    /// It may be, and asks about that until then at most.
+    /// This node may be a clone, and keeps checking until this deadline at the latest.
     Until(Instant),
-    /// A member has refused it as an old copy.
+    /// A member has rejected this node because its data directory is an outdated clone.
     Confirmed,
 }
 
-/// The state of the check. While this node may be a clone, it must not lead.
+/// The state of the check for whether this node is a clone. While it may be one, it must not lead.
 #[derive(Debug)]
 pub(super) struct CloneCheck {
     doubt: CloneSuspicion,
@@ -41,14 +42,16 @@ impl CloneCheck {
         let address = &record.address;
         if !address.is_empty() && address != advertise {
             log::info!(
-                "node {node} was at {address}, and is started at {advertise}: asking first whether it still runs there"
+                "node {node} has moved from {address} to {advertise}; checking that it is not still \
+                 running at the old address"
             );
             book.find_or_list(address);
         }
-        self.doubt = CloneSuspicion::Until(now + DOUBT);
+        self.doubt = CloneSuspicion::Until(now + CLONE_CHECK_TIMEOUT);
     }
 
-    /// Returns whether this node may be a clone. Ends the check once it has timed out or every listed address is settled.
+    /// Returns whether this node may be a clone. Ends the check once it has timed out or every address in
+    /// `--peers` has a definite result.
     pub(super) fn may_be_clone(&mut self, now: Instant, book: &AddressBook) -> bool {
         let is_open = |dialler: &Dialler| {
             dialler.is_listed() && matches!(dialler.seen(), ProbeResult::Unknown | ProbeResult::NoResponse)
@@ -59,7 +62,7 @@ impl CloneCheck {
         self.doubt != CloneSuspicion::None
     }
 
-    /// Whether this node is still asking if it is a copy.
+    /// Returns whether the check is still running.
     pub(super) fn is_in_doubt(&self) -> bool {
         matches!(self.doubt, CloneSuspicion::Until(_))
     }
@@ -73,25 +76,27 @@ impl CloneCheck {
         self.doubt = CloneSuspicion::Confirmed;
     }
 
-    /// Delays the only voter's first election while a node that its log lacks rejects it as an old copy. A copy from
-    /// before the cluster grew cannot verify such a node, so the delay ends [`DOUBT`] after the last rejection.
+    /// Extends the check when a node that is not in the local log rejects this node as outdated. A clone made
+    /// before the cluster grew cannot verify that node, so it only delays its first election until [`CLONE_CHECK_TIMEOUT`]
+    /// after the last such rejection.
     pub(super) fn extend_doubt(&mut self, now: Instant, dialler: &mut Dialler) {
         if self.is_in_doubt() && dialler.is_listed() {
             dialler.replace_seen(ProbeResult::Unknown);
-            self.doubt = CloneSuspicion::Until(now + DOUBT);
+            self.doubt = CloneSuspicion::Until(now + CLONE_CHECK_TIMEOUT);
         }
     }
 
-    /// Judges a dial that reached a node with this node's identity. Returns the message to exit with if the check is
-    /// running and that node is another process.
+    /// Handles a dial that reached a node with this node's identity. Returns the message to exit with if the
+    /// check is running and that node is another process.
     pub(super) fn twin_error(&self, view: &ClusterView, dialler: &Dialler) -> Option<String> {
         let is_other = dialler.dial().is_some_and(|dial| !dial.leads_here);
         let (node, address) = (view.local_id(), dialler.address());
         (is_other && self.is_in_doubt()).then(|| {
             format!(
-                "node {node} runs at {address} with the same data directory, so this is a copy, or what that was copied from, \
-                 and lacks what was written there since. If node {node} is to move here, stop it there, and copy its \
-                 directory anew. One more node begins with an empty directory and an id of its own"
+                "node {node} is already running at {address} with the same data directory, so one of \
+                 the two is a clone and this one may lack recent writes. To move node {node} here, \
+                 stop it there and copy its directory again; to add a node, start it with an empty \
+                 directory and a new --id"
             )
         })
     }

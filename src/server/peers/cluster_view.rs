@@ -8,20 +8,20 @@ use crate::wire::cluster_version::VersionRange;
 use crate::wire::entry::{HighWaterMark, Member, RollbackEvidence};
 use crate::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
 
-/// What this node says of itself.
+/// The facts about this node that it sends to other nodes in its hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalIdentity {
-    /// Its id.
+    /// The node's ID, from `--id`.
     pub node: NodeId,
-    /// Its directory's incarnation.
+    /// The random number that identifies the node's data directory.
     pub incarnation: Incarnation,
-    /// Its boot number.
+    /// The boot number, which increases each time the node starts on this data directory.
     pub boot: BootNumber,
-    /// The last index of the log that its disk has.
+    /// The index of the last log entry on disk.
     pub last_index: LogIndex,
-    /// The `HOST:PORT` at which others reach it.
+    /// The `HOST:PORT` at which other nodes can reach this node.
     pub advertise: String,
-    /// The levels that its program supports.
+    /// The cluster versions that this binary supports.
     pub versions: VersionRange,
 }
 
@@ -30,9 +30,9 @@ pub struct LocalIdentity {
 pub(super) struct ClusterView {
     identity: LocalIdentity,
     membership: MembershipView,
-    /// Whether a leader is known here.
+    /// Whether this node knows of a current leader.
     has_leader: bool,
-    /// How far each member was seen to have come.
+    /// The highest boot number and log index observed for each member.
     high_water_mark: BTreeMap<Member, HighWaterMark>,
 }
 
@@ -67,7 +67,7 @@ impl ClusterView {
         &self.identity.advertise
     }
 
-    /// This node as `kv_client --port` takes it.
+    /// Returns this node's address in the form that `kv_client --port` expects, for use in hints.
     pub(super) fn local_port(&self) -> &str {
         let advertise = self.identity.advertise.as_str();
         advertise.strip_prefix("127.0.0.1:").unwrap_or(advertise)
@@ -81,12 +81,12 @@ impl ClusterView {
         self.has_leader
     }
 
-    /// Returns whether this node belongs to a cluster and has an entry of its log.
+    /// Returns whether this node belongs to a cluster and has at least one log entry.
     pub(super) fn is_member(&self) -> bool {
         self.membership.join_record.is_some()
     }
 
-    /// Whether this node belongs to a cluster, also if it has no entry of its log yet.
+    /// Returns whether this node has been accepted into a cluster, even if its log is still empty.
     pub(super) fn has_joined(&self) -> bool {
         self.is_member() || self.membership.has(self.local_member())
     }
@@ -142,24 +142,26 @@ impl ClusterView {
         }
     }
 
-    /// Whether a node still has all that it was seen to have.
-    pub(super) fn check_memory(&self, hello: &PeerHello) -> Result<(), Reject> {
+    /// Rejects a node whose boot number or log is behind what was observed earlier, which means that its data
+    /// directory was rolled back.
+    pub(super) fn check_no_rollback(&self, hello: &PeerHello) -> Result<(), Reject> {
         let PeerHello { node, boot, last_index, .. } = hello;
         let seen = self.high_water_mark.get(&hello.member()).copied().unwrap_or_default();
         let (reason, what) = match seen.forgotten_by(*boot, *last_index) {
             None => return Ok(()),
             Some(RollbackEvidence::Boot(seen)) => {
-                log::debug!("boot {boot} of node {node}, seen boot {seen}");
-                (RejectReason::OldBoot, "has been started less often than was seen of it")
+                log::debug!("node {node} reports boot {boot}, but boot {seen} was seen before");
+                (RejectReason::OldBoot, "has a lower boot number than it had before")
             }
             Some(RollbackEvidence::Index(seen)) => {
-                log::debug!("log of node {node} up to {last_index}, seen up to {seen}");
-                (RejectReason::StaleDirectory, "lacks entries that it had")
+                log::debug!("node {node} reports last index {last_index}, but index {seen} was seen before");
+                (RejectReason::StaleDirectory, "lacks log entries that it had before")
             }
         };
         let message = format!(
-            "node {node} {what}: its directory is an old copy. If node {node} also runs elsewhere, stop the copy; \
-             if the copy is all that is left, move it aside and run kv_client --port {} member replace {node}",
+            "node {node} {what}, so its data directory is an old copy. If node {node} also runs \
+             elsewhere, stop the copy; otherwise move the directory aside and run kv_client --port {} \
+             member replace {node}",
             self.local_port()
         );
         Err(Reject::new(reason, message))
@@ -176,8 +178,8 @@ impl ClusterView {
         };
         let advice = match self.membership.is_only_voter(local) {
             true => format!(
-                "If the directory of node {local} is an old copy, stop node {local} at once, move the directory aside and \
-                 replace the member"
+                "If the directory of node {local} is an old copy, stop node {local} immediately, \
+                 move the directory aside and replace the member"
             ),
             false => "Stop the node whose directory is an old copy".to_owned(),
         };
@@ -188,9 +190,9 @@ impl ClusterView {
         Err(Reject::new(RejectReason::Contradiction, message))
     }
 
-    /// Whether a node's program supports what this node's cluster uses.
-    pub(super) fn understands(&self, hello: &PeerHello) -> Result<(), Reject> {
-        // Check every configuration, committed or not. Only two nodes that both have no cluster check the version at
+    /// Rejects a node that does not support this cluster's version.
+    pub(super) fn check_cluster_version(&self, hello: &PeerHello) -> Result<(), Reject> {
+        // Check every configuration, committed or not. If neither node has a cluster, check the version at
         // which they would bootstrap one.
         let bootstrap = self.identity.versions.highest.min(hello.versions.highest);
         let versions = self.membership.configurations.iter().map(|all| all.cluster_version);

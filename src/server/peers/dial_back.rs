@@ -12,35 +12,35 @@ use crate::wire::hello::DialNumber;
 enum DialBackState {
     #[default]
     Idle,
-    /// A timer runs until the next inquiry.
+    /// A timer is running until the next dial-back may start.
     Waiting,
-    /// About these.
+    /// A dial-back is in flight, and asks about these dials.
     Asking(Vec<DialNumber>),
-    /// The answer is there, and its connection is about to end.
+    /// The response has arrived, and the connection is about to close.
     Answered,
 }
 
-/// The inquiries at one entry: one at a time, and a few in each heartbeat at most. More patience with
-/// strangers would delay the node that they give themselves out for.
+/// The dial-back state of one address book entry. At most one dial-back is in flight, and only a few start
+/// per heartbeat interval. A longer backoff would let forged claims delay the real node.
 #[derive(Debug, Default)]
 pub(super) struct DialBackQueue {
     state: DialBackState,
     not_before: Instant,
-    /// The addresses that were asked since there was somebody to ask about. Most often the first one settles it:
-    /// while the node answers where it always did, nobody at another address of its name can pass for it.
+    /// The addresses tried since the current claims arrived. The first usually decides: while the node
+    /// responds at its usual address, a process at another address of the same name cannot impersonate it.
     tried: Vec<SocketAddr>,
-    /// The last address gave no answer, and the name has more.
+    /// Whether the last address did not respond and the name has untried addresses.
     has_more_to_try: bool,
-    /// What the present inquiry finds was true at this moment or later.
+    /// The result of the current dial-back describes the state at this time or later.
     as_of: Instant,
-    /// What the last inquiry found, and the same moment for that.
+    /// The result of the last dial-back, with its `as_of` time.
     found: (ProbeResult, Instant),
-    /// An invited node that says it is there, until an inquiry has told whether it is.
+    /// An invited node that advertises this address, until a dial-back shows whether it is there.
     invited: Option<Member>,
 }
 
 impl DialBackQueue {
-    /// Whether an inquiry is on its way, or will be.
+    /// Returns whether a dial-back is in flight or scheduled.
     pub(super) fn is_busy(&self) -> bool {
         !matches!(self.state, DialBackState::Idle)
     }
@@ -68,7 +68,8 @@ impl DialBackQueue {
         self.invited = invited;
     }
 
-    /// This node has answered: whether it is the invited one. If not, that is still asked for at the name's other addresses.
+    /// Returns whether `member`, which has just responded, is the invited node. If it is not, the invited
+    /// node is still sought at the name's remaining addresses.
     pub(super) fn take_invited(&mut self, member: Member, addresses: &Addresses) -> bool {
         let is_last = addresses.next(&self.tried).is_none();
         self.invited.take_if(|invited| *invited == member || is_last) == Some(member)
@@ -81,7 +82,8 @@ impl DialBackQueue {
             return None;
         }
         if !addresses.is_known() {
-            // The answer of the name service leads here again, or else a timer.
+            // A pending DNS lookup triggers another attempt when it finishes. Without one, a timer must do
+            // that.
             if addresses.is_looked_up() {
                 return None;
             }
@@ -116,7 +118,7 @@ impl DialBackQueue {
             self.tried.clear();
             addresses.next(&[])
         });
-        let next = next.expect("nobody is asked before there is an address");
+        let next = next.expect("a dial-back starts only once an address is known");
         self.tried.push(next);
         next
     }
@@ -135,7 +137,8 @@ impl DialBackQueue {
         Some(asked)
     }
 
-    /// Ends the dial-back. If it got no response and no other address is left to try, returns what that shows.
+    /// Ends the dial-back. If it got no response and no other address is left to try, returns whether the
+    /// entry refused the connection or was unresponsive.
     pub(super) fn on_ended(&mut self, is_refused: bool, addresses: &Addresses) -> Option<ProbeResult> {
         let is_unanswered = matches!(std::mem::take(&mut self.state), DialBackState::Asking(_));
         self.has_more_to_try = is_unanswered && addresses.next(&self.tried).is_some();

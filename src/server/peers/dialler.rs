@@ -1,14 +1,15 @@
-//! One entry of `--peers`: when to dial it again, and what a failed dial proves.
+//! The dial state of one address book entry: when to redial, and what a failed dial proves.
 //!
-//! After the loss of a link it matters to know soon whether the process at the other end is dead.
-//! A dial that is *refused* proves it: the machine answers, and nobody listens. A dial that is
-//! *accepted and then closed* before the handshake proves nothing: a dying process does that for a
-//! moment, if its listener is not the first that it closes. So it is repeated at once, a few times, and
-//! then every few milliseconds for one heartbeat. Silence proves nothing either. After that, and for
-//! entries that never answered, pauses grow to [`MAX_PAUSE`]: a node that comes back is found soon, and
-//! a dead one costs next to nothing.
+//! After a link is lost, a fast failover depends on learning whether the remote process has exited:
 //!
-//! Where an entry has several addresses, all of them are tried before a pause.
+//! * *Connection refused* proves it: the machine is up, and nothing listens on the port.
+//! * A connection that is *accepted and then closed* before the handshake proves nothing, because an exiting
+//!   process may close its listener last. The dial is repeated immediately a few times, and then every few
+//!   milliseconds for one heartbeat interval.
+//! * A timeout proves nothing either.
+//!
+//! In all other cases the pause between dials grows to [`MAX_PAUSE`], so that a restarted node is found
+//! quickly and a dead one costs little. If an entry has several addresses, all are tried before each pause.
 
 use std::net::SocketAddr;
 
@@ -25,18 +26,18 @@ use crate::types::NodeId;
 use crate::wire::entry::Member;
 use crate::wire::hello::{DialBack, DialNumber, PeerHello};
 
-/// How long a connect may take. The system itself would try for minutes.
+/// The timeout for a TCP connect. The operating system's default is minutes.
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_millis(300);
-/// The longest pause, whatever the heartbeat. An empty node waits a multiple of it before it bootstraps, so a longer
-/// pause would delay the first leader of every new cluster.
+/// The longest pause between dials, regardless of the heartbeat interval. An empty node waits a multiple of
+/// it before it bootstraps, so a longer pause would delay the first leader of every new cluster.
 pub(super) const MAX_PAUSE: Duration = Duration::from_millis(80);
-/// Undecided redials that are repeated without any pause.
+/// How many times an inconclusive redial (accepted, then closed) is repeated without a pause.
 const IMMEDIATE_REDIALS: u32 = 5;
-/// The pause of undecided redials after those.
+/// The pause between inconclusive redials once the immediate retries are used up.
 const UNDECIDED_PAUSE: Duration = Duration::from_millis(5);
 
-/// The first pause; each is twice the one before. It goes with the heartbeat, so that a link that
-/// breaks is back long before an election timeout, however short that is.
+/// Returns the first pause between dials, which doubles after each failure. It scales with the heartbeat
+/// interval, so that a broken link is restored well within any election timeout.
 pub(super) fn min_pause(heartbeat: Duration) -> Duration {
     heartbeat / 3
 }
@@ -44,102 +45,105 @@ pub(super) fn min_pause(heartbeat: Duration) -> Duration {
 /// How a dial failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DialFailure {
-    /// Nobody listens there: the process that did is dead.
+    /// The connection was refused, so the process that listened at this address has exited.
     ConnectionRefused,
-    /// Accepted, and closed before its handshake.
+    /// The connection was accepted, but closed before the handshake finished.
     ClosedEarly,
-    /// The handshake ended with a refusal, by either side.
+    /// One side rejected the other during the handshake.
     Rejected,
-    /// Anything else: silence, no route.
+    /// Any other failure, such as a timeout or an unreachable host.
     Other,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DialState {
-    /// Nothing to dial for: there is a link.
+    /// No dial is needed, because the node at this entry is linked.
     Resting,
-    /// A timer runs until the next dial.
+    /// A timer is running until the next dial.
     Waiting,
-    /// A dial or its handshake is under way.
+    /// A dial or its handshake is in progress.
     Dialling,
-    /// The entry is this node itself under another name.
+    /// The entry's address leads back to this node.
     Local,
 }
 
-/// A dial that has begun and not ended.
+/// An outgoing connection that is being established or is still open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Dial {
-    /// Where it goes on.
+    /// The connection that the dial opened.
     pub connection: ConnectionId,
-    /// Where it leads.
+    /// The socket address that was dialled.
     pub address: SocketAddr,
-    /// By which this node confirms that the dial is its own.
+    /// The random number sent in the hello, by which this node recognises the dial when it is dialled back.
     pub number: DialNumber,
-    /// The cluster was founded since it began.
+    /// Whether this node joined a cluster after the dial began, so that its first hello may be outdated.
     pub is_outdated: bool,
-    /// It has come in at this node itself.
+    /// Whether the dial arrived at this node's listener.
     pub leads_here: bool,
 }
 
-/// The state of one entry.
+/// The state of one address book entry.
 #[derive(Debug)]
 pub(super) struct Dialler {
-    /// Where, and who must answer there.
+    /// The entry's address, and the node that is expected there.
     entry: PeerEntry,
-    /// It stands in `--peers`.
+    /// Whether the address is in `--peers`.
     is_listed: bool,
-    /// The members that the log has there: more than one while the address changes hands.
+    /// The members that the log records at this address. There can be several while the address passes from
+    /// one member to another.
     noted: Vec<NodeId>,
     /// The socket addresses that the entry resolves to.
     addresses: Addresses,
 
-    /// Who answered there last.
+    /// The node that last responded at this address.
     node: Option<Member>,
-    /// The link to that node leads, or led last, to another entry: a refusal here says nothing of it.
-    is_other_way: bool,
-    /// What the last dial or inquiry there found.
+    /// Whether the latest link to `node` went through another entry. If so, a refused connection here does
+    /// not prove that `node` has exited.
+    is_linked_elsewhere: bool,
+    /// The result of the latest dial or dial-back.
     seen: ProbeResult,
-    /// What it told, for as long as there is a link to it and no cluster.
+    /// The remote node's bootstrap report, kept while it is linked and this node has no cluster.
     report: Option<PeerReport>,
-    /// Why there is no link to it, if there is more to say than that nobody answers.
+    /// Why there is no link, if more is known than that the address does not respond.
     last_error: Option<DialError>,
 
     state: DialState,
-    /// The dial, also after it became a link.
+    /// The current dial, which is kept after it becomes a link.
     dial: Option<Dial>,
     /// The addresses that were dialled since the last pause.
     tried: Vec<SocketAddr>,
     failures: u32,
     undecided: Option<Undecided>,
 
-    /// What is asked there about others' dials.
+    /// The dial-backs to this address.
     dial_back_queue: DialBackQueue,
 }
 
-/// What keeps an entry from being met.
+/// Why no link can be established through an address book entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum DialError {
-    /// It answers at this address, but one side refuses the other: the line that is logged of it.
+    /// One side rejected the other. Holds the log line and the socket address that was dialled.
     Rejected(String, Option<SocketAddr>),
-    /// It leads to this node, whose own address is another entry.
+    /// The entry leads to this node, whose advertised address is a different entry.
     Twice(NodeId, String),
-    /// This node answers there, and `--peers` says that another one does.
+    /// This node responded, but `--peers` assigns the address to a different ID.
     Other(NodeId),
-    /// Its name cannot be resolved, and never was.
+    /// The host name has never been resolved. Holds the resolver's error.
     NoAddress(String),
 }
 
-/// After a loss: the redials that proved nothing so far.
+/// Tracks the inconclusive redials (accepted, then closed) since a link was lost.
 #[derive(Clone, Copy, Debug)]
 struct Undecided {
     attempts: u32,
-    /// When they end, once those at once are used up.
+    /// When the fast retries stop. Set once the immediate retries are used up.
     until: Option<Instant>,
 }
 
-// The address, and where it comes from.
+// The entry's address and its source.
 impl Dialler {
-    /// An entry that was never dialled; its timer is taken to run.
+    /// Creates an entry from `--peers`. It starts in the waiting state, so the caller must dial it or set its
+    /// timer.
     #[must_use]
     pub(super) fn new(entry: PeerEntry) -> Self {
         Self {
@@ -148,7 +152,7 @@ impl Dialler {
             is_listed: true,
             noted: Vec::new(),
             node: None,
-            is_other_way: false,
+            is_linked_elsewhere: false,
             seen: ProbeResult::Unknown,
             report: None,
             last_error: None,
@@ -161,7 +165,8 @@ impl Dialler {
         }
     }
 
-    /// Creates an entry that is not in `--peers`, at which `node` is expected. The log has the members `noted` there.
+    /// Creates an entry that is not in `--peers`, at which `node` is expected. `noted` lists the members that
+    /// the log records at `address`.
     pub(super) fn unlisted(node: NodeId, address: String, noted: Vec<NodeId>) -> Self {
         Self { is_listed: false, noted, ..Self::new(PeerEntry { node: Some(node), address }) }
     }
@@ -184,19 +189,19 @@ impl Dialler {
         &self.noted
     }
 
-    /// Returns whether the log has member `id` at this address.
+    /// Returns whether the log records member `id` at this address.
     pub(super) fn is_noted(&self, id: NodeId) -> bool {
         self.noted.contains(&id)
     }
 
-    /// Whether the log has a member there.
-    pub(super) fn is_members(&self) -> bool {
+    /// Returns whether the log records any member at this address.
+    pub(super) fn has_logged_member(&self) -> bool {
         !self.noted.is_empty()
     }
 
-    /// Whether an entry stands in `--peers` or in the log, and not only in the words of somebody who came.
+    /// Returns whether the address is in `--peers` or in the log, rather than known only from a hello.
     pub(super) fn is_of_cluster(&self) -> bool {
-        self.is_listed || self.is_members()
+        self.is_listed || self.has_logged_member()
     }
 
     /// Returns whether the address book may reuse this entry for another address.
@@ -222,8 +227,7 @@ impl Dialler {
         self.addresses.begin_look_up(now)
     }
 
-    /// The name service has answered, with these addresses or with an error. Whether one is new, so
-    /// that it is worth a dial.
+    /// Stores the result of a DNS lookup. Returns whether it contains a new address, which is worth dialling.
     pub(super) fn on_looked_up(&mut self, found: Result<Vec<SocketAddr>, String>) -> bool {
         let (found, error) = match found {
             Ok(found) => (found, None),
@@ -244,7 +248,8 @@ impl Dialler {
         has_new
     }
 
-    /// Whether this entry is what a node says that its address is, or led there when this address of it answered.
+    /// Returns whether `advertise` equals this entry's address, or the socket address at which the node
+    /// responded.
     pub(super) fn is_at(&self, advertise: &str, answered: Option<SocketAddr>) -> bool {
         self.entry.address == advertise || answered.is_some_and(|address| advertise.parse() == Ok(address))
     }
@@ -256,38 +261,41 @@ impl Dialler {
         self.node
     }
 
-    /// Who answered last where the present dial leads. A name may lead to another address than that.
+    /// Returns the node that last responded at the socket address of the current dial. Returns `None` if the
+    /// name now resolves to a different address.
     pub(super) fn found(&self) -> Option<Member> {
         self.node.filter(|_| self.dial.map(|dial| dial.address) == self.addresses.answered())
     }
 
-    pub(super) fn is_other_way(&self) -> bool {
-        self.is_other_way
+    pub(super) fn is_linked_elsewhere(&self) -> bool {
+        self.is_linked_elsewhere
     }
 
     /// Records that the link to this entry's node goes through another entry.
     pub(super) fn on_linked_elsewhere(&mut self) {
-        self.is_other_way = true;
+        self.is_linked_elsewhere = true;
     }
 
-    /// A member answers that has another address in the log, where it is looked for first. The dial is about to fail.
-    pub(super) fn on_other_way(&mut self, node: Member) {
+    /// Records that a member responded here although the log has another address for it, which takes
+    /// priority. The dial is about to be rejected.
+    pub(super) fn on_member_at_other_address(&mut self, node: Member) {
         self.node = Some(node);
-        self.is_other_way = true;
+        self.is_linked_elsewhere = true;
         if let Some(dial) = self.dial {
             self.addresses.on_answered(dial.address);
         }
     }
 
-    /// A node has answered an inquiry at this address. Where another one was met before, that is still
-    /// to be asked for it, unless the address `is_new` to the node that has answered.
+    /// Records that `node` responded to a dial-back at `address`. A different node seen earlier at the same
+    /// address stays recorded, so that its claims are still checked here, unless `is_new` says that `node`
+    /// now advertises this address.
     pub(super) fn on_confirmation(&mut self, node: Member, address: SocketAddr, is_new: bool) {
         let is_successor = self.node.is_some_and(|before| before.id == node.id);
         if is_new || self.node.is_none() || is_successor || self.addresses.answered() != Some(address) {
             self.node = Some(node);
             self.addresses.on_answered(address);
         }
-        self.is_other_way &= self.node != Some(node);
+        self.is_linked_elsewhere &= self.node != Some(node);
     }
 
     pub(super) fn seen(&self) -> ProbeResult {
@@ -317,7 +325,8 @@ impl Dialler {
         }
     }
 
-    /// The cluster is founded. Who was dialled and has not answered may have heard that there is none.
+    /// Discards the bootstrap report now that this node has a cluster. Marks the current dial as outdated,
+    /// because its hello may have said that there is none.
     pub(super) fn on_bootstrapped(&mut self) {
         self.report = None;
         if let Some(dial) = &mut self.dial {
@@ -329,18 +338,20 @@ impl Dialler {
         self.last_error.as_ref()
     }
 
-    /// The dial is about to end with a refusal, of which this line tells. Its cause may be known here already.
+    /// Records the log line for a rejection that is about to end the dial, unless a more specific cause is
+    /// already known.
     pub(super) fn on_rejected(&mut self, line: String) {
         if let Some(dial) = self.dial {
-            self.addresses.on_connection_refused(dial.address);
+            self.addresses.on_rejected(dial.address);
         }
         if !matches!(self.last_error, Some(DialError::Other(_))) {
             self.last_error = Some(DialError::Rejected(line, self.dial.map(|dial| dial.address)));
         }
     }
 
-    /// Records a mistake in `--peers` if a dial-back shows that this entry's dial has reached the wrong node, or a node
-    /// whose advertised address is another entry (`is_sender_listed`). The rejection that follows cannot name that cause.
+    /// Records a mistake in `--peers` if a dial-back shows that this entry's dial reached the wrong node, or
+    /// a node whose advertised address is another entry (`is_sender_listed`). The rejection that follows does
+    /// not reveal that cause.
     pub(super) fn note_misled_dial(&mut self, dial_back: &DialBack, is_sender_listed: bool) {
         if !self.dial.is_some_and(|dial| dial_back.dials.contains(&dial.number)) {
             return;
@@ -359,33 +370,34 @@ impl Dialler {
         self.dial
     }
 
-    /// Whether this entry was found to be this node itself.
+    /// Returns whether this entry's address leads back to this node.
     #[must_use]
     pub(super) fn is_local(&self) -> bool {
         self.state == DialState::Local
     }
 
-    /// Whether a dial is wanted that is not under way: true also while its timer runs.
+    /// Returns whether the entry is waiting for its next dial.
     #[must_use]
     pub(super) fn is_waiting(&self) -> bool {
         self.state == DialState::Waiting
     }
 
-    /// Returns whether this entry waits for a dial and is only in `--peers`, so that a member that has moved may be there.
+    /// Returns whether this entry is waiting for a dial and is in `--peers` but not in the log. A member that
+    /// has moved may be found at such an entry.
     pub(super) fn is_waiting_fallback(&self) -> bool {
-        self.is_listed && !self.is_members() && self.is_waiting()
+        self.is_listed && !self.has_logged_member() && self.is_waiting()
     }
 
-    /// The address to dial next.
+    /// Returns the socket address to dial next.
     ///
     /// # Panics
-    /// If none is known.
+    /// Panics if the entry has no known address.
     pub(super) fn next_address(&self) -> SocketAddr {
         let next = self.addresses.next(&self.tried).or(self.addresses.next(&[]));
-        next.expect("an entry is dialled once it has an address")
+        next.expect("an entry is dialled only once it has an address")
     }
 
-    /// A dial begins.
+    /// Records that a dial has started.
     pub(super) fn on_dial(&mut self, dial: Dial) {
         self.tried.push(dial.address);
         self.dial = Some(dial);
@@ -399,15 +411,15 @@ impl Dialler {
         }
     }
 
-    /// This node answered its own dial.
+    /// Records that this entry's address leads back to this node.
     pub(super) fn on_reached_self(&mut self) {
         self.state = DialState::Local;
     }
 
-    /// The handshake succeeded: the next loss begins anew.
+    /// Records a successful handshake with `node`, and clears the errors of earlier dials.
     pub(super) fn on_handshake(&mut self, node: Member) {
         self.node = Some(node);
-        self.is_other_way = false;
+        self.is_linked_elsewhere = false;
         if let Some(dial) = self.dial {
             self.addresses.on_answered(dial.address);
         }
@@ -417,8 +429,8 @@ impl Dialler {
         self.undecided = None;
     }
 
-    /// The dial, or its handshake, failed; after which pause to dial again. There is none before an address that
-    /// was not tried yet.
+    /// Records that the dial or its handshake failed, and returns the pause before the next dial. The pause
+    /// is zero if the entry has an untried address.
     pub(super) fn on_failure(
         &mut self,
         now: Instant,
@@ -426,7 +438,8 @@ impl Dialler {
         heartbeat: Duration,
         jitter: &mut StdRng,
     ) -> Duration {
-        // A refusal at another address of the same name says more than silence at this one.
+        // Keep a rejection from another address of the same name, since it is more informative than a timeout
+        // at this one.
         let address = self.dial.take().map(|dial| dial.address);
         let is_over = |last_error: &DialError| match last_error {
             DialError::Rejected(_, at) => *at == address,
@@ -442,7 +455,7 @@ impl Dialler {
         match failure {
             DialFailure::ClosedEarly => {
                 if let Some(pause) = self.undecided_pause(now, heartbeat) {
-                    self.tried.pop(); // the same once more
+                    self.tried.pop(); // retry the same address
                     return pause;
                 }
             }
@@ -461,14 +474,15 @@ impl Dialler {
         self.dial.take_if(|dial| dial.connection == connection);
     }
 
-    /// There is a link to the node behind this entry, whoever dialled it.
+    /// Stops dialling, because the node at this entry is linked through an incoming or outgoing connection.
     pub(super) fn rest(&mut self) {
         if matches!(self.state, DialState::Waiting | DialState::Dialling) {
             self.state = DialState::Resting;
         }
     }
 
-    /// The link to the node behind this entry is wanted no more. Whether nothing else leads to the next dial.
+    /// Makes the entry wait for a dial again after this node dropped the link. Returns whether the caller
+    /// must schedule that dial.
     pub(super) fn end_rest(&mut self) -> bool {
         let is_resting = self.state == DialState::Resting;
         if is_resting {
@@ -477,9 +491,10 @@ impl Dialler {
         is_resting
     }
 
-    /// The link to the node behind this entry was lost. Whether to dial now: yes, unless a dial is
-    /// under way, or the link `settled` not long enough to be worth anything; then a timer must
-    /// run, see [`Dialler::next_pause`].
+    /// Records that the link to this entry's node was lost, and returns whether to redial immediately.
+    ///
+    /// `settled` is whether the link lasted long enough to reset the backoff. If the result is `false` and
+    /// the entry is waiting, the caller must set a timer with [`Dialler::next_pause`].
     pub(super) fn on_link_lost(&mut self, settled: bool) -> bool {
         self.report = None;
         self.tried.clear();
@@ -491,11 +506,12 @@ impl Dialler {
             return false;
         }
         self.state = DialState::Waiting;
-        // A second name of a member waits: its dial could displace the link to the address in the log, and then be refused.
-        self.failures == 0 && (!self.is_other_way || self.is_members())
+        // Do not redial a member's secondary address immediately: that dial could displace the link to its
+        // address in the log, and then be rejected.
+        self.failures == 0 && (!self.is_linked_elsewhere || self.has_logged_member())
     }
 
-    /// The pause before the next dial: growing, with jitter.
+    /// Returns the pause before the next dial, using exponential backoff with jitter.
     pub(super) fn next_pause(&mut self, heartbeat: Duration, jitter: &mut StdRng) -> Duration {
         let first = min_pause(heartbeat);
         let longest = first.saturating_mul(1 << self.failures.min(8)).min(MAX_PAUSE);
@@ -524,7 +540,7 @@ impl Dialler {
         &self.dial_back_queue
     }
 
-    pub(super) fn inquirer_mut(&mut self) -> &mut DialBackQueue {
+    pub(super) fn dial_back_queue_mut(&mut self) -> &mut DialBackQueue {
         &mut self.dial_back_queue
     }
 
@@ -582,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_that_never_answers_is_dialled_with_growing_pauses_up_to_the_longest() {
+    fn redial_pause_grows_to_the_maximum_for_an_unreachable_entry() {
         let (mut dialler, mut jitter) = dialler();
         let mut longest = FIRST_PAUSE;
         for _ in 0..20 {
@@ -601,32 +617,32 @@ mod tests {
     }
 
     #[test]
-    fn lost_link_is_redialled_at_once() {
+    fn lost_link_is_redialled_immediately() {
         let (mut dialler, _) = linked();
         assert!(dialler.on_link_lost(true));
         assert!(dialler.is_waiting());
     }
 
     #[test]
-    fn second_name_of_a_member_is_not_redialled_at_once() {
+    fn secondary_address_of_a_member_is_not_redialled_immediately() {
         let (mut dialler, _) = dialler();
-        dialler.on_other_way(MEMBER);
+        dialler.on_member_at_other_address(MEMBER);
         assert!(!dialler.on_link_lost(true) && dialler.is_waiting());
     }
 
     #[test]
-    fn link_lost_again_and_again_before_it_settled_is_redialled_with_pauses() {
+    fn flapping_link_is_redialled_with_pauses() {
         let (mut dialler, mut jitter) = linked();
-        assert!(dialler.on_link_lost(false), "the first time at once");
+        assert!(dialler.on_link_lost(false), "the first loss is redialled immediately");
         dialler.next_pause(HEARTBEAT, &mut jitter);
         dialler.on_dial(DIAL);
         dialler.on_handshake(MEMBER);
         assert!(!dialler.on_link_lost(false));
-        assert!(dialler.on_link_lost(true), "a settled link forgives");
+        assert!(dialler.on_link_lost(true), "a link that lasted resets the backoff");
     }
 
     #[test]
-    fn redial_closed_early_is_repeated_at_once_then_often_then_seldom() {
+    fn redial_closed_early_is_retried_immediately_then_quickly_then_with_backoff() {
         let (mut dialler, mut jitter) = linked();
         dialler.on_link_lost(true);
         let mut now = Instant::ZERO;
@@ -643,18 +659,21 @@ mod tests {
     }
 
     #[test]
-    fn redial_closed_early_after_one_was_refused_waits() {
+    fn redial_closed_early_after_a_refused_one_uses_backoff() {
         let (mut dialler, mut jitter) = linked();
         dialler.on_link_lost(true);
         for failure in [DialFailure::ConnectionRefused, DialFailure::ClosedEarly] {
             dialler.on_dial(DIAL);
             let pause = dialler.on_failure(Instant::ZERO, failure, HEARTBEAT, &mut jitter);
-            assert!(pause >= FIRST_PAUSE / 2, "{failure:?}: the death is proved, and nothing is undecided");
+            assert!(
+                pause >= FIRST_PAUSE / 2,
+                "{failure:?}: fast retries stop once the process is known to have exited"
+            );
         }
     }
 
     #[test]
-    fn all_addresses_of_a_name_are_dialled_before_a_pause_and_the_one_that_answered_first() {
+    fn all_addresses_are_dialled_before_a_pause_starting_with_the_last_good_one() {
         let addresses = [1, 2, 3].map(|last| SocketAddr::from(([10, 0, 0, last], 9002)));
         let entry = PeerEntry { node: None, address: "db2:9002".to_owned() };
         let (mut dialler, mut jitter) = (Dialler::new(entry), StdRng::seed_from_u64(1));
@@ -683,21 +702,21 @@ mod tests {
         assert_eq!(
             dials,
             [addresses[1], addresses[1], addresses[0], addresses[2]],
-            "the undecided one again"
+            "an inconclusive dial is repeated at the same address"
         );
     }
 
     #[test]
-    fn what_an_entry_told_is_forgotten_with_its_link_and_a_refusal_with_the_next_failure() {
+    fn report_is_cleared_on_link_loss_and_rejection_on_the_next_failure() {
         let (mut dialler, mut jitter) = linked();
         let member = MEMBER;
         let met = vec![member];
         let versions = VersionRange::SUPPORTED;
         dialler.report = Some(PeerReport { member, address: String::new(), cluster: None, met, versions });
         dialler.on_link_lost(true);
-        assert!(dialler.report.is_none(), "who has gone is not met any more");
+        assert!(dialler.report.is_none(), "the report is discarded with the link");
         dialler.on_dial(DIAL);
-        dialler.on_rejected("it refuses this node".to_owned());
+        dialler.on_rejected("it rejected this node".to_owned());
         for failure in [DialFailure::Rejected, DialFailure::ConnectionRefused] {
             dialler.on_dial(DIAL);
             dialler.on_failure(Instant::ZERO, failure, HEARTBEAT, &mut jitter);
@@ -706,7 +725,7 @@ mod tests {
     }
 
     #[test]
-    fn first_dial_closed_early_is_no_redial_and_waits() {
+    fn first_dial_closed_early_uses_backoff() {
         let (mut dialler, mut jitter) = dialler();
         dialler.on_dial(DIAL);
         let pause = dialler.on_failure(Instant::ZERO, DialFailure::ClosedEarly, HEARTBEAT, &mut jitter);
@@ -714,7 +733,7 @@ mod tests {
     }
 
     #[test]
-    fn loss_while_a_dial_is_under_way_starts_no_second_one() {
+    fn link_loss_during_a_dial_does_not_start_a_second_dial() {
         let (mut dialler, _) = linked();
         dialler.on_dial(DIAL);
         assert!(!dialler.on_link_lost(true));

@@ -15,19 +15,20 @@ use crate::wire::entry::Member;
 use crate::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject};
 use crate::wire::peer::JoinRequest;
 
-/// How often an entry is looked at that nobody needs: of `--peers`, if all members are linked.
+/// How often to reconsider an entry that needs no dial, such as an extra address in `--peers` while all
+/// members are linked.
 const IDLE_PAUSE: Duration = Duration::from_secs(10);
-/// How often a name is looked up that has led to this node itself: it may come to lead to another one.
+/// How often to resolve a host name that points to this node, since it may later point to another node.
 pub(super) const LOCAL_NAME_LOOKUP_PERIOD: Duration = Duration::from_secs(10);
 
-// Dials.
+// Dials, which create links.
 impl Peers {
-    /// The timer of an entry has fired. Dials it, unless there is no need any more.
+    /// Handles the redial timer of `entry`, and dials it if that is still needed.
     pub fn on_dial_timer(&mut self, now: Instant, entry: usize) {
         let dialler = &self.book[entry];
         let linked = dialler.node().is_some_and(|node| self.links.is_linked(node));
         let met = self.is_member() || dialler.report().is_some();
-        if linked && met && !(dialler.is_other_way() && self.is_missed_at(entry)) {
+        if linked && met && !(dialler.is_linked_elsewhere() && self.has_unlinked_member_at(entry)) {
             self.book[entry].rest();
         } else if !self.is_worth_a_dial(entry) {
             self.effects.push(Effect::DialAfter(entry, IDLE_PAUSE));
@@ -39,7 +40,7 @@ impl Peers {
         }
     }
 
-    /// The name service has told where a `HOST:PORT` is, or why it cannot.
+    /// Handles the result of the DNS lookup for `address`.
     pub fn on_looked_up(&mut self, now: Instant, address: &str, found: &Result<Vec<SocketAddr>, String>) {
         for entry in self.book.entries() {
             let dialler = &mut self.book[entry];
@@ -49,7 +50,8 @@ impl Peers {
             let has_new = dialler.on_looked_up(found.clone());
             let (is_waiting, is_known) = (dialler.is_waiting(), dialler.addresses().is_known());
             if !is_known && !dialler.addresses().is_looked_up() {
-                dialler.inquirer_mut().set_invited(None); // if it still runs, it says hello again
+                // if the invited node is still running, it sends another hello
+                dialler.dial_back_queue_mut().set_invited(None);
                 self.on_seen(now, entry, ProbeResult::NoResponse);
             }
             if is_waiting && (has_new || !is_known) && self.is_worth_a_dial(entry) {
@@ -59,7 +61,7 @@ impl Peers {
         }
     }
 
-    /// The dial of an entry begins, on this connection: to which address.
+    /// Records that a dial of `entry` starts on `connection`. Returns the socket address to connect to.
     pub fn on_dial(&mut self, entry: usize, connection: ConnectionId) -> SocketAddr {
         let number = DialNumber(self.random.random_range(1..=u64::MAX));
         let address = self.book[entry].next_address();
@@ -67,13 +69,15 @@ impl Peers {
         address
     }
 
-    /// The dial of an entry ends with a refusal, of which this line tells.
+    /// Records the log line for a rejection that ends the dial of `entry`.
     pub fn on_rejected(&mut self, entry: usize, line: &str) {
         self.book[entry].on_rejected(line.to_owned());
     }
 
-    /// The dial of an entry, or its handshake, failed. If another one has begun since, that decides: a link
-    /// came and was lost meanwhile, and what was found before proves nothing about who was behind it.
+    /// Handles a failed dial of `entry` and schedules the next one.
+    ///
+    /// The failure is ignored if a newer dial has started. A link was then established and lost in between,
+    /// and the older dial proves nothing about the process behind that link.
     pub fn on_dial_failed(
         &mut self,
         now: Instant,
@@ -86,18 +90,20 @@ impl Peers {
         if dialler.dial().is_some_and(|dial| dial.connection != connection) {
             return;
         }
-        // Where a name leads now, nobody may have listened ever.
+        // A refused connection proves that a node has exited only if that node was seen at this exact socket
+        // address.
         if failure == DialFailure::ConnectionRefused
-            && !dialler.is_other_way()
+            && !dialler.is_linked_elsewhere()
             && let Some(node) = dialler.found()
         {
-            self.links.on_connection_rejected(node, &mut self.effects);
+            self.links.on_connection_refused(node, &mut self.effects);
         }
         let pause = dialler.on_failure(now, failure, heartbeat, &mut self.random);
         if !dialler.is_local() {
             self.effects.push(Effect::DialAfter(entry, pause));
         }
-        // Another address of the same name may yet answer, and a refusal may be that of the member.
+        // Draw no conclusion while another address may still respond. A rejection may come from the member
+        // itself, so check its sender.
         match failure {
             _ if pause == Duration::ZERO => {}
             DialFailure::ConnectionRefused => self.on_seen(now, entry, ProbeResult::ConnectionRefused),
@@ -108,8 +114,9 @@ impl Peers {
         }
     }
 
-    /// Whether somebody may be found at an entry who is missed: a member where the log has it, and anywhere as long as
-    /// one is not linked.
+    /// Returns whether `entry` should be dialled. Without a cluster, every entry is. A member dials the
+    /// addresses in the log, and those in `--peers` only during the clone check or while a missing member may
+    /// have moved.
     fn is_worth_a_dial(&self, entry: usize) -> bool {
         let dialler = &self.book[entry];
         let is_sought = |member: Member| {
@@ -118,17 +125,19 @@ impl Peers {
                 && self.book.elsewhere(&self.view, member.id) > AlternateAddresses::No
         };
         let needs_list = self.clone_check.is_in_doubt() || self.view.membership().members().any(is_sought);
-        !self.is_member() || dialler.is_members() || dialler.is_listed() && needs_list
+        !self.is_member() || dialler.has_logged_member() || dialler.is_listed() && needs_list
     }
 
-    /// Whether a member that the log has at an entry is not linked.
-    fn is_missed_at(&self, entry: usize) -> bool {
+    /// Returns whether the log records a member at `entry` that has no link.
+    fn has_unlinked_member_at(&self, entry: usize) -> bool {
         self.links.lacks_any(self.book[entry].noted())
     }
 
-    /// A dial or an inquiry at an entry has told something. If the member that the log has there is not there, it
-    /// is looked for elsewhere. Before there is a cluster nobody has a place yet: that nodes were started one after the other
-    /// must not let copies of them in later.
+    /// Records the result of a dial or dial-back to `entry`. If the member that the log records there has
+    /// left, searches for it at other addresses.
+    ///
+    /// Results from before the bootstrap are ignored. A node that had simply not started yet must not count
+    /// as having moved, or a clone of it would be trusted later.
     pub(super) fn on_seen(&mut self, now: Instant, entry: usize, seen: ProbeResult) {
         if self.is_member() && self.book[entry].replace_seen(seen) != seen {
             for id in self.book[entry].noted().to_vec() {
@@ -157,10 +166,10 @@ impl Peers {
     }
 }
 
-// Reasons to dial back.
+// Deciding when to dial back.
 impl Peers {
-    /// Asks at an entry, if a claim or an invited node waits for that, a linked member says that it is there now, or a
-    /// missing member may be at another address of its name.
+    /// Dials back `entry` if a claim or an invited node needs verifying there, if a linked member now
+    /// advertises that address, or if a missing member may be at another address of the same name.
     pub(super) fn request_dial_back(&mut self, now: Instant, entry: usize) {
         let (dialler, membership) = (&self.book[entry], self.view.membership());
         let is_invited = dialler.dial_back_queue().invited().is_some_and(|member| membership.awaits(member));
@@ -168,18 +177,19 @@ impl Peers {
             min_pause(self.heartbeat())
         } else if self.links.with_new_address(membership).any(|hello| hello.advertise == dialler.address()) {
             MAX_PAUSE
-        } else if dialler.dial_back_queue().has_more_to_try() && self.is_missed_at(entry) {
+        } else if dialler.dial_back_queue().has_more_to_try() && self.has_unlinked_member_at(entry) {
             min_pause(self.heartbeat())
         } else {
-            self.book[entry].inquirer_mut().rewind();
+            self.book[entry].dial_back_queue_mut().rewind();
             return;
         };
         self.book.dial_back(now, entry, pause, &mut self.effects);
     }
 
-    /// A refusal does not say who refuses. Where the log has a member, that may be another node by now.
+    /// Dials back `entry` to learn which node rejected a dial. A rejection need not name its sender, and
+    /// another node may have taken over the member's address.
     pub(super) fn identify_rejecting_node(&mut self, now: Instant, entry: usize) {
-        if self.is_member() && self.is_missed_at(entry) {
+        if self.is_member() && self.has_unlinked_member_at(entry) {
             self.book.dial_back(now, entry, min_pause(self.heartbeat()), &mut self.effects);
         }
     }
@@ -194,16 +204,18 @@ impl Peers {
         }
     }
 
-    /// A node introduces itself that was invited. The leader learns of it once it has answered at the address that it
-    /// gives: one that nobody can reach must not use up the invitation, or take the place of a directory that may come back.
+    /// Dials back an invited node that has sent a hello. Its join request is passed on only once it responds
+    /// at its advertised address, so that an unreachable node cannot use up the invitation or replace a data
+    /// directory that may return.
     pub(super) fn note_join_request(&mut self, now: Instant, hello: &PeerHello) {
         let member = hello.member();
-        let may_come = self.is_member() && hello.cluster.is_none() && self.view.understands(hello).is_ok();
+        let may_come =
+            self.is_member() && hello.cluster.is_none() && self.view.check_cluster_version(hello).is_ok();
         if may_come
             && self.view.membership().awaits(member)
             && let Some(entry) = self.book.entry_of_claimed(hello)
         {
-            self.book[entry].inquirer_mut().set_invited(Some(member));
+            self.book[entry].dial_back_queue_mut().set_invited(Some(member));
             self.request_dial_back(now, entry);
         }
     }
@@ -215,37 +227,37 @@ impl Peers {
 
 // The steps of a dial-back.
 impl Peers {
-    /// The pause before the next inquiry at an entry is over.
+    /// Handles the end of the pause before the next dial-back to `entry`.
     pub fn on_dial_back_timer(&mut self, now: Instant, entry: usize) {
-        if self.book[entry].inquirer_mut().on_timer() {
+        if self.book[entry].dial_back_queue_mut().on_timer() {
             self.request_dial_back(now, entry);
         }
     }
 
-    /// An inquiry at an entry begins: at which address.
+    /// Returns the socket address for a dial-back to `entry` that is starting.
     ///
     /// # Panics
-    /// If none is known.
+    /// Panics if the entry has no known address.
     pub fn on_dial_back_started(&mut self, entry: usize) -> SocketAddr {
         self.book[entry].next_dial_back_address()
     }
 
-    /// What to ask at an entry, now that it can be asked.
+    /// Builds the dial-back request for `entry` once its connection is established.
     pub fn dial_back(&mut self, entry: usize) -> DialBack {
         let dials: Vec<DialNumber> = self.claimed_at(entry).take(DialBack::MAX_DIALS).collect();
-        self.book[entry].inquirer_mut().on_sent(dials.clone());
+        self.book[entry].dial_back_queue_mut().on_sent(dials.clone());
         DialBack { node: self.view.local_id(), advertise: self.view.local_address().to_owned(), dials }
     }
 
-    /// What this node answers to anybody who asks about its dials.
+    /// Builds the response to another node's dial-back, listing the dials that this node confirms.
     pub fn confirmation(&mut self, dial_back: &DialBack) -> Confirmation {
         self.book.confirmation(&self.view, dial_back)
     }
 
-    /// The node at an entry answers: the claims that it was asked about are true, or not.
+    /// Handles the response to a dial-back to `entry`, and accepts or rejects the claims that it covers.
     pub fn on_confirmation(&mut self, now: Instant, entry: usize, response: &Confirmation) {
         let member = Member { id: response.node, incarnation: response.incarnation };
-        let dial_back_queue = self.book[entry].inquirer_mut();
+        let dial_back_queue = self.book[entry].dial_back_queue_mut();
         let tried = dial_back_queue.last_tried();
         let Some(asked) = dial_back_queue.on_response(member) else { return };
         self.on_seen(now, entry, ProbeResult::Node(member));
@@ -256,7 +268,7 @@ impl Peers {
         }
         let decided = self.claims.decided_by(&self.view, &self.book, &self.links, entry, member, &asked);
         if let Some(address) = tried.filter(|_| !decided.is_empty()) {
-            self.book.note_way(entry, member);
+            self.book.note_link_entry(entry, member);
             let mut hellos = decided.iter().filter_map(|connection| self.claims.get(*connection));
             let is_new = self.is_member() && hellos.any(|hello| hello.advertise == self.address(entry));
             self.book[entry].on_confirmation(member, address, is_new);
@@ -280,7 +292,7 @@ impl Peers {
         if hello.boot == response.boot && response.dials.contains(&hello.dial) {
             self.on_confirmed(now, entry, connection, hello);
         } else if has_restarted || is_duplicate {
-            // The node may well have made this dial and dropped it since, so there is no error to report.
+            // The node may have made this dial and dropped it since, so there is no error to report.
             self.effects.push(Effect::Close(connection));
         } else {
             let rejection = claims::denial(&self.view, &self.book[entry], &hello);
@@ -288,7 +300,8 @@ impl Peers {
         }
     }
 
-    /// An inquiry has ended, with or without an answer; `is_refused`: nobody listens there.
+    /// Handles the end of a dial-back to `entry`, with or without a response. `is_refused` is whether the
+    /// connection was refused.
     pub fn on_dial_back_ended(&mut self, now: Instant, entry: usize, is_refused: bool) {
         if let Some(seen) = self.book[entry].on_dial_back_ended(is_refused) {
             self.on_seen(now, entry, seen);
@@ -296,7 +309,8 @@ impl Peers {
         self.request_dial_back(now, entry);
     }
 
-    /// Nobody has confirmed this claim in the time that there is for it.
+    /// Returns the rejection for a claim that was not confirmed in time, or `None` if the connection is not a
+    /// claim.
     #[must_use]
     pub fn rejection_of_overdue(&self, claim: ConnectionId) -> Option<Reject> {
         self.claims.rejection_of_overdue(&self.view, &self.book, &self.links, claim)

@@ -1,4 +1,5 @@
-//! Before the founding: whom this node has met, whom it tells, and when it founds.
+//! Peer discovery before a cluster exists: which nodes this node has met, what it announces, and when it
+//! bootstraps.
 
 use std::collections::BTreeSet;
 
@@ -12,15 +13,15 @@ use crate::types::{ClusterId, LogIndex};
 use crate::wire::entry::{Configuration, Member};
 use crate::wire::hello::PeerHello;
 
-/// The bootstrap delay, in longest redial pauses. A live cluster dials a missing member within one pause; the rest is
-/// for the handshake and for a busy machine. Pauses are counted one by one, so that a stall of this process cannot use
-/// up the delay while a dial waits unread.
+/// The bootstrap delay, as a multiple of the longest redial pause. A live cluster dials a missing member
+/// within one pause; the rest allows for the handshake and a busy machine. Pauses are counted one by one, so
+/// that a stall of this process cannot use up the delay while a dial waits unread.
 pub(super) const BOOTSTRAP_DELAY_PAUSES: u32 = 3;
 
 /// This node's progress towards a bootstrap. It applies the rules in [`bootstrap`] to the reports in the address book.
 #[derive(Debug)]
 pub(super) struct Discovery {
-    /// Whom the last announced hello had met.
+    /// The set of nodes met, as last announced in a hello.
     announced: BTreeSet<Member>,
     /// Whether this node has started a bootstrap. It starts at most one.
     has_bootstrapped: bool,
@@ -47,11 +48,11 @@ impl Discovery {
         true
     }
 
-    /// Rules out a bootstrap if the hello of an incoming connection comes from a member of a cluster. Returns whether
-    /// the veto is new.
+    /// Vetoes a bootstrap if the hello of an incoming connection comes from a member of a cluster. Returns
+    /// whether the veto is new.
     ///
-    /// The hello cannot be verified, since an empty node may know no member's address. So the veto is kept in memory
-    /// only, and the node can still join: a forged hello costs a restart at most.
+    /// The hello cannot be verified, since an empty node may know no member's address. So the veto is kept in
+    /// memory only, and the node can still join: a forged hello costs a restart at most.
     pub(super) fn veto_if_dialled_by_cluster(&mut self, view: &ClusterView, hello: &PeerHello) -> bool {
         // A node whose first entry is not durable yet may lose it, and must then be able to bootstrap again.
         let Some(cluster) = hello.cluster.filter(|_| hello.last_index > LogIndex::ZERO) else { return false };
@@ -62,9 +63,11 @@ impl Discovery {
         is_new
     }
 
-    /// Whom this node has met, as others are told. It names itself only once all of its list have answered: whoever
-    /// lists fewer would else found a cluster without the rest, beside one in which they may be. It also leaves
-    /// itself out while it has a [`Veto`].
+    /// Returns the set of nodes that this node reports as met in its hello.
+    ///
+    /// The set includes this node only if every address in `--peers` has responded and there is no [`Veto`].
+    /// Otherwise a node with a shorter `--peers` could bootstrap without the remaining nodes, which may
+    /// already be in another cluster.
     pub(super) fn met(&self, view: &ClusterView, book: &AddressBook) -> BTreeSet<Member> {
         let (local, entries) = (view.local_member(), entries(book));
         let mut met = bootstrap::met(local, &entries);
@@ -120,12 +123,13 @@ impl Discovery {
     fn decision(&self, view: &ClusterView, book: &AddressBook) -> Decision {
         let local = BootstrapNode { member: view.local_member(), address: view.local_address() };
         match (bootstrap::decide(local, &entries(book)), self.veto) {
-            // A name that leads here by mistake, and only for now perhaps, must not begin a cluster of one. Elsewhere
-            // the lists of the others tell of the mistake.
+            // A name that points to this node by mistake, perhaps temporarily, must not start a single-node
+            // cluster. With more nodes, their differing reports reveal the mistake.
             (Decision::Bootstrap(members), _) if members.len() == 1 && !aliases(view, book).is_empty() => {
                 Decision::Wait(WaitReason::Alone(aliases(view, book)))
             }
-            // The other reasons to wait are more specific, such as the command that lets this node join.
+            // A veto blocks the bootstrap and replaces these two reasons to wait. The other reasons are kept,
+            // because they are more specific and tell the operator what to fix.
             (
                 Decision::Bootstrap(_)
                 | Decision::Wait(WaitReason::Bootstrapper(_) | WaitReason::OtherSet(..)),
@@ -147,19 +151,19 @@ fn entries(book: &AddressBook) -> Vec<bootstrap::PeerListEntry<'_>> {
         .collect()
 }
 
-/// Entries that have led to this node itself, though they are not its own address.
+/// Returns the addresses that lead back to this node but differ from its advertised address.
 fn aliases(view: &ClusterView, book: &AddressBook) -> Vec<String> {
     let local = book.iter().filter(|dialler| dialler.is_local());
     let addresses = local.map(|dialler| dialler.address().to_owned());
     addresses.filter(|address| *address != view.local_address()).collect()
 }
 
-/// The highest level that all who were met support.
+/// Returns the highest cluster version that this node and all nodes it has met support.
 fn common_cluster_version(view: &ClusterView, book: &AddressBook) -> u32 {
     book.reports().map(|report| report.versions.highest).fold(view.identity().versions.highest, u32::min)
 }
 
-/// Where others reach a node that was met, as it says itself.
+/// Returns the address that `member` advertises. `member` is this node or one that it has met.
 fn advertised_by(view: &ClusterView, book: &AddressBook, member: Member) -> String {
     let report = book.reports().find(|report| report.member == member);
     report.map_or(view.local_address(), |report| &report.address).to_owned()

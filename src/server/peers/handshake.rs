@@ -11,13 +11,13 @@ use crate::types::LogIndex;
 use crate::wire::entry::Member;
 use crate::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
 
-// Hellos.
+// Handling hellos.
 impl Peers {
-    /// The other end of a connection introduces itself: first, or again when what it says of
-    /// itself has changed. `entry` is what was dialled, if we did.
+    /// Handles a peer hello. A node sends one when it connects, and again whenever its contents change.
+    /// `entry` is the address book entry that this node dialled, or `None` for an incoming connection.
     ///
     /// # Errors
-    /// It must be refused, and the connection closed.
+    /// Returns the rejection that the caller must send before it closes the connection.
     pub fn on_hello(
         &mut self,
         now: Instant,
@@ -42,7 +42,8 @@ impl Peers {
         }
     }
 
-    /// Handles the first hello on a connection that this node dialled. The dialled address vouches for the sender.
+    /// Handles the first hello on a connection that this node dialled. No dial-back is needed, because this
+    /// node chose the address.
     fn on_outgoing_hello(
         &mut self,
         now: Instant,
@@ -59,8 +60,12 @@ impl Peers {
         if dial.is_some_and(|dial| dial.is_outdated) {
             self.effects.push(Effect::Hello(connection));
         }
-        let is_where_it_says = self.book[entry].is_at(&hello.advertise, dial.map(|dial| dial.address));
-        self.accept(now, connection, EstablishedConnection::new(hello, Some(entry), is_where_it_says, now));
+        let is_address_verified = self.book[entry].is_at(&hello.advertise, dial.map(|dial| dial.address));
+        self.accept(
+            now,
+            connection,
+            EstablishedConnection::new(hello, Some(entry), is_address_verified, now),
+        );
         Ok(())
     }
 
@@ -87,7 +92,8 @@ impl Peers {
         hello: PeerHello,
     ) {
         self.effects.push(Effect::Accept(connection));
-        // What is known of it may have changed since it came.
+        // Check again, because the membership or the node's high-water mark may have changed since the claim
+        // arrived.
         if let Err(rejection) = self.may_link(None, &hello) {
             self.effects.push(Effect::Reject(connection, rejection));
             return;
@@ -95,9 +101,10 @@ impl Peers {
         self.effects.push(Effect::Hello(connection));
         self.book.learn_again(&hello);
         let dialler = &self.book[entry];
-        let is_where_it_says = dialler.is_at(&hello.advertise, dialler.dial_back_queue().last_tried());
-        self.accept(now, connection, EstablishedConnection::new(hello, None, is_where_it_says, now));
-        // The founding counts only whom this node has dialled, and the pause until then may be long.
+        let is_address_verified = dialler.is_at(&hello.advertise, dialler.dial_back_queue().last_tried());
+        self.accept(now, connection, EstablishedConnection::new(hello, None, is_address_verified, now));
+        // Only nodes that this node has dialled count towards a bootstrap, so dial now instead of waiting for
+        // the timer.
         if !self.is_member() && self.book[entry].is_waiting() {
             self.book.dial(now, entry, &mut self.effects);
         }
@@ -111,8 +118,11 @@ impl Peers {
         Ok(())
     }
 
-    /// This node has met itself: unless the answer has the number of a dial, which no answer of a node
-    /// has. Then some other service echoes, and to take it for this node would found without the true one.
+    /// Handles a hello that carries this node's identity, which usually means that this node has dialled
+    /// itself.
+    ///
+    /// A node's response never contains a dial number, so one that does comes from an echo service. It is
+    /// rejected: mistaking it for this node would bootstrap the cluster without the node that was meant.
     pub(super) fn on_hello_from_self(
         &mut self,
         now: Instant,
@@ -121,15 +131,16 @@ impl Peers {
         dial: DialNumber,
     ) -> Result<(), Reject> {
         let Some(entry) = entry else {
-            // The dialling end, which is this node too, needs the answer to find that out. Or it is somebody
-            // who repeats what this node says, over and over if he may.
+            // Respond, so that the dialling end learns that it has reached itself. Then close, because the
+            // sender could also be replaying this node's hello endlessly.
             self.book.on_loopback(dial);
             self.effects.extend([Effect::Hello(connection), Effect::Close(connection)]);
             return Ok(());
         };
         if dial != DialNumber::NONE {
             let address = self.address(entry);
-            let message = format!("{address} is no node, it returns what it receives: correct --peers");
+            let message =
+                format!("{address} is not a kvstore node, it only echoes its input; correct --peers");
             return Err(Reject::new(RejectReason::Contradiction, message));
         }
         self.effects.extend(self.clone_check.twin_error(&self.view, &self.book[entry]).map(Effect::Exit));
@@ -149,7 +160,7 @@ impl Peers {
         link_rules::may_link(&self.view, &self.book, &self.clone_check, hello, entry)
     }
 
-    /// A connection whose other end is known is a link, or may become one.
+    /// Adds a verified connection to the link table, and runs everything that a new link can trigger.
     fn accept(&mut self, now: Instant, connection: ConnectionId, handshaken: EstablishedConnection) {
         let node = handshaken.member();
         self.links.insert(connection, handshaken);
@@ -167,19 +178,20 @@ impl Peers {
 
 // Rejections and closed connections.
 impl Peers {
-    /// A connection has ended that is not ours to redial by [`Peers::on_dial_failed`].
+    /// Handles a closed connection, and schedules a redial if it was a link. Failed dials go to
+    /// [`Peers::on_dial_failed`] instead.
     pub fn on_closed(&mut self, now: Instant, connection: ConnectionId) {
         self.claims.remove(connection);
         self.book.end_dial(connection);
         let Some((node, since)) = self.links.on_closed(connection, &mut self.effects) else { return };
-        // A link that lived for less is redialled with a pause, lest two nodes that disagree about it do
-        // nothing else.
+        // Redial a short-lived link only after a pause, so that two nodes that keep closing it do not spin.
         let settled = now.since(since) >= min_pause(self.heartbeat());
         self.book.on_link_lost(now, node, settled, &mut self.random, &mut self.effects);
         self.announce();
     }
 
-    /// A node that was believed turns out not to belong, or to have been put back from a copy.
+    /// Rejects a verified connection whose node turns out not to be a member, or to have a rolled-back data
+    /// directory.
     pub(super) fn drop_link(&mut self, connection: ConnectionId, node: Member, rejection: Reject) {
         self.links.remove(connection, &mut self.effects);
         self.book.end_dial(connection);
@@ -194,9 +206,9 @@ impl Peers {
         Reject { sender, ..rejection }
     }
 
-    /// Handles a rejection that arrived on a link, or in response to a dial of `entry`. The caller has checked its sender
-    /// against the connection's certificate. Returns the index of the configuration that removed this node, if the
-    /// rejection establishes that.
+    /// Handles a rejection that arrived on a link, or in response to a dial of `entry`. The caller has
+    /// checked its sender against the connection's certificate. If the rejection proves that this node was
+    /// removed, returns the index of the configuration that removed it.
     pub fn on_rejection(
         &mut self,
         now: Instant,
@@ -231,8 +243,11 @@ impl Peers {
         }
     }
 
-    /// Handles a verified member's rejection of this node as an old copy. This node then links to no other: with nodes
-    /// that do not know it, such as more copies, it could form a majority. The only voter could lead alone, so it exits.
+    /// Handles a verified member's report that this node's data directory is outdated.
+    ///
+    /// This node drops all links and accepts no new ones, because it could otherwise form a majority with
+    /// nodes that are unaware of the problem, such as other clones. A sole voter could lead alone, so it
+    /// exits.
     pub(super) fn on_rejected_as_stale(&mut self, line: String) {
         self.clone_check.confirm();
         if self.view.is_only_voter() {

@@ -1,4 +1,4 @@
-//! Who may be linked to at all, and why not.
+//! The rules for which nodes may be linked, and the rejection sent to the others.
 
 use super::address_book::AddressBook;
 use super::clone_check::CloneCheck;
@@ -7,7 +7,8 @@ use crate::types::LogIndex;
 use crate::wire::entry::Member;
 use crate::wire::hello::{PeerHello, Reject, RejectReason};
 
-/// Whether a node may be linked to at all.
+/// Checks that the sender of `hello` may be linked. `entry` is the address book entry that this node dialled,
+/// if any.
 pub(super) fn may_link(
     view: &ClusterView,
     book: &AddressBook,
@@ -16,26 +17,27 @@ pub(super) fn may_link(
     entry: Option<usize>,
 ) -> Result<(), Reject> {
     if hello.node == view.local_id() {
-        let message = format!("id {} is this node's own: give each node its own --id", hello.node);
+        let message =
+            format!("id {} is already used by this node; give each node a different --id", hello.node);
         return Err(Reject::new(RejectReason::DuplicateId, message));
     }
     if clone_check.is_confirmed() {
         return Err(rejection_as_stale(view));
     }
     belongs(view, book, hello, entry)?;
-    // `--peers` may still list a removed node, which can claim to have joined recently. Only a node that has no
-    // leader to update its log needs to take that risk.
+    // `--peers` may still list a removed node, which can claim to have joined recently. Trusting such a claim
+    // is worth the risk only if there is no leader to bring the local log up to date.
     let (member, membership) = (hello.member(), view.membership());
     let is_known = membership.has(member) || membership.vouched.contains(&member);
     if view.is_member() && view.has_leader() && !is_known {
         return Err(not_known_yet(member));
     }
-    view.check_memory(hello)?;
+    view.check_no_rollback(hello)?;
     entry.map_or(Ok(()), |entry| check_dialled(view, book, entry, member, &hello.advertise))
 }
 
-/// Whether a node belongs to this node's cluster, if that has one, and understands what it uses. `entry` is what was
-/// dialled to meet it.
+/// Checks that the sender of `hello` belongs to this node's cluster, if there is one, and supports the
+/// cluster version. `entry` is the address book entry that this node dialled, if any.
 pub(super) fn belongs(
     view: &ClusterView,
     book: &AddressBook,
@@ -43,11 +45,12 @@ pub(super) fn belongs(
     entry: Option<usize>,
 ) -> Result<(), Reject> {
     if hello.cluster.is_none() {
-        // It would be let in, and could not take part.
-        view.understands(hello)?;
+        // Check a new node's version first, so that the operator is not advised to invite a node that cannot
+        // take part.
+        view.check_cluster_version(hello)?;
     }
     is_member_of_cluster(view, book, hello, entry)?;
-    view.understands(hello)
+    view.check_cluster_version(hello)
 }
 
 fn is_member_of_cluster(
@@ -60,24 +63,27 @@ fn is_member_of_cluster(
     let (cluster, member) = (join_record.cluster, hello.member());
     if let Some(theirs) = hello.cluster.filter(|theirs| *theirs != cluster) {
         let message = format!(
-            "node {member} is in cluster {theirs}, not in cluster {cluster}: correct --peers, or --data-dir"
+            "node {member} is in cluster {theirs}, not in cluster {cluster}; correct --peers or \
+             --data-dir"
         );
         return Err(Reject::new(RejectReason::WrongCluster, message));
     }
-    // Before all else: a diverged log must neither replicate to this member nor report its removal.
+    // Check this first: a node whose log has diverged must neither replicate to this member nor report its
+    // removal.
     view.check_history(hello)?;
     match hello.cluster {
-        // Whoever has no entry yet is let in once nothing can undo it.
+        // A node with an empty log is accepted only once its membership is committed.
         None if view.membership().has_permanently(member) => Ok(()),
         Some(_) if view.membership().has(member) => Ok(()),
-        // Nobody is admitted without the only voter, so this node looks like an old copy. It only warns,
-        // because a stranger could forge this hello.
+        // No node can join without the sole voter, so this node's data directory appears to be outdated. Only
+        // warn, because the hello could be forged.
         Some(_) if hello.joined > view.membership().since && is_sure_only_voter(view) => {
             Err(rejection_of_forgotten(view, member))
         }
-        // An older configuration says nothing of who came later: then the word of a member counts, and that of
-        // `--peers`. While this node was away, all whom it knows may have left. A member's word would let in a copy,
-        // too, so it counts only for a node that is where its own log has it.
+        // The node joined after the local commit index, so the local log cannot judge it, and all members
+        // that this node knows may have left. Trust it if it was dialled through `--peers`, or if a member
+        // vouches for it. Vouching would also cover a clone, so it counts only if the node is at the address
+        // in its own log.
         Some(_) if hello.joined > view.membership().committed => {
             let is_listed = entry.is_some_and(|entry| book[entry].is_listed());
             match is_listed || view.membership().vouched.contains(&member) && !hello.has_moved {
@@ -102,9 +108,13 @@ fn check_dialled(
     advertise: &str,
 ) -> Result<(), Reject> {
     let (expected, address) = (book[entry].expected(), book[entry].address());
-    // Members may have moved, also to each other's addresses.
+    // In a cluster, the IDs in `--peers` are not enforced, because members may have moved or swapped
+    // addresses.
     if let Some(expected) = expected.filter(|expected| *expected != member.id && !view.has_joined()) {
-        let message = format!("--peers says {expected}={address}, but node {} answers there", member.id);
+        let message = format!(
+            "--peers says {expected}={address}, but node {} responds at that address; correct --peers",
+            member.id
+        );
         return Err(Reject::new(RejectReason::Contradiction, message));
     }
     let reports = book.iter().enumerate().filter(|(index, _)| *index != entry);
@@ -113,7 +123,7 @@ fn check_dialled(
         .find(|(_, report)| report.member.id == member.id && report.member.incarnation != member.incarnation);
     if let Some((twin, _)) = twin {
         let message = format!(
-            "id {} is used at {address} and at {}: give each node its own --id",
+            "id {} is used at {address} and at {}; give each node a different --id",
             member.id,
             twin.address()
         );
@@ -123,12 +133,12 @@ fn check_dialled(
         let (id, local) = (member.id, view.local_id());
         let message = match book[entry].found().filter(|found| found.id != id) {
             Some(found) => format!(
-                "node {id} answers at {address}, but node {found} answered there before: if addresses have \
-                     changed, correct --peers of node {local} and start it again"
+                "node {id} responds at {address}, where node {found} responded before; if addresses \
+                 have changed, correct --peers of node {local} and restart it"
             ),
             None => format!(
-                "node {id} is in --peers more than once, as {address} and {advertise}: remove {address} there, or \
-                     correct it if another node is meant"
+                "node {id} is in --peers more than once, as {address} and {advertise}; remove \
+                 {address}, or correct it if you meant another node"
             ),
         };
         return Err(Reject::new(RejectReason::NotConfirmed, message));
@@ -139,13 +149,14 @@ fn check_dialled(
 fn rejection_of_forgotten(view: &ClusterView, member: Member) -> Reject {
     let local = view.local_id();
     let message = format!(
-        "node {member} says that it has joined the cluster, and node {local}, its only voter, knows nothing of that: if \
-             the directory of node {local} was put back from a copy, stop node {local} at once, for it serves old data"
+        "node {member} claims to have joined the cluster, but the only voter, node {local}, has no \
+         record of that. If the directory of node {local} was restored from an old copy, stop node \
+         {local} immediately, because it serves outdated data"
     );
     Reject::new(RejectReason::Contradiction, message)
 }
 
-/// Returns the rejection for a node of this cluster that is in no configuration here.
+/// Returns the rejection for a node that names this cluster but is in none of the local configurations.
 fn removal_of(view: &ClusterView, member: Member) -> Reject {
     let (index, local) = (view.membership().removal_index(member), view.local_id());
     let message = match index {
@@ -158,44 +169,46 @@ fn removal_of(view: &ClusterView, member: Member) -> Reject {
     Reject::of_removal(index, message)
 }
 
-/// What somebody with an empty directory is told: which command lets it in.
+/// Returns the rejection for a node with an empty data directory. The message explains how the node can join.
 fn rejection_of_newcomer(view: &ClusterView, book: &AddressBook, member: Member, address: &str) -> Reject {
     let id = member.id;
     let command = format!("kv_client --port {} member", view.local_port());
     if view.membership().awaits(member) && book.is_missing_at(address, member) {
         let message = format!(
-            "node {id} is invited, but node {} does not find it at {address}: start it with a --host and an \
-                 --advertise at which all members reach it",
+            "node {id} is invited, but node {} cannot reach it at {address}; restart it with a \
+             --host and --advertise that all members can reach",
             view.local_id()
         );
-        // What was found there may be from before its start.
+        // Treat this as transient, because the address may have been checked before the node started.
         return Reject::new(RejectReason::Early, message);
     }
     if view.membership().awaits(member) || view.membership().has(member) {
-        let message = format!("node {id} is let in as soon as a majority of the members agrees");
+        let message = format!("node {id} will join as soon as a majority of the members agrees");
         return Reject::new(RejectReason::Early, message);
     }
     let message = match view.membership().record(id) {
         Some(record) => format!(
-            "id {id} belongs to another data directory{}: start node {id} with that or, if it is lost: \
-                 {command} replace {id}",
+            "id {id} belongs to another data directory{}. Start node {id} with that directory or, if \
+             it is lost, run {command} replace {id}",
             if record.address.is_empty() { String::new() } else { format!(", at {}", record.address) }
         ),
-        None => format!("node {id} is not invited into this cluster: {command} add {id}"),
+        None => format!("node {id} is not invited into this cluster; to invite it, run {command} add {id}"),
     };
-    // It may have been let in before, and be on its way still.
+    // The node may have been accepted and then removed before it received its first log entry.
     Reject::of_removal(view.membership().removal_index(member), message)
 }
 
-/// What this node tells others once it knows that it is an old copy.
+/// Returns the rejection that this node sends to all others once it knows that its data directory is
+/// outdated.
 pub(super) fn rejection_as_stale(view: &ClusterView) -> Reject {
     let (node, advertise) = (view.local_id(), view.local_address());
     let message = format!(
-        "node {node} at {advertise} was refused as an old copy, and takes no part: its log names the cure"
+        "node {node} at {advertise} accepts no links because its data directory was rejected as an \
+         old copy; see that node's log for what to do"
     );
     Reject::new(RejectReason::Contradiction, message)
 }
 
 fn not_known_yet(member: Member) -> Reject {
-    Reject::new(RejectReason::Early, format!("node {member} is not known here yet"))
+    Reject::new(RejectReason::Early, format!("node {member} is not yet known to this node as a member"))
 }

@@ -14,19 +14,20 @@ use crate::wire::entry::{HighWaterMark, Member};
 use crate::wire::hello::{PeerHello, Reject, RejectReason};
 use crate::wire::peer::JoinAccept;
 
-/// Two dials that cross each other end, one way or the other, within this time.
-const RACE: Duration = Duration::from_secs(3);
+/// Two connections to one node count as simultaneous dials if their handshakes finish within this time of
+/// each other.
+const CROSSED_DIAL_WINDOW: Duration = Duration::from_secs(3);
 
-/// A connection whose other end has introduced itself.
+/// A verified connection to another node.
 #[derive(Clone, Debug)]
 pub(super) struct EstablishedConnection {
     hello: PeerHello,
-    /// The entry that was dialled; none if the other end dialled.
+    /// The address book entry that this node dialled, or `None` for an incoming connection.
     entry: Option<usize>,
-    /// It was found to answer at the address that it tells.
-    is_where_it_says: bool,
+    /// Whether the node has responded at the address that it advertises.
+    is_address_verified: bool,
     since: Instant,
-    /// The other end was told that it is a member, and of whom else.
+    /// Whether the current configuration has been sent on this connection.
     is_notified: bool,
 }
 
@@ -34,10 +35,10 @@ impl EstablishedConnection {
     pub(super) fn new(
         hello: PeerHello,
         entry: Option<usize>,
-        is_where_it_says: bool,
+        is_address_verified: bool,
         since: Instant,
     ) -> Self {
-        Self { hello, entry, is_where_it_says, since, is_notified: false }
+        Self { hello, entry, is_address_verified, since, is_notified: false }
     }
 
     pub(super) fn member(&self) -> Member {
@@ -52,18 +53,21 @@ impl EstablishedConnection {
 
 /// The connections that have completed their handshake, and which of them is the link to each member.
 ///
-/// Invariants: every connection in `links` is in `handshaken`, and belongs to a node that is
-/// believed; a node has at most one link; no other connection of a linked node is in `handshaken`.
-/// Every connection in `handshaken` was dialled by us, or confirmed by the node that it claims to be.
+/// Invariants:
+///
+/// * Every connection in `links` is also in `handshaken`, and leads to a trusted node.
+/// * A node has at most one link, and a linked node has no other connection in `handshaken`.
+/// * Every connection in `handshaken` was dialled by this node or confirmed by a dial-back.
 #[derive(Debug, Default)]
 pub(super) struct LinkTable {
     handshaken: BTreeMap<ConnectionId, EstablishedConnection>,
     links: BTreeMap<Member, ConnectionId>,
-    /// Members whose link was lost, and the boot behind it, until it is known what became of it.
+    /// Members whose link was lost, each with its last boot number, until the member reconnects or is known
+    /// to have exited.
     suspects: BTreeMap<Member, BootNumber>,
 }
 
-// Queries.
+// Read-only queries.
 impl LinkTable {
     pub(super) fn get(&self, connection: ConnectionId) -> Option<&EstablishedConnection> {
         self.handshaken.get(&connection)
@@ -90,7 +94,7 @@ impl LinkTable {
         self.links.contains_key(&node)
     }
 
-    /// Returns whether one of `ids` has no link.
+    /// Returns whether any node in `ids` has no link.
     pub(super) fn lacks_any(&self, ids: &[NodeId]) -> bool {
         ids.iter().any(|id| self.links.keys().all(|member| member.id != *id))
     }
@@ -100,33 +104,34 @@ impl LinkTable {
         self.link(node).map(|link| &self.handshaken[&link].hello)
     }
 
-    /// Returns the member to which `connection` is the link.
+    /// Returns the member at the remote end of `connection`, or `None` if the connection is not a link.
     pub(super) fn node_behind(&self, connection: ConnectionId) -> Option<Member> {
         let node = self.get(connection)?.member();
         (self.link(node) == Some(connection)).then_some(node)
     }
 
-    /// Linked members that advertise another address than the log has, and were not found there yet.
+    /// Returns the hellos of linked members whose advertised address differs from the log and is not verified
+    /// yet.
     pub(super) fn with_new_address(&self, membership: &MembershipView) -> impl Iterator<Item = &PeerHello> {
         let links = self.links.values().map(|link| &self.handshaken[link]);
-        let unchecked = links.filter(|link| !link.is_where_it_says).map(|link| &link.hello);
+        let unchecked = links.filter(|link| !link.is_address_verified).map(|link| &link.hello);
         unchecked.filter(|hello| {
             membership.record(hello.node).is_some_and(|record| record.address != hello.advertise)
         })
     }
 
-    /// Whether a node gives an address for itself at which another one was found, or which this node gives, too: others
-    /// would look for it there in vain.
+    /// Rejects a node that advertises this node's address or the verified address of another node, since it
+    /// cannot be reached there.
     pub(super) fn check_advertise(&self, view: &ClusterView, hello: &PeerHello) -> Result<(), Reject> {
         let PeerHello { node, advertise, .. } = hello;
         let links = self.links.values().map(|link| &self.handshaken[link]);
-        let found = links.filter(|link| link.is_where_it_says && link.hello.advertise == *advertise);
+        let found = links.filter(|link| link.is_address_verified && link.hello.advertise == *advertise);
         let local = (view.local_address() == advertise).then_some(view.local_id());
         let mut there = found.map(|link| link.hello.node).chain(local);
         let Some(other) = there.find(|other| other != node) else { return Ok(()) };
         let message = format!(
-            "nodes {other} and {node} both say that they are at {advertise}: start the one that is not there with an \
-             --advertise that leads to it"
+            "nodes {other} and {node} both advertise {advertise}; correct --advertise on the node \
+             that is not at that address"
         );
         Err(Reject::new(RejectReason::Contradiction, message))
     }
@@ -145,12 +150,19 @@ impl LinkTable {
         connection: ConnectionId,
         hello: &PeerHello,
     ) -> Result<&EstablishedConnection, Reject> {
-        let handshaken = self.handshaken.get_mut(&connection).expect("looked up before");
+        let handshaken = self
+            .handshaken
+            .get_mut(&connection)
+            .expect("the caller has checked that the connection is in the table");
         if (handshaken.member(), handshaken.hello.boot) != (hello.member(), hello.boot) {
-            return Err(Reject::new(RejectReason::Malformed, "a node cannot become another one"));
+            return Err(Reject::new(
+                RejectReason::Malformed,
+                "a node's identity and boot number cannot change on an open connection",
+            ));
         }
         handshaken.hello = hello.clone();
-        // It has met somebody since: it may believe now what it did not before.
+        // A new hello means that the node's state has changed, so it may now accept a configuration that it
+        // ignored before.
         handshaken.is_notified = false;
         Ok(handshaken)
     }
@@ -171,12 +183,13 @@ impl LinkTable {
             return;
         };
         let previous = self.links.insert(node, best);
-        // Whichever connection stays, one of them may have shown where the node is.
+        // The advertised address counts as verified if any connection from this boot verified it, even one
+        // that is now closed as a duplicate.
         let boot = self.handshaken[&best].hello.boot;
-        let is_found = |other: &EstablishedConnection| other.hello.boot == boot && other.is_where_it_says;
+        let is_found = |other: &EstablishedConnection| other.hello.boot == boot && other.is_address_verified;
         let is_found = all.iter().any(|connection| is_found(&self.handshaken[connection]));
-        let link = self.handshaken.get_mut(&best).expect("it is one of them");
-        let is_news = std::mem::replace(&mut link.is_where_it_says, is_found) != is_found;
+        let link = self.handshaken.get_mut(&best).expect("the chosen connection is in the table");
+        let is_news = std::mem::replace(&mut link.is_address_verified, is_found) != is_found;
         if previous != Some(best) || is_news {
             self.on_new_link(node, previous, best, effects);
             view.raise_high_water_mark(node, HighWaterMark { boot, ..HighWaterMark::default() });
@@ -188,19 +201,22 @@ impl LinkTable {
         }
     }
 
-    /// Whether a node is a member or, before this node is one, was met by a dial of ours.
+    /// Returns whether a connection may become a link. In a cluster, the remote node must belong to it.
+    /// Before that, this node must have dialled it or received a configuration that lists it.
     fn is_trusted(&self, view: &ClusterView, book: &AddressBook, handshaken: &EstablishedConnection) -> bool {
         if view.is_member() {
             return handshaken.belongs(view, book).is_ok();
         }
         let member = handshaken.member();
-        // A link may outlast the reason for it, and must still give way to that of a later boot.
+        // A node stays trusted while it is linked, so that a connection from its next boot can replace the
+        // stale link.
         book.reports().any(|report| report.member == member)
             || view.membership().has(member)
             || self.is_linked(member)
     }
 
-    /// Of two connections to one node, the one to keep; `old` is the older one.
+    /// Returns which of two connections to the same node to keep. The rules are in the documentation of the
+    /// `peers` module.
     fn preferred(&self, view: &ClusterView, old: ConnectionId, new: ConnectionId) -> ConnectionId {
         let (a, b) = (&self.handshaken[&old], &self.handshaken[&new]);
         let by_lower =
@@ -208,7 +224,7 @@ impl LinkTable {
         let keep_old = match a.hello.boot.cmp(&b.hello.boot) {
             Ordering::Greater => true,
             Ordering::Less => false,
-            Ordering::Equal => by_lower(a) && !by_lower(b) && b.since.since(a.since) <= RACE,
+            Ordering::Equal => by_lower(a) && !by_lower(b) && b.since.since(a.since) <= CROSSED_DIAL_WINDOW,
         };
         if keep_old { old } else { new }
     }
@@ -220,7 +236,7 @@ impl LinkTable {
         link: ConnectionId,
         effects: &mut Vec<Effect>,
     ) {
-        let EstablishedConnection { hello, is_where_it_says, .. } = &self.handshaken[&link];
+        let EstablishedConnection { hello, is_address_verified, .. } = &self.handshaken[&link];
         let suspect = self.suspects.remove(&node);
         let replaced = previous.map(|previous| self.handshaken[&previous].hello.boot);
         if replaced.is_some_and(|boot| boot < hello.boot) {
@@ -229,8 +245,8 @@ impl LinkTable {
         if suspect.or(replaced).is_some_and(|boot| boot < hello.boot) {
             effects.push(Effect::Dead(node));
         }
-        // What nobody has checked is not told: it may lead nowhere.
-        let address = if *is_where_it_says { hello.advertise.clone() } else { String::new() };
+        // Do not report an unverified address, because it may be unreachable.
+        let address = if *is_address_verified { hello.advertise.clone() } else { String::new() };
         effects.push(Effect::Up(node, hello.boot, address, hello.versions));
     }
 
@@ -245,8 +261,8 @@ impl LinkTable {
         let Some(link) = self.links.get(&member).and_then(|link| self.handshaken.get_mut(link)) else {
             return;
         };
-        if !link.is_where_it_says && link.hello.boot == boot && link.hello.advertise == address {
-            link.is_where_it_says = true;
+        if !link.is_address_verified && link.hello.boot == boot && link.hello.advertise == address {
+            link.is_address_verified = true;
             effects.push(Effect::Up(member, boot, address.to_owned(), link.hello.versions));
         }
     }
@@ -277,8 +293,9 @@ impl LinkTable {
         Some((link.member(), link.since))
     }
 
-    /// Reports `node` as dead if its link was lost, now that nothing listens at its address.
-    pub(super) fn on_connection_rejected(&mut self, node: Member, effects: &mut Vec<Effect>) {
+    /// Handles a refused connection to `node`'s address. If the link to `node` was lost, reports that its
+    /// process has exited.
+    pub(super) fn on_connection_refused(&mut self, node: Member, effects: &mut Vec<Effect>) {
         if self.suspects.remove(&node).is_some() {
             effects.push(Effect::Dead(node));
         }
@@ -287,15 +304,15 @@ impl LinkTable {
 
 // Sending the configuration to members that lack it.
 impl LinkTable {
-    /// Tells linked members that they belong to the cluster, if they do not know it. Those whose logs are behind are told
-    /// who the members are now: the leader may have moved, so that its entries do not reach them.
+    /// Sends the current configuration to linked members that have no cluster yet or whose log is behind. A
+    /// lagging member needs it because the leader may have moved to an address that the member does not know.
     pub(super) fn send_join_accepts(&mut self, membership: &MembershipView, effects: &mut Vec<Effect>) {
         let MembershipView { join_record: Some(_), configurations, committed, since, .. } = membership else {
             return;
         };
         let Some(configuration) = configurations.first() else { return };
         for connection in self.links.values() {
-            let link = self.handshaken.get_mut(connection).expect("links are handshaken");
+            let link = self.handshaken.get_mut(connection).expect("every link is in the connection table");
             if (link.hello.cluster.is_none() || link.hello.last_index < *since) && !link.is_notified {
                 link.is_notified = true;
                 let index = (*committed).max(LogIndex(1));

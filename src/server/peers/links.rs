@@ -1,5 +1,5 @@
-//! Other nodes: dials, introductions and messages. [`Peers`] has the rules, without sockets or timers; [`Links`] tells it
-//! what happens on connections, and does what it asks for.
+//! The I/O for connections to other nodes. [`Peers`] holds the rules and has no sockets or timers. [`Links`]
+//! passes connection events to it and carries out its effects.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -27,35 +27,36 @@ use crate::wire::frame::FrameKind;
 use crate::wire::hello::{Confirmation, DialBack, PeerHello, Reject};
 use crate::wire::peer::Message;
 
-/// A member that says nothing for less than this is not called silent, however short heartbeats are.
+/// The minimum time without input before a member counts as unresponsive, however short the heartbeat
+/// interval is.
 const MIN_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a node that came in may remain unconfirmed. Less than it waits for an answer, so that it
-/// learns why there was none.
+/// How long an incoming connection may wait for its dial-back. This is shorter than the handshake timeout, so
+/// that the dialling node is still there to receive the reason for a rejection.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
-/// After how long without an acknowledgement the system closes a link between nodes. A cable that is
-/// mended finds TCP waiting for as long again as it was cut; a redial finds it at once, and proves
-/// nothing but that the other process lives.
+/// The `TCP_USER_TIMEOUT` of links: the kernel closes a link whose data stays unacknowledged for this long.
+/// After a network partition heals, TCP's backoff could otherwise delay recovery for as long as the partition
+/// lasted, whereas a redial succeeds immediately.
 const PEER_USER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often it is logged what it waits for.
+/// How often a node without a cluster logs what it is waiting for.
 const BOOTSTRAP_LOG_PERIOD: Duration = Duration::from_secs(1);
 
 /// The connections to other nodes.
 #[derive(Debug)]
 pub(crate) struct Links {
     peers: Peers,
-    /// Names that are to be looked up, as `HOST:PORT`.
+    /// Each `HOST:PORT` that is waiting for a DNS lookup to start.
     look_ups: Vec<String>,
     /// The timer of each entry's next dial.
     redials: Vec<Option<TimerKey>>,
     has_bootstrap_timer: bool,
-    /// When it was last logged what the founding waits for.
+    /// When this node last logged why it has no cluster yet.
     bootstrap_logged_at: Instant,
     plain_fallback: PlainFallback,
     round_trips: RoundTrips,
 }
 
 impl Links {
-    /// Begins to dial the entries that `peers` was made with.
+    /// Creates the links and starts dialling every address in `peers`.
     pub(crate) fn start<S: Socket>(connections: &mut Connections<S>, peers: Peers) -> Self {
         let now = connections.now();
         connections.set_members(peers.member_ids());
@@ -73,7 +74,7 @@ impl Links {
         links
     }
 
-    /// Returns each `HOST:PORT` that has needed a name lookup since the last call.
+    /// Takes each `HOST:PORT` that needs a DNS lookup.
     pub(crate) fn take_look_ups(&mut self) -> Vec<String> {
         std::mem::take(&mut self.look_ups)
     }
@@ -111,7 +112,7 @@ impl Links {
         self.peers.link(node)
     }
 
-    /// Returns the connections to nodes that have introduced themselves.
+    /// Returns the verified connections to other nodes.
     pub(crate) fn connections(&self) -> impl Iterator<Item = ConnectionId> {
         self.peers.connections()
     }
@@ -128,7 +129,7 @@ impl Links {
     /// Describes what this node waits for while it is in no cluster.
     pub(crate) fn waiting_for(&self) -> String {
         let waiting = self.peers.waiting();
-        waiting.map_or_else(|| "the cluster is being founded".to_owned(), |waiting| waiting.to_string())
+        waiting.map_or_else(|| "the cluster is being bootstrapped".to_owned(), |waiting| waiting.to_string())
     }
 
     /// Returns the rejection to send on a connection that has timed out, if [`Peers`] knows the reason.
@@ -182,11 +183,11 @@ impl Links {
             }
             Effect::JoinRequest(join_request) => inbox.push_back(Inbound::JoinRequest(join_request)),
             Effect::Up(node, boot, address, versions) => {
-                debug!("there is a link to node {node}, boot {boot}");
+                debug!("established a link to node {node}, boot {boot}");
                 inbox.push_back(Inbound::LinkUp(node, boot, address, versions));
             }
             Effect::Down(node) => {
-                debug!("the link to node {node} is lost");
+                debug!("lost the link to node {node}");
                 steps.note(connections.now(), StepKind::LinkLost, Some(node.id), Term::ZERO);
                 inbox.push_back(Inbound::LinkDown(node));
             }
@@ -208,8 +209,8 @@ impl Links {
         }
     }
 
-    /// It is logged once in a while: a member that cannot be reached is no secret, and a node that
-    /// reaches nobody should say so. Before the founding its own line names who is missing.
+    /// Logs a failed dial, with a rate limit, and passes it to [`Peers`]. I/O errors are not logged before
+    /// the bootstrap, because the periodic "no cluster yet" line already names the missing nodes.
     fn on_dial_failed<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -219,7 +220,7 @@ impl Links {
     ) {
         let (now, address) = (connections.now(), self.peers.address(entry));
         if let CloseCause::Rejecting(rejection) = cause {
-            let line = format!("refused {address}: {}", rejection.message);
+            let line = format!("rejected {address}: {}", rejection.message);
             self.peers.on_rejected(entry, &line);
             connections.log_rejection(Some(rejection.reason), line);
         } else if let Some(error) = cause.tls_error() {
@@ -236,7 +237,7 @@ impl Links {
         self.peers.on_dial_failed(now, entry, id, failure(cause));
     }
 
-    /// The connection of a node has ended, or that of a dial to one.
+    /// Handles the closing of a connection to another node, including a dial or a dial-back.
     pub(crate) fn on_gone<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -265,7 +266,7 @@ impl Links {
         }
     }
 
-    /// Asks at an entry about those who came in, on a connection of its own.
+    /// Opens a separate connection to `entry` for a dial-back.
     fn start_dial_back<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
         let address = self.peers.on_dial_back_started(entry);
         if connect(connections, address, ConnectionKind::DialBack(entry)).is_err() {
@@ -273,8 +274,8 @@ impl Links {
         }
     }
 
-    /// The name service has told where an entry of the list is, or why it cannot. That is logged once in a
-    /// while, as the name may be mistyped.
+    /// Handles the result of the DNS lookup for `address`. A failure is logged, with a rate limit, because
+    /// the name may be mistyped.
     pub(crate) fn on_looked_up<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -284,8 +285,8 @@ impl Links {
         let now = connections.now();
         if let Err(error) = found {
             let line = format!(
-                "no address yet of {address}: {error}; trying again; correct the name or the name \
-                 service if it is not about to appear"
+                "cannot resolve {address}: {error}; retrying (if this persists, check the host name \
+                 and DNS)"
             );
             match self.peers.is_address_of_cluster(address) {
                 true => connections.warn(line),
@@ -308,7 +309,7 @@ impl Links {
             Some(connections.schedule(connections.now() + pause, ConnectionTimer::Redial(entry)));
     }
 
-    /// The pause before the next dial of an entry is over.
+    /// Handles the end of the pause before the next dial of `entry`.
     pub(crate) fn on_redial<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
         self.redials[entry] = None;
         self.peers.on_dial_timer(connections.now(), entry);
@@ -319,7 +320,8 @@ impl Links {
         self.peers.on_dial_back_timer(now, entry);
     }
 
-    /// A dial has ended, perhaps; if well, this node introduces itself, or asks.
+    /// Checks whether a non-blocking connect has finished. If it succeeded, queues this node's hello or its
+    /// dial-back request.
     pub(crate) fn finish_connect<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -330,7 +332,8 @@ impl Links {
             return Ok(());
         }
         let kind = connection.kind();
-        // TLS begins only now: its hello takes arithmetic, and a dead node refuses many dials.
+        // Start TLS only after the connect succeeds: a TLS hello is expensive to compute, and dials to a dead
+        // node fail often.
         if let ConnectionKind::Dialled(entry) | ConnectionKind::DialBack(entry) = kind
             && !self.plain_fallback.on_connected(entry)
         {
@@ -352,7 +355,8 @@ impl Links {
         connections.queue(id, FrameKind::PeerHello, |out| hello.encode(out));
     }
 
-    /// A node introduces itself; `entry` is what was dialled, if this node did.
+    /// Handles a peer hello frame. `entry` is the address book entry that this node dialled, or `None` for an
+    /// incoming connection.
     pub(crate) fn on_hello<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -364,18 +368,23 @@ impl Links {
         connections.identify_node(id, Some(hello.node))?;
         let result = self.peers.on_hello(connections.now(), id, entry, hello);
         result.map_err(|rejection| self.peers.with_sender(id, rejection))?;
-        // If it is neither, it is a duplicate or this node itself: an effect will close it.
+        // A connection that is neither verified nor a claim is a duplicate or leads back to this node. A
+        // queued effect closes it.
         if self.peers.is_handshaken(id) {
             become_peer(connections, id);
         } else if self.peers.is_claim(id)
             && let Some(oldest) = connections.recognise_claimant(id, CONFIRMATION_TIMEOUT)
         {
-            self.end(connections, oldest, CloseCause::Local("not confirmed while others waited"));
+            self.end(
+                connections,
+                oldest,
+                CloseCause::Local("evicted because too many connections are waiting for a dial-back"),
+            );
         }
         Ok(())
     }
 
-    /// Somebody wants to know which dials are this node's.
+    /// Responds to another node's dial-back, and closes the connection.
     pub(crate) fn on_dial_back<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -390,7 +399,7 @@ impl Links {
         Ok(())
     }
 
-    /// The answer to an inquiry at this entry.
+    /// Handles the response to a dial-back to `entry`, and closes the connection.
     pub(crate) fn on_confirmation<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -400,11 +409,12 @@ impl Links {
     ) -> Result<(), Reject> {
         let confirmation = decode_all("confirmation", payload, Confirmation::decode)?;
         self.peers.on_confirmation(connections.now(), entry, &confirmation);
-        self.end(connections, id, CloseCause::Local("it has answered"));
+        self.end(connections, id, CloseCause::Local("the dial-back is complete"));
         Ok(())
     }
 
-    /// Logs a rejection by another node and closes the connection. [`Peers::on_rejection`] decides whether more follows.
+    /// Logs a rejection by another node and closes the connection. [`Peers::on_rejection`] decides on any
+    /// further action.
     pub(crate) fn on_reject_frame<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -425,21 +435,21 @@ impl Links {
                 }
                 (Some(rejection.reason), rejection.line())
             }
-            Err(unread) => (None, format!("for a reason that cannot be read ({})", unread.message)),
+            Err(unread) => (None, format!("the reason cannot be decoded ({})", unread.message)),
         };
         let line = match entry {
             Some(entry) => {
-                let line = format!("{} refuses this node: {message}", self.peers.address(entry));
+                let line = format!("{} rejected this node: {message}", self.peers.address(entry));
                 self.peers.on_rejected(entry, &line);
                 line
             }
-            None => format!("a node ends its link to this node: {message}"),
+            None => format!("another node closed its link to this node: {message}"),
         };
         connections.log_rejection(reason, line);
         self.end(connections, id, CloseCause::Rejected);
     }
 
-    /// A frame of Raft has come over a link.
+    /// Decodes a message from another node and queues it for the replica.
     pub(crate) fn on_message<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -449,16 +459,16 @@ impl Links {
         payload: Bytes,
     ) -> Result<(), Reject> {
         let decoded = Message::decode(payload);
-        if let Some(hint) = newer_than_this_program(&decoded) {
-            // To go on without it would be to skip an entry.
+        if let Some(hint) = upgrade_hint(&decoded) {
+            // This node must exit, because continuing would mean skipping a log entry.
             if self.peers.is_link_to_current_member(id) {
                 inbox.push_back(Inbound::Unfit(hint.clone()));
             }
             return Err(malformed(hint));
         }
         let message = decoded.map_err(|error| malformed(format!("message: {error}")))?;
-        // Before the founding a node may talk to us that we have not met ourselves. It is not
-        // believed; once we have met it, it says the same again.
+        // Before the bootstrap, a node that this node has not dialled yet is not trusted, so drop its
+        // message. It sends the message again once the two are linked.
         let Some(from) = self.peers.node_behind(id) else { return Ok(()) };
         steps.on_message(connections.now(), Direction::In, from.id, &message);
         if let Message::HeartbeatResponse(response) = &message {
@@ -489,21 +499,21 @@ impl Links {
         connections.queue(id, FrameKind::Message, |out| message.encode(out));
     }
 
-    /// Whether there is a link to a member, and it has not fallen silent: the connections of a process that was stopped
-    /// stay, and so do those whose cable was cut.
+    /// Returns whether `node` is linked and responsive. A link alone proves little, because it stays open if
+    /// the remote process is stopped or the network is partitioned.
     pub(crate) fn hears<S: Socket>(&self, connections: &Connections<S>, node: Member) -> bool {
         let link = self.peers.link(node).and_then(|id| connections.get(id));
-        // Members tell each other how they stand, after ten heartbeats at the latest.
+        // Even followers exchange status messages, at least every ten heartbeat intervals.
         link.is_some_and(|link| !link.is_unresponsive(connections.now(), 3 * self.idle_timeout()))
     }
 
-    /// After four heartbeats without one, or without an answer to one, the other end counts as silent.
+    /// Returns how long a link that carries heartbeats may be idle before the remote node counts as
+    /// unresponsive.
     fn idle_timeout(&self) -> Duration {
         MIN_IDLE_TIMEOUT.max(4 * self.peers.heartbeat())
     }
 
-    /// Whether the link to a member has input that was not read yet, or of which no message could be made
-    /// yet: its frame is still arriving.
+    /// Returns whether the link to `node` has unread input, or a frame that is still arriving.
     pub(crate) fn has_unread<S: Socket>(&self, connections: &Connections<S>, node: Member) -> bool {
         let link = self.peers.link(node).and_then(|id| connections.get(id));
         link.is_some_and(|link| {
@@ -531,7 +541,7 @@ impl Links {
         }
     }
 
-    /// Sets the founding's timer, if it is not set.
+    /// Starts the bootstrap timer, unless it is already running.
     fn drive_bootstrap<S: Socket>(&mut self, connections: &mut Connections<S>) {
         if !self.has_bootstrap_timer {
             self.has_bootstrap_timer = true;
@@ -556,14 +566,15 @@ fn become_peer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) {
         return;
     }
     if let Err(error) = connection.stream.socket().set_user_timeout(PEER_USER_TIMEOUT) {
-        debug!("a link has no timeout of its own: {error}"); // it has that of all connections
+        // the timeout that all connections have still applies
+        debug!("cannot set the TCP user timeout of a link: {error}");
     }
     connections.recognise(id, ConnectionKind::Peer, Priority::First);
 }
 
-/// What to install, if a message has an entry that this program cannot read. It is asked before anything is stored: when an
-/// entry is applied, it is too late to refuse it.
-fn newer_than_this_program(message: &Result<Message, DecodeError>) -> Option<String> {
+/// Returns an upgrade hint if `message` contains an entry that this binary cannot read. This is checked
+/// before the entry is stored, because it cannot be rejected once it has to be applied.
+fn upgrade_hint(message: &Result<Message, DecodeError>) -> Option<String> {
     match message {
         Err(DecodeError::ClusterVersion(error)) => Some(error.to_string()),
         Ok(Message::AppendEntries(append)) => {
@@ -573,7 +584,7 @@ fn newer_than_this_program(message: &Result<Message, DecodeError>) -> Option<Str
     }
 }
 
-/// What the end of a dial, or of a connection before its handshake, proves.
+/// Classifies why a dial or dial-back failed.
 fn failure(cause: &CloseCause) -> DialFailure {
     use ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionRefused, ConnectionReset, UnexpectedEof};
     match cause {

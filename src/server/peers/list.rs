@@ -1,4 +1,5 @@
-//! What `--peers` may say to a node that belongs to a cluster: where else to look, and not who the members are.
+//! The `--peers` list. For a node in a cluster, it only supplies extra addresses to try; the log decides who
+//! the members are.
 
 use log::warn;
 
@@ -8,28 +9,30 @@ use crate::wire::entry::Configuration;
 /// One entry of `--peers`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerEntry {
-    /// The id that must answer there, if the entry names one.
+    /// The node ID that is expected at the address, if the entry has the form `ID=HOST:PORT`.
     pub node: Option<NodeId>,
-    /// Where.
+    /// The `HOST:PORT` to dial.
     pub address: String,
 }
 
-/// Logs where the list contradicts the log. The log is right: an old start line must not keep a member away.
+/// Warns if `--peers` contradicts the configuration in the log. This is not an error, because an outdated
+/// command line must not keep a member from starting.
 pub fn warn_of_list(entries: &[PeerEntry], configuration: Option<&Configuration>) {
     let Some(configuration) = configuration else { return };
     let ids: Vec<String> = configuration.records().iter().map(|record| record.id.to_string()).collect();
     let ids = ids.join(", ");
     if configuration.records().len() == 1 && !entries.is_empty() {
         warn!(
-            "--peers does not make members: this data directory holds a whole cluster, whose only member is node {ids}, \
-             and it serves alone. To let another node in: kv_client member add ID"
+            "--peers does not add members: this data directory belongs to a cluster whose only \
+             member is node {ids}. To add a node, run kv_client member add ID"
         );
     }
     for entry in entries {
         if let Some(node) = entry.node.filter(|node| configuration.record(*node).is_none()) {
             let address = &entry.address;
             warn!(
-                "--peers names node {node} at {address}, but the members of this cluster are {ids}: correct --peers"
+                "--peers names node {node} at {address}, but the members of this cluster are {ids}; \
+                 correct --peers"
             );
         }
     }

@@ -6,21 +6,23 @@ use crate::types::{LogIndex, NodeId};
 use crate::wire::entry::{Configuration, JoinRecord, Member, MemberRecord};
 use crate::wire::hello::VotersAt;
 
-/// Who belongs to the cluster, as far as this node's log tells.
+/// The members of the cluster according to this node's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MembershipView {
-    /// To which cluster this node belongs; none before it has an entry of its log.
+    /// The cluster that this node belongs to, or `None` while its log is empty.
     pub join_record: Option<JoinRecord>,
-    /// The last configuration that is known to be committed, and all later ones. A node whose log has none yet, or is
-    /// behind, has that by which it was admitted last.
+    /// The last configuration that is known to be committed, followed by all later ones. If the log is empty
+    /// or behind, this is the configuration that a member last sent to this node.
     pub configurations: Vec<Configuration>,
-    /// So much of the log is known to be committed.
+    /// The highest log index that is known to be committed.
     pub committed: LogIndex,
-    /// Index of the first of the configurations; if it is in no entry any more, one above that.
+    /// The log index of the first of `configurations`. If that entry has been compacted, this is a later
+    /// index.
     pub since: LogIndex,
     /// The voters of every configuration from the log's base on, oldest first.
     pub voter_history: Vec<VotersAt>,
-    /// To whom the members have links, as they say: some of these may be members by entries that are not here yet.
+    /// The nodes that other members report links to. Some may have joined through log entries that this node
+    /// has not received yet.
     pub vouched: BTreeSet<Member>,
     /// The members whose removal this process has applied, each with the index of the configuration that removed it.
     pub removed: BTreeMap<Member, LogIndex>,
@@ -31,28 +33,30 @@ impl MembershipView {
         self.configurations.iter().any(|all| all.member(member.id) == Some(member))
     }
 
-    /// The same, and nothing can undo it; but for the founding, which is its own beginning.
+    /// Returns whether `member` is in the first configuration, which is either committed or the bootstrap
+    /// configuration.
     pub(super) fn has_permanently(&self, member: Member) -> bool {
         self.configurations.first().is_some_and(|all| all.member(member.id) == Some(member))
     }
 
-    /// The row of this id in the last configuration.
+    /// Returns the record of node `id` in the latest configuration.
     pub(super) fn record(&self, id: NodeId) -> Option<&MemberRecord> {
         self.configurations.last()?.record(id)
     }
 
-    /// Returns the row of `member` in the latest configuration. Earlier ones do not count: after a restart nothing is
-    /// known to be committed, so they include members that were removed long ago.
+    /// Returns the record of `member` in the latest configuration. Earlier ones do not count: after a restart
+    /// nothing is known to be committed, so they include members that were removed long ago.
     pub(super) fn current_record(&self, member: Member) -> Option<&MemberRecord> {
         self.record(member.id).filter(|record| record.member() == Some(member))
     }
 
-    /// Whether this member is a majority by itself, in the last configuration.
+    /// Returns whether `member` is the only voter in the latest configuration.
     pub(super) fn is_only_voter(&self, member: Member) -> bool {
         self.configurations.last().is_some_and(|last| last.voters().eq([member]))
     }
 
-    /// Whether the first directory of this node that comes is let in.
+    /// Returns whether `member`'s ID is invited, so that the first data directory to connect with that ID may
+    /// join.
     pub(super) fn awaits(&self, member: Member) -> bool {
         self.record(member.id).is_some_and(MemberRecord::is_awaited) && !self.has(member)
     }
@@ -77,7 +81,7 @@ impl MembershipView {
         is_final && ours.is_some_and(|ours| ours.voters != theirs.voters)
     }
 
-    /// Returns the members of every configuration, with repeats.
+    /// Returns the members of every configuration. A member may appear more than once.
     pub(super) fn members(&self) -> impl Iterator<Item = Member> {
         self.configurations.iter().flat_map(Configuration::members)
     }

@@ -1,25 +1,24 @@
-//! Who the other nodes are, and which link leads to each.
+//! Discovers and verifies the other nodes, and keeps one link to each.
 //!
-//! Nodes are known by what they say of themselves on a link, never by the address that a link
-//! comes from (there may be proxies between). A node that answers a dial to an entry of `--peers` is
-//! believed. A node that dials us is believed once it is **confirmed** at such an entry (see
-//! `claims.rs`). Once this node belongs to a cluster, the log decides: its configuration names the members by
-//! id **and** incarnation, and has their addresses. `--peers` only says where else to look.
+//! A node is identified by its hello, never by a connection's source address, because there may be proxies in
+//! between. A node that responds to a dial of an address in `--peers` is trusted. A node that dials in is
+//! trusted once a **dial-back** to its address confirms the connection (see `claims.rs`). Once this node
+//! belongs to a cluster, the configuration in the log decides: it lists each member's ID, incarnation and
+//! address, and `--peers` only supplies extra addresses to try.
 //!
-//! All nodes dial all others, so at first there are two links between each pair:
+//! Every node dials every other, so each pair starts with two connections. Both ends choose the same one as
+//! their **link**:
 //!
-//! * Of two links between the same two boots, both ends keep the one **dialled by the lower id**.
-//!   The other one was a duplicate, which is not a loss.
-//! * A link of an **older boot** always loses: a dead process is behind it.
-//! * If the link to keep is older than any race of two dials can be, the other end would not have
-//!   dialled unless it had lost it without our noticing: then the new one is kept, by both ends,
-//!   since the other end has no other.
+//! * A connection to an older boot of the node always loses, because that process has exited.
+//! * Between the same two boots, the connection dialled by the lower ID wins. Closing the duplicate does not
+//!   count as a lost link.
+//! * If the existing link is too old for the two dials to have crossed, the new connection wins. The remote
+//!   node would dial again only if it had lost the link without this node noticing.
 //!
-//! A lost link is redialled at once by both ends, whoever dialled it. That tells whether the
-//! process behind it is **dead**: the redial is refused, or answered by a higher boot.
+//! Both ends redial a lost link immediately. If the connection is refused, or a later boot responds, the
+//! previous process is known to be **dead**.
 //!
-//! This is a state machine without sockets or timers: connections and what happens to them go in,
-//! [`Effect`]s come out.
+//! [`Peers`] is a state machine without sockets or timers: connection events go in, and [`Effect`]s come out.
 
 mod address_book;
 mod addresses;
@@ -66,47 +65,50 @@ use crate::wire::entry::{Configuration, HighWaterMark, Member};
 use crate::wire::hello::{DialNumber, PeerHello, Reject};
 use crate::wire::peer::{JoinAccept, JoinRequest};
 
-/// What the owner of the sockets must do, or must tell the replica, in this order.
+/// An action that [`Peers`] asks its caller to perform, or an event for the replica. Effects must be handled
+/// in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Dial this entry now.
+    /// Dial this address book entry now.
     Dial(usize),
-    /// Dial this entry after a pause; its timer, if it runs, runs anew.
+    /// Dial this address book entry after a pause, replacing its current timer.
     DialAfter(usize, Duration),
-    /// Ask the name service where this `HOST:PORT` is.
+    /// Start a DNS lookup for this `HOST:PORT`.
     LookUp(String),
-    /// Send this node's hello.
+    /// Send this node's hello on this connection.
     Hello(ConnectionId),
-    /// Ask at this entry about claims, now.
+    /// Dial back this address book entry now.
     DialBack(usize),
-    /// The same, after a pause.
+    /// Dial back this address book entry after a pause.
     DialBackAfter(usize, Duration),
-    /// A claim is confirmed: from now on the connection is a node's.
+    /// Treat this incoming connection as a node's from now on, because a dial-back has confirmed it.
     Accept(ConnectionId),
-    /// Close the connection, in good order. It was not lost.
+    /// Close this connection gracefully. It does not count as a lost link.
     Close(ConnectionId),
-    /// Send a refusal, and close.
+    /// Send this rejection and close the connection.
     Reject(ConnectionId, Reject),
-    /// Tell the node behind this link that it is a member, and who else is, since it does not know it.
+    /// Send the current configuration on this link, because the remote member does not have it.
     SendJoinAccept(ConnectionId, JoinAccept),
-    /// Somebody who was invited wants to come in.
+    /// An invited node asks to join the cluster.
     JoinRequest(JoinRequest),
-    /// There is a (new) link to a member.
+    /// A link to a member was established or replaced. Carries the member's boot number, its advertised
+    /// address (empty unless verified), and the cluster versions that it supports.
     Up(Member, BootNumber, String, VersionRange),
     /// The link to a member was lost.
     Down(Member),
-    /// The process behind the lost link is dead.
+    /// The process of a member whose link was lost is known to have exited.
     Dead(Member),
-    /// Found the cluster.
+    /// Bootstrap a new cluster with this configuration.
     Bootstrap(Configuration),
-    /// This node is a copy, and must end: of which one, and the cure.
+    /// Exit with this message, because this node runs on a cloned or outdated data directory.
     Exit(String),
 }
 
-/// All that is known of the other nodes.
+/// The state machine that discovers, verifies and links the other nodes.
 ///
-/// Each part owns its state and borrows the parts above it as arguments. `Peers` routes each event to the parts in the
-/// right order: events from the replica in this file, events on connections in `handshake.rs` and `dialling.rs`.
+/// Each field owns its state and borrows the fields above it as arguments. `Peers` routes each event to them
+/// in the right order: events from the replica in this file, and connection events in `handshake.rs` and
+/// `dialling.rs`.
 #[derive(Debug)]
 pub struct Peers {
     /// This node's identity and the membership in its log.
@@ -117,7 +119,7 @@ pub struct Peers {
     clone_check: CloneCheck,
     /// Whether this node may bootstrap a cluster.
     discovery: Discovery,
-    /// Verified connections.
+    /// The verified connections, and the link to each member.
     links: LinkTable,
     /// Incoming connections that are not verified yet.
     claims: Claims,
@@ -126,8 +128,9 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Takes the entries of the list, and what the log knows: the configuration, and how far peers
-    /// were seen to have come. `seed` is for jitter, and for the cluster's id should this node found it.
+    /// Creates the state machine from the `--peers` entries, the membership in the log, and the stored
+    /// high-water marks of other members. `seed` provides the randomness for jitter, dial numbers and a new
+    /// cluster's ID.
     #[must_use]
     pub fn new(
         identity: LocalIdentity,
@@ -149,23 +152,23 @@ impl Peers {
         }
     }
 
-    /// Dials every entry.
+    /// Starts the clone check and dials every known address.
     pub fn start(&mut self, now: Instant) {
         self.clone_check.start(now, &self.view, &mut self.book);
         self.book.entries().for_each(|entry| self.book.dial(now, entry, &mut self.effects));
-        // Those that `--peers` lacks are dialled by this.
+        // This also dials the members whose addresses are not in `--peers`.
         self.place_members(now);
     }
 
-    /// What is to be done, since the last call.
+    /// Takes the effects that were queued since the last call.
     pub fn take_effects(&mut self) -> Vec<Effect> {
         std::mem::take(&mut self.effects)
     }
 }
 
-// Queries.
+// Read-only queries.
 impl Peers {
-    /// Time between heartbeats.
+    /// Returns the heartbeat interval, which scales the pauses between dials.
     #[must_use]
     pub fn heartbeat(&self) -> Duration {
         self.book.heartbeat()
@@ -177,19 +180,19 @@ impl Peers {
         Some(self.view.membership().configurations.last()?.members().map(|member| member.id).collect())
     }
 
-    /// Whether this node belongs to a cluster.
+    /// Returns whether this node belongs to a cluster and has at least one log entry.
     #[must_use]
     pub fn is_member(&self) -> bool {
         self.view.is_member()
     }
 
-    /// The link to a member.
+    /// Returns the connection that is the link to `node`, if there is one.
     #[must_use]
     pub fn link(&self, node: Member) -> Option<ConnectionId> {
         self.links.link(node)
     }
 
-    /// The member behind a connection, if this is the link to it.
+    /// Returns the member at the remote end of `connection`, or `None` if the connection is not a link.
     #[must_use]
     pub fn node_behind(&self, connection: ConnectionId) -> Option<Member> {
         self.links.node_behind(connection)
@@ -202,36 +205,36 @@ impl Peers {
             .is_some_and(|member| self.view.membership().current_record(member).is_some())
     }
 
-    /// The connections to nodes that have introduced themselves and were not refused.
+    /// Returns the verified connections to other nodes, including those that are not links yet.
     pub fn connections(&self) -> impl Iterator<Item = ConnectionId> {
         self.links.connections()
     }
 
-    /// Whether the other end has introduced itself and was not refused.
+    /// Returns whether `connection` has completed its handshake and is verified.
     #[must_use]
     pub fn is_handshaken(&self, connection: ConnectionId) -> bool {
         self.links.get(connection).is_some()
     }
 
-    /// Whether a connection waits until it is confirmed.
+    /// Returns whether `connection` is waiting for a dial-back to verify it.
     #[must_use]
     pub fn is_claim(&self, connection: ConnectionId) -> bool {
         self.claims.get(connection).is_some()
     }
 
-    /// The address of an entry.
+    /// Returns the `HOST:PORT` of an address book entry.
     #[must_use]
     pub fn address(&self, entry: usize) -> &str {
         self.book[entry].address()
     }
 
-    /// Whether a `HOST:PORT` stands in `--peers` or in the log.
+    /// Returns whether a `HOST:PORT` is in `--peers` or in the log.
     #[must_use]
     pub fn is_address_of_cluster(&self, address: &str) -> bool {
         self.book.iter().any(|dialler| dialler.address() == address && dialler.is_of_cluster())
     }
 
-    /// What this node says of itself now, on this connection.
+    /// Builds this node's current hello for `connection`.
     #[must_use]
     pub fn hello(&self, connection: ConnectionId) -> PeerHello {
         let dial = self.book.dial_on(connection).map_or(DialNumber::NONE, |dial| dial.number);
@@ -239,19 +242,20 @@ impl Peers {
         self.view.hello(dial, met)
     }
 
-    /// Whether this node may yet turn out to be a copy of one that runs. Until that is known it must not lead.
+    /// Returns whether this node may be a clone of a running node. It must not lead until that is ruled out.
     pub fn may_be_clone(&mut self, now: Instant) -> bool {
         self.clone_check.may_be_clone(now, &self.book)
     }
 
-    /// What to say of a member that does not answer; nothing where that is no trouble.
+    /// Returns the hint to log when a dial gets no response. Returns `None` if that is expected: before this
+    /// node has a cluster, and during the clone check.
     #[must_use]
     pub fn hint_if_unresponsive(&self) -> Option<&'static str> {
         match self.view.has_leader() {
             _ if !self.is_member() || self.clone_check.is_in_doubt() => None,
-            true => Some("trying again"),
+            true => Some("retrying"),
             false => {
-                Some("trying again; if addresses have changed, start the nodes with the new ones in --peers")
+                Some("retrying (if addresses have changed, restart the nodes with the new ones in --peers)")
             }
         }
     }
@@ -259,17 +263,19 @@ impl Peers {
 
 // Events from the replica.
 impl Peers {
-    /// The log says something else of the members: from now on that decides who is linked, and where members are.
+    /// Applies a new membership from the log, which decides from now on which nodes are linked and where they
+    /// are dialled.
     pub fn set_membership(&mut self, now: Instant, membership: MembershipView) {
         let previous = self.view.replace_membership(membership);
         let expected = self.place_members(now);
         if !self.is_member() {
-            // Those who admit this node may name members that are connected already, and were not believed so far.
+            // The configuration sent to this joining node may list nodes that are already connected but were
+            // not trusted until now.
             let nodes: BTreeSet<Member> = self.links.hellos().map(PeerHello::member).collect();
             nodes.into_iter().for_each(|node| self.choose_link(node));
             return;
         }
-        // They may be looked at seldom, since nobody was missed there.
+        // These entries had no member before, so their redial timers may be long. Dial them now.
         expected.into_iter().for_each(|entry| self.on_dial_timer(now, entry));
         let has_joined = previous.join_record.is_none();
         if has_joined {
@@ -286,17 +292,18 @@ impl Peers {
         self.send_join_accepts();
     }
 
-    /// The log of this node's disk ends here now.
+    /// Sets the index of the last log entry on disk, which this node reports in its hello.
     pub fn set_last_index(&mut self, last_index: LogIndex) {
         self.view.set_last_index(last_index);
     }
 
-    /// So much of the log is known to be committed here.
+    /// Sets the highest log index that this node knows to be committed.
     pub fn set_committed(&mut self, committed: LogIndex) {
         self.view.set_committed(committed);
     }
 
-    /// Whether a leader is known here.
+    /// Sets whether this node knows of a leader. After losing the leader, searches for unresponsive members
+    /// at other addresses.
     pub fn set_has_leader(&mut self, now: Instant, has_leader: bool) {
         let has_lost_leader = self.view.has_leader() && !has_leader;
         self.view.set_has_leader(has_leader);
@@ -307,12 +314,12 @@ impl Peers {
         }
     }
 
-    /// A member was seen to have come this far. If it is linked, and its earlier boots had more than it
-    /// came with, it is refused now.
+    /// Raises a member's high-water mark. Drops the link to the member if its hello now proves that its data
+    /// directory was rolled back.
     pub fn on_high_water_mark(&mut self, node: Member, high_water_mark: HighWaterMark) {
         self.view.raise_high_water_mark(node, high_water_mark);
         if let Some((connection, hello)) = self.links.link(node).zip(self.links.hello_of(node))
-            && let Err(rejection) = self.view.check_memory(hello)
+            && let Err(rejection) = self.view.check_no_rollback(hello)
         {
             self.drop_link(connection, node, rejection);
         }
@@ -355,13 +362,13 @@ impl Peers {
         }
     }
 
-    /// Why there is no cluster yet; none if there is one.
+    /// Returns why this node has no cluster yet, or `None` if it has one or is about to bootstrap one.
     #[must_use]
     pub fn waiting(&self) -> Option<WaitReason> {
         self.discovery.waiting(&self.view, &self.book)
     }
 
-    /// Whether some linked member does not know that it is one.
+    /// Returns whether a connected node still reports that it has no cluster, although this node has one.
     #[must_use]
     pub fn has_unnotified_member(&self) -> bool {
         self.is_member() && self.links.hellos().any(|hello| hello.cluster.is_none())
@@ -378,7 +385,7 @@ impl Peers {
         self.links.send_join_accepts(self.view.membership(), &mut self.effects);
     }
 
-    /// Tells everybody whom this node has met, if that has changed.
+    /// Sends a new hello on every verified connection if the set of nodes met has changed.
     fn announce(&mut self) {
         if self.discovery.take_announcement(&self.view, &self.book) {
             self.send_hellos();

@@ -9,8 +9,8 @@ use super::dialler::DialFailure;
 pub(super) struct PlainFallback {
     /// Whether this node accepts plain text in addition to TLS.
     takes_plain: bool,
-    /// The entries of `--peers` whose next dial is in plain text, while that is taken: a node that knows no TLS yet ends
-    /// the connection. For each, whether such a dial was made.
+    /// The address book entries whose next dial uses plain text, because a node without TLS closed the
+    /// previous one. The value is whether the plain-text dial has connected.
     plain_next: BTreeMap<usize, bool>,
 }
 
@@ -26,9 +26,10 @@ impl PlainFallback {
         true
     }
 
-    /// A dial to an entry has failed. TLS and plain text are tried by turns, also if a dial and an inquiry fail together.
+    /// Records a failed dial to `entry`. TLS and plain text alternate, even if a dial and a dial-back fail
+    /// together.
     pub(super) fn on_dial_failed(&mut self, entry: usize, failure: DialFailure) {
-        // Where nobody listens, the next process may know TLS.
+        // After a refused connection, try TLS first, because the node may restart with TLS enabled.
         if self.plain_next.get(&entry) == Some(&true) || failure == DialFailure::ConnectionRefused {
             self.plain_next.remove(&entry);
         } else if self.takes_plain && failure == DialFailure::ClosedEarly {

@@ -1,13 +1,16 @@
 //! What a node does when another node rejects it.
 //!
-//! **A node exits or changes durable state only on the word of a verified current member, or of its own committed log.**
-//! A rejection arrives before the handshake is complete, from whatever listens at an address. So it is logged and the
-//! dial is repeated. Only two rejections do more, "you were removed" and "you are an old copy", and only if their sender
-//! is in this node's latest configuration and is either linked or answers at its address in that configuration.
+//! **A node exits or changes durable state only if a verified current member, or its own committed log, says
+//! so.** A rejection can arrive before the handshake is complete, from any process that listens at the
+//! dialled address, so it is normally just logged and the dial is repeated. A node acts on only two
+//! rejections: "you were removed" and "your data directory is outdated". The sender must be in this node's
+//! latest configuration, and must either have a link to this node or have been dialled at its address in that
+//! configuration.
 //!
-//! A member whose directory was rolled back passes these checks, although its log may have diverged. So a node reports a
-//! removal only if it has applied that removal itself ([`Membership::removed`](super::MembershipView::removed)). That its
-//! configuration lacks a node proves nothing: the directory may be older than that node.
+//! A member whose data directory was rolled back can pass these checks, although its log may have diverged.
+//! So a node sends "you were removed" only if it has applied that removal itself
+//! ([`MembershipView::removed`](super::MembershipView::removed)). A node's absence from the configuration
+//! proves nothing, because the data directory may predate that node.
 
 use super::cluster_view::ClusterView;
 use crate::types::LogIndex;
@@ -33,7 +36,7 @@ pub(super) fn is_current_member_at(view: &ClusterView, address: &str, sender: &P
     let record = view.membership().current_record(sender.member());
     sender.node != view.local_id()
         && record.is_some_and(|record| record.address == address)
-        && view.check_memory(sender).is_ok()
+        && view.check_no_rollback(sender).is_ok()
 }
 
 /// Returns the index at which a verified rejection says that this node was removed, unless the local committed log,

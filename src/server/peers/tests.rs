@@ -22,7 +22,7 @@ fn connection(number: u32) -> ConnectionId {
     ConnectionId { generation: number, slot: number }
 }
 
-/// What the log of a member says that has this configuration, and nothing committed after it.
+/// Returns the membership of a node whose log contains only `configuration`, committed at index 1.
 pub(in crate::server) fn membership_of(configuration: &Configuration) -> MembershipView {
     let join_record = Some(JoinRecord { cluster: configuration.cluster, index: LogIndex(1), removed: None });
     let configurations = vec![configuration.clone()];
@@ -44,13 +44,14 @@ fn cluster_of(ids: &[u64]) -> Configuration {
         .unwrap()
 }
 
-/// Node `local` of three. `--peers` has other addresses than the nodes themselves.
+/// Returns one node of a three-node cluster. Its `--peers` lists proxies instead of the members' advertised
+/// addresses.
 fn bootstrapped_behind_proxies(local: u64) -> Peers {
     let others = [1, 2, 3].into_iter().filter(|id| *id != local);
     peers_at(local, others.map(|id| format!("192.0.2.{id}:9")).collect(), Some(cluster_of(&[1, 2, 3])))
 }
 
-/// A node of id `local`, with one entry for each of `others`, and nothing to do yet.
+/// Returns a node whose `--peers` lists `others`, with no pending effects.
 fn peers(local: u64, others: &[u64], configuration: Option<Configuration>) -> Peers {
     peers_at(local, others.iter().map(|id| format!("10.0.0.{id}:9")).collect(), configuration)
 }
@@ -115,19 +116,19 @@ fn hello_before_bootstrap(id: u64, met: &[u64]) -> PeerHello {
     PeerHello { cluster: None, last_index: LogIndex(0), met, ..hello(id, 1) }
 }
 
-/// The hello of a dial that has the connection's number.
+/// Returns `hello` with its dial number set to `number`.
 fn dialling(number: u32, hello: PeerHello) -> PeerHello {
     PeerHello { dial: DialNumber(u64::from(number)), ..hello }
 }
 
-/// What a node answers to an inquiry: that these dials are its own.
+/// Returns the dial-back response with which node `id` confirms `dials`.
 fn confirmation(id: u64, boot: u64, dials: &[u32]) -> Confirmation {
     let dials = dials.iter().map(|number| DialNumber(u64::from(*number))).collect();
     Confirmation { node: NodeId(id), incarnation: member(id).incarnation, boot: BootNumber(boot), dials }
 }
 
-/// A node comes in, and is confirmed at the first entry that is asked.
-fn come_in(peers: &mut Peers, now: Instant, number: u32, hello: PeerHello) -> Result<(), Reject> {
+/// Delivers `hello` on an incoming connection, and confirms it at the first entry that is dialled back.
+fn connect_and_confirm(peers: &mut Peers, now: Instant, number: u32, hello: PeerHello) -> Result<(), Reject> {
     let (id, boot) = (hello.node.0, hello.boot.0);
     peers.on_hello(now, connection(number), None, dialling(number, hello))?;
     let start_dial_back = |effect: &Effect| matches!(effect, Effect::DialBack(_) | Effect::DialBackAfter(..));
@@ -136,7 +137,7 @@ fn come_in(peers: &mut Peers, now: Instant, number: u32, hello: PeerHello) -> Re
         _ => None,
     });
     peers.effects.retain(|effect| !start_dial_back(effect));
-    let entry = asked.expect("somebody is asked");
+    let entry = asked.expect("a dial-back is requested");
     peers.dial_back(entry);
     peers.on_confirmation(now, entry, &confirmation(id, boot, &[number]));
     peers.on_dial_back_ended(now, entry, false);
@@ -157,7 +158,7 @@ fn reason(result: Result<(), Reject>) -> RejectReason {
 }
 
 #[test]
-fn two_links_of_the_same_boots_leave_the_one_dialled_by_the_lower_id_in_either_order() {
+fn duplicate_links_keep_the_one_dialled_by_the_lower_id_in_either_order() {
     for (local, other, lower_dialled) in [(1, 2, Some(0)), (2, 1, None)] {
         for lower_first in [true, false] {
             let mut peers = bootstrapped(local);
@@ -168,7 +169,7 @@ fn two_links_of_the_same_boots_leave_the_one_dialled_by_the_lower_id_in_either_o
             for (number, entry) in links {
                 match entry {
                     Some(_) => peers.on_hello(at(0), connection(number), entry, hello(other, 1)).unwrap(),
-                    None => come_in(&mut peers, at(0), number, hello(other, 1)).unwrap(),
+                    None => connect_and_confirm(&mut peers, at(0), number, hello(other, 1)).unwrap(),
                 }
             }
             assert_eq!(peers.link(member(other)), Some(connection(lower)), "{local} {lower_first}");
@@ -176,7 +177,7 @@ fn two_links_of_the_same_boots_leave_the_one_dialled_by_the_lower_id_in_either_o
             assert!(effects.contains(&Effect::Close(connection(higher))));
             assert!(!effects.iter().any(|effect| matches!(effect, Effect::Down(_) | Effect::Dead(_))));
             peers.on_closed(at(1), connection(higher));
-            assert_eq!(peers.take_effects(), [], "a duplicate was not lost");
+            assert_eq!(peers.take_effects(), [], "closing a duplicate is not a lost link");
         }
     }
 }
@@ -184,16 +185,16 @@ fn two_links_of_the_same_boots_leave_the_one_dialled_by_the_lower_id_in_either_o
 #[test]
 fn second_link_dialled_by_the_same_node_replaces_its_first() {
     let mut peers = bootstrapped(1);
-    come_in(&mut peers, at(0), 1, hello(2, 1)).unwrap();
-    come_in(&mut peers, at(1), 2, hello(2, 1)).unwrap();
+    connect_and_confirm(&mut peers, at(0), 1, hello(2, 1)).unwrap();
+    connect_and_confirm(&mut peers, at(1), 2, hello(2, 1)).unwrap();
     assert_eq!(peers.link(member(2)), Some(connection(2)));
 }
 
 #[test]
-fn link_older_than_any_race_gives_way_since_the_other_end_has_lost_it() {
+fn old_link_is_replaced_by_a_new_dial_from_the_same_boot() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
-    come_in(&mut peers, at(3_001), 2, hello(2, 1)).unwrap();
+    connect_and_confirm(&mut peers, at(3_001), 2, hello(2, 1)).unwrap();
     assert_eq!(peers.link(member(2)), Some(connection(2)));
     let effects = peers.take_effects();
     assert!(effects.contains(&Effect::Close(connection(1))));
@@ -201,21 +202,21 @@ fn link_older_than_any_race_gives_way_since_the_other_end_has_lost_it() {
 }
 
 #[test]
-fn newcomer_prefers_the_link_of_a_later_boot_also_to_a_node_that_its_last_admission_lacks() {
+fn joining_node_prefers_a_later_boot_of_a_node_missing_from_its_configuration() {
     let mut peers = peers(3, &[2], None);
     let joined_among = |ids: &[u64]| MembershipView { join_record: None, ..membership_of(&cluster_of(ids)) };
     peers.set_membership(at(0), joined_among(&[2, 3]));
-    come_in(&mut peers, at(1), 1, hello(2, 1)).unwrap();
+    connect_and_confirm(&mut peers, at(1), 1, hello(2, 1)).unwrap();
     peers.set_membership(at(2), joined_among(&[1, 3]));
     assert_eq!(peers.link(member(2)), Some(connection(1)));
-    come_in(&mut peers, at(5), 2, hello(2, 2)).unwrap();
+    connect_and_confirm(&mut peers, at(5), 2, hello(2, 2)).unwrap();
     assert_eq!(peers.link(member(2)), Some(connection(2)));
 }
 
 #[test]
-fn newcomer_that_is_admitted_links_to_members_that_are_connected_already() {
+fn joining_node_links_to_members_that_are_already_connected() {
     let mut peers = peers(3, &[2], None);
-    come_in(&mut peers, at(0), 1, hello(2, 1)).unwrap();
+    connect_and_confirm(&mut peers, at(0), 1, hello(2, 1)).unwrap();
     assert_eq!(peers.link(member(2)), None);
     peers.set_membership(
         at(1),
@@ -225,11 +226,11 @@ fn newcomer_that_is_admitted_links_to_members_that_are_connected_already() {
 }
 
 #[test]
-fn link_of_a_later_boot_wins_and_proves_the_death_of_the_one_before() {
+fn link_from_a_later_boot_wins_and_proves_the_previous_boot_dead() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.take_effects();
-    come_in(&mut peers, at(5), 2, hello(2, 2)).unwrap();
+    connect_and_confirm(&mut peers, at(5), 2, hello(2, 2)).unwrap();
     let expected = [
         Effect::Accept(connection(2)),
         Effect::Hello(connection(2)),
@@ -242,10 +243,10 @@ fn link_of_a_later_boot_wins_and_proves_the_death_of_the_one_before() {
 }
 
 #[test]
-fn boot_below_one_seen_before_is_refused() {
+fn boot_number_below_the_high_water_mark_is_rejected() {
     let mut peers = bootstrapped(1);
-    come_in(&mut peers, at(0), 1, hello(2, 2)).unwrap();
-    assert_eq!(reason(come_in(&mut peers, at(1), 2, hello(2, 1))), RejectReason::OldBoot);
+    connect_and_confirm(&mut peers, at(0), 1, hello(2, 2)).unwrap();
+    assert_eq!(reason(connect_and_confirm(&mut peers, at(1), 2, hello(2, 1))), RejectReason::OldBoot);
 
     let seen = [(member(2), high_water_mark(5, 0, 0))];
     let identity = LocalIdentity {
@@ -259,37 +260,37 @@ fn boot_below_one_seen_before_is_refused() {
     let stored = membership_of(&cluster_of(&[1, 2, 3]));
     let entry = PeerEntry { node: Some(NodeId(2)), address: "10.0.0.2:9".to_owned() };
     let mut peers = Peers::new(identity, HEARTBEAT, vec![entry], stored, &seen, [7; 32]);
-    assert_eq!(reason(come_in(&mut peers, at(0), 1, hello(2, 4))), RejectReason::OldBoot);
-    assert_eq!(come_in(&mut peers, at(0), 2, hello(2, 5)), Ok(()));
+    assert_eq!(reason(connect_and_confirm(&mut peers, at(0), 1, hello(2, 4))), RejectReason::OldBoot);
+    assert_eq!(connect_and_confirm(&mut peers, at(0), 2, hello(2, 5)), Ok(()));
 }
 
 fn high_water_mark(boot: u64, before: u64, index: u64) -> HighWaterMark {
     HighWaterMark { boot: BootNumber(boot), before: LogIndex(before), index: LogIndex(index) }
 }
 
-/// Node 2 introduces itself with this boot and this end of its log.
+/// Returns node 2's hello with the given boot number and last log index.
 fn comes_with(boot: u64, last_index: u64) -> PeerHello {
     PeerHello { last_index: LogIndex(last_index), ..hello(2, boot) }
 }
 
 #[test]
-fn copy_that_lacks_what_an_earlier_boot_had_is_refused_whatever_its_boot() {
+fn node_missing_entries_of_an_earlier_boot_is_rejected_at_any_boot_number() {
     let mut peers = bootstrapped(1);
-    come_in(&mut peers, at(0), 1, comes_with(3, 10)).unwrap();
+    connect_and_confirm(&mut peers, at(0), 1, comes_with(3, 10)).unwrap();
     peers.on_high_water_mark(member(2), high_water_mark(3, 0, 90));
-    assert_eq!(peers.link(member(2)), Some(connection(1)), "it went on from where it began");
-    let again = come_in(&mut peers, at(1), 2, comes_with(3, 50));
-    assert_eq!(again, Ok(()), "its boot may have come further since it said so");
-    let clone = come_in(&mut peers, at(2), 3, comes_with(4, 89)).unwrap_err();
+    assert_eq!(peers.link(member(2)), Some(connection(1)), "progress within one boot is not a rollback");
+    let again = connect_and_confirm(&mut peers, at(1), 2, comes_with(3, 50));
+    assert_eq!(again, Ok(()), "the same boot may have advanced since it sent this hello");
+    let clone = connect_and_confirm(&mut peers, at(2), 3, comes_with(4, 89)).unwrap_err();
     assert_eq!(clone.reason, RejectReason::StaleDirectory);
     assert!(clone.message.contains("member replace 2"), "{}", clone.message);
-    assert_eq!(come_in(&mut peers, at(3), 4, comes_with(4, 90)), Ok(()));
+    assert_eq!(connect_and_confirm(&mut peers, at(3), 4, comes_with(4, 90)), Ok(()));
 }
 
 #[test]
-fn copy_that_was_linked_before_others_told_of_it_is_dropped_then() {
+fn link_is_dropped_when_a_new_high_water_mark_proves_a_rollback() {
     let mut peers = bootstrapped(1);
-    come_in(&mut peers, at(0), 1, comes_with(6, 50)).unwrap();
+    connect_and_confirm(&mut peers, at(0), 1, comes_with(6, 50)).unwrap();
     peers.take_effects();
     peers.on_high_water_mark(member(2), high_water_mark(5, 0, 50));
     peers.on_high_water_mark(member(2), high_water_mark(6, 0, 70));
@@ -304,11 +305,15 @@ fn copy_that_was_linked_before_others_told_of_it_is_dropped_then() {
 }
 
 #[test]
-fn stranger_other_incarnation_own_id_and_other_cluster_are_refused() {
+fn non_member_wrong_incarnation_duplicate_id_and_wrong_cluster_are_rejected() {
     let mut peers = bootstrapped(1);
-    let mut rejected = |hello| reason(come_in(&mut peers, at(0), 1, hello));
+    let mut rejected = |hello| reason(connect_and_confirm(&mut peers, at(0), 1, hello));
     assert_eq!(rejected(PeerHello { cluster: None, ..hello(4, 1) }), RejectReason::Removed);
-    assert_eq!(rejected(hello(4, 1)), RejectReason::Removed, "it was a member once");
+    assert_eq!(
+        rejected(hello(4, 1)),
+        RejectReason::Removed,
+        "a node of this cluster that is in no configuration was removed"
+    );
     let other = PeerHello { incarnation: Incarnation(7), ..hello(2, 1) };
     assert_eq!(rejected(other.clone()), RejectReason::Removed);
     assert_eq!(rejected(PeerHello { cluster: None, ..other }), RejectReason::Removed);
@@ -318,10 +323,10 @@ fn stranger_other_incarnation_own_id_and_other_cluster_are_refused() {
 }
 
 #[test]
-fn program_that_does_not_know_the_level_of_the_cluster_is_refused_with_the_one_to_install() {
+fn unsupported_cluster_version_is_rejected_with_an_upgrade_hint() {
     let mut peers = bootstrapped(1);
     let with = |lowest, highest| PeerHello { versions: VersionRange { lowest, highest }, ..hello(2, 1) };
-    let mut rejected = |hello| come_in(&mut peers, at(0), 1, hello).unwrap_err();
+    let mut rejected = |hello| connect_and_confirm(&mut peers, at(0), 1, hello).unwrap_err();
     for (hello, hint) in [
         (with(0, 0), "install kvstore 0.1 or later"),
         (with(2, 3), "install kvstore 0.2 on every node first"),
@@ -334,12 +339,16 @@ fn program_that_does_not_know_the_level_of_the_cluster_is_refused_with_the_one_t
         );
     }
     let removed = PeerHello { versions: VersionRange { lowest: 0, highest: 0 }, ..hello(4, 1) };
-    assert_eq!(rejected(removed).reason, RejectReason::Removed, "that is final, whatever it runs");
-    assert_eq!(come_in(&mut peers, at(0), 1, with(0, 9)), Ok(()));
+    assert_eq!(
+        rejected(removed).reason,
+        RejectReason::Removed,
+        "a removal takes precedence over a version mismatch"
+    );
+    assert_eq!(connect_and_confirm(&mut peers, at(0), 1, with(0, 9)), Ok(()));
 }
 
 #[test]
-fn member_that_an_older_configuration_lacks_is_dialled_again_once_the_log_has_it() {
+fn dropped_member_is_redialled_when_the_configuration_lists_it_again() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap();
     peers.set_membership(at(1), membership_of(&cluster_of(&[1, 3])));
@@ -350,7 +359,7 @@ fn member_that_an_older_configuration_lacks_is_dialled_again_once_the_log_has_it
 }
 
 #[test]
-fn member_that_is_not_known_here_yet_is_believed_at_an_address_of_the_list() {
+fn newly_joined_member_is_trusted_at_an_address_in_peers() {
     let later = PeerHello { joined: LogIndex(9), ..hello(4, 1) };
     let mut peers = peers(1, &[4], Some(cluster_of(&[1, 2, 3])));
     peers.on_hello(at(0), connection(1000), Some(0), later).unwrap();
@@ -358,7 +367,7 @@ fn member_that_is_not_known_here_yet_is_believed_at_an_address_of_the_list() {
 }
 
 #[test]
-fn entry_that_names_another_id_is_a_contradiction() {
+fn node_with_a_different_id_than_peers_specifies_is_rejected() {
     let mut peers = peers(1, &[2], None);
     peers.book[0] = Dialler::new(PeerEntry { node: Some(NodeId(3)), address: "10.0.0.2:9".to_owned() });
     let result = peers.on_hello(at(0), connection(1), Some(0), hello_before_bootstrap(2, &[]));
@@ -366,14 +375,14 @@ fn entry_that_names_another_id_is_a_contradiction() {
 }
 
 #[test]
-fn lost_link_is_redialled_at_once_whoever_dialled_it() {
+fn lost_link_is_redialled_immediately_regardless_of_which_side_dialled() {
     for entry in [Some(0), None] {
         let mut peers = bootstrapped(1);
-        // The entry's node is learned by our own dial in any case.
+        // An outgoing dial is needed in both cases, to learn which node is at the entry.
         peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
         match entry {
             Some(_) => peers.on_hello(at(0), connection(2), entry, hello(2, 1)).unwrap(),
-            None => come_in(&mut peers, at(0), 2, hello(2, 1)).unwrap(),
+            None => connect_and_confirm(&mut peers, at(0), 2, hello(2, 1)).unwrap(),
         }
         let link = peers.link(member(2)).unwrap();
         peers.take_effects();
@@ -383,7 +392,7 @@ fn lost_link_is_redialled_at_once_whoever_dialled_it() {
 }
 
 #[test]
-fn link_lost_again_before_it_settled_is_redialled_after_a_pause() {
+fn short_lived_link_lost_twice_is_redialled_after_a_pause() {
     let mut peers = bootstrapped(1);
     let mut lose = |number, millis| {
         peers.on_dial(0, connection(number));
@@ -392,12 +401,12 @@ fn link_lost_again_before_it_settled_is_redialled_after_a_pause() {
         peers.on_closed(at(millis + 5), connection(number));
         peers.take_effects().pop()
     };
-    assert_eq!(lose(1, 0), Some(Effect::Dial(0)), "the first time at once");
+    assert_eq!(lose(1, 0), Some(Effect::Dial(0)), "the first loss is redialled immediately");
     assert!(matches!(lose(2, 6), Some(Effect::DialAfter(0, _))));
 }
 
 #[test]
-fn redial_that_is_refused_proves_death_once() {
+fn refused_redial_reports_the_peer_dead_once() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.on_closed(at(100), connection(1));
@@ -410,7 +419,7 @@ fn redial_that_is_refused_proves_death_once() {
 }
 
 #[test]
-fn redial_that_is_closed_early_or_silent_proves_nothing() {
+fn redial_that_is_closed_early_or_times_out_proves_nothing() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.on_closed(at(100), connection(1));
@@ -424,17 +433,17 @@ fn redial_that_is_closed_early_or_silent_proves_nothing() {
 }
 
 #[test]
-fn dial_that_fails_after_a_later_one_has_begun_decides_nothing() {
+fn failure_of_a_superseded_dial_is_ignored() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.on_closed(at(100), connection(1));
     peers.on_dial(0, connection(1000));
-    come_in(&mut peers, at(101), 2, hello(2, 1)).unwrap();
+    connect_and_confirm(&mut peers, at(101), 2, hello(2, 1)).unwrap();
     peers.on_closed(at(200), connection(2));
     assert!(peers.take_effects().contains(&Effect::Dial(0)), "the link was lost again");
     peers.on_dial(0, connection(1001));
     peers.on_dial_failed(at(201), 0, connection(1000), DialFailure::ConnectionRefused);
-    assert_eq!(peers.take_effects(), [], "who was behind the last link is not dead");
+    assert_eq!(peers.take_effects(), [], "an older dial does not prove that the last linked process is dead");
     let number = peers.hello(connection(1001)).dial;
     assert_ne!(number, DialNumber::NONE);
     assert_eq!(peers.confirmation(&dial_back_of(2, "10.0.0.2:9", &[number])).dials, [number]);
@@ -443,7 +452,7 @@ fn dial_that_fails_after_a_later_one_has_begun_decides_nothing() {
 }
 
 #[test]
-fn redial_answered_by_the_same_boot_ends_the_suspicion() {
+fn redial_that_reaches_the_same_boot_clears_the_suspicion() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.on_closed(at(100), connection(1));
@@ -456,37 +465,40 @@ fn redial_answered_by_the_same_boot_ends_the_suspicion() {
 }
 
 #[test]
-fn redial_answered_by_a_later_boot_proves_death() {
+fn redial_that_reaches_a_later_boot_reports_the_peer_dead() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.on_closed(at(100), connection(1));
     peers.take_effects();
-    come_in(&mut peers, at(101), 2, hello(2, 2)).unwrap();
+    connect_and_confirm(&mut peers, at(101), 2, hello(2, 2)).unwrap();
     let expected =
         [Effect::Accept(connection(2)), Effect::Hello(connection(2)), Effect::Dead(member(2)), up(2, 2)];
     assert_eq!(peers.take_effects(), expected);
 }
 
 #[test]
-fn dial_of_an_entry_whose_node_is_linked_already_rests() {
+fn entry_is_not_dialled_while_its_node_is_linked() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.on_closed(at(100), connection(1));
     peers.on_dial(0, connection(1000));
     peers.on_dial_failed(at(100), 0, connection(1000), DialFailure::Other);
-    come_in(&mut peers, at(101), 2, hello(2, 1)).unwrap();
+    connect_and_confirm(&mut peers, at(101), 2, hello(2, 1)).unwrap();
     peers.take_effects();
     peers.on_dial_timer(at(101), 0);
     assert_eq!(peers.take_effects(), []);
 }
 
 #[test]
-fn lowest_id_founds_once_all_have_been_met_and_report_the_same() {
+fn lowest_id_bootstraps_once_all_nodes_report_the_same_set() {
     let mut peers = peers(1, &[2, 3], None);
     peers.on_hello(at(0), connection(1), Some(0), hello_before_bootstrap(2, &[2])).unwrap();
     peers.on_hello(at(0), connection(2), Some(1), hello_before_bootstrap(3, &[1, 2, 3])).unwrap();
     let effects = peers.take_effects();
-    assert!(effects.contains(&Effect::Hello(connection(1))), "others are told whom we met: {effects:?}");
+    assert!(
+        effects.contains(&Effect::Hello(connection(1))),
+        "the new set of nodes met is announced: {effects:?}"
+    );
     assert!(!effects.iter().any(|effect| matches!(effect, Effect::Bootstrap(_))));
     peers.on_hello(at(1), connection(1), None, hello_before_bootstrap(2, &[1, 2, 3])).unwrap();
     let effects = peers.take_effects();
@@ -498,48 +510,52 @@ fn lowest_id_founds_once_all_have_been_met_and_report_the_same() {
         peers.take_effects().into_iter().filter(|e| matches!(e, Effect::SendJoinAccept(..))).count();
     assert_eq!(reported, 2);
     assert!(peers.has_unnotified_member());
-    // Whoever has met somebody since may not have believed it.
+    // A node that sends a new hello may have ignored the configuration earlier, so it is sent again.
     peers.on_hello(at(2), connection(1), None, hello_before_bootstrap(2, &[1, 2, 3])).unwrap();
     let reported = peers.take_effects();
     assert!(matches!(&reported[..], [Effect::SendJoinAccept(to, _)] if *to == connection(1)), "{reported:?}");
 }
 
 #[test]
-fn node_names_itself_among_those_met_once_all_of_its_list_have_answered() {
+fn node_reports_itself_as_met_once_all_its_peers_have_responded() {
     let mut peers = peers(2, &[1, 3], None);
     let reported = |peers: &Peers| peers.hello(connection(9)).met;
     peers.on_hello(at(0), connection(1), Some(0), hello_before_bootstrap(1, &[1, 2])).unwrap();
-    assert_eq!(reported(&peers), [member(1)], "node 1 lists fewer, and would found without node 3");
+    assert_eq!(
+        reported(&peers),
+        [member(1)],
+        "node 1 has a shorter --peers, and would bootstrap without node 3"
+    );
     peers.on_hello(at(1), connection(2), Some(1), hello_before_bootstrap(3, &[1, 2, 3])).unwrap();
     assert_eq!(reported(&peers), [1, 2, 3].map(member));
 }
 
 #[test]
-fn node_restarted_before_the_founding_is_believed_by_what_its_later_boot_has_met() {
+fn bootstrap_uses_the_report_from_a_restarted_nodes_latest_boot() {
     let mut peers = peers(1, &[2, 3], None);
     peers.on_hello(at(0), connection(1), Some(0), hello_before_bootstrap(2, &[1, 2, 3])).unwrap();
     let restarted = PeerHello { boot: BootNumber(2), ..hello_before_bootstrap(2, &[2]) };
-    come_in(&mut peers, at(1), 2, restarted).unwrap();
+    connect_and_confirm(&mut peers, at(1), 2, restarted).unwrap();
     peers.on_hello(at(2), connection(3), Some(1), hello_before_bootstrap(3, &[1, 2, 3])).unwrap();
     let bootstraps = |effect: &Effect| matches!(effect, Effect::Bootstrap(_));
-    assert!(!peers.take_effects().iter().any(bootstraps), "node 2 has not met all");
+    assert!(!peers.take_effects().iter().any(bootstraps), "node 2 has not met all nodes since its restart");
     let met_all = PeerHello { boot: BootNumber(2), ..hello_before_bootstrap(2, &[1, 2, 3]) };
     peers.on_hello(at(3), connection(2), None, met_all).unwrap();
     assert!(peers.take_effects().iter().any(bootstraps));
 }
 
 #[test]
-fn node_that_only_dialled_us_is_no_link_until_we_have_met_it_ourselves() {
+fn incoming_connection_before_bootstrap_is_linked_only_after_an_outgoing_dial() {
     let mut peers = peers(2, &[1], None);
-    come_in(&mut peers, at(0), 1, hello_before_bootstrap(1, &[1])).unwrap();
+    connect_and_confirm(&mut peers, at(0), 1, hello_before_bootstrap(1, &[1])).unwrap();
     assert_eq!(peers.take_effects(), [Effect::Accept(connection(1)), Effect::Hello(connection(1))]);
     assert_eq!(peers.link(member(1)), None);
     peers.on_hello(at(0), connection(2), Some(0), hello_before_bootstrap(1, &[1])).unwrap();
-    assert_eq!(peers.link(member(1)), Some(connection(1)), "dialled by the lower id");
+    assert_eq!(peers.link(member(1)), Some(connection(1)), "the connection dialled by the lower ID is kept");
 }
 
 #[test]
-fn node_that_the_founding_does_not_name_is_dismissed() {
+fn node_missing_from_the_bootstrap_configuration_is_rejected() {
     let mut peers = peers(1, &[2, 5], None);
     peers.on_hello(at(0), connection(1), Some(0), hello_before_bootstrap(2, &[1, 2])).unwrap();
     peers.on_hello(at(0), connection(2), Some(1), hello_before_bootstrap(5, &[1, 5])).unwrap();
@@ -551,7 +567,7 @@ fn node_that_the_founding_does_not_name_is_dismissed() {
 }
 
 #[test]
-fn id_met_twice_before_the_founding_is_refused() {
+fn duplicate_id_before_bootstrap_is_rejected() {
     let mut peers = peers(1, &[2, 3], None);
     peers.on_hello(at(0), connection(1), Some(0), hello_before_bootstrap(2, &[2])).unwrap();
     let twin = PeerHello { incarnation: Incarnation(7), ..hello_before_bootstrap(2, &[]) };
@@ -570,11 +586,11 @@ fn entry_that_leads_to_this_node_itself_is_not_waited_for() {
     let effects = peers.take_effects();
     assert!(matches!(effects[..], [Effect::Close(_), Effect::Bootstrap(_)]), "{effects:?}");
     peers.on_dial_failed(at(1), 0, connection(1000), DialFailure::ClosedEarly);
-    assert_eq!(peers.take_effects(), [], "and is not dialled again");
+    assert_eq!(peers.take_effects(), [], "the entry is not dialled again");
 }
 
 #[test]
-fn entry_that_only_sends_back_what_it_is_sent_is_not_this_node_and_founds_nothing() {
+fn echo_service_in_peers_is_rejected_and_prevents_bootstrap() {
     let mut peers = peers(1, &[1], None);
     peers.start(at(0));
     peers.on_dial(0, connection(1));
@@ -587,7 +603,7 @@ fn entry_that_only_sends_back_what_it_is_sent_is_not_this_node_and_founds_nothin
 }
 
 #[test]
-fn node_cannot_become_another_one_on_its_link() {
+fn node_cannot_change_its_identity_on_an_open_link() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     let result = peers.on_hello(at(1), connection(1), None, hello(3, 1));
@@ -595,9 +611,9 @@ fn node_cannot_become_another_one_on_its_link() {
 }
 
 #[test]
-fn dial_whose_link_was_lost_is_confirmed_no_more() {
+fn dial_is_no_longer_confirmed_after_its_link_is_lost() {
     let mut peers = bootstrapped(1);
-    let dial = peers.book[0].dial().expect("it is dialled");
+    let dial = peers.book[0].dial().expect("the entry has a dial in progress");
     peers.on_hello(at(0), dial.connection, Some(0), hello(2, 1)).unwrap();
     let dial_back =
         DialBack { node: NodeId(2), advertise: "10.0.0.2:9".to_owned(), dials: vec![dial.number] };
@@ -607,7 +623,7 @@ fn dial_whose_link_was_lost_is_confirmed_no_more() {
 }
 
 #[test]
-fn node_cannot_become_a_later_boot_on_its_link() {
+fn node_cannot_change_its_boot_number_on_an_open_link() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     let result = peers.on_hello(at(1), connection(1), None, hello(2, 2));
@@ -615,15 +631,18 @@ fn node_cannot_become_a_later_boot_on_its_link() {
 }
 
 #[test]
-fn node_that_was_dialled_before_the_founding_and_answers_after_it_is_told_the_cluster() {
+fn dial_that_spans_the_bootstrap_sends_a_second_hello() {
     let mut peers = peers(2, &[1, 3], None);
     peers.set_membership(at(1), membership_of(&cluster_of(&[1, 2, 3])));
     peers.take_effects();
     peers.on_hello(at(1), connection(1000), Some(0), hello(1, 1)).unwrap();
     let effects = peers.take_effects();
-    assert!(effects.contains(&Effect::Hello(connection(1000))), "it heard of none: {effects:?}");
+    assert!(
+        effects.contains(&Effect::Hello(connection(1000))),
+        "the first hello named no cluster, so a second is sent: {effects:?}"
+    );
     assert_eq!(peers.hello(connection(1000)).cluster, Some(ClusterId(9)));
-    // Who is dialled from now on hears of it at once.
+    // A dial that starts after the bootstrap names the cluster in its first hello.
     peers.on_dial(1, connection(1002));
     peers.on_hello(at(2), connection(1002), Some(1), hello(3, 1)).unwrap();
     assert!(!peers.take_effects().contains(&Effect::Hello(connection(1002))));
@@ -663,14 +682,20 @@ fn removal_counts_only_from_a_current_member_at_its_address() {
 #[test]
 fn removal_is_reported_only_by_a_node_that_has_applied_it() {
     let mut peers = bootstrapped(1);
-    assert_eq!(come_in(&mut peers, at(0), 1, hello(4, 1)).unwrap_err().removed, Some(LogIndex::ZERO));
+    assert_eq!(
+        connect_and_confirm(&mut peers, at(0), 1, hello(4, 1)).unwrap_err().removed,
+        Some(LogIndex::ZERO)
+    );
     let removed = BTreeMap::from([(member(4), LogIndex(7))]);
     peers.set_membership(at(1), MembershipView { removed, ..membership_of(&cluster_of(&[1, 2, 3])) });
-    assert_eq!(come_in(&mut peers, at(1), 1, hello(4, 1)).unwrap_err().removed, Some(LogIndex(7)));
+    assert_eq!(
+        connect_and_confirm(&mut peers, at(1), 1, hello(4, 1)).unwrap_err().removed,
+        Some(LogIndex(7))
+    );
 }
 
 #[test]
-fn old_copy_rejection_ends_links_only_if_its_sender_is_verified() {
+fn stale_directory_rejection_drops_links_only_if_its_sender_is_verified() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap();
     for (sender, stays_linked) in [(None, true), (Some(hello(4, 1)), true), (Some(hello(3, 1)), false)] {
@@ -693,9 +718,9 @@ fn node_with_a_leader_does_not_link_to_an_unknown_node_at_a_listed_address() {
 fn empty_node_does_not_invent_a_version_for_an_existing_cluster() {
     let newer = PeerHello { versions: VersionRange { lowest: 2, highest: 3 }, ..hello(2, 1) };
     let peers = peers(1, &[2], None);
-    assert_eq!(peers.view.understands(&newer), Ok(()));
+    assert_eq!(peers.view.check_cluster_version(&newer), Ok(()));
     assert_eq!(
-        reason(peers.view.understands(&PeerHello { cluster: None, ..newer })),
+        reason(peers.view.check_cluster_version(&PeerHello { cluster: None, ..newer })),
         RejectReason::ClusterVersion
     );
 }

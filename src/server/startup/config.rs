@@ -1,7 +1,7 @@
-//! What the command line says, checked against itself.
+//! Defines and validates the server's command-line flags.
 //!
-//! Nothing here touches the world: names are resolved and files opened later, so each rule is a
-//! line of a table in the tests.
+//! This module does no I/O. Names are resolved and files are opened later, so every rule can be tested with
+//! plain values.
 
 use std::path::PathBuf;
 
@@ -13,37 +13,37 @@ use crate::time::Duration;
 use crate::types::NodeId;
 use crate::wire::{MAX_MEMBERS, address};
 
-/// Where a node listens unless said otherwise.
+/// The default address to listen on.
 pub const DEFAULT_HOST: &str = "127.0.0.1";
-/// The time between two heartbeats, in milliseconds, unless said otherwise.
+/// The default heartbeat interval, in milliseconds.
 pub const DEFAULT_HEARTBEAT_MS: u64 = 30;
-/// The shortest and longest election timeout, in milliseconds, unless said otherwise.
+/// The default range of the election timeout, in milliseconds.
 pub const DEFAULT_ELECTION_MS: &str = "150-250";
-/// The size of the log at which a snapshot is taken, in KiB, unless said otherwise.
+/// The default log size that triggers a snapshot, in KiB.
 pub const DEFAULT_SNAPSHOT_LOG_KIB: u64 = 64 << 10;
-/// How long all members must have run a new release before the cluster uses what it brings, in seconds, unless said
-/// otherwise: time to find that it is a bad one, and to go back.
+/// The default time, in seconds, that all members must run a new release before the cluster enables its
+/// features. The delay gives the operator time to notice a bad release and roll back.
 pub const DEFAULT_UPGRADE_AFTER_SECS: u32 = 600;
 
-/// How many heartbeats must fit into the shortest election timeout: so many may be lost or late
-/// before a living leader is doubted.
+/// The minimum number of heartbeat intervals in the shortest election timeout, so that one lost or late
+/// heartbeat does not start an election.
 const HEARTBEATS_PER_ELECTION: u64 = 3;
-/// Timeouts above this make no sense, and would only hide a mistyped number.
+/// The largest accepted election timeout. A larger value is almost certainly a typo.
 const MAX_ELECTION_MS: u64 = 60_000;
-/// A log smaller than this would be mostly snapshots.
+/// The smallest accepted `--snapshot-log-kib`. With less, the node would take snapshots almost constantly.
 const MIN_SNAPSHOT_LOG_KIB: u64 = 64;
-/// 1 TiB: more than any directory should hold before it is compacted.
+/// The largest accepted `--snapshot-log-kib`: 1 TiB.
 const MAX_SNAPSHOT_LOG_KIB: u64 = 1 << 30;
 
-/// The flags of `kvstore`, as typed. What is written here is their help.
+/// The command-line flags of `kvstore`, before validation. The field comments are the `--help` text.
 #[derive(Args, Clone, Debug, PartialEq, Eq)]
 // clap leaves the group of a struct with a flattened field empty, and `Option<Flags>` would then always be `None`.
 #[group(args = ["id", "port"])]
 pub struct Flags {
-    /// This node's number in the cluster, 1 or more, unique.
+    /// This node's id: 1 or greater, and unique within the cluster.
     #[arg(long, value_name = "N")]
     pub id: u64,
-    /// The one TCP port, for peers and clients alike.
+    /// The TCP port to listen on, for both clients and other nodes.
     #[arg(long, value_name = "P")]
     pub port: u16,
     /// How the node finds its cluster.
@@ -52,43 +52,48 @@ pub struct Flags {
     /// The address to listen on.
     #[arg(long, value_name = "ADDR", default_value = DEFAULT_HOST)]
     pub host: String,
-    /// The address at which others reach this node; required with a wildcard --host [default: HOST:PORT].
+    /// The address that other nodes and clients use to reach this node; required with a wildcard --host
+    /// [default: HOST:PORT].
     #[arg(long, value_name = "HOST:PORT")]
     pub advertise: Option<String>,
-    /// Everything durable; created if missing, locked while in use [default: data/node-N].
+    /// The directory for the log and snapshots; created if missing and locked while in use [default:
+    /// data/node-N].
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// The time between two heartbeats, in milliseconds.
+    /// The heartbeat interval, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = DEFAULT_HEARTBEAT_MS)]
     pub heartbeat_ms: u64,
-    /// The shortest and the longest election timeout, in milliseconds.
+    /// The range of the randomized election timeout, in milliseconds.
     #[arg(long, value_name = "MIN-MAX", default_value = DEFAULT_ELECTION_MS)]
     pub election_ms: String,
-    /// Take a snapshot once the log since the last one has this many KiB, and half the size of that snapshot.
+    /// Take a snapshot when the log since the last snapshot reaches this many KiB and at least half that
+    /// snapshot's size.
     #[arg(long, value_name = "KIB", default_value_t = DEFAULT_SNAPSHOT_LOG_KIB)]
     pub snapshot_log_kib: u64,
-    /// A second address for probes and collectors, which shows no more than /livez, /readyz and /metrics.
+    /// An extra address for probes and Prometheus that serves only /livez, /readyz and /metrics.
     #[arg(long, value_name = "ADDR:PORT")]
     pub http: Option<String>,
-    /// Once all members have run a new release for so many seconds, use what it brings; until then they may go back.
+    /// Enable a new release's features after all members have run it for this many seconds. Until then, you
+    /// can roll back.
     #[arg(long, value_name = "S", default_value_t = DEFAULT_UPGRADE_AFTER_SECS)]
     pub upgrade_after_secs: u32,
-    /// This node's key, certificate and authority, in one PEM file or in a directory: from now on it speaks TLS.
+    /// Enable TLS with this node's private key, certificate and CA, given as one PEM file or a directory.
     #[arg(long, value_name = "FILE|DIR")]
     pub tls: Option<PathBuf>,
-    /// Speak plain text though others than this machine can reach the node, or though there is --tls. Whoever reaches
-    /// the port may then do everything.
+    /// Accept plain-text connections even on a non-loopback address or with --tls. Any client that can reach
+    /// the port then has full access.
     #[arg(long)]
     pub insecure: bool,
-    /// For experiments: do not wait for the disk. A crash of the machine may lose what was acknowledged.
+    /// Do not sync writes to disk (for experiments only). A machine crash can lose acknowledged writes.
     #[arg(long)]
     pub unsafe_no_fsync: bool,
 }
 
-/// The flags that say how a node finds its cluster.
+/// The flags that control how a node finds its cluster.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
 pub struct DiscoveryFlags {
-    /// The other nodes, comma separated, each PORT, HOST:PORT or ID=HOST:PORT. None: a cluster of one.
+    /// The other nodes, separated by commas, each as PORT, HOST:PORT or ID=HOST:PORT. Omit it for a
+    /// single-node cluster.
     #[arg(long, value_name = "LIST")]
     pub peers: Option<String>,
     /// Never bootstrap a new cluster, even if the data directory is empty. Set it on every node once the cluster exists.
@@ -96,142 +101,148 @@ pub struct DiscoveryFlags {
     pub join: bool,
 }
 
-/// What a node is told at its start.
+/// A node's validated configuration, built from its [`Flags`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerConfig {
     /// This node's id.
     pub node: NodeId,
-    /// `HOST:PORT` to listen on.
+    /// The `HOST:PORT` to listen on.
     pub listen: String,
-    /// `HOST:PORT` that others are told.
+    /// The `HOST:PORT` that other nodes and clients use to reach this node.
     pub advertise: String,
-    /// The other nodes.
+    /// The entries of `--peers`, without duplicates and without this node.
     pub peers: Vec<PeerEntry>,
     /// Whether the node must never bootstrap a cluster.
     pub join: bool,
-    /// An entry that is left out, since it has this node elsewhere, or another one here. In a cluster it is outdated, and
-    /// does no harm. A node that has none yet would be founded or let in as somebody else: then it is wrong usage.
+    /// The error for a `--peers` entry that was ignored because it has this node's id with another address,
+    /// or the reverse. For an existing member, the entry is only outdated. For a new node it is a usage
+    /// error, because the node could bootstrap or join under the wrong identity.
     pub outdated: Option<ConfigError>,
-    /// Everything durable.
+    /// The directory that holds all durable state.
     pub data_dir: PathBuf,
-    /// Heartbeats and elections.
+    /// The heartbeat interval and election timeouts.
     pub timing: Timing,
-    /// Bytes of the log after a snapshot at which the next one is taken, if it is also half as large as
-    /// that snapshot.
+    /// The log size, in bytes since the last snapshot, that triggers a new snapshot. The log must also be at
+    /// least half as large as the last snapshot.
     pub snapshot_log_bytes: u64,
-    /// `HOST:PORT` of a second place to listen, for probes and collectors.
+    /// The `HOST:PORT` of an extra listener for probes and metrics, if any.
     pub http: Option<String>,
-    /// How long all members must have run a new release before the cluster uses what it brings.
+    /// How long all members must run a new release before the cluster enables its features.
     pub upgrade_after: Duration,
-    /// Where this node's key and certificate are. With them it speaks TLS.
+    /// The file or directory with this node's key and certificates. `None` disables TLS.
     pub tls: Option<PathBuf>,
-    /// Whether plain text is taken though there is TLS, or though others than this machine can reach the node.
+    /// Whether plain-text connections are accepted even with TLS or on a non-loopback address.
     pub insecure: bool,
-    /// False only for experiments: what is acknowledged may then be lost.
+    /// Whether writes are synced to disk. Disable this only for experiments, because a crash can then lose
+    /// acknowledged writes.
     pub fsync: bool,
 }
 
-/// How soon a leader is missed.
+/// The timing settings that determine how quickly a failed leader is detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Time between two heartbeats.
+    /// The interval between heartbeats.
     pub heartbeat: Duration,
     /// The shortest election timeout.
     pub election_min: Duration,
-    /// The longest one.
+    /// The longest election timeout.
     pub election_max: Duration,
 }
 
-/// Flags that make no sense. Whoever typed them can act on it.
+/// An invalid flag or combination of flags.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ConfigError {
-    /// Zero is nobody's id.
-    #[error("--id 0: node ids begin with 1")]
+    /// `--id` is 0.
+    #[error("invalid --id 0: node ids start at 1")]
     Id,
-    /// Port zero would be another port at each start.
-    #[error("--port 0: choose a fixed port, the other nodes must find it")]
+    /// `--port` is 0, which would select a different port on every start.
+    #[error("invalid --port 0: choose a fixed port so that other nodes can find this one")]
     Port,
-    /// Not the name or the address of a host.
-    #[error("--host {0:?} is no host: give a name or an address, and the port with --port")]
+    /// `--host` is not a host name or an IP address.
+    #[error("invalid --host {0:?}: give a host name or IP address, and set the port with --port")]
     Host(String),
-    /// An unset variable in a start script, perhaps: a cluster of its own would surprise everybody.
-    #[error("--peers names no node: name the others, or leave it out for a cluster of one")]
+    /// `--peers` is empty, perhaps because of an unset shell variable. Starting a single-node cluster instead
+    /// would be surprising.
+    #[error("--peers is empty: list the other nodes, or omit the flag for a single-node cluster")]
     NoPeers,
-    /// An entry of the list that cannot be read.
-    #[error("--peers: {0:?} is none of PORT, HOST:PORT, ID=HOST:PORT")]
+    /// An entry of `--peers` cannot be parsed.
+    #[error("--peers: invalid entry {0:?}; expected PORT, HOST:PORT or ID=HOST:PORT")]
     Peer(String),
-    /// An address without a port, or none.
+    /// `--advertise` is not an address with a port.
     #[error("--advertise {0:?} is not HOST:PORT")]
     Advertise(String),
-    /// An id in the list that is this node's own, at another address.
-    #[error("--peers: {0:?} names this node's own id at another address; correct that, or --id")]
+    /// An entry of `--peers` has this node's id but another address.
+    #[error("--peers: {0:?} has this node's id but a different address; correct the entry or --id")]
     LocalId(String),
-    /// This node's own address in the list, with another id.
-    #[error("--peers: {0:?} names this node's own address with another id; correct that, or --id")]
+    /// An entry of `--peers` has this node's address but another id.
+    #[error("--peers: {0:?} has this node's address but a different id; correct the entry or --id")]
     LocalAddress(String),
-    /// Two entries for one id or one address that contradict each other.
-    #[error("--peers: {0} contradicts another entry: each node has one id and one address")]
+    /// Two entries of `--peers` give one id two addresses, or one address two ids.
+    #[error("--peers: {0} contradicts another entry; each node must have one id and one address")]
     Contradiction(String),
-    /// More members than a configuration holds.
-    #[error("--peers: {0} nodes with this one, at most {MAX_MEMBERS} are possible")]
+    /// `--peers` lists more nodes than a cluster can have.
+    #[error("--peers: the cluster would have {0} nodes including this one, but the maximum is {MAX_MEMBERS}")]
     TooMany(usize),
-    /// Nobody can connect to "any address".
-    #[error("--advertise {0}: that is no address to connect to; say where the others find this node")]
+    /// `--advertise` is a wildcard address, which other nodes cannot connect to.
+    #[error("--advertise {0} is a wildcard address: give an address that other nodes can connect to")]
     Nowhere(String),
-    /// It must be said where, then.
+    /// `--host` is a wildcard address, and `--advertise` is missing.
     #[error(
-        "--host {0} listens everywhere: give the address at which others reach this node with --advertise HOST:PORT"
+        "--host {0} listens on all interfaces: add --advertise HOST:PORT with an address that other \
+         nodes can connect to"
     )]
     Wildcard(String),
-    /// Whoever reaches the port could do everything.
+    /// `--host` is not a loopback address, and neither `--tls` nor `--insecure` is given.
     #[error(
-        "--host {0} would let the whole network read and write: add --tls FILE (\"kvstore certs init\" makes one), or \
-         say --insecure"
+        "--host {0} would let the whole network read and write: add --tls FILE (create one with \
+         `kvstore certs init`), or allow it with --insecure"
     )]
     Exposed(String),
-    /// An address without a port, or none.
+    /// `--http` is not an address with a port.
     #[error("--http {0:?} is not ADDR:PORT")]
     Http(String),
-    /// One address for two doors.
+    /// `--http` overlaps with the node's main address.
     #[error(
-        "--http {0:?} is the node's own port, which shows the same and more: leave it out, or choose another port"
+        "--http {0:?} is the node's main port, which already serves HTTP: omit the flag or choose \
+         another port"
     )]
     HttpPort(String),
-    /// Not two numbers.
-    #[error("--election-ms {0:?}: write MIN-MAX, such as {DEFAULT_ELECTION_MS}")]
+    /// `--election-ms` is not two numbers separated by a hyphen.
+    #[error("invalid --election-ms {0:?}: expected MIN-MAX, such as {DEFAULT_ELECTION_MS}")]
     Election(String),
-    /// Without a spread all nodes would campaign at once.
+    /// The range of `--election-ms` is empty or too high. Without a range, all nodes would start elections at
+    /// the same time.
     #[error("--election-ms {min}-{max}: MIN must be below MAX, and MAX at most {MAX_ELECTION_MS}")]
     Spread {
-        /// MIN.
+        /// The shortest election timeout, in milliseconds.
         min: u64,
-        /// MAX.
+        /// The longest election timeout, in milliseconds.
         max: u64,
     },
-    /// One lost heartbeat would depose a leader.
+    /// `--heartbeat-ms` is 0, or is long enough that a single lost heartbeat could start an election.
     #[error(
-        "--heartbeat-ms {heartbeat} does not fit --election-ms {min}-...: \
-         it must be at least 1, and {HEARTBEATS_PER_ELECTION} heartbeats at most {min}"
+        "invalid --heartbeat-ms {heartbeat}: it must be at least 1, and {HEARTBEATS_PER_ELECTION} \
+         heartbeats must fit into the minimum of --election-ms ({min})"
     )]
     Heartbeat {
-        /// The heartbeat.
+        /// The heartbeat interval, in milliseconds.
         heartbeat: u64,
-        /// The shortest election timeout.
+        /// The shortest election timeout, in milliseconds.
         min: u64,
     },
-    /// So small a log, or so large a one, is a mistyped number.
+    /// `--snapshot-log-kib` is out of range.
     #[error(
-        "--snapshot-log-kib {0}: it must be from {MIN_SNAPSHOT_LOG_KIB} to {MAX_SNAPSHOT_LOG_KIB}; \
-         the default is {DEFAULT_SNAPSHOT_LOG_KIB}"
+        "invalid --snapshot-log-kib {0}: it must be from {MIN_SNAPSHOT_LOG_KIB} to \
+         {MAX_SNAPSHOT_LOG_KIB}; the default is {DEFAULT_SNAPSHOT_LOG_KIB}"
     )]
     SnapshotLog(u64),
 }
 
 impl ServerConfig {
-    /// Checks the flags against each other and fills in what they leave out.
+    /// Validates the flags and fills in the defaults.
     ///
     /// # Errors
-    /// The first flag that makes no sense.
+    /// Returns the error for the first invalid flag.
     pub fn check(flags: Flags) -> Result<Self, ConfigError> {
         let node = NodeId(flags.id);
         if node < NodeId::MIN {
@@ -278,7 +289,7 @@ impl ServerConfig {
         })
     }
 
-    /// Whether others than this machine may speak plain text to the node.
+    /// Returns whether other machines can connect to this node in plain text.
     #[must_use]
     pub fn is_exposed(&self) -> bool {
         let host = self.listen.rsplit_once(':').map_or("", |(host, _)| host);
@@ -300,12 +311,12 @@ fn advertise(flags: &Flags, listen: &str) -> Result<String, ConfigError> {
     }
 }
 
-/// An address that says its port, in the canonical form.
+/// Returns the canonical form of `address`, or `None` if it is not a valid `HOST:PORT`.
 fn with_port(address: &str) -> Option<String> {
     address.contains(':').then(|| address::parse(address, "")).flatten()
 }
 
-/// Where probes and collectors ask, which is not where everybody else does.
+/// Validates the `--http` address, which must not overlap with the main address `listen`.
 fn http_address(address: &str, listen: &str) -> Result<String, ConfigError> {
     let canonical = with_port(address).ok_or_else(|| ConfigError::Http(address.to_owned()))?;
     let ends = canonical.rsplit_once(':').zip(listen.rsplit_once(':'));
@@ -315,8 +326,8 @@ fn http_address(address: &str, listen: &str) -> Result<String, ConfigError> {
     if is_taken { Err(ConfigError::HttpPort(address.to_owned())) } else { Ok(canonical) }
 }
 
-/// The list without this node's own entry, so that one list can serve all nodes, and the first entry that contradicts what
-/// this node says of itself.
+/// Parses `--peers` and drops this node's entry, so that all nodes can use the same list. Also returns the
+/// error for the first entry that contradicts this node's id or address.
 fn peers(
     list: &str,
     local: NodeId,
@@ -418,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_of_the_quest_give_their_defaults() {
+    fn minimal_flags_use_the_defaults() {
         let config = ServerConfig::check(flags()).unwrap();
         assert_eq!(config.listen, "127.0.0.1:9001");
         assert_eq!(config.advertise, "127.0.0.1:9001");
@@ -432,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_log_beyond_its_range_is_refused() {
+    fn snapshot_log_size_out_of_range_is_rejected() {
         let bytes = |kib| {
             ServerConfig::check(Flags { snapshot_log_kib: kib, ..flags() })
                 .map(|config| config.snapshot_log_bytes)
@@ -445,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_in_each_form_are_read() {
+    fn peers_are_parsed_in_every_form() {
         let peers = with_peers("9002, db3:9003 ,4=[::1]:9004,").unwrap();
         let expected = [entry(None, "127.0.0.1:9002"), entry(None, "db3:9003"), entry(Some(4), "[::1]:9004")];
         assert_eq!(peers, expected);
@@ -454,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_that_has_this_node_elsewhere_or_another_one_here_is_left_out_and_told() {
+    fn peer_entry_that_contradicts_this_node_is_dropped_and_reported() {
         for (wrong, error) in [
             ("1=h:9002", ConfigError::LocalId("1=h:9002".to_owned())),
             ("2=9001", ConfigError::LocalAddress("2=9001".to_owned())),
@@ -467,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_that_name_nobody_are_refused() {
+    fn empty_peer_list_is_rejected() {
         for list in ["", " ", ",,"] {
             assert_eq!(with_peers(list), Err(ConfigError::NoPeers));
         }
@@ -479,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn host_is_read_with_and_without_brackets_and_has_no_port() {
+    fn host_may_have_brackets_but_no_port() {
         let listen = |host: &str| {
             ServerConfig::check(Flags { host: host.to_owned(), ..flags() }).map(|config| config.listen)
         };
@@ -491,14 +502,14 @@ mod tests {
     }
 
     #[test]
-    fn own_entry_in_any_form_is_ignored() {
+    fn peer_entry_for_this_node_is_ignored() {
         for list in ["9001,9002", "127.0.0.1:9001,9002", "1=127.0.0.1:9001,9002"] {
             assert_eq!(with_peers(list).unwrap(), [entry(None, "127.0.0.1:9002")], "{list}");
         }
     }
 
     #[test]
-    fn peers_that_cannot_be_read_or_contradict_each_other_are_refused() {
+    fn invalid_or_contradictory_peers_are_rejected() {
         for list in ["x", "0", "65536", ":9002", "0=h:9002", "a=h:9002", "::1:9002", "h:9002:", "2=,9003"] {
             assert!(matches!(with_peers(list), Err(ConfigError::Peer(_))), "{list}");
         }
@@ -510,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn wildcard_host_needs_an_address_to_tell() {
+    fn wildcard_host_requires_advertise() {
         for host in ["0.0.0.0", "0", "::", "[::]", "::0", "0:0:0:0:0:0:0:0", "::ffff:0.0.0.0"] {
             let flags = Flags { host: host.to_owned(), ..flags() };
             assert!(matches!(ServerConfig::check(flags), Err(ConfigError::Wildcard(_))), "{host}");
@@ -528,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn address_that_others_reach_needs_tls_or_a_word_that_says_it_is_wanted_without() {
+    fn non_loopback_host_requires_tls_or_insecure() {
         let check = |host: &str, tls: bool, insecure| {
             let tls = tls.then(|| PathBuf::from("node-1.pem"));
             let advertise = Some("db1:9001".to_owned());
@@ -550,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn timings_that_contradict_each_other_are_refused() {
+    fn inconsistent_timings_are_rejected() {
         let timed = |heartbeat_ms, election_ms: &str| {
             ServerConfig::check(Flags { heartbeat_ms, election_ms: election_ms.to_owned(), ..flags() })
         };
@@ -565,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn second_address_has_a_port_and_may_be_any_address() {
+    fn http_address_needs_a_separate_port_and_may_be_a_wildcard() {
         let http = |address: &str| {
             ServerConfig::check(Flags { http: Some(address.to_owned()), ..flags() }).map(|config| config.http)
         };
@@ -579,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn id_or_port_zero_is_refused() {
+    fn id_or_port_zero_is_rejected() {
         assert_eq!(ServerConfig::check(Flags { id: 0, ..flags() }), Err(ConfigError::Id));
         assert_eq!(ServerConfig::check(Flags { port: 0, ..flags() }), Err(ConfigError::Port));
     }

@@ -1,4 +1,4 @@
-//! Why a node does not start, and why it ends.
+//! The errors that prevent a node from starting or make it exit.
 
 use std::io;
 use std::path::Path;
@@ -10,91 +10,95 @@ use crate::storage::{Recovered, WriteError};
 use crate::tls::CredentialError;
 use crate::types::{LogIndex, NodeId};
 
-/// Why a node does not start. Whoever started it can act on each.
+/// An error that prevents a node from starting. Each message says what the operator can do about it.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// The name to listen on has no address.
+    /// The host name to listen on cannot be resolved.
     #[error(
-        "no address to listen on yet for {address}: {cause}; correct --host or --http, or the name service, if it never comes"
+        "cannot resolve the listen address {address} yet: {cause}; if this persists, check --host, \
+         --http and DNS"
     )]
     Resolve {
-        /// The `HOST:PORT`.
+        /// The `HOST:PORT` to listen on.
         address: String,
-        /// What the system said.
+        /// The resolver's error.
         cause: io::Error,
     },
-    /// The address to listen on is not this machine's.
+    /// No local network interface has the address to listen on.
     #[error(
-        "cannot listen on {address} yet: no network interface here has that address; correct --host or --http if none ever will"
+        "cannot listen on {address} yet: no network interface has that address; if this persists, \
+         check --host and --http"
     )]
     NotHere {
-        /// The `HOST:PORT`.
+        /// The `HOST:PORT` to listen on.
         address: String,
     },
-    /// Another process has the port.
-    #[error("port taken: another process listens on {address}; stop it, or choose another --port or --http")]
+    /// Another process is listening on the port.
+    #[error(
+        "port taken: another process is using {address}; stop it, or choose another --port or --http"
+    )]
     PortTaken {
-        /// The `HOST:PORT`.
+        /// The `HOST:PORT` to listen on.
         address: String,
     },
-    /// The address cannot be listened on.
+    /// Listening on the address failed for another reason.
     #[error("cannot listen on {address}: {cause}; choose another --host, --port or --http")]
     Listen {
-        /// The `HOST:PORT`.
+        /// The `HOST:PORT` to listen on.
         address: String,
-        /// What the system said.
+        /// The operating system's error.
         cause: io::Error,
     },
-    /// What `--tls` names is not this node's.
+    /// The files given with `--tls` are unusable or belong to another node or user.
     #[error("--tls {path}: {cause}")]
     Tls {
-        /// The file or directory.
+        /// The file or directory given with `--tls`.
         path: String,
-        /// What is wrong with it.
+        /// Why the files cannot be used.
         cause: CredentialError,
     },
-    /// A node would run out of them in the middle of its work.
+    /// The limit on open files is too low, so the node could run out of file descriptors while running.
     #[error(
-        "this process may open {allowed} files, and the node needs {needed}: raise the limit (`ulimit -n`, \
-         LimitNOFILE= in a systemd unit)"
+        "the limit on open files is {allowed}, but the node needs {needed}: raise it with `ulimit \
+         -n`, or with LimitNOFILE= in a systemd unit"
     )]
     Descriptors {
-        /// The limit.
+        /// The process's limit on open files.
         allowed: u64,
-        /// The least that will do.
+        /// The minimum that the node needs.
         needed: u64,
     },
-    /// The cluster has removed the node.
+    /// This node was removed from the cluster.
     #[error(
-        "node {node} was removed from the cluster at revision {index}; its data stay in {directory}. \
-         If another one has taken its place, nothing is left to do; to let it in again, move the directory aside and run \
-         `kv_client member add {node}`"
+        "node {node} was removed from the cluster at revision {index}; its data remains in \
+         {directory}. If it was replaced, no action is needed; to add it again, move the directory \
+         aside and run `kv_client member add {node}`"
     )]
     Removed {
-        /// The node.
+        /// This node's id.
         node: NodeId,
-        /// The index of the configuration without it.
+        /// The log index of the configuration that removed the node.
         index: LogIndex,
-        /// Its directory.
+        /// The node's data directory.
         directory: String,
     },
-    /// The state in the snapshot is of another format.
+    /// The state in the snapshot cannot be loaded.
     #[error(transparent)]
     State(#[from] replica::StateError),
-    /// Poll or signals cannot be set up.
+    /// Setting up polling, signal handling or a worker thread failed.
     #[error("cannot set up the event loop: {0}; raise the limit on open files, or free some memory")]
     System(#[from] io::Error),
 }
 
 impl StartError {
-    /// Whether it may be otherwise in a moment: after a boot the network often comes late, and names appear when
-    /// what they name does.
+    /// Returns whether the error may be temporary. Just after boot, network interfaces and DNS records are
+    /// often not ready yet.
     #[must_use]
     pub fn may_pass(&self) -> bool {
         matches!(self, StartError::Resolve { .. } | StartError::NotHere { .. })
     }
 
-    /// Why no node starts from this directory, if its cluster has removed it.
+    /// Returns the `Removed` error if the data directory records that this node was removed from its cluster.
     #[must_use]
     pub fn of_removed(recovered: &Recovered, directory: &Path) -> Option<Self> {
         let index = recovered.join_record?.removed?;
@@ -112,16 +116,16 @@ impl StartError {
     }
 }
 
-/// Why a node ended that was not told to.
+/// An error that makes a running node exit.
 #[derive(Debug, Error)]
 pub enum RunError {
-    /// The log could not be written. Nothing unsynced was promised to anybody.
+    /// Writing the log failed. No unsynced write has been acknowledged.
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// The cluster has gone on to what newer programs understand, or this node is a copy of one that runs.
+    /// The cluster version is too new for this binary, or this node is a clone of another running node.
     #[error("{0}")]
     Unfit(String),
-    /// The poll failed.
-    #[error("the event loop cannot go on: {0}; start the node again")]
+    /// Polling for events failed.
+    #[error("the event loop failed: {0}; restart the node")]
     Poll(#[from] io::Error),
 }

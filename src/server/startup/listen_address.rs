@@ -1,4 +1,4 @@
-//! What a node takes before it opens its directory: the addresses on which it listens, and what it shows there.
+//! Loads a node's TLS credential and binds its ports, before the data directory is opened.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,25 +11,26 @@ use crate::server::conn::Limits;
 use crate::server::tls::Encryption;
 use crate::tls::CredentialFiles;
 
-/// Ports that this process has taken: the node's own, and perhaps one for HTTP alone. With what it shows of itself there.
+/// The node's bound ports (the main port and the optional `--http` port) and the TLS settings for them.
 #[derive(Debug)]
 pub struct Ports {
     pub(in crate::server) main: Port,
     pub(in crate::server) side: Option<Port>,
     pub(in crate::server) encryption: Encryption,
-    /// To be read again.
+    /// The credential files, kept so that they can be reloaded. `None` without TLS.
     pub(in crate::server) files: Option<CredentialFiles>,
     /// Serves both ports until the event loop takes over.
     pub(in crate::server) responder: LoadingResponder,
 }
 
-/// Listens on the node's ports. Until the server opens, they respond to probes and reject clients and other nodes.
+/// Listens on the node's ports. Until the event loop starts, they respond to probes and reject clients and
+/// other nodes.
 ///
-/// A start does this before it opens its directory, so that one that fails for the command line's sake
-/// leaves no directory behind.
+/// Call this before opening the data directory, so that a wrong flag does not leave a new directory behind.
 ///
 /// # Errors
-/// The credential is not this node's, a port is taken, or an address cannot be listened on (yet: see [`StartError::may_pass`]).
+/// Fails if the credential is unusable, a port is in use, or an address cannot be bound.
+/// [`StartError::may_pass`] returns whether a retry may succeed.
 pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
     let (encryption, files) = encryption(config)?;
     let encryption = encryption.with_exposure(config.is_exposed());
@@ -44,7 +45,7 @@ pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
     Ok(Ports { main, side, encryption, files, responder })
 }
 
-/// Reads what this node shows of itself, if it has that.
+/// Loads this node's credential if `--tls` is given.
 fn encryption(config: &ServerConfig) -> Result<(Encryption, Option<CredentialFiles>), StartError> {
     let Some(path) = &config.tls else { return Ok((Encryption::default(), None)) };
     let (files, credential) = CredentialFiles::open(path.clone(), config.node)
@@ -65,8 +66,9 @@ fn take(address: &str) -> Result<Port, StartError> {
     taken.map_err(|cause| StartError::of_port(address, cause))
 }
 
-/// Of several addresses of a name, a node listens on one: on one that other machines reach, if there is
-/// any, and rather on the older kind, which everybody speaks. The others try them all.
+/// Returns the sort key that picks one address to listen on when a name resolves to several. Non-loopback
+/// addresses come first, then IPv4 before IPv6 because it is more widely reachable. Peers try every address
+/// of the name.
 fn preference(address: &SocketAddr) -> (bool, bool) {
     (address.ip().is_loopback(), address.is_ipv6())
 }

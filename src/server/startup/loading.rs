@@ -47,13 +47,13 @@ impl LoadingResponder {
         max_connections: usize,
     ) -> io::Result<Self> {
         let (stop, stopped) = UnixStream::pair()?;
-        let serve = |responder: Responder| {
+        let serve = |responder: ResponderThread| {
             if let Err(error) = responder.run() {
                 warn!("cannot respond to probes until the data directory is loaded: {error}");
             }
         };
         let (stop_signal, connections) = (Some(stopped), VecDeque::new());
-        let responder = Responder { listeners, stop_signal, encryption, connections, max_connections };
+        let responder = ResponderThread { listeners, stop_signal, encryption, connections, max_connections };
         let submitted = Worker::start("loading", 1, serve, || ())?.submit(responder);
         assert!(submitted.is_ok(), "a new worker accepts one job");
         Ok(Self { stop })
@@ -71,7 +71,7 @@ impl Drop for LoadingResponder {
 /// The worker's state.
 ///
 /// Invariant: `connections` is ordered by deadline.
-struct Responder {
+struct ResponderThread {
     listeners: Vec<(ListenerKind, Port)>,
     /// Becomes readable when loading is over. Declared after `listeners`, because it must be closed after them.
     stop_signal: Option<UnixStream>,
@@ -80,7 +80,7 @@ struct Responder {
     max_connections: usize,
 }
 
-impl Responder {
+impl ResponderThread {
     fn run(mut self) -> io::Result<()> {
         let clock = Clock::start();
         while self.stop_signal.is_some() || !self.connections.is_empty() {
@@ -90,7 +90,7 @@ impl Responder {
             }
             let now = clock.now();
             self.accept(now);
-            // A connection that fails is closed; the reason is of no use before the node runs.
+            // A connection that fails is closed without logging the error, which is of no use during loading.
             self.connections.retain_mut(|connection| {
                 connection.serve(&self.encryption).unwrap_or(false) && now < connection.deadline
             });
@@ -138,7 +138,7 @@ struct EarlyConnection {
     stream: Stream<TcpSocket>,
     listener: ListenerKind,
     deadline: Instant,
-    /// What follows the response, once that is queued.
+    /// What to do after the response, or `None` if no response has been queued yet.
     responded: Option<AfterResponse>,
 }
 

@@ -1,4 +1,4 @@
-//! What a node asks of its process: that no stray signal ends it, and that it may open enough files.
+//! Sets up the process for a node: signal handlers and the limit on open files.
 
 use std::io::{self, IsTerminal};
 use std::sync::Arc;
@@ -13,15 +13,16 @@ use super::error::StartError;
 use crate::net;
 use crate::server::conn::Limits;
 
-/// The exit status of a process that was told to end a second time.
-const ENDED_AT_ONCE: i32 = 1;
+/// The exit status when a second SIGTERM or SIGINT forces an immediate exit.
+const FORCED_EXIT_STATUS: i32 = 1;
 
-/// Makes this process one in which a node can run. It comes before all that a start opens and writes, and before
-/// the first thread: for a process with several, Linux takes tens of milliseconds to make its table of
-/// descriptors longer, as the listener wants it.
+/// Ignores log rotation signals, raises the limit on open files and grows the file descriptor table.
+///
+/// Call this before opening any file or starting any thread. In a multi-threaded process, Linux takes tens of
+/// milliseconds to grow the descriptor table.
 ///
 /// # Errors
-/// The process may not open as many files as a node with these peers needs.
+/// Fails if the limit on open files is too low for a node with these peers.
 pub fn prepare_process(config: &ServerConfig) -> Result<(), StartError> {
     ignore_signals()?;
     let (allowed, needed) = (net::raise_descriptor_limit(), Limits::least_descriptors(config.peers.len()));
@@ -29,33 +30,36 @@ pub fn prepare_process(config: &ServerConfig) -> Result<(), StartError> {
     if allowed < needed { Err(StartError::Descriptors { allowed, needed }) } else { Ok(()) }
 }
 
-/// The system ends a process that does not handle these signals. Tools that rotate logs send them to ask a
-/// daemon to open its log again, and a node has none to open.
+/// Ignores SIGUSR1, SIGUSR2 and, unless stderr is a terminal, SIGHUP. Log rotation tools send these signals
+/// to make a daemon reopen its log file. A node has no log file to reopen, and by default the signals would
+/// kill it.
 fn ignore_signals() -> io::Result<()> {
-    let hangup = (!is_ended_by_hangup()).then_some(SIGHUP);
+    let hangup = (!exits_on_hangup()).then_some(SIGHUP);
     for signal in hangup.into_iter().chain([SIGUSR1, SIGUSR2]) {
         flag::register(signal, Arc::default())?;
     }
     Ok(())
 }
 
-/// SIGHUP has two meanings: the terminal was closed, or the log file was moved away. Only a node that logs to a
-/// terminal was started to end with it; `nohup` and log files show that it was not.
-fn is_ended_by_hangup() -> bool {
+/// Returns whether SIGHUP should shut the node down. The signal means either that the terminal was closed or
+/// that the log file was rotated. Only a node that logs to a terminal should exit with that terminal.
+fn exits_on_hangup() -> bool {
     io::stderr().is_terminal()
 }
 
-/// The signals that tell a node to leave, as events of the poll. A second SIGTERM or SIGINT ends the process from
-/// within the signal itself, even if the loop hangs in a sync. A second SIGHUP does not: a terminal that is closed sends
-/// it by way of the shell and by itself.
+/// Registers the shutdown signals and returns a source that the event loop can poll for them.
+///
+/// A second SIGTERM or SIGINT exits from within the signal handler, even if the loop is blocked in a sync. A
+/// second SIGHUP does not, because closing a terminal can send it twice: once from the shell and once from
+/// the kernel.
 pub(crate) fn leave_signals() -> io::Result<Signals> {
     let shutdown_requested = Arc::new(AtomicBool::new(false));
     for signal in [SIGTERM, SIGINT] {
-        flag::register_conditional_shutdown(signal, ENDED_AT_ONCE, Arc::clone(&shutdown_requested))?;
+        flag::register_conditional_shutdown(signal, FORCED_EXIT_STATUS, Arc::clone(&shutdown_requested))?;
         flag::register(signal, Arc::clone(&shutdown_requested))?;
     }
     let signals = Signals::new([SIGTERM, SIGINT])?;
-    if is_ended_by_hangup() {
+    if exits_on_hangup() {
         signals.add_signal(SIGHUP)?;
     }
     Ok(signals)

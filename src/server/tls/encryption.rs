@@ -1,4 +1,4 @@
-//! Which connections speak TLS, and whom certificates let in.
+//! Decides which connections use TLS and which certificates are accepted.
 
 use std::collections::BTreeSet;
 
@@ -8,23 +8,25 @@ use crate::types::identity::{Identity, Principal};
 use crate::wire::client::SecurityStatus;
 use crate::wire::hello::{Reject, RejectReason};
 
-/// What connections may speak.
+/// A node's TLS policy: its credential, whether it accepts plain text, and which certificates it accepts.
 #[derive(Clone, Debug, Default)]
 pub struct Encryption {
-    /// What this node shows of itself. Without it there is no TLS.
+    /// This node's key and certificates. `None` disables TLS.
     credential: Option<Credential>,
-    /// Whether plain text is taken where there is TLS, too. Whoever speaks it may do everything.
+    /// Whether plain text is accepted in addition to TLS. A plain-text client has all permissions.
     takes_plain: bool,
-    /// Whether others than this machine may come in with plain text.
+    /// Whether other machines can connect in plain text.
     is_exposed: bool,
-    /// Why the files of the credential are not read anew, for `status`.
+    /// Why the credential files cannot be reloaded, for `status`. Empty if there is no error.
     last_error: String,
-    /// The nodes whose certificates have client permissions. `None` while this node has no configuration, and so no data.
+    /// The nodes whose certificates have client permissions. `None` until this node has a configuration: it
+    /// has no data to protect yet, so it accepts any node's certificate.
     members: Option<BTreeSet<NodeId>>,
 }
 
 impl Encryption {
-    /// TLS with this credential; and plain text, too, while a running cluster moves from one to the other.
+    /// Enables TLS with `credential`. `takes_plain` also allows plain text, which a running cluster needs
+    /// while it migrates to TLS.
     #[must_use]
     pub fn new(credential: Credential, takes_plain: bool) -> Self {
         Self { credential: Some(credential), takes_plain, ..Self::default() }
@@ -45,7 +47,7 @@ impl Encryption {
         self.credential.as_ref()
     }
 
-    /// What `status` tells of it.
+    /// Returns the security section of the node's status.
     pub(crate) fn status(&self) -> SecurityStatus {
         let expiry = self.credential.as_ref().map(Credential::expiry);
         SecurityStatus {
@@ -56,12 +58,12 @@ impl Encryption {
         }
     }
 
-    /// Whether the node's own port takes TLS only.
+    /// Returns whether the node's main port requires TLS.
     pub(crate) fn rejects_plain(&self) -> bool {
         self.credential.is_some() && !self.takes_plain
     }
 
-    /// The TLS state for a connection that came in, if this node speaks TLS.
+    /// Returns the TLS state for an incoming connection, or `None` without TLS.
     pub(crate) fn accept(&self) -> Option<Tls> {
         self.credential.as_ref().map(Credential::accept)
     }
@@ -71,16 +73,18 @@ impl Encryption {
         self.credential.as_ref().map(Credential::dial_as_node)
     }
 
-    /// Whose certificate the other end has shown; nobody's in plain text.
+    /// Returns the identity in the peer's certificate, or `None` for a plain-text connection.
     ///
     /// # Errors
-    /// Why it may not come in.
+    /// Rejects a certificate that is missing, has no valid identity, is revoked, or belongs to another
+    /// cluster.
     pub(crate) fn identify(&self, tls: Option<&Tls>) -> Result<Option<Identity>, Reject> {
         let rejected = |why: String| Err(Reject::new(RejectReason::Certificate, why));
         let (Some(credential), Some(tls)) = (&self.credential, tls) else { return Ok(None) };
         let Some(shown) = tls.peer() else {
             return rejected(
-                "a certificate is needed here: give one, with --tls FILE or, in curl, with --cert FILE"
+                "a client certificate is required: pass one with --tls FILE, or with --cert FILE in \
+                 curl"
                     .to_owned(),
             );
         };
@@ -90,7 +94,7 @@ impl Encryption {
         };
         if credential.revoked().has(serial) {
             return rejected(format!(
-                "the certificate {serial} of {} was revoked: ask for another",
+                "the certificate {serial} of {} was revoked: request a new one",
                 identity.who()
             ));
         }
@@ -98,8 +102,8 @@ impl Encryption {
         match identity.cluster() {
             cluster if cluster == local => Ok(Some(identity.clone())),
             other => rejected(format!(
-                "the certificate is one of cluster {other:?}, and this node's of cluster {local:?}: take the file \
-                 that was made for this cluster"
+                "the certificate is for cluster {other:?}, but this node is in cluster {local:?}: \
+                 use a certificate for this cluster"
             )),
         }
     }
@@ -124,19 +128,21 @@ impl Encryption {
         has_changed
     }
 
-    /// Whether a connection may be a node's; if it says which, that one's.
+    /// Checks that a connection uses plain text or a node's certificate. If the peer claims the id `says`,
+    /// the certificate must match it.
     pub(crate) fn identify_node(&self, tls: Option<&Tls>, says: Option<NodeId>) -> Result<(), Reject> {
         let rejected = |why: String| Err(Reject::new(RejectReason::Certificate, why));
         match self.identify(tls)?.as_ref().map(Identity::who) {
             None => Ok(()),
             Some(Principal::Node(node)) if says.is_none_or(|says| says == *node) => Ok(()),
             Some(Principal::Node(node)) => rejected(format!(
-                "it says that it is node {}, and its certificate is that of node {node}: give each node its own file",
+                "the peer claims to be node {}, but its certificate is for node {node}: give each \
+                 node its own certificate",
                 says.unwrap_or(*node)
             )),
-            Some(Principal::User { name, .. }) => {
-                rejected(format!("the certificate of {name:?} is a user's: a node needs one of its own"))
-            }
+            Some(Principal::User { name, .. }) => rejected(format!(
+                "the certificate of {name:?} is a user certificate: a node needs a node certificate"
+            )),
         }
     }
 

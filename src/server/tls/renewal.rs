@@ -1,5 +1,5 @@
-//! The files that `--tls` names are read again and again, beside the loop: so a certificate is renewed, or revoked, without
-//! a restart.
+//! Periodically reloads the `--tls` files on a worker thread, so that certificates can be renewed or revoked
+//! without a restart.
 
 use std::io;
 use std::sync::Arc;
@@ -10,45 +10,46 @@ use crate::time::{Duration, Instant};
 use crate::tls::{Credential, CredentialError, CredentialFiles, Expiry, NOTICE_SECONDS, day};
 use crate::worker::{Wake, Worker};
 
-/// How soon it is seen that somebody was revoked.
+/// How often the files are read.
 const PERIOD: Duration = Duration::from_secs(2);
-/// Files are copied in pieces: so often they may make no sense before it is logged.
+/// The number of consecutive failed reads before the error is logged. A single failure may be a file that is
+/// still being copied.
 const TRIES: u32 = 3;
 
-/// Whoever renews certificates is reminded of their end once a day, and so of files that cannot be used.
+/// How often to repeat a warning about an expiring certificate or unusable files.
 const REMINDER_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// What is in the files, if it has changed.
+/// The new credential, or `None` if the files have not changed.
 type ReloadResult = Result<Option<Credential>, CredentialError>;
 
-/// Looks after the files of a node.
+/// Reloads a node's credential files and warns about certificates that expire soon.
 pub(crate) struct Renewal {
-    /// It is told what time it is, in seconds since 1970.
+    /// The worker that reads the files. Each job is the current time, in seconds since 1970.
     reader: Worker<i64, ReloadResult>,
     next_read: Instant,
     failures: u32,
     next_reminder: Instant,
-    /// What the files make impossible, and when that is logged again.
+    /// The current reload error, or an empty string. `next_error_log` is when it is logged again.
     last_error: String,
-    next_complaint: Instant,
+    next_error_log: Instant,
 }
 
 impl Renewal {
-    /// Reads these files from now on.
+    /// Starts the worker thread that reloads `files`.
     ///
     /// # Errors
-    /// There is no room for another thread.
+    /// Fails if the thread cannot be started.
     pub(crate) fn start(mut files: CredentialFiles, wake: &Wake, now: Instant) -> io::Result<Self> {
         let wake = Arc::clone(wake);
         let reader = Worker::start("credential", 1, move |unix_now| files.read(unix_now), move || wake())?;
-        let (last_error, next_complaint) = (String::new(), now);
+        let (last_error, next_error_log) = (String::new(), now);
         Ok(Self {
             reader,
             next_read: now + PERIOD,
             failures: 0,
             next_reminder: now,
             last_error,
-            next_complaint,
+            next_error_log,
         })
     }
 
@@ -62,23 +63,22 @@ impl Renewal {
                     self.next_reminder = now + REMINDER_PERIOD;
                 }
             }
-            // If a disk is so slow that the last time is not over, that will do.
+            // If the previous read is still waiting for a slow disk, skip this one.
             _ = self.reader.submit(unix_now);
             self.next_read = now + PERIOD;
         }
         self.next_read
     }
 
-    /// What has changed in the files. As long as they make no sense, the node goes on with what it has.
+    /// Returns the new credential if the worker has found one. While the files are unusable, the node keeps
+    /// its current credential.
     pub(crate) fn take_changed(&mut self, now: Instant) -> Option<Credential> {
         match self.reader.next_done()? {
             Ok(found) => {
                 self.failures = 0;
                 self.last_error.clear();
                 found.inspect(|credential| {
-                    info!(
-                        "the certificate or the list of revoked ones was replaced, and is used from now on"
-                    );
+                    info!("reloaded the certificate and the revocation list");
                     info!("{}", credential.trust_summary());
                 })
             }
@@ -91,26 +91,27 @@ impl Renewal {
         }
     }
 
-    /// Whether this is to be logged: when it is new, and once a day until it is mended.
+    /// Records a reload error and returns whether to log it. After `TRIES` failures in a row, an error is
+    /// logged when it is new and then once a day.
     fn should_log(&mut self, now: Instant, error: &CredentialError) -> bool {
         self.failures += 1;
         if self.failures < TRIES {
             return false;
         }
         let stays = match error {
-            CredentialError::Revoked(_) => "nobody else is revoked until this is mended",
-            _ => "the certificate is not renewed, and the one before stays in use",
+            CredentialError::Revoked(_) => "new revocations do not take effect until this is fixed",
+            _ => "cannot reload the certificate, so the previous one stays in use",
         };
         let last_error = format!("{stays}: {error}");
-        let is_due = last_error != self.last_error || now >= self.next_complaint;
+        let is_due = last_error != self.last_error || now >= self.next_error_log;
         if is_due {
-            self.next_complaint = now + REMINDER_PERIOD;
+            self.next_error_log = now + REMINDER_PERIOD;
         }
         self.last_error = last_error;
         is_due
     }
 
-    /// What the files make impossible, in words; nothing if they are fine.
+    /// Returns why the files cannot be reloaded, or an empty string if they can.
     pub(crate) fn last_error(&self) -> &str {
         &self.last_error
     }
@@ -119,7 +120,7 @@ impl Renewal {
 /// Returns warnings about the node's chain and the other trusted CAs, for those that expire soon or have expired.
 fn expiry_warnings(credential: &Credential, unix_now: i64) -> Vec<String> {
     let describe = |at: i64| {
-        let verb = if at > unix_now { "is good until" } else { "expired on" };
+        let verb = if at > unix_now { "is valid until" } else { "expired on" };
         (at.saturating_sub(unix_now) < NOTICE_SECONDS).then(|| format!("{verb} {}", day(at)))
     };
     let Expiry { at, ca } = credential.expiry();
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn list_that_cannot_be_used_is_told_after_some_tries_and_then_once_a_day() {
+    fn unusable_revocation_list_is_logged_after_three_tries_and_then_daily() {
         let (directory, ca) = (tempfile::TempDir::new().unwrap(), TestCa::new());
         let path = directory.path().join("node-1.pem");
         std::fs::write(&path, ca.issue("kvstore://prod/node/1")).unwrap();
@@ -180,7 +181,7 @@ mod tests {
             |days, why: &str| renewal.should_log(day(days), &CredentialError::Revoked(why.to_owned()));
         let reported = [0, 0, 0, 0, 1, 1, 2].map(|days| is_reported(days, "it may not be read"));
         assert_eq!(reported, [false, false, true, false, true, false, true]);
-        assert!(is_reported(2, "it is cut short"), "that is new");
-        assert!(renewal.last_error().starts_with("nobody else is revoked until this is mended: "));
+        assert!(is_reported(2, "it is cut short"), "a different error is logged immediately");
+        assert!(renewal.last_error().starts_with("new revocations do not take effect until this is fixed: "));
     }
 }

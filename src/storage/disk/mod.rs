@@ -1,7 +1,7 @@
-//! The directory of one node, as the log sees it, and the real one.
+//! The file system interface of the storage layer, and its real implementation.
 //!
-//! [`Disk`] is small so that a simulator can bring its own, with all that real disks do wrong.
-//! [`FileDisk`] is the only code of the library that opens a file.
+//! [`Disk`] is small so that the simulator can implement it and inject the faults of real disks. All other
+//! storage code accesses files through this trait, which [`FileDisk`] implements for a real directory.
 
 mod node_files;
 mod workers;
@@ -23,28 +23,29 @@ use super::error::io_error_hint;
 use super::{BackupError, FinishedJob, Job, OpenError};
 use crate::worker::Wake;
 
-/// One flat directory of files. Names have no separators.
+/// One flat directory of files. File names contain no path separators.
 ///
-/// What an implementation promises, and no more:
-/// - Bytes written to a file are seen by later reads, and survive a crash once [`Disk::sync`] of
-///   that file has succeeded. Until then any part of them may survive, in any order. Bytes that
-///   were durable and are written again with the same values are never lost.
-/// - After a failed `sync` nothing is known of the bytes written since the last one that
-///   succeeded, whatever reads show and later syncs return.
-/// - A created, renamed or removed name survives a crash once [`Disk::sync_dir`] has succeeded.
-/// - An open file stays the same file when it is renamed.
+/// An implementation guarantees only the following:
+/// - Written bytes are visible to later reads, and survive a crash once [`Disk::sync`] on that file has
+///   succeeded. Before that, any subset of them may survive. Overwriting durable bytes with the same values
+///   never loses them.
+/// - After a failed `sync`, the bytes written since the last successful one may be lost, even if reads return
+///   them and later syncs succeed.
+/// - A create, rename or remove survives a crash once [`Disk::sync_dir`] has succeeded.
+/// - An open handle still refers to the same file after a rename.
 pub trait Disk: Sized {
-    /// An open file.
+    /// A handle to an open file.
     type File;
 
-    /// The names of all files, in any order.
+    /// Returns the names of all files, in any order.
     fn list(&mut self) -> io::Result<Vec<String>>;
 
-    /// Creates an empty file; an error if one of this name exists.
+    /// Creates an empty file. Fails if the name exists.
     fn create(&mut self, name: &str) -> io::Result<Self::File>;
 
-    /// An empty file for the caller alone, in the place of one that somebody left who is gone. None if
-    /// somebody may live who has it. Where one process alone uses the directory, nobody else lives.
+    /// Creates an empty file for the caller's exclusive use, replacing one left by a process that has exited.
+    /// Returns `None` if another process may still be using the file. The default implementation assumes that
+    /// no other process uses the directory.
     fn claim(&mut self, name: &str) -> io::Result<Option<Self::File>> {
         match self.remove(name) {
             Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(cause),
@@ -55,56 +56,60 @@ pub trait Disk: Sized {
     /// Opens an existing file for reading and writing.
     fn open(&mut self, name: &str) -> io::Result<Self::File>;
 
-    /// The size of a file in bytes.
+    /// Returns the size of a file in bytes.
     fn size(&mut self, file: &Self::File) -> io::Result<u64>;
 
-    /// Reads at most `into.len()` bytes from `offset` on. Gives how many; 0 at the end.
+    /// Reads up to `into.len()` bytes at `offset`. Returns the number of bytes read, or 0 at the end of the
+    /// file.
     fn read_at(&mut self, file: &Self::File, offset: u64, into: &mut [u8]) -> io::Result<usize>;
 
-    /// Writes at most all of `bytes` at `offset`; a file grows as needed. Gives how many.
+    /// Writes some or all of `bytes` at `offset`, extending the file if needed. Returns the number of bytes
+    /// written.
     fn write_at(&mut self, file: &Self::File, offset: u64, bytes: &[u8]) -> io::Result<usize>;
 
-    /// Makes all that was written to a file durable.
+    /// Makes all earlier writes to a file durable.
     fn sync(&mut self, file: &Self::File) -> io::Result<()>;
 
-    /// Gives a file another name. A file that has that name already is removed.
+    /// Renames a file, replacing any existing file called `to`.
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Removes a file.
+    /// Removes a file's name. Open handles to the file remain valid.
     fn remove(&mut self, name: &str) -> io::Result<()>;
 
-    /// Cuts so many bytes off a file that has no name any more, if it is longer than that. Whether it did: a disk need not.
+    /// Shrinks an unlinked file by `bytes` if it is longer than that, and returns whether it did.
+    /// Implementing this is optional.
     fn shorten(&mut self, _file: &Self::File, _bytes: u64) -> bool {
         false
     }
 
-    /// Makes all names durable.
+    /// Makes all earlier creates, renames and removals durable.
     fn sync_dir(&mut self) -> io::Result<()>;
 
-    /// How many bytes can still be stored.
+    /// Returns the free space on the disk, in bytes.
     fn free_space(&mut self) -> io::Result<u64>;
 
-    /// Where people find the file of this name, for messages.
+    /// Returns the path of the file `name`, for use in messages.
     fn path_of(&self, name: &str) -> String;
 
-    /// From now on does jobs beside its caller, if it can, and calls `wake` when one is done.
+    /// Switches to running jobs in the background, if this disk supports it. `wake` is called whenever a job
+    /// completes.
     fn start_workers(&mut self, _wake: &Wake) -> io::Result<()> {
         Ok(())
     }
 
-    /// Begins a job. If it is done at once, gives what came of it; else [`Disk::next_done`] will, in the order in
-    /// which they were begun.
+    /// Starts a job. Returns its result if it ran synchronously; otherwise [`Disk::next_done`] returns the
+    /// result later. Jobs of one kind complete in the order in which they were started.
     fn begin(&mut self, job: Job<Self::File>) -> Option<FinishedJob<Self::File>> {
         Some(job.run(self))
     }
 
-    /// What came of the next job that was done beside the caller.
+    /// Returns the result of the next completed background job, if there is one.
     fn next_done(&mut self) -> Option<FinishedJob<Self::File>> {
         None
     }
 }
 
-/// Reads until `into` is full. A file that ends before is an error.
+/// Fills `into` with the bytes at `offset`. Fails with `UnexpectedEof` if the file is too short.
 pub(super) fn read_exact<D: Disk>(
     disk: &mut D,
     file: &D::File,
@@ -125,7 +130,7 @@ pub(super) fn read_exact<D: Disk>(
     Ok(())
 }
 
-/// Writes until all of `bytes` are written.
+/// Writes all of `bytes` at `offset`, continuing after short writes.
 pub(super) fn write_all<D: Disk>(
     disk: &mut D,
     file: &D::File,
@@ -139,7 +144,7 @@ pub(super) fn write_all<D: Disk>(
                 offset += count as u64;
                 bytes = &bytes[count..];
             }
-            // Interrupted before anything was written: no failure, and nothing to doubt.
+            // A signal interrupted the call before it wrote anything, so it is safe to retry.
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
@@ -147,19 +152,19 @@ pub(super) fn write_all<D: Disk>(
     Ok(())
 }
 
-/// Files are their owner's alone: they hold the data.
+/// The file mode: data files are accessible only to their owner.
 const PRIVATE: u32 = 0o600;
 
-/// The name of the file whose lock says that the directory is in use. It holds the process id.
+/// The name of the lock file that marks a directory as in use. It contains the process id.
 const LOCK: &str = "lock";
 
-/// A real directory, locked for as long as this value lives: by the lock of its lock file, and by its own,
-/// as that file may be removed.
+/// A real directory. A data directory stays locked while this value exists. Both the lock file and the
+/// directory itself are locked, because the lock file could be removed.
 #[derive(Debug)]
 pub struct FileDisk {
     path: PathBuf,
     directory: Arc<File>,
-    /// Missing only where nothing is written and nobody ever locked.
+    /// `None` for a backup's directory, and for a read-only directory that has no lock file.
     lock: Option<Arc<File>>,
     is_read_only: bool,
     workers: Option<Workers>,
@@ -171,18 +176,19 @@ impl FileDisk {
         Self { path: path.to_owned(), directory, lock, is_read_only, workers: None }
     }
 
-    /// The same directory for another thread, which keeps it locked, too.
+    /// Returns a second handle for a worker thread. It also keeps the directory locked.
     fn share(&self) -> Self {
         let (directory, lock) = (Arc::clone(&self.directory), self.lock.clone());
         Self { path: self.path.clone(), directory, lock, is_read_only: self.is_read_only, workers: None }
     }
 
-    /// Opens `path`, creating it (and what lies above it) if missing, and locks it.
+    /// Opens and locks the directory `path`, creating it and its parents if needed.
     ///
     /// # Errors
-    /// [`OpenError::Locked`] if another process has it open, [`OpenError::Directory`] if it is no
-    /// directory or is not ours to use, [`OpenError::Read`] if its lock file is not, and
-    /// [`OpenError::NoFile`] if what has the name of one of a node's files is none.
+    /// - [`OpenError::Locked`] if another process is using the directory.
+    /// - [`OpenError::Directory`] if `path` is not a directory or is not accessible.
+    /// - [`OpenError::Read`] if the lock file is not accessible.
+    /// - [`OpenError::NoFile`] if something other than a regular file has the name of a data file.
     pub fn open(path: &Path) -> Result<Self, OpenError> {
         let rejected = |cause: io::Error| directory_error(path, &cause);
         create_durably(path).map_err(rejected)?;
@@ -195,17 +201,17 @@ impl FileDisk {
         let mut lock = options.open(path.join(LOCK)).map_err(|cause| lock_error(path, cause))?;
         take_lock(path, lock.try_lock())?;
         make_private(path);
-        // For people alone. A disk that is full must not keep a node from starting, which may free some.
+        // The process id is only used in messages, so ignore errors: a node must be able to start on a full
+        // disk, since it may free space.
         let _ = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id()));
         Ok(Self::of(path, directory, Some(lock), false))
     }
 
-    /// Opens an existing directory to read it. Nothing in it is changed, not even the lock's file; no
-    /// node can be started in it meanwhile. Files are opened for reading alone, and all that would
-    /// change something fails.
+    /// Opens an existing directory read-only, without modifying even the lock file. A shared lock prevents a
+    /// node from starting in it. All operations that would modify the directory fail.
     ///
     /// # Errors
-    /// As [`FileDisk::open`].
+    /// The same as for [`FileDisk::open`].
     pub fn read_only(path: &Path) -> Result<Self, OpenError> {
         let rejected = |cause: io::Error| directory_error(path, &cause);
         if !std::fs::metadata(path).map_err(rejected)?.is_dir() {
@@ -214,7 +220,7 @@ impl FileDisk {
         let directory = File::open(path).map_err(rejected)?;
         lock_directory(path, directory.try_lock_shared())?;
         check_files(path)?;
-        // A directory whose lock cannot be read is one that another user's process may hold.
+        // An unreadable lock file is an error, because another user's process may hold the lock.
         let lock = match File::open(path.join(LOCK)) {
             Ok(lock) => Some(lock),
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => None,
@@ -224,11 +230,11 @@ impl FileDisk {
         Ok(Self::of(path, directory, lock, true))
     }
 
-    /// The directory of a file that is no node's own, such as a backup, and the file's name in it.
-    /// Nothing is locked.
+    /// Opens the parent directory of a standalone file, such as a backup, without locking it. Returns the
+    /// directory and the file's name.
     ///
     /// # Errors
-    /// [`BackupError::File`] if the directory cannot be opened, or the path names no file.
+    /// [`BackupError::File`] if the directory cannot be opened or `path` has no valid file name.
     pub fn of_file(path: &Path) -> Result<(Self, String), BackupError> {
         let (parent, name) = (parent_of(path), path.file_name().and_then(OsStr::to_str));
         let failed = |action, path: &Path, cause| {
@@ -244,21 +250,22 @@ impl FileDisk {
         Ok((Self::of(parent, directory, None, false), name.to_owned()))
     }
 
-    /// The same, but all that would change something fails.
+    /// Makes this handle read-only, so that all modifications fail.
     #[must_use]
     pub fn for_reading(self) -> Self {
         Self { is_read_only: true, ..self }
     }
 
-    /// Whether the user of this process may create files in this directory, and change the lock and
-    /// these files, as a node must: what a start would say if not.
+    /// Checks that the current user may create files in the directory, and write to its lock file and to the
+    /// files in `names`.
     ///
     /// # Errors
-    /// As [`FileDisk::open`], and as a start that cannot open one of the files.
+    /// Returns the error that a node would report if it started in this directory.
     pub fn check_writable<'a>(path: &Path, names: impl Iterator<Item = &'a str>) -> Result<(), OpenError> {
         let rejected = |cause: io::Error| directory_error(path, &cause);
         check_access(path).map_err(rejected)?;
-        // Of a file system that went over to reading alone by itself only this tells; it changes nothing.
+        // Only a sync reveals that the file system has switched to read-only after an error. The sync
+        // modifies nothing.
         File::open(path).and_then(|directory| directory.sync_all()).map_err(rejected)?;
         let lock = path.join(LOCK);
         if lock.exists() {
@@ -288,8 +295,8 @@ fn take_lock(path: &Path, taken: Result<(), TryLockError>) -> Result<(), OpenErr
     }
 }
 
-/// The same for the directory itself, which not every file system can lock (NFS cannot): then the lock
-/// file alone counts.
+/// Checks the result of locking the directory itself. Some file systems, such as NFS, cannot lock
+/// directories; there only the lock file protects it.
 fn lock_directory(path: &Path, taken: Result<(), TryLockError>) -> Result<(), OpenError> {
     match taken {
         Err(TryLockError::WouldBlock) => Err(locked_error(path)),
@@ -301,21 +308,21 @@ fn parent_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Creates the directories that are missing and makes their names durable.
+/// Creates `path` and any missing parents, and syncs the new directory entries.
 fn create_durably(path: &Path) -> io::Result<()> {
     let parent = parent_of(path);
     if path.is_dir() {
-        // A crash may have come between creating it and making that durable. A parent that cannot
-        // be opened is one in which we did not create anything.
+        // An earlier process may have crashed between creating the directory and syncing its parent. If the
+        // parent cannot be opened, kvstore did not create the directory, so there is nothing to sync.
         return File::open(parent).map_or(Ok(()), |parent| match parent.sync_all() {
-            // Nor is one that holds nothing but its image, and cannot be synced.
+            // The same is true if the parent is on a read-only image that does not support syncing.
             Err(cause) if cause.kind() == io::ErrorKind::InvalidInput => Ok(()),
             synced => synced,
         });
     }
     create_durably(parent)?;
     match DirBuilder::new().mode(0o700).create(path) {
-        // Another node that starts now has the same parent to create.
+        // Another node that is starting concurrently may have created the same parent.
         Err(cause) if cause.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
         created => created?,
     }
@@ -323,11 +330,12 @@ fn create_durably(path: &Path) -> io::Result<()> {
 }
 
 fn directory_error(path: &Path, cause: &io::Error) -> OpenError {
-    let hint = io_error_hint(cause).unwrap_or("see to the cause");
+    let hint = io_error_hint(cause).unwrap_or("fix the cause");
     OpenError::Directory { path: path.display().to_string(), cause: cause.to_string(), hint }
 }
 
-/// A lock file that is there and may not be opened; one that cannot be made is the directory's fault.
+/// Converts a failure to open the lock file into an error. The error names the lock file if it exists and
+/// access was denied, and the directory otherwise.
 fn lock_error(path: &Path, cause: io::Error) -> OpenError {
     let lock = path.join(LOCK);
     match lock.exists() && cause.kind() == io::ErrorKind::PermissionDenied {
@@ -338,7 +346,8 @@ fn lock_error(path: &Path, cause: io::Error) -> OpenError {
 
 fn locked_error(path: &Path) -> OpenError {
     let holder = std::fs::read_to_string(path.join(LOCK)).ok();
-    // Who reads a directory locks it too, and leaves no trace: the last node there may be gone.
+    // Read-only commands also lock the directory, but do not write their process id. The stored id may
+    // therefore belong to a node that has exited.
     let is_alive = |pid: &u32| {
         let pid = i32::try_from(*pid).ok().and_then(Pid::from_raw);
         pid.is_some_and(|pid| test_kill_process(pid) != Err(Errno::SRCH))
@@ -351,7 +360,7 @@ impl Disk for FileDisk {
     type File = File;
 
     fn list(&mut self) -> io::Result<Vec<String>> {
-        // A name that is not UTF-8 is none of ours, nor is that of a directory.
+        // Skip subdirectories and names that are not UTF-8: kvstore creates neither.
         let names = std::fs::read_dir(&self.path)?.map(|entry| {
             let entry = entry?;
             let name = entry.file_name().into_string().ok();
@@ -381,11 +390,12 @@ impl Disk for FileDisk {
                 if !left.metadata()?.is_file() {
                     return Err(io::ErrorKind::AlreadyExists.into());
                 }
-                // Where nothing can be locked, nobody knows whether its writer lives.
+                // If the file cannot be locked, its writer may still be running.
                 if left.try_lock().is_err() || !is_there(&left) {
                     return Ok(None);
                 }
-                // Others may read it, or have it open. Nobody but the owner reads a new one.
+                // Do not reuse the old file: other users may be able to read it, or have it open. A new file
+                // is private.
                 std::fs::remove_file(&path)?;
             }
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => {}
@@ -395,14 +405,15 @@ impl Disk for FileDisk {
             Err(cause) if cause.kind() == io::ErrorKind::AlreadyExists => return Ok(None),
             created => created?,
         };
-        // Before it was locked, somebody may have taken it for one whose writer is gone.
+        // Before the lock was taken, another process may have mistaken the new file for a leftover and
+        // claimed it.
         let is_taken = matches!(file.try_lock(), Err(TryLockError::WouldBlock)) || !is_there(&file);
         Ok((!is_taken).then_some(file))
     }
 
     fn open(&mut self, name: &str) -> io::Result<File> {
         let mut options = OpenOptions::new();
-        // A pipe would be waited for.
+        // Without this flag, opening a named pipe would block.
         options.custom_flags(OFlags::NONBLOCK.bits().cast_signed());
         let file = options.read(true).write(!self.is_read_only).open(self.path.join(name))?;
         match file.metadata()?.file_type() {
@@ -425,7 +436,7 @@ impl Disk for FileDisk {
     }
 
     fn sync(&mut self, file: &File) -> io::Result<()> {
-        // Sizes are metadata that reading needs, so this stores them too.
+        // `fdatasync` is enough: it also stores the file size, which is needed to read the data.
         file.sync_data()
     }
 
@@ -440,7 +451,7 @@ impl Disk for FileDisk {
     }
 
     fn shorten(&mut self, file: &File, bytes: u64) -> bool {
-        // Somebody may have given it a second name, to keep it.
+        // Do not truncate a file that the operator has kept through a hard link.
         let found = file.metadata().ok().filter(|found| found.nlink() == 0 && found.len() > bytes);
         found.is_some_and(|found| file.set_len(found.len() - bytes).is_ok())
     }
@@ -452,7 +463,8 @@ impl Disk for FileDisk {
     fn free_space(&mut self) -> io::Result<u64> {
         let file_system = rustix::fs::fstatvfs(&self.directory)?;
         if file_system.f_blocks == 0 {
-            return Err(io::ErrorKind::Unsupported.into()); // without a size, as a file system in memory may be
+            // the file system reports no size, as in-memory ones may
+            return Err(io::ErrorKind::Unsupported.into());
         }
         Ok(file_system.f_bavail.saturating_mul(file_system.f_frsize))
     }
@@ -485,7 +497,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_is_shortened_only_once_it_has_no_name_at_all() {
+    fn file_is_shortened_only_after_its_last_link_is_removed() {
         let directory = tempfile::TempDir::new().unwrap();
         let mut disk = FileDisk::open(directory.path()).unwrap();
         let file = disk.create("file").unwrap();
@@ -498,9 +510,9 @@ mod tests {
         assert_eq!(disk.size(&file).unwrap(), 1);
     }
 
-    /// The system refuses to sync a pipe: by this one sees that it is asked.
+    /// Syncing a pipe always fails, so an error proves that the system call is really made.
     #[test]
-    fn sync_of_what_the_system_cannot_sync_is_an_error() {
+    fn failed_sync_system_call_is_reported() {
         let directory = tempfile::TempDir::new().unwrap();
         let mut disk = FileDisk::open(directory.path()).unwrap();
         let file = disk.create("file").unwrap();

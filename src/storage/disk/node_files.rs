@@ -1,4 +1,4 @@
-//! What is a node's own in its directory, and what only has such a name.
+//! Checks the types of a node's data files and restricts their permissions.
 
 use std::ffi::OsStr;
 use std::fs::Permissions;
@@ -11,8 +11,8 @@ use rustix::process::geteuid;
 use super::{LOCK, directory_error};
 use crate::storage::{OpenError, is_node_file_name};
 
-/// Whether all that has the name of a node's file is one. Opening a pipe would wait for ever, and what a
-/// directory stands in the way of would fail much later, in the middle of a write.
+/// Checks that every entry with the name of a data file is a regular file. A named pipe could block forever,
+/// and a directory would cause a failure much later, in the middle of a write.
 pub(super) fn check_files(path: &Path) -> Result<(), OpenError> {
     let rejected = |cause: io::Error| directory_error(path, &cause);
     for entry in std::fs::read_dir(path).map_err(rejected)? {
@@ -20,19 +20,19 @@ pub(super) fn check_files(path: &Path) -> Result<(), OpenError> {
         let is_ours = is_node_file(&entry.file_name());
         let Some(kind) = entry.file_type().ok().filter(|kind| is_ours && !kind.is_file()) else { continue };
         let found = match std::fs::metadata(entry.path()) {
-            Ok(file) if file.is_file() => continue, // at the end of a link
+            Ok(file) if file.is_file() => continue, // a symbolic link to a regular file
             Ok(directory) if directory.is_dir() => "a directory",
             Err(cause) if kind.is_symlink() && cause.kind() == io::ErrorKind::NotFound => "a broken link",
-            _ => "something else",
+            _ => "a special file",
         };
         return Err(OpenError::NoFile { path: entry.path().display().to_string(), found });
     }
     Ok(())
 }
 
-/// Takes from the node's files, and from a directory that holds nothing else, what others may do with them, if this
-/// user owns them: earlier builds left that to the umask. A directory with other things in it, such as `/tmp`, serves
-/// others, too. Where the file system knows no permissions there is nothing to take.
+/// Removes group and other permissions from the data files that the current user owns; earlier builds relied
+/// on the umask. Does the same for the directory unless it contains unrelated files, as `/tmp` does. Errors
+/// are ignored, because some file systems have no permissions.
 pub(super) fn make_private(path: &Path) {
     let files = std::fs::read_dir(path).into_iter().flatten().flatten();
     let (node_files, others): (Vec<_>, Vec<_>) = files.partition(|file| is_node_file(&file.file_name()));

@@ -1,4 +1,4 @@
-//! The threads that do the jobs of a directory.
+//! The background threads that run disk jobs.
 
 use std::fs::File;
 use std::io;
@@ -7,10 +7,11 @@ use super::FileDisk;
 use crate::storage::{FinishedJob, Job, JobKind};
 use crate::worker::{Wake, Worker};
 
-/// So many jobs of a kind may wait. There are never as many: most are begun only when the one before is done.
+/// The capacity of each worker's queue. It is never reached, because most jobs start only after the previous
+/// one has completed.
 const MAX_JOBS: usize = 256;
 
-/// One thread for each kind of jobs.
+/// One worker thread for each kind of job.
 #[derive(Debug)]
 pub(super) struct Workers {
     snapshots: Worker<Job<File>, FinishedJob<File>>,
@@ -19,7 +20,7 @@ pub(super) struct Workers {
 }
 
 impl Workers {
-    /// Starts them for this directory, which each of them keeps locked.
+    /// Starts the worker threads. Each keeps the directory locked while it runs.
     pub(super) fn start(disk: &FileDisk, wake: &Wake) -> io::Result<Self> {
         let worker = |name| {
             let (mut disk, wake) = (disk.share(), Wake::clone(wake));
@@ -28,17 +29,17 @@ impl Workers {
         Ok(Self { snapshots: worker("snapshots")?, files: worker("files")?, reads: worker("reads")? })
     }
 
-    /// Hands a job to its worker.
+    /// Queues a job on the worker for its kind.
     pub(super) fn begin(&self, job: Job<File>) {
         let worker = match job.kind() {
             JobKind::Snapshots => &self.snapshots,
             JobKind::Files => &self.files,
             JobKind::Reads => &self.reads,
         };
-        worker.submit(job).expect("few jobs wait");
+        worker.submit(job).expect("the job queue never fills up");
     }
 
-    /// What came of the next one that is done.
+    /// Returns the result of a completed job from any worker, if there is one.
     pub(super) fn next_done(&self) -> Option<FinishedJob<File>> {
         [&self.snapshots, &self.files, &self.reads].into_iter().find_map(Worker::next_done)
     }

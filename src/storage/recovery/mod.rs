@@ -1,18 +1,17 @@
-//! How what is durable is found again.
+//! Crash recovery: rebuilds a node's durable state from its data directory.
 //!
-//! [`survey`] and [`sort_files`] read and judge, and change nothing; `inspect` runs them too, so what
-//! it says is what a start does. [`remove`] and [`resume`] then act: they make durable what may not
-//! be, and give the log's end. What is refused is never touched.
+//! [`survey`] and [`sort_files`] read and validate the directory without modifying it. `inspect` calls them
+//! too, so its verdict matches that of a real start. [`remove`] and [`resume`] then clean up, sync everything
+//! that may not be durable, and reopen the log for writing. A rejected directory is never modified.
 //!
-//! **Torn tail or damage?** A crash may leave traces in one place only: at the end of the last
-//! segment, in what was not synced. So the first record *b* that is missing or invalid is
-//! a torn tail **if and only if** it lies in the last segment and nothing there, before it or
-//! behind it, says "synced up to *b*" or more; then nobody was ever promised anything about it and
-//! it is dropped. Otherwise it is damage, and the node does not start.
+//! **Torn tail or damage?** A crash can only corrupt the unsynced end of the last segment. Let *b* be the
+//! first missing or invalid record. It is a torn tail **if and only if** it is in the last segment and no
+//! header in that segment, before or after *b*, says that the log was synced up to *b* or beyond. Such a
+//! record was never acknowledged and is dropped. Anything else is damage, and the node does not start.
 //!
-//! What is dropped stays where it is until it is written over. It can never come back: the next
-//! record, which begins where it began, holds the number of the new boot, so the chain goes on in
-//! another way; and what it says about syncs stays true.
+//! Dropped bytes stay in the file until they are overwritten, but cannot become valid again. The next record
+//! starts at the same offset and contains the new boot number, so the checksum chain diverges. Any sync
+//! positions in the dropped bytes remain true.
 
 use std::collections::VecDeque;
 
@@ -35,26 +34,26 @@ use crate::wire::cluster_version::VersionRange;
 use crate::wire::entry::{Entry, Payload, SnapshotId};
 use crate::wire::layout::take_whole;
 
-/// Files that nothing is in yet: after a crash they are removed.
+/// The names of temporary files. The log never depends on them, so recovery removes them.
 pub(super) const UNFINISHED: [&str; 3] = [UNFINISHED_SPARE, UNFINISHED_SNAPSHOT, UNFINISHED_SEGMENT];
 
-/// What a directory holds.
+/// The state that has been replayed from a data directory so far.
 #[derive(Debug)]
 pub(super) struct Survey<F> {
     summary: LogSummary,
-    /// The log, as far as the segments that are left hold it.
+    /// The log entries found in the remaining segments.
     pub(super) entries: Vec<Entry>,
-    /// The index before the first of them.
+    /// The index just before the first element of `entries`.
     base: LogIndex,
-    /// The snapshot after which the log begins.
+    /// The snapshot that precedes the entries, once it has been loaded.
     pub(super) snapshot: Option<RecoveredSnapshot>,
     held: VecDeque<RetainedSegment>,
     last: Segment<F>,
-    /// Segments of which no later one says that they are synced: they were written without.
+    /// Segments that were written with syncing disabled, and so may not be durable.
     unproven: Vec<(String, F)>,
 }
 
-/// One segment, read whole.
+/// A segment that has been read into memory and scanned.
 #[derive(Debug)]
 pub(super) struct Segment<F> {
     pub(super) name: String,
@@ -64,17 +63,17 @@ pub(super) struct Segment<F> {
     pub(super) scan: Scan,
 }
 
-/// What a start does with the files that are no segments.
+/// The files other than segments, divided into those to keep and those to remove.
 #[derive(Debug)]
 pub(super) struct ClassifiedFiles {
-    /// Those of the right size to make segments of.
+    /// Spare files that have the configured segment size.
     pub(super) spares: Spares,
-    /// What a crash left unfinished, spares of another size or too many, and snapshots other than
-    /// the one that the log names: to be removed.
+    /// Files to remove: temporary files, spares that are surplus or have the wrong size, and snapshots other
+    /// than the current one.
     pub(super) useless: Vec<String>,
 }
 
-/// Finds out which files are of use, and which are to be removed.
+/// Decides which spare, snapshot and temporary files to keep and which to remove.
 pub(super) fn sort_files<D: Disk>(
     disk: &mut D,
     options: StorageOptions,
@@ -87,7 +86,7 @@ pub(super) fn sort_files<D: Disk>(
         if is_spare {
             let file = read(disk, &name, |disk| disk.open(&name))?;
             let size_bytes = read(disk, &name, |disk| disk.size(&file))?;
-            if size_bytes == options.segment_bytes && spares.has_place() {
+            if size_bytes == options.segment_bytes && spares.is_below_limit() {
                 spares.add(name);
                 continue;
             }
@@ -100,20 +99,20 @@ pub(super) fn sort_files<D: Disk>(
     Ok(ClassifiedFiles { spares, useless })
 }
 
-/// Removes these files.
+/// Removes the named files, ignoring any that do not exist.
 pub(super) fn remove<D: Disk>(disk: &mut D, names: &[String]) -> Result<(), WriteError> {
     names.iter().try_for_each(|name| wal::remove(disk, name))
 }
 
-/// The numbers of all segments, ascending.
+/// Returns the numbers of all segment files in ascending order.
 pub(super) fn segment_numbers<D: Disk>(disk: &mut D) -> Result<Vec<u64>, OpenError> {
     let mut numbers: Vec<u64> = list(disk)?.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
     Ok(numbers)
 }
 
-/// Reads the whole log of `node`, or of whichever node it is, into `survey`; nothing if there is
-/// none yet. Where it fails, `survey` holds what was read until then.
+/// Replays the whole log into `survey`, which stays `None` for a new directory. If `node` is given, the log
+/// must belong to that node. After an error, `survey` holds the state replayed so far.
 pub(super) fn survey<D: Disk>(
     disk: &mut D,
     node: Option<NodeId>,
@@ -138,7 +137,8 @@ pub(super) fn survey<D: Disk>(
     survey.check_cluster_version(disk, versions)
 }
 
-/// A directory without a log is a new one, unless it holds what only a log leaves.
+/// Checks that a directory without segments is really new. A snapshot or a recycled segment proves that a log
+/// existed.
 fn check_new<D: Disk>(disk: &mut D) -> Result<(), OpenError> {
     let names = list(disk)?;
     if let Some(name) = names.iter().filter(|name| is_snapshot_name(name)).max() {
@@ -151,8 +151,8 @@ fn check_new<D: Disk>(disk: &mut D) -> Result<(), OpenError> {
     }
 }
 
-/// Makes durable all that was found, and the number of this boot, which rises by a step that depends on
-/// `drawn`. Gives the end of the log, and what it adds up to.
+/// Makes the recovered state durable and records a new boot number, whose increment depends on the random
+/// value `drawn`. Returns the log, open for appending, and its summary.
 pub(super) fn resume<D: Disk>(
     disk: &mut D,
     options: StorageOptions,
@@ -162,13 +162,13 @@ pub(super) fn resume<D: Disk>(
 ) -> Result<(Wal<D::File>, LogSummary), WriteError> {
     let Survey { mut summary, last: Segment { name, file, header, bytes, scan }, unproven, held, .. } =
         survey;
-    // Names may be known to this kernel, but not yet to the disk.
+    // The previous process may have created or renamed files without syncing the directory.
     wal::sync_names(disk, options)?;
     for (name, file) in &unproven {
         wal::sync(disk, options, name, file)?;
     }
     if let Some(SnapshotId { index, .. }) = summary.state.snapshot {
-        // Whoever wrote it may have done so without syncs.
+        // The snapshot may have been written with syncing disabled.
         let name = snapshot_name(index);
         let file = disk.open(&name).map_err(|cause| wal::failed(disk, "open", &name, &cause))?;
         wal::sync(disk, options, &name, &file)?;
@@ -188,7 +188,7 @@ pub(super) fn resume<D: Disk>(
     Ok((wal, summary))
 }
 
-/// Reads a segment, of this node if one is given.
+/// Reads and scans one segment. If `node` is given, the segment must belong to that node.
 pub(super) fn read_segment<D: Disk>(
     disk: &mut D,
     number: u64,
@@ -198,19 +198,22 @@ pub(super) fn read_segment<D: Disk>(
     let file = read(disk, &name, |disk| disk.open(&name))?;
     let size_bytes = read(disk, &name, |disk| disk.size(&file))?;
     if size_bytes < PAGE_BYTES as u64 {
-        return Err(damaged(disk, &name, size_bytes as usize, "the file is cut short".to_owned()));
+        return Err(damaged(disk, &name, size_bytes as usize, "the file is truncated".to_owned()));
     }
     let mut bytes = vec![0; PAGE_BYTES];
     read(disk, &name, |disk| disk::read_exact(disk, &file, 0, &mut bytes))?;
     let header = SegmentHeader::decode(&bytes).map_err(|error| match error {
-        HeaderError::Damaged => damaged(disk, &name, 0, "it does not begin with a header page".to_owned()),
+        HeaderError::Damaged => damaged(disk, &name, 0, "its header page is invalid".to_owned()),
         HeaderError::Version(version) => {
             OpenError::UnknownVersion { path: disk.path_of(&name), version, read: segment::VERSION }
         }
     })?;
     if header.segment != number || header.size_bytes != size_bytes || size_bytes % PAGE_BYTES as u64 != 0 {
         let (was, of) = (header.segment, header.size_bytes);
-        let what = format!("this is segment {was} of {of} bytes in a file of {size_bytes}");
+        let what = format!(
+            "the file's name or size ({size_bytes} bytes) does not match its header (segment {was}, {of} \
+             bytes)"
+        );
         return Err(damaged(disk, &name, 0, what));
     }
     if let Some(asked) = node.filter(|node| *node != header.node) {
@@ -240,8 +243,8 @@ fn begin<D: Disk>(disk: &D, segment: Segment<D::File>) -> Result<Survey<D::File>
     })
 }
 
-/// The state that the oldest segment begins with. By it the rest is understood; whether what is
-/// missing before it was released is judged when the last snapshot is known.
+/// Decodes the state record at the start of the oldest segment, where replay begins. Whether a snapshot
+/// covers the released segments is checked later, once the latest snapshot is known.
 fn oldest_state<D: Disk>(disk: &D, segment: &Segment<D::File>) -> Result<LogSummary, OpenError> {
     let first = segment.scan.records.first().filter(|record| record.header.kind == RecordKind::State);
     let Some(record) = first else { return Err(stateless(disk, &segment.name)) };
@@ -251,14 +254,14 @@ fn oldest_state<D: Disk>(disk: &D, segment: &Segment<D::File>) -> Result<LogSumm
         OpenError::not_understood(path, offset, cause)
     })?;
     if state.node != segment.header.node || state.incarnation != segment.header.incarnation {
-        let what = "its state belongs to another directory".to_owned();
+        let what = "its state record belongs to another directory".to_owned();
         return Err(damaged(disk, &segment.name, record.offset, what));
     }
     Ok(LogSummary::resume(state))
 }
 
 fn stateless<D: Disk>(disk: &D, name: &str) -> OpenError {
-    damaged(disk, name, PAGE_BYTES, "the state that every segment begins with is missing".to_owned())
+    damaged(disk, name, PAGE_BYTES, "the state record at the start of the segment is missing".to_owned())
 }
 
 fn follow<D: Disk>(disk: &D, survey: &mut Survey<D::File>, next: Segment<D::File>) -> Result<(), OpenError> {
@@ -281,22 +284,22 @@ fn follow<D: Disk>(disk: &D, survey: &mut Survey<D::File>, next: Segment<D::File
 }
 
 impl<F> Survey<F> {
-    /// The snapshot that the log names.
+    /// Returns the id of the latest snapshot that the log refers to.
     pub(super) fn snapshot_id(&self) -> Option<SnapshotId> {
         self.summary.state.snapshot
     }
 
-    /// What the log adds up to, but for entries and snapshot.
+    /// Returns the replayed state, without the entries and the snapshot's contents.
     pub(super) fn summary(&self) -> &LogSummary {
         &self.summary
     }
 
-    /// The last segment that was read.
+    /// Returns the most recently read segment.
     pub(super) fn last(&self) -> &Segment<F> {
         &self.last
     }
 
-    /// Takes over the records of the last segment.
+    /// Applies the records of the most recently read segment.
     fn replay<D: Disk<File = F>>(&mut self, disk: &D) -> Result<(), OpenError> {
         let records = std::mem::take(&mut self.last.scan.records);
         if records.first().is_none_or(|first| first.header.kind != RecordKind::State) {
@@ -308,7 +311,7 @@ impl<F> Survey<F> {
                 RecordKind::State => self.replay_state(payload),
                 RecordKind::Batch => self.replay_batch(payload),
                 RecordKind::Snapshot => self.replay_snapshot(payload),
-                RecordKind::Marker => unreachable!("a marker is no link of the chain"),
+                RecordKind::Marker => unreachable!("a scan never returns marker records"),
             };
             self.reject(disk, record, contradiction)?;
         }
@@ -320,10 +323,10 @@ impl<F> Survey<F> {
         let state = DurableState::decode(payload)?;
         let known = &self.summary.state;
         if state.node != known.node || state.incarnation != known.incarnation || state.boot < known.boot {
-            return Ok(Some("its state belongs to another directory".to_owned()));
+            return Ok(Some("its state record belongs to another directory".to_owned()));
         }
         if state.last != known.last || state.snapshot != known.snapshot {
-            return Ok(Some("its state belongs to another log".to_owned()));
+            return Ok(Some("its state record belongs to another log".to_owned()));
         }
         let batch = Batch { hard_state: Some(state.hard_state), ..Batch::default() };
         let contradiction = self.summary.contradiction(&batch);
@@ -348,7 +351,7 @@ impl<F> Survey<F> {
     }
 
     fn replay_snapshot(&mut self, payload: Bytes) -> Result<Option<String>, DecodeError> {
-        // Whether the log begins anew after the snapshot.
+        // `resets_log` means that the snapshot replaces all earlier entries.
         let (id, resets_log): (SnapshotId, bool) = take_whole(payload)?;
         let contradiction = self.summary.snapshot_contradiction(&id, resets_log);
         if contradiction.is_none() {
@@ -361,20 +364,20 @@ impl<F> Survey<F> {
         Ok(contradiction)
     }
 
-    /// Looks for the snapshot that the log names, and leaves the entries after it. Without one the
-    /// log must begin with entry 1.
+    /// Loads the snapshot that the log refers to, and drops the entries that it covers. Without a snapshot,
+    /// the log must start at index 1.
     fn join_snapshot<D: Disk<File = F>>(&mut self, disk: &mut D) -> Result<(), OpenError> {
         let snapshot = self.summary.state.snapshot;
         let start = snapshot.map_or(LogIndex::ZERO, |snapshot| snapshot.index);
         let oldest = segment_name(self.held[0].segment);
         if self.base > start {
             let (first, last) = (start.next(), self.base);
-            let what = format!("entries {first} to {last} are missing: they were in segments before it");
+            let what = format!("entries {first} to {last} are missing: they were in earlier segments");
             return Err(damaged(disk, &oldest, 0, what));
         }
         let replaced = start.distance_from(self.base) as usize;
         if replaced > self.entries.len() {
-            let what = format!("it names a snapshot up to entry {start}, and the log ends before that");
+            let what = format!("it refers to a snapshot up to entry {start}, but the log ends before that");
             return Err(damaged(disk, &oldest, 0, what));
         }
         self.entries.drain(..replaced);
@@ -386,7 +389,8 @@ impl<F> Survey<F> {
         Ok(())
     }
 
-    /// A program that has given up the cluster's level would write what no other member can read.
+    /// Checks that this build supports the cluster version. A build that has dropped that version would write
+    /// data that other members cannot read.
     fn check_cluster_version<D: Disk<File = F>>(
         &self,
         disk: &D,
@@ -419,7 +423,7 @@ impl<F> Survey<F> {
     }
 }
 
-/// A directory whose restore did not come to its end is no node's.
+/// Rejects a directory that contains the marker file of an unfinished restore.
 pub(super) fn check_restored<D: Disk>(disk: &mut D) -> Result<(), OpenError> {
     match list(disk)?.iter().any(|name| name == UNFINISHED_RESTORE) {
         true => Err(OpenError::UnfinishedRestore { path: disk.path_of("") }),
@@ -427,26 +431,21 @@ pub(super) fn check_restored<D: Disk>(disk: &mut D) -> Result<(), OpenError> {
     }
 }
 
-/// Reads the snapshot that the log names, and compares it with what the log says.
+/// Reads the snapshot `id` and checks that the file matches that id.
 fn read_named_snapshot<D: Disk>(disk: &mut D, id: &SnapshotId) -> Result<RecoveredSnapshot, OpenError> {
     let name = snapshot_name(id.index);
     if !list(disk)?.contains(&name) {
-        return Err(damaged(
-            disk,
-            &name,
-            0,
-            "the snapshot, after which the log begins, is missing".to_owned(),
-        ));
+        return Err(damaged(disk, &name, 0, "the snapshot that the log depends on is missing".to_owned()));
     }
     let (snapshot, found) = read_snapshot(disk, &name)?;
     if found != *id {
-        let what = format!("this is another snapshot ({found:?}) than the one that the log names ({id:?})");
+        let what = format!("the file contains snapshot {found:?}, but the log expects {id:?}");
         return Err(damaged(disk, &name, 0, what));
     }
     Ok(snapshot)
 }
 
-/// Reads a snapshot's file, all of it.
+/// Reads and verifies a whole snapshot file.
 pub(super) fn read_snapshot<D: Disk>(
     disk: &mut D,
     name: &str,
@@ -460,7 +459,8 @@ pub(super) fn read_snapshot<D: Disk>(
         read(disk, name, |disk| disk::read_exact(disk, &file, offset, &mut slice))?;
         offset += slice.len() as u64;
         let payloads = check.feed(&slice).map_err(|error| snapshot_error(disk, name, error))?;
-        // Copied: each is a slice of more than it needs, all of which would be kept until the state is built.
+        // Copy each payload. As a slice, it would keep the larger read buffer allocated until the state is
+        // built.
         state.extend(payloads.iter().map(|payload| Bytes::copy_from_slice(payload)));
     }
     let (snapshot, id) = check.finish().map_err(|error| snapshot_error(disk, name, error))?;

@@ -4,7 +4,7 @@ use crate::storage::{FileDisk, Storage};
 use crate::types::{Incarnation, Term};
 use crate::wire::Writer;
 
-/// Its checksums match, and no node of ours wrote it.
+/// The segment has valid checksums, but contents that kvstore would never write.
 #[test]
 fn oldest_segment_with_a_snapshot_beyond_the_log_is_damage() {
     let directory = tempfile::TempDir::new().unwrap();

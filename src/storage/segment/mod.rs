@@ -1,4 +1,4 @@
-//! The bytes of one segment of the log, and how they are read. No file is touched here.
+//! The on-disk format of a log segment, with its encoder and parser. This module does no I/O.
 //!
 //! ```text
 //! segment: header page | record | record | ... | zeroes | marker page
@@ -6,39 +6,39 @@
 //! header page, 4096 bytes            record, a multiple of 8 bytes
 //! offset bytes                       offset bytes
 //!    0    8  magic "KVSTLOG\n"          0    4  checksum of this header
-//!    8    4  version, 5                 4    4  checksum of the record before
-//!   12    4  zero                       8    8  number, one more than the record before
+//!    8    4  version, 5                 4    4  checksum of the previous record
+//!   12    4  zero                       8    8  number, the previous record's plus 1
 //!   16    8  segment number            16    8  synced up to this number
-//!   24    8  bytes of the file         24    4  bytes of payload
+//!   24    8  file size                 24    4  payload length
 //!   32    8  node id                   28    4  checksum of payload and padding
 //!   40    8  incarnation               32    1  kind: 1 state, 2 batch, 3 marker, 4 snapshot
 //!   48    8  index of the next entry   33    7  zero
 //!   56    8  number of the 1st record  40    n  payload
 //!   64    8  synced up to this number  40+n     zeroes up to a multiple of 8
-//!   72    4  checksum of the last record of the segment before, 0 in the first segment
-//!   76    1  1 if the cluster is known, and then
+//!   72    4  checksum of the previous segment's last record, 0 in the first segment
+//!   76    1  1 if a cluster id follows
 //!   77   16  cluster id
 //!   93 3999  zeroes
-//! 4092    4  checksum of the 4092 bytes before
+//! 4092    4  checksum of the first 4092 bytes
 //! ```
 //!
-//! Integers are little-endian, checksums CRC-32C. The checksum of a record's header is taken over
-//! incarnation, segment number and offset (`u64` each), the checksum of the last record of the segment before
-//! (`u32`), and then bytes 4 to 39, so it can be checked by itself, anywhere, and holds for this place of this
-//! segment of this directory alone. What an earlier use of the same file left behind is not valid, nor what a
-//! client put into a value: it was written before that record was, whose checksum depends on every record before.
-//! The checksum covers that of the payload and that of the record before, so records form
-//! a chain: none can be dropped, doubled or swapped.
+//! Integers are little-endian, and checksums are CRC-32C. A record header's checksum covers a **salt**
+//! followed by bytes 4 to 39 of the header. The salt is the incarnation, the segment number and the record's
+//! offset (`u64` each), and the checksum of the previous segment's last record (`u32`). A header can
+//! therefore be verified in isolation, and is valid only at one offset of one segment of one directory. Stale
+//! bytes in a recycled file never pass as a record. Neither does a client's value among them, because it was
+//! written before the salt was known. Each header includes the checksums of its payload and of the previous
+//! record, so the records form a chain in which none can be dropped, duplicated or reordered.
 //!
-//! A header page is valid **if and only if** its magic and its checksum match; its version is
-//! looked at after that. A record is valid **if and only if** (1) its header's checksum matches,
-//! its kind is known and its last seven bytes are zero, (2) it continues the chain by number and checksum, (3) its payload lies
-//! inside the file and matches its checksum. The records of a segment are the valid ones from the
-//! header page on, without a gap.
+//! A header page is valid **if and only if** its magic and checksum match; its version is checked afterwards.
+//! A record is valid **if and only if** (1) its header checksum matches, its kind is known and the last seven
+//! header bytes are zero, (2) its number and previous checksum continue the chain, and (3) its payload is
+//! within the file and matches its checksum. A segment's records are the unbroken run of valid records after
+//! the header page.
 //!
-//! A **marker** is no link of the chain: it stands at the start of the page after the last record,
-//! unsynced, and states what is synced while no later record does. The next record may be written
-//! over it. Standing in another page it does not share the fate of the record that it vouches for.
+//! A **marker** is not part of the chain. It is written, without a sync, at the start of the page after the
+//! last record, and says how far the log is synced until a later record does. The next record may overwrite
+//! it. Because the marker is in a separate page, damage to the last record's page does not destroy it.
 
 use std::ops::Range;
 
@@ -49,60 +49,60 @@ use crate::types::{ClusterId, Incarnation, LogIndex, NodeId};
 use crate::wire::layout::{Field, layout, put, take};
 use crate::wire::{Reader, Writer};
 
-/// What is written at once: devices and page caches work in pages of this size.
+/// The unit of writes, chosen to match the page size of devices and page caches.
 pub(super) const PAGE_BYTES: usize = 4096;
-/// Bytes of a record before its payload.
+/// The size of the fixed header that precedes a record's payload.
 pub(super) const RECORD_HEADER_BYTES: usize = 40;
-/// The version of segments and their records.
+/// The format version of segments and their records.
 pub(super) const VERSION: u32 = 5;
 
 const MAGIC: [u8; 8] = *b"KVSTLOG\n";
 const CHECKSUM_AT: usize = PAGE_BYTES - 4;
 
-/// The start of the page in which `offset` lies.
+/// Rounds `offset` down to a page boundary.
 pub(super) fn page_floor(offset: usize) -> usize {
     offset - offset % PAGE_BYTES
 }
 
-/// The end of the page in which `offset` lies, or `offset` where it is one.
+/// Rounds `offset` up to a page boundary.
 pub(super) fn page_ceil(offset: usize) -> usize {
     offset.next_multiple_of(PAGE_BYTES)
 }
 
-/// The bytes that a record with this payload takes.
+/// Returns the size of a record, including its header and padding.
 pub(super) fn record_bytes(payload_bytes: usize) -> usize {
     (RECORD_HEADER_BYTES + payload_bytes).next_multiple_of(8)
 }
 
-/// The first page of a segment.
+/// The contents of a segment's first page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
-    /// The segment's number, also its name. The first is 1; each has its number to itself for ever.
+    /// The segment number, which is also in the file name. Numbers start at 1 and are never reused.
     pub(super) segment: u64,
-    /// The size of the file, which does not change while it has this number.
+    /// The file size, which is fixed for the lifetime of the segment.
     pub(super) size_bytes: u64,
-    /// The node that the directory belongs to.
+    /// The id of the node that owns the directory.
     pub(super) node: NodeId,
-    /// The directory's incarnation.
+    /// The random id that the directory was given when it was created.
     pub(super) incarnation: Incarnation,
-    /// The index that the next entry had when the segment began.
+    /// The next log index at the time the segment was created.
     pub(super) first_index: LogIndex,
-    /// The number of its first record.
+    /// The number of the segment's first record.
     pub(super) first_record: u64,
-    /// All records up to this number were durable before the file got its name.
+    /// All records up to this number were durable before the file was renamed to its segment name.
     pub(super) synced_upto: u64,
-    /// The checksum of the last record before it.
+    /// The checksum of the previous segment's last record.
     pub(super) previous: u32,
-    /// The cluster, once the node belongs to one.
+    /// The cluster id, or `None` if the node had not joined a cluster yet.
     pub(super) cluster: Option<ClusterId>,
 }
 
-/// Why a page is no header.
+/// The reason why a header page cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeaderError {
     /// The magic or the checksum does not match.
     Damaged,
-    /// It is intact, and of this other version.
+    /// The page is intact, but has this unsupported format version.
     Version(u32),
 }
 
@@ -112,7 +112,8 @@ layout! {
     }
 }
 
-/// A file's first page: magic and version, what it says of itself, zeroes, and a checksum of all that.
+/// Encodes the first page of a segment or snapshot file: magic, version, `header`, zero padding and a
+/// checksum.
 pub(super) fn header_page(magic: [u8; 8], version: u32, header: &impl Field) -> Bytes {
     let mut out = Writer::with_capacity(PAGE_BYTES);
     out.put(&magic);
@@ -125,7 +126,7 @@ pub(super) fn header_page(magic: [u8; 8], version: u32, header: &impl Field) -> 
     out.into_bytes()
 }
 
-/// Reads such a page.
+/// Verifies and decodes a page written by `header_page`.
 pub(super) fn read_header<T: Field>(magic: [u8; 8], version: u32, page: &[u8]) -> Result<T, HeaderError> {
     let is_intact = |page: &[u8]| header_checksum(page) == crc32c::crc32c(&page[..CHECKSUM_AT]);
     if page.len() != PAGE_BYTES || page[..8] != magic || !is_intact(page) {
@@ -140,35 +141,36 @@ pub(super) fn read_header<T: Field>(magic: [u8; 8], version: u32, page: &[u8]) -
 }
 
 impl SegmentHeader {
-    /// The page.
+    /// Encodes the header as a full page.
     pub(super) fn encode(&self) -> Bytes {
         header_page(MAGIC, VERSION, self)
     }
 
-    /// Reads a page.
+    /// Verifies and decodes a segment's header page.
     pub(super) fn decode(page: &[u8]) -> Result<Self, HeaderError> {
         read_header(MAGIC, VERSION, page)
     }
 
-    /// What the checksums of its records begin with.
+    /// Returns the salt for the checksums of this segment's records.
     pub(super) fn salt(&self) -> Salt {
         Salt { incarnation: self.incarnation, segment: self.segment, previous: self.previous }
     }
 }
 
-/// The checksum that a header page carries: the first link of its records' chain.
+/// Returns the checksum stored in a header page, which starts the segment's checksum chain.
 pub(super) fn header_checksum(page: &[u8]) -> u32 {
     LittleEndian::read_u32(&page[CHECKSUM_AT..])
 }
 
-/// The segment in which a record stands; with the offset, what its checksum begins with.
+/// The values that are mixed into each record checksum to tie the record to its segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Salt {
-    /// The directory's incarnation.
+    /// The random id of the data directory.
     pub(super) incarnation: Incarnation,
-    /// The segment's number.
+    /// The segment number, which differs for each reuse of a file.
     pub(super) segment: u64,
-    /// The checksum of the last record before the segment. Nobody knows it who writes into an earlier one.
+    /// The checksum of the previous segment's last record. A client cannot know it while writing to an
+    /// earlier segment, so it cannot forge a record inside a value.
     pub(super) previous: u32,
 }
 
@@ -183,17 +185,17 @@ impl Salt {
     }
 }
 
-/// What a record is.
+/// The type of a log record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum RecordKind {
-    /// All durable state but the entries: first in every segment, and at every boot.
+    /// All durable state except the entries. Written at the start of every segment and at every boot.
     State = 1,
-    /// What one turn made durable.
+    /// The changes from one turn of the event loop.
     Batch = 2,
-    /// What is synced, no link of the chain.
+    /// Says how far the log is synced. It is not part of the checksum chain.
     Marker = 3,
-    /// A snapshot stands for the log up to its index from now on.
+    /// Says that a snapshot now replaces the log up to its index.
     Snapshot = 4,
 }
 
@@ -203,34 +205,34 @@ impl RecordKind {
     }
 }
 
-/// How a record follows the ones before it.
+/// The fields that link a record to the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordLink {
-    /// The checksum of the record before; of the header page for a segment's first.
+    /// The checksum of the previous record, or of the header page for a segment's first record.
     pub(super) previous: u32,
-    /// The record's number; a marker repeats that of the record before.
+    /// The record's sequence number. A marker repeats the previous record's number.
     pub(super) number: u64,
-    /// All records up to this number were durable when this one was made.
+    /// All records up to this number were durable when this record was encoded.
     pub(super) synced_upto: u64,
 }
 
-/// The fixed fields before a record's payload.
+/// The fixed-size header that precedes a record's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordHeader {
-    /// Its own checksum, which the next record names.
+    /// The checksum of this header, which the next record stores as `previous`.
     pub(super) checksum: u32,
-    /// Its place in the chain.
+    /// The record's position in the checksum chain.
     pub(super) link: RecordLink,
-    /// What its payload is.
+    /// Determines how the payload is decoded.
     pub(super) kind: RecordKind,
     payload_bytes: u32,
     payload_checksum: u32,
 }
 
-/// Appends a record that will stand at `offset`, and gives its checksum.
+/// Appends a record to `out` and returns its checksum. The record is only valid at file position `offset`.
 ///
 /// # Panics
-/// If the payload has 4 GiB or more; the caps on a turn's work lie far below.
+/// Panics if the payload is 4 GiB or larger. The limits on each turn keep it far smaller.
 pub(super) fn put_record(
     out: &mut Writer,
     (salt, offset): (Salt, usize),
@@ -257,8 +259,8 @@ pub(super) fn put_record(
     checksum
 }
 
-/// The record header that stands at `offset`, if what stands there is one. It is looked for at a million places,
-/// in whatever bytes there are: the zeroes at its end tell it from these more surely than its checksum could.
+/// Returns the record header at `offset`, if there is a valid one. Recovery probes millions of offsets in
+/// arbitrary data, where a 32-bit checksum could match by chance, so the seven zero bytes are checked too.
 fn header_at(bytes: &[u8], offset: usize, salt: Salt) -> Option<RecordHeader> {
     let header = bytes.get(offset..offset + RECORD_HEADER_BYTES)?;
     let kind = RecordKind::from_byte(header[32])?;
@@ -277,7 +279,7 @@ fn header_at(bytes: &[u8], offset: usize, salt: Salt) -> Option<RecordHeader> {
     })
 }
 
-/// Where the payload lies that belongs to the header at `offset`, if it is intact.
+/// Returns the byte range of the payload for the header at `offset`, or `None` if the payload is damaged.
 fn payload_at(bytes: &[u8], offset: usize, header: &RecordHeader) -> Option<Range<usize>> {
     let payload_bytes = header.payload_bytes as usize;
     let start = offset + RECORD_HEADER_BYTES;
@@ -285,34 +287,33 @@ fn payload_at(bytes: &[u8], offset: usize, header: &RecordHeader) -> Option<Rang
     (crc32c::crc32c(padded) == header.payload_checksum).then_some(start..start + payload_bytes)
 }
 
-/// A valid record.
+/// A valid record found by scanning a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Record {
-    /// Where it begins.
+    /// The byte offset of the record's header in the segment.
     pub(super) offset: usize,
-    /// Its fixed fields.
     pub(super) header: RecordHeader,
-    /// Where its payload lies.
+    /// The byte range of the payload in the segment.
     pub(super) payload: Range<usize>,
 }
 
-/// What the bytes of a segment hold.
+/// The result of scanning a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Scan {
-    /// Its records.
+    /// The valid records, in the order written.
     pub(super) records: Vec<Record>,
-    /// Where they end: there, the next would stand, or did.
+    /// The offset just past the last valid record.
     pub(super) end: usize,
-    /// The checksum of the last record; of the header page if there is none.
+    /// The checksum of the last record, or of the header page if there are no records.
     pub(super) chain: u32,
-    /// The number of the last record.
+    /// The number of the last valid record.
     pub(super) last: u64,
-    /// The highest `synced_upto` in this segment, in whatever intact header it stands, also behind
-    /// `end`: each was written after a sync had succeeded.
+    /// The highest `synced_upto` in any intact header of the segment, including those after `end`. Each is
+    /// trustworthy, because it was written after a successful sync.
     pub(super) claimed: u64,
 }
 
-/// Reads a whole segment whose header page was found valid.
+/// Scans a segment for valid records. Its header page must already have been verified.
 pub(super) fn scan(bytes: &[u8], header: &SegmentHeader) -> Scan {
     let mut scan = Scan {
         records: Vec::new(),
@@ -348,11 +349,10 @@ fn next_record(bytes: &[u8], salt: Salt, scan: &Scan) -> Option<Record> {
 /// A record whose header is intact.
 #[derive(Debug)]
 pub(super) struct Remnant {
-    /// The offset of its header.
+    /// The byte offset of the record's header.
     pub(super) offset: usize,
-    /// The offset after its padding.
+    /// The byte offset just past the record's padding.
     pub(super) end: usize,
-    /// Its fixed fields.
     pub(super) header: RecordHeader,
     /// The position of its payload, or `None` if the payload is damaged.
     pub(super) payload: Option<Range<usize>>,
@@ -412,9 +412,9 @@ pub(super) fn guess_salt(bytes: &[u8], segment: u64, expected: Option<Salt>) -> 
     salts.find(|salt| headers(bytes, *salt).next().is_some())
 }
 
-/// What stands where the next record would begin, and is none: the traces of a write that did not
-/// become durable. Whole pages behind the records may as well be of an earlier use of the file; they
-/// are not counted.
+/// Returns the byte range of an incomplete write after the last valid record, if there is one. Without an
+/// intact header only the current page is examined, because later pages may hold stale data from a recycled
+/// file.
 pub(super) fn torn_tail(bytes: &[u8], header: &SegmentHeader, scan: &Scan) -> Option<Range<usize>> {
     let end = match header_at(bytes, scan.end, header.salt()) {
         Some(marker) if marker.kind == RecordKind::Marker => return None,

@@ -18,7 +18,7 @@ fn example_header() -> SegmentHeader {
     }
 }
 
-/// A vote for node 3 in term 5 and its no-op, as record 9 at offset 4184.
+/// Returns record 9 at offset 4184, which holds a vote for node 3 in term 5 and that node's no-op entry.
 fn example_record() -> Bytes {
     let entry = Entry::new(LogIndex(7), Term(5), ClusterTime(1000), Payload::NoOp { leader: NodeId(3) });
     let hard_state = HardState {
@@ -32,7 +32,7 @@ fn example_record() -> Bytes {
     out.into_bytes()
 }
 
-/// Lines of sixteen bytes as `docs/formats.md` shows them, without those that are all zeroes.
+/// Formats `bytes` as the hex dump in `docs/formats.md`: 16 bytes per line, omitting all-zero lines.
 pub(in crate::storage) fn hex_lines(bytes: &[u8]) -> Vec<String> {
     let lines = bytes.chunks(16).enumerate().filter(|(_, line)| line.iter().any(|byte| *byte != 0));
     let hex = |line: &[u8]| line.iter().map(|byte| format!(" {byte:02x}")).collect::<String>();
@@ -40,7 +40,7 @@ pub(in crate::storage) fn hex_lines(bytes: &[u8]) -> Vec<String> {
 }
 
 #[test]
-fn header_and_record_are_the_bytes_that_the_documentation_shows() {
+fn header_and_record_match_the_documented_bytes() {
     let documentation = include_str!("../../../docs/formats.md");
     for example in [example_header().encode(), example_record()] {
         let lines = hex_lines(&example);
@@ -50,7 +50,7 @@ fn header_and_record_are_the_bytes_that_the_documentation_shows() {
 }
 
 #[test]
-fn header_page_decodes_to_itself() {
+fn header_page_round_trips() {
     for cluster in [None, Some(ClusterId(u128::MAX)), Some(ClusterId(0))] {
         let header = SegmentHeader { cluster, ..example_header() };
         assert_eq!(SegmentHeader::decode(&header.encode()), Ok(header));
@@ -60,7 +60,7 @@ fn header_page_decodes_to_itself() {
 }
 
 #[test]
-fn record_header_is_valid_in_its_place_alone() {
+fn record_header_is_valid_only_at_its_original_position() {
     let record = example_record();
     let salt = example_header().salt();
     let at = |offset: usize, salt| {
@@ -68,12 +68,12 @@ fn record_header_is_valid_in_its_place_alone() {
         bytes.extend_from_slice(&record);
         header_at(&bytes, offset, salt)
     };
-    let found = at(4184, salt).expect("this is its place");
+    let found = at(4184, salt).expect("the header is valid at its original offset");
     assert_eq!(found.link, RecordLink { previous: 0xAABB_CCDD, number: 9, synced_upto: 8 });
     assert_eq!(at(4192, salt), None, "another offset");
-    assert_eq!(at(4184, Salt { segment: 2, ..salt }), None, "the file's next use");
+    assert_eq!(at(4184, Salt { segment: 2, ..salt }), None, "a later reuse of the file");
     assert_eq!(at(4184, Salt { incarnation: Incarnation(7), ..salt }), None, "another directory");
-    assert_eq!(at(4184, Salt { previous: 7, ..salt }), None, "another log before it");
+    assert_eq!(at(4184, Salt { previous: 7, ..salt }), None, "a different previous segment");
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn record_is_a_multiple_of_eight_bytes() {
 }
 
 #[test]
-fn scan_takes_claims_from_behind_the_records() {
+fn scan_reads_the_sync_position_from_a_marker_after_the_records() {
     let header = example_header();
     let page = header.encode();
     let mut out = Writer::new();

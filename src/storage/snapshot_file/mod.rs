@@ -1,27 +1,27 @@
-//! The bytes of a snapshot's file, and how they are read. No file is touched here.
+//! The format of a snapshot file, with its encoder and streaming parser. This module does no I/O.
 //!
 //! ```text
 //! snapshot: header page | chunk | chunk | ... | end
 //!
-//! header page, 4096 bytes            chunk, and end
+//! header page, 4096 bytes            chunk or end
 //! offset bytes                       offset bytes
-//!    0    8  magic "KVSTSNP\n"          0    4  bytes of payload, 0 in the end
+//!    0    8  magic "KVSTSNP\n"          0    4  payload length, 0 for the end
 //!    8    4  version, 4                 4    4  checksum
 //!   12    4  zero                       8    n  payload
 //!   16    8  index of the last entry
 //!   24    8  its term
-//!   32    8  its stamp
+//!   32    8  its timestamp
 //!   40 4052  zeroes
-//! 4092    4  checksum of the 4092 bytes before
+//! 4092    4  checksum of the first 4092 bytes
 //! ```
 //!
-//! A chunk's checksum is taken over the checksum before it (the header page's for the first) and
-//! then its length and payload. So each can be checked as it comes, and the checksum of the end is
-//! that of the whole file: none of its bytes can be changed, dropped, doubled or swapped. The payload of the first
-//! chunk is the configuration as of the last entry. The others, one behind the other, are the state, which is
-//! opaque here.
+//! A chunk's checksum covers the previous checksum (the header page's, for the first chunk), the length and
+//! the payload. Each chunk can thus be verified as it arrives, and the final checksum covers the whole file,
+//! which detects changed, dropped, duplicated or reordered chunks. The first chunk holds the configuration as
+//! of the last entry. The remaining chunks hold the serialized state machine, which this module does not
+//! interpret.
 //!
-//! Nothing in the file names a node. A follower that is sent a snapshot keeps the very same bytes.
+//! The file does not identify the node that wrote it, so a follower stores a received snapshot byte for byte.
 
 use std::iter;
 
@@ -35,20 +35,20 @@ use crate::wire::entry::{Configuration, Snapshot, SnapshotId};
 use crate::wire::layout::layout;
 use crate::wire::{DecodeError, Reader, Writer};
 
-/// The version of these files, backups among them.
+/// The format version of snapshot files and backups.
 pub(super) const VERSION: u32 = 4;
 
 const MAGIC: [u8; 8] = *b"KVSTSNP\n";
 const CHUNK_HEADER_BYTES: usize = 8;
-/// No chunk is larger; what claims to be is damage and not waited for.
+/// The maximum chunk size. The parser treats a larger length as damage instead of waiting for more bytes.
 const MAX_CHUNK_BYTES: usize = 4 << 20;
 
-/// The name of the snapshot's file.
+/// Returns the file name of the snapshot at `index`.
 pub(super) fn snapshot_name(index: LogIndex) -> String {
     format!("{:010}.snap", index.0)
 }
 
-/// Whether a file of this name is a snapshot.
+/// Returns whether `name` is the name of a snapshot file.
 pub(super) fn is_snapshot_name(name: &str) -> bool {
     snapshot_index(name).is_some()
 }
@@ -66,7 +66,8 @@ fn resembles_snapshot(bytes: &[u8]) -> bool {
     !bytes.is_empty() && wrong <= usize::from(bytes.len() >= MAGIC.len())
 }
 
-/// The bytes of a snapshot's file, of the state in slices: the header page, a chunk of each, and the end.
+/// Lazily encodes a snapshot file: the header page, the configuration, one chunk for each slice of `state`,
+/// and the end.
 pub(super) fn encode<S: Iterator<Item = Bytes>>(
     snapshot: &Snapshot,
     state: S,
@@ -77,7 +78,7 @@ pub(super) fn encode<S: Iterator<Item = Bytes>>(
     let mut configuration = Writer::new();
     snapshot.configuration.encode(&mut configuration);
     let state = state.filter(|slice| !slice.is_empty());
-    // An empty chunk is the end.
+    // An empty chunk marks the end of the file.
     let payloads = iter::once(configuration.into_bytes()).chain(state).chain([Bytes::new()]);
     let chunks = payloads.map(move |payload| {
         let mut out = Writer::with_capacity(CHUNK_HEADER_BYTES + payload.len());
@@ -87,8 +88,8 @@ pub(super) fn encode<S: Iterator<Item = Bytes>>(
     iter::once(page).chain(chunks)
 }
 
-/// Appends a chunk, or the end if `payload` is empty, after what has the checksum `previous`;
-/// gives its checksum.
+/// Appends a chunk that follows the checksum `previous`, and returns the new checksum. An empty `payload`
+/// marks the end of the file.
 fn put_chunk(out: &mut Writer, previous: u32, payload: &[u8]) -> u32 {
     let bytes = u32::try_from(payload.len()).expect("chunks are far below 4 GiB");
     let checksum = chunk_checksum(previous, bytes, payload);
@@ -103,32 +104,32 @@ fn chunk_checksum(previous: u32, bytes: u32, payload: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&head), payload)
 }
 
-/// Why bytes are no snapshot's file.
+/// The reason why bytes are not a valid snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SnapshotFileError {
     /// The input is empty, or is another kind of file.
     #[error("it does not start with the magic number of a snapshot")]
     NotASnapshot,
-    /// They are not what was written.
+    /// The file is corrupt or truncated.
     #[error("it is damaged at offset {offset}: {what}")]
     Damaged {
-        /// Where the first part that is damaged begins, in bytes.
+        /// The byte offset of the first damaged page or chunk.
         offset: u64,
-        /// What is wrong there.
+        /// A description of the damage.
         what: &'static str,
     },
-    /// They are intact, and of a version that this program does not read.
+    /// The header is intact, but has this unsupported format version.
     #[error("it has format version {0}, this program reads version {VERSION}")]
     UnknownVersion(u32),
-    /// What it says of itself is intact, and not understood.
-    #[error("its beginning is not understood: {0}")]
+    /// The configuration chunk is intact, but cannot be decoded.
+    #[error("its cluster configuration cannot be decoded: {0}")]
     NotUnderstood(DecodeError),
 }
 
-/// Checks a snapshot's file, or a backup, as its bytes come, cut anywhere, and gives what is in it.
+/// A streaming parser that verifies a snapshot file or backup. The input may be split at any byte.
 #[derive(Debug, Default)]
 pub struct SnapshotCheck {
-    /// The snapshot that is announced; `None` if the bytes alone tell.
+    /// The snapshot that the bytes must match, or `None` to accept any snapshot.
     id: Option<SnapshotId>,
     partial: Vec<u8>,
     offset: u64,
@@ -139,23 +140,22 @@ pub struct SnapshotCheck {
 }
 
 impl SnapshotCheck {
-    /// Nothing has come yet.
+    /// Creates a parser. If `id` is given, the file must match that snapshot.
     #[must_use]
     pub fn begin(id: Option<SnapshotId>) -> Self {
         Self { id, ..Self::default() }
     }
 
-    /// The snapshot whose bytes these are to be.
+    /// Returns the id of the expected snapshot, if one was given.
     #[must_use]
     pub fn id(&self) -> Option<SnapshotId> {
         self.id
     }
 
-    /// Takes the next bytes. Gives the payloads of the chunks that they complete, each of which is
-    /// intact.
+    /// Parses the next bytes, and returns the verified payloads of the state chunks that they complete.
     ///
     /// # Errors
-    /// They cannot be a part of such a file.
+    /// Fails if the bytes are damaged or are not part of a supported snapshot file.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<Vec<Bytes>, SnapshotFileError> {
         self.partial.extend_from_slice(bytes);
         let bytes = Bytes::from(std::mem::take(&mut self.partial));
@@ -168,21 +168,21 @@ impl SnapshotCheck {
         Ok(payloads)
     }
 
-    /// How many bytes have come.
+    /// Returns the number of bytes fed to the parser so far.
     #[must_use]
     pub fn fed_bytes(&self) -> u64 {
         self.offset + self.partial.len() as u64
     }
 
-    /// What the file says of itself, once its header page and the first chunk were fed.
+    /// Returns the snapshot's metadata, once the header page and the first chunk have been parsed.
     pub(super) fn snapshot(&self) -> Option<&Snapshot> {
         self.snapshot.as_ref()
     }
 
-    /// What was read, once all of it was fed.
+    /// Finishes parsing, and returns the snapshot's metadata and id.
     ///
     /// # Errors
-    /// It is not whole, or not the snapshot that was announced.
+    /// Fails if the file is incomplete or is not the expected snapshot.
     pub fn finish(self) -> Result<(Snapshot, SnapshotId), SnapshotFileError> {
         let offset = self.offset;
         if self.header.is_none() && !resembles_snapshot(&self.partial) {
@@ -202,7 +202,8 @@ impl SnapshotCheck {
         Ok((snapshot, found))
     }
 
-    /// Takes one part off the front of `bytes`: gives its size, or `None` if it is not there whole.
+    /// Parses the header page or one chunk from the start of `bytes`. Returns its size, or `None` if more
+    /// bytes are needed.
     fn take_part(
         &mut self,
         bytes: &Bytes,
@@ -219,7 +220,7 @@ impl SnapshotCheck {
                 Err(HeaderError::Damaged) if !resembles_snapshot(page) => {
                     return Err(SnapshotFileError::NotASnapshot);
                 }
-                Err(HeaderError::Damaged) => return damaged("it does not begin with a header page"),
+                Err(HeaderError::Damaged) => return damaged("its header page is invalid"),
                 Err(HeaderError::Version(version)) => return Err(SnapshotFileError::UnknownVersion(version)),
                 Ok(header) => Some(header),
             };
@@ -234,7 +235,7 @@ impl SnapshotCheck {
         let payload_bytes = LittleEndian::read_u32(bytes);
         let size = CHUNK_HEADER_BYTES + payload_bytes as usize;
         if size > MAX_CHUNK_BYTES {
-            return damaged("a chunk was expected");
+            return damaged("a chunk has an invalid length");
         }
         if bytes.len() < size {
             return Ok(None);
@@ -242,7 +243,7 @@ impl SnapshotCheck {
         let payload = bytes.slice(CHUNK_HEADER_BYTES..size);
         let checksum = chunk_checksum(self.checksum, payload_bytes, &payload);
         if checksum != LittleEndian::read_u32(&bytes[4..]) {
-            return damaged("a chunk has changed since it was written");
+            return damaged("a chunk does not match its checksum");
         }
         self.checksum = checksum;
         if self.snapshot.is_none() {
@@ -256,7 +257,7 @@ impl SnapshotCheck {
     }
 }
 
-/// What the header page says.
+/// The fields of a snapshot's header page.
 #[derive(Clone, Copy, Debug)]
 struct Header {
     index: LogIndex,
@@ -267,7 +268,7 @@ struct Header {
 layout! { struct Header { index, term, timestamp } }
 
 impl Header {
-    /// With the first chunk it is all that the file says of itself.
+    /// Combines the header with the configuration in the first chunk.
     fn with(self, first_chunk: Bytes) -> Result<Snapshot, SnapshotFileError> {
         let mut bytes = Reader::new(first_chunk);
         let configuration = Configuration::decode(&mut bytes).and_then(|read| bytes.finish().map(|()| read));

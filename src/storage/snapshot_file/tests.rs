@@ -25,7 +25,7 @@ fn parse(slices: &[&[u8]]) -> Result<(Vec<Bytes>, Snapshot, SnapshotId), Snapsho
 }
 
 #[test]
-fn file_is_the_bytes_that_the_documentation_shows() {
+fn snapshot_file_matches_the_documented_bytes() {
     let lines = hex_lines(&file(&[b"state"]));
     let documentation = include_str!("../../../docs/formats.md");
     let missing = lines.iter().filter(|line| !documentation.contains(*line)).count();
@@ -33,7 +33,7 @@ fn file_is_the_bytes_that_the_documentation_shows() {
 }
 
 #[test]
-fn file_fed_in_pieces_of_any_size_gives_its_payloads() {
+fn file_fed_in_pieces_of_any_size_yields_its_payloads() {
     let file = file(&[b"one", b"two", &[3; 5000]]);
     for size in [1, 13, 4096, 1 << 20] {
         let pieces: Vec<&[u8]> = file.chunks(size).collect();
@@ -55,13 +55,13 @@ fn file_with_any_bit_flipped_is_damaged() {
 }
 
 #[test]
-fn file_cut_or_joined_or_with_its_chunks_in_another_order_is_damaged() {
+fn truncated_extended_or_reordered_file_is_damaged() {
     let whole = file(&[b"one", b"two"]);
     for count in (0..200).chain(4090..whole.len()) {
         assert!(parse(&[&whole[..count]]).is_err(), "{count} bytes");
     }
     assert!(parse(&[&whole, &whole]).is_err());
-    // The end and both chunks are the last of it.
+    // The file ends with the two 11-byte chunks and the end marker.
     let begin = whole.len() - CHUNK_HEADER_BYTES - 22;
     let (one, two) = (begin..begin + 11, begin + 11..begin + 22);
     let rest = &whole[two.end..];
@@ -72,7 +72,7 @@ fn file_cut_or_joined_or_with_its_chunks_in_another_order_is_damaged() {
 }
 
 #[test]
-fn names_of_snapshots_are_told_from_others() {
+fn only_snapshot_file_names_are_recognized() {
     assert!(is_snapshot_name(&snapshot_name(LogIndex(7))));
     assert!(is_snapshot_name(&snapshot_name(LogIndex(u64::MAX))));
     for name in ["7.snap", "0000000007.wal", "snapshot.tmp", "x.snap"] {
@@ -81,7 +81,7 @@ fn names_of_snapshots_are_told_from_others() {
 }
 
 #[test]
-fn chunk_of_the_largest_slice_is_read_and_one_that_claims_far_more_is_not_waited_for() {
+fn largest_chunk_is_accepted_and_oversized_length_is_rejected() {
     let largest = [7; MAX_SNAPSHOT_CHUNK_BYTES];
     let whole = file(&[&largest]);
     assert_eq!(parse(&[&whole]).unwrap().0, [&largest[..]]);

@@ -1,4 +1,4 @@
-//! What is durable, as values: the payloads of the log's records, and what they add up to.
+//! The payloads of log records, and the state that results from replaying them.
 
 use std::collections::BTreeMap;
 
@@ -11,40 +11,40 @@ use crate::wire::entry::{Entries, Entry, HardState, HighWaterMark, JoinRecord, M
 use crate::wire::layout::{layout, put, take_whole, to_bytes};
 use crate::wire::{DecodeError, Writer};
 
-/// All that is durable but the entries.
+/// All durable state except the log entries.
 ///
 /// ```text
-/// node u64 | incarnation u64 | boot u64 | hard state | list of (node u64, incarnation u64, reached)
-///   | last index u64 | last term u64 | optional id of the snapshot | optional admission
+/// node u64 | incarnation u64 | boot u64 | hard state | list of (node u64, incarnation u64, high-water mark)
+///   | last index u64 | last term u64 | optional snapshot id | optional join record
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct DurableState {
-    /// The node that the directory belongs to.
+    /// The id of the node that owns the directory.
     pub(super) node: NodeId,
-    /// The directory's incarnation.
+    /// The random id that the directory was given when it was created.
     pub(super) incarnation: Incarnation,
-    /// How often the directory was opened.
+    /// Increases each time the directory is opened.
     pub(super) boot: BootNumber,
-    /// "Persistent state on all servers" (the paper's Figure 2), but for the log itself.
+    /// The current term and vote (see Figure 2 of the Raft paper).
     pub(super) hard_state: HardState,
-    /// How far each peer was seen to come.
+    /// The high-water mark of each peer.
     pub(super) peers: BTreeMap<Member, HighWaterMark>,
-    /// Index and term of the log's last entry, of the snapshot's if there is none after it. By this
-    /// the records that follow are understood where all before them were released.
+    /// The index and term of the last entry, or of the snapshot if no entry follows it. Replay needs this
+    /// once the earlier segments have been released.
     pub(super) last: (LogIndex, Term),
-    /// The snapshot after which the log begins.
+    /// The current snapshot, which precedes the log entries.
     pub(super) snapshot: Option<SnapshotId>,
-    /// The cluster to which the directory belongs.
+    /// The directory's cluster membership, or `None` if it has not joined a cluster.
     pub(super) join_record: Option<JoinRecord>,
 }
 
 impl DurableState {
-    /// The state of a directory that was never opened.
+    /// Returns the initial state of a new directory.
     pub(super) fn new(node: NodeId, incarnation: Incarnation) -> Self {
         Self { node, incarnation, ..Self::default() }
     }
 
-    /// The payload of a state record.
+    /// Encodes the payload of a state record.
     pub(super) fn encode(&self) -> Bytes {
         to_bytes(self)
     }
@@ -64,10 +64,11 @@ impl DurableState {
 
 layout! { struct DurableState { node, incarnation, boot, hard_state, peers, last, snapshot, join_record } }
 
-/// The payload of a batch record, as it is read.
+/// The decoded payload of a batch record.
 ///
 /// ```text
-/// optional hard state | optional admission | list of (node u64, incarnation u64, reached) | list of entries, each a byte string
+/// optional hard state | optional join record | list of (node u64, incarnation u64, high-water mark)
+///   | list of entries, each a byte string
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct StoredBatch {
@@ -80,19 +81,19 @@ pub(super) struct StoredBatch {
 layout! { struct StoredBatch { hard_state, join_record, peers, entries: Entries } }
 
 impl StoredBatch {
-    /// Reads the payload. The entries are slices of it.
+    /// Decodes a batch. Its entries share memory with `payload`.
     pub(super) fn decode(payload: Bytes) -> Result<Self, DecodeError> {
         take_whole(payload)
     }
 
-    /// The same as it was written.
+    /// Borrows the decoded data as the batch that was originally stored.
     pub(super) fn as_batch(&self) -> Batch<'_> {
         let Self { hard_state, join_record, peers, entries } = self;
         Batch { hard_state: *hard_state, join_record: *join_record, entries, peers }
     }
 }
 
-/// The payload of a batch record.
+/// Encodes the payload of a batch record.
 pub(super) fn encode_batch(batch: &Batch<'_>) -> Bytes {
     let entries: usize = batch.entries.iter().map(|entry| 4 + entry.encoded().len()).sum();
     let mut out = Writer::with_capacity(64 + 40 * batch.peers.len() + entries);
@@ -103,42 +104,40 @@ pub(super) fn encode_batch(batch: &Batch<'_>) -> Bytes {
     out.into_bytes()
 }
 
-/// The sum of all records so far, without the entries themselves.
+/// The state that results from all records so far, without the entries themselves.
 ///
-/// Invariants, kept by what [`LogSummary::contradiction`] refuses:
-/// - The log is contiguous, from index 1 on or after the snapshot; entry 1 is a configuration.
-/// - A directory belongs to one cluster, and is removed from it for good.
-/// - A snapshot is replaced by a later one only, and no entry that it stands for is replaced.
-/// - Terms never fall along the log, and none is above the hard state's.
-/// - The hard state's term never falls. Within a term a vote is given once and never taken back.
+/// [`LogSummary::contradiction`] enforces these invariants:
+/// - The log has no gaps, and starts at index 1 or after the snapshot. Entry 1 is a configuration.
+/// - A directory belongs to only one cluster, and its removal is permanent.
+/// - A snapshot is only replaced by a later one, and the entries that it covers are never overwritten.
+/// - Entry terms never decrease along the log, and never exceed the hard state's term.
+/// - The hard state's term never decreases, and a vote never changes within a term.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LogSummary {
-    /// All but the log.
+    /// The durable state except the entries.
     pub(super) state: DurableState,
-    /// Each term of the log with the index of its first entry, as far back as it is known,
-    /// ascending by both.
+    /// The first known index of each term in the log, in ascending order.
     term_starts: Vec<(LogIndex, Term)>,
 }
 
 impl LogSummary {
-    /// An empty log.
+    /// Returns the summary of an empty log.
     pub(super) fn new(state: DurableState) -> Self {
         Self { state, term_starts: Vec::new() }
     }
 
-    /// What a log adds up to whose beginning was released, by the state that its oldest segment
-    /// begins with.
+    /// Returns the summary of a compacted log, given the state record at the start of its oldest segment.
     pub(super) fn resume(state: DurableState) -> Self {
         let term_starts = vec![state.last];
         Self { state, term_starts }
     }
 
-    /// The index after the last entry.
+    /// Returns the index that the next appended entry will have.
     pub(super) fn next_index(&self) -> LogIndex {
         self.state.last.0.next()
     }
 
-    /// Which invariant `batch` would break, if any.
+    /// Describes the invariant that `batch` would violate, or returns `None` if the batch is valid.
     pub(super) fn contradiction(&self, batch: &Batch<'_>) -> Option<String> {
         let (old, new) = (self.state.hard_state, batch.hard_state.unwrap_or(self.state.hard_state));
         if new.term < old.term {
@@ -163,19 +162,24 @@ impl LogSummary {
             return Some(format!("entry {} does not follow entry {}", first.index, self.state.last.0));
         }
         if is_replaced(first.index, self.state.snapshot) {
-            return Some(format!("entry {} lies in the snapshot", first.index));
+            return Some(format!("entry {} is already covered by the snapshot", first.index));
         }
         let mut term = self.term_at(first.index.prev());
         for (position, entry) in (0..).zip(batch.entries) {
             if entry.index != first.index.plus(position) {
-                return Some(format!("entry {} stands where {position} follow {}", entry.index, first.index));
+                return Some(format!(
+                    "entry {} is out of sequence: it is at position {position} of a batch that starts at \
+                     entry {}",
+                    entry.index, first.index
+                ));
             }
             if entry.index == LogIndex(1) && !matches!(entry.payload, Payload::Configuration(_)) {
-                return Some("entry 1 is no configuration".to_owned());
+                return Some("entry 1 is not a configuration".to_owned());
             }
             if entry.term < term || entry.term > new.term {
                 return Some(format!(
-                    "entry {} has term {}, after an entry of term {term} and in term {}",
+                    "entry {} has term {}, but the previous entry has term {term} and the current \
+                     term is {}",
                     entry.index, entry.term, new.term
                 ));
             }
@@ -184,7 +188,7 @@ impl LogSummary {
         None
     }
 
-    /// Takes over a batch without [`LogSummary::contradiction`].
+    /// Applies a batch that has passed [`LogSummary::contradiction`].
     pub(super) fn apply(&mut self, batch: &Batch<'_>) {
         self.state.apply(batch);
         let Some(first) = batch.entries.first() else { return };
@@ -197,27 +201,32 @@ impl LogSummary {
         }
     }
 
-    /// Why a snapshot cannot stand for this log, or follow the one before, if it cannot.
+    /// Describes how the snapshot conflicts with the log or the current snapshot, or returns `None` if it is
+    /// valid.
     pub(super) fn snapshot_contradiction(&self, id: &SnapshotId, resets_log: bool) -> Option<String> {
         if self.state.snapshot.is_some_and(|before| before.index >= id.index) {
-            return Some(format!("snapshot {} follows one that reaches further", id.index));
+            return Some(format!("snapshot {} is not newer than the previous snapshot", id.index));
         }
         if id.term > self.state.hard_state.term {
-            return Some(format!("snapshot {} is of the later term {}", id.index, id.term));
+            return Some(format!(
+                "snapshot {} has term {}, which is above the current term",
+                id.index, id.term
+            ));
         }
         if !resets_log && id.index > self.state.last.0 {
-            return Some(format!("snapshot {} is of no entry of this log", id.index));
+            return Some(format!("snapshot {} is beyond the end of the log", id.index));
         }
         None
     }
 
-    /// Takes over a snapshot without [`LogSummary::snapshot_contradiction`]. Gives the one before.
+    /// Applies a snapshot that has passed [`LogSummary::snapshot_contradiction`], and returns the previous
+    /// one.
     pub(super) fn apply_snapshot(&mut self, id: SnapshotId, resets_log: bool) -> Option<SnapshotId> {
         if resets_log {
             self.state.last = (id.index, id.term);
             self.term_starts = vec![self.state.last];
         }
-        // What lies before is asked for no more, but for the term at the snapshot itself.
+        // Earlier terms are no longer needed. Keep only the term at the snapshot's index and later ones.
         let start = (id.index, id.term);
         self.term_starts.retain(|(index, _)| *index > id.index);
         self.term_starts.insert(0, start);

@@ -14,7 +14,7 @@ fn high_water_mark(boot: u64, index: u64) -> HighWaterMark {
 }
 
 #[test]
-fn state_decodes_to_itself() {
+fn state_record_round_trips() {
     let mut state = DurableState::new(NodeId(3), Incarnation(9));
     state.boot = BootNumber(4);
     state.hard_state = HardState { term: Term(7), voted_for: Some(Member::default()) };
@@ -29,7 +29,7 @@ fn state_decodes_to_itself() {
 }
 
 #[test]
-fn batch_decodes_to_itself_with_its_entries_as_they_were_encoded() {
+fn batch_record_round_trips() {
     let entries = [entry(4, 2), entry(5, 2)];
     let hard_state = Some(HardState { term: Term(2), voted_for: None });
     let batch = Batch {
@@ -47,7 +47,7 @@ fn batch_decodes_to_itself_with_its_entries_as_they_were_encoded() {
 }
 
 #[test]
-fn batch_cut_short_anywhere_is_an_error() {
+fn truncated_batch_is_an_error() {
     let entries = [entry(4, 2)];
     let payload = encode_batch(&Batch { entries: &entries, ..Batch::default() });
     for count in 0..payload.len() {
@@ -56,17 +56,17 @@ fn batch_cut_short_anywhere_is_an_error() {
 }
 
 #[test]
-fn state_keeps_the_furthest_that_each_peer_was_seen_to_come() {
+fn state_keeps_the_highest_mark_of_each_peer() {
     let mut state = DurableState::new(NodeId(3), Incarnation(9));
     for (boot, index) in [(2, 40), (5, 30), (3, 60)] {
         state.apply(&Batch { peers: &[(member(1), high_water_mark(boot, index))], ..Batch::default() });
     }
-    let before = LogIndex(60); // it was boot 3
+    let before = LogIndex(60); // boot 3 reached this index
     assert_eq!(state.peers, [(member(1), HighWaterMark { before, ..high_water_mark(5, 60) })].into());
 }
 
 #[test]
-fn durable_forgets_the_terms_of_entries_that_were_replaced() {
+fn summary_drops_the_terms_of_replaced_entries() {
     let mut summary = LogSummary::new(DurableState::new(NodeId(3), Incarnation(9)));
     summary.state.hard_state.term = Term(9);
     for entries in [&[entry(1, 0), entry(2, 3), entry(3, 5)][..], &[entry(2, 4)]] {
@@ -78,7 +78,7 @@ fn durable_forgets_the_terms_of_entries_that_were_replaced() {
     assert!(summary.contradiction(&Batch { entries: &[entry(3, 3)], ..Batch::default() }).is_some());
 }
 
-/// Entries 1 to 5, the last two of term 3, and a snapshot of the fourth.
+/// Returns a log with entries 1 to 5, of which the last two have term 3, and a snapshot at index 4.
 fn with_snapshot() -> LogSummary {
     let mut summary = LogSummary::new(DurableState::new(NodeId(3), Incarnation(9)));
     summary.state.hard_state.term = Term(3);
@@ -93,26 +93,35 @@ fn snapshot(index: u64, term: u64) -> SnapshotId {
 }
 
 #[test]
-fn snapshot_that_contradicts_the_log_or_the_one_before_is_found_out() {
+fn snapshot_that_contradicts_the_log_or_previous_snapshot_is_detected() {
     let summary = with_snapshot();
     let is_rejected = |id, resets_log| summary.snapshot_contradiction(&id, resets_log).is_some();
-    assert!(is_rejected(snapshot(3, 1), true) && is_rejected(snapshot(4, 3), true), "it reaches no further");
-    assert!(is_rejected(snapshot(6, 3), false) && !is_rejected(snapshot(6, 3), true), "it is another log's");
-    assert!(is_rejected(snapshot(5, 4), true), "nobody was in that term");
+    assert!(
+        is_rejected(snapshot(3, 1), true) && is_rejected(snapshot(4, 3), true),
+        "the snapshot is not newer than the current one"
+    );
+    assert!(
+        is_rejected(snapshot(6, 3), false) && !is_rejected(snapshot(6, 3), true),
+        "a snapshot beyond the last entry must reset the log"
+    );
+    assert!(is_rejected(snapshot(5, 4), true), "the snapshot's term is above the current term");
     assert!(!is_rejected(snapshot(5, 3), false));
 }
 
 #[test]
-fn entry_that_contradicts_a_snapshot_is_found_out() {
+fn entry_that_contradicts_a_snapshot_is_detected() {
     let summary = with_snapshot();
     let is_rejected = |summary: &LogSummary, index, term| {
         summary.contradiction(&Batch { entries: &[entry(index, term)], ..Batch::default() }).is_some()
     };
-    assert!(is_rejected(&summary, 4, 3), "it lies in the snapshot");
+    assert!(is_rejected(&summary, 4, 3), "the snapshot already covers the entry");
     assert!(
         is_rejected(&summary, 5, 2) && !is_rejected(&summary, 5, 3),
-        "its term falls from the snapshot's"
+        "an entry's term must not be below the snapshot's"
     );
     let resumed = LogSummary::resume(summary.state);
-    assert!(is_rejected(&resumed, 6, 2) && !is_rejected(&resumed, 6, 3), "so it does from the last entry's");
+    assert!(
+        is_rejected(&resumed, 6, 2) && !is_rejected(&resumed, 6, 3),
+        "an entry's term must not be below the last entry's"
+    );
 }

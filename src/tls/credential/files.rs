@@ -6,23 +6,22 @@ use super::{Credential, CredentialError, FileContents};
 use crate::types::NodeId;
 use crate::types::identity::Principal;
 
-/// What a node has on its disk: its credential, and beside it the list of revoked certificates, if there is one. Both may be
-/// replaced at any time.
+/// A node's credential files and optional revocation list. The operator may replace either at any time.
 #[derive(Debug)]
 pub struct CredentialFiles {
     path: PathBuf,
     node: NodeId,
-    /// The name of the node's cluster: that does not change.
+    /// The cluster name in the node's first certificate. A reloaded certificate must have the same one.
     cluster: String,
-    /// As they were when they could be used last.
+    /// The last usable contents of the files, which are in effect now.
     last: FileContents,
-    /// As they were found last.
+    /// The contents seen by the previous read, used to detect files that are still being written.
     found: Option<FileContents>,
 }
 
 impl CredentialFiles {
-    /// Those of this node, in this file or directory, and what is in them. The certificate's time may be over, or not have
-    /// begun: there is none better, and the clock may be wrong.
+    /// Loads the credential of `node` from a file or directory. An expired or not yet valid certificate is
+    /// accepted, because the node has no other and the clock may be wrong.
     ///
     /// # Errors
     /// See [`CredentialError`].
@@ -35,9 +34,11 @@ impl CredentialFiles {
         Ok((this, credential))
     }
 
-    /// What is new in them; nothing if they are as they were, or in the middle of being copied: what has changed counts once
-    /// it is found a second time, or, for the revocation list, has only grown in two reads.
-    /// A certificate whose time is not `now`, in seconds since 1970, takes no other one's place.
+    /// Reads the files again and returns the new credential, or `None` if there is no change to apply yet.
+    ///
+    /// The files may be only partly copied, so a change takes effect when two consecutive reads agree, or
+    /// when both show that the revocation list has only grown. A new certificate must be valid at `now`, in
+    /// seconds since 1970.
     ///
     /// # Errors
     /// See [`CredentialError`].
@@ -50,34 +51,37 @@ impl CredentialFiles {
         let before = self.found.replace(found.clone());
         if found == self.last {
             pem?;
-            let why = "it is gone: copy it anew, or restart the node to let in again whom it named";
+            let why = "the file has disappeared; restore it, or restart the node to accept the revoked \
+                 certificates again";
             return if is_list_gone { Err(CredentialError::Revoked(why.to_owned())) } else { Ok(None) };
         }
-        // A list that keeps growing is never found twice, and must not delay the revocations that it already has.
+        // A list that keeps growing never reads the same twice, but that must not delay the revocations
+        // already in it.
         let is_growing =
             |before: &FileContents| before.extends_list_of(&self.last) && found.extends_list_of(&self.last);
         let Some(before) = before.filter(|before| before.revoked == found.revoked || is_growing(before))
         else {
             return Ok(None);
         };
-        // Both at once, if they can be used: the new list may name the old certificate.
+        // Apply the certificate and the list together if possible, because the new list may revoke the old
+        // certificate.
         let both = if before.pem == found.pem { self.take(found.clone(), now).map(Some) } else { Ok(None) };
         if found.revoked == self.last.revoked || matches!(both, Ok(Some(_))) {
             return both;
         }
-        // Who is revoked is kept out, whatever has become of the certificate.
+        // Apply new revocations even if the new certificate is unusable.
         self.take(FileContents { pem: self.last.pem.clone(), revoked: found.revoked }, now)
             .map(Some)
             .map_err(|error| both.err().unwrap_or(error))
     }
 
-    /// Uses these from now on, if they are fit.
+    /// Validates `found` and, if it is usable, makes it the current contents.
     fn take(&mut self, found: FileContents, now: i64) -> Result<Credential, CredentialError> {
         let credential = found.parse()?;
         self.check_owner(&credential)?;
         if self.last.pem != found.pem {
             credential.check_time(now)?;
-            // By the new list: an authority that is revoked need not be kept.
+            // Parse the old files with the new list, because a revoked CA does not have to stay trusted.
             let before = FileContents { pem: self.last.pem.clone(), revoked: found.revoked.clone() }.parse();
             let is_kept = |root| credential.trusted.roots.contains(root);
             if before.as_ref().is_ok_and(|before| !before.trusted.roots.iter().any(is_kept)) {
@@ -92,7 +96,7 @@ impl CredentialFiles {
         let identity = &credential.certificate().identity;
         Err(CredentialError::Owner(match identity.who() {
             Principal::Node(node) if *node != self.node => format!("node {node}"),
-            Principal::User { name, .. } => format!("a user, {name:?}"),
+            Principal::User { name, .. } => format!("the user {name:?}"),
             Principal::Node(_) if identity.cluster() != self.cluster => {
                 format!("a node of cluster {:?}", identity.cluster())
             }

@@ -15,7 +15,7 @@ mod other_tools;
 
 const NODE_1: &str = "kvstore://prod/node/1";
 const NODE_2: &str = "kvstore://prod/node/2";
-/// In 2027.
+/// A time in January 2027, in seconds since 1970.
 const NOW: i64 = 1_800_000_000;
 const ALICE: &str = "kvstore://prod/user/alice?can=read";
 
@@ -23,12 +23,12 @@ fn credential(pem: &str) -> Credential {
     Credential::from_pem(pem.as_bytes(), Revoked::default()).unwrap()
 }
 
-/// A client and a node, not introduced.
+/// Returns the TLS states of a client and a node before their handshake.
 fn pair(client: &str, node: &str) -> [Tls; 2] {
     [credential(client).dial(), credential(node).accept()]
 }
 
-/// Gives bytes to one end, which answers a hello at once.
+/// Feeds `cipher` to `tls`, and responds immediately if it completes a hello.
 fn give(tls: &mut Tls, cipher: &[u8], plain: &mut BytesMut) -> Result<(), TlsError> {
     tls.open(cipher, plain)?;
     tls.respond(plain)
@@ -40,7 +40,7 @@ fn output(tls: &mut Tls) -> Vec<u8> {
     cipher
 }
 
-/// Carries what both have to say until neither says more, in pieces of `step` bytes.
+/// Delivers each side's output to the other, in chunks of `step` bytes, until neither has more to send.
 fn shake_hands([client, node]: &mut [Tls; 2], step: usize) -> Result<(), TlsError> {
     let mut nothing = BytesMut::new();
     while client.has_output() || node.has_output() {
@@ -63,7 +63,7 @@ fn connected() -> [Tls; 2] {
 }
 
 #[test]
-fn handshake_in_whole_flights_and_byte_by_byte_tells_each_end_whom_it_talks_to() {
+fn handshake_identifies_both_peers_with_any_chunk_size() {
     let ca = TestCa::new();
     for step in [1, usize::MAX] {
         let mut ends = pair(&ca.issue(ALICE), &ca.issue(NODE_1));
@@ -76,7 +76,7 @@ fn handshake_in_whole_flights_and_byte_by_byte_tells_each_end_whom_it_talks_to()
 }
 
 #[test]
-fn hello_is_read_before_it_costs_anything_and_tells_a_node_from_others() {
+fn hello_reveals_a_node_before_any_cryptography() {
     let ca = TestCa::new();
     let mut nothing = BytesMut::new();
     for is_node in [false, true] {
@@ -89,10 +89,10 @@ fn hello_is_read_before_it_costs_anything_and_tells_a_node_from_others() {
         assert!(!accepted.is_greeted() && !accepted.is_costly());
         accepted.open(&[*last], &mut nothing).unwrap();
         assert!(accepted.is_greeted() && accepted.is_costly() && !accepted.has_output());
-        assert_eq!(accepted.says_it_is_a_node(), is_node);
+        assert_eq!(accepted.claims_to_be_node(), is_node);
         accepted.respond(&mut nothing).unwrap();
         assert!(!accepted.is_greeted() && accepted.is_costly() && accepted.has_output());
-        assert_eq!(accepted.says_it_is_a_node(), is_node, "the next step needs to know it, too");
+        assert_eq!(accepted.claims_to_be_node(), is_node, "the claim is still available after responding");
     }
 }
 
@@ -105,12 +105,12 @@ fn any_split_of_the_bytes_gives_the_same_plaintext() {
         client.seal(&text, &mut cipher);
         let mut plain = BytesMut::new();
         cipher.chunks(step).for_each(|piece| node.open(piece, &mut plain).unwrap());
-        assert!(plain == text, "in pieces of {step}");
+        assert!(plain == text, "in chunks of {step} bytes");
     }
 }
 
 #[test]
-fn many_records_in_one_read_leave_nothing_inside() {
+fn all_records_in_one_read_are_decrypted() {
     let [mut client, mut node] = connected();
     let mut cipher = Vec::new();
     for record in 0..40 {
@@ -122,7 +122,7 @@ fn many_records_in_one_read_leave_nothing_inside() {
 }
 
 #[test]
-fn part_of_a_record_counts_until_the_rest_is_there() {
+fn partial_record_is_counted_until_it_is_complete() {
     let [mut client, mut node] = connected();
     let mut plain = BytesMut::new();
     for text in [&b"first"[..], &[7; 300], b"x"] {
@@ -145,7 +145,7 @@ fn part_of_a_record_counts_until_the_rest_is_there() {
 }
 
 #[test]
-fn end_is_told_after_what_came_before_and_hides_what_comes_behind() {
+fn close_notify_delivers_earlier_data_and_ignores_later_data() {
     let [mut client, mut node] = connected();
     let mut cipher = Vec::new();
     client.seal(b"last", &mut cipher);
@@ -160,12 +160,12 @@ fn end_is_told_after_what_came_before_and_hides_what_comes_behind() {
 }
 
 fn change_keys(tls: &mut Tls) {
-    let HandshakeState::Open(connection) = &mut tls.state else { panic!("it is connected") };
+    let HandshakeState::Open(connection) = &mut tls.state else { panic!("expected an open connection") };
     connection.refresh_traffic_keys().unwrap();
 }
 
 #[test]
-fn keys_change_under_way() {
+fn key_updates_do_not_interrupt_the_stream() {
     let [mut client, mut node] = connected();
     let (mut cipher, mut plain) = (Vec::new(), BytesMut::new());
     for round in 0..20 {
@@ -179,7 +179,7 @@ fn keys_change_under_way() {
 }
 
 #[test]
-fn who_changes_keys_for_nothing_is_refused_though_a_byte_comes_now_and_then() {
+fn key_update_flood_is_rejected_despite_occasional_data() {
     let [mut client, mut node] = connected();
     let (mut cipher, mut plain) = (Vec::new(), BytesMut::new());
     for _ in 0..6 {
@@ -191,7 +191,7 @@ fn who_changes_keys_for_nothing_is_refused_though_a_byte_comes_now_and_then() {
 }
 
 #[test]
-fn damaged_record_is_an_error_after_what_came_before() {
+fn damaged_record_fails_after_earlier_data_is_delivered() {
     let [mut client, mut node] = connected();
     let mut cipher = Vec::new();
     client.seal(b"good", &mut cipher);
@@ -200,24 +200,28 @@ fn damaged_record_is_an_error_after_what_came_before() {
     cipher[good + 7] ^= 1;
     let mut plain = BytesMut::new();
     assert!(matches!(node.open(&cipher, &mut plain), Err(TlsError::Protocol(_))));
-    assert!(plain[..] == *b"good" && node.has_output() && !node.may_seal(), "it says why, and no more");
+    assert!(
+        plain[..] == *b"good" && node.has_output() && !node.may_seal(),
+        "only an alert may be sent after the error"
+    );
     node.open(&cipher, &mut plain).unwrap();
     assert_eq!(plain.len(), 4);
 }
 
 #[test]
-fn flood_of_records_that_say_nothing_is_refused() {
+fn flood_of_change_cipher_spec_records_is_rejected() {
     let ca = TestCa::new();
     let mut node = credential(&ca.issue(NODE_1)).accept();
     let mut nothing = BytesMut::new();
-    // "Change cipher spec" means nothing since TLS 1.3, but is sent once for the sake of old boxes on the way.
+    // A ChangeCipherSpec record has no meaning in TLS 1.3, but is sent once for compatibility with
+    // middleboxes.
     let flood = [20, 3, 3, 0, 1, 1].repeat(1_000);
     assert!(give(&mut node, &flood, &mut nothing).is_err());
 }
 
 #[test]
 #[expect(deprecated)] // see `credential.rs`
-fn flood_of_empty_records_is_refused() {
+fn flood_of_empty_records_is_rejected() {
     use rustls::crypto::cipher::{OutboundChunks, OutboundPlainMessage};
     use rustls::crypto::ring;
     use rustls::pki_types::{CertificateDer, pem::PemObject};
@@ -236,10 +240,10 @@ fn flood_of_empty_records_is_refused() {
     let mut ends = [Tls::dial(&Arc::new(dialling), Vec::new()), node];
     shake_hands(&mut ends, usize::MAX).unwrap();
     let [client, mut node] = ends;
-    let HandshakeState::Open(client) = client.state else { panic!("it is connected") };
-    // No client of `rustls` sends such a record.
+    let HandshakeState::Open(client) = client.state else { panic!("expected an open connection") };
+    // `rustls` never sends an empty record, so encrypt the records by hand.
     let (first, secrets) = client.dangerous_extract_secrets().unwrap().tx;
-    let ConnectionTrafficSecrets::Aes256Gcm { key, iv } = secrets else { panic!("another cipher") };
+    let ConnectionTrafficSecrets::Aes256Gcm { key, iv } = secrets else { panic!("expected AES-256-GCM") };
     let SupportedCipherSuite::Tls13(suite) = ring::cipher_suite::TLS13_AES_256_GCM_SHA384;
     let mut cipher = suite.aead_alg.encrypter(key, iv);
     let mut plain = BytesMut::new();
@@ -253,11 +257,11 @@ fn flood_of_empty_records_is_refused() {
 }
 
 #[test]
-fn hello_that_says_it_is_larger_than_any_is_refused_before_it_is_kept() {
+fn oversized_hello_is_rejected_before_it_is_fully_buffered() {
     let ca = TestCa::new();
     let mut node = credential(&ca.issue(NODE_1)).accept();
     let mut plain = BytesMut::new();
-    // A record of 16 KiB after the other, all of one message that says it has 2^24 - 1 bytes.
+    // Send 16 KiB records that all belong to one handshake message with a declared length of 2^24 - 1 bytes.
     let mut result = Ok(());
     for number in 0..5 {
         let mut record = vec![FIRST_BYTE, 3, 1, 0x40, 0];
@@ -270,12 +274,13 @@ fn hello_that_says_it_is_larger_than_any_is_refused_before_it_is_kept() {
     assert!(matches!(result, Err(TlsError::Protocol(_))), "{result:?}");
 }
 
-/// What both ends say of a handshake between these two, the client first.
+/// Runs a handshake and returns the error messages of the client and the node. A side without an error
+/// returns an empty string.
 fn rejection(client: &str, node: &str) -> [String; 2] {
-    last_words(pair(client, node))
+    handshake_errors(pair(client, node))
 }
 
-fn last_words(mut ends: [Tls; 2]) -> [String; 2] {
+fn handshake_errors(mut ends: [Tls; 2]) -> [String; 2] {
     let mut said = [String::new(), String::new()];
     let mut nothing = BytesMut::new();
     while ends.iter().any(Tls::has_output) {
@@ -290,22 +295,22 @@ fn last_words(mut ends: [Tls; 2]) -> [String; 2] {
 }
 
 #[test]
-fn certificate_that_is_refused_is_named_on_one_side_and_its_owner_told_on_the_other() {
+fn rejected_certificate_is_explained_on_both_sides() {
     let (ca, other) = (TestCa::new(), TestCa::new());
     let node = ca.issue(NODE_1);
     let [client_says, node_says] = rejection(&ca.issue_until(ALICE, 2025), &node);
     assert_eq!(
         node_says,
-        "the certificate of \"alice\" expired on 2025-01-01; \"kvstore certs renew alice\""
+        "the certificate of \"alice\" expired on 2025-01-01; renew it with `kvstore certs renew alice`"
     );
     assert!(client_says.contains("has expired"), "{client_says}");
     let [client_says, _] = rejection(&ca.issue(ALICE), &ca.issue_until(NODE_2, 2025));
     assert_eq!(
         client_says,
-        "the certificate of node 2 expired on 2025-01-01; \"kvstore certs renew node-2\""
+        "the certificate of node 2 expired on 2025-01-01; renew it with `kvstore certs renew node-2`"
     );
     let [client_says, _] = rejection(&ca.issue(NODE_2), &ca.issue(ALICE));
-    assert!(client_says.contains("is a user's"), "{client_says}");
+    assert!(client_says.contains("is a user certificate"), "{client_says}");
     let unfit = |params: &mut CertificateParams| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     };
@@ -313,14 +318,13 @@ fn certificate_that_is_refused_is_named_on_one_side_and_its_owner_told_on_the_ot
     assert!([client_says, node_says].iter().all(|said| said.contains("clientAuth")));
     let strange = format!("{}{}", other.issue(ALICE), ca.pem());
     let [client_says, node_says] = rejection(&strange, &node);
-    let expected =
-        "the certificate of \"alice\" was signed by an authority that is not known here (\"CN=rcgen";
+    let expected = "the certificate of \"alice\" was signed by an untrusted CA (\"CN=rcgen";
     assert!(node_says.starts_with(expected), "{node_says}");
-    assert!(client_says.contains("does not know the authority"), "{client_says}");
+    assert!(client_says.contains("does not trust the CA"), "{client_says}");
 }
 
-/// Both ends of a handshake in which one shows so many authorities behind its certificate. Here all of them have the same
-/// name, so each might have signed any other.
+/// Returns two client-node pairs. The client of the first and the node of the second present `count` CAs. All
+/// these CAs have the same name, so any of them could have signed any other.
 fn with_many_cas(count: usize) -> [[Tls; 2]; 2] {
     let (ca, unauthenticated) = (TestCa::new(), TestCa::new());
     let mut trusted = RootCertStore::empty();
@@ -352,23 +356,26 @@ fn with_many_cas(count: usize) -> [[Tls; 2]; 2] {
 }
 
 #[test]
-fn chain_of_more_authorities_than_anybody_needs_is_refused_before_a_path_through_it_is_searched() {
+fn long_chain_is_rejected_before_path_building() {
     let [client, node] = with_many_cas(9);
-    let why = "9 certificates of authorities stand behind it, and 2 may";
-    let [client_says, node_says] = last_words(client);
+    let why = "the chain has 9 intermediate CAs, but the limit is 2";
+    let [client_says, node_says] = handshake_errors(client);
     assert!(node_says.contains(why), "{node_says}");
     assert!(client_says.contains("does not accept this certificate"), "{client_says}");
-    let [client_says, _] = last_words(node);
+    let [client_says, _] = handshake_errors(node);
     assert!(client_says.contains(why), "{client_says}");
     for count in [2, 3] {
         let [client, _] = with_many_cas(count);
-        let [_, node_says] = last_words(client);
-        assert!(node_says.contains("an authority that is not known"), "two and a root are fine: {node_says}");
+        let [_, node_says] = handshake_errors(client);
+        assert!(
+            node_says.contains("an untrusted CA"),
+            "two intermediates and a root are within the limit: {node_says}"
+        );
     }
 }
 
 #[test]
-fn authority_whose_time_is_over_is_believed_for_its_key_and_its_end_is_told() {
+fn expired_ca_is_still_trusted_and_its_expiry_is_reported() {
     let ca = TestCa::until(2025);
     let mut ends = pair(&ca.issue(ALICE), &ca.issue(NODE_1));
     shake_hands(&mut ends, usize::MAX).unwrap();
@@ -377,7 +384,7 @@ fn authority_whose_time_is_over_is_believed_for_its_key_and_its_end_is_told() {
 }
 
 #[test]
-fn end_of_an_authority_that_is_to_be_replaced_or_was_is_not_the_nodes() {
+fn expiry_ignores_cas_outside_the_chain() {
     let (old, local) = (TestCa::until(2025), TestCa::new());
     for others in [old.pem(), TestCa::until(2100).pem()] {
         let node = local.issue_until(NODE_1, 2030);
@@ -387,15 +394,15 @@ fn end_of_an_authority_that_is_to_be_replaced_or_was_is_not_the_nodes() {
 }
 
 #[test]
-fn node_whose_certificate_others_would_refuse_is_told_so_by_its_own_file() {
+fn node_certificate_that_peers_would_reject_fails_to_load() {
     let (ca, other) = (TestCa::new(), TestCa::new());
     let read = |pem: String| {
         Credential::from_pem(pem.as_bytes(), Revoked::default()).map_err(|error| error.to_string())
     };
-    // Each authority here has the same name.
+    // Both CAs have the same name.
     let local = other.issue(NODE_1);
     let strange = local[..local.len() - other.pem().len()].to_owned() + &ca.pem();
-    assert!(read(strange).unwrap_err().contains("node 1 was signed by an authority that is not"));
+    assert!(read(strange).unwrap_err().contains("node 1 was signed by an untrusted CA"));
     let unnamed = ca.issue_with(NODE_1, |params| drop(params.subject_alt_names.remove(0)));
     assert!(read(unnamed).unwrap_err().contains("node 1 lacks the DNS name node.kvstore"));
     let never_dials = ca.issue_with(NODE_1, |params| drop(params.extended_key_usages.remove(0)));
@@ -404,23 +411,26 @@ fn node_whose_certificate_others_would_refuse_is_told_so_by_its_own_file() {
     let constraints = NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() };
     let narrow = TestCa::with(|params| params.name_constraints = Some(constraints));
     assert!(read(narrow.issue(NODE_1)).unwrap_err().contains("the name constraints of its CA forbid"));
-    assert!(read(ca.issue_until(NODE_1, 2025)).is_ok(), "clocks are put right");
+    assert!(
+        read(ca.issue_until(NODE_1, 2025)).is_ok(),
+        "an expired certificate loads, because the clock may be wrong"
+    );
     assert!(read(other.issue(ALICE)).is_ok());
 }
 
 #[test]
-fn node_whose_certificate_was_revoked_is_not_talked_to() {
+fn client_rejects_a_node_with_a_revoked_certificate() {
     let ca = TestCa::new();
     let stolen = credential(&ca.issue(NODE_1));
     let revoked = Revoked::parse(&format!("{}\n", stolen.certificate().serial)).unwrap();
     let alice = Credential::from_pem(ca.issue(ALICE).as_bytes(), revoked).unwrap();
-    let [client_says, node_says] = last_words([alice.dial(), stolen.accept()]);
-    assert_eq!(client_says, "the certificate of node 1 was revoked: it needs another one");
-    assert!(node_says.contains("says that this certificate was revoked"), "{node_says}");
+    let [client_says, node_says] = handshake_errors([alice.dial(), stolen.accept()]);
+    assert_eq!(client_says, "the certificate of node 1 was revoked: replace it with a new one");
+    assert!(node_says.contains("reports that this certificate was revoked"), "{node_says}");
 }
 
 #[test]
-fn whom_a_revoked_authority_has_signed_is_refused() {
+fn certificate_from_a_revoked_ca_is_rejected() {
     let root = TestCa::new();
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -429,7 +439,7 @@ fn whom_a_revoked_authority_has_signed_is_refused() {
     let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
     let below = TestCa(CertifiedIssuer::signed_by(params, key, &root.0).unwrap());
     let (alice, node) = (below.issue(ALICE), root.issue(NODE_1));
-    // Alice shows the authority; or the node knows it.
+    // Either Alice presents the intermediate CA, or the node trusts it directly.
     let shown = [alice.clone() + &root.pem(), node.clone()];
     let known = [alice.replace(&below.pem(), &root.pem()), node + &below.pem()];
     for ([alice, node], why) in
@@ -437,7 +447,7 @@ fn whom_a_revoked_authority_has_signed_is_refused() {
     {
         for (list, rejection) in [("beef\n", ""), ("4fa2\n", why)] {
             let node = Credential::from_pem(node.as_bytes(), Revoked::parse(list).unwrap()).unwrap();
-            let [_, node_says] = last_words([credential(&alice).dial(), node.accept()]);
+            let [_, node_says] = handshake_errors([credential(&alice).dial(), node.accept()]);
             assert!(
                 node_says.contains(rejection) && node_says.is_empty() == rejection.is_empty(),
                 "{node_says}"
@@ -447,36 +457,39 @@ fn whom_a_revoked_authority_has_signed_is_refused() {
 }
 
 #[test]
-fn node_of_another_cluster_is_not_talked_to_though_it_has_the_same_authority() {
+fn client_rejects_a_node_of_another_cluster_with_the_same_ca() {
     let ca = TestCa::new();
     let alice = ca.issue(ALICE);
     let [client_says, node_says] = rejection(&alice, &ca.issue("kvstore://test/node/1"));
-    assert!(client_says.contains("of node 1 is one of another cluster, \"test\""), "{client_says}");
+    assert!(client_says.contains("of node 1 is for another cluster, \"test\""), "{client_says}");
     assert!(node_says.contains("belongs to another cluster"), "{node_says}");
 }
 
 #[test]
-fn plain_text_is_told_apart_from_broken_tls() {
+fn plain_text_is_distinguished_from_broken_tls() {
     let [mut client, _] = connected();
     let ca = TestCa::new();
     let mut dialled = credential(&ca.issue(ALICE)).dial();
     let mut nothing = BytesMut::new();
-    assert_eq!(dialled.open(b"KV1\0 a refusal in plain text", &mut nothing), Err(TlsError::Plain));
+    assert_eq!(dialled.open(b"KV1\0 a rejection in plain text", &mut nothing), Err(TlsError::Plain));
     assert!(client.open(&[23, 3, 3, 0, 1, 0], &mut nothing).is_err());
 }
 
 #[test]
-fn credential_that_is_not_whole_says_what_is_missing() {
+fn incomplete_credential_error_names_the_missing_part() {
     let (ca, other) = (TestCa::new(), TestCa::new());
     let (node, alice) = (ca.issue(NODE_1), ca.issue(ALICE));
     let at = node.find("-----BEGIN CERT").unwrap();
     let read = |pem: &str| Credential::from_pem(pem.as_bytes(), Revoked::default()).unwrap_err().to_string();
     assert!(read("").contains("no private key"));
-    assert!(read(&node[..at]).contains("no certificate of its owner"));
-    assert!(read(&node[..node.len() - ca.pem().len()]).contains("no certificate of the authority"));
-    assert!(read(&node[..at + 100]).contains("PEM") || read(&node[..at + 100]).contains("no certificate"));
+    assert!(read(&node[..at]).contains("no node or user certificate"));
+    assert!(read(&node[..node.len() - ca.pem().len()]).contains("no CA certificate"));
+    assert!(
+        read(&node[..at + 100]).contains("PEM")
+            || read(&node[..at + 100]).contains("no node or user certificate")
+    );
     let key_of_another = format!("{}{}", &alice[..alice.find("-----BEGIN CERT").unwrap()], &node[at..]);
-    assert!(read(&key_of_another).contains("do not belong together"));
+    assert!(read(&key_of_another).contains("does not match the certificate"));
     let encrypted = node.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY");
     assert!(read(&encrypted).contains("the private key is encrypted"));
     let nameless = other.issue("https://example.com/");
@@ -486,23 +499,23 @@ fn credential_that_is_not_whole_says_what_is_missing() {
 }
 
 #[test]
-fn credential_in_a_file_without_an_end_is_refused() {
+fn endless_credential_file_is_rejected() {
     let error = Credential::read(std::path::Path::new("/dev/zero")).unwrap_err().to_string();
-    assert!(error.starts_with("the file cannot be read: it has more than 1 MiB"), "{error}");
+    assert!(error.starts_with("the file cannot be read: it is larger than 1 MiB"), "{error}");
 }
 
-/// What is found in files that nobody changes any more.
+/// Reads the files twice, as a change needs in order to take effect, and returns the second result.
 fn read_twice(files: &mut CredentialFiles) -> Result<Option<Credential>, CredentialError> {
-    assert!(matches!(files.read(NOW), Ok(None) | Err(_)), "somebody may be writing there");
+    assert!(matches!(files.read(NOW), Ok(None) | Err(_)), "a change must not take effect on the first read");
     files.read(NOW)
 }
 
 #[test]
-fn files_are_used_again_once_they_have_changed_and_make_sense() {
+fn changed_files_are_reloaded_only_if_valid() {
     let (directory, ca) = (tempfile::TempDir::new().unwrap(), TestCa::new());
     let (path, list) = (directory.path().join("node-1.pem"), directory.path().join(Revoked::FILE));
     let open = || CredentialFiles::open(path.clone(), NodeId(1));
-    assert!(open().is_err(), "there is none");
+    assert!(open().is_err(), "the file does not exist yet");
     let (first, second) = (ca.issue(NODE_1), ca.issue(NODE_1));
     std::fs::write(&path, &first).unwrap();
     let (mut files, read) = open().unwrap();
@@ -518,7 +531,7 @@ fn files_are_used_again_once_they_have_changed_and_make_sense() {
     {
         std::fs::write(&path, wrong).unwrap();
         assert!(read_twice(&mut files).is_err(), "{wrong}");
-        assert!(files.read(NOW).is_err(), "and it stays an error until it is mended");
+        assert!(files.read(NOW).is_err(), "the error persists until the file is fixed");
     }
     std::fs::write(&path, &second).unwrap();
     let renewed = read_twice(&mut files).unwrap().unwrap();
@@ -526,19 +539,25 @@ fn files_are_used_again_once_they_have_changed_and_make_sense() {
 
     std::fs::write(&path, "damaged").unwrap();
     std::fs::write(&list, "beef alice\n").unwrap();
-    let kept = read_twice(&mut files).unwrap().expect("the list counts, whatever is beside it");
+    let kept = read_twice(&mut files).unwrap().expect("the list applies even if the certificate is damaged");
     assert!(kept.revoked().has("beef") && kept.certificate() == renewed.certificate());
     assert!(read_twice(&mut files).is_err());
     std::fs::write(&path, &second).unwrap();
     for wrong in ["alice\n", "", "beef alice\ncafe b"] {
         std::fs::write(&list, wrong).unwrap();
-        assert!(read_twice(&mut files).is_err(), "nobody who is in it may be let in by mistake: {wrong:?}");
+        assert!(read_twice(&mut files).is_err(), "a damaged list must not undo revocations: {wrong:?}");
         assert!(Credential::read(&path).is_err());
     }
     std::fs::remove_file(&list).unwrap();
-    assert!(files.read(NOW).is_err(), "nor by a list that is gone");
+    assert!(files.read(NOW).is_err(), "a deleted list must not undo revocations");
     std::fs::write(&path, &first).unwrap();
-    assert!(read_twice(&mut files).unwrap().expect("renewed all the same").revoked().has("beef"));
+    assert!(
+        read_twice(&mut files)
+            .unwrap()
+            .expect("the certificate is renewed despite the missing list")
+            .revoked()
+            .has("beef")
+    );
 }
 
 #[test]
@@ -557,7 +576,7 @@ fn new_certificate_and_the_list_that_revokes_the_old_one_are_used_together() {
 }
 
 #[test]
-fn files_whose_only_authority_was_revoked_can_be_replaced() {
+fn files_whose_only_ca_was_revoked_can_be_replaced() {
     let directory = tempfile::TempDir::new().unwrap();
     let (path, list) = (directory.path().join("node-1.pem"), directory.path().join(Revoked::FILE));
     let mut params = CertificateParams::default();
@@ -575,7 +594,7 @@ fn files_whose_only_authority_was_revoked_can_be_replaced() {
 }
 
 #[test]
-fn files_that_are_being_copied_are_used_once_they_are_whole() {
+fn partly_copied_files_are_used_only_when_complete() {
     let (directory, ca) = (tempfile::TempDir::new().unwrap(), TestCa::new());
     let (path, list) = (directory.path().join("node-1.pem"), directory.path().join(Revoked::FILE));
     std::fs::write(&path, ca.issue(NODE_1)).unwrap();
@@ -601,5 +620,5 @@ fn list_that_grows_between_all_reads_is_used_at_the_second_read() {
     std::fs::write(&list, "beef alice\ncafe bob\n").unwrap();
     assert!(files.read(NOW).unwrap().is_some_and(|read| read.revoked().has("beef")));
     std::fs::write(&list, "cafe bob\nf00d carol\n").unwrap();
-    assert!(files.read(NOW).unwrap().is_none(), "a list that drops a line must be found twice");
+    assert!(files.read(NOW).unwrap().is_none(), "a list that drops a line must be read twice");
 }

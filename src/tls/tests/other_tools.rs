@@ -35,7 +35,7 @@ fn only_the_cas_in_ca_crt_are_trusted() {
     let node = from_directory(&(ours.issue(NODE_1) + &root.pem()), &ours.pem()).unwrap();
     for (issuer, is_accepted) in [(&ours, true), (&sibling, false), (&root, false)] {
         let alice = credential(&(issuer.issue(ALICE) + &root.pem()));
-        let [_, node_says] = last_words([alice.dial(), node.accept()]);
+        let [_, node_says] = handshake_errors([alice.dial(), node.accept()]);
         assert_eq!(node_says.is_empty(), is_accepted, "{node_says}");
         let other = credential(&issuer.issue(NODE_2));
         let mut ends = [node.dial_as_node(), other.accept()];
@@ -116,7 +116,7 @@ fn intermediate_at_fault_is_named_with_the_reason() {
     ];
     for (change, why, client_knows) in cases {
         let alice = credential(&(intermediate(&root, "issuing", change).issue(ALICE) + &root.pem()));
-        let [client_says, node_says] = last_words([alice.dial(), node.accept()]);
+        let [client_says, node_says] = handshake_errors([alice.dial(), node.accept()]);
         let is_named = |said: &str| said.contains("the intermediate CA \"CN=issuing\"") && said.contains(why);
         assert!(is_named(&node_says) && node_says.contains("\"alice\""), "{node_says}");
         assert!(client_says.contains("\"alice\"") && is_named(&client_says) == client_knows, "{client_says}");
@@ -147,7 +147,7 @@ fn client_reloads_its_certificate_and_keeps_the_last_usable_one() {
     let alice = Credential::read(&path).unwrap();
     let client_says_with = |pem: &str| {
         fs::write(&path, pem).unwrap();
-        let [client_says, _] = last_words([alice.dial(), node.accept()]);
+        let [client_says, _] = handshake_errors([alice.dial(), node.accept()]);
         client_says
     };
     let said = client_says_with("damaged");

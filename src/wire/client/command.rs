@@ -1,6 +1,7 @@
-//! Writes, the commands that become log entries, and what they come to.
+//! Writes, the log commands that carry them, and their outcomes.
 //!
-//! These bytes are stored: in the log as part of an entry, and with a session as a kept result.
+//! These encodings are also stored on disk: commands in log entries, and outcomes as a session's cached
+//! results.
 
 use bytes::Bytes;
 
@@ -9,88 +10,90 @@ use crate::types::{ClientId, Sequence};
 use crate::wire::codec::Writer;
 use crate::wire::layout::{Key, UpTo, Value, formats, layout};
 
-/// A value in a mismatch is cut to this many bytes.
+/// The maximum number of bytes of the current value that a failed compare-and-set returns.
 pub const MAX_MISMATCH_BYTES: usize = 1 << 10;
 
-/// A write and the identity by which it is applied once.
+/// A write operation, with the client id and sequence number that ensure it is applied only once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// Whose write it is.
+    /// The session that this write belongs to.
     pub client: ClientId,
-    /// The client's number for it.
+    /// The write's number within its session. A retry uses the same number.
     pub sequence: Sequence,
-    /// The client has the answers to all its writes below this number; they may be forgotten.
-    /// Zero says nothing.
+    /// The client has received the responses to all its writes below this number, so their cached results can
+    /// be dropped. Zero acknowledges nothing.
     pub acknowledged: Sequence,
-    /// What it does.
+    /// The change to apply.
     pub operation: Operation,
 }
 
-/// What a write does to the state.
+/// A change to the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// Sets a key.
+    /// Sets a key's value, creating the key if needed.
     Put {
-        /// The key.
+        /// The key to set, 1 byte to 4 KiB.
         key: Bytes,
-        /// Its value from now on.
+        /// The new value, at most 1 MiB.
         value: Bytes,
     },
-    /// Removes a key.
+    /// Removes a key and its value.
     Delete {
-        /// The key.
+        /// The key to remove.
         key: Bytes,
     },
-    /// Sets a key if its value is as expected.
+    /// Sets a key only if its current value equals `expected`.
     CompareAndSet {
-        /// The key.
+        /// The key to compare and set.
         key: Bytes,
-        /// The value that it must have; `None`: it must be absent.
+        /// The required current value, or `None` if the key must be absent.
         expected: Option<Bytes>,
-        /// Its value if so.
+        /// The value to store if the comparison succeeds.
         new: Bytes,
     },
-    /// Ends a session: of another client, or the writer's own by its last write.
+    /// Closes a session, either another client's or the writer's own.
     CloseSession {
-        /// The session's owner.
+        /// The id of the session to close.
         client: ClientId,
     },
 }
 
-/// What a write came to. It is a result, also where it is a "no": it is kept and given again.
+/// The result of applying a write. Negative results are also cached and returned again for retries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Done.
+    /// The operation took effect.
     Done,
-    /// The key to delete, or the session to end, was not there.
+    /// The key to delete or the session to close did not exist.
     NotFound,
-    /// The value to compare with was another.
+    /// A compare-and-set found a different value than expected, and changed nothing.
     Mismatch {
-        /// The value that the key has, cut to [`MAX_MISMATCH_BYTES`]; `None` if it is absent.
+        /// The current value, truncated to [`MAX_MISMATCH_BYTES`], or `None` if the key is absent.
         current: Option<Bytes>,
-        /// Whether `current` was cut.
+        /// Whether `current` is only a prefix of the value.
         truncated: bool,
     },
 }
 
-/// What a write's encoding has besides keys and values, unless its client has a long name.
+/// The space to reserve for an encoded write in addition to its key and values. A long client name needs
+/// more.
 const USUAL_OVERHEAD_BYTES: usize = 64;
 
-/// An entry's command for the state machine.
+/// A state machine command, carried in a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// A write of a plain-text client.
+    /// A write from a plain-text client.
     Write(Write),
-    /// A write of a client with a certificate. The leader adds the account, so that every node charges the same identity.
+    /// A write from a client with a certificate. The leader adds the account, so that every node charges the
+    /// same identity.
     AuthenticatedWrite(Account, Write),
-    /// Forget the library sessions that are too old by this entry's stamp.
+    /// Removes the ephemeral sessions that have expired as of this entry's timestamp.
     ExpireSessions,
 }
 
 layout! { struct Write { client, sequence, acknowledged, operation } }
 
 impl Operation {
-    /// The key that is written, if it is one.
+    /// Returns the key that this operation modifies, or `None` if it closes a session.
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
         match self {
@@ -101,7 +104,7 @@ impl Operation {
         }
     }
 
-    /// Bytes of the key and the values.
+    /// Returns the total size of the key and values, in bytes.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         match self {
@@ -144,7 +147,7 @@ impl Command {
         }
     }
 
-    /// The encoding by itself, as an entry holds it.
+    /// Encodes the command as the payload of a log entry.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         let payload_bytes = self.as_write().map_or(0, |write| write.operation.payload_bytes());

@@ -1,88 +1,90 @@
-//! What clients ask and learn about the members of the cluster.
+//! Requests and responses for listing and changing the cluster's members.
 
 use crate::types::{LogIndex, NodeId, Term};
 use crate::wire::MAX_MEMBERS;
 use crate::wire::entry::MemberRecord;
 use crate::wire::layout::{Line, UpTo, layout};
 
-/// What shall become of the members. It is a goal, which the leader reaches step by step.
+/// A requested membership change. The leader records it as a goal and carries it out in steps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
-    /// Invites a new node.
+    /// Invites a new node to join the cluster.
     Add {
-        /// Its id.
+        /// The id of the new node.
         id: NodeId,
-        /// It shall have the data, and no vote.
+        /// Whether the node should replicate the data without becoming a voter.
         read_only: bool,
     },
-    /// Gives a member a vote that was added without.
+    /// Turns a read-only member into a voter.
     Promote {
-        /// The member.
+        /// The id of the member to promote.
         id: NodeId,
     },
-    /// Another directory takes the place of a member's.
+    /// Replaces a member with another node, or with a new data directory under the same id.
     Replace {
-        /// The member.
+        /// The id of the member to replace.
         old: NodeId,
-        /// The node that takes its place; `None`: a new directory under the same id.
+        /// The id of the replacement, or `None` for a new data directory under the same id.
         new: Option<NodeId>,
     },
-    /// A silent member is to be found elsewhere from now on.
+    /// Changes the address of an unresponsive member.
     Move {
-        /// The member.
+        /// The id of the member that has moved.
         id: NodeId,
-        /// The `HOST:PORT` at which others reach it.
+        /// The member's new `HOST:PORT`.
         address: String,
     },
-    /// These leave the cluster.
+    /// Removes members from the cluster.
     Remove {
-        /// The members, at most [`MAX_MEMBERS`].
+        /// The ids to remove, at most [`MAX_MEMBERS`].
         ids: Vec<NodeId>,
-        /// Even if no voter could fail afterwards.
+        /// Whether to proceed even if the cluster could not tolerate a voter's failure afterwards.
         force: bool,
     },
 }
 
-/// Which members somebody saw: the last configuration in the log of the leader of this term. An index alone may be that of another
-/// one, in the log of the next leader.
+/// Identifies the configuration that a client has seen: the latest one in the log of this term's leader. The
+/// term is needed because a later leader may have a different configuration at the same index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SeenMembers {
-    /// The leader's term.
+    /// The term of the leader that reported the configuration.
     pub term: Term,
-    /// Where the configuration stands in its log.
+    /// The index of the configuration entry in that leader's log.
     pub index: LogIndex,
 }
 
-/// The members, as the leader sees them.
+/// The leader's view of the cluster's members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberList {
-    /// Whoever wants a change names what he saw.
+    /// Identifies this configuration. A change request includes it, so that the leader can detect concurrent
+    /// changes.
     pub seen: SeenMembers,
-    /// The members, ids ascending.
+    /// The members, sorted by id.
     pub members: Vec<MemberInfo>,
-    /// How many may fail, and what is to be done, in one line for people.
+    /// A human-readable line that says how many failures the cluster tolerates, and what the operator should
+    /// do.
     pub summary: String,
-    /// The cluster's level.
+    /// The current cluster version.
     pub cluster_version: u32,
-    /// The same with what the next one waits for, in one line for people.
+    /// A human-readable line with the cluster version and what its next upgrade is waiting for.
     pub upgrade: String,
 }
 
-/// One member, as the leader sees it.
+/// The leader's view of one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberInfo {
-    /// Its row in the configuration.
+    /// The member's id, address and role in the configuration.
     pub record: MemberRecord,
-    /// What it does or waits for, in words.
+    /// A human-readable description of what the member is doing or waiting for.
     pub state: String,
-    /// How many committed entries it lacks; `None` if it is silent.
+    /// The number of committed entries that the member lacks, or `None` if it is unresponsive.
     pub lag: Option<u64>,
-    /// The version of its program; empty while it is not known.
+    /// The member's software version, or an empty string if it is unknown.
     pub version: String,
 }
 
 layout! {
-    enum MemberChange "change of the members" {
+    enum MemberChange "membership change" {
         1 => Add { id, read_only },
         2 => Promote { id },
         3 => Replace { old, new },

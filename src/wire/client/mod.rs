@@ -1,12 +1,12 @@
-//! What clients ask and what nodes answer, and the commands that become log entries.
+//! The client protocol: requests, responses, and the commands that become log entries.
 //!
 //! ```text
-//! Request   id u64 | time left u32 (ms) | silent leader option (id u64, term u64) | type u8 | fields
+//! Request   id u64 | time left u32 (ms) | unresponsive leader option (id u64, term u64) | type u8 | fields
 //! Response  id u64 | revision u64 | type u8 | fields
 //! Command   type u8 | fields
 //! ```
 //!
-//! Requests may be pipelined; answers carry the request's id and may come in another order.
+//! Requests may be pipelined. Each response carries its request's id, and responses may arrive out of order.
 
 mod command;
 mod members;

@@ -1,4 +1,4 @@
-//! What clients ask.
+//! The requests that clients send to nodes.
 
 use bytes::Bytes;
 
@@ -10,99 +10,99 @@ use crate::wire::codec::{DecodeError, Writer};
 use crate::wire::entry::SnapshotId;
 use crate::wire::layout::{Key, UpTo, layout, put, take_whole};
 
-/// One request of a client.
+/// A request from a client to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The client's number for this request on this connection; the answer carries it.
+    /// An id that the client chooses, unique on this connection. The response repeats it.
     pub id: u64,
-    /// How long the client will still wait, in milliseconds.
+    /// The time until the client gives up on this request, in milliseconds.
     pub time_left_ms: u32,
-    /// A leader that the client found silent: do not send it back there.
+    /// A leader that did not respond to the client. The node should not redirect the client there.
     pub unresponsive_leader: Option<UnresponsiveLeader>,
-    /// What is asked.
+    /// The type of request and its arguments.
     pub body: RequestBody,
 }
 
-/// A leader that did not answer, as far as the client knows.
+/// A leader that a client has found to be unresponsive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnresponsiveLeader {
-    /// The silent node.
+    /// The id of the unresponsive leader.
     pub id: NodeId,
-    /// The term in which it led.
+    /// The term in which that node was the leader.
     pub term: Term,
 }
 
-/// What a request asks.
+/// The type of a request, with its arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestBody {
-    /// A write, applied exactly once however often it is sent. Only the leader takes it.
+    /// A write, which is applied only once even if it is retried. Only the leader accepts it.
     Write(Write),
-    /// One key's value. Linearizable, or what the asked node has if `stale`.
+    /// Reads one key. The read is linearizable unless `stale` is set.
     Get {
         /// The key, 1 byte to 4 KiB.
         key: Bytes,
-        /// Answer at once from the node's own state.
+        /// Whether to respond immediately from the node's local state, which may be out of date.
         stale: bool,
     },
-    /// The rows whose keys begin with a prefix, in byte order of the keys.
+    /// Reads the key-value pairs whose keys start with a prefix, in byte order of the keys.
     Scan {
         /// The prefix, 0 bytes to 4 KiB.
         prefix: Bytes,
-        /// Only keys above this one: the last key of the page before.
+        /// If set, only greater keys are returned. Pass the last key of the previous page.
         after: Option<Bytes>,
-        /// At most this many rows (and never more than [`super::MAX_SCAN_PAIRS`]).
+        /// The maximum number of pairs to return. The node also limits it to [`super::MAX_SCAN_PAIRS`].
         limit: u32,
-        /// Answer at once from the node's own state.
+        /// Whether to respond immediately from the node's local state, which may be out of date.
         stale: bool,
     },
-    /// The asked node's own view.
+    /// Requests the status of the receiving node.
     Status,
-    /// Hand leadership over. Only the leader takes it.
+    /// Transfers leadership to another node. Only the leader accepts it.
     Transfer {
-        /// The node that shall lead.
+        /// The node that should become the leader.
         to: NodeId,
     },
-    /// The named sessions. Linearizable.
+    /// Lists the named sessions. The read is linearizable.
     ListSessions,
-    /// Take a snapshot now, on the asked node. Answered once it is durable there.
+    /// Makes the receiving node take a snapshot. The node responds once the snapshot is durable.
     Snapshot,
-    /// The next bytes of a backup. The first request names no snapshot: the node answers with one
-    /// that has all that was acknowledged before. An answer that names another snapshot than the
-    /// request begins the backup anew.
+    /// Requests the next chunk of a backup. The first request names no snapshot, and the node picks one that
+    /// includes all writes acknowledged so far. If a response names a different snapshot than its request,
+    /// the backup restarts.
     Backup {
-        /// The snapshot of which the caller has the bytes before `offset`.
+        /// The snapshot that the client has received up to `offset`, or `None` in the first request.
         snapshot: Option<SnapshotId>,
-        /// Where the bytes asked for begin.
+        /// The byte offset of the requested chunk in the snapshot file.
         offset: u64,
     },
-    /// The members, as the leader sees them.
+    /// Requests the leader's view of the members.
     Members,
-    /// Change the members. Only the leader takes it, and only if nothing has changed since the client
-    /// looked. Answered once the goal is committed.
+    /// Changes the membership. Only the leader accepts it, and only if the configuration is still the one in
+    /// `seen`. The leader responds once the goal is committed.
     ChangeMembers {
-        /// See [`super::MemberList::seen`].
+        /// The configuration that the change is based on. See [`super::MemberList::seen`].
         seen: SeenMembers,
-        /// What shall become of them.
+        /// The change to make.
         change: MemberChange,
     },
 }
 
-/// Why a payload is no request.
+/// An error from decoding a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestDecodeError {
-    /// The request's id, if it could still be read: then there is somebody to answer.
+    /// The request's id, if it was readable. The node needs it to send an error response.
     pub id: Option<u64>,
-    /// What is wrong.
+    /// The reason why decoding failed.
     pub error: DecodeError,
 }
 
 impl Request {
-    /// Appends the encoding.
+    /// Appends the encoded request to `out`.
     pub fn encode(&self, out: &mut Writer) {
         put(self, out);
     }
 
-    /// Takes the encoding of exactly one request.
+    /// Decodes a request that must fill all of `payload`.
     pub fn decode(payload: Bytes) -> Result<Self, RequestDecodeError> {
         let id = payload.first_chunk().map(|id| u64::from_le_bytes(*id));
         take_whole(payload).map_err(|error| RequestDecodeError { id, error })
@@ -113,8 +113,8 @@ layout! { struct Request { id, time_left_ms, unresponsive_leader, body } }
 layout! { struct UnresponsiveLeader { id, term } }
 
 impl RequestBody {
-    /// Copies its keys and values. A decoded request holds slices of its connection's input buffer, and would keep
-    /// that whole buffer allocated while it waits.
+    /// Copies the request's keys and values. A decoded request holds slices of its connection's input buffer,
+    /// and would keep that whole buffer allocated while it waits.
     pub fn detach(&mut self) {
         let fields = match self {
             RequestBody::Write(write) => match &mut write.operation {
@@ -138,8 +138,7 @@ impl RequestBody {
         }
     }
 
-    /// Bytes of keys and values in it: what it takes in memory while it waits, give or take a
-    /// hundred.
+    /// Returns the total size of the keys and values, which approximates the request's memory use.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         match self {

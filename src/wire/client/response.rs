@@ -1,4 +1,4 @@
-//! What nodes answer.
+//! The responses that nodes send to clients.
 
 use bytes::Bytes;
 
@@ -11,113 +11,116 @@ use crate::wire::entry::SnapshotId;
 use crate::wire::hello::MemberAddress;
 use crate::wire::layout::{Key, Line, UpTo, Value, formats, layout};
 
-/// Rows in one answer to a scan, at most.
+/// The maximum number of key-value pairs in one scan response.
 pub const MAX_SCAN_PAIRS: u32 = 10_000;
-/// Bytes of keys and values in one answer to a scan, at most, but for a single larger row.
+/// The maximum total size of the keys and values in one scan response. A single larger pair is still
+/// returned.
 pub const MAX_SCAN_BYTES: usize = 1 << 20;
 
-/// One answer of a node.
+/// A node's response to one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
-    /// The request's id.
+    /// The id of the request that this response belongs to.
     pub id: u64,
-    /// The revision of the state that this answer reflects; of a write, the one that it made.
+    /// The revision of the state that this response reflects. For a write, it is the revision that the write
+    /// created.
     pub revision: Revision,
-    /// The answer itself.
+    /// The result of the request.
     pub body: ResponseBody,
 }
 
-/// What a node answers.
+/// The result of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ResponseBody {
     /// The write was applied.
     Written {
-        /// What it came to.
+        /// The result of applying the write.
         outcome: Outcome,
-        /// It had been applied before this attempt; this is the result of then.
+        /// Whether an earlier attempt had already applied the write, so that `outcome` is its cached result.
         cached: bool,
     },
-    /// The answer to a get.
+    /// The value of the requested key, or `None` if the key is absent.
     Value(Option<Bytes>),
-    /// The answer to a scan.
+    /// One page of a scan.
     Pairs {
-        /// Keys and values, in byte order of the keys.
+        /// The key-value pairs, in byte order of the keys.
         pairs: Vec<(Bytes, Bytes)>,
-        /// Whether there are more after the last of them.
+        /// Whether more matching keys follow this page.
         more: bool,
     },
-    /// The answer to a status request.
+    /// The status of the responding node.
     Status(Box<NodeStatus>),
-    /// The node asked for leads now.
+    /// The target of the leadership transfer is now the leader.
     Transferred,
-    /// The answer to a list of sessions.
+    /// The list of named sessions.
     Sessions(Vec<SessionInfo>),
-    /// Not done; see [`RequestError::is_definite`].
+    /// The request failed. See [`RequestError::is_definite`] for whether it may still take effect.
     Error(RequestError),
-    /// A snapshot is durable on the node that was asked.
+    /// The requested snapshot is durable on the responding node.
     SnapshotSaved(SnapshotId),
-    /// Some bytes of a backup.
+    /// One chunk of a backup.
     BackupChunk {
-        /// The snapshot that is the backup. If the request named another, the backup begins anew.
+        /// The snapshot that is being sent. If the request named a different one, the backup restarts.
         snapshot: SnapshotId,
-        /// Where the bytes begin.
+        /// The byte offset of the chunk in the snapshot file.
         offset: u64,
-        /// The bytes, at most [`MAX_SNAPSHOT_CHUNK_BYTES`], inside the file; none at the snapshot's end.
+        /// At most [`MAX_SNAPSHOT_CHUNK_BYTES`] of the file. Empty at the end of the file.
         chunk: Bytes,
     },
-    /// The answer to a list of the members.
+    /// The leader's view of the members.
     Members(MemberList),
-    /// A change of the members is committed, and the leader goes on with it; or nothing had to change. What
-    /// that means, and what to do next, for people.
+    /// The membership change is committed and the leader is carrying it out, or no change was needed. The
+    /// text describes the result and the operator's next step.
     MembersChanged(String),
 }
 
-/// Why a request was not done.
+/// The reason why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestError {
-    /// Ask the leader.
+    /// This node is not the leader. The client should retry at the leader.
     NotLeader {
-        /// The node's term.
+        /// The responding node's current term.
         term: Term,
-        /// Who leads it, if the node knows.
+        /// The leader of that term, if the node knows it.
         leader: Option<MemberAddress>,
     },
-    /// No leader was found within the time that a node keeps a request.
+    /// No leader became known during the time for which a node holds a request.
     NoLeader,
-    /// A cap is reached; try again later.
+    /// A limit has been reached. The client should retry later.
     Busy(String),
-    /// A key or value above its limit.
+    /// A key or value exceeds its size limit.
     TooLarge(String),
-    /// The request makes no sense.
+    /// The request cannot be decoded or is invalid.
     Malformed(String),
-    /// The same client used this number for another write.
+    /// The client has already used this sequence number for a different write.
     SequenceReused,
-    /// This client id has no session, and cannot open one now. This attempt was not applied.
+    /// The client id has no session and cannot open one. This attempt was not applied.
     SessionExpired {
-        /// The time of which a new id is to be made.
+        /// The current cluster time, from which the client can generate a new id.
         cluster_time: ClusterTime,
-        /// The id never had a session and never will: no write under it was applied, or will be. Otherwise
-        /// nobody knows what became of earlier attempts.
+        /// Whether the id never had a session and never will, so that none of its writes can be applied. If
+        /// false, the outcome of earlier attempts is unknown.
         unused: bool,
     },
-    /// The number lies below those whose results are kept. This attempt was not applied; an
+    /// The sequence number is older than the session's cached results. This attempt was not applied, but an
     /// earlier one may have been.
     OutcomeForgotten,
-    /// This node led when it took the write and leads no more: the write may yet be applied. Of a
-    /// hand-over: the node that shall lead was told so, and may yet come to it.
+    /// The node lost leadership after it accepted the write, which may still be applied. For a leadership
+    /// transfer, the target was asked to take over and may still do so.
     LeadershipLost,
-    /// Leadership was not handed over, nor will it be by this request.
+    /// The leadership transfer failed, and this request will have no later effect.
     TransferFailed(String),
-    /// The disks of so many nodes are nearly full that a majority has no room for the write.
+    /// Too many disks are nearly full for a majority of the nodes to store the write.
     NoSpace(String),
-    /// The node is in no cluster: there is none yet, or its directory is empty and the others keep it
-    /// out. The text says what it waits for.
+    /// The node is not in a cluster, either because none is bootstrapped yet or because its empty directory
+    /// has not been allowed to join. The text says what the node is waiting for.
     NoCluster(String),
-    /// The members are not changed. The text says why, and what to do.
+    /// The membership change was rejected. The text says why, and what to do.
     Members(String),
-    /// The members have changed since the client looked, or are about to: it may look again.
+    /// The membership has changed since the client listed it, or is about to. The client can list it again
+    /// and retry.
     MembersMoved,
-    /// The certificate of whoever asks does not have the right. The text names it.
+    /// The client's certificate lacks a permission, which the text names.
     Forbidden(String),
 }
 
@@ -131,12 +134,12 @@ impl Response {
 }
 
 layout! {
-    struct Response { id, revision, body } if Response::is_sound, "chunk of a snapshot"
+    struct Response { id, revision, body } if Response::is_sound, "snapshot chunk"
 }
 formats! { whole Response }
 
 impl ResponseBody {
-    /// How large it is, about: what each value and row takes, and the bytes in them.
+    /// Estimates the response's size in memory: its keys and values, plus a fixed overhead per item.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         const PAIR_BYTES: usize = 64;
@@ -170,7 +173,8 @@ layout! {
 }
 
 impl RequestError {
-    /// Whether this very attempt was certainly not applied and never will be.
+    /// Returns whether this attempt was certainly not applied and never will be. Earlier attempts may have
+    /// been.
     #[must_use]
     pub fn is_definite(&self) -> bool {
         !matches!(self, RequestError::LeadershipLost)
@@ -178,7 +182,7 @@ impl RequestError {
 }
 
 layout! {
-    enum RequestError "refusal" {
+    enum RequestError "request error" {
         1 => NotLeader { term, leader },
         2 => NoLeader,
         3 => Busy(message: Line),

@@ -1,4 +1,4 @@
-//! What nodes tell people about themselves and about the named sessions.
+//! The status reports of a node and of the named sessions.
 
 use serde_json::{Map, Value, json};
 
@@ -6,104 +6,106 @@ use crate::types::{ClientName, ClusterId, LogIndex, NodeId, Revision, Sequence, 
 use crate::wire::hello::MemberAddress;
 use crate::wire::layout::{Line, layout};
 
-/// A node's part in the protocol, as people are told.
+/// A node's Raft role, as shown in its status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoleName {
-    /// Follows a leader, or waits for one.
+    /// The node follows a leader, or is waiting for one.
     Follower,
-    /// Asks whether it would be elected.
+    /// The node is running a pre-vote to find out whether it could win an election.
     PreCandidate,
-    /// Asks for votes.
+    /// The node is requesting votes in an election.
     Candidate,
-    /// Leads.
+    /// The node is the leader of its term.
     Leader,
-    /// Has no vote (yet).
+    /// The node replicates the log but does not vote.
     Learner,
 }
 
-/// A node's own view of itself and its cluster.
+/// A node's local view of itself and its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// The node.
+    /// The id of the reporting node.
     pub id: NodeId,
-    /// Its cluster or, before the founding and while the others keep it out, what it waits for.
+    /// The cluster id or, if the node has not joined a cluster yet, a description of what it is waiting for.
     pub cluster: Result<ClusterId, String>,
-    /// Its part.
+    /// The node's current Raft role.
     pub role: RoleName,
-    /// Its term.
+    /// The node's current term.
     pub term: Term,
-    /// The leader of that term, if known.
+    /// The leader of the current term, if known.
     pub leader: Option<NodeId>,
-    /// Highest index known to be committed.
+    /// The highest index known to be committed.
     pub commit: LogIndex,
-    /// Highest index applied.
+    /// The highest index applied to the state machine.
     pub applied: LogIndex,
-    /// First index that the log still holds.
+    /// The first index that is still in the log.
     pub first_index: LogIndex,
-    /// Last index of the log.
+    /// The index of the last log entry.
     pub last_index: LogIndex,
-    /// What there is to say of its disk.
+    /// The node's sync setting and disk space.
     pub disk: DiskStatus,
-    /// Who can read what it says.
+    /// The node's exposure and certificate state.
     pub security: SecurityStatus,
-    /// The program's version.
+    /// The node's software version.
     pub version: String,
-    /// All members, this node included.
+    /// All members, including this node.
     pub members: Vec<MemberAddress>,
-    /// What is bounded: how much of it is in use, and its cap.
+    /// The current usage and the limit of each limited resource.
     pub resources: Vec<ResourceUsage>,
 }
 
-/// A node's disk.
+/// The state of a node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskStatus {
-    /// Whether acknowledged writes are on it (not with `--unsafe-no-fsync`).
+    /// Whether writes are synced before they are acknowledged. False with `--unsafe-no-fsync`.
     pub fsync: bool,
-    /// Bytes that can still be stored; `u64::MAX` where the disk does not say.
+    /// The free disk space in bytes, or `u64::MAX` if it is unknown.
     pub free_bytes: u64,
     /// The free space that the node needs. It is low on space exactly while `free_bytes` is less.
     pub reserve_bytes: u64,
 }
 
-/// Whether strangers may come in, and for how long friends may.
+/// Whether a node accepts unauthenticated connections, and when its certificates expire.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SecurityStatus {
-    /// Whoever reaches the node from another machine may do everything, in plain text.
+    /// Whether other machines can connect in plain text, with every permission.
     pub insecure: bool,
-    /// When the node's certificate ends, or one of its authorities, in seconds since 1970, if it has one.
+    /// The earliest expiry of the node's certificate and its CAs, in seconds since the Unix epoch. `None`
+    /// without TLS.
     pub certificate_expires: Option<u64>,
-    /// Names the CA that expires at that time; empty if the node's certificate expires first.
+    /// The name of the CA that expires at `certificate_expires`, or empty if the node's certificate expires
+    /// first.
     pub expiring_ca: String,
-    /// Why its files are not read anew, and what that means; empty if they are.
+    /// Why the certificate files could not be reloaded, and the consequence. Empty if there is no error.
     pub last_error: String,
 }
 
-/// One bounded resource of a node.
+/// The usage and limit of one resource on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResourceUsage {
-    /// What is counted, with its unit, such as `uncommitted_bytes`.
+    /// The resource's name, including its unit, such as `uncommitted_bytes`.
     pub name: String,
-    /// How much is in use now.
+    /// The amount currently in use.
     pub used: u64,
-    /// How much there can be.
+    /// The maximum amount allowed.
     pub limit: u64,
 }
 
-/// A named session, for people.
+/// A summary of a named session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionInfo {
-    /// The name.
+    /// The name given with `--client-id`.
     pub name: ClientName,
-    /// The highest number that it used.
+    /// The highest sequence number that the session has used.
     pub last_sequence: Sequence,
-    /// How many results are kept.
+    /// The number of results cached for retries.
     pub kept_results: u32,
-    /// Revision of its last write.
+    /// The revision of the session's last write.
     pub last_write: Revision,
 }
 
 impl RoleName {
-    /// The word of the command-line contract.
+    /// Returns the role's name as it appears in command-line and JSON output.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -127,8 +129,8 @@ layout! {
 }
 
 impl NodeStatus {
-    /// For programs: an element of `nodes` in `kv_client status --json`. The node answers at `address`, and its lag counts
-    /// from `commit`.
+    /// Returns this status as an element of `nodes` in `kv_client status --json`. `address` is where the node
+    /// was reached, and its lag is measured against `commit`.
     #[must_use]
     pub fn to_json(&self, address: &str, commit: LogIndex) -> Value {
         let resources = self.resources.iter();

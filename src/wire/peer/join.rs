@@ -1,24 +1,26 @@
-//! How a node comes into a cluster.
+//! The messages with which a node joins a cluster.
 
 use crate::types::LogIndex;
 use crate::wire::entry::{Configuration, Member};
 use crate::wire::layout::layout;
 
-/// Fields of Admit.
+/// Informs a node that it has become a member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinAccept {
-    /// By this index the receiver is a member.
+    /// A log index at which the receiver is a member.
     pub index: LogIndex,
-    /// The members, so that the receiver finds them, also if it was away. It gets all else from its leader.
+    /// The configuration, which gives the receiver the other members' addresses. It gets everything else from
+    /// the leader.
     pub configuration: Configuration,
 }
 
-/// Fields of Knock.
+/// A join request, which a member forwards to the leader on behalf of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinRequest {
-    /// Who wants to come in; or a leader, which does not see where others find it.
+    /// The node that wants to join. It can also be the leader itself, which cannot observe the address at
+    /// which others reach it.
     pub member: Member,
-    /// The `HOST:PORT` at which others reach it.
+    /// The `HOST:PORT` at which other nodes reach `member`.
     pub address: String,
 }
 

@@ -1,22 +1,22 @@
-//! What nodes say to each other once they have shaken hands.
+//! The messages that nodes exchange after the handshake.
 //!
-//! Names and fields are those of the paper's Figure 2, with two departures. `candidateId` and
-//! `leaderId` are not fields: the sender is known from its link, and no message can claim another.
-//! And every answer carries what it answers (a round, an index), since late answers are common.
+//! Names and fields follow Figure 2 of the Raft paper, with two differences. There are no `candidateId` and
+//! `leaderId` fields: the connection identifies the sender, so a message cannot claim another one. And
+//! responses identify their request by a round or an index, because late responses are common.
 //!
-//! | message | from | to | answered by |
+//! | message | from | to | response |
 //! |---|---|---|---|
 //! | PreVote | pre-candidate | all | PreVoteResponse |
-//! | PreVote | a follower that was told to take over | its leader | PreVoteResponse |
+//! | PreVote | the target of a leadership transfer | its leader | PreVoteResponse |
 //! | RequestVote | candidate | all | RequestVoteResponse |
-//! | AppendEntries | leader | each follower | AppendEntriesResponse, after the follower's disk |
-//! | InstallSnapshot | leader | a follower that lacks what the log no longer has | InstallSnapshotResponse |
-//! | Heartbeat | leader | each follower | HeartbeatResponse, at once |
-//! | ReadIndex | follower | leader | ReadIndexResponse, when a round has confirmed it |
+//! | AppendEntries | leader | each follower | AppendEntriesResponse, after the follower's sync |
+//! | InstallSnapshot | leader | a follower that needs compacted entries | InstallSnapshotResponse |
+//! | Heartbeat | leader | each follower | HeartbeatResponse, immediately |
+//! | ReadIndex | follower | leader | ReadIndexResponse, after a heartbeat round |
 //! | TimeoutNow | leader | one follower | its PreVote |
-//! | Admit | a member | a member that does not know of it yet | - |
-//! | Knock | a member | its leader | - |
-//! | PeerStatus | every member | every other | - |
+//! | JoinAccept | a member | a node that does not yet know that it is a member | - |
+//! | JoinRequest | a member | its leader | - |
+//! | PeerStatus | every member | every other member | - |
 
 mod join;
 mod status;
@@ -34,225 +34,227 @@ pub use status::{DiskSpace, PeerStatus, SpaceLevel};
 /// A message from one member to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// "Would you vote for me?" (thesis 9.6). Changes nothing at the receiver.
+    /// Asks whether the receiver would grant a vote (Raft thesis, section 9.6). It does not change the
+    /// receiver's state.
     PreVote(PreVote),
-    /// The answer to it.
+    /// The response to a pre-vote.
     PreVoteResponse(PreVoteResponse),
     /// "Invoked by candidates to gather votes" (Figure 2).
     RequestVote(RequestVote),
-    /// The answer to it: a promise, sent only once it is durable.
+    /// The response to a vote request. A vote is sent only after it is durable.
     RequestVoteResponse(RequestVoteResponse),
     /// "Invoked by leader to replicate log entries" (Figure 2).
     AppendEntries(AppendEntries),
-    /// The answer to it.
+    /// Reports whether the follower's log matched and the entries were stored.
     AppendEntriesResponse(AppendEntriesResponse),
-    /// A heartbeat, which is also a read round (thesis 6.4) and carries the commit index.
+    /// A heartbeat. It carries the commit index and confirms leadership for reads (Raft thesis, section 6.4).
     Heartbeat(Heartbeat),
-    /// The answer to it. It says only "I am loyal to you in this term", never how far a log goes.
+    /// Confirms that the sender follows this leader in this term. It says nothing about the sender's log.
     HeartbeatResponse(HeartbeatResponse),
-    /// A follower asks for the commit index, for reads of its own (thesis 6.4).
+    /// Asks the leader for its commit index, so that a follower can serve linearizable reads (Raft thesis,
+    /// section 6.4).
     ReadIndex(ReadIndex),
-    /// The answer to it.
+    /// The leader's response to a read index request.
     ReadIndexResponse(ReadIndexResponse),
-    /// "Start an election at once" (thesis 3.10).
+    /// Asks the target of a leadership transfer to start an election immediately (Raft thesis, section 3.10).
     TimeoutNow(TimeoutNow),
     /// "Invoked by leader to send chunks of a snapshot to a follower" (the paper's Figure 13).
     InstallSnapshot(InstallSnapshot),
-    /// The answer to it.
+    /// Reports a follower's progress in receiving a snapshot.
     InstallSnapshotResponse(InstallSnapshotResponse),
-    /// The receiver belongs to a cluster, and does not know of it yet.
+    /// Informs the receiver that it has become a member of the cluster.
     JoinAccept(JoinAccept),
-    /// Somebody wants to come in who was invited.
+    /// Informs the leader that an invited node wants to join.
     JoinRequest(JoinRequest),
-    /// How a member stands, and how far it saw others come. No answer to anybody depends on it.
+    /// Reports the sender's disk space, connections and known high-water marks. No response depends on it.
     PeerStatus(PeerStatus),
 }
 
-/// Fields of PreVote.
+/// A request to find out whether the sender could win an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PreVote {
-    /// The term that the sender would campaign in: one above its own.
+    /// The term that the sender would campaign in, which is its current term plus 1.
     pub term: Term,
-    /// Index of the sender's last log entry.
+    /// The index of the sender's last log entry.
     pub last_log_index: LogIndex,
-    /// Term of the sender's last log entry.
+    /// The term of the sender's last log entry.
     pub last_log_term: Term,
-    /// Counts the sender's pre-votes, so that an old answer is told from a new one.
+    /// A counter of the sender's pre-vote rounds, used to recognize stale responses.
     pub round: u64,
 }
 
-/// Fields of PreVoteResponse.
+/// The response to a pre-vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PreVoteResponse {
-    /// The asked-for term if granted; else the refuser's own, for the sender to adopt.
+    /// The requested term if the vote is granted. Otherwise the responder's term, which the pre-candidate
+    /// adopts if it is higher.
     pub term: Term,
-    /// The round that is answered.
+    /// The round of the pre-vote that this responds to.
     pub round: u64,
-    /// Whether the sender would get the vote.
+    /// Whether the responder would vote for the pre-candidate.
     pub vote_granted: bool,
 }
 
-/// Fields of RequestVote.
+/// A candidate's request for a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestVote {
-    /// Candidate's term.
+    /// The term in which the candidate is campaigning.
     pub term: Term,
-    /// Index of candidate's last log entry.
+    /// The index of the candidate's last log entry.
     pub last_log_index: LogIndex,
-    /// Term of candidate's last log entry.
+    /// The term of the candidate's last log entry.
     pub last_log_term: Term,
-    /// The old leader asked for this election (TimeoutNow): loyalty to it is no reason to refuse.
+    /// Whether the old leader requested this election with TimeoutNow. If so, leader stickiness does not
+    /// apply.
     pub leadership_transfer: bool,
 }
 
-/// Fields of RequestVoteResponse.
+/// A voter's response to a vote request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestVoteResponse {
-    /// The voter's term, for the candidate to update itself. A grant is for exactly this term.
+    /// The voter's current term. A granted vote is valid for this term only.
     pub term: Term,
-    /// True means candidate received vote.
+    /// Whether the voter voted for the candidate.
     pub vote_granted: bool,
 }
 
-/// Fields of AppendEntries.
+/// The leader's request to append entries to a follower's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppendEntries {
-    /// Leader's term.
+    /// The leader's current term.
     pub term: Term,
-    /// Index of log entry immediately preceding new ones.
+    /// The index of the entry just before the new ones.
     pub prev_log_index: LogIndex,
-    /// Term of that entry.
+    /// The term of the entry at `prev_log_index`.
     pub prev_log_term: Term,
-    /// Log entries to store, contiguous from `prev_log_index` on; empty to probe.
+    /// The consecutive entries that follow `prev_log_index`. Empty when the leader is probing for a match.
     pub entries: Vec<Entry>,
-    /// Leader's commit index.
+    /// The leader's commit index.
     pub leader_commit: LogIndex,
 }
 
-/// Fields of AppendEntriesResponse.
+/// A follower's response to an append request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppendEntriesResponse {
-    /// The follower's term, for the leader to update itself.
+    /// The follower's current term. The leader steps down if it is higher than its own.
     pub term: Term,
     /// Whether the follower's log matched, and how far.
     pub result: AppendResult,
 }
 
-/// The "success" of Figure 2, with what the leader learns of it.
+/// The `success` flag of Figure 2 in the Raft paper, extended with the indexes that the leader needs next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendResult {
-    /// The follower's log equals the leader's up to here, durably: the message's
-    /// `prev_log_index` plus its entries, never more.
+    /// The follower's durable log matches the leader's up to `match_index`.
     Match {
-        /// The last index that matches.
+        /// The request's `prev_log_index` plus its number of entries, even if the follower's log is longer.
         match_index: LogIndex,
     },
-    /// The follower has no entry like `prev_log_index`, `prev_log_term`.
+    /// The follower has no entry with `prev_log_index` and `prev_log_term`.
     Conflict {
-        /// The `prev_log_index` that was refused.
+        /// The `prev_log_index` of the rejected request.
         prev_log_index: LogIndex,
-        /// Where to try next: no entry above this index of the follower's can match (the
-        /// paper's section 5.3, last paragraphs).
+        /// The index for the leader to try next. None of the follower's later entries can match (see the end
+        /// of section 5.3 of the Raft paper).
         hint_index: LogIndex,
-        /// Term of the follower's entry at `hint_index`: the leader skips its own entries of
-        /// higher terms.
+        /// The term of the follower's entry at `hint_index`. The leader skips its entries with higher terms.
         hint_term: Term,
     },
 }
 
-/// Fields of Heartbeat.
+/// The leader's periodic message to a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// Leader's term.
+    /// The leader's current term.
     pub term: Term,
-    /// The leader's commit index, or how far the follower is known to match if that is less.
+    /// The leader's commit index, limited to the index up to which the follower's log is known to match.
     pub commit: LogIndex,
-    /// Counts the leader's rounds in this term, from 1; zero asks for no answer.
+    /// The number of this heartbeat round within the term, starting at 1. Zero requests no response.
     pub round: u64,
 }
 
-/// Fields of HeartbeatResponse.
+/// A follower's response to a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeartbeatResponse {
-    /// The follower's term.
+    /// The follower's current term.
     pub term: Term,
-    /// The round of this term that is answered; 0, which is none, if the heartbeat was of an earlier
-    /// term: its leader may lead this one too, and counts its rounds anew.
+    /// The round that this responds to, or 0 if the heartbeat was from an earlier term. Round numbers restart
+    /// in each term, so an old one could mislead a leader that was re-elected.
     pub round: u64,
 }
 
-/// Fields of ReadIndex.
+/// A follower's request for the index at which it may serve a linearizable read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadIndex {
-    /// The follower's term.
+    /// The follower's current term.
     pub term: Term,
-    /// The follower's number for this request, never used twice.
+    /// An id that the follower chooses for this request and never reuses.
     pub request: u64,
 }
 
-/// Fields of ReadIndexResponse.
+/// The response to a read index request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadIndexResponse {
-    /// The leader's term, or the refuser's.
+    /// The responder's current term.
     pub term: Term,
-    /// The request that is answered.
+    /// The id of the request that this responds to.
     pub request: u64,
-    /// What the follower must have applied before it reads; none if the receiver does not lead.
+    /// The index that the follower must apply before it reads, or `None` if the responder is not the leader.
     pub read_index: Option<LogIndex>,
 }
 
-/// Fields of TimeoutNow.
+/// The leader's request that a follower start an election, to complete a leadership transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeoutNow {
-    /// The leader's term.
+    /// The leader's current term.
     pub term: Term,
 }
 
-/// Fields of InstallSnapshot (Figure 13). The index and term of the last entry, the size and the
-/// checksum of the whole are the snapshot's id; the configuration is in its bytes, and `done` is
-/// where they end.
+/// One chunk of a snapshot (Figure 13 of the Raft paper). The snapshot id carries the last index and term,
+/// and the configuration is inside the file. There is no `done` flag, because the id includes the file size.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InstallSnapshot {
-    /// Leader's term.
+    /// The leader's current term.
     pub term: Term,
-    /// Which snapshot this is a chunk of.
+    /// The snapshot that this chunk belongs to.
     pub snapshot: SnapshotId,
-    /// Where in its file the chunk begins.
+    /// The byte offset of the chunk in the snapshot file.
     pub offset: u64,
-    /// The chunk, at most [`MAX_SNAPSHOT_CHUNK_BYTES`], inside the file. An empty one only asks how far the
-    /// follower is.
+    /// At most [`MAX_SNAPSHOT_CHUNK_BYTES`] of the file. An empty chunk only asks for the follower's
+    /// progress.
     pub chunk: Bytes,
 }
 
-/// Fields of InstallSnapshotResponse.
+/// A follower's response to a snapshot chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InstallSnapshotResponse {
-    /// The follower's term.
+    /// The follower's current term.
     pub term: Term,
-    /// The snapshot that is answered for.
+    /// The snapshot that this response refers to.
     pub snapshot: SnapshotId,
-    /// How far the follower is.
+    /// How much of the snapshot the follower has.
     pub result: InstallResult,
 }
 
-/// How far a follower is with a snapshot.
+/// A follower's progress in receiving a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InstallResult {
-    /// It has the bytes before `offset` and waits for those from there on. This promises nothing:
-    /// at 0 it begins, or has lost what it had.
+    /// The follower has the bytes before `offset` and is waiting for the rest. They are not necessarily
+    /// durable: an offset of 0 can mean that it has lost them.
     Received {
-        /// Where the chunk began that is answered. If that is beyond `offset`, it was not taken.
+        /// The offset of the chunk that this responds to. If it is greater than `offset`, the chunk was
+        /// dropped.
         chunk: u64,
-        /// The next byte that it waits for.
+        /// The offset of the next byte that the follower needs.
         offset: u64,
     },
-    /// Its log equals the leader's up to the snapshot's index, durably.
+    /// The follower's durable log matches the leader's up to the snapshot's index.
     Installed,
 }
 
 impl Message {
-    /// The sender's term as the paper's "All Servers" rule means it: none for a pre-vote, which
-    /// claims a term that nobody has yet, and for what has nothing to do with terms.
+    /// Returns the term to compare under the Raft paper's "All Servers" rule. Returns `None` for messages
+    /// without a term, and for pre-votes and granted pre-vote responses, whose term has not started yet.
     #[must_use]
     pub fn term(&self) -> Option<Term> {
         match self {
@@ -321,7 +323,7 @@ layout! { struct ReadIndexResponse { term, request, read_index } }
 layout! { struct TimeoutNow { term } }
 layout! {
     struct InstallSnapshot { term, snapshot, offset, chunk: UpTo<MAX_SNAPSHOT_CHUNK_BYTES> }
-    if InstallSnapshot::is_of_its_snapshot, "chunk of a snapshot"
+    if InstallSnapshot::is_of_its_snapshot, "snapshot chunk"
 }
 layout! { struct InstallSnapshotResponse { term, snapshot, result } }
 layout! {
@@ -332,8 +334,8 @@ layout! {
 }
 
 impl AppendEntries {
-    /// Whether the entries follow `prev_log_index` without a gap, with terms that never fall
-    /// within them and never exceed the leader's.
+    /// Returns whether the entries follow `prev_log_index` without a gap, and their terms never decrease or
+    /// exceed the leader's term.
     #[must_use]
     pub fn is_contiguous(&self) -> bool {
         let (mut index, mut term) = (self.prev_log_index.0, self.prev_log_term);

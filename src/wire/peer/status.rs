@@ -1,34 +1,35 @@
-//! What members tell each other of themselves besides consensus.
+//! Status information that members exchange outside of Raft.
 
 use crate::wire::MAX_MEMBERS;
 use crate::wire::entry::{HighWaterMark, Member};
 use crate::wire::layout::{UpTo, layout};
 
-/// The room that is left on a node's disk.
+/// The free space on a node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// Bytes that can still be stored.
+    /// The free space in bytes, or `u64::MAX` if it is unknown.
     pub free_bytes: u64,
     /// The free space that the node needs for its next snapshot and its log. With less, `level` is not `Enough`.
     pub reserve_bytes: u64,
-    /// What may be done with it.
+    /// Which client writes the free space allows.
     pub level: SpaceLevel,
 }
 
-/// What clients may write, by the room that is left. Elections, no-ops and expiry are never held back.
+/// Which client writes a node's free space allows. Elections, no-op entries and session expiry are never
+/// blocked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SpaceLevel {
-    /// Nothing: the log is about to run out of space.
+    /// No writes are allowed, because the log is about to run out of space.
     None,
-    /// Only what makes the next snapshot smaller: the reserve is touched.
+    /// Free space is below the reserve, so only writes that shrink the next snapshot are allowed.
     Low,
-    /// Everything.
+    /// All writes are allowed.
     #[default]
     Enough,
 }
 
 impl Default for DiskSpace {
-    /// That of a disk that does not say.
+    /// Returns the value for a disk whose free space is unknown, which allows all writes.
     fn default() -> Self {
         Self { free_bytes: u64::MAX, reserve_bytes: 0, level: SpaceLevel::Enough }
     }
@@ -36,23 +37,23 @@ impl Default for DiskSpace {
 
 layout! { struct DiskSpace { free_bytes, reserve_bytes, level } }
 layout! {
-    enum SpaceLevel "room" {
+    enum SpaceLevel "disk space level" {
         0 => None,
         1 => Low,
         2 => Enough,
     }
 }
 
-/// Fields of PeerStatus.
+/// The status that each member sends to the other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// What room the sender's disk has.
+    /// The free space on the sender's disk.
     pub disk_space: DiskSpace,
-    /// How far the sender has come, and how far it saw others come; members ascending.
+    /// The high-water marks that the sender knows for itself and its peers, sorted by member.
     pub high_water_mark: Vec<(Member, HighWaterMark)>,
-    /// To whom the sender has links.
+    /// The members that the sender is connected to.
     pub links: Vec<Member>,
-    /// The version of the sender's program.
+    /// The sender's software version.
     pub version: String,
 }
 

@@ -1,4 +1,4 @@
-//! What clients of the store saw, as one JSON object a line.
+//! A history of client operations, stored as one JSON object per line.
 //!
 //! ```text
 //! {"op_id":7,"client":2,"seq":4,"node":1,"kind":"cas","key":"k","arg":["a","b"],
@@ -8,22 +8,21 @@
 //! | field | meaning |
 //! |---|---|
 //! | `op_id` | the number of this attempt, unique in the history |
-//! | `client`, `seq` | the driver's number of the client, and the client's number of the write, or null |
-//! | `node` | the node that was asked, or null |
+//! | `client`, `seq` | the client's number, and the sequence number of its write or null |
+//! | `node` | the node that received the request, or null |
 //! | `kind`, `arg` | `get` null, `put` VALUE, `delete` null, `cas` [OLD, NEW] where OLD is null for absent |
-//! | `call_ns`, `ret_ns` | one monotonic clock's stamps; `ret_ns` is null if nothing came back |
-//! | `out` | `ok`: answered; `fail`: certainly not applied; `unknown`: anything else |
-//! | `value` | the answer: of a get VALUE or null, of a delete whether it was there, of a cas true or `{"mismatch": VALUE or null}`, else null |
-//! | `rev` | the revision of the state that the answer reflects, or null |
+//! | `call_ns`, `ret_ns` | timestamps of one monotonic clock; `ret_ns` is null if there was no response |
+//! | `out` | `ok`: succeeded; `fail`: certainly not applied; `unknown`: anything else |
+//! | `value` | for a get, VALUE or null; for a delete, whether the key existed; for a cas, true or `{"mismatch": VALUE or null}`; otherwise null |
+//! | `rev` | the revision of the state that the response reflects, or null |
 //!
-//! A line without an `op_id` tells of something else, such as a fault that was set, and is passed
-//! over; so are other fields. Reads that may be stale (`--stale`) promise nothing and do not belong
-//! into a history.
+//! Other fields are ignored, as are lines without an `op_id`, such as records of injected faults. Stale reads
+//! (`--stale`) are not linearizable and must not be recorded.
 //!
-//! **Attempts become operations.** A failed attempt did nothing, and is left out; this puts the
-//! claim of its error code to the test. The other attempts of one (client, seq) are one operation,
-//! for it is applied once: it begins with the first call. If any attempt was answered, it ends with
-//! the first answer, because the others only repeat that one; otherwise its outcome is unknown.
+//! **Attempts are merged into operations.** A failed attempt is dropped, which tests its error code's claim
+//! that it had no effect. The remaining attempts with the same (client, seq) form one operation, because a
+//! write is applied once. It starts at the first call and ends at the first response. Without a response, its
+//! outcome is unknown.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -38,52 +37,51 @@ use super::store_model::{Input, Output, Store};
 pub struct Attempt {
     /// The attempt's number, unique in the history.
     pub op_id: u64,
-    /// Which of the driver's clients.
+    /// The number of the client that made the attempt.
     pub client: u64,
-    /// The client's number of the write. Attempts with the same one are one operation.
+    /// The write's sequence number. A client's attempts with the same number are one operation.
     pub sequence: Option<u64>,
-    /// The node that was asked, if one is known.
+    /// The node that received the request, if known.
     pub node: Option<u64>,
-    /// The key.
     pub key: String,
-    /// What was asked of it.
+    /// The requested operation.
     pub input: Input,
-    /// When, in nanoseconds of one monotonic clock.
+    /// The time of the call, in nanoseconds of a monotonic clock shared by all clients.
     pub call_ns: u64,
-    /// What came of it.
+    /// The outcome of the attempt.
     pub ending: Ending,
 }
 
-/// How an attempt ended. Stamps are nanoseconds of the clock of the calls.
+/// The outcome of an attempt. Timestamps use the same clock as `call_ns`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// It was answered; the revision is that of the state which the answer reflects.
+    /// The attempt got a response, which reflects the state at `revision`.
     Ok { ret_ns: u64, output: Output, revision: Option<u64> },
-    /// It was certainly not applied, and never will be.
+    /// The attempt was not applied and never will be.
     Fail { ret_ns: u64 },
-    /// Its client cannot tell.
+    /// The client does not know whether the attempt was applied.
     Unknown { ret_ns: Option<u64> },
 }
 
-/// Operations, by the time of their calls. An operation is an attempt that stands for all of its
-/// write; none of them failed.
+/// Operations sorted by call time. The retries of a write are merged into one `Attempt`, and failed attempts
+/// are dropped.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     operations: Vec<Attempt>,
 }
 
-/// Two attempts of one (client, seq) that cannot both be true: they are different writes, or their
-/// answers differ. The store answers a repeated write with the first result, or refuses it.
+/// Two attempts with the same (client, seq) but different requests or responses. The store must respond to a
+/// retried write with its first result, or reject it.
 #[derive(Clone, Debug)]
 pub struct Contradiction {
-    /// What the other attempts of its write came to.
+    /// The earlier attempts of the write, merged.
     pub operation: Box<Attempt>,
-    /// The one that does not fit.
+    /// The attempt that contradicts them.
     pub attempt: Box<Attempt>,
 }
 
 impl History {
-    /// Puts attempts, in any order, together to operations.
+    /// Merges attempts, given in any order, into operations.
     pub fn new(mut attempts: Vec<Attempt>) -> Result<Self, Contradiction> {
         attempts.retain(|attempt| !matches!(attempt.ending, Ending::Fail { .. }));
         attempts.sort_by_key(|attempt| (attempt.call_ns, attempt.op_id));
@@ -103,12 +101,12 @@ impl History {
         Ok(Self { operations })
     }
 
-    /// All operations, by the time of their calls.
+    /// Returns all operations, sorted by call time.
     pub fn operations(&self) -> &[Attempt] {
         &self.operations
     }
 
-    /// The operations on each key, for a search by the stamps of their clients' clock.
+    /// Groups the operations by key, for the linearizability search.
     pub fn by_key(&self) -> BTreeMap<String, Vec<Operation<Store>>> {
         let mut keys: BTreeMap<String, Vec<_>> = BTreeMap::new();
         for attempt in &self.operations {
@@ -119,7 +117,7 @@ impl History {
 }
 
 impl Attempt {
-    /// When the answer came, what it said, and the revision that it reflects.
+    /// Returns the time, output and revision of the response, if there was one.
     pub fn response(&self) -> Option<(u64, &Output, Option<u64>)> {
         match &self.ending {
             Ending::Ok { ret_ns, output, revision } => Some((*ret_ns, output, *revision)),
@@ -127,13 +125,13 @@ impl Attempt {
         }
     }
 
-    /// The same for a search, without what only people want to know.
+    /// Converts the attempt into an operation for the linearizability search.
     pub fn operation(&self) -> Operation<Store> {
         let response = self.response().map(|(at, output, _)| Return { at, output: output.clone() });
         Operation { client: self.client, input: self.input.clone(), call: self.call_ns, response }
     }
 
-    /// Takes in a later attempt of the same (client, seq).
+    /// Merges a later attempt with the same (client, seq) into this one.
     fn merge(&mut self, attempt: Attempt) -> Result<(), Contradiction> {
         let same_write = self.key == attempt.key && self.input == attempt.input;
         let same_response = match (self.response(), attempt.response()) {
@@ -154,7 +152,7 @@ impl Attempt {
     }
 }
 
-/// The attempt's line, without an end of line.
+/// Formats the attempt as one line of JSON, without a newline.
 impl fmt::Display for Attempt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (kind, arg) = input_to_json(&self.input);
@@ -177,7 +175,7 @@ impl fmt::Display for Attempt {
 impl fmt::Display for Contradiction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Contradiction { operation, attempt } = self;
-        write!(f, "one write, twice told:\n    {operation}\n    {attempt}")
+        write!(f, "two attempts of one write disagree:\n    {operation}\n    {attempt}")
     }
 }
 

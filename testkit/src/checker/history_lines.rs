@@ -1,4 +1,4 @@
-//! Reads histories back from the JSON lines that [`super::history`] describes.
+//! Parses histories from the JSON lines that [`super::history`] describes.
 
 use std::fmt;
 
@@ -7,16 +7,16 @@ use serde_json::Value as Json;
 use super::history::{Attempt, Ending};
 use super::store_model::{Input, Output, Value};
 
-/// A line that is no attempt, though it has an `op_id`.
+/// A line that is not valid JSON, or has an `op_id` but is not a valid attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MalformedLine {
-    /// Counted from 1.
+    /// The line number, starting at 1.
     pub line: usize,
-    /// What is wrong.
+    /// A description of the error.
     pub cause: String,
 }
 
-/// The attempts of a history in JSON lines, in the order of the lines.
+/// Parses JSON lines into attempts, in file order.
 pub fn parse_attempts(text: &str) -> Result<Vec<Attempt>, MalformedLine> {
     let mut attempts = Vec::new();
     for (at, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty()) {
@@ -40,10 +40,10 @@ fn attempt_from(object: &Json) -> Result<Attempt, String> {
     let call_ns = number(object, "call_ns")?;
     let ret_ns = optional_number(object, "ret_ns")?;
     if ret_ns.is_some_and(|ret_ns| ret_ns < call_ns) {
-        return Err("ret_ns lies before call_ns".to_owned());
+        return Err("ret_ns is before call_ns".to_owned());
     }
     let input = input_from(field("kind"), field("arg"))?;
-    let end = || ret_ns.ok_or("out without ret_ns is unknown".to_owned());
+    let end = || ret_ns.ok_or("out must be unknown if ret_ns is null".to_owned());
     let ending = match field("out").as_str() {
         Some("ok") => {
             let output = output_from(&input, field("value"))?;
@@ -58,7 +58,7 @@ fn attempt_from(object: &Json) -> Result<Attempt, String> {
         client: number(object, "client")?,
         sequence: optional_number(object, "seq")?,
         node: optional_number(object, "node")?,
-        key: field("key").as_str().ok_or("key is no text")?.to_owned(),
+        key: field("key").as_str().ok_or("key is not a string")?.to_owned(),
         input,
         call_ns,
         ending,
@@ -72,7 +72,7 @@ fn number(object: &Json, name: &str) -> Result<u64, String> {
 fn optional_number(object: &Json, name: &str) -> Result<Option<u64>, String> {
     match object.get(name) {
         None | Some(Json::Null) => Ok(None),
-        Some(value) => value.as_u64().map(Some).ok_or(format!("{name} is no number: {value}")),
+        Some(value) => value.as_u64().map(Some).ok_or(format!("{name} is not a number: {value}")),
     }
 }
 
@@ -80,7 +80,7 @@ fn text(json: &Json) -> Option<Value> {
     json.as_str().map(Value::from)
 }
 
-/// Text, or null for absent; `None` if it is neither.
+/// Parses a string as a value and null as an absent value. Returns `None` for any other JSON.
 fn text_or_absent(json: &Json) -> Option<Option<Value>> {
     if json.is_null() { Some(None) } else { text(json).map(Some) }
 }

@@ -1,40 +1,39 @@
-//! Is there an order of these operations, in agreement with real time, that explains every answer?
+//! A linearizability checker: searches for an order of operations that respects real time and explains every
+//! response.
 //!
-//! A history is linearizable if each operation can be given a moment between its call and its
-//! return so that, taken in the order of these moments, a copy that does one thing after another
-//! would have given the same answers (Herlihy and Wing, 1990). The search is that of Wing and Gong
-//! (1993) with the cache of Lowe (2017):
+//! A history is linearizable if each operation can be assigned an instant between its call and its return,
+//! such that running the operations sequentially in that order gives the same responses (Herlihy and Wing,
+//! 1990). The search is that of Wing and Gong (1993), with the cache of Lowe (2017):
 //!
 //! ```text
-//!  client 1   |--- put a ---|                      The events, in order of time, are a list: a call
-//!  client 2         |------- get -> a -------|     and, if there was an answer, a return.
-//!  client 3              |--- put b -----------    (no answer)
+//!  client 1   |--- put a ---|                      The events form a list ordered by time: a call
+//!  client 2         |------- get -> a -------|     and, if there was a response, a return.
+//!  client 3              |--- put b -----------    (no response)
 //! ```
 //!
-//! From the front of the list, a call whose operation may come next, by the model, is placed: its
-//! two events leave the list, and the walk starts again at the front. A return in the way belongs
-//! to an operation that should have been placed by now, so the last placed one is put back, and the
-//! walk goes on behind it. Once every answered operation is placed, an order is found. What has been
-//! tried is remembered as the set of placed operations and the state that they led to: another order
-//! of the same set to the same state need not be tried again.
+//! The search walks the list from the front. If the model allows a call to come next, the operation is
+//! *placed*: its events are removed and the walk restarts. Reaching a return means that its operation should
+//! already have been placed, so the search undoes the last placement and continues after it. It succeeds once
+//! every operation with a response is placed. Each combination of placed operations and resulting state is
+//! cached and explored only once.
 //!
-//! **Unknown outcomes.** An operation without an answer has no return, so nothing ever waits for it:
-//! it may take effect at any moment after its call, or never.
+//! **Unknown outcomes.** An operation without a response has no return event. It may take effect at any time
+//! after its call, or never.
 //!
-//! **Equal stamps.** Intervals are closed: of two operations that meet in one stamp, neither is the
-//! first. Calls therefore stand before returns of the same stamp.
+//! **Equal timestamps.** Intervals are closed, so two operations that share a timestamp are concurrent. Calls
+//! therefore sort before returns with the same timestamp.
 //!
-//! **Fewer choices.** With many clients at once, or many unknown outcomes, there are far too many
-//! orders. Of those that come to the same, one is enough; each rule keeps one:
-//! - What only looks at the state is placed as soon as it finds it as it should be.
-//! - An unknown outcome is not placed where it would change nothing, nor right before an operation
-//!   that leads to the same state without it (a put over a put, say), nor before its twin, which
-//!   asked the same earlier. Of two sets of them that come to the same, the smaller will do.
-//! - No way is followed on which somebody needs a state that nothing can bring about any more.
-//! - Values that no answer mentions are alike.
+//! **Pruning.** Many concurrent clients or unknown outcomes allow far too many orders. These rules skip
+//! redundant ones:
+//! - A read-only operation is placed as soon as the state matches its response.
+//! - An operation with an unknown outcome is not placed where it changes nothing, directly before an
+//!   operation that hides its effect (a put before a put), or before an earlier one with the same input (its
+//!   *twin*). If two sets of such operations reach the same state, the subset is enough.
+//! - A branch is abandoned when an operation needs a state that no remaining operation can produce.
+//! - Values that appear in no response are treated as equal.
 //!
-//! Keys are independent, so each is searched by itself: linearizability is a local property. The
-//! limit counts steps and not time, so that a verdict does not depend on the machine.
+//! Linearizability is a local property, so each key is searched separately. The limit counts steps instead of
+//! time, so that the verdict does not depend on the machine.
 
 mod event_list;
 mod needs;
@@ -47,105 +46,105 @@ use std::hash::Hash;
 
 use order_search::{Search, SearchResult};
 
-/// How many operations of an explanation are printed: those that led up to the contradiction.
+/// The number of operations that a violation prints before the one that cannot be placed.
 const PRINTED_OPERATIONS: usize = 8;
 
-/// What one key would do if only one operation at a time were under way.
+/// The sequential specification of one key.
 pub trait Model: Clone + Debug {
-    /// What a key holds; by default, what it holds before the first operation.
+    /// The state of a key. The default is its state before the first operation.
     type State: Clone + Debug + Default + Eq + Hash;
-    /// What is asked for.
+    /// A request.
     type Input: Clone + Debug + Display + Eq;
-    /// What is answered.
+    /// A response.
     type Output: Clone + Debug + Display;
 
-    /// The state after an operation on `state`, or `None` if the operation would not have been
-    /// answered by `output` there. Without an `output`, any answer will do: the result is `Some`.
+    /// Returns the state after applying `input` to `state`, or `None` if that would not produce `output`.
+    /// Always returns `Some` if `output` is `None`.
     fn step(state: &Self::State, input: &Self::Input, output: Option<&Self::Output>) -> Option<Self::State>;
 
-    /// What an operation with this answer, if it has one, can turn another state into.
+    /// Returns the states that an operation with this input and output can produce. Used for pruning.
     fn makes(_input: &Self::Input, _output: Option<&Self::Output>) -> Makes<Self::State> {
         Makes::Anything
     }
 
-    /// The only state in which an operation can get this answer; `None` if there are several.
+    /// Returns the only state in which `input` can produce `output`, or `None` if there are several.
     fn needs(_input: &Self::Input, _output: &Self::Output) -> Option<Self::State> {
         None
     }
 
-    /// Makes inputs equal that no answer of this history can tell apart, so that there are fewer
-    /// states to search. What is explained must stay the same.
+    /// Merges inputs that no response in the history distinguishes, to reduce the number of states. This must
+    /// not change the verdict.
     fn simplify(_operations: &mut [Operation<Self>]) {}
 }
 
-/// What an operation can turn a state into.
+/// The effect that an operation can have on the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Makes<S> {
-    /// It only looks: every state stays as it is.
+    /// The operation is read-only.
     Nothing,
-    /// This one, whatever was before; or it changes nothing.
+    /// The operation either produces this state or changes nothing.
     State(S),
-    /// It depends.
+    /// The resulting state depends on the previous state.
     Anything,
 }
 
-/// One operation on one key, as its client saw it. Stamps are those of one clock, of any unit.
+/// One operation on one key, as its client saw it. Timestamps come from one clock, in any unit.
 #[derive(Clone, Debug)]
 pub struct Operation<M: Model> {
-    /// Who asked; only people read it.
+    /// The client's number, used only for display.
     pub client: u64,
-    /// What was asked.
+    /// The request.
     pub input: M::Input,
-    /// When it was asked.
+    /// The time of the call.
     pub call: u64,
-    /// The answer; `None` if the outcome is unknown.
+    /// The response, or `None` if the outcome is unknown.
     pub response: Option<Return<M>>,
 }
 
-/// The end of an operation. It does not lie before the call.
+/// The response to an operation.
 #[derive(Clone, Debug)]
 pub struct Return<M: Model> {
-    /// When it came.
+    /// The time of the response, which is not before the call.
     pub at: u64,
-    /// What it said.
+    /// The result of the operation.
     pub output: M::Output,
 }
 
-/// What became of a check.
+/// The result of a check.
 #[derive(Clone, Debug)]
 pub enum Verdict<V> {
-    /// The history is as promised.
+    /// The history is correct.
     Holds,
-    /// It is not, and this is why.
+    /// The history is incorrect, for this reason.
     Violated(V),
-    /// The steps ran out first. This is no success.
+    /// The step limit was reached. This does not count as success.
     Unknown {
-        /// The key whose search was given up.
+        /// The key whose search reached the limit.
         key: String,
-        /// The steps that were not enough.
+        /// The step limit.
         steps: u64,
     },
 }
 
-/// Why no order explains a key's history.
+/// An explanation of why a key's history is not linearizable.
 ///
-/// The history up to the return of `stuck` is the shortest that cannot be explained (if the steps
-/// sufficed to look for shorter ones): without that return, `order` explains it. What was under way
-/// at that moment counts as unknown.
+/// The history up to the return of `stuck` is the shortest prefix that is not linearizable, unless the step
+/// limit prevented finding a shorter one. Without that return, `order` explains it. Operations in flight at
+/// that time count as unknown.
 #[derive(Clone, Debug)]
 pub struct Violation<M: Model> {
-    /// The key.
     pub key: String,
-    /// An order of everything that was answered before `stuck` was, and of what else it needs.
+    /// A valid order of the operations that returned before `stuck`, including any unknown-outcome operations
+    /// that they need.
     pub order: Vec<Operation<M>>,
-    /// The state to which it leads.
+    /// The state after `order`.
     pub state: M::State,
     /// The operation that cannot be placed.
     pub stuck: Operation<M>,
 }
 
-/// Checks the histories of all keys, with at most `step_limit` steps for each. Takes keys in order
-/// and stops at the first violation; a key that is not decided is reported only if there is none.
+/// Checks each key's history in at most `step_limit` steps. Returns the first violation in key order. An
+/// undecided key is reported only if there is no violation.
 pub fn check<M: Model>(
     history: &BTreeMap<String, Vec<Operation<M>>>,
     step_limit: u64,
@@ -161,8 +160,8 @@ pub fn check<M: Model>(
     undecided.map_or(Verdict::Holds, |key| Verdict::Unknown { key: key.clone(), steps: step_limit })
 }
 
-/// Finds the first answer that cannot be explained, by halving the history. What could not be
-/// decided is passed over.
+/// Finds the first response that no order explains, by binary search over prefixes of the history. An
+/// undecided prefix counts as explained.
 fn explain<M: Model>(key: &str, operations: &[Operation<M>], step_limit: u64) -> Violation<M> {
     let mut ends: Vec<usize> = (0..operations.len()).collect();
     ends.retain(|at| operations[*at].response.is_some());
@@ -182,11 +181,11 @@ fn explain<M: Model>(key: &str, operations: &[Operation<M>], step_limit: u64) ->
         }
     }
     let state = order.iter().try_fold(M::State::default(), |state, operation| operation.step(&state));
-    let state = state.expect("an order explains its answers");
+    let state = state.expect("the order was found to be valid");
     Violation { key: key.to_owned(), order, state, stuck: operations[ends[unexplained - 1]].clone() }
 }
 
-/// The history as it stood when the last of these operations had been answered.
+/// Returns the history at the time when the last of the `answered` operations returned.
 fn prefix<M: Model>(operations: &[Operation<M>], answered: &[usize]) -> Vec<Operation<M>> {
     let last =
         answered.iter().filter_map(|at| operations[*at].response.as_ref()).map(|response| response.at).max();
@@ -203,7 +202,7 @@ impl<M: Model> Operation<M> {
         self.response.as_ref().map(|response| &response.output)
     }
 
-    /// The state after this on `state`, if it can have got its answer there.
+    /// Returns the state after this operation, or `None` if its response is impossible in `state`.
     pub fn step(&self, state: &M::State) -> Option<M::State> {
         M::step(state, &self.input, self.output())
     }

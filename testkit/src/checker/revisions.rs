@@ -1,20 +1,19 @@
-//! The cheap check: do the revisions of the answers tell one story?
+//! Checks that the revisions in a history's responses are consistent.
 //!
-//! Every answer carries the revision of the state that it reflects, and this claim is far easier to
-//! check than the order of a history is to find, for the revisions are the order:
+//! Every response carries the revision of the state that it reflects. Revisions give the order of operations
+//! directly, so this check is much cheaper than the linearizability search:
 //!
-//! 1. A write makes its revision: no two writes have the same one.
-//! 2. Revisions agree with real time. An operation reflects at least what was reflected by any
-//!    answer that came before it was asked; a write makes a revision after that.
-//! 3. Replayed in the order of the revisions, each write comes to its answer, and each read with
-//!    revision r finds the state at r.
+//! 1. No two writes have the same revision.
+//! 2. Revisions respect real time. A read's revision is at least that of every response received before its
+//!    call, and a write's is higher.
+//! 3. Replaying the writes in revision order reproduces their responses, and a read at revision r returns the
+//!    state at r.
 //!
-//! For the third, a write of unknown outcome may have made any revision that nobody else made, after
-//! those that were known when it was asked. It is taken for applied only where an answer shows it:
-//! what is not needed to explain an answer is not needed at all.
+//! For rule 3, a write with an unknown outcome may have any unclaimed revision above those known at its call.
+//! It counts as applied only if that is needed to explain a response.
 //!
-//! Answers without a revision are left out. Others may then seem to see a state that nobody wrote,
-//! so a driver records the revision of each write.
+//! Responses without a revision are ignored. Other operations may then appear to see a value that was never
+//! written, so a test driver must record the revision of every write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,14 +22,15 @@ use super::history::{Attempt, History};
 use super::linearizability::{Model, Operation, Verdict};
 use super::store_model::{Input, Store};
 
-/// Why the revisions do not tell one story.
+/// An inconsistency among the revisions of a history.
 #[derive(Clone, Debug)]
 pub enum RevisionViolation {
-    /// Two writes made one revision.
+    /// Two writes have the same revision.
     Twice { revision: u64, first: Box<Attempt>, second: Box<Attempt> },
-    /// An operation reflects less than was known before it was asked.
+    /// An operation's revision is too low for a revision that was known before its call.
     WentBack { known: u64, operation: Box<Attempt> },
-    /// An answer is not what the state at its revision gives, which this write made, or nobody.
+    /// A response does not match the state at its revision. `writer` produced that state, and is `None` for
+    /// the initial state.
     WrongState { writer: Option<Box<Attempt>>, operation: Box<Attempt> },
 }
 
@@ -77,7 +77,7 @@ impl fmt::Display for RevisionViolation {
     }
 }
 
-/// An operation, and the highest revision that any answer reflected before it was asked.
+/// An operation, and the highest revision in any response received before its call.
 struct Numbered<'a> {
     attempt: &'a Attempt,
     known: u64,
@@ -137,20 +137,20 @@ struct Replay<'a> {
     furthest: Option<(usize, Option<&'a Attempt>)>,
 }
 
-/// An operation to replay, its input simplified.
+/// An operation to replay, with its input simplified.
 struct Step<'a> {
     numbered: &'a Numbered<'a>,
     operation: Operation<Store>,
 }
 
-/// An operation whose revision is known, and the revisions up to it, since the one before it on its
-/// key, which nobody is known to have made.
+/// An operation with a known revision, and the unclaimed revisions between it and the previous operation on
+/// its key.
 struct Turn<'a> {
     step: Step<'a>,
     free: Vec<u64>,
 }
 
-/// What a replay came to.
+/// The result of a replay.
 enum Replayed {
     Explained,
     Wrong(RevisionViolation),
@@ -178,7 +178,7 @@ impl<'a> Replay<'a> {
         answered.sort_by_key(|step| (step.numbered.revision(), !step.numbered.is_write()));
         let mut last = 0;
         let turn = |step: Step<'a>| {
-            let revision = step.numbered.revision().expect("those without were left out");
+            let revision = step.numbered.revision().expect("operations without a revision were filtered out");
             let free = (last + 1..=revision).filter(|revision| !made.contains(revision)).collect();
             last = revision;
             Turn { step, free }
@@ -195,14 +195,14 @@ impl<'a> Replay<'a> {
         if self.steps_left == 0 {
             return Replayed::OutOfSteps;
         }
-        let (turn, writer) = self.furthest.expect("what fails has failed somewhere");
+        let (turn, writer) = self.furthest.expect("a failed replay records its position");
         let operation = Box::new(self.turns[turn].step.numbered.attempt.clone());
         let writer = writer.map(|writer| Box::new(writer.clone()));
         Replayed::Wrong(RevisionViolation::WrongState { writer, operation })
     }
 
-    /// Whether the turns from this one on can be explained, when these writes without an answer are
-    /// used up.
+    /// Returns whether the operations from `first` on can be explained without the unknown-outcome writes in
+    /// `used`.
     fn explain_from(
         &mut self,
         first: usize,
@@ -221,8 +221,8 @@ impl<'a> Replay<'a> {
         true
     }
 
-    /// Whether a turn that does not fit, and those after it, can be explained by putting writes
-    /// without an answer before it, at free revisions above `last`.
+    /// Returns whether a mismatching operation and all later ones can be explained by inserting
+    /// unknown-outcome writes before it, at unclaimed revisions above `last`.
     fn explain_by_unanswered(
         &mut self,
         turn: usize,
@@ -243,9 +243,9 @@ impl<'a> Replay<'a> {
             let (Some(free), false) = (free, used.contains(&write) || tried.iter().any(like)) else {
                 continue;
             };
-            // Of those alike the first was asked first, and leaves the most room.
+            // Among writes with equal input, the earliest can take the most revisions, so only it is tried.
             tried.push(write);
-            let after = step.apply(reached).expect("any answer will do");
+            let after = step.apply(reached).expect("a step without an output always succeeds");
             if after.state == reached.state {
                 continue;
             }
@@ -266,7 +266,7 @@ impl<'a> Replay<'a> {
 }
 
 impl<'a> Step<'a> {
-    /// What this leads to, if it gets its answer there.
+    /// Returns the state after this operation, or `None` if its response is impossible in `reached`.
     fn apply(&self, reached: &ReplayState<'a>) -> Option<ReplayState<'a>> {
         let state = self.operation.step(&reached.state)?;
         let writer = if state == reached.state { reached.writer } else { Some(self.numbered.attempt) };

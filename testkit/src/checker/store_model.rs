@@ -1,6 +1,6 @@
-//! What one key of the store promises: it is absent, or has a value.
+//! The sequential model of one key of the store, which is either absent or has a value.
 //!
-//! Values are text here: tests write what people can read.
+//! Values are text, because the tests write readable values.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,36 +8,36 @@ use std::rc::Rc;
 
 use super::linearizability::{Makes, Model, Operation};
 
-/// A value. Cloning one is cheap: a search keeps very many states.
+/// A value that is cheap to clone, because a search keeps many states.
 pub type Value = Rc<str>;
 
 /// One key of the store.
 #[derive(Clone, Debug)]
 pub struct Store;
 
-/// What is asked of a key.
+/// An operation on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// Its value.
+    /// Reads the value.
     Get,
-    /// Set it.
+    /// Sets the value.
     Put(Value),
-    /// Remove it.
+    /// Removes the key.
     Delete,
-    /// Set it if it is as expected; `None`: absent.
+    /// Sets the value to `new` if it equals `expected`, where `None` means absent.
     CompareAndSet { expected: Option<Value>, new: Value },
 }
 
-/// What a key answers.
+/// The result of an operation on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// To a get: the value, or that there is none.
+    /// The result of a get: the value, or `None` if the key is absent.
     Value(Option<Value>),
-    /// To a put, a delete that found something, and a compare-and-set that set.
+    /// A put, delete or compare-and-set succeeded.
     Done,
-    /// To a delete: it was absent already.
+    /// A delete found no key.
     NotFound,
-    /// To a compare-and-set: what the key has instead.
+    /// A compare-and-set found `current` instead of the expected value.
     Mismatch { current: Option<Value> },
 }
 
@@ -69,7 +69,7 @@ impl Model for Store {
         }
     }
 
-    /// Values that nobody saw and no compare-and-set expects are all alike.
+    /// Replaces all values that no response contains and no compare-and-set expects with one value.
     fn simplify(operations: &mut [Operation<Self>]) {
         let mut mentioned: BTreeSet<Value> = BTreeSet::new();
         for operation in &*operations {

@@ -1,4 +1,4 @@
-//! Frames are the same however their bytes are cut.
+//! Fuzz target: a stream decodes to the same frames however it is split into reads.
 
 use bytes::BytesMut;
 use kvstore::wire::Writer;
@@ -8,7 +8,7 @@ use super::source::Source;
 
 const LIMIT: u32 = 300;
 
-/// The first byte says whether the rest is a stream, or the payloads of frames in one.
+/// Runs the target. The first byte selects whether the rest is a raw stream or the payloads of valid frames.
 pub fn frame_decoder(data: &[u8]) {
     let mut source = Source::new(data);
     let choice = source.byte();
@@ -22,7 +22,7 @@ pub fn frame_decoder(data: &[u8]) {
     }
 }
 
-/// Sound frames, but for the bytes of one that may be changed, and anything after them.
+/// Builds a stream of valid frames, optionally corrupts one byte, and appends the remaining input.
 fn frames(source: &mut Source<'_>) -> Vec<u8> {
     use FrameKind::{ClientHello, Message, PeerHello, Reject, Request, Response, ServerHello};
     let kinds = [PeerHello, ClientHello, ServerHello, Reject, Message, Request, Response];
@@ -51,16 +51,12 @@ fn decode(stream: &[u8], piece: usize) -> (Vec<Frame>, Option<FrameError>) {
                 Ok(Some(frame)) => frames.push(frame),
                 Ok(None) => break,
                 Err(error) => {
-                    assert_eq!(
-                        frame::cut(&mut received, LIMIT),
-                        Err(error),
-                        "what failed once fails for ever"
-                    );
+                    assert_eq!(frame::cut(&mut received, LIMIT), Err(error), "a decoding error is permanent");
                     return (frames, Some(error));
                 }
             }
         }
-        assert!(received.len() <= (at + 1) * piece, "more is kept than came");
+        assert!(received.len() <= (at + 1) * piece, "more bytes are buffered than were received");
     }
     (frames, None)
 }

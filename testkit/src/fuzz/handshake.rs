@@ -1,5 +1,5 @@
-//! Whatever comes in at the port: nobody is heard who has not introduced himself, and of each who
-//! was let in, coming and going are told once.
+//! Fuzz target: for any bytes on the listening port, no message is delivered before a valid handshake, and
+//! each connect and disconnect is reported once.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -26,20 +26,20 @@ use super::source::Source;
 
 const LOCAL: u64 = 2;
 const CLUSTER: ClusterId = ClusterId(9);
-/// Dials up to this number are confirmed.
+/// Simulated peers confirm dial numbers up to this value.
 const OWNED_DIALS: u64 = 200;
 
-/// What the other end of a connection does next.
+/// The next action of a connection's remote end.
 enum Move {
     Bytes(Vec<u8>),
     End,
     Reset,
 }
 
-/// A socket whose other end acts by a script.
+/// A socket whose remote end follows a script.
 struct Scripted(VecDeque<Move>);
 
-/// Who waits outside, and who was let in.
+/// The connections that wait to be accepted, and the ids of those already accepted.
 struct Outside {
     waiting: VecDeque<Scripted>,
     accepted: Rc<RefCell<Vec<ConnectionId>>>,
@@ -48,9 +48,9 @@ struct Outside {
 impl Socket for Scripted {
     type Driver = Outside;
 
-    /// Every member owns up to the dials with small numbers, in one boot.
+    /// Responds to a dial-back by confirming all dials up to `OWNED_DIALS`.
     fn dial(_: &mut Self::Driver, _: ConnectionId, address: SocketAddr) -> io::Result<Self> {
-        let SocketAddr::V4(address) = address else { unreachable!("all are of one kind") };
+        let SocketAddr::V4(address) = address else { unreachable!("all addresses are IPv4") };
         let Member { id: node, incarnation } = member(u64::from(address.ip().octets()[3]));
         let dials = (1..=OWNED_DIALS).map(DialNumber).collect();
         let confirmation = Confirmation { node, incarnation, boot: BootNumber(3), dials };
@@ -133,8 +133,8 @@ fn bus(outside: Outside, is_bootstrapped: bool) -> MessageBus<Scripted> {
     MessageBus::new(outside, peers, limits, Encryption::default(), Instant::ZERO)
 }
 
-/// The first byte says whether the cluster is founded; the rest are connections and what comes over
-/// each.
+/// Runs the target. The first byte selects whether the cluster is bootstrapped, and the rest describes
+/// connections and their input.
 pub fn handshake(data: &[u8]) {
     let mut source = Source::new(data);
     let is_bootstrapped = source.flag();
@@ -152,7 +152,7 @@ pub fn handshake(data: &[u8]) {
         now += Duration::from_millis(50);
         bus.on_listener_ready(ListenerKind::Main);
         bus.accept(now);
-        // More may have come since a read took less than it could have.
+        // A short read clears readiness, so signal it again for the remaining input.
         for id in accepted.borrow().iter() {
             bus.on_event(*id, Readiness { readable: true, writable: true, ..Readiness::default() });
         }
@@ -235,7 +235,7 @@ fn hello(source: &mut Source<'_>) -> PeerHello {
     }
 }
 
-/// What was told so far of nodes and clients.
+/// The connection state of each peer and client, as reported so far.
 #[derive(Default)]
 struct Heard {
     linked: BTreeMap<Member, bool>,
@@ -246,16 +246,19 @@ impl Heard {
     fn judge(&mut self, inbound: Inbound, is_bootstrapped: bool) {
         match inbound {
             Inbound::Message(node, _) => {
-                assert!(is_bootstrapped && node != member(LOCAL), "{node} is no other member");
+                assert!(is_bootstrapped && node != member(LOCAL), "{node} is not another member");
                 assert_eq!(self.linked.get(&node), Some(&true), "{node} has no link");
             }
             Inbound::LinkUp(node, boot, ..) => {
-                assert!([1, 3].map(member).contains(&node) || !is_bootstrapped, "{node} is no other member");
+                assert!(
+                    [1, 3].map(member).contains(&node) || !is_bootstrapped,
+                    "{node} is not another member"
+                );
                 let is_known = is_bootstrapped && node == member(1);
                 assert!(!is_known || boot >= BootNumber(3), "boot {boot} was seen before");
                 self.linked.insert(node, true);
             }
-            Inbound::JoinRequest(_) => assert!(is_bootstrapped, "only members are asked to let others in"),
+            Inbound::JoinRequest(_) => assert!(is_bootstrapped, "only a member receives join requests"),
             Inbound::Removed(_) | Inbound::Unfit(_) => {
                 assert!(is_bootstrapped, "only members can stop a node")
             }
@@ -263,19 +266,23 @@ impl Heard {
                 assert_eq!(self.linked.insert(node, false), Some(true), "{node} had no link");
             }
             Inbound::ClientHello(client, _) => {
-                assert_eq!(self.clients.insert(client.0, true), None, "a client comes once");
+                assert_eq!(self.clients.insert(client.0, true), None, "a client connects once");
             }
             Inbound::Request(client, _) => {
-                assert_eq!(self.clients.get(&client.0), Some(&true), "a client asks while it is there");
+                assert_eq!(
+                    self.clients.get(&client.0),
+                    Some(&true),
+                    "only a connected client sends requests"
+                );
             }
             Inbound::ClientGone(client) => {
-                assert_eq!(self.clients.insert(client.0, false), Some(true), "a client goes once");
+                assert_eq!(self.clients.insert(client.0, false), Some(true), "a client disconnects once");
             }
-            // Whoever sends a letter that begins no frame may look at pages.
+            // A connection whose first byte is a letter that starts no frame is treated as HTTP.
             Inbound::Http(..) => {}
             Inbound::PeerDead(node) => assert_ne!(self.linked.get(&node), Some(&true), "{node} is linked"),
             Inbound::Bootstrap(configuration) => {
-                assert!(!is_bootstrapped, "founded twice: {configuration:?}")
+                assert!(!is_bootstrapped, "bootstrapped twice: {configuration:?}")
             }
         }
     }

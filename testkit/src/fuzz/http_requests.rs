@@ -1,10 +1,10 @@
-//! Requests over HTTP are the same however their bytes arrive, until one is the last.
+//! Fuzz target: HTTP input parses to the same requests however it is split into reads.
 
 use bytes::BytesMut;
 use kvstore::net::ListenerKind;
 use kvstore::server::http::{self, AfterResponse, HttpRequest, RequestOrigin};
 
-/// The first byte says where the second piece begins.
+/// Runs the target. The first byte is the offset at which the rest is split.
 pub fn http_requests(data: &[u8]) {
     let Some((at, bytes)) = data.split_first() else { return };
     let (first, second) = bytes.split_at(usize::from(*at).min(bytes.len()));

@@ -1,4 +1,4 @@
-//! A log with any damage is found as it was written, or up to an unsynced end, or refused.
+//! Fuzz target: a damaged log is recovered in full, recovered without its unsynced tail, or rejected.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -13,7 +13,7 @@ use kvstore::wire::entry::{Configuration, Entry, HardState, HighWaterMark, Membe
 use super::source::Source;
 use crate::memory_disk::Memory;
 
-/// For whom it votes, and whom it has seen.
+/// The peer that the test node votes for and records progress of.
 const VOTE: Member = Member { id: NodeId(2), incarnation: Incarnation(2) };
 const NODE: NodeId = NodeId(2);
 const INCARNATION: Incarnation = Incarnation(5);
@@ -23,15 +23,15 @@ const PAGE: usize = 4096;
 const RECORD_HEADER: usize = 40;
 const TURNS: u64 = 40;
 
-/// A log as it was written, and every state that it went through.
+/// An intact log, and its state after each write.
 struct Log {
     segments: Vec<(String, Vec<u8>)>,
     states: Vec<(HardState, Vec<Entry>)>,
 }
 
-/// A list of changes to a log of several segments. A change may put the checksums of a record right
-/// again, so that what is changed is believed; then only panics, and a second opinion of the second
-/// start, are mistakes.
+/// Applies the input as a list of changes to a log of several segments, then opens the log. If a change
+/// repairs a record's checksums, the recovered content is not checked: the only failures are a panic or a
+/// different result on the second open.
 pub fn log_scanner(data: &[u8]) {
     static LOG: OnceLock<Log> = OnceLock::new();
     let log = LOG.get_or_init(write_log);
@@ -47,7 +47,8 @@ pub fn log_scanner(data: &[u8]) {
         Ok((_, found)) => {
             let state = (found.hard_state, found.entries.clone());
             assert!(is_forged || log.states.contains(&state), "never written: {state:?}");
-            let (_, again) = Storage::open(disk, NODE, OPTIONS, INCARNATION).expect("what was opened can be");
+            let (_, again) =
+                Storage::open(disk, NODE, OPTIONS, INCARNATION).expect("a log that opened once opens again");
             assert_eq!(again, Recovered { boot: found.boot.next(INCARNATION.0), ..found });
         }
         Err(
@@ -55,7 +56,7 @@ pub fn log_scanner(data: &[u8]) {
             | OpenError::NotUnderstood { .. }
             | OpenError::UnknownVersion { .. }
             | OpenError::OtherNode { .. },
-        ) => assert!(!disk.is_touched(), "what is refused is not touched"),
+        ) => assert!(!disk.is_touched(), "a rejected directory is not modified"),
         Err(error) => panic!("{error}"),
     }
 }
@@ -98,7 +99,7 @@ fn write_log() -> Log {
     Log { segments, states }
 }
 
-/// One change; whether it may be believed.
+/// Applies one change. Returns whether it repaired the checksums, which makes it undetectable.
 fn change(segment: &mut Vec<u8>, number: u64, source: &mut Source<'_>) -> bool {
     let records = records(segment);
     let Some(record) = records.get(source.choice(records.len().max(1))).cloned() else { return false };
@@ -121,7 +122,7 @@ fn change(segment: &mut Vec<u8>, number: u64, source: &mut Source<'_>) -> bool {
             segment[place] ^= source.byte() | 1;
         }
         5 => {
-            // A header page with other fields, and its checksum right.
+            // Change a field of the header page and repair its checksum.
             let place = 8 + usize::from(source.byte()) % 85;
             segment[place] = source.byte();
             let checksum = crc32c::crc32c(&segment[..PAGE - 4]);
@@ -134,11 +135,11 @@ fn change(segment: &mut Vec<u8>, number: u64, source: &mut Source<'_>) -> bool {
             return true;
         }
     }
-    // A record that was put right before may have become another one.
+    // This change repaired no checksum.
     false
 }
 
-/// Where records lie, by their lengths, as far as these make sense.
+/// Returns the byte ranges of a segment's records, up to the first invalid type or length.
 fn records(segment: &[u8]) -> Vec<Range<usize>> {
     let mut records = Vec::new();
     let mut start = PAGE;
@@ -154,7 +155,7 @@ fn records(segment: &[u8]) -> Vec<Range<usize>> {
     records
 }
 
-/// Puts the checksums of a record right, so that it is believed as it stands.
+/// Recomputes a record's checksums, so that its changed content is accepted.
 fn forge(segment: &mut [u8], number: u64, record: Range<usize>) {
     let payload = crc32c::crc32c(&segment[record.start + RECORD_HEADER..record.end]);
     segment[record.start + 28..record.start + 32].copy_from_slice(&payload.to_le_bytes());

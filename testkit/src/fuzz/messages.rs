@@ -1,4 +1,4 @@
-//! What can be decoded is encoded to the same bytes: each value has one encoding.
+//! Fuzz target: anything that decodes encodes back to the same bytes, so each value has one encoding.
 
 use std::fmt::Debug;
 
@@ -11,7 +11,7 @@ use kvstore::wire::{Reader, Writer};
 
 use super::source::Source;
 
-/// The first byte says what the rest is taken for.
+/// Runs the target. The first byte selects the type as which the rest is decoded.
 pub fn messages(data: &[u8]) {
     let mut source = Source::new(data);
     let choice = source.choice(11);
@@ -47,7 +47,7 @@ fn whole<T: PartialEq + Debug, E: Debug>(
     assert_eq!(encoded, bytes, "{value:?}");
 }
 
-/// Of a value that others may follow.
+/// Checks the round trip of a value that may be followed by other bytes.
 fn prefix<T: PartialEq + Debug, E: Debug>(
     bytes: &Bytes,
     decode: impl Fn(&mut Reader) -> Result<T, E>,

@@ -1,7 +1,7 @@
-//! What is fuzzed: functions of any bytes that panic if a promise is broken.
+//! The fuzz targets: functions that accept arbitrary bytes and panic if an invariant is violated.
 //!
-//! `cargo fuzz` runs each as a target of its own; `tests/components/fuzz.rs` runs all of them on the kept
-//! corpora and on some inputs made from these, wherever there is a stable toolchain.
+//! `cargo fuzz` runs each as a separate target. On a stable toolchain, `tests/components/fuzz.rs` runs them
+//! all on the checked-in corpora and on mutations of those.
 
 mod frame_decoder;
 mod handshake;

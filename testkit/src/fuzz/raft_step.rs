@@ -1,5 +1,5 @@
-//! A core of one of five nodes that is told anything by anybody: it does not panic, its invariants
-//! hold in every state, and what only rises rises.
+//! Fuzz target: a Raft core in a five-node cluster receives arbitrary messages. It must not panic, its
+//! invariants must hold, and monotonic values must never decrease.
 
 use bytes::Bytes;
 use kvstore::raft::invariants::{InvariantState, check, check_step};
@@ -18,7 +18,7 @@ use kvstore::wire::peer::{
 use super::source::Source;
 
 const LOCAL: Member = Member { id: NodeId(1), incarnation: Incarnation(1) };
-/// Messages that this node sent, and that a friendly node may still answer.
+/// The number of recently sent messages that are kept so that a simulated peer can respond to them.
 const MAX_ASKED: usize = 16;
 
 fn node(id: u64) -> Member {
@@ -29,7 +29,7 @@ pub fn raft_step(data: &[u8]) {
     roles_taken(data);
 }
 
-/// In which roles the core was: a test may ask whether it came to all.
+/// Runs the target and returns the roles that the core had, so that a test can check the corpus's coverage.
 pub fn roles_taken(data: &[u8]) -> Vec<RoleName> {
     let mut roles = Vec::new();
     let mut source = Source::new(data);
@@ -97,14 +97,14 @@ fn act(raft: &mut Raft, now: Instant, source: &mut Source<'_>, asked: &mut Vec<(
     }
 }
 
-/// What would come out of the wire: a message that cannot be decoded never reaches a core.
+/// Encodes and decodes a message, because the core only ever receives messages that decode.
 fn over_the_wire(message: &Message) -> Option<Message> {
     let mut out = Writer::new();
     message.encode(&mut out);
     Message::decode(out.into_bytes()).ok()
 }
 
-/// What a friendly node would answer, so that every role is reached.
+/// Returns a cooperative peer's response, so that the core can reach every role.
 fn fair_response(question: &Message) -> Option<Message> {
     Some(match question {
         Message::PreVote(m) => {

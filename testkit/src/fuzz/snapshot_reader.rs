@@ -1,5 +1,5 @@
-//! The bytes of a snapshot are found intact or refused, however they are cut; and what is in them is
-//! a state or refused, however it is cut.
+//! Fuzz target: a snapshot file, and the state in it, is accepted or rejected in the same way however it is
+//! split into chunks.
 
 use std::sync::OnceLock;
 
@@ -20,7 +20,7 @@ const OPTIONS: StorageOptions =
     StorageOptions { segment_bytes: 16 << 10, sync: true, versions: VersionRange::SUPPORTED };
 const INDEX: u64 = 9;
 
-/// The first byte says whether the rest are changes to a snapshot's file, or to the state in it.
+/// Runs the target. The first byte selects whether the rest mutates a snapshot file or the state in it.
 pub fn snapshot_reader(data: &[u8]) {
     static STATE: OnceLock<Vec<u8>> = OnceLock::new();
     static FILE: OnceLock<Vec<u8>> = OnceLock::new();
@@ -86,7 +86,7 @@ fn write_file(state: &[u8]) -> Vec<u8> {
     disk.content("0000000009.snap")
 }
 
-/// The bytes with a list of changes.
+/// Applies the mutations that `source` describes to a copy of `original`.
 fn changed(original: &[u8], source: &mut Source<'_>) -> Vec<u8> {
     let mut bytes = original.to_vec();
     while !source.is_empty() && !bytes.is_empty() {
@@ -112,7 +112,7 @@ fn changed(original: &[u8], source: &mut Source<'_>) -> Vec<u8> {
     bytes
 }
 
-/// Only the file as it was written is taken; any other is refused, in the same way in any pieces.
+/// Checks that only the intact file is accepted, and that the result does not depend on the chunk size.
 fn read_file(bytes: &[u8], intact: &[u8]) {
     let checksum = intact.last_chunk().map_or(0, |end| u32::from_le_bytes(*end));
     let id = SnapshotId { index: LogIndex(INDEX), term: Term(1), bytes: bytes.len() as u64, checksum };
@@ -133,13 +133,14 @@ fn read_file(bytes: &[u8], intact: &[u8]) {
     for piece in [1, 7, 1000] {
         let pieces = read(piece);
         assert_eq!(pieces.1, whole.1, "in pieces of {piece}");
-        // What was intact is given out as it comes, and all at once only if all of it is.
+        // Small chunks yield the intact slices before an error. A single chunk yields data only if all of it
+        // is intact.
         assert!(pieces.0.starts_with(&whole.0) || whole.1.is_err(), "in pieces of {piece}");
     }
     assert!(bytes.is_empty() || whole.1.is_ok() == (bytes == intact));
 }
 
-/// A state is found or refused, and the same in any pieces.
+/// Checks that decoding a state gives the same result for every chunk size.
 fn read_state(bytes: &[u8]) {
     let read = |piece: usize| {
         let mut reader = SnapshotReader::new(SessionLimits::STANDARD);

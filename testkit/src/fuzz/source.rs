@@ -1,6 +1,6 @@
-//! Bytes as a source of choices.
+//! Turns fuzzer input into a sequence of choices.
 
-/// Takes choices off the front of the bytes; once they are used up, everything is zero.
+/// Reads choices from the front of the input. After the end, every byte is zero.
 pub(crate) struct Source<'a>(&'a [u8]);
 
 impl<'a> Source<'a> {
@@ -20,7 +20,7 @@ impl<'a> Source<'a> {
         self.byte() & 1 == 1
     }
 
-    /// One of `count`, which is at least 1.
+    /// Returns a number below `count`, which must not be zero.
     pub(crate) fn choice(&mut self, count: usize) -> usize {
         usize::from(self.byte()) % count
     }
@@ -33,14 +33,15 @@ impl<'a> Source<'a> {
         u64::from_le_bytes([(); 8].map(|()| self.byte()))
     }
 
-    /// As many bytes as there are, but no more than these.
+    /// Takes up to `most` bytes.
     pub(crate) fn bytes(&mut self, most: usize) -> &'a [u8] {
         let (bytes, rest) = self.0.split_at(most.min(self.0.len()));
         self.0 = rest;
         bytes
     }
 
-    /// A number that hurts: near this one as a rule, small, at an end of the range, or any.
+    /// Returns a number that is likely to expose bugs: usually close to `near`, and otherwise small, a
+    /// boundary value, or arbitrary.
     pub(crate) fn number(&mut self, near: u64) -> u64 {
         const ENDS: [u64; 8] =
             [1 << 31, 1 << 32, (1 << 32) + 1, 1 << 63, u64::MAX - 1, u64::MAX, 1 << 16, 255];

@@ -1,4 +1,4 @@
-//! The wheel does what a sorted map does.
+//! Fuzz target: the timer wheel behaves like a simple list of deadlines.
 
 use std::collections::BTreeMap;
 
@@ -9,16 +9,16 @@ use super::source::Source;
 
 const NS_PER_TICK: u64 = 1_000_000;
 
-/// Distances, in ticks, at which a digit carries into the next.
+/// Distances, in ticks, at the boundaries between the wheel's levels.
 const BORDERS: [u64; 8] = [0, 1, 63, 64, 4095, 4096, 1 << 18, 1 << 24];
 
-/// The first two bytes say near which border time begins; the rest is a list of operations.
+/// Runs the target. The first two bytes select the start time, and the rest is a list of operations.
 pub fn timer_wheel(data: &[u8]) {
     let mut source = Source::new(data);
     let start = BORDERS[source.choice(BORDERS.len())] << source.choice(20);
     let mut now = Instant::from_nanos(start.saturating_mul(NS_PER_TICK));
     let mut wheel = TimerWheel::new(now);
-    // By key, for it is unique: the tick in which each must fire.
+    // The model holds each timer's key, due tick and value.
     let mut model: Vec<(TimerKey, u64, u32)> = Vec::new();
     for number in 0.. {
         if source.is_empty() {
@@ -45,7 +45,7 @@ pub fn timer_wheel(data: &[u8]) {
         assert_eq!(wheel.len(), model.len());
         let first = model.iter().map(|(_, tick, _)| *tick).min();
         assert_eq!(wheel.next_wake().is_some(), first.is_some());
-        // It may wake too early, to sort what is far away; never too late.
+        // The wheel may wake early to cascade distant timers, but never late.
         if let (Some(wake), Some(first)) = (wheel.next_wake(), first) {
             assert!(tick(wake) <= first.max(now.as_nanos() / NS_PER_TICK), "{wake:?} for {first}");
         }
@@ -72,7 +72,7 @@ fn step(source: &mut Source<'_>, now: Instant) -> Instant {
     now + Duration::from_millis(distance) + Duration::from_nanos(u64::from(source.u16()) * 1000)
 }
 
-/// Lets time pass; what fires is what is due, in order of ticks.
+/// Advances the wheel to `now`, and checks that exactly the due timers fire.
 fn advance(wheel: &mut TimerWheel<u32>, model: &mut Vec<(TimerKey, u64, u32)>, now: Instant) -> Instant {
     let mut fired = Vec::new();
     wheel.advance(now, &mut fired);

@@ -1,5 +1,4 @@
-//! A cluster of ours under `kv_client bench`, for the benches that load one; and what they say of
-//! the machine.
+//! Runs a kvstore cluster under load from `kv_client bench`, and describes the machine, for the benches.
 
 mod recovery;
 
@@ -17,29 +16,29 @@ use serde_json::Value;
 
 use crate::binary;
 
-/// Nodes that run and agree.
+/// A running cluster.
 pub struct Nodes {
     cluster: Cluster,
     count: usize,
-    /// Which one led at the beginning.
+    /// The index of the initial leader.
     leader: usize,
 }
 
-/// A load that runs.
+/// A running `kv_client bench` process.
 pub struct Load {
     process: Child,
     began: Instant,
-    /// What it says besides its summary.
+    /// The thread that collects the lines of its stderr.
     progress: JoinHandle<Vec<String>>,
 }
 
 impl Nodes {
-    /// Starts so many, with empty directories, and waits until they agree.
+    /// Starts `count` nodes with empty directories and waits until they agree on a leader.
     pub fn start(count: usize) -> Result<Self> {
         Self::start_as(binary("kvstore"), count)
     }
 
-    /// The same, of a program that takes the options of a node.
+    /// Like `start`, but runs `program`, which must accept the options of `kvstore`.
     pub fn start_as(program: PathBuf, count: usize) -> Result<Self> {
         let mut cluster = Cluster::new(program, count, list_of_others)?;
         (0..count).try_for_each(|node| cluster.start(node))?;
@@ -47,19 +46,19 @@ impl Nodes {
         Ok(Self { cluster, count, leader })
     }
 
-    /// Three that hold all keys of a load with these options.
+    /// Starts three nodes and fills them with all keys of a benchmark with the options in `words`.
     pub fn filled(words: &str) -> Result<Self> {
         let nodes = Self::start(3)?;
         nodes.bench(&format!("--clients 64 --pipeline 16 --count 1000 --fill {words}"))?;
         Ok(nodes)
     }
 
-    /// The summary of `kv_client bench` with these options, on all nodes.
+    /// Runs `kv_client bench` against all nodes with the options in `words`, and returns its JSON summary.
     pub fn bench(&self, words: &str) -> Result<Value> {
         self.begin_bench(words)?.finish()
     }
 
-    /// The same, begun.
+    /// Starts `kv_client bench` and returns once its measurement begins.
     pub fn begin_bench(&self, words: &str) -> Result<Load> {
         let ports: Vec<String> = (0..self.count).map(|node| self.cluster.port(node).to_string()).collect();
         let mut command = Command::new(binary("kv_client"));
@@ -67,7 +66,7 @@ impl Nodes {
         command.args(words.split_whitespace()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut process = command.spawn().context("cannot start kv_client")?;
         let mut lines = BufReader::new(process.stderr.take().context("no stderr")?).lines();
-        // The load is described before it begins; what came before is no part of it.
+        // The client prints a description of the load just before the measurement begins.
         let said = lines.by_ref().map_while(Result::ok).take_while(|line| !line.contains("in flight each"));
         let said: Vec<String> = said.collect();
         let began = Instant::now();
@@ -75,34 +74,34 @@ impl Nodes {
         Ok(Load { process, began, progress })
     }
 
-    /// Kills the node that led at the beginning.
+    /// Kills the initial leader.
     pub fn kill_leader(&mut self) -> Result<()> {
         self.cluster.signal(self.leader, Signal::KILL)?;
         self.cluster.wait_for_exit(self.leader)?;
         Ok(())
     }
 
-    /// The nodes that saved a snapshot, and how long after `began`.
+    /// Returns the node id and the time since `began` of each saved snapshot.
     pub fn snapshots_since(&mut self, began: Instant) -> Vec<(usize, Duration)> {
         let lines = self.cluster.lines_since(began, |line| line.contains("snapshot saved"));
         lines.into_iter().map(|line| (line.node + 1, line.at - began)).collect()
     }
 
-    /// The port of each node, the one that led at the beginning first.
+    /// Returns the nodes' ports, with the initial leader first.
     pub fn ports(&self) -> Vec<u16> {
         let others = (0..self.count).filter(|node| *node != self.leader);
         [self.leader].into_iter().chain(others).map(|node| self.cluster.port(node)).collect()
     }
 
-    /// The process of each node, the one that led at the beginning first.
+    /// Returns the nodes' process ids, with the initial leader first.
     pub fn processes(&self) -> Result<Vec<i32>> {
         let others = (0..self.count).filter(|node| *node != self.leader);
         let nodes = [self.leader].into_iter().chain(others);
         nodes.map(|node| Ok(self.cluster.pid(node)?.as_raw_nonzero().get())).collect()
     }
 
-    /// Tells all to end, the one that led at the beginning last, and gives the last line of each
-    /// that has this word, that one's first.
+    /// Stops all nodes with SIGTERM, the initial leader last. Returns the line containing `word` that each
+    /// logs while stopping, with the leader's first.
     pub fn end(mut self, word: &str) -> Result<Vec<String>> {
         let others = (0..self.count).filter(|node| *node != self.leader);
         let mut words = Vec::new();
@@ -115,7 +114,7 @@ impl Nodes {
         Ok(words)
     }
 
-    /// The memory that the largest node takes, in MiB.
+    /// Returns the largest resident memory of any node, in MiB.
     pub fn resident_mib(&self) -> Result<u64> {
         self.memory_mib("VmRSS:")
     }
@@ -126,7 +125,9 @@ impl Nodes {
             let status = format!("/proc/{}/status", self.cluster.pid(node)?.as_raw_nonzero());
             let status = fs::read_to_string(status)?;
             let line = status.lines().find_map(|line| line.strip_prefix(name));
-            let kib = line.and_then(|line| line.split_whitespace().next()).context("no such memory")?;
+            let kib = line
+                .and_then(|line| line.split_whitespace().next())
+                .context("missing memory field in /proc status")?;
             largest = largest.max(kib.parse::<u64>()? / 1024);
         }
         Ok(largest)
@@ -134,12 +135,12 @@ impl Nodes {
 }
 
 impl Load {
-    /// When its measurement began.
+    /// Returns the time at which the measurement began.
     pub fn began(&self) -> Instant {
         self.began
     }
 
-    /// Waits for its summary.
+    /// Waits for the benchmark to finish and returns its JSON summary.
     pub fn finish(self) -> Result<Value> {
         let output = self.process.wait_with_output()?;
         let progress = self.progress.join().expect("reading does not panic");
@@ -149,12 +150,12 @@ impl Load {
     }
 }
 
-/// A figure of a summary.
+/// Returns the number `name` from a benchmark summary.
 pub fn figure(summary: &Value, name: &str) -> Result<f64> {
     summary[name].as_f64().with_context(|| format!("no {name} in {summary}"))
 }
 
-/// Ports that nobody else takes while this lives.
+/// Ports that stay reserved until this value is dropped.
 pub struct Ports(Vec<Port>);
 
 impl Ports {
@@ -167,7 +168,7 @@ impl Ports {
     }
 }
 
-/// What was measured on, in a line: figures of two machines have nothing to do with each other.
+/// Describes the machine in one line, because results from different machines are not comparable.
 pub fn machine() -> String {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let cpus = read("/proc/cpuinfo");
@@ -186,7 +187,7 @@ pub fn machine() -> String {
     )
 }
 
-/// The kind of file system that a directory is on.
+/// Returns the type of the file system that contains `directory`.
 fn file_system(directory: &Path) -> String {
     let mounts = fs::read_to_string("/proc/mounts").unwrap_or_default();
     let fields = mounts.lines().map(|line| line.split(' ').collect::<Vec<_>>());

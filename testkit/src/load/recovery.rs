@@ -1,4 +1,5 @@
-//! What `bounded` does with nodes: snapshots, kills, returns, and a look at what they take.
+//! Operations for the `bounded` bench: taking snapshots, killing and restarting nodes, and measuring their
+//! resource usage.
 
 use std::fs;
 use std::path::Path;
@@ -12,11 +13,11 @@ use rustix::process::Signal;
 use super::{Command, Nodes};
 use crate::binary;
 
-/// How long anything of this may take.
+/// The timeout for each operation in this module.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Nodes {
-    /// A snapshot on each node, one after the other, while all else goes on.
+    /// Takes a snapshot on each node in turn.
     pub fn snapshot_each(&mut self) -> Result<()> {
         for node in 0..self.count {
             let status = Command::new(binary("kv_client"))
@@ -31,15 +32,16 @@ impl Nodes {
         Ok(())
     }
 
-    /// The longest turn that nodes told of since then, with work for snapshots in it.
+    /// Returns the longest turn with snapshot work that any node logged after `since`.
     pub fn longest_snapshot_turn_ms(&mut self, since: Instant) -> Result<f64> {
         let reported = self.cluster.lines_since(since, |line| line.contains("longest_turn_ms="));
         let turns =
             reported.iter().filter_map(|line| line.text.rsplit_once("longest_turn_ms=")?.1.parse().ok());
-        turns.reduce(f64::max).context("no node told of a snapshot")
+        turns.reduce(f64::max).context("no node logged a snapshot")
     }
 
-    /// Of the node that has most: its log with all spares, and its snapshot.
+    /// Returns the log size (including spare segments) and the snapshot size of the node with the largest
+    /// log.
     pub fn log_and_snapshot_bytes(&self) -> Result<(u64, u64)> {
         let mut largest = (0, 0);
         for node in 0..self.count {
@@ -49,12 +51,12 @@ impl Nodes {
         Ok(largest)
     }
 
-    /// The most memory that any node ever took, in MiB.
+    /// Returns the highest peak resident memory of any node, in MiB.
     pub fn peak_resident_mib(&self) -> Result<u64> {
         self.memory_mib("VmHWM:")
     }
 
-    /// Kills a follower and starts it again: how long until it answers a linearizable read.
+    /// Kills and restarts a follower, and returns the time until it serves a linearizable read.
     pub fn restart_follower(&mut self) -> Result<Duration> {
         let node = self.kill_follower()?;
         let endpoint = self.cluster.endpoint(node);
@@ -64,7 +66,7 @@ impl Nodes {
         Ok(began.elapsed())
     }
 
-    /// Kills all of them at once and starts them again: how long until they acknowledge a write.
+    /// Kills and restarts all nodes, and returns the time until they acknowledge a write.
     pub fn restart_all(mut self) -> Result<Duration> {
         (0..self.count).try_for_each(|node| self.cluster.signal(node, Signal::KILL))?;
         (0..self.count).try_for_each(|node| self.cluster.wait_for_exit(node).map(drop))?;
@@ -75,7 +77,7 @@ impl Nodes {
         Ok(began.elapsed())
     }
 
-    /// Kills a follower. Gives its place.
+    /// Kills a follower and returns its index.
     pub fn kill_follower(&mut self) -> Result<usize> {
         let node = (self.leader + 1) % self.count;
         self.cluster.signal(node, Signal::KILL)?;
@@ -83,7 +85,7 @@ impl Nodes {
         Ok(node)
     }
 
-    /// Starts a node, and waits until it has applied what was committed when it was asked.
+    /// Starts a node, and returns the time until it is within 1,000 entries of the leader's commit index.
     pub fn start_and_catch_up(&mut self, node: usize) -> Result<Duration> {
         let began = Instant::now();
         self.cluster.start(node)?;
@@ -94,13 +96,13 @@ impl Nodes {
             if there.status()?.value.applied.0 + 1_000 >= goal.0 {
                 return Ok(began.elapsed());
             }
-            // Nothing tells when it has caught up; asking is the only way.
+            // No log line reports that the node has caught up, so poll.
             thread::sleep(Duration::from_millis(50));
         }
         anyhow::bail!("node {} has not caught up within {TIMEOUT:?}", node + 1)
     }
 
-    /// Elections of which any node told since then.
+    /// Returns the number of elections that nodes logged after `since`.
     pub fn elections_since(&mut self, since: Instant) -> usize {
         self.cluster.lines_since(since, |line| line.contains("election started")).len()
     }
@@ -111,7 +113,7 @@ fn sum(directory: &Path, ending: &str) -> Result<u64> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().ends_with(ending) {
-            // A spare may get another name meanwhile.
+            // A spare segment may be renamed concurrently.
             bytes += entry.metadata().map_or(0, |metadata| metadata.len());
         }
     }

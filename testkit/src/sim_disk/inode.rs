@@ -1,4 +1,4 @@
-//! A file of a simulated disk: what reads show, and what a power cut leaves.
+//! A file on the simulated disk: its cached content, and the content that survives a power cut.
 
 use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -31,7 +31,8 @@ impl Inode {
         self.cache = self.durable.clone();
     }
 
-    /// Some of it may be stored, none of it waits any more, and reads show either version.
+    /// Simulates a failed sync: some pending writes may be stored, none stays pending, and reads may return
+    /// either version.
     pub(super) fn fail_sync(&mut self, rng: &mut Rng) {
         let cache = self.cache.clone();
         self.lose_power(rng);
@@ -49,8 +50,7 @@ fn overwrite(file: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     file[offset..end].copy_from_slice(bytes);
 }
 
-/// Leaves of one write what a power cut leaves. What was in the file before and is not overwritten
-/// stays as it was.
+/// Applies the part of one unsynced write that survives a power cut.
 fn tear(file: &mut Vec<u8>, offset: usize, bytes: &[u8], rng: &mut Rng) {
     let cut = rng.random_range(0..=bytes.len());
     match rng.random_range(0..6) {

@@ -1,4 +1,4 @@
-//! Bytes that are no frames, frames that make no sense, and sound frames cut in all places.
+//! Sends garbage, invalid frames, and valid frames split at many offsets.
 
 use anyhow::{Context, Result, ensure};
 use kvstore::types::{ClientId, ClientName};
@@ -12,7 +12,7 @@ use rand::{RngExt, SeedableRng};
 use super::Target;
 use crate::raw::{Raw, client_hello, frame, get, header, put, request};
 
-/// The reason of a refusal, if that is what was answered last.
+/// Returns the reject reason if the last frame is a `Reject`.
 fn rejection(frames: &[Frame]) -> Option<RejectReason> {
     let last = frames.last().filter(|frame| frame.kind == FrameKind::Reject)?;
     Some(Reject::decode(&mut Reader::new(last.payload.clone())).ok()?.reason)
@@ -23,7 +23,8 @@ fn with(mut bytes: Vec<u8>, offset: usize, value: u8) -> Vec<u8> {
     bytes
 }
 
-/// What is sent, and the refusal that it gets; none if the header was not sound.
+/// Returns invalid inputs, each with the expected reject reason. Input without a valid header gets no
+/// `Reject` frame.
 fn protocol_error(limit: u32) -> Vec<(&'static str, Vec<u8>, Option<RejectReason>)> {
     use FrameKind::Request;
     use RejectReason::{FrameTooLarge, Malformed};
@@ -48,14 +49,14 @@ fn protocol_error(limit: u32) -> Vec<(&'static str, Vec<u8>, Option<RejectReason
 }
 
 #[test]
-fn nonsense_gets_a_refusal_if_its_header_was_sound_and_is_closed() -> Result<()> {
+fn invalid_input_is_closed_with_a_reject_if_its_header_is_valid() -> Result<()> {
     let target = Target::new()?;
     let mut number = 0;
     let mut say = |mut raw: Raw, bytes: &[u8]| {
         raw.send(bytes)?;
         number += 1;
         if number % 2 == 0 {
-            raw.close_half()?; // and waits for an answer none the less
+            raw.close_half()?; // a half-closed connection must still get its response
         }
         Ok::<_, anyhow::Error>(raw)
     };
@@ -66,7 +67,8 @@ fn nonsense_gets_a_refusal_if_its_header_was_sound_and_is_closed() -> Result<()>
         for (what, bytes, expected) in protocol_error(MAX_HELLO_BYTES).into_iter().chain([tls]) {
             sent.push((format!("{what}, first"), say(Raw::connect(target.port())?, &bytes)?, expected));
         }
-        // A client that was welcomed has no deadline: whatever closes it here is the answer.
+        // After the handshake there is no deadline, so only the invalid input can make the node close the
+        // connection.
         for (what, bytes, expected) in protocol_error(MAX_CLIENT_FRAME_BYTES) {
             let (raw, _) = Raw::client(target.port())?;
             sent.push((format!("{what}, from a client"), say(raw, &bytes)?, expected));
@@ -80,7 +82,7 @@ fn nonsense_gets_a_refusal_if_its_header_was_sound_and_is_closed() -> Result<()>
 }
 
 #[test]
-fn request_that_is_malformed_behind_its_id_is_answered_and_the_connection_stays() -> Result<()> {
+fn malformed_request_body_gets_an_error_and_the_connection_stays_open() -> Result<()> {
     let target = Target::new()?;
     target.withstands(|| {
         let (mut raw, _) = Raw::client(target.port())?;
@@ -101,7 +103,7 @@ fn request_that_is_malformed_behind_its_id_is_answered_and_the_connection_stays(
 }
 
 #[test]
-fn random_bytes_are_closed() -> Result<()> {
+fn random_bytes_close_the_connection() -> Result<()> {
     let target = Target::new()?;
     let mut random = StdRng::seed_from_u64(1);
     target.withstands(|| {
@@ -109,10 +111,10 @@ fn random_bytes_are_closed() -> Result<()> {
             let mut bytes = if round % 2 == 0 { Vec::new() } else { client_hello() };
             let garbage = random.random_range(1..2000);
             bytes.extend((0..garbage).map(|_| random.random::<u8>()));
-            // A capital letter may begin a request over HTTP, which is answered.
+            // Avoid a leading capital letter, which the node would treat as the start of an HTTP request.
             bytes[0] = if bytes[0].is_ascii_uppercase() && round % 2 == 0 { 0 } else { bytes[0] };
             if round % 3 == 0 {
-                // Far enough into a header that only a length and a checksum are random.
+                // Insert the start of a valid header, so that only the length and the checksum are random.
                 let place = bytes.len().min(if round % 2 == 0 { 0 } else { HEADER_BYTES });
                 bytes.splice(place..place, frame(FrameKind::Request, |_| {})[..4].to_vec());
             }
@@ -129,7 +131,7 @@ fn write(name: &str) -> Vec<u8> {
     put(1, ClientId::Named(ClientName::new(name.as_bytes()).expect("a short name")), name, b"value")
 }
 
-/// Requests whose answers are known, as one stream.
+/// Returns a client hello and three valid requests as one byte stream.
 fn conversation(name: &str) -> Vec<u8> {
     let mut bytes = client_hello();
     bytes.extend(write(name));
@@ -139,7 +141,7 @@ fn conversation(name: &str) -> Vec<u8> {
 }
 
 #[test]
-fn sound_frames_cut_anywhere_and_one_by_one_are_answered_alike() -> Result<()> {
+fn valid_frames_are_served_however_they_are_split() -> Result<()> {
     let target = Target::new()?;
     target.withstands(|| {
         let bytes = conversation("cut");
@@ -148,7 +150,7 @@ fn sound_frames_cut_anywhere_and_one_by_one_are_answered_alike() -> Result<()> {
             raw.send(&bytes[..cut])?;
             raw.send(&bytes[cut..])?;
             check_conversation(&mut raw).with_context(|| format!("cut at {cut}"))?;
-            // And one that ends there.
+            // Also close a connection at this offset.
             let mut raw = Raw::connect(target.port())?;
             raw.send(&bytes[..cut])?;
             raw.close_half()?;
@@ -161,7 +163,7 @@ fn sound_frames_cut_anywhere_and_one_by_one_are_answered_alike() -> Result<()> {
 }
 
 fn check_conversation(raw: &mut Raw) -> Result<()> {
-    ensure!(raw.next()?.is_some_and(|frame| frame.kind == FrameKind::ServerHello), "no welcome");
+    ensure!(raw.next()?.is_some_and(|frame| frame.kind == FrameKind::ServerHello), "no server hello");
     let mut ids = Vec::new();
     for _ in 0..3 {
         let response = raw.response()?;
@@ -174,7 +176,7 @@ fn check_conversation(raw: &mut Raw) -> Result<()> {
 }
 
 #[test]
-fn sound_frames_with_any_bit_flipped_are_refused_and_nothing_is_written() -> Result<()> {
+fn put_with_a_flipped_bit_is_never_applied() -> Result<()> {
     let target = Target::new()?;
     target.withstands(|| {
         let begin = client_hello().len();
@@ -195,7 +197,7 @@ fn sound_frames_with_any_bit_flipped_are_refused_and_nothing_is_written() -> Res
 }
 
 #[test]
-fn requests_pipelined_in_one_write_are_all_answered() -> Result<()> {
+fn pipelined_requests_each_get_one_response() -> Result<()> {
     let target = Target::new()?;
     target.withstands(|| {
         let (mut raw, _) = Raw::client(target.port())?;

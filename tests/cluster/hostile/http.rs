@@ -1,4 +1,4 @@
-//! Those who ask over HTTP, all the time, or never.
+//! Attacks over HTTP: a flood of requests, and connections that never finish a request.
 
 use std::io::{BufReader, Write};
 use std::net::TcpStream;
@@ -14,7 +14,7 @@ use crate::raw::Raw;
 const SCRAPE: &[u8] = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n";
 
 #[test]
-fn thousand_scrapes_a_second_and_silent_connections_harm_nobody() -> Result<()> {
+fn scrape_flood_and_idle_http_connections_are_harmless() -> Result<()> {
     let target = Target::new()?;
     target.withstands(|| {
         let mut idle = Vec::new();

@@ -1,4 +1,4 @@
-//! Very many connections, and few descriptors.
+//! Tests nodes with very many connections, or with too few file descriptors.
 
 use std::process::Command;
 use std::time::Duration;
@@ -28,7 +28,7 @@ fn ten_thousand_idle_clients_are_served_and_take_little_memory() -> Result<()> {
             idle.push(raw);
         }
         for raw in &mut idle {
-            raw.next()?.context("closed instead of a welcome")?;
+            raw.next()?.context("the connection was closed before the server hello")?;
         }
         let growth = target.growth()? as usize;
         ensure!(growth < IDLE * (10 << 10), "{growth} bytes for {IDLE} idle clients");
@@ -38,7 +38,7 @@ fn ten_thousand_idle_clients_are_served_and_take_little_memory() -> Result<()> {
     })
 }
 
-/// A node that may open 64 files. More clients come than that.
+/// Each node may open only 64 files, and 200 clients connect to the leader.
 #[test]
 fn node_without_descriptors_survives_and_recovers_and_its_peers_still_connect() -> Result<()> {
     let mut cluster = prepared_with(3, &CALM)?;
@@ -55,14 +55,14 @@ fn node_without_descriptors_survives_and_recovers_and_its_peers_still_connect() 
         raw.send(&client_hello())?;
         crowd.push(raw);
     }
-    // Some are refused, with a word, or pushed out; as many as may are welcomed.
+    // The node accepts as many clients as it can, and rejects or evicts the rest.
     let kinds =
         crowd.iter_mut().map(|raw| Ok(raw.next()?.map(|frame| frame.kind))).collect::<Result<Vec<_>>>()?;
     let connected =
         kinds.iter().filter(|kind| **kind == Some(kvstore::wire::frame::FrameKind::ServerHello)).count();
-    ensure!((5..64).contains(&connected), "{connected} of 200 were welcomed");
+    ensure!((5..64).contains(&connected), "{connected} of 200 clients were accepted");
 
-    // A peer that comes back finds its way in, though clients hold all the places that they may.
+    // A restarted peer can still connect, although clients have used up their share of the descriptors.
     cluster.signal(2, rustix::process::Signal::KILL)?;
     cluster.wait_for_exit(2)?;
     cluster.start(2)?;
@@ -70,7 +70,7 @@ fn node_without_descriptors_survives_and_recovers_and_its_peers_still_connect() 
         cluster.status(2).ok()?.leader.is_some_and(|leader| leader.0 == 1).then_some(())
     })?;
     let before = processor_time(&cluster, 0)?;
-    thread::sleep(Duration::from_secs(1)); // the second over which it is measured
+    thread::sleep(Duration::from_secs(1)); // the measurement period
     let spent = processor_time(&cluster, 0)? - before;
     ensure!(spent < Duration::from_millis(500), "a full node spent {spent:?} of a second");
 
@@ -81,7 +81,7 @@ fn node_without_descriptors_survives_and_recovers_and_its_peers_still_connect() 
     Ok(())
 }
 
-/// Nobody who listens on the machine keeps a descriptor of a node that ended.
+/// No other process may inherit a node's descriptors and keep its port or lock after it exits.
 #[test]
 fn node_leaves_no_process_and_no_lock_behind() -> Result<()> {
     let mut cluster = bootstrapped(1)?;

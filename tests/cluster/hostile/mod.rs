@@ -1,6 +1,8 @@
-//! Whoever reaches the port may send what he likes. He gets an answer if he was understood, and is
-//! closed; nobody else notices: the leader and its term stay, other clients are served, and the
-//! memory that he took comes back.
+//! Attacks on a node's port.
+//!
+//! The node responds to input that it can parse, and closes the connection. The attack must have no other
+//! effect: the leader and the term stay the same, other clients are served, and the memory is released
+//! afterwards.
 
 mod bytes;
 mod http;
@@ -19,15 +21,16 @@ use kvstore::local_cluster::{Cluster, TIMEOUT};
 use kvstore::wire::client::NodeStatus;
 use testkit::setup::{CALM, bootstrapped_in, client_of, eventually};
 
-/// What a node may keep of an attack, warm caches included.
+/// How much more memory a node may hold after an attack than before it, including warm caches.
 const KEPT_BYTES: u64 = 24 << 20;
-/// glibc raises the size from which it gives pieces back to the system as it sees them come and go, and may then
-/// keep dozens of megabytes for later. With a size that is set, what remains is what the program holds.
+/// Fixes glibc's mmap threshold. By default glibc raises it over time and may then keep dozens of megabytes
+/// of freed memory, which would look like a leak.
 const GIVE_BACK: (&str, &str) = ("GLIBC_TUNABLES", "glibc.malloc.mmap_threshold=131072");
-/// What any other client may have to wait, on a machine that runs other tests beside this one.
+/// The longest that a well-behaved client may wait during an attack, allowing for other tests on the same
+/// machine.
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
 
-/// A calm cluster, of which the leader is attacked.
+/// A cluster with long election timeouts, whose leader is attacked.
 struct Target {
     cluster: Cluster,
     resident: u64,
@@ -40,7 +43,7 @@ impl Target {
 
     fn with(options: &[&str]) -> Result<Self> {
         let cluster = bootstrapped_in(3, options, &[GIVE_BACK])?;
-        // Memory that any work takes for good is taken before.
+        // Warm the node up, so that the baseline includes the memory that normal requests keep allocated.
         let mut client = cluster.client()?;
         for _ in 0..20 {
             client.put("bystander", vec![b'v'; 1 << 10])?;
@@ -54,19 +57,20 @@ impl Target {
         self.cluster.port(0)
     }
 
-    /// How much more memory the leader takes than before the attack.
+    /// Returns how many more bytes the leader has resident than before the attack.
     fn growth(&self) -> Result<u64> {
         Ok(resident_bytes(&self.cluster, 0)?.saturating_sub(self.resident))
     }
 
-    /// A bound of the leader, as its status shows it: present use and cap.
+    /// Returns the current use and the limit of the resource `name` in the leader's status.
     fn resource(&self, name: &str) -> Result<(u64, u64)> {
         let resources = self.cluster.status(0)?.resources;
         let resource = resources.iter().find(|resource| resource.name == name);
         resource.map(|resource| (resource.used, resource.limit)).with_context(|| format!("no bound {name}"))
     }
 
-    /// Attacks while a bystander reads and writes, and checks that nothing has come of it.
+    /// Runs `attack` while another client reads and writes, and checks that neither that client nor the
+    /// cluster is affected.
     fn withstands(&self, attack: impl FnOnce() -> Result<()>) -> Result<()> {
         let is_over = AtomicBool::new(false);
         let client = self.cluster.client()?;
@@ -92,7 +96,8 @@ impl Target {
             ensure!(client.get("after")?.value.as_deref() == Some(&b"the attack"[..]));
         }
         eventually("the attacker's connections are gone", || {
-            // One is the status' own; a session that was just closed may still be there.
+            // Allow two connections: the one for this status request, and one whose session has just been
+            // closed.
             let clients = self.resource("client_connections").ok()?.0;
             (clients <= 2 && self.resource("unknown_connections").ok()?.0 == 0).then_some(())
         })?;
@@ -105,7 +110,7 @@ impl Target {
     }
 }
 
-/// Reads and writes until it is over. The longest wait for an answer.
+/// Reads and writes until `is_over` is set. Returns the longest time that a put and a get took together.
 fn stand_by(mut client: Client, is_over: &AtomicBool) -> Result<Duration> {
     let mut longest = Duration::ZERO;
     while !is_over.load(Ordering::SeqCst) {
@@ -113,13 +118,13 @@ fn stand_by(mut client: Client, is_over: &AtomicBool) -> Result<Duration> {
         client.put("bystander", "here")?;
         client.get("bystander")?;
         longest = longest.max(began.elapsed());
-        // A client that never rests would be a load of its own.
+        // Pause, so that this client does not itself load the cluster.
         thread::sleep(Duration::from_millis(2));
     }
     Ok(longest)
 }
 
-/// The resident memory of a node's process.
+/// Returns the resident memory of a node's process, in bytes.
 pub(crate) fn resident_bytes(cluster: &Cluster, node: usize) -> Result<u64> {
     let pid = cluster.pid(node)?.as_raw_nonzero();
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
@@ -128,11 +133,11 @@ pub(crate) fn resident_bytes(cluster: &Cluster, node: usize) -> Result<u64> {
     Ok(kilobytes << 10)
 }
 
-/// Processor time that a node's process has taken.
+/// Returns the CPU time that a node's process has used.
 pub(crate) fn processor_time(cluster: &Cluster, node: usize) -> Result<Duration> {
     let pid = cluster.pid(node)?.as_raw_nonzero();
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // After the name, which may hold anything, come the fields from the third on.
+    // The process name may contain any character, so split after its closing parenthesis. Field 3 comes next.
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
     let ticks = |field: usize| fields.get(field - 3).and_then(|ticks| ticks.parse::<u64>().ok());
     let (user, system) = ticks(14).zip(ticks(15)).context("no times in stat")?;

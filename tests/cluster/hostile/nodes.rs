@@ -1,4 +1,5 @@
-//! Connections that pretend to be nodes: forged, replayed, of another cluster, out of their minds.
+//! Tests for connections that impersonate nodes with forged or replayed hellos, or that send absurd Raft
+//! messages.
 
 use std::collections::VecDeque;
 use std::net::TcpListener;
@@ -30,9 +31,9 @@ fn hello(cluster: Option<ClusterId>, node: u64, incarnation: u64, boot: u64) -> 
         node: NodeId(node),
         incarnation: Incarnation(incarnation),
         boot: BootNumber(boot),
-        // More than any true one, so that no introduction is refused for what it lacks.
+        // Higher than any real index, so that the hello is not rejected for having a stale log.
         last_index: LogIndex(1 << 40),
-        // Drawn anew for each dial, as a node does.
+        // Like a real node, use a new number for each dial.
         dial: DialNumber(DIALS.fetch_add(1, Ordering::Relaxed)),
         advertise: "127.0.0.1:1".to_owned(),
         met: Vec::new(),
@@ -53,7 +54,8 @@ fn message(message: &Message) -> Vec<u8> {
     frame(FrameKind::Message, |out| message.encode(out))
 }
 
-/// Messages of a node that has lost its mind, and of one that wants to lead the next term.
+/// Returns Raft messages that would disrupt the cluster if accepted: a bid for the next term, and maximal
+/// terms and indexes.
 fn absurd() -> Vec<Message> {
     let (term, far) = (Term(u64::MAX), LogIndex(u64::MAX));
     let next = Term(2);
@@ -91,16 +93,16 @@ fn absurd() -> Vec<Message> {
     ]
 }
 
-/// The last that a node says to somebody whom it refuses.
+/// Reads until the node closes the connection, and returns the reason in its final `Reject` frame.
 fn rejection(raw: &mut Raw) -> Result<RejectReason> {
     let frames = raw.rest()?;
     let last = frames.last().filter(|frame| frame.kind == FrameKind::Reject);
-    let last = last.with_context(|| format!("{frames:?} instead of a refusal"))?;
+    let last = last.with_context(|| format!("expected a Reject frame, got {frames:?}"))?;
     Ok(Reject::decode(&mut Reader::new(last.payload.clone()))?.reason)
 }
 
 #[test]
-fn forged_introductions_are_refused() -> Result<()> {
+fn forged_peer_hellos_are_rejected() -> Result<()> {
     let target = Target::new()?;
     target.withstands(|| {
         let (_, server_hello) = Raw::client(target.port())?;
@@ -117,7 +119,7 @@ fn forged_introductions_are_refused() -> Result<()> {
             (0, ours, RejectReason::Malformed),
         ] {
             let mut raw = introduce(target.port(), &hello(cluster, node, 99, 1))?;
-            // Whatever follows is not even looked at.
+            // The node must ignore everything after the rejected hello.
             absurd().iter().try_for_each(|absurd| raw.send(&message(absurd)))?;
             sent.push((raw, node, cluster, reason));
         }
@@ -130,7 +132,7 @@ fn forged_introductions_are_refused() -> Result<()> {
 }
 
 #[test]
-fn messages_without_an_introduction_are_refused() -> Result<()> {
+fn raft_messages_without_a_hello_are_rejected() -> Result<()> {
     let target = Target::new()?;
     target.withstands(|| {
         let mut sent = Vec::new();
@@ -146,20 +148,22 @@ fn messages_without_an_introduction_are_refused() -> Result<()> {
     })
 }
 
-/// A node tells everybody who asks who it is: enough to introduce oneself as that node, word for word.
+/// Gets a node's identity with a dial-back. Any caller can do this, and the result is enough to copy that
+/// node's hello.
 fn identity(cluster: &Cluster, node: usize) -> Result<Confirmation> {
     let mut raw = Raw::connect(cluster.port(node))?;
     raw.send(&frame(FrameKind::DialBack, |out| {
         DialBack { node: NodeId(9), advertise: String::new(), dials: vec![DialNumber(1)] }.encode(out)
     }))?;
     let response = raw.next()?.filter(|frame| frame.kind == FrameKind::Confirmation);
-    let response = response.context("no answer to an inquiry")?;
+    let response = response.context("no response to a dial-back")?;
     let confirmation = Confirmation::decode(&mut Reader::new(response.payload))?;
     ensure!(confirmation.dials.is_empty(), "a node confirms a dial that is not its own");
     Ok(confirmation)
 }
 
-/// Introduces himself to node 1 as a node with this boot, and goes on at once as if it were that one.
+/// Sends node 1 a hello that impersonates `who` with this boot number, followed immediately by absurd
+/// messages.
 fn forge(target: &Target, who: &Confirmation, boot: u64) -> Result<Raw> {
     let (_, server_hello) = Raw::client(target.port())?;
     let forged = hello(server_hello.cluster, who.node.0, who.incarnation.0, boot);
@@ -168,22 +172,22 @@ fn forge(target: &Target, who: &Confirmation, boot: u64) -> Result<Raw> {
     Ok(raw)
 }
 
-/// Whoever was refused or closed has not been answered as a node.
+/// Checks that the node closes the connection without sending anything except `Reject`.
 fn is_not_trusted(mut raw: Raw) -> Result<()> {
     let frames = raw.rest()?;
     let is_answered = frames.iter().any(|frame| frame.kind != FrameKind::Reject);
-    ensure!(!is_answered, "a forged introduction was answered: {frames:?}");
+    ensure!(!is_answered, "the node responded to a forged hello: {frames:?}");
     Ok(())
 }
 
-/// Nodes 1 and 2 make a majority without node 3, so there is a link between them.
+/// Checks that nodes 1 and 2 are connected, by committing a write while node 3 is stopped.
 fn are_linked(cluster: &Cluster) -> Result<()> {
     stop(cluster, 2)?;
     client_of(cluster, &[0], TIMEOUT)?.put("linked", "yes")?;
     cluster.signal(2, Signal::CONT)
 }
 
-/// The true node 2, after a restart, is linked whatever was said in its name.
+/// Restarts the real node 2, and checks that the forged hellos do not prevent it from reconnecting.
 fn restart_is_linked(cluster: &mut Cluster, is_running: bool) -> Result<()> {
     if is_running {
         cluster.signal(1, Signal::KILL)?;
@@ -196,10 +200,11 @@ fn restart_is_linked(cluster: &mut Cluster, is_running: bool) -> Result<()> {
 }
 
 #[test]
-fn forged_or_replayed_introduction_of_a_member_moves_nothing_and_cuts_no_link() -> Result<()> {
+fn forged_or_replayed_hello_of_a_member_has_no_effect() -> Result<()> {
     let mut target = Target::new()?;
     let who = identity(&target.cluster, 1)?;
-    // A link so old that no two dials can have raced for it would give way to a new one.
+    // Wait until the link is old enough that a new dial would replace it instead of being treated as a
+    // simultaneous dial.
     thread::sleep(Duration::from_millis(3500));
     target.withstands(|| {
         let forged = [who.boot.0, who.boot.0 + 1, u64::MAX].map(|boot| forge(&target, &who, boot));
@@ -212,7 +217,7 @@ fn forged_or_replayed_introduction_of_a_member_moves_nothing_and_cuts_no_link() 
 }
 
 #[test]
-fn forged_introduction_of_a_dead_member_is_not_believed_and_keeps_nobody_out() -> Result<()> {
+fn forged_hello_of_a_dead_member_is_rejected_and_the_member_can_return() -> Result<()> {
     let mut target = Target::new()?;
     let who = identity(&target.cluster, 1)?;
     target.cluster.signal(1, Signal::KILL)?;
@@ -225,8 +230,8 @@ fn forged_introduction_of_a_dead_member_is_not_believed_and_keeps_nobody_out() -
     restart_is_linked(&mut target.cluster, false)
 }
 
-/// Waits for this node's next dial to the listener. Gives its number, and all that was accepted until
-/// then: a dial that is closed is not confirmed in any case.
+/// Waits until `node` dials `listener`. Returns the dial number and the accepted connections. The caller must
+/// keep them open, because a node never confirms a closed dial.
 fn next_dial(listener: &TcpListener, node: u64) -> Result<(DialNumber, Vec<Raw>)> {
     let mut accepted = Vec::new();
     loop {
@@ -243,7 +248,7 @@ fn next_dial(listener: &TcpListener, node: u64) -> Result<(DialNumber, Vec<Raw>)
 }
 
 #[test]
-fn dial_that_whoever_has_a_dead_members_port_passes_on_is_not_believed() -> Result<()> {
+fn dial_relayed_from_a_dead_members_port_is_not_trusted() -> Result<()> {
     let mut target = Target::new()?;
     let (who, cluster) = (identity(&target.cluster, 2)?, Raw::client(target.port())?.1.cluster);
     target.cluster.signal(1, Signal::KILL)?;
@@ -251,7 +256,8 @@ fn dial_that_whoever_has_a_dead_members_port_passes_on_is_not_believed() -> Resu
     let listener = TcpListener::bind(("127.0.0.1", target.cluster.port(1)))?;
     listener.set_nonblocking(true)?;
     for boot in [who.boot.0, who.boot.0 + 1] {
-        // Node 3 takes the listener for node 2; node 1 is shown that very dial, as if it led to it.
+        // Node 3 dials the listener at node 2's address. Relay that dial's number to node 1, as if node 3 had
+        // dialled node 1.
         let (dial, kept_open) = next_dial(&listener, 3)?;
         let forged = PeerHello { dial, ..hello(cluster, 3, who.incarnation.0, boot) };
         let mut raw = introduce(target.port(), &forged)?;
@@ -264,7 +270,7 @@ fn dial_that_whoever_has_a_dead_members_port_passes_on_is_not_believed() -> Resu
 }
 
 #[test]
-fn flood_of_forged_introductions_moves_nothing_and_keeps_nobody_out() -> Result<()> {
+fn flood_of_forged_hellos_has_no_effect() -> Result<()> {
     let mut target = Target::new()?;
     let members = [identity(&target.cluster, 1)?, identity(&target.cluster, 2)?];
     target.withstands(|| {

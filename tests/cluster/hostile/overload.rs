@@ -1,4 +1,4 @@
-//! More than a cluster can take, by clients that do nothing wrong otherwise.
+//! Overloads a cluster with valid requests.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use testkit::setup::{PATIENT, eventually, kv, stop};
 use super::Target;
 use crate::raw::{Raw, get, put, request};
 
-/// Answers are read as they come, so far more may be asked for than could ever wait as bytes. What
-/// is too much even to remember is refused, and asked for again.
+/// The node reads each value only when it can send it, so a client can request far more data than the node
+/// could buffer. Requests that cannot even be queued get `Busy`, and the test retries them.
 #[test]
-fn large_values_asked_for_in_one_breath_are_all_answered() -> Result<()> {
+fn pipelined_gets_of_a_large_value_all_succeed() -> Result<()> {
     const GETS: u64 = 200;
     let target = Target::new()?;
     target.cluster.client()?.put("large", vec![b'v'; 1 << 20])?;
@@ -37,9 +37,9 @@ fn large_values_asked_for_in_one_breath_are_all_answered() -> Result<()> {
     })
 }
 
-/// More named sessions than the cluster remembers: the rest is refused, and told so.
+/// Opens more named sessions than the limit allows. The excess must get `Busy` with a hint.
 #[test]
-fn flood_of_sessions_is_refused_as_busy_beyond_the_cap() -> Result<()> {
+fn sessions_over_the_limit_are_rejected_as_busy() -> Result<()> {
     const BEYOND: u64 = 100;
     let target = Target::new()?;
     let (_, limit) = target.resource("named_sessions")?;
@@ -67,9 +67,10 @@ fn flood_of_sessions_is_refused_as_busy_beyond_the_cap() -> Result<()> {
     })
 }
 
-/// The followers are stopped, so nothing is committed: the log takes what it may, and then says no.
+/// The followers are stopped, so nothing commits. The leader appends writes up to its limit, and then
+/// responds with `Busy`.
 #[test]
-fn flood_of_writes_without_followers_is_refused_as_busy_and_the_rest_is_kept() -> Result<()> {
+fn uncommitted_writes_over_the_limit_are_rejected_as_busy() -> Result<()> {
     let target = Target::with(&PATIENT)?;
     let cluster = &target.cluster;
     for node in [1, 2] {
@@ -87,7 +88,7 @@ fn flood_of_writes_without_followers_is_refused_as_busy_and_the_rest_is_kept() -
     ensure!(used < limit + (2 << 20), "{used} uncommitted bytes, at most {limit} are allowed");
     let status = kv(cluster, 0, "--json status --timeout-ms 5000")?.json();
     ensure!(status["nodes"][0]["role"] == "leader", "{status}");
-    // A loaded machine may deliver the last answer after the deadline, and then nobody knows.
+    // On a busy machine the last response may miss the deadline, which makes the outcome unknown, so retry.
     let rejected = eventually("a definite no", || {
         kv(cluster, 0, "--json put k v --timeout-ms 2000").ok().filter(|rejected| rejected.status == 4)
     })?;
@@ -109,7 +110,7 @@ fn flood_of_writes_without_followers_is_refused_as_busy_and_the_rest_is_kept() -
         }
     }
     ensure!(written >= 15 && written + busy == 48, "{written} written, {busy} busy");
-    // What was written is in the log in memory; what was not is gone.
+    // Accepted writes stay in the in-memory log. Rejected writes must have been freed.
     let growth = target.growth()?;
     ensure!(growth < (written << 20) + (64 << 20), "{growth} bytes for {written} MiB");
     ensure!(kv(cluster, 1, "put after flood")?.status == 0);

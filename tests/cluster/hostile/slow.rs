@@ -1,4 +1,4 @@
-//! Those who are slow on purpose: to introduce themselves, to end a frame, to read their answers.
+//! Tests for clients that are deliberately slow to send their hello, to finish a frame, or to read responses.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -13,12 +13,12 @@ use testkit::setup::eventually;
 use super::{Target, processor_time};
 use crate::raw::{Raw, client_hello, get, header, put, request};
 
-/// So long a slow sender may be borne with.
-const BORNE_WITH: Duration = Duration::from_secs(20);
-/// Between two bytes of a slow sender.
+/// The node must close a slow sender's connection within this time.
+const SLOW_SENDER_DEADLINE: Duration = Duration::from_secs(20);
+/// The pause between two bytes of a slow sender.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Sends byte after byte until the node has closed.
+/// Sends one byte at a time until the node closes the connection.
 fn dribble(raw: &mut Raw, bytes: impl Iterator<Item = u8>) -> Result<()> {
     let began = Instant::now();
     for byte in bytes {
@@ -26,7 +26,10 @@ fn dribble(raw: &mut Raw, bytes: impl Iterator<Item = u8>) -> Result<()> {
             return Ok(());
         }
         raw.send(&[byte])?;
-        ensure!(began.elapsed() < BORNE_WITH, "a slow sender was borne with for too long");
+        ensure!(
+            began.elapsed() < SLOW_SENDER_DEADLINE,
+            "the node did not close a slow sender's connection in time"
+        );
         // The slowness is the attack.
         thread::sleep(PAUSE);
     }
@@ -34,14 +37,14 @@ fn dribble(raw: &mut Raw, bytes: impl Iterator<Item = u8>) -> Result<()> {
 }
 
 #[test]
-fn silent_and_slow_introductions_are_closed() -> Result<()> {
+fn idle_and_slow_handshakes_are_closed() -> Result<()> {
     let target = Target::new()?;
     target.withstands(|| {
         let mut idle: Vec<Raw> = (0..20).map(|_| Raw::connect(target.port())).collect::<Result<_>>()?;
         let mut begun = Raw::connect(target.port())?;
         begun.send(&client_hello()[..5])?;
         let mut slow = Raw::connect(target.port())?;
-        // A frame that never ends, and within the limit.
+        // A frame with an allowed length that arrives too slowly to finish.
         let endless = header(FrameKind::ClientHello, 1 << 10).into_iter().chain(std::iter::repeat(0));
         dribble(&mut slow, endless).context("a slow introduction")?;
         for raw in idle.iter_mut().chain([&mut begun]) {
@@ -52,7 +55,7 @@ fn silent_and_slow_introductions_are_closed() -> Result<()> {
 }
 
 #[test]
-fn frame_that_does_not_end_is_closed_and_takes_only_what_has_arrived() -> Result<()> {
+fn unfinished_frame_is_closed_and_buffers_only_the_received_bytes() -> Result<()> {
     const SENDERS: usize = 24;
     const SENT: usize = 64 << 10;
     let target = Target::new()?;
@@ -75,9 +78,8 @@ fn frame_that_does_not_end_is_closed_and_takes_only_what_has_arrived() -> Result
     })
 }
 
-/// Asks for far more than it reads.
 #[test]
-fn client_that_never_reads_is_read_no_more_and_closed() -> Result<()> {
+fn client_that_never_reads_is_throttled_and_closed() -> Result<()> {
     const VALUE_BYTES: usize = 1 << 20;
     let target = Target::new()?;
     target.cluster.client()?.put("large", vec![b'v'; VALUE_BYTES])?;
@@ -96,26 +98,28 @@ fn client_that_never_reads_is_read_no_more_and_closed() -> Result<()> {
             most = target.growth().ok()?.max(most);
             (target.resource("client_connections").ok()?.0 <= 2).then_some(())
         };
-        // Its patience begins anew once, if the first answers left while it ran.
+        // The node's timeout restarts once if the first responses were sent while it was running, so wait
+        // twice.
         eventually("the clients that do not read are closed", &mut all_are_closed)
             .or_else(|_| {
                 eventually("the clients that do not read are closed, after all", &mut all_are_closed)
             })
             .with_context(|| format!("after {:?}", began.elapsed()))?;
-        // Of each at most what may wait to leave, and of all what all may; and the allocator's share.
+        // The allowance covers the output limit per client, the output limit for all clients, and allocator
+        // overhead.
         ensure!(most < 48 << 20, "{most} bytes for three clients");
         Ok(())
     })
 }
 
-/// Sends three times as many requests as may wait for their answers before it reads the first answer,
-/// and gets each of them once all the same.
+/// The client sends three times the limit of pending requests before it reads anything. It must still get
+/// exactly one response to each.
 #[test]
-fn many_writes_of_a_client_that_reads_late_are_all_answered_within_the_bound() -> Result<()> {
+fn client_that_reads_late_gets_all_responses_within_the_request_limit() -> Result<()> {
     const WRITES: u64 = 3000;
     let target = Target::new()?;
     let (_, limit) = target.resource("client_requests")?;
-    ensure!(limit < WRITES, "{limit} requests may wait, so nothing is tried");
+    ensure!(limit < WRITES, "the limit of {limit} pending requests is too high for this test");
     target.withstands(|| {
         let (mut raw, server_hello) = Raw::client(target.port())?;
         let client = |nonce| kvstore::types::ClientId::Ephemeral { born: server_hello.cluster_time, nonce };
@@ -135,7 +139,7 @@ fn many_writes_of_a_client_that_reads_late_are_all_answered_within_the_bound() -
 }
 
 #[test]
-fn half_close_ends_the_connection_and_costs_no_time() -> Result<()> {
+fn half_close_ends_the_connection_without_spinning() -> Result<()> {
     let target = Target::new()?;
     target.withstands(|| {
         for said in [Vec::new(), client_hello(), client_hello()[..7].to_vec()] {
@@ -151,7 +155,7 @@ fn half_close_ends_the_connection_and_costs_no_time() -> Result<()> {
         Ok(())
     })?;
     let before = processor_time(&target.cluster, 0)?;
-    thread::sleep(Duration::from_secs(1)); // the second over which it is measured
+    thread::sleep(Duration::from_secs(1)); // the measurement period
     let spent = processor_time(&target.cluster, 0)? - before;
     ensure!(spent < Duration::from_millis(500), "an idle node spent {spent:?} of a second");
     Ok(())
@@ -187,9 +191,10 @@ fn reset_in_each_state_of_the_protocol_is_cleaned_up() -> Result<()> {
     })
 }
 
-/// Each client of a crowd sends nearly a whole frame, and not its end: who began first makes room.
+/// Many clients each send most of a frame. At the memory limit, the node closes the connection whose frame
+/// started first.
 #[test]
-fn crowd_of_frames_that_do_not_end_takes_no_more_than_all_clients_may() -> Result<()> {
+fn unfinished_frames_stay_within_the_total_input_limit() -> Result<()> {
     const SENT: usize = 2 << 20;
     let target = Target::new()?;
     let (_, limit) = target.resource("all_clients_input_bytes")?;
@@ -205,7 +210,7 @@ fn crowd_of_frames_that_do_not_end_takes_no_more_than_all_clients_may() -> Resul
         let (used, _) = target.resource("all_clients_input_bytes")?;
         ensure!(used <= limit, "{used} bytes of at most {limit}");
         eventually("the first one is closed", || senders[0].is_closed().ok()?.then_some(()))?;
-        ensure!(!senders[crowd - 1].is_closed()?, "the last one had no time");
+        ensure!(!senders[crowd - 1].is_closed()?, "the newest connection was closed too");
         Ok(())
     })
 }

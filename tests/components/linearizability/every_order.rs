@@ -1,4 +1,4 @@
-//! The search against the definition: short random histories, and every order of their operations.
+//! Compares the linearizability search with a brute-force check of every order, on short random histories.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -12,8 +12,8 @@ const MAX_OPERATIONS: u32 = 6;
 
 pub(crate) type State = <Store as Model>::State;
 
-/// Whether some order of all answered operations and any of the rest, in agreement with time, gives
-/// every answer. It tries them all and remembers nothing.
+/// Returns whether some order that respects real time explains every response. Operations without a response
+/// are optional. Tries every order, without caching.
 fn some_order_explains(operations: &[Operation<Store>], placed: &mut Vec<usize>, state: &State) -> bool {
     let next: Vec<usize> = (0..operations.len()).filter(|at| !placed.contains(at)).collect();
     if next.iter().all(|at| operations[*at].response.is_none()) {
@@ -32,7 +32,7 @@ fn some_order_explains(operations: &[Operation<Store>], placed: &mut Vec<usize>,
     })
 }
 
-/// Whether one ended before the other began, and so must not come after it.
+/// Returns whether `first` returned before `second` was called.
 fn precedes(first: &Operation<Store>, second: &Operation<Store>) -> bool {
     first.response.as_ref().is_some_and(|response| response.at < second.call)
 }
@@ -41,7 +41,7 @@ fn explains(operations: &[Operation<Store>]) -> bool {
     some_order_explains(operations, &mut Vec::new(), &State::default())
 }
 
-/// A value of very few, so that histories are often explained by accident.
+/// Returns one of only three values, so that random histories are often linearizable by chance.
 fn value(rng: &mut StdRng) -> Value {
     ["a", "b", "c"][rng.random_range(0..3)].into()
 }
@@ -59,7 +59,7 @@ pub(crate) fn input(rng: &mut StdRng) -> Input {
     }
 }
 
-/// Some answer to this question, true or not.
+/// Returns a random output of the right type for `input`, which may be wrong.
 pub(crate) fn output(rng: &mut StdRng, input: &Input) -> Output {
     match input {
         Input::Get => Output::Value(value_or_absent(rng)),
@@ -72,7 +72,7 @@ pub(crate) fn output(rng: &mut StdRng, input: &Input) -> Output {
     }
 }
 
-/// The answer that the model gives.
+/// Returns the output that the model gives for `input` in `state`.
 pub(crate) fn true_output(rng: &mut StdRng, state: &State, input: &Input) -> Output {
     loop {
         let output = output(rng, input);
@@ -82,9 +82,8 @@ pub(crate) fn true_output(rng: &mut StdRng, state: &State, input: &Input) -> Out
     }
 }
 
-/// Operations that really happened one after the other, each inside its interval; but one in four
-/// got any answer at all, and one in four got none and perhaps did nothing. Stamps are so few that
-/// many are equal.
+/// Generates a history from a sequential execution. A quarter of the operations get a random output, and a
+/// quarter get no response and may have had no effect. Many timestamps are equal.
 fn random_history(seed: u64) -> Vec<Operation<Store>> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut state = State::default();
@@ -98,7 +97,7 @@ fn random_history(seed: u64) -> Vec<Operation<Store>> {
         let output = if lied { output(&mut rng, &input) } else { true_output(&mut rng, &state, &input) };
         let answered = rng.random_bool(0.75);
         if answered || rng.random_bool(0.5) {
-            state = Store::step(&state, &input, None).expect("any answer will do");
+            state = Store::step(&state, &input, None).expect("a step without an output always succeeds");
         }
         operations.push(Operation {
             client,
@@ -113,8 +112,8 @@ fn random_history(seed: u64) -> Vec<Operation<Store>> {
     operations
 }
 
-/// The history as it stood when the operations up to this one, by the time of their returns, had been
-/// answered, and, if `stuck` itself must wait, right before. Ties go by number, as in the check.
+/// Removes the responses that came after that of `stuck`, and also that of `stuck` unless `stuck_too` is set.
+/// Ties are broken by index, as in the checker.
 fn cut(operations: &[Operation<Store>], stuck: usize, stuck_too: bool) -> Vec<Operation<Store>> {
     let end = |at: usize| (operations[at].response.as_ref().map_or(u64::MAX, |response| response.at), at);
     let mut cut = operations.to_vec();
@@ -124,7 +123,7 @@ fn cut(operations: &[Operation<Store>], stuck: usize, stuck_too: bool) -> Vec<Op
     cut
 }
 
-/// The state that an order of operations leads to, if it gives every answer.
+/// Returns the state after `order`, or `None` if a response does not match the model.
 fn replay(order: &[Operation<Store>]) -> Option<State> {
     order.iter().try_fold(State::default(), |state, operation| {
         Store::step(&state, &operation.input, operation.response.as_ref().map(|response| &response.output))
@@ -132,7 +131,7 @@ fn replay(order: &[Operation<Store>]) -> Option<State> {
 }
 
 #[test]
-fn search_of_short_histories_agrees_with_every_order() {
+fn search_agrees_with_brute_force() {
     let mut counts = [0, 0];
     for seed in 0..HISTORIES {
         let operations = random_history(seed);
@@ -140,7 +139,9 @@ fn search_of_short_histories_agrees_with_every_order() {
         counts[usize::from(expected)] += 1;
         match check(&one_key(operations.clone()), STEP_LIMIT) {
             Verdict::Holds => assert!(expected, "seed {seed}: no order explains {operations:#?}"),
-            Verdict::Violated(why) => assert!(!expected, "seed {seed}: some order does explain, not: {why}"),
+            Verdict::Violated(why) => {
+                assert!(!expected, "seed {seed}: a valid order exists, but the checker reported: {why}")
+            }
             Verdict::Unknown { .. } => panic!("seed {seed}: not decided"),
         }
     }
@@ -148,13 +149,17 @@ fn search_of_short_histories_agrees_with_every_order() {
 }
 
 #[test]
-fn explanation_of_a_violation_names_the_first_answer_that_no_order_admits() {
+fn violation_names_the_first_unexplainable_response() {
     let mut violations = 0;
     for seed in 0..HISTORIES {
         let operations = random_history(seed);
         let Verdict::Violated(why) = check(&one_key(operations.clone()), STEP_LIMIT) else { continue };
         violations += 1;
-        assert_eq!(replay(&why.order), Some(why.state.clone()), "seed {seed}: the order is none: {why}");
+        assert_eq!(
+            replay(&why.order),
+            Some(why.state.clone()),
+            "seed {seed}: the reported order is invalid: {why}"
+        );
         let stuck = operations.iter().position(|operation| operation.client == why.stuck.client).unwrap();
         let before = cut(&operations, stuck, false);
         for operation in before.iter().filter(|operation| operation.response.is_some()) {

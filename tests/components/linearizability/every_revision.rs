@@ -1,5 +1,5 @@
-//! The check of revisions against the definition: short random histories, and every revision that
-//! the writes of unknown outcome may have made.
+//! Compares the revision check with a brute-force check on short random histories, trying every revision for
+//! each write with an unknown outcome.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +15,8 @@ use super::every_order::{State, input, output, true_output};
 
 const HISTORIES: u64 = 6_000;
 
-/// Operations that really happened one after the other; but one in ten got any answer at all, one in
-/// three got none, and now and then something else made a revision.
+/// Generates a history from a sequential execution. A tenth of the operations get a random output, a third
+/// get no response, and some revisions are skipped.
 fn random_history(seed: u64) -> Vec<Attempt> {
     let mut rng = StdRng::seed_from_u64(seed);
     let (mut state, mut revision) = (State::default(), 0);
@@ -28,7 +28,7 @@ fn random_history(seed: u64) -> Vec<Attempt> {
         let output = if rng.random_bool(0.1) { output(&mut rng, &input) } else { truth };
         let answered = rng.random_bool(0.66);
         if input != Input::Get && (answered || rng.random_bool(0.6)) {
-            state = Store::step(&state, &input, None).expect("any answer will do");
+            state = Store::step(&state, &input, None).expect("a step without an output always succeeds");
             revision += 1;
         }
         let call_ns = op_id + 3 - rng.random_range(0..=3);
@@ -41,14 +41,14 @@ fn random_history(seed: u64) -> Vec<Attempt> {
     attempts
 }
 
-/// The highest revision that was known before an operation was asked.
+/// Returns the highest revision in any response received before `call_ns`.
 fn known(attempts: &[Attempt], call_ns: u64) -> u64 {
     let responses = attempts.iter().filter_map(Attempt::response);
     responses.filter(|(at, ..)| *at < call_ns).filter_map(|(.., revision)| revision).max().unwrap_or(0)
 }
 
-/// Whether the operations from `next` on can be given revisions, besides those taken, so that a
-/// replay comes to every answer.
+/// Returns whether the operations from `next` on can be assigned revisions, other than those `taken`, such
+/// that a replay reproduces every response.
 fn some_revisions_explain(attempts: &[Attempt], next: usize, taken: &mut Vec<(u64, bool, usize)>) -> bool {
     let Some(attempt) = attempts.get(next) else { return replay(attempts, taken) };
     let is_read = attempt.input == Input::Get;
@@ -85,7 +85,7 @@ fn replay(attempts: &[Attempt], taken: &[(u64, bool, usize)]) -> bool {
 }
 
 #[test]
-fn check_of_short_histories_agrees_with_every_revision() {
+fn revision_check_agrees_with_brute_force() {
     let mut counts = [0, 0];
     for seed in 0..HISTORIES {
         let attempts = random_history(seed);

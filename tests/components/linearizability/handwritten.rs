@@ -1,5 +1,6 @@
-//! Small histories with a reason, in `tests/components/linearizability/histories`. The first line of each says what it is about
-//! and what the two checks must find; the name, whether that is a violation.
+//! Checks the handwritten histories in `tests/components/linearizability/histories`. The first line of each
+//! file describes it and gives the expected result of both checks. The file name says whether it is a
+//! violation.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +14,7 @@ use testkit::checker::store_model::{Input, Output, Store};
 
 use super::STEP_LIMIT;
 
-/// What the two checks find.
+/// Returns the results of the linearizability check and the revision check.
 fn findings(attempts: Vec<Attempt>) -> [String; 2] {
     let Ok(history) = History::new(attempts.clone()) else { return ["contradiction"; 2].map(str::to_owned) };
     [by_time(&history), by_revision(&history)]
@@ -42,7 +43,7 @@ fn by_revision(history: &History) -> String {
     }
 }
 
-/// A history's text, by its name.
+/// Reads the history file `name`.
 fn read(name: &str) -> String {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/components/linearizability/histories");
     fs::read_to_string(folder.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
@@ -54,7 +55,7 @@ fn history(name: &str) -> History {
 }
 
 #[test]
-fn own_histories_get_the_verdicts_that_they_name() {
+fn handwritten_histories_get_their_expected_verdicts() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/components/linearizability/histories");
     let files = fs::read_dir(folder).expect("a readable folder").map(|entry| entry.unwrap().file_name());
     let mut names: Vec<String> = files.map(|name| name.into_string().expect("names are text")).collect();
@@ -69,7 +70,7 @@ fn own_histories_get_the_verdicts_that_they_name() {
         assert_eq!(findings(attempts), expected, "{name}: {}", about["about"]);
         let holds = expected.iter().all(|finding| finding == "holds");
         let suffix = if holds { "-ok.jsonl" } else { "-bad.jsonl" };
-        assert!(name.ends_with(suffix), "{name} says something else than its first line");
+        assert!(name.ends_with(suffix), "the name {name} contradicts the file's first line");
     }
 }
 
@@ -97,7 +98,7 @@ fn explanation_of_a_revision_that_went_back_shows_the_operation() {
 }
 
 #[test]
-fn attempts_of_one_write_end_with_their_first_answer() {
+fn retried_write_ends_at_its_first_response() {
     let history = history("retried-write-ok.jsonl");
     let operation = history.operations().iter().find(|operation| operation.sequence == Some(7)).unwrap();
     let response = Ending::Ok { ret_ns: 60, output: Output::Done, revision: Some(3) };
@@ -107,7 +108,7 @@ fn attempts_of_one_write_end_with_their_first_answer() {
 }
 
 #[test]
-fn attempts_of_one_number_with_other_content_are_a_contradiction() {
+fn different_writes_with_one_sequence_number_are_a_contradiction() {
     let put = |op_id, value: &str| Attempt {
         op_id,
         client: 1,
@@ -120,13 +121,16 @@ fn attempts_of_one_number_with_other_content_are_a_contradiction() {
     };
     let contradiction = History::new(vec![put(1, "a"), put(2, "b")]).unwrap_err();
     assert_eq!((contradiction.operation.op_id, contradiction.attempt.op_id), (1, 2));
-    assert!(contradiction.to_string().starts_with("one write, twice told:\n    {"), "{contradiction}");
+    assert!(
+        contradiction.to_string().starts_with("two attempts of one write disagree:\n    {"),
+        "{contradiction}"
+    );
     let rejected = Attempt { ending: Ending::Fail { ret_ns: 3 }, ..put(2, "b") };
     assert_eq!(History::new(vec![put(1, "a"), rejected]).unwrap().operations(), [put(1, "a")]);
 }
 
 #[test]
-fn attempt_written_as_a_line_reads_the_same() {
+fn attempt_round_trips_through_json() {
     let mut kinds = 0;
     for name in ["one-after-another-ok", "retried-write-ok", "failed-write-ok", "unknown-write-never-ok"] {
         for attempt in parse_attempts(&read(&format!("{name}.jsonl"))).unwrap() {
@@ -146,11 +150,11 @@ fn malformed_line_is_reported_with_its_number_and_cause() {
         "{\"op_id\":1,\"client\":1,\"kind\":\"get\",\"key\":\"k\",\"call_ns\":5,\"ret_ns\":9,\"out\":\"ok\"}";
     assert_eq!(parse_attempts(&format!("{noise}{good}\n")).unwrap().len(), 1);
     let cases = [
-        ("\"ret_ns\":9", "\"ret_ns\":4", "ret_ns lies before call_ns"),
-        ("\"ret_ns\":9,", "", "out without ret_ns is unknown"),
-        ("\"client\":1", "\"client\":\"x\"", "client is no number: \"x\""),
+        ("\"ret_ns\":9", "\"ret_ns\":4", "ret_ns is before call_ns"),
+        ("\"ret_ns\":9,", "", "out must be unknown if ret_ns is null"),
+        ("\"client\":1", "\"client\":\"x\"", "client is not a number: \"x\""),
         ("\"client\":1,", "", "client is missing"),
-        ("\"k\"", "7", "key is no text"),
+        ("\"k\"", "7", "key is not a string"),
         ("\"ok\"", "\"maybe\"", "out is \"maybe\""),
         ("\"get\"", "\"put\"", "kind \"put\" with arg null"),
         ("\"ok\"", "\"ok\",\"value\":1", "get with value 1"),

@@ -1,19 +1,19 @@
-//! One register with compare-and-set, and the logs that Jepsen wrote of it.
+//! A model of a compare-and-set register, and a parser for Jepsen's logs of it.
 //!
-//! A line is `INFO  jepsen.util - P<tab>:T<tab>:F<tab>VALUE`; others are noise. `:invoke` begins an
-//! operation of process P. `:ok` answers it; so does `:fail` of a cas, which did not match. `:fail` of
-//! anything else says that nothing happened. After `:info`, or no second line, nobody knows.
+//! A line has the form `INFO  jepsen.util - P<tab>:T<tab>:F<tab>VALUE`; other lines are ignored. `:invoke`
+//! starts an operation of process P and `:ok` completes it. `:fail` means a mismatch for a cas, and no effect
+//! for any other operation. After `:info`, or without a second line, the outcome is unknown.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use testkit::checker::linearizability::{Makes, Model, Operation, Return};
 
-/// A register of numbers, at first without one.
+/// An integer register that is initially empty.
 #[derive(Clone, Debug)]
 pub(crate) struct Register;
 
-/// What is asked of the register.
+/// An operation on the register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Input {
     Read,
@@ -21,7 +21,7 @@ pub(crate) enum Input {
     CompareAndSet(i64, i64),
 }
 
-/// What it answers.
+/// The result of an operation on the register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Output {
     Value(Option<i64>),
@@ -81,10 +81,10 @@ impl fmt::Display for Output {
     }
 }
 
-/// The operations of a log, stamped with the numbers of their lines.
+/// Parses a log into operations, using line numbers as timestamps.
 ///
 /// # Panics
-/// On a line of a process that makes no sense.
+/// If a process's line is malformed.
 pub(crate) fn parse(log: &str) -> Vec<Operation<Register>> {
     let mut operations: Vec<Operation<Register>> = Vec::new();
     let mut nothing_happened = Vec::new();

@@ -1,7 +1,7 @@
-//! Text by key, which is read, set and appended to, and the logs of clients that did so.
+//! A model of string values with get, put and append, and a parser for client logs of it.
 //!
-//! A line is `{:process P, :type T, :f F, :key "K", :value V}`, in the order of time, where T is
-//! `:invoke` or `:ok`. The text is what a put or an append was asked with, or what a get answered.
+//! Lines are in time order and have the form `{:process P, :type T, :f F, :key "K", :value V}`, where T is
+//! `:invoke` or `:ok`. V is the argument of a put or append, or the result of a get.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,11 +9,11 @@ use std::rc::Rc;
 
 use testkit::checker::linearizability::{Makes, Model, Operation, Return};
 
-/// Text, at first empty.
+/// A string value that is initially empty.
 #[derive(Clone, Debug)]
 pub(crate) struct Text;
 
-/// What is asked of a text.
+/// An operation on a string value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Input {
     Get,
@@ -21,7 +21,7 @@ pub(crate) enum Input {
     Append(String),
 }
 
-/// The text that a get saw; the other answers say nothing.
+/// The result of a get, or `None` for other operations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Output(Option<String>);
 
@@ -67,10 +67,10 @@ impl fmt::Display for Output {
     }
 }
 
-/// The operations of a log by key, stamped with the numbers of their lines.
+/// Parses a log into operations by key, using line numbers as timestamps.
 ///
 /// # Panics
-/// On a line that makes no sense.
+/// If a line is malformed.
 pub(crate) fn parse(log: &str) -> BTreeMap<String, Vec<Operation<Text>>> {
     let mut keys: BTreeMap<String, Vec<Operation<Text>>> = BTreeMap::new();
     let mut in_flight: BTreeMap<u64, usize> = BTreeMap::new();

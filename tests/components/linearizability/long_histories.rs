@@ -1,4 +1,4 @@
-//! Histories as long as those of real runs, in which many outcomes are unknown.
+//! Tests the checkers on histories as long as those of real runs, with many unknown outcomes.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -9,11 +9,11 @@ use testkit::checker::store_model::{Input, Output, Store, Value};
 
 use super::STEP_LIMIT;
 
-/// Clients of a run, as a rule.
+/// The usual number of concurrent clients.
 pub(crate) const CLIENTS: usize = 16;
 
-/// What a store would give to so many clients that ask all the time, on one key. A tenth of the operations
-/// get no answer, and half of these are never applied. Each value is written once.
+/// Generates a correct history of `clients` busy clients on one key. A tenth of the operations get no
+/// response, and half of those are never applied. Each value is written once.
 pub(crate) fn random_run(seed: u64, operations: u64, clients: usize) -> Vec<Attempt> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut moments = random_moments(&mut rng, operations, clients);
@@ -29,7 +29,7 @@ pub(crate) fn random_run(seed: u64, operations: u64, clients: usize) -> Vec<Atte
         };
         let answered = rng.random_bool(0.9);
         if input != Input::Get && (answered || rng.random_bool(0.5)) {
-            state = Store::step(&state, &input, None).expect("any answer will do");
+            state = Store::step(&state, &input, None).expect("a step without an output always succeeds");
             revision += 1;
         }
         let ok = Ending::Ok { ret_ns, output, revision: Some(revision) };
@@ -40,7 +40,8 @@ pub(crate) fn random_run(seed: u64, operations: u64, clients: usize) -> Vec<Atte
     run
 }
 
-/// For each operation the moment at which it takes effect, its number and client, and its stamps.
+/// Returns, for each operation, the time at which it takes effect, its number, its client, and its call and
+/// return times.
 fn random_moments(rng: &mut StdRng, operations: u64, clients: usize) -> Vec<(u64, u64, u64, u64, u64)> {
     let mut clocks = vec![0; clients];
     let mut moments = Vec::new();
@@ -64,7 +65,7 @@ fn random_input(rng: &mut StdRng, state: &Option<Value>, new: Value) -> Input {
     }
 }
 
-/// Makes the last read that can be wronged say what was overwritten long before it.
+/// Changes the last read that found a value to return the value of the first such read.
 fn with_a_stale_read(mut run: Vec<Attempt>) -> Vec<Attempt> {
     let read = |attempt: &Attempt| match attempt.response() {
         Some((_, Output::Value(value @ Some(_)), _)) => Some(value.clone()),
@@ -103,8 +104,8 @@ fn run_of_three_hundred_operations_with_a_stale_read_is_a_violation() {
     }
 }
 
-/// Ten keys with five clients each at a time, and 10,000 operations. (Fifty at a time on one key, with
-/// a tenth of the outcomes unknown, are not decided within the limit; a driver spreads its clients.)
+/// Checks 10,000 operations on ten keys with five concurrent clients each. Fifty clients on one key, with a
+/// tenth of the outcomes unknown, exceed the step limit, so test drivers must spread their clients over keys.
 #[test]
 fn run_of_fifty_clients_on_ten_keys_holds_and_with_a_stale_read_is_a_violation() {
     let on_key = |key: u64, run: Vec<Attempt>| -> Vec<Attempt> {

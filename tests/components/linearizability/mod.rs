@@ -1,5 +1,5 @@
-//! The checkers of histories, checked: against recorded and hand-written histories with known
-//! verdicts, and against trying every order.
+//! Tests the history checkers against recorded and handwritten histories with known verdicts, and against
+//! brute force.
 
 mod every_order;
 mod every_revision;
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 use testkit::checker::linearizability::{Model, Operation};
 
-/// Steps that every history here is decided in, with much to spare.
+/// A step limit that is ample for every history in these tests.
 const STEP_LIMIT: u64 = 1_000_000;
 
 fn one_key<M: Model>(operations: Vec<Operation<M>>) -> BTreeMap<String, Vec<Operation<M>>> {

@@ -1,6 +1,6 @@
-//! Long histories that hold, each made false in one place: in every one that place must be found.
+//! Introduces one error into each of many long, correct histories, and checks that it is detected.
 //!
-//! Each value is written once, so what is changed is surely false, whatever order is tried.
+//! Each value is written once, so no order of operations can explain the error.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -15,7 +15,7 @@ use super::long_histories::{CLIENTS, random_run};
 const SEEDS: u64 = 20;
 const OPERATIONS: u64 = 300;
 
-/// A change that makes a history false; `None` where the history gives no occasion.
+/// A mutation that makes a history incorrect. It returns `None` if the history has no suitable operation.
 type Lie = fn(&mut [Attempt], &mut StdRng) -> Option<()>;
 
 fn read_value(attempt: &Attempt) -> Option<&Value> {
@@ -32,25 +32,25 @@ fn written(attempt: &Attempt) -> Option<&Value> {
     }
 }
 
-/// The place of a random attempt of which this is true.
+/// Returns the index of a random attempt that satisfies `is_fit`.
 fn some_place(run: &[Attempt], rng: &mut StdRng, is_fit: impl Fn(&Attempt) -> bool) -> Option<usize> {
     let places: Vec<usize> = (0..run.len()).filter(|at| is_fit(&run[*at])).collect();
     (!places.is_empty()).then(|| places[rng.random_range(0..places.len())])
 }
 
 fn set_output(attempt: &mut Attempt, new: Output) {
-    let Ending::Ok { output, .. } = &mut attempt.ending else { panic!("it was answered") };
+    let Ending::Ok { output, .. } = &mut attempt.ending else { panic!("the attempt has a response") };
     *output = new;
 }
 
-/// A read of what nobody wrote.
+/// Makes a read return a value that was never written.
 fn phantom(run: &mut [Attempt], rng: &mut StdRng) -> Option<()> {
     let at = some_place(run, rng, |attempt| read_value(attempt).is_some())?;
-    set_output(&mut run[at], Output::Value(Some("nobody's".into())));
+    set_output(&mut run[at], Output::Value(Some("never written".into())));
     Some(())
 }
 
-/// A read whose write is said to have failed.
+/// Marks a write as failed although a read returned its value.
 fn rejected_and_seen(run: &mut [Attempt], rng: &mut StdRng) -> Option<()> {
     let read = some_place(run, rng, |attempt| read_value(attempt).is_some())?;
     let value = read_value(&run[read])?.clone();
@@ -60,7 +60,7 @@ fn rejected_and_seen(run: &mut [Attempt], rng: &mut StdRng) -> Option<()> {
     Some(())
 }
 
-/// A read that ended before its write was asked.
+/// Makes a read return before the write of its value was called.
 fn read_ahead(run: &mut [Attempt], rng: &mut StdRng) -> Option<()> {
     let read = some_place(run, rng, |attempt| read_value(attempt).is_some())?;
     let value = read_value(&run[read])?.clone();
@@ -68,12 +68,12 @@ fn read_ahead(run: &mut [Attempt], rng: &mut StdRng) -> Option<()> {
     let ends = write.checked_sub(1)?;
     let read = &mut run[read];
     read.call_ns = read.call_ns.min(ends);
-    let Ending::Ok { ret_ns, .. } = &mut read.ending else { panic!("it was answered") };
+    let Ending::Ok { ret_ns, .. } = &mut read.ending else { panic!("the attempt has a response") };
     *ret_ns = ends;
     Some(())
 }
 
-/// A read of what was certainly overwritten before it was asked, by a put that came after its write.
+/// Makes a read return a value that a later put had certainly overwritten.
 fn overwritten(run: &mut [Attempt], rng: &mut StdRng) -> Option<()> {
     let put = |attempt: &Attempt| match (&attempt.input, attempt.response()) {
         (Input::Put(value), Some((ret_ns, ..))) => Some((attempt.call_ns, ret_ns, value.clone())),
@@ -92,7 +92,7 @@ fn overwritten(run: &mut [Attempt], rng: &mut StdRng) -> Option<()> {
     Some(())
 }
 
-/// A compare-and-set that did set, and is told of a mismatch with the very value that it expected.
+/// Makes a successful compare-and-set report a mismatch with exactly the value that it expected.
 fn mismatch_with_the_expected(run: &mut [Attempt], rng: &mut StdRng) -> Option<()> {
     let is_set = |attempt: &Attempt| {
         matches!(attempt.input, Input::CompareAndSet { .. })
@@ -104,7 +104,7 @@ fn mismatch_with_the_expected(run: &mut [Attempt], rng: &mut StdRng) -> Option<(
     Some(())
 }
 
-/// A compare-and-set that set although it expected what was never there.
+/// Makes a successful compare-and-set expect a value that was never written.
 fn set_over_nothing_expected(run: &mut [Attempt], rng: &mut StdRng) -> Option<()> {
     let is_set = |attempt: &Attempt| {
         matches!(attempt.input, Input::CompareAndSet { .. })
@@ -112,7 +112,7 @@ fn set_over_nothing_expected(run: &mut [Attempt], rng: &mut StdRng) -> Option<()
     };
     let at = some_place(run, rng, is_set)?;
     let Input::CompareAndSet { expected, .. } = &mut run[at].input else { return None };
-    *expected = Some("nobody's".into());
+    *expected = Some("never written".into());
     Some(())
 }
 
@@ -126,7 +126,7 @@ const LIES: [(&str, Lie); 6] = [
 ];
 
 #[test]
-fn history_made_false_in_one_place_is_a_violation_by_time_and_by_revision() {
+fn both_checks_detect_a_mutated_history() {
     for (name, lie) in LIES {
         let mut reported = 0;
         for seed in 0..SEEDS {
@@ -141,13 +141,13 @@ fn history_made_false_in_one_place_is_a_violation_by_time_and_by_revision() {
             let by_revision = revisions::check(&history, STEP_LIMIT);
             assert!(matches!(by_revision, Verdict::Violated(_)), "{name}, seed {seed}: {by_revision}");
         }
-        assert!(reported > SEEDS / 2, "{name}: only {reported} histories gave an occasion");
+        assert!(reported > SEEDS / 2, "{name}: only {reported} histories could be mutated");
     }
 }
 
-/// Revisions are claims of their own: each of these leaves the order by time as it was.
+/// Changing only a revision leaves the history linearizable, so only the revision check can detect it.
 #[test]
-fn revision_made_false_in_one_place_is_a_violation() {
+fn duplicated_revision_is_a_violation() {
     for seed in 0..SEEDS {
         let mut rng = StdRng::seed_from_u64(seed);
         let run = random_run(seed, OPERATIONS, CLIENTS);
@@ -155,7 +155,9 @@ fn revision_made_false_in_one_place_is_a_violation() {
         let [first, second] = [(); 2].map(|()| some_place(&run, &mut rng, is_write).expect("writes"));
         let revision_of = |attempt: &Attempt| attempt.response().and_then(|(.., revision)| revision);
         let (mut twice, stolen) = (run.clone(), revision_of(&run[second]));
-        let Ending::Ok { revision, .. } = &mut twice[first].ending else { panic!("it was answered") };
+        let Ending::Ok { revision, .. } = &mut twice[first].ending else {
+            panic!("the attempt has a response")
+        };
         *revision = stolen;
         let verdict = revisions::check(&History::new(twice).expect("distinct writes"), STEP_LIMIT);
         let is_same = first == second;

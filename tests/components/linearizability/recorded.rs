@@ -1,5 +1,5 @@
-//! Histories that others recorded, with known verdicts. They lie beside the repository's directory,
-//! not in it; where they are absent, these tests say so and check nothing.
+//! Checks histories with known verdicts that other projects recorded. They are stored outside the repository,
+//! and these tests are skipped if they are missing.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use testkit::skip;
 
 use super::{STEP_LIMIT, jepsen, kv_log, one_key};
 
-/// The folder with these histories; if it is absent, says so past the capture of test output.
+/// Returns the directory of a set of histories. If it is missing, reports that the test is skipped.
 fn folder(name: &str) -> Option<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/histories").join(name);
     if !folder.is_dir() {
@@ -23,7 +23,7 @@ fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// What is wrong with a verdict, if anything.
+/// Returns an error message if `verdict` is not the expected one.
 fn disagreement<M: Model>(name: &str, holds: bool, verdict: &Verdict<Violation<M>>) -> Option<String> {
     match verdict {
         Verdict::Holds if holds => None,

@@ -1,4 +1,5 @@
-//! One identity cannot use up a replica's limits for the others, or hold memory that they do not count.
+//! Tests that one client identity cannot exhaust a replica's limits for the others, or hold memory that the
+//! limits do not count.
 
 use kvstore::types::account::Account;
 

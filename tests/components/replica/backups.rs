@@ -1,11 +1,11 @@
-//! Backups: how many at once, of which snapshot, and for how long.
+//! Tests backups: how many may run concurrently, which snapshot they read, and when they expire.
 
 use kvstore::wire::entry::SnapshotId;
 
 use super::taking_snapshots::TINY;
 use super::*;
 
-/// Writes some numbers, and has them saved.
+/// Writes some keys, takes a snapshot, and returns its id.
 fn snapshot_of_numbers(world: &mut World) -> SnapshotId {
     world.put_numbers(1..40);
     world.ask(0, 1, RequestBody::Snapshot);
@@ -16,7 +16,7 @@ fn snapshot_of_numbers(world: &mut World) -> SnapshotId {
     }
 }
 
-/// Asks for bytes of a backup on a connection of its own.
+/// Requests the first chunk of a backup on connection `client`.
 fn ask_bytes(world: &mut World, client: u64, id: u64, snapshot: Option<SnapshotId>) {
     let body = RequestBody::Backup { snapshot, offset: 0 };
     let request = Request { id, time_left_ms: 5_000, unresponsive_leader: None, body };
@@ -25,7 +25,7 @@ fn ask_bytes(world: &mut World, client: u64, id: u64, snapshot: Option<SnapshotI
 }
 
 #[test]
-fn backups_that_name_a_snapshot_at_once_count_against_the_cap_and_get_one_chunk_a_turn() {
+fn concurrent_backups_are_limited_and_get_one_chunk_per_turn() {
     let mut world = World::bootstrapped_with(1, TINY);
     let snapshot = snapshot_of_numbers(&mut world);
     assert!(snapshot.bytes > 700, "more than one chunk");
@@ -44,7 +44,7 @@ fn backups_that_name_a_snapshot_at_once_count_against_the_cap_and_get_one_chunk_
         }
     }
     assert_eq!(chunks, [(10, 700), (11, 700), (12, 700), (13, 700)]);
-    // One of them goes; its place is free.
+    // One client disconnects, which frees its slot.
     world.node(0).on_client_gone(ClientConnection(11));
     ask_bytes(&mut world, 15, 200, None);
     world.settle();
@@ -52,7 +52,7 @@ fn backups_that_name_a_snapshot_at_once_count_against_the_cap_and_get_one_chunk_
 }
 
 #[test]
-fn backups_that_wait_for_their_snapshot_count_against_the_cap_until_their_clients_go() {
+fn waiting_backups_count_against_the_limit_until_their_clients_disconnect() {
     let mut world = World::bootstrapped_with(1, TINY);
     world.put_numbers(1..10);
     let ask = |world: &mut World, clients: std::ops::Range<u64>| {
@@ -74,18 +74,18 @@ fn backups_that_wait_for_their_snapshot_count_against_the_cap_until_their_client
     assert_eq!(served, [10, 12, 13, 14]);
 }
 
-/// Asks for the bytes from `offset` on, and gives what is answered at once.
+/// Requests the backup chunk at `offset` and returns the response.
 fn ask_on(world: &mut World, client: u64, snapshot: Option<SnapshotId>, offset: u64) -> ResponseBody {
     let body = RequestBody::Backup { snapshot, offset };
     let request = Request { id: 7_000, time_left_ms: 5_000, unresponsive_leader: None, body };
     let now = world.now;
     world.node(0).on_request(now, ClientConnection(client), request);
     world.settle();
-    world.response(7_000).expect("it is answered at once").1.body
+    world.response(7_000).expect("the request gets an immediate response").1.body
 }
 
 #[test]
-fn backup_that_pauses_for_long_gives_its_place_up_and_one_that_is_slow_keeps_its_snapshot() {
+fn idle_backup_expires_and_slow_backup_keeps_its_snapshot() {
     let mut world = World::bootstrapped_with(1, TINY);
     world.put_numbers(1..40);
     let ResponseBody::BackupChunk { snapshot, chunk, .. } = ask_on(&mut world, 10, None, 0) else { panic!() };
@@ -94,8 +94,8 @@ fn backup_that_pauses_for_long_gives_its_place_up_and_one_that_is_slow_keeps_its
         ask_on(&mut world, client, Some(snapshot), 0);
     }
     let is_busy = |body: ResponseBody| matches!(body, ResponseBody::Error(RequestError::Busy(_)));
-    assert!(is_busy(ask_on(&mut world, 20, None, 0)), "all four places are taken");
-    // A younger one takes its place on disk, which a backup under way does not notice.
+    assert!(is_busy(ask_on(&mut world, 20, None, 0)), "all four backup slots are in use");
+    // A newer snapshot replaces it on disk, which must not affect a running backup.
     world.put_numbers(40..80);
     assert!(world.snapshot_index(0) > snapshot.index);
     for chunks in 1..=3 {
@@ -108,13 +108,13 @@ fn backup_that_pauses_for_long_gives_its_place_up_and_one_that_is_slow_keeps_its
     }
     let used = |world: &mut World| {
         let resources = world.status(0).resources;
-        resources.iter().find(|resource| resource.name == "backups").expect("it is bounded").used
+        resources.iter().find(|resource| resource.name == "backups").expect("backups have a limit").used
     };
-    assert_eq!(used(&mut world), 1, "the others asked for nothing for half a minute");
+    assert_eq!(used(&mut world), 1, "the other backups were idle for 30 s");
     let ResponseBody::BackupChunk { snapshot: fresh, offset: 0, .. } =
         ask_on(&mut world, 11, Some(snapshot), slice)
     else {
-        panic!("it does not begin anew, though its snapshot is gone")
+        panic!("the backup did not restart although its snapshot is gone")
     };
     assert!(fresh.index > snapshot.index);
     world.pass(31_000);
@@ -126,14 +126,14 @@ fn backup_that_pauses_for_long_gives_its_place_up_and_one_that_is_slow_keeps_its
 }
 
 #[test]
-fn backup_that_begins_while_a_snapshot_is_written_waits_for_one_with_all_that_was_acknowledged() {
+fn backup_started_during_a_snapshot_includes_all_acknowledged_writes() {
     let mut world = World::bootstrapped_with(1, TINY);
     world.put_numbers(1..10);
     world.ask(0, 1, RequestBody::Snapshot);
     world.turn(0);
     world.ask(0, 2, put(10, "late", "value"));
     world.turn(0);
-    let late = world.response(2).expect("it is acknowledged").1;
+    let late = world.response(2).expect("the write is acknowledged").1;
     assert_eq!(late.body, written(false));
     assert!(world.response(1).is_none(), "the snapshot without it is still being written");
     ask_bytes(&mut world, 10, 3, None);
@@ -144,14 +144,15 @@ fn backup_that_begins_while_a_snapshot_is_written_waits_for_one_with_all_that_wa
     };
     assert!(snapshot.index.0 >= late.revision.0, "{snapshot:?} lacks revision {}", late.revision);
     let [begun, same] = [1, 4].map(|id| world.response(id).unwrap().1.body);
-    assert_eq!(begun, same, "for a snapshot alone the one that is being written will do");
+    assert_eq!(begun, same, "a snapshot request may share the snapshot that is being written");
 }
 
 #[test]
-fn backups_begun_faster_than_a_slow_disk_reads_queue_only_so_much_for_it() {
+fn backups_queue_a_limited_number_of_reads_on_a_slow_disk() {
     let mut world = World::bootstrapped_with(1, TINY);
     let snapshot = snapshot_of_numbers(&mut world);
-    // Some ask again and again for the beginning, others leave before the disk has read it. It ends one job in a turn.
+    // One client repeatedly requests the first chunk, and others disconnect before it is read. The disk
+    // completes one job per turn.
     for client in (100..1_000).step_by(3) {
         ask_bytes(&mut world, 10, client, None);
         for client in [client, client + 1, client + 2] {

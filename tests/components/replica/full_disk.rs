@@ -1,11 +1,11 @@
-//! Disks that are full, or get full, while a snapshot or a spare is written: no process ends, and all
-//! is done once there is room.
+//! Tests disks that fill up while a snapshot or spare segment is written. No process exits, and the work
+//! completes once space is free.
 
 use super::limited_disk::FreeBytes;
 use super::taking_snapshots::{IMPATIENT, TINY};
 use super::*;
 
-/// Snapshots in many slices, and none before the disk gets low.
+/// Options for snapshots with many slices that are not taken until disk space is low.
 const LATE: SnapshotOptions =
     SnapshotOptions { floor_bytes: 64 << 20, slice_bytes: 4_000, log_limits: TINY.log_limits };
 
@@ -13,14 +13,14 @@ const LATE: SnapshotOptions =
 const HEADROOM_BYTES: u64 = kvstore::wire::MAX_CLIENT_FRAME_BYTES as u64 - (64 << 10);
 
 impl World {
-    /// Puts 60 keys of 4 kB, again and again, until the log has some ten segments.
+    /// Overwrites 60 keys with 4 kB values until the log has about ten segments.
     fn put_much(&mut self) {
         for number in 0..180_u64 {
             let value = "x".repeat(4_000);
             let body = put(1 + number, &format!("key{}", number % 60), &value);
             assert_eq!(self.write_at_leader(1_000 + number, body), written(false), "put {number}");
         }
-        self.pass(200); // until the next segments are prepared, and take nothing any more
+        self.pass(200); // let the spare segments be prepared, so that disk usage is stable
     }
 
     fn spares(&self, node: usize) -> usize {
@@ -33,13 +33,13 @@ impl World {
         self.directory.path().join(format!("{node}/snapshot.tmp")).exists()
     }
 
-    /// Turns, without time, until so many of these nodes write or receive a snapshot.
+    /// Runs turns, without advancing time, until exactly `count` nodes are writing or receiving a snapshot.
     fn until_drafts(&mut self, count: usize) {
         let begun = (0..1_000).find(|_| {
             self.turns(1);
             (0..self.nodes.len()).filter(|node| self.has_draft(*node)).count() == count
         });
-        assert!(begun.is_some(), "nobody begins");
+        assert!(begun.is_some(), "the number of unfinished snapshots never became {count}");
     }
 }
 
@@ -52,63 +52,67 @@ fn nodes_on_one_disk_that_gets_full_take_their_snapshots_one_after_the_other() {
     let disk = FreeBytes::counted();
     let mut world = World::bootstrapped_on(vec![Free::clone(&disk); 3], LATE);
     world.put_much();
-    // Room for one snapshot, in the eyes of each.
+    // Each node sees enough space for one snapshot.
     disk.set(world.status(0).disk.reserve_bytes - HEADROOM_BYTES - 1);
     world.now += Duration::from_millis(150);
     world.until_drafts(3);
     world.pass(5_000);
     let saved = |world: &mut World| (0..3).filter(|node| world.snapshot_index(*node) > LogIndex(0)).count();
-    assert!(saved(&mut world) > 0, "nobody died, and somebody found the room that the others gave back");
+    assert!(saved(&mut world) > 0, "one node uses the space that the others released");
     world.pass(10_000);
     assert_eq!(saved(&mut world), 3, "each snapshot releases log segments, which makes space for the next");
 }
 
 #[test]
-fn segments_kept_for_use_are_given_back_while_the_disk_is_low_but_for_the_next_one() {
+fn all_spares_except_one_are_deleted_when_space_is_low() {
     let disk = FreeBytes::counted();
     let mut world = World::bootstrapped_on(vec![Free::clone(&disk)], LATE);
     world.put_much();
     world.ask(0, 1, RequestBody::Snapshot);
     world.pass(5_000);
     let kept = world.spares(0);
-    assert!(kept >= 4, "with room enough those that were released are kept: {kept}");
+    assert!(kept >= 4, "released segments are kept while space is plentiful: {kept}");
     disk.set(world.status(0).disk.reserve_bytes - 1);
     world.pass(300);
     assert_eq!(world.spares(0), 1, "the log needs one next");
-    assert_eq!(world.write_at_leader(2, put(1_001, "key", "value")), written(false), "which made room");
+    assert_eq!(
+        world.write_at_leader(2, put(1_001, "key", "value")),
+        written(false),
+        "deleting the spares freed enough space"
+    );
 }
 
 #[test]
-fn snapshot_for_the_rest_of_which_there_is_no_room_any_more_is_given_up_and_taken_again_by_itself() {
+fn snapshot_that_no_longer_fits_is_abandoned_and_retried() {
     let mut world = World::bootstrapped_with(1, TINY);
     world.free[0].set(0);
     world.put_numbers(1..30);
     world.free[0].set(1 << 30);
     world.pass(5_000);
-    assert!(world.snapshot_index(0) > LogIndex(20), "the log that it would have replaced still counts");
+    assert!(world.snapshot_index(0) > LogIndex(20), "the abandoned snapshot is retried automatically");
 
     world.put_numbers(30..31);
     world.ask(0, 1, RequestBody::Snapshot);
     world.until_drafts(1);
     world.free[0].set(1_000);
     world.pass(150);
-    assert!(!world.has_draft(0), "what is left is for the log");
-    assert!(is_no_space(&world.response(1).unwrap().1.body), "nobody shall wait for it");
+    assert!(!world.has_draft(0), "the remaining space is reserved for the log");
+    assert!(is_no_space(&world.response(1).unwrap().1.body), "the waiting request is rejected");
     world.ask(0, 2, RequestBody::Snapshot);
     world.settle();
-    assert!(is_no_space(&world.response(2).unwrap().1.body), "nor for the next one");
+    assert!(is_no_space(&world.response(2).unwrap().1.body), "a new request is rejected too");
     world.free[0].set(1 << 30);
     world.pass(150);
     world.ask(0, 3, RequestBody::Snapshot);
     world.settle();
     assert!(
         matches!(world.response(3).unwrap().1.body, ResponseBody::SnapshotSaved(_)),
-        "there is room again"
+        "space is available again"
     );
 }
 
 #[test]
-fn room_of_a_replaced_snapshot_counts_as_free_while_it_is_freed_and_not_while_it_is_read() {
+fn replaced_snapshot_counts_as_free_space_unless_it_is_being_read() {
     const READER: ClientConnection = ClientConnection(10);
     for is_read in [false, true] {
         let disk = Free::default();
@@ -140,12 +144,12 @@ fn room_of_a_replaced_snapshot_counts_as_free_while_it_is_freed_and_not_while_it
         disk.set_stalled(false);
         world.pass(150);
         let response = world.write_at_leader(5, put(1_003, "key", "value"));
-        assert!(is_no_space(&response), "the room has not come back, and counts no more: {response:?}");
+        assert!(is_no_space(&response), "space that was not freed no longer counts as free: {response:?}");
     }
 }
 
 #[test]
-fn disk_that_does_not_say_that_it_is_full_is_tried_now_and_then_and_ends_no_process() {
+fn full_disk_with_unknown_free_space_is_retried_without_exiting() {
     let disk = FreeBytes::secret();
     let mut world = World::bootstrapped_on(vec![Free::clone(&disk)], LATE);
     world.put_much();
@@ -154,12 +158,9 @@ fn disk_that_does_not_say_that_it_is_full_is_tried_now_and_then_and_ends_no_proc
         let before = disk.rejections();
         world.ask(0, 1, RequestBody::Snapshot);
         world.pass(10_000);
-        assert!(is_no_space(&world.response(1).unwrap().1.body), "with room for {most} bytes");
+        assert!(is_no_space(&world.response(1).unwrap().1.body), "with {most} bytes free");
         let tries = disk.rejections() - before;
-        assert!(
-            (1..20).contains(&tries),
-            "with room for {most} bytes it was found full {tries} times in 10 s"
-        );
+        assert!((1..20).contains(&tries), "with {most} bytes free, {tries} writes failed in 10 s");
     }
     disk.set(1 << 30);
     world.pass(5_000);
@@ -169,10 +170,10 @@ fn disk_that_does_not_say_that_it_is_full_is_tried_now_and_then_and_ends_no_proc
 }
 
 #[test]
-fn own_snapshot_is_not_given_up_for_the_leaders_that_does_not_fit() {
+fn local_snapshot_continues_if_the_leaders_does_not_fit() {
     let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.put_numbers(1..10);
-    world.pass(150); // until the next segment is prepared, and takes nothing any more
+    world.pass(150); // let the spare segment be prepared, so that disk usage is stable
     let space = world.status(2).disk.reserve_bytes - HEADROOM_BYTES - (64 << 10); // as with one segment in reserve
     world.cut_off.insert(2);
     world.put_numbers(10..200);
@@ -185,14 +186,14 @@ fn own_snapshot_is_not_given_up_for_the_leaders_that_does_not_fit() {
     let response = world.response(1).map(|(_, response)| response.body);
     assert!(matches!(response, Some(ResponseBody::SnapshotSaved(_))), "{response:?}");
     world.pass(3_000);
-    assert!(world.snapshot_index(2) < LogIndex(20), "the leader's needs more");
+    assert!(world.snapshot_index(2) < LogIndex(20), "the leader's snapshot does not fit");
     world.free[2].set(1 << 30);
     world.pass(6_000);
-    assert!(world.snapshot_index(2) > LogIndex(150), "once there is room it gets that, too");
+    assert!(world.snapshot_index(2) > LogIndex(150), "the leader's snapshot is installed once it fits");
 }
 
 #[test]
-fn follower_without_room_for_the_rest_of_a_snapshot_gives_it_up_and_gets_it_once_there_is_room() {
+fn follower_abandons_a_snapshot_on_a_full_disk_and_receives_it_later() {
     for moment in [1, 2, 5, 10] {
         let mut world = World::bootstrapped_with(3, IMPATIENT);
         world.kill(2);
@@ -202,7 +203,7 @@ fn follower_without_room_for_the_rest_of_a_snapshot_gives_it_up_and_gets_it_once
         world.turns(moment);
         world.free[2].set(100);
         world.pass(5);
-        assert!(!world.has_draft(2), "it takes nothing of what is left for the log");
+        assert!(!world.has_draft(2), "the remaining space is reserved for the log");
         world.pass(3_000);
         assert_eq!(world.snapshot_index(2), LogIndex(0));
         world.free[2].set(1 << 30);

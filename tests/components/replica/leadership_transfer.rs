@@ -1,11 +1,11 @@
-//! Hand-overs: those that come to their end, those that fail, and those whose end nobody knows.
+//! Tests leadership transfers that succeed, that fail, and whose outcome is unknown.
 
 use kvstore::wire::peer::{PreVoteResponse, RequestVoteResponse};
 
 use super::*;
 
-/// Node 3 of three, asked to take over, has read the order and asked whether it holds. Its answer
-/// waits at node 1 to be sent.
+/// Returns a three-node cluster in which node 3 has received `TimeoutNow` and asked whether it is still
+/// valid. Node 1 has confirmed that, but has not sent its response yet.
 fn with_an_order_confirmed() -> World {
     let mut world = World::bootstrapped(3);
     world.ask(0, 1, RequestBody::Transfer { to: NodeId(3) });
@@ -13,19 +13,19 @@ fn with_an_order_confirmed() -> World {
     world.deliver_all();
     world.turn(2);
     world.deliver_all();
-    assert!(world.node(0).raft().has_confirmed_order(member(3)));
+    assert!(world.node(0).raft().has_confirmed_transfer(member(3)));
     world
 }
 
 fn rejection(world: &mut World, id: u64) -> Option<RequestError> {
     match world.response(id)?.1.body {
         ResponseBody::Error(rejected) => Some(rejected),
-        body => panic!("{body:?} is no refusal"),
+        body => panic!("expected an error, got {body:?}"),
     }
 }
 
 #[test]
-fn transfer_to_a_node_that_never_reads_the_order_has_failed_for_certain() {
+fn transfer_to_an_unreachable_node_fails_definitely() {
     let mut world = World::bootstrapped(3);
     world.cut_off.insert(2);
     world.ask(0, 1, RequestBody::Transfer { to: NodeId(3) });
@@ -37,18 +37,18 @@ fn transfer_to_a_node_that_never_reads_the_order_has_failed_for_certain() {
 }
 
 #[test]
-fn transfer_whose_order_was_confirmed_is_not_called_failed() {
+fn confirmed_transfer_that_times_out_has_an_unknown_outcome() {
     let mut world = with_an_order_confirmed();
     world.turn(0);
     world.cut_off.insert(2);
     world.pass(249);
     assert_eq!(rejection(&mut world, 1), None, "the target may be writing its vote");
     world.pass(2);
-    assert_eq!(rejection(&mut world, 1), Some(RequestError::LeadershipLost), "it may win yet");
+    assert_eq!(rejection(&mut world, 1), Some(RequestError::LeadershipLost), "the target may still win");
 }
 
 #[test]
-fn transfer_whose_target_is_lost_with_a_confirmed_order_is_not_called_failed() {
+fn confirmed_transfer_that_loses_its_target_has_an_unknown_outcome() {
     let mut world = with_an_order_confirmed();
     let now = world.now;
     world.node(0).on_link_down(now, member(3));
@@ -57,7 +57,7 @@ fn transfer_whose_target_is_lost_with_a_confirmed_order_is_not_called_failed() {
 }
 
 #[test]
-fn transfer_after_which_a_third_leads_is_not_called_failed() {
+fn transfer_has_an_unknown_outcome_if_a_third_node_leads() {
     let mut world = with_an_order_confirmed();
     world.cut_off.insert(2);
     let now = world.now;
@@ -66,22 +66,22 @@ fn transfer_after_which_a_third_leads_is_not_called_failed() {
     assert_eq!(
         rejection(&mut world, 1),
         Some(RequestError::LeadershipLost),
-        "the target may have led between"
+        "the target may have been leader in between"
     );
 }
 
 #[test]
-fn hand_over_of_a_leaving_leader_prefers_who_was_heard_last() {
+fn shutdown_transfer_prefers_the_most_responsive_follower() {
     let mut world = World::bootstrapped(3);
     world.cut_off.insert(1);
     world.pass(65);
     let now = world.now;
     world.node(0).begin_leadership_transfer(now);
-    assert_eq!(world.node(0).raft().transferring_to(), Some(member(3)), "node 2 is silent");
+    assert_eq!(world.node(0).raft().transferring_to(), Some(member(3)), "node 2 is unresponsive");
 }
 
 #[test]
-fn hand_over_of_a_leaving_leader_to_a_node_that_was_just_stopped_goes_to_another_in_time() {
+fn shutdown_transfer_to_a_stopped_node_switches_target_in_time() {
     let mut world = World::bootstrapped(3);
     world.pass(5);
     world.cut_off.insert(1);
@@ -89,13 +89,13 @@ fn hand_over_of_a_leaving_leader_to_a_node_that_was_just_stopped_goes_to_another
     world.node(0).begin_leadership_transfer(now);
     assert_eq!(world.node(0).raft().transferring_to(), Some(member(2)));
     world.pass(70);
-    assert_eq!(world.leader(), Some(2), "after two heartbeats it is the other one's turn");
+    assert_eq!(world.leader(), Some(2), "after two heartbeats the other follower is tried");
     let now = world.now;
     assert!(now < exit_at && world.node(0).may_exit(now));
 }
 
 #[test]
-fn hand_over_of_a_leaving_leader_waits_for_links_that_are_being_reset() {
+fn shutdown_transfer_waits_for_links_to_reconnect() {
     let mut world = World::bootstrapped(3);
     let now = world.now;
     for peer in [2, 3].map(member) {
@@ -103,7 +103,7 @@ fn hand_over_of_a_leaving_leader_waits_for_links_that_are_being_reset() {
     }
     world.node(0).begin_leadership_transfer(now);
     world.turn(0);
-    assert!(!world.node(0).may_exit(now), "others live, and may be linked again at once");
+    assert!(!world.node(0).may_exit(now), "the peers are alive and may reconnect immediately");
     world.pass(10);
     world.link(0, 2);
     world.pass(10);
@@ -113,7 +113,7 @@ fn hand_over_of_a_leaving_leader_waits_for_links_that_are_being_reset() {
 }
 
 #[test]
-fn hand_over_of_a_leaving_leader_without_links_ends_after_an_election_timeout() {
+fn shutdown_transfer_without_links_ends_after_an_election_timeout() {
     let mut world = World::bootstrapped(3);
     let now = world.now;
     for peer in [2, 3].map(member) {
@@ -125,7 +125,7 @@ fn hand_over_of_a_leaving_leader_without_links_ends_after_an_election_timeout() 
 }
 
 #[test]
-fn hand_over_of_a_cluster_of_one_is_over_at_once() {
+fn single_node_shuts_down_without_a_transfer() {
     let mut world = World::bootstrapped(1);
     let now = world.now;
     world.node(0).begin_leadership_transfer(now);
@@ -133,24 +133,24 @@ fn hand_over_of_a_cluster_of_one_is_over_at_once() {
 }
 
 #[test]
-fn write_that_came_during_a_hand_over_that_failed_is_served_when_it_ends() {
+fn write_parked_during_a_failed_transfer_is_served_afterwards() {
     let mut world = World::bootstrapped(3);
     world.cut_off.insert(2);
     world.ask(0, 1, RequestBody::Transfer { to: NodeId(3) });
     world.pass(200);
     world.ask(0, 2, put(1, "key", "value"));
     world.pass(49);
-    assert!(world.response(2).is_none(), "it waits for whoever will lead");
+    assert!(world.response(2).is_none(), "the write waits for the next leader");
     world.pass(5);
     assert_eq!(world.response(2).map(|(_, response)| response.body), Some(written(false)));
 }
 
 #[test]
-fn transfer_after_which_its_leader_leads_a_later_term_is_not_called_failed() {
+fn transfer_has_an_unknown_outcome_if_the_leader_is_reelected() {
     let mut world = World::bootstrapped(3);
     world.ask(0, 1, RequestBody::Transfer { to: NodeId(3) });
     world.turn(0);
-    world.network.queue.clear(); // whatever node 3 does, it is heard by nobody
+    world.network.queue.clear(); // no message of node 3 is delivered
     world.cut_off.extend([0, 1, 2]);
     let now = world.now;
     let vote = |vote_granted, term| Message::RequestVoteResponse(RequestVoteResponse { term, vote_granted });
@@ -163,7 +163,7 @@ fn transfer_after_which_its_leader_leads_a_later_term_is_not_called_failed() {
         Message::PreVote(pre_vote) => Some(pre_vote),
         _ => None,
     });
-    let pre_vote = asked.expect("nobody leads");
+    let pre_vote = asked.expect("node 1 starts a pre-vote");
     let (term, round) = (pre_vote.term, pre_vote.round);
     let now = world.now;
     let response = PreVoteResponse { term, round, vote_granted: true };
@@ -172,20 +172,24 @@ fn transfer_after_which_its_leader_leads_a_later_term_is_not_called_failed() {
     world.node(0).on_message(now, member(2), vote(true, term));
     world.turn(0);
     assert_eq!(world.node(0).leader(), Some(member(1)));
-    assert_eq!(rejection(&mut world, 1), Some(RequestError::LeadershipLost), "node 3 may have led between");
+    assert_eq!(
+        rejection(&mut world, 1),
+        Some(RequestError::LeadershipLost),
+        "node 3 may have been leader in between"
+    );
 }
 
 #[test]
-fn hand_over_of_a_leaving_leader_keeps_its_promises() {
+fn leader_responds_to_pending_writes_before_it_shuts_down() {
     let mut world = World::bootstrapped(3);
     world.ask(0, 1, put(1, "key", "value"));
     let now = world.now;
     world.node(0).begin_leadership_transfer(now);
     world.ask(0, 2, put(2, "key", "parked"));
-    assert!(!world.node(0).may_exit(now), "it owes answers");
+    assert!(!world.node(0).may_exit(now), "responses are still pending");
     world.pass(5);
     let now = world.now;
-    assert!(world.node(0).may_exit(now), "another leads and nothing is owed");
+    assert!(world.node(0).may_exit(now), "another node leads and no response is pending");
     assert!(world.leader().is_some_and(|leader| leader != 0));
     assert_eq!(world.response(1).unwrap().1.body, written(false));
     let referred = world.response(2).unwrap().1.body;
@@ -193,7 +197,7 @@ fn hand_over_of_a_leaving_leader_keeps_its_promises() {
 }
 
 #[test]
-fn transfer_asked_for_by_a_client_is_answered_when_it_is_done() {
+fn transfer_request_gets_a_response_on_completion() {
     let mut world = World::bootstrapped(3);
     world.ask(0, 1, RequestBody::Transfer { to: NodeId(3) });
     world.pass(5);
@@ -206,7 +210,7 @@ fn transfer_asked_for_by_a_client_is_answered_when_it_is_done() {
 }
 
 #[test]
-fn hand_over_to_a_follower_that_does_not_catch_up_waits_for_a_heartbeat_only() {
+fn shutdown_transfer_waits_one_heartbeat_for_a_lagging_follower() {
     let mut world = World::bootstrapped(3);
     world.cut_off.extend([1, 2]);
     world.ask(0, 1, put(1, "key", "value"));
@@ -229,26 +233,26 @@ fn hand_over_to_a_follower_that_does_not_catch_up_waits_for_a_heartbeat_only() {
 }
 
 #[test]
-fn hand_over_whose_target_is_lost_goes_to_another() {
+fn shutdown_transfer_switches_target_when_the_link_is_lost() {
     let mut world = World::bootstrapped(3);
     let now = world.now;
     world.node(0).begin_leadership_transfer(now);
-    let target = world.node(0).raft().transferring_to().expect("somebody is to take over");
+    let target = world.node(0).raft().transferring_to().expect("a transfer has started");
     world.node(0).on_link_down(now, target);
     world.turn(0);
     assert!(!world.node(0).may_exit(now));
-    let second = world.node(0).raft().transferring_to().expect("another one is to take over");
+    let second = world.node(0).raft().transferring_to().expect("a second transfer has started");
     assert_ne!(second, target);
 }
 
 #[test]
-fn transfers_asked_for_again_and_again_are_bounded() {
+fn waiting_transfer_requests_are_limited() {
     let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     for id in 0..2_000 {
         world.ask(0, id, RequestBody::Transfer { to: NodeId(2) });
     }
     world.turn(0);
-    let rejected = world.response(1_999).expect("one too many is answered").1.body;
+    let rejected = world.response(1_999).expect("the request over the limit gets a response").1.body;
     assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy(_))), "{rejected:?}");
 }

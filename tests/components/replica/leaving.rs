@@ -1,16 +1,16 @@
-//! A leader that is to leave the cluster for good gives way first, whatever happens to those who take over.
+//! Tests that a leader that is being removed transfers leadership first, whatever happens to its successor.
 
 use kvstore::wire::client::MemberChange;
 
 use super::*;
 
-/// This node leads, and is asked for this.
+/// Sends a membership change to the node `leader`.
 fn change(world: &mut World, leader: usize, request: u64, change: MemberChange) {
     let seen = world.node(leader).seen_members();
     world.ask(leader, request, RequestBody::ChangeMembers { seen, change });
 }
 
-/// Node 1 of so many leads, and is asked to leave.
+/// Returns a cluster of `count` nodes whose leader, node 1, was asked to remove itself.
 fn with_a_leader_that_is_to_leave(count: usize) -> World {
     let mut world = World::bootstrapped(count);
     world.pass(200);
@@ -30,12 +30,12 @@ fn is_to_leave(mut world: World) -> World {
     world
 }
 
-/// To whom node 1 hands over now.
+/// Returns the index of the node to which node 1 is transferring leadership.
 fn target(world: &mut World) -> usize {
     world.node(0).raft().transferring_to().unwrap().id.0 as usize - 1
 }
 
-/// Whether a write is done at once by whoever leads.
+/// Returns whether the current leader completes a write within 1 ms.
 fn serves(world: &mut World, sequence: u64) -> bool {
     let Some(leader) = world.leader() else { return false };
     world.ask(leader, sequence, put(sequence, "key", "value"));
@@ -43,7 +43,7 @@ fn serves(world: &mut World, sequence: u64) -> bool {
     world.response(sequence).is_some_and(|(_, response)| response.body == written(false))
 }
 
-/// Sees that node 1 leaves within so many milliseconds, and that the others serve.
+/// Asserts that node 1 is removed within `millis` ms and that the other nodes serve writes.
 fn is_left_within(mut world: World, millis: u64) {
     let others: Vec<NodeId> = (2..=world.nodes.len() as u64).map(NodeId).collect();
     let has_left = |world: &mut World| {
@@ -63,18 +63,18 @@ fn is_left_within(mut world: World, millis: u64) {
 }
 
 #[test]
-fn leader_that_is_to_leave_hands_over_and_is_removed_by_the_next() {
+fn leaving_leader_transfers_leadership_and_is_removed_by_its_successor() {
     is_left_within(with_a_leader_that_is_to_leave(3), 300);
 }
 
 #[test]
-fn leader_that_is_to_leave_a_pair_leaves_the_other_alone() {
+fn leader_can_leave_a_two_node_cluster() {
     is_left_within(with_a_leader_that_is_to_leave(2), 300);
 }
 
-/// Those whose places others are to take may lead until then, however long that takes.
+/// A member that is being replaced may lead until its replacement has joined.
 #[test]
-fn leader_that_is_to_leave_waits_for_no_newcomer_in_the_place_of_another() {
+fn leaving_leader_does_not_wait_for_pending_replacements() {
     let mut world = World::bootstrapped(3);
     world.pass(200);
     for (request, old, new) in [(2, 2, 4), (3, 3, 5)] {
@@ -86,7 +86,7 @@ fn leader_that_is_to_leave_waits_for_no_newcomer_in_the_place_of_another() {
 }
 
 #[test]
-fn leader_whose_successor_does_not_answer_serves_on_and_leaves_later() {
+fn leaving_leader_keeps_serving_while_its_successor_is_unresponsive() {
     let mut world = with_a_leader_that_is_to_leave(3);
     let unresponsive = target(&mut world);
     world.cut_off.insert(unresponsive);
@@ -97,7 +97,7 @@ fn leader_whose_successor_does_not_answer_serves_on_and_leaves_later() {
 }
 
 #[test]
-fn leader_whose_successor_dies_serves_on_and_leaves_later() {
+fn leaving_leader_keeps_serving_while_its_successor_is_dead() {
     let mut world = with_a_leader_that_is_to_leave(3);
     let dead = target(&mut world);
     world.kill(dead);
@@ -108,13 +108,13 @@ fn leader_whose_successor_dies_serves_on_and_leaves_later() {
 }
 
 #[test]
-fn leader_that_was_to_leave_and_is_elected_again_gives_way_again() {
+fn reelected_leaving_leader_transfers_leadership_again() {
     let mut world = with_a_leader_that_is_to_leave(3);
     let next = target(&mut world);
     let third = 3 - next;
     world.settle();
     assert_eq!(world.leader(), Some(next));
-    // Only node 1 gets the next write, so nobody else can win once its leader is dead.
+    // Only node 1 receives the next write, so only it can win once the leader is dead.
     world.cut_off.insert(third);
     assert!(serves(&mut world, 2));
     world.cut_off.clear();
@@ -128,9 +128,9 @@ fn leader_that_was_to_leave_and_is_elected_again_gives_way_again() {
     is_left_within(world, 3_000);
 }
 
-/// What it cannot answer any more it refers to others, and says of nothing that it was not done.
+/// A removed node redirects waiting reads, and reports the outcome of waiting writes as unknown.
 #[test]
-fn node_that_was_removed_answers_all_who_wait() {
+fn removed_node_responds_to_all_waiting_requests() {
     let mut world = World::bootstrapped(3);
     world.cut_off.extend([1, 2]);
     world.ask(0, 1, put(1, "key", "value"));
@@ -157,9 +157,9 @@ fn node_that_was_removed_answers_all_who_wait() {
     }
 }
 
-/// The next leader may have other members at the same index.
+/// The next leader may have a different configuration at the same index.
 #[test]
-fn change_by_who_saw_members_that_only_a_deposed_leader_had_is_refused() {
+fn change_based_on_a_deposed_leaders_configuration_is_rejected() {
     let add = |id| MemberChange::Add { id: NodeId(id), read_only: false };
     let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
@@ -176,7 +176,7 @@ fn change_by_who_saw_members_that_only_a_deposed_leader_had_is_refused() {
     assert_eq!(world.response(4).unwrap().1.body, ResponseBody::Error(RequestError::MembersMoved));
 }
 
-/// A removed node exits only on the word of a member that has this record.
+/// A removed node exits only when a member that has this record reports the removal.
 #[test]
 fn each_remaining_member_records_a_removal() {
     let mut world = World::bootstrapped(3);

@@ -1,4 +1,4 @@
-//! A real directory on a disk of which a test says how much is free.
+//! A real directory whose free space the test controls.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -9,20 +9,20 @@ use std::rc::Rc;
 
 use kvstore::storage::{Disk, FileDisk, FinishedJob, Job};
 
-/// What the disk says is free; at first, enough for everything.
+/// A shared handle to a disk's free space, which is initially 1 TiB.
 pub(crate) type Free = Rc<FreeBytes>;
 
 pub(crate) struct FreeBytes {
     bytes: Cell<u64>,
-    /// Files take of it and give back to it, and find it full. Else it is what the disk says, and no more.
+    /// Whether writes consume the free space and can fail. Otherwise the number is only reported.
     is_counted: bool,
-    /// The disk does not say it.
+    /// Whether `free_space` fails instead of reporting the number.
     is_secret: bool,
-    /// How often it was found full.
+    /// The number of writes that failed because the disk was full.
     rejections: Cell<u32>,
-    /// Jobs of which nobody was told yet.
+    /// The number of finished jobs that have not been reported yet.
     jobs: Cell<usize>,
-    /// Jobs are not done, but wait.
+    /// Whether new jobs are queued instead of run.
     is_stalled: Cell<bool>,
 }
 
@@ -40,17 +40,17 @@ impl Default for FreeBytes {
 }
 
 impl FreeBytes {
-    /// That of a disk, of one node or several, that can be full.
+    /// Returns free space that writes consume. Several nodes may share it.
     pub(crate) fn counted() -> Free {
         Rc::new(Self { is_counted: true, ..Self::default() })
     }
 
-    /// The same, of which nobody knows before it is full: a quota.
+    /// Returns free space that writes consume but that cannot be queried, as with a quota.
     pub(crate) fn secret() -> Free {
         Rc::new(Self { is_counted: true, is_secret: true, ..Self::default() })
     }
 
-    /// How many jobs a node will hear of in its next turns.
+    /// Returns the number of finished jobs that have not been reported yet.
     pub(crate) fn jobs(&self) -> usize {
         self.jobs.get()
     }
@@ -67,7 +67,7 @@ impl FreeBytes {
         self.is_stalled.set(is_stalled);
     }
 
-    /// A file that shall grow by so many bytes takes what is left of them; nothing is an error.
+    /// Consumes up to `bytes` of free space and returns the amount. Fails if no space is left.
     fn take(&self, bytes: u64) -> io::Result<u64> {
         if !self.is_counted || bytes == 0 {
             return Ok(bytes);
@@ -88,7 +88,7 @@ impl FreeBytes {
     }
 }
 
-/// A job is done when it is begun, and told of in a later turn: of one in each.
+/// A disk that runs each job when it is submitted, and reports one finished job per turn.
 pub(crate) struct LimitedDisk {
     disk: FileDisk,
     free: Free,
@@ -108,7 +108,7 @@ impl LimitedDisk {
         }
     }
 
-    /// What the file of this name takes; nothing if there is none.
+    /// Returns the size of a file, or 0 if it does not exist.
     fn size_of(&self, name: &str) -> u64 {
         fs::metadata(self.disk.path_of(name)).map_or(0, |file| file.len())
     }
@@ -194,7 +194,7 @@ impl Disk for LimitedDisk {
 }
 
 impl Drop for LimitedDisk {
-    /// Nobody is told of what is left.
+    /// Discards the finished jobs that were not reported.
     fn drop(&mut self) {
         self.free.jobs.set(self.free.jobs.get() - self.done.len());
     }

@@ -1,4 +1,5 @@
-//! Whole replicas, real logs on disk, without sockets: messages wait in a queue, time is a number.
+//! Tests complete replicas with real logs on disk but no sockets. The tests control message delivery and
+//! time.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
@@ -37,12 +38,12 @@ mod waiting;
 
 const CLIENT: ClientConnection = ClientConnection(1);
 
-/// Some replicas, the messages between them, and the answers that they gave.
+/// A cluster of replicas, with their queued messages and their responses to clients.
 struct World {
     nodes: Vec<Option<Replica<LimitedDisk>>>,
-    /// What the nodes are told of their disks.
+    /// The free disk space of each node.
     free: Vec<Free>,
-    /// Nodes that run, but whose messages are lost, both ways.
+    /// Running nodes whose incoming and outgoing messages are dropped.
     cut_off: BTreeSet<usize>,
     network: Network,
     now: Instant,
@@ -55,7 +56,7 @@ struct Network {
     sender: usize,
     queue: VecDeque<(usize, NodeId, Message)>,
     responses: Vec<(usize, Response)>,
-    /// How often somebody asked for its bounds.
+    /// The number of calls to `resources`.
     looked_up: Cell<usize>,
 }
 
@@ -101,7 +102,7 @@ fn open_with(
     let disk = LimitedDisk::open(&path, free);
     let id = NodeId(node as u64 + 1);
     let small = storage::StorageOptions { segment_bytes, ..storage::StorageOptions::default() };
-    // What a directory that exists makes its next boot number of.
+    // For an existing directory, this value determines the next boot number.
     let drawn = if path.join("0000000001.wal").exists() { now.as_millis() << 40 } else { 0 };
     let (storage, recovered): (_, Recovered) =
         Storage::open(disk, id, small, Incarnation(id.0 * 11 + drawn)).unwrap();
@@ -131,17 +132,17 @@ fn cluster_of(count: u64) -> Configuration {
 }
 
 impl World {
-    /// `count` replicas, linked to each other and founded.
+    /// Returns a bootstrapped cluster of `count` linked replicas.
     fn bootstrapped(count: usize) -> Self {
         Self::bootstrapped_with(count, SnapshotOptions::default())
     }
 
-    /// The same, which takes snapshots as it is told.
+    /// Returns a bootstrapped cluster with the given snapshot options.
     fn bootstrapped_with(count: usize, snapshots: SnapshotOptions) -> Self {
         Self::bootstrapped_on((0..count).map(|_| Free::default()).collect(), snapshots)
     }
 
-    /// One on each of these disks.
+    /// Returns a bootstrapped cluster with one replica on each of `disks`.
     fn bootstrapped_on(disks: Vec<Free>, snapshots: SnapshotOptions) -> Self {
         let count = disks.len();
         let mut world = Self::linked(TempDir::new().unwrap(), disks, snapshots);
@@ -154,7 +155,7 @@ impl World {
         world
     }
 
-    /// A replica on each of these disks, with what the directory holds of it, linked to each other.
+    /// Opens one replica per disk in `directory` and links them all.
     fn linked(directory: TempDir, free: Vec<Free>, snapshots: SnapshotOptions) -> Self {
         let now = Instant::from_millis(1_000);
         let start = |node| Some(open(directory.path(), node, now, snapshots, Free::clone(&free[node])));
@@ -173,12 +174,12 @@ impl World {
         (0..self.nodes.len()).filter(|node| self.nodes[*node].is_some()).collect()
     }
 
-    /// Links all who run, as the server does: a node is linked to only if it has forgotten nothing.
+    /// Links all running nodes, after checking as the server does that none was rolled back.
     fn link_all(&mut self) {
         for node in self.running() {
             for peer in self.running().into_iter().filter(|peer| *peer != node) {
                 let forgotten = self.forgotten(node, peer);
-                assert_eq!(forgotten, None, "node {node} refuses the honest node {peer}");
+                assert_eq!(forgotten, None, "node {node} mistakes node {peer} for a rollback");
                 self.link(node, peer);
             }
         }
@@ -190,13 +191,13 @@ impl World {
         self.node(node).on_link_up(now, member(peer as u64 + 1), boot, &address, VersionRange::SUPPORTED);
     }
 
-    /// What `node` sees that `peer` forgot.
+    /// Returns the evidence that `node` has of a rollback of `peer`, if any.
     fn forgotten(&mut self, node: usize, peer: usize) -> Option<RollbackEvidence> {
         let (boot, last_index) = (self.node(peer).high_water_mark().boot, self.node(peer).durable_index());
         self.node(node).seen(member(peer as u64 + 1)).forgotten_by(boot, last_index)
     }
 
-    /// One turn of every node, and delivery, until nothing is left to do at this moment.
+    /// Runs turns and delivers messages until no work is left, without advancing time.
     fn settle(&mut self) {
         for _ in 0..1_000 {
             for node in self.running() {
@@ -208,10 +209,10 @@ impl World {
             }
             self.deliver_all();
         }
-        panic!("the nodes do not come to rest");
+        panic!("the nodes never become idle");
     }
 
-    /// Delivers what is under way.
+    /// Delivers all queued messages.
     fn deliver_all(&mut self) {
         for (from, to, message) in std::mem::take(&mut self.network.queue) {
             let (now, to) = (self.now, to.0 as usize - 1);
@@ -224,7 +225,7 @@ impl World {
         }
     }
 
-    /// One turn of one node, whose messages stay in the queue.
+    /// Runs one turn of `node`. Its messages stay in the queue.
     fn turn(&mut self, node: usize) {
         let now = self.now;
         self.network.sender = node;
@@ -233,7 +234,7 @@ impl World {
         replica.process_ready(now, || now, &mut self.network).unwrap();
     }
 
-    /// What a node has sent and nobody has got yet.
+    /// Returns the queued messages from `node`.
     fn sent_by(&self, node: usize) -> Vec<Message> {
         let local = self.network.queue.iter().filter(|(from, ..)| *from == node);
         local.map(|(_, _, message)| message.clone()).collect()
@@ -270,7 +271,7 @@ impl World {
         self.running().into_iter().find(leads)
     }
 
-    /// The process ends without a word; its directory stays.
+    /// Kills a node and notifies its peers. Its directory is kept.
     fn kill(&mut self, node: usize) {
         self.nodes[node] = None;
         let now = self.now;
@@ -291,12 +292,12 @@ impl World {
     }
 }
 
-/// A put under a name.
+/// Returns a put in a named session.
 fn put(sequence: u64, key: &str, value: &str) -> RequestBody {
     put_by(ClientId::Named(ClientName::new(b"test").unwrap()), sequence, key, value)
 }
 
-/// A put under an id that a client made for itself.
+/// Returns a put in an ephemeral session.
 fn ephemeral_put(sequence: u64, key: &str, value: &str) -> RequestBody {
     put_by(ClientId::Ephemeral { born: ClusterTime(0), nonce: 7 }, sequence, key, value)
 }
@@ -320,7 +321,7 @@ fn written(cached: bool) -> ResponseBody {
 #[test]
 fn put_at_the_leader_is_read_on_every_node() {
     let mut world = World::bootstrapped(3);
-    assert_eq!(world.leader(), Some(0), "the lowest id founds and leads first");
+    assert_eq!(world.leader(), Some(0), "the lowest id bootstraps and leads first");
     world.ask(0, 1, put(1, "key", "value"));
     world.settle();
     assert_eq!(world.response(1).unwrap().1.body, written(false));
@@ -334,7 +335,7 @@ fn put_at_the_leader_is_read_on_every_node() {
 }
 
 #[test]
-fn put_at_a_follower_is_referred_to_the_leader() {
+fn put_at_a_follower_is_redirected_to_the_leader() {
     let mut world = World::bootstrapped(3);
     world.ask(1, 1, put(1, "key", "value"));
     world.settle();
@@ -347,14 +348,14 @@ fn put_at_a_follower_is_referred_to_the_leader() {
 }
 
 #[test]
-fn put_sent_again_after_fail_over_gets_the_first_answer() {
+fn put_retried_after_failover_gets_the_first_response() {
     let mut world = World::bootstrapped(3);
     world.ask(0, 1, put(1, "key", "value"));
     world.settle();
     let first = world.response(1).unwrap().1;
     world.kill(0);
     world.pass(30);
-    let leader = world.leader().expect("a survivor leads soon after evidence of the death");
+    let leader = world.leader().expect("a survivor is elected soon after the leader's death is detected");
     world.ask(leader, 2, put(1, "key", "value"));
     world.pass(1);
     let again = world.response(2).unwrap().1;
@@ -365,7 +366,7 @@ fn put_sent_again_after_fail_over_gets_the_first_answer() {
 }
 
 #[test]
-fn put_sent_twice_at_once_is_one_entry() {
+fn concurrent_duplicate_put_appends_one_entry() {
     let mut world = World::bootstrapped(3);
     world.settle();
     let before = world.node(0).raft().log().last_index();
@@ -378,7 +379,7 @@ fn put_sent_twice_at_once_is_one_entry() {
 }
 
 #[test]
-fn all_killed_at_once_after_an_acknowledgement_lose_nothing() {
+fn acknowledged_write_survives_killing_all_nodes() {
     let mut world = World::bootstrapped(3);
     world.ask(0, 1, put(1, "key", "value"));
     world.settle();
@@ -392,7 +393,7 @@ fn all_killed_at_once_after_an_acknowledgement_lose_nothing() {
 }
 
 #[test]
-fn request_without_a_leader_is_parked_and_then_refused() {
+fn request_without_a_leader_is_parked_and_then_rejected() {
     let mut world = World::bootstrapped(3);
     world.kill(0);
     world.kill(1);
@@ -420,26 +421,26 @@ fn request_parked_until_a_leader_is_elected_is_served() {
 }
 
 #[test]
-fn request_that_names_its_leader_silent_is_parked() {
+fn request_that_reports_the_leader_as_unresponsive_is_parked() {
     let mut world = World::bootstrapped(3);
     let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1) });
     let request = Request { id: 1, time_left_ms: 5_000, unresponsive_leader, body: put(1, "key", "value") };
     let now = world.now;
     world.node(1).on_request(now, CLIENT, request);
     world.settle();
-    assert!(world.response(1).is_none(), "it is not sent back to the silent leader");
+    assert!(world.response(1).is_none(), "the client is not redirected to the unresponsive leader");
     world.pass(151);
     let ResponseBody::Error(RequestError::NotLeader { leader, .. }) = world.response(1).unwrap().1.body
     else {
         panic!("{:?}", world.response(1));
     };
-    assert_eq!(leader.map(|leader| leader.id), Some(NodeId(1)), "it is heard here");
+    assert_eq!(leader.map(|leader| leader.id), Some(NodeId(1)), "this node still hears from the leader");
 }
 
 #[test]
-fn writes_that_a_new_leader_never_got_are_told_so_without_waiting_for_their_indexes() {
+fn unreplicated_writes_fail_as_soon_as_a_new_leader_is_elected() {
     let mut world = World::bootstrapped(3);
-    // The leader's writes reach nobody, and the others believe it dead.
+    // The leader's writes reach no follower, and the followers consider it dead.
     for id in 1..=5 {
         world.ask(0, id, put(id, "key", "value"));
     }
@@ -460,7 +461,7 @@ fn writes_that_a_new_leader_never_got_are_told_so_without_waiting_for_their_inde
 }
 
 #[test]
-fn founder_that_was_cut_off_learns_who_the_members_are_now() {
+fn lagging_initial_member_learns_the_current_configuration() {
     let mut world = World::bootstrapped(3);
     let last = world.node(2).raft().log().last_index();
     let moved = (1..=3).map(|id| (member(id), format!("10.0.0.{id}:9001")));
@@ -470,7 +471,7 @@ fn founder_that_was_cut_off_learns_who_the_members_are_now() {
     let join_accept =
         Message::JoinAccept(JoinAccept { index: LogIndex(last.0 + 5), configuration: configuration.clone() });
     world.node(2).on_message(now, member(2), join_accept);
-    assert!(world.node(2).configuration_version() > before, "the links look at it anew");
+    assert!(world.node(2).configuration_version() > before, "the links are re-evaluated");
     assert!(world.node(2).configurations().contains(&configuration));
 }
 
@@ -485,7 +486,7 @@ fn cluster_of_one_serves_by_itself() {
     assert_eq!(world.response(2).unwrap().1.body, ResponseBody::Value(Some(Bytes::from_static(b"value"))));
 }
 
-/// Node 2 of three, as a process alone, founded long after its start by a word of node 1.
+/// Returns node 2 of three, running alone, which receives node 1's `JoinAccept` long after it started.
 fn follower_bootstrapped_late(segment_bytes: u64) -> (World, Instant) {
     let directory = TempDir::new().unwrap();
     let start = Instant::from_millis(1_000);
@@ -512,18 +513,18 @@ fn heartbeat(term: u64) -> Message {
 }
 
 #[test]
-fn node_told_of_the_founding_long_after_its_start_leaves_the_founder_time_to_be_elected() {
+fn node_bootstrapped_late_does_not_campaign_immediately() {
     let (mut world, _) = follower_bootstrapped_late(64 << 10);
     for _ in 0..100 {
         world.turn(1);
         world.now += Duration::from_millis(1);
     }
     let votes = world.sent_by(1).into_iter().filter(|message| !matches!(message, Message::PeerStatus(_)));
-    assert_eq!(votes.collect::<Vec<_>>(), [], "it campaigns against the founder");
+    assert_eq!(votes.collect::<Vec<_>>(), [], "node 2 campaigns against the bootstrapping node");
 }
 
 #[test]
-fn founding_that_gives_this_id_to_another_directory_is_not_believed() {
+fn join_accept_for_another_directory_is_ignored() {
     let directory = TempDir::new().unwrap();
     let now = Instant::from_millis(1_000);
     let mut replica = open(directory.path(), 1, now, SnapshotOptions::default(), Free::default());
@@ -537,19 +538,19 @@ fn founding_that_gives_this_id_to_another_directory_is_not_believed() {
 }
 
 #[test]
-fn node_removed_before_it_has_anything_of_its_cluster_is_as_one_that_was_never_let_in() {
+fn node_removed_before_its_first_entry_can_join_again() {
     let directory = TempDir::new().unwrap();
     let now = Instant::from_millis(1_000);
     let mut replica = open(directory.path(), 1, now, SnapshotOptions::default(), Free::default());
     replica.on_message(now, member(1), join_accept(cluster_of(3)));
     assert_eq!(replica.on_removed(LogIndex(1)).unwrap(), None);
-    assert!(replica.join_record().is_some(), "an older configuration says nothing of who came later");
-    assert_eq!(replica.on_removed(LogIndex(2)).unwrap(), None, "its directory may be let in again");
+    assert!(replica.join_record().is_some(), "an older configuration cannot remove a later member");
+    assert_eq!(replica.on_removed(LogIndex(2)).unwrap(), None, "the directory may join again");
     assert_eq!((replica.join_record(), replica.configurations()), (None, Vec::new()));
 }
 
 #[test]
-fn read_whose_leader_is_replaced_within_a_turn_asks_the_new_one_at_once() {
+fn pending_read_is_sent_to_a_new_leader_immediately() {
     let mut world = World::bootstrapped(3);
     world.ask(1, 1, get("key"));
     world.turn(1);
@@ -563,7 +564,7 @@ fn read_whose_leader_is_replaced_within_a_turn_asks_the_new_one_at_once() {
 }
 
 #[test]
-fn write_of_a_leader_elected_again_is_not_taken_for_one_that_was_overwritten() {
+fn reelected_leader_does_not_confuse_new_and_overwritten_writes() {
     let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     for id in 1..=4 {
@@ -587,19 +588,19 @@ fn write_of_a_leader_elected_again_is_not_taken_for_one_that_was_overwritten() {
 }
 
 #[test]
-fn resends_of_a_write_under_way_count_against_the_cap() {
+fn retries_of_a_pending_write_count_against_the_limit() {
     let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     for id in 0..=1 << 16 {
         world.ask(0, id, put(1, "key", "value"));
     }
     world.turn(0);
-    let rejected = world.response(1 << 16).expect("one too many is answered").1.body;
+    let rejected = world.response(1 << 16).expect("the request over the limit gets a response").1.body;
     assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy(_))), "{rejected:?}");
 }
 
 #[test]
-fn parked_requests_are_bounded_by_their_bytes_too() {
+fn parked_requests_are_limited_by_their_bytes_too() {
     let mut world = World::bootstrapped(3);
     world.kill(0);
     world.kill(1);
@@ -609,28 +610,28 @@ fn parked_requests_are_bounded_by_their_bytes_too() {
         world.ask(2, id, put(id, "key", &large));
     }
     world.turn(2);
-    let rejected = world.response(100).expect("one too many is answered").1.body;
+    let rejected = world.response(100).expect("the request over the limit gets a response").1.body;
     assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy(_))), "{rejected:?}");
     assert!(world.response(1).is_none());
     world.pass(151);
     world.ask(2, 101, put(101, "key", &large));
     world.turn(2);
-    assert!(world.response(101).is_none(), "there is room again");
+    assert!(world.response(101).is_none(), "there is capacity again");
 }
 
 #[test]
-fn request_that_names_a_silent_leader_of_a_later_term_is_parked() {
+fn request_that_reports_an_unresponsive_leader_of_a_later_term_is_parked() {
     let mut world = World::bootstrapped(3);
     let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(3), term: Term(7) });
     let request = Request { id: 1, time_left_ms: 5_000, unresponsive_leader, body: put(1, "key", "value") };
     let now = world.now;
     world.node(1).on_request(now, CLIENT, request);
     world.settle();
-    assert!(world.response(1).is_none(), "the leader known here is older than the silent one");
+    assert!(world.response(1).is_none(), "this node's leader is older than the reported one");
 }
 
 #[test]
-fn reads_of_much_data_are_answered_over_several_turns() {
+fn large_reads_are_spread_over_several_turns() {
     let mut world = World::bootstrapped(1);
     world.ask(0, 1, put(1, "key", &"x".repeat(1 << 20)));
     world.settle();

@@ -1,5 +1,4 @@
-//! What members remember of how far each other came, and by what a directory is known that was put
-//! back from an old copy.
+//! Tests how members track each other's progress, and how they detect a directory that was rolled back.
 
 use std::fs;
 
@@ -10,24 +9,24 @@ use super::*;
 
 impl World {
     fn put_key(&mut self, number: u64) {
-        let leader = self.leader().expect("somebody leads");
+        let leader = self.leader().expect("there is a leader");
         self.ask(leader, number, put(number, &format!("key{number}"), "value"));
         self.pass(1);
-        assert_eq!(self.response(number).expect("it is acknowledged").1.body, written(false));
+        assert_eq!(self.response(number).expect("the write is acknowledged").1.body, written(false));
     }
 
     fn seen(&mut self, node: usize, of: usize) -> HighWaterMark {
         self.node(node).seen(member(of as u64 + 1))
     }
 
-    /// Copies the directory of a node that does not run.
+    /// Copies the directory of a stopped node.
     fn copy_directory(&self, node: usize) -> TempDir {
         let copy = TempDir::new().unwrap();
         copy_files(&self.directory.path().join(node.to_string()), copy.path());
         copy
     }
 
-    /// Ends the node and starts it with the copy, without links.
+    /// Kills a node and restarts it from `copy`, without links.
     fn put_back(&mut self, node: usize, copy: &TempDir) {
         self.kill(node);
         let local = self.directory.path().join(node.to_string());
@@ -46,7 +45,7 @@ fn copy_files(from: &Path, to: &Path) {
 }
 
 #[test]
-fn members_remember_how_far_each_came_and_tell_each_other() {
+fn members_track_and_share_each_others_progress() {
     let mut world = World::bootstrapped(3);
     (1..=20).for_each(|number| world.put_key(number));
     world.pass(60);
@@ -57,7 +56,7 @@ fn members_remember_how_far_each_came_and_tell_each_other() {
 }
 
 #[test]
-fn leader_remembers_what_a_follower_acknowledges_before_anybody_tells() {
+fn leader_tracks_follower_progress_from_acknowledgements() {
     let mut world = World::bootstrapped(3);
     world.pass(60);
     world.ask(0, 1, put(1, "key", "value"));
@@ -68,13 +67,13 @@ fn leader_remembers_what_a_follower_acknowledges_before_anybody_tells() {
     }
     world.network.queue.clear();
     world.turn(0);
-    assert_eq!(world.response(1).expect("it is acknowledged").1.body, written(false));
+    assert_eq!(world.response(1).expect("the write is acknowledged").1.body, written(false));
     let last = world.node(0).durable_index();
     assert_eq!((world.seen(0, 1).index, world.seen(0, 2).index), (last, last));
 }
 
 #[test]
-fn member_that_came_later_than_the_own_log_vouches_for_others_once_it_is_linked() {
+fn member_unknown_to_the_local_log_vouches_for_others_once_linked() {
     let mut world = World::bootstrapped(2);
     let (now, later) = (world.now, [member(5), member(6)]);
     let links = later.to_vec();
@@ -85,14 +84,14 @@ fn member_that_came_later_than_the_own_log_vouches_for_others_once_it_is_linked(
         version: String::new(),
     };
     world.node(0).on_message(now, later[0], Message::PeerStatus(status.clone()));
-    assert!(!world.node(0).vouched().contains(&later[1]), "nobody knows who says so");
+    assert!(!world.node(0).vouched().contains(&later[1]), "the sender is not linked yet");
     world.node(0).on_link_up(now, later[0], BootNumber(1), "127.0.0.1:9005", VersionRange::SUPPORTED);
     world.node(0).on_message(now, later[0], Message::PeerStatus(status));
     assert!(world.node(0).vouched().contains(&later[1]));
 }
 
 #[test]
-fn members_that_do_nothing_tell_nothing_new_and_seldom_repeat_themselves() {
+fn idle_members_send_their_status_every_ten_heartbeats() {
     let mut world = World::bootstrapped(3);
     world.put_key(1);
     world.pass(100);
@@ -111,7 +110,7 @@ fn members_that_do_nothing_tell_nothing_new_and_seldom_repeat_themselves() {
 }
 
 #[test]
-fn what_was_seen_is_stored_with_the_next_write_and_survives_a_restart() {
+fn peer_progress_is_stored_with_the_next_write_and_survives_a_restart() {
     let mut world = World::bootstrapped(3);
     (1..=20).for_each(|number| world.put_key(number));
     world.pass(60);
@@ -123,14 +122,14 @@ fn what_was_seen_is_stored_with_the_next_write_and_survives_a_restart() {
 }
 
 #[test]
-fn follower_put_back_from_an_old_copy_is_known_to_leader_and_follower() {
+fn rolled_back_follower_is_detected_by_both_peers() {
     let mut world = World::bootstrapped(3);
     (1..=10).for_each(|number| world.put_key(number));
     world.kill(2);
     let copy = world.copy_directory(2);
     world.restart(2);
     world.pass(50);
-    // One write is enough; and what was told within a heartbeat, the other follower knows too.
+    // One write is enough, and the other follower learns of it within a heartbeat.
     world.put_key(11);
     world.pass(60);
     world.put_back(2, &copy);
@@ -140,7 +139,7 @@ fn follower_put_back_from_an_old_copy_is_known_to_leader_and_follower() {
             "node {node}"
         );
     }
-    // A node that starts anew and did not store it yet is told as soon as it is linked.
+    // A restarted node that had not stored this yet learns it as soon as it is linked.
     world.kill(1);
     world.restart_alone(1);
     world.link(0, 1);
@@ -151,7 +150,7 @@ fn follower_put_back_from_an_old_copy_is_known_to_leader_and_follower() {
 }
 
 #[test]
-fn leader_put_back_from_an_old_copy_is_known_to_its_followers() {
+fn rolled_back_leader_is_detected_by_its_followers() {
     let mut world = World::bootstrapped(3);
     world.put_key(1);
     let leader = world.leader().unwrap();
@@ -169,7 +168,7 @@ fn leader_put_back_from_an_old_copy_is_known_to_its_followers() {
 }
 
 #[test]
-fn node_whose_uncommitted_tail_was_replaced_is_never_taken_for_a_copy() {
+fn replaced_uncommitted_tail_is_not_mistaken_for_a_rollback() {
     let mut world = World::bootstrapped(3);
     (1..=5).for_each(|number| world.put_key(number));
     world.cut_off.insert(0);
@@ -183,7 +182,7 @@ fn node_whose_uncommitted_tail_was_replaced_is_never_taken_for_a_copy() {
     world.pass(600);
     assert!(world.node(0).durable_index() < long, "its log has become shorter");
     (6..=9).for_each(|number| world.put_key(number));
-    // `restart` links, and asserts that nobody is refused.
+    // `restart` links the nodes and asserts that none is rejected.
     for node in [0, 1, 2, 0] {
         world.kill(node);
         world.restart(node);
@@ -192,7 +191,7 @@ fn node_whose_uncommitted_tail_was_replaced_is_never_taken_for_a_copy() {
 }
 
 #[test]
-fn nodes_of_a_pair_and_a_node_alone_come_back_whatever_was_seen() {
+fn restarts_in_small_clusters_are_not_mistaken_for_rollbacks() {
     for count in [1, 2] {
         let mut world = World::bootstrapped(count);
         for round in 0..5 {
@@ -206,7 +205,7 @@ fn nodes_of_a_pair_and_a_node_alone_come_back_whatever_was_seen() {
 }
 
 #[test]
-fn member_that_claims_that_this_node_was_further_changes_nothing_here() {
+fn reported_progress_of_the_local_node_or_a_non_member_is_ignored() {
     let mut world = World::bootstrapped(3);
     let far = HighWaterMark { boot: BootNumber(99), before: LogIndex(0), index: LogIndex(1 << 40) };
     let high_water_mark = vec![(member(1), far), (member(77), far)];
@@ -223,7 +222,7 @@ fn member_that_claims_that_this_node_was_further_changes_nothing_here() {
 }
 
 #[test]
-fn node_that_lacks_entries_takes_the_members_of_others_for_its_links_until_its_log_has_come_as_far() {
+fn lagging_node_links_by_a_peers_configuration_until_it_catches_up() {
     let mut world = World::bootstrapped(3);
     let (now, last) = (world.now, world.node(0).raft().log().last_index());
     let place = |id| if id == 2 { "10.0.0.2:9001".to_owned() } else { format!("127.0.0.1:{}", 9000 + id) };
@@ -235,7 +234,7 @@ fn node_that_lacks_entries_takes_the_members_of_others_for_its_links_until_its_l
         world.node(0).configurations().last() == Some(&moved)
     };
     assert!(!is_taken(last) && is_taken(last.next()));
-    assert_eq!(world.node(0).configuration(), Some(&cluster_of(3)), "majorities go by the log alone");
+    assert_eq!(world.node(0).configuration(), Some(&cluster_of(3)), "only the log determines the quorum");
     world.put_key(1);
     assert_eq!(world.node(0).configurations(), [cluster_of(3)]);
 }

@@ -1,4 +1,4 @@
-//! Disks that get full.
+//! Tests how a cluster behaves when disk space runs low.
 
 use kvstore::wire::client::{MemberChange, NodeStatus};
 use kvstore::wire::cluster_version::VersionRange;
@@ -6,12 +6,12 @@ use kvstore::wire::peer::JoinRequest;
 
 use super::*;
 
-/// Less than any snapshot.
+/// An amount of free space in which no snapshot fits.
 const NONE: u64 = 1 << 10;
 const PLENTY: u64 = 1 << 30;
 
 impl World {
-    /// The disks have so much left from now on, and have been asked.
+    /// Sets the free space of some nodes and waits until they have noticed.
     fn set_free(&mut self, bytes: &[(usize, u64)]) {
         for (node, bytes) in bytes {
             self.free[*node].set(*bytes);
@@ -19,26 +19,26 @@ impl World {
         self.pass(150);
     }
 
-    /// So much that puts are refused and deletes are not: one more segment fits, two do not.
+    /// Returns an amount of free space at which `node` rejects puts but accepts deletes.
     fn low(&mut self, node: usize) -> u64 {
-        self.pass(150); // until the next segment is prepared, and takes nothing any more
+        self.pass(150); // let the spare segment be prepared, so that disk usage is stable
         self.status(node).disk.reserve_bytes - 1
     }
 
     pub(crate) fn status(&mut self, node: usize) -> NodeStatus {
         self.ask(node, 9_999, RequestBody::Status);
         self.pass(1);
-        match self.response(9_999).expect("status is answered at once").1.body {
+        match self.response(9_999).expect("status gets an immediate response").1.body {
             ResponseBody::Status(status) => *status,
             other => panic!("{other:?}"),
         }
     }
 
     pub(crate) fn write_at_leader(&mut self, id: u64, body: RequestBody) -> ResponseBody {
-        let leader = self.leader().expect("somebody leads");
+        let leader = self.leader().expect("there is a leader");
         self.ask(leader, id, body);
         self.pass(2);
-        self.response(id).expect("it is answered").1.body
+        self.response(id).expect("the request gets a response").1.body
     }
 }
 
@@ -66,7 +66,7 @@ fn close_session(name: &str) -> RequestBody {
 }
 
 #[test]
-fn majority_without_room_refuses_writes_and_heals_by_itself() {
+fn writes_are_rejected_while_a_majority_is_low_on_space() {
     let mut world = World::bootstrapped(3);
     assert_eq!(world.write_at_leader(1, put(1, "key", "value")), written(false));
     let low = world.low(1);
@@ -75,9 +75,13 @@ fn majority_without_room_refuses_writes_and_heals_by_itself() {
     world.ask(0, 3, get("key"));
     world.pass(2);
     assert_eq!(world.response(3).unwrap().1.body, ResponseBody::Value(Some(Bytes::from_static(b"value"))));
-    assert_eq!(world.write_at_leader(4, put(1, "key", "value")), written(true), "a result is told again");
+    assert_eq!(
+        world.write_at_leader(4, put(1, "key", "value")),
+        written(true),
+        "a retry gets the cached result"
+    );
 
-    // At the mark again it is not enough: it must be well above it.
+    // Reaching the reserve is not enough: the free space must be well above it.
     world.set_free(&[(1, low + 1)]);
     let rejected = world.write_at_leader(5, put(5, "key", "new"));
     assert!(is_no_space(&rejected, 2) || is_no_space(&rejected, 3), "{rejected:?}");
@@ -161,11 +165,11 @@ fn learner_that_is_low_on_space_gets_no_vote_until_it_has_space() {
 }
 
 #[test]
-fn one_follower_without_room_stops_nobody() {
+fn one_full_follower_does_not_block_writes() {
     let mut world = World::bootstrapped(3);
     world.set_free(&[(2, NONE)]);
     assert_eq!(world.write_at_leader(1, put(1, "key", "value")), written(false));
-    // Until it is needed for a majority.
+    // Writes are rejected once that follower is needed for a majority.
     world.kill(1);
     world.pass(400);
     assert!(is_no_space(&world.write_at_leader(2, put(2, "key", "new")), 3));
@@ -175,7 +179,7 @@ fn one_follower_without_room_stops_nobody() {
 }
 
 #[test]
-fn link_that_flaps_and_words_that_are_lost_make_nobody_refuse_writes() {
+fn flapping_link_or_lost_status_does_not_block_writes() {
     let mut world = World::bootstrapped(3);
     world.set_free(&[(1, NONE)]);
     let now = world.now;
@@ -184,7 +188,7 @@ fn link_that_flaps_and_words_that_are_lost_make_nobody_refuse_writes() {
     world.node(0).on_link_up(now, member(3), BootNumber(1), "node:3", VersionRange::SUPPORTED);
     world.pass(2);
     assert_eq!(world.response(1).unwrap().1.body, written(false));
-    // What another leader is told in a moment, and what was told while the link was cut.
+    // A status update that was lost while the link was cut is sent again.
     world.set_free(&[(2, NONE)]);
     assert!(is_no_space(&world.write_at_leader(2, put(2, "key", "new")), 2));
     world.cut_off.insert(2);
@@ -195,7 +199,7 @@ fn link_that_flaps_and_words_that_are_lost_make_nobody_refuse_writes() {
 }
 
 #[test]
-fn leader_that_alone_is_low_hands_over() {
+fn leader_low_on_space_transfers_leadership() {
     let mut world = World::bootstrapped(3);
     let leader = world.leader().unwrap();
     let low = world.low(leader);
@@ -205,11 +209,11 @@ fn leader_that_alone_is_low_hands_over() {
     assert_ne!(next, leader);
     assert_eq!(world.write_at_leader(1, put(1, "key", "value")), written(false));
     world.pass(3_000);
-    assert_eq!(world.leader(), Some(next), "nobody hands back");
+    assert_eq!(world.leader(), Some(next), "leadership is not transferred back");
 }
 
 #[test]
-fn write_that_comes_while_a_low_leader_hands_over_waits_for_the_next() {
+fn write_during_a_low_space_transfer_is_redirected_to_the_next_leader() {
     let mut world = World::bootstrapped(3);
     let low = world.low(0);
     world.free[0].set(low);
@@ -224,7 +228,7 @@ fn write_that_comes_while_a_low_leader_hands_over_waits_for_the_next() {
 }
 
 #[test]
-fn leader_that_alone_is_low_hands_over_to_who_still_answers() {
+fn leader_low_on_space_transfers_to_a_responsive_follower() {
     for (deaf, next) in [(1, 2), (2, 1)] {
         let mut world = World::bootstrapped(3);
         let low = world.low(0);
@@ -237,7 +241,7 @@ fn leader_that_alone_is_low_hands_over_to_who_still_answers() {
 }
 
 #[test]
-fn leader_that_alone_is_low_hands_over_to_who_has_come_furthest() {
+fn leader_low_on_space_transfers_to_the_most_up_to_date_follower() {
     for (behind, ahead) in [(1, member(3)), (2, member(2))] {
         let mut world = World::bootstrapped(3);
         let low = world.low(0);
@@ -253,14 +257,17 @@ fn leader_that_alone_is_low_hands_over_to_who_has_come_furthest() {
 }
 
 #[test]
-fn alone_node_without_room_takes_deletes_as_long_as_it_can() {
+fn full_single_node_accepts_deletes_until_its_log_is_full() {
     let mut world = World::bootstrapped(1);
     assert_eq!(world.write_at_leader(1, put(1, "key", "value")), written(false));
     let low = world.low(0);
     world.set_free(&[(0, low)]);
     assert!(is_no_space(&world.write_at_leader(2, put(2, "key", "new")), 1));
     assert_eq!(world.write_at_leader(3, delete(3, "key")), written(false));
-    assert!(!is_no_space(&world.write_at_leader(6, close_session("nobody")), 1), "it gives room, too");
+    assert!(
+        !is_no_space(&world.write_at_leader(6, close_session("nobody")), 1),
+        "closing a session frees space too"
+    );
     world.set_free(&[(0, NONE)]);
     let is_written = |body: &ResponseBody| matches!(body, ResponseBody::Written { .. });
     assert!(is_written(&world.write_at_leader(4, delete(4, "key"))), "the log's files have space left");
@@ -292,7 +299,7 @@ fn deletes_are_accepted_when_no_snapshot_fits_and_advised_only_if_they_help() {
 }
 
 #[test]
-fn cluster_without_any_room_still_elects_and_expires() {
+fn full_cluster_still_elects_a_leader_and_serves_reads() {
     let mut world = World::bootstrapped(3);
     assert_eq!(world.write_at_leader(1, put(1, "key", "value")), written(false));
     world.set_free(&[(0, NONE), (1, NONE), (2, NONE)]);
@@ -312,7 +319,7 @@ fn cluster_without_any_room_still_elects_and_expires() {
 }
 
 #[test]
-fn deletes_lower_the_mark_at_once() {
+fn deletes_lower_the_reserve_immediately() {
     let mut world = World::bootstrapped(1);
     let value = "x".repeat(100_000);
     for number in 1..=5 {
@@ -335,11 +342,11 @@ fn deletes_lower_the_mark_at_once() {
 }
 
 #[test]
-fn disk_without_room_gets_no_segment_that_is_not_needed_yet() {
+fn full_disk_gets_no_spare_segment() {
     let mut world = World::bootstrapped(1);
     world.set_free(&[(0, NONE)]);
-    assert_eq!(world.files(0, "spare.wal"), 1, "prepared while there was room");
-    // Elections are written, and fill the log all the same.
+    assert_eq!(world.files(0, "spare.wal"), 1, "the spare was prepared while there was space");
+    // Elections are still written, and they fill the log.
     for round in 0.. {
         assert!(round < 1_000, "the log does not grow");
         world.kill(0);

@@ -1,4 +1,4 @@
-//! The log stays bounded, and nothing is lost by it.
+//! Tests that snapshots limit the size of the log without losing data.
 
 use kvstore::kv::{SessionLimits, SnapshotWriter};
 use kvstore::raft::LogLimits;
@@ -10,23 +10,23 @@ use kvstore::wire::peer::{AppendEntries, InstallResult, InstallSnapshot, Install
 
 use super::*;
 
-/// A snapshot every few entries, in many small slices.
+/// Options for a snapshot every few entries, in many small slices.
 pub(crate) const TINY: SnapshotOptions = SnapshotOptions {
     floor_bytes: 4_000,
     slice_bytes: 700,
     log_limits: LogLimits { trailing_bytes: 0, max_bytes: 100_000 },
 };
 
-/// As `TINY`, and nothing is kept in memory for who is behind.
+/// Like `TINY`, but no entries are kept in memory for lagging followers.
 pub(crate) const IMPATIENT: SnapshotOptions =
     SnapshotOptions { log_limits: LogLimits { trailing_bytes: 0, max_bytes: 0 }, ..TINY };
 
-/// After so many turns of a transfer something happens to it: from before its first chunk to the
-/// install.
+/// The numbers of turns after which a test disturbs a snapshot transfer, from before the first chunk until
+/// the install.
 const MOMENTS: [usize; 10] = [0, 1, 2, 3, 5, 8, 13, 21, 34, 55];
 
 impl World {
-    /// Puts numbers from `from` on, one at a time, each acknowledged; the value tells the number.
+    /// Puts one value for each of `numbers`, waiting for each acknowledgement.
     pub(crate) fn put_numbers(&mut self, numbers: std::ops::Range<u64>) {
         for number in numbers {
             self.put_number(number);
@@ -34,10 +34,10 @@ impl World {
     }
 
     fn put_number(&mut self, number: u64) {
-        let leader = self.leader().expect("somebody leads");
+        let leader = self.leader().expect("there is a leader");
         self.ask(leader, 1_000_000 + number, put(number, &format!("key{}", number % 50), &value(number)));
         self.pass(1);
-        let response = self.response(1_000_000 + number).expect("it is acknowledged").1;
+        let response = self.response(1_000_000 + number).expect("the write is acknowledged").1;
         assert_eq!(response.body, written(false), "put {number}");
     }
 
@@ -49,7 +49,7 @@ impl World {
         self.node(node).raft().snapshot().map_or(LogIndex(0), |snapshot| snapshot.index)
     }
 
-    /// All running nodes have come to the same state; `numbers` were put last.
+    /// Asserts that all running nodes reach the same state, and that it has the values of `numbers`.
     fn assert_same(&mut self, numbers: std::ops::Range<u64>) {
         self.pass(400);
         let digests: Vec<u64> =
@@ -77,7 +77,7 @@ fn value(number: u64) -> String {
 }
 
 #[test]
-fn log_under_load_stays_bounded_on_disk_and_in_memory() {
+fn log_under_load_stays_limited_on_disk_and_in_memory() {
     let mut world = World::bootstrapped_with(3, TINY);
     for round in 0..12 {
         world.put_numbers(round * 100 + 1..round * 100 + 101);
@@ -107,7 +107,7 @@ fn snapshots_of_the_nodes_are_not_taken_at_the_same_entries() {
 }
 
 #[test]
-fn all_restarted_after_compaction_find_everything() {
+fn full_restart_after_compaction_loses_nothing() {
     let mut world = World::bootstrapped_with(3, TINY);
     world.put_numbers(1..200);
     let before = world.node(0).state().digest();
@@ -121,7 +121,7 @@ fn all_restarted_after_compaction_find_everything() {
 }
 
 #[test]
-fn write_sent_again_after_snapshot_and_restart_gets_the_first_answer() {
+fn write_retried_after_snapshot_and_restart_gets_the_first_response() {
     let mut world = World::bootstrapped_with(3, TINY);
     world.ask(0, 1, put(1, "once", "value"));
     world.pass(1);
@@ -148,13 +148,13 @@ fn follower_that_was_away_for_long_is_sent_a_snapshot() {
     world.put_numbers(300..320);
     world.assert_same(270..320);
     assert!(world.snapshot_index(2) > LogIndex(200));
-    // It also takes part: without it there is no majority now.
+    // Node 3 must also acknowledge writes, because it is now needed for a majority.
     world.kill(1);
     world.put_numbers(320..330);
 }
 
 #[test]
-fn write_sent_again_to_a_follower_that_installed_a_snapshot_is_known_there() {
+fn installed_snapshot_deduplicates_a_retried_write() {
     let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.kill(2);
     world.put_numbers(1..200);
@@ -210,7 +210,7 @@ fn leader_changed_at_any_moment_of_a_transfer_does_not_confuse_it() {
 }
 
 #[test]
-fn leadership_lost_and_regained_during_a_transfer_begins_it_anew() {
+fn snapshot_transfer_survives_losing_and_regaining_leadership() {
     let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.kill(2);
     world.put_numbers(1..80);
@@ -227,8 +227,8 @@ fn leadership_lost_and_regained_during_a_transfer_begins_it_anew() {
 }
 
 impl World {
-    /// Time goes by until the process of a node must end. Gives which, why, and where the chunks began that
-    /// node 1 sent until then.
+    /// Advances time until a node fails. Returns the node, its error, and the offsets of the chunks that node
+    /// 1 sent.
     fn until_one_ends(&mut self) -> (usize, storage::WriteError, Vec<u64>) {
         let mut offsets = Vec::new();
         for _ in 0..2_000 {
@@ -248,14 +248,14 @@ impl World {
             }));
             self.deliver_all();
         }
-        panic!("nobody ends; chunks that were sent: {offsets:?}");
+        panic!("no node failed; chunks sent: {offsets:?}");
     }
 }
 
-/// What a transfer goes on with is not checked by its sender, who has not read what lies before. So the
-/// receiver finds the damage, and has all of it sent again, and then the sender finds it.
+/// A sender that resumes a transfer cannot verify the checksum, because it has not read the start of the
+/// file. The receiver detects the damage and requests the whole file again, and then the sender detects it.
 #[test]
-fn snapshot_damaged_before_its_transfer_goes_on_ends_the_sender_and_is_not_sent_for_ever() {
+fn resuming_a_damaged_snapshot_stops_the_sender() {
     let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.kill(2);
     world.put_numbers(1..80);
@@ -268,7 +268,7 @@ fn snapshot_damaged_before_its_transfer_goes_on_ends_the_sender_and_is_not_sent_
         world.pass(100);
         let _ = world.response(1);
     }
-    assert_eq!(world.leader(), Some(0), "it leads again, and has forgotten how far it came");
+    assert_eq!(world.leader(), Some(0), "node 1 leads again and has forgotten the transfer's progress");
     let index = world.snapshot_index(0);
     let path = world.directory.path().join(format!("0/{index:010}.snap"));
     let mut file = std::fs::read(&path).unwrap();
@@ -279,11 +279,11 @@ fn snapshot_damaged_before_its_transfer_goes_on_ends_the_sender_and_is_not_sent_
     world.cut_off.remove(&2);
     let (node, error, offsets) = world.until_one_ends();
     let begun: Vec<usize> = (0..offsets.len()).filter(|chunk| offsets[*chunk] == 0).collect();
-    assert_eq!(begun.len(), 2, "asked where to go on, and begun anew: {offsets:?}");
-    assert!(offsets[1] > 700, "it went on where the one before had come to: {offsets:?}");
+    assert_eq!(begun.len(), 2, "one probe at offset 0 and one restart: {offsets:?}");
+    assert!(offsets[1] > 700, "the transfer resumed at the previous offset: {offsets:?}");
     assert!(node == 0 && error.path.ends_with(&format!("{index:010}.snap")), "{node}: {error}");
     assert!(error.to_string().contains("damaged at offset"), "{error}");
-    assert_eq!(world.snapshot_index(2), LogIndex(0), "nothing of it was taken over");
+    assert_eq!(world.snapshot_index(2), LogIndex(0), "the damaged snapshot was not installed");
 }
 
 #[test]
@@ -292,7 +292,7 @@ fn snapshot_taken_while_another_is_being_sent_disturbs_neither() {
     world.kill(2);
     world.put_numbers(1..600);
     world.restart(2);
-    // One write after each few turns: the leader compacts again and again meanwhile.
+    // Write every few turns, so that the leader compacts repeatedly during the transfer.
     let mut number = 600;
     for _ in 0..60 {
         world.turns(3);
@@ -304,7 +304,7 @@ fn snapshot_taken_while_another_is_being_sent_disturbs_neither() {
 }
 
 #[test]
-fn follower_that_stays_silent_in_a_transfer_holds_up_nothing() {
+fn stalled_snapshot_transfer_does_not_block_compaction() {
     let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.kill(2);
     world.put_numbers(1..100);
@@ -347,7 +347,7 @@ fn ex_leader_whose_entries_a_snapshot_replaced_answers_its_clients() {
 }
 
 impl World {
-    /// So many rounds of turns and deliveries, and no time.
+    /// Runs `count` rounds of turns and deliveries without advancing time.
     pub(crate) fn turns(&mut self, count: usize) {
         for _ in 0..count {
             for node in self.running() {
@@ -365,7 +365,7 @@ impl World {
 }
 
 #[test]
-fn snapshot_asked_for_in_the_turn_of_the_founding_is_taken() {
+fn snapshot_requested_in_the_bootstrap_turn_is_taken() {
     let mut world = World::linked(TempDir::new().unwrap(), vec![Free::default()], TINY);
     let now = world.now;
     world.node(0).bootstrap(now, cluster_of(1));
@@ -377,7 +377,7 @@ fn snapshot_asked_for_in_the_turn_of_the_founding_is_taken() {
 }
 
 #[test]
-fn chunk_that_comes_twice_is_taken_once() {
+fn duplicate_chunk_is_written_once() {
     let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.kill(2);
     world.put_numbers(1..80);
@@ -398,7 +398,7 @@ fn chunk_that_comes_twice_is_taken_once() {
 }
 
 #[test]
-fn chunks_beyond_those_that_may_wait_are_dropped() {
+fn chunks_beyond_the_queue_limit_are_dropped() {
     let (mut world, now) = follower_bootstrapped_late(64 << 10);
     let snapshot = SnapshotId { index: LogIndex(5), term: Term(1), bytes: 100_000, checksum: 7 };
     for _ in 0..100 {
@@ -432,7 +432,7 @@ fn large_state_is_not_written_again_for_a_log_of_less_than_half_its_size() {
 }
 
 #[test]
-fn state_of_another_index_than_its_snapshots_is_refused() {
+fn state_whose_index_differs_from_its_snapshot_is_rejected() {
     let mut world = World::bootstrapped(1);
     world.ask(0, 1, put(1, "key", "value"));
     world.settle();
@@ -453,7 +453,7 @@ fn state_of_another_index_than_its_snapshots_is_refused() {
 }
 
 #[test]
-fn snapshot_half_received_whose_log_comes_by_itself_is_given_up_and_an_own_one_taken() {
+fn partly_received_snapshot_is_abandoned_when_the_log_catches_up() {
     let (mut world, now) = follower_bootstrapped_late(64 << 10);
     let snapshot = SnapshotId { index: LogIndex(5), term: Term(1), bytes: 100_000, checksum: 7 };
     let chunk = InstallSnapshot { term: Term(1), snapshot, offset: 0, chunk: vec![0; 1_000].into() };
@@ -474,7 +474,7 @@ fn snapshot_half_received_whose_log_comes_by_itself_is_given_up_and_an_own_one_t
     world.turn(1);
     world.ask(1, 1, RequestBody::Snapshot);
     (0..10).for_each(|_| world.turn(1));
-    let response = world.response(1).expect("nothing stands in its way").1.body;
+    let response = world.response(1).expect("the abandoned transfer does not block the snapshot").1.body;
     assert!(
         matches!(response, ResponseBody::SnapshotSaved(saved) if saved.index == LogIndex(6)),
         "{response:?}"
@@ -530,7 +530,7 @@ fn snapshot_that_the_log_overtakes_while_it_is_synced_is_not_installed() {
     }
 }
 
-/// The file of a snapshot at entry 5 that is intact, and whose state a later program may have written.
+/// Returns an intact snapshot file at index 5 whose state is in an unknown, newer format.
 fn snapshot_of_the_future() -> (SnapshotId, Bytes) {
     let directory = TempDir::new().unwrap();
     let disk = FileDisk::open(directory.path()).unwrap();
@@ -571,7 +571,7 @@ fn snapshot_that_is_not_understood_is_not_received_again_and_again() {
 }
 
 #[test]
-fn chunks_go_on_where_the_follower_is_and_late_answers_change_nothing() {
+fn chunks_resume_at_the_followers_offset_and_late_responses_are_ignored() {
     let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.kill(2);
     world.put_numbers(1..80);
@@ -584,14 +584,14 @@ fn chunks_go_on_where_the_follower_is_and_late_answers_change_nothing() {
             _ => None,
         })
     });
-    let InstallSnapshot { term, snapshot, offset, .. } = sent.expect("a transfer is under way");
+    let InstallSnapshot { term, snapshot, offset, .. } = sent.expect("a transfer is in progress");
     world.network.queue.clear();
     let now = world.now;
     let mut sent_after = |snapshot, chunk, offset| {
         let result = InstallResult::Received { chunk, offset };
         let response = InstallSnapshotResponse { term, snapshot, result };
         world.node(0).on_message(now, member(3), Message::InstallSnapshotResponse(response));
-        (0..2).for_each(|_| world.turn(0)); // the disk reads the chunk, and it leaves
+        (0..2).for_each(|_| world.turn(0)); // one turn reads the chunk and the next sends it
         let sent = world.sent_by(0);
         world.network.queue.clear();
         sent.into_iter().find_map(|message| match message {
@@ -600,20 +600,20 @@ fn chunks_go_on_where_the_follower_is_and_late_answers_change_nothing() {
         })
     };
     let (other, end) = (SnapshotId { checksum: !snapshot.checksum, ..snapshot }, TINY.slice_bytes as u64);
-    assert_eq!(sent_after(snapshot, offset, 0), Some(0), "it lost what it had");
-    assert_eq!(sent_after(other, end, 0), None, "late news of another one");
-    assert_eq!(sent_after(snapshot, 9 * end, 0), None, "that left before, and will come again");
+    assert_eq!(sent_after(snapshot, offset, 0), Some(0), "the follower lost its data");
+    assert_eq!(sent_after(other, end, 0), None, "a late response for another snapshot");
+    assert_eq!(sent_after(snapshot, 9 * end, 0), None, "the response is for a chunk sent before the restart");
     assert_eq!(sent_after(snapshot, end, 0), Some(0), "the chunk before that was lost");
-    assert_eq!(sent_after(snapshot, 0, end), Some(end), "it was taken");
-    assert_eq!(sent_after(other, 0, 0), Some(2 * end), "several are under way");
+    assert_eq!(sent_after(snapshot, 0, end), Some(end), "the chunk was accepted");
+    assert_eq!(sent_after(other, 0, 0), Some(2 * end), "several chunks are in flight");
     assert_eq!(sent_after(snapshot, 0, 5 * end), Some(5 * end), "it has more than it was sent");
 }
 
-/// Links on which everything takes its time.
+/// A network in which every message has the same delay.
 struct Far {
     way: Duration,
     in_flight: VecDeque<(Instant, (usize, NodeId, Message))>,
-    /// Where the chunks began that left.
+    /// The offsets of the snapshot chunks that were sent.
     chunks: Vec<u64>,
 }
 
@@ -622,7 +622,7 @@ impl Far {
         Self { way, in_flight: VecDeque::new(), chunks: Vec::new() }
     }
 
-    /// One millisecond goes by, in which each node has time for a few turns.
+    /// Advances time by 1 ms, in which each node runs up to four turns.
     fn pass(&mut self, world: &mut World) {
         world.now += Duration::from_millis(1);
         while let Some((_, message)) = self.in_flight.pop_front_if(|(at, _)| *at <= world.now) {
@@ -647,7 +647,7 @@ impl Far {
         }
     }
 
-    /// How many milliseconds it takes until node 3 has applied what node 1 has, while somebody writes.
+    /// Returns how many milliseconds node 3 needs to catch up with node 1 while a client keeps writing.
     fn catch_up(&mut self, world: &mut World, mut number: u64) -> u64 {
         for millis in 1..60_000 {
             if millis % 10 == 0 {
@@ -667,7 +667,7 @@ impl Far {
     }
 }
 
-/// A snapshot of `records` large values, and a follower that lacks it.
+/// Returns a cluster with a snapshot of `records` large values, and one follower that needs it.
 fn large_state_and_one_behind(records: u64) -> World {
     let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.kill(2);
@@ -699,7 +699,7 @@ fn follower_far_away_catches_up_while_the_leader_compacts_again_and_again() {
 }
 
 #[test]
-fn transfer_over_a_link_that_breaks_goes_on_where_it_was() {
+fn snapshot_transfer_resumes_after_a_reconnect() {
     let mut world = large_state_and_one_behind(30);
     let mut far = Far::new(Duration::from_millis(15));
     for _ in 0..5 {

@@ -1,4 +1,4 @@
-//! Requests that wait for a leader, or for their entry: for how long, and what is left of them.
+//! Tests requests that wait for a leader or a commit: how long they wait, and that they are cleaned up.
 
 use kvstore::storage::FileDisk;
 use kvstore::wire::client::NodeStatus;
@@ -9,7 +9,7 @@ use kvstore::wire::peer::{AppendEntries, AppendEntriesResponse, AppendResult};
 use super::*;
 
 impl World {
-    /// Node 2 of three is left, and there will be no leader.
+    /// Returns a three-node cluster in which only the node at index 2 runs, so no leader can be elected.
     fn last_of_three() -> Self {
         let mut world = Self::bootstrapped(3);
         world.kill(0);
@@ -30,16 +30,17 @@ impl World {
         self.node(node).on_request(now, CLIENT, request);
     }
 
-    /// What is used of the bound of this name.
+    /// Returns a node's current usage of the limit `name`.
     fn used(&mut self, node: usize, name: &str) -> u64 {
         self.ask(node, 9_999, RequestBody::Status);
         self.turn(node);
-        let ResponseBody::Status(status) = self.response(9_999).expect("status is answered at once").1.body
+        let ResponseBody::Status(status) =
+            self.response(9_999).expect("status gets an immediate response").1.body
         else {
             panic!("no status");
         };
         let NodeStatus { resources, .. } = *status;
-        resources.iter().find(|resource| resource.name == name).expect("a bound of this name").used
+        resources.iter().find(|resource| resource.name == name).expect("the limit exists").used
     }
 
     fn is_rejected(&mut self, id: u64, rejected: &RequestError) -> bool {
@@ -49,13 +50,13 @@ impl World {
 }
 
 #[test]
-fn parked_request_is_refused_well_before_its_client_gives_up() {
+fn parked_request_is_rejected_well_before_its_client_gives_up() {
     let mut world = World::last_of_three();
     world.ask_within(2, 1, 100, None);
     world.pass(74);
     assert!(world.response(1).is_none(), "it waits for a leader");
     world.pass(2);
-    assert!(world.is_rejected(1, &RequestError::NoLeader), "a definite no that comes in time");
+    assert!(world.is_rejected(1, &RequestError::NoLeader), "a definite error arrives before the deadline");
 }
 
 #[test]
@@ -66,13 +67,13 @@ fn request_parked_a_second_time_gains_no_time() {
     let now = world.now;
     world.node(1).on_message(now, member(3), heartbeat(2));
     world.pass(49);
-    assert!(world.response(1).is_none(), "the new leader is older than the silent one, too");
+    assert!(world.response(1).is_none(), "the new leader is also older than the reported one");
     world.pass(2);
     assert!(world.is_rejected(1, &RequestError::NoLeader));
 }
 
 #[test]
-fn parked_request_dies_with_its_connection() {
+fn parked_request_is_dropped_with_its_connection() {
     let mut world = World::last_of_three();
     world.ask(2, 1, put(1, "key", "value"));
     let now = world.now;
@@ -83,13 +84,13 @@ fn parked_request_dies_with_its_connection() {
     world.pass(400);
     assert!(world.leader().is_some() && world.now > now);
     assert!(world.response(1).is_none());
-    assert_eq!(world.node(2).state().get(b"key"), None, "nobody is left whom it would tell anything");
+    assert_eq!(world.node(2).state().get(b"key"), None, "the write of a disconnected client is dropped");
 }
 
 #[test]
-fn requests_that_waited_for_a_leader_and_were_served_count_no_more() {
+fn served_requests_no_longer_count_against_limits() {
     let mut world = World::bootstrapped(3);
-    // Reads whose leader dies before it tells an index are asked again, and so are parked writes.
+    // Reads whose leader dies before it sends a read index are retried, as are parked writes.
     for node in 1..3 {
         world.ask(node, node as u64, get("key"));
         world.turn(node);
@@ -113,7 +114,7 @@ fn requests_that_waited_for_a_leader_and_were_served_count_no_more() {
 }
 
 #[test]
-fn writes_in_whose_place_a_new_leader_puts_others_are_told_before_those_are_committed() {
+fn overwritten_writes_fail_before_their_replacements_commit() {
     let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     for id in 1..=3 {
@@ -142,7 +143,7 @@ fn writes_in_whose_place_a_new_leader_puts_others_are_told_before_those_are_comm
 }
 
 #[test]
-fn write_under_the_number_of_another_that_is_under_way_is_refused() {
+fn write_that_reuses_a_pending_sequence_number_is_rejected() {
     let mut world = World::bootstrapped(3);
     world.ask(0, 1, put(1, "key", "value"));
     world.ask(0, 2, put(1, "key", "another value"));
@@ -160,7 +161,7 @@ fn write_that_an_elected_leader_finds_in_its_log_is_not_appended_again() {
     for node in 1..3 {
         world.turn(node);
     }
-    world.network.queue.clear(); // acknowledgements: nobody knows it for committed
+    world.network.queue.clear(); // drop the acknowledgements, so that no node knows the entry is committed
     world.kill(0);
     for node in 1..3 {
         world.ask(node, 10 + node as u64, ephemeral_put(1, "key", "value"));
@@ -168,11 +169,11 @@ fn write_that_an_elected_leader_finds_in_its_log_is_not_appended_again() {
     world.pass(60);
     let leader = world.leader().expect("a survivor leads");
     assert_eq!(world.response(10 + leader as u64).unwrap().1.body, written(false));
-    // The founding, the first no-op, the write, the second no-op.
+    // The bootstrap entry, the first no-op, the write, the second no-op.
     assert_eq!(world.node(leader).raft().log().last_index(), LogIndex(4));
 }
 
-/// A leader that was deposed and does not know it, while its successor closed the session of `put`.
+/// Deposes node 1 without its knowledge, and closes the session that `put` uses at its successor.
 fn deposed_leader_of_a_closed_name(world: &mut World) {
     world.cut_off.insert(0);
     let now = world.now;
@@ -193,12 +194,12 @@ fn deposed_leader_of_a_closed_name(world: &mut World) {
 }
 
 #[test]
-fn result_of_a_name_that_was_closed_meanwhile_is_not_given_by_a_leader_that_was_deposed() {
+fn deposed_leader_returns_no_cached_result_of_a_closed_session() {
     let mut world = World::bootstrapped(3);
     world.ask(0, 1, put(1, "key", "value"));
     world.settle();
     deposed_leader_of_a_closed_name(&mut world);
-    // The name is used anew, and this is another write, though it looks like the first one.
+    // The session name is reused, so this is a new write although it looks like the first.
     world.ask(0, 2, put(1, "key", "value"));
     world.settle();
     assert!(world.response(2).is_none(), "it must make sure first that it leads");
@@ -209,7 +210,7 @@ fn result_of_a_name_that_was_closed_meanwhile_is_not_given_by_a_leader_that_was_
 }
 
 #[test]
-fn write_of_a_name_waits_for_no_entry_that_may_stand_before_the_end_of_the_name() {
+fn named_write_is_not_matched_to_an_entry_from_before_the_session_closed() {
     let mut world = World::bootstrapped(3);
     world.ask(0, 1, put(1, "key", "value"));
     world.turn(0);
@@ -217,18 +218,23 @@ fn write_of_a_name_waits_for_no_entry_that_may_stand_before_the_end_of_the_name(
     for node in 1..3 {
         world.turn(node);
     }
-    world.network.queue.clear(); // acknowledgements: the leader does not know it for committed
+    // drop the acknowledgements, so that the leader does not know the entry is committed
+    world.network.queue.clear();
     deposed_leader_of_a_closed_name(&mut world);
     world.ask(0, 2, put(1, "key", "value"));
     world.settle();
     world.cut_off.clear();
     world.pass(100);
-    assert_eq!(world.response(1).unwrap().1.body, written(false), "it was applied, before the end");
+    assert_eq!(
+        world.response(1).unwrap().1.body,
+        written(false),
+        "the write was applied before the session was closed"
+    );
     assert!(world.is_rejected(2, &RequestError::LeadershipLost));
 }
 
 #[test]
-fn node_that_leaves_waits_for_what_becomes_of_its_writes_when_it_leads_no_more() {
+fn former_leader_waits_for_its_pending_writes_before_exiting() {
     let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     world.ask(0, 1, put(1, "key", "value"));
@@ -244,7 +250,7 @@ fn node_that_leaves_waits_for_what_becomes_of_its_writes_when_it_leads_no_more()
 }
 
 #[test]
-fn log_that_stays_full_but_moves_on_keeps_clients_waiting_and_tells_them_nothing() {
+fn full_log_that_makes_progress_applies_back_pressure() {
     let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     let large = "x".repeat(1 << 20);
@@ -260,7 +266,7 @@ fn log_that_stays_full_but_moves_on_keeps_clients_waiting_and_tells_them_nothing
     let first = world.now;
     for _ in 0..3 {
         let now = world.now;
-        assert!(!world.node(0).takes_requests(now), "there will be room in a moment");
+        assert!(!world.node(0).takes_requests(now), "the log will soon have capacity");
         let now = now + Duration::from_millis(70);
         world.now = now;
         let match_index = world.node(0).raft().log().committed().next();
@@ -271,7 +277,7 @@ fn log_that_stays_full_but_moves_on_keeps_clients_waiting_and_tells_them_nothing
     }
     let now = world.now;
     assert!(now.since(first) > Duration::from_millis(150) && !world.node(0).takes_requests(now));
-    assert!(world.node(0).takes_requests(now + Duration::from_millis(150)), "now nothing moves");
+    assert!(world.node(0).takes_requests(now + Duration::from_millis(150)), "the log has stalled");
 }
 
 #[test]
@@ -286,14 +292,14 @@ fn clock_of_a_leader_that_lost_its_majority_stands_still() {
     assert_eq!(
         world.node(0).server_hello(now).cluster_time,
         applied,
-        "ids made by it would be of the future"
+        "session ids must not be based on a future time"
     );
 }
 
-/// A client makes its id of the time that it is told. Born before all that was applied, nobody could say whether it ever
-/// wrote: its first write would be in doubt although the leader has only just started.
+/// A client derives its session id from the time in `ServerHello`. If that time were before the log's last
+/// timestamp, the session could look expired, and the outcome of its first write would be unknown.
 #[test]
-fn welcome_after_all_were_restarted_tells_the_time_of_the_log() {
+fn server_hello_after_a_full_restart_has_the_time_of_the_log() {
     let mut world = World::bootstrapped(3);
     world.pass(5_000);
     let leader = world.leader().unwrap();
@@ -310,7 +316,7 @@ fn welcome_after_all_were_restarted_tells_the_time_of_the_log() {
 }
 
 #[test]
-fn welcome_tells_the_revision_that_is_applied_and_not_what_is_only_in_the_log() {
+fn server_hello_has_the_applied_revision() {
     let mut world = World::bootstrapped(3);
     world.pass(50);
     world.cut_off.insert(0);
@@ -323,7 +329,7 @@ fn welcome_tells_the_revision_that_is_applied_and_not_what_is_only_in_the_log() 
 }
 
 #[test]
-fn damage_to_the_last_write_of_a_process_that_died_is_known_for_damage() {
+fn damage_to_the_last_write_before_a_kill_is_detected() {
     let mut world = World::bootstrapped(1);
     world.ask(0, 1, put(1, "key", "value"));
     world.settle();
@@ -371,16 +377,20 @@ fn sessions_that_end_together_are_expired_as_fast_as_the_log_takes_it() {
     assert_eq!(world.node(0).state().session_count(), 2_500);
     world.now += Duration::from_secs(601);
     world.pass(5);
-    assert_eq!(world.node(0).state().session_count(), 0, "a thousand an entry, and nothing waits between");
+    assert_eq!(
+        world.node(0).state().session_count(),
+        0,
+        "each entry expires 1,000 sessions, without a pause between entries"
+    );
 }
 
 #[test]
-fn leader_whose_log_goes_on_proposes_no_expiry() {
+fn leader_with_recent_writes_proposes_no_expiry() {
     let mut world = World::bootstrapped(1);
     for id in 1..=4 {
         world.ask(0, id, put(id, "key", "value"));
         world.settle();
-        // The founding, the no-op, and the writes.
+        // The bootstrap entry, the no-op, and the writes.
         assert_eq!(world.node(0).raft().log().last_index(), LogIndex(2 + id));
         world.now += Duration::from_secs(100);
         world.settle();
@@ -388,7 +398,7 @@ fn leader_whose_log_goes_on_proposes_no_expiry() {
 }
 
 #[test]
-fn expiry_that_is_on_its_way_is_not_proposed_again() {
+fn pending_expiry_is_not_proposed_again() {
     let mut world = World::bootstrapped(3);
     world.ask(0, 1, put(1, "key", "value"));
     world.settle();
@@ -396,7 +406,7 @@ fn expiry_that_is_on_its_way_is_not_proposed_again() {
     let before = world.node(0).raft().log().last_index();
     world.now += Duration::from_secs(151);
     for _ in 0..10 {
-        // Somebody follows it, and has no disk for more.
+        // One follower keeps responding, but stores no new entries.
         let ack =
             AppendEntriesResponse { term: Term(1), result: AppendResult::Match { match_index: before } };
         let now = world.now;
@@ -409,7 +419,7 @@ fn expiry_that_is_on_its_way_is_not_proposed_again() {
 }
 
 #[test]
-fn node_that_leaves_waits_for_the_answers_to_requests_that_wait_for_a_leader() {
+fn node_responds_to_parked_requests_before_exiting() {
     let mut world = World::last_of_three();
     world.ask(2, 1, put(1, "key", "value"));
     world.turn(2);
@@ -423,7 +433,7 @@ fn node_that_leaves_waits_for_the_answers_to_requests_that_wait_for_a_leader() {
 }
 
 #[test]
-fn follower_whose_log_is_full_reads_its_clients_all_the_same() {
+fn follower_with_a_full_log_still_accepts_requests() {
     let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     let large = "x".repeat(1 << 20);
@@ -444,11 +454,11 @@ fn follower_whose_log_is_full_reads_its_clients_all_the_same() {
     world.node(1).on_message(now, member(1), Message::AppendEntries(append));
     world.turn(1);
     assert!(world.node(1).raft().log().uncommitted_bytes() >= 16 << 20);
-    assert!(world.node(1).takes_requests(now), "stale reads, and who asks for the leader, wait for no disk");
+    assert!(world.node(1).takes_requests(now), "stale reads and redirects do not wait for the disk");
 }
 
 #[test]
-fn request_whose_client_gives_up_at_once_is_not_parked() {
+fn request_with_no_time_left_is_not_parked() {
     let mut world = World::last_of_three();
     world.ask_within(2, 1, 0, None);
     world.turn(2);
@@ -456,24 +466,24 @@ fn request_whose_client_gives_up_at_once_is_not_parked() {
 }
 
 #[test]
-fn parked_requests_are_bounded_in_number_too() {
+fn parked_requests_are_limited_in_number_too() {
     let mut world = World::last_of_three();
     for id in 1..=4_097 {
         world.ask(2, id, put(id, "key", "value"));
     }
     world.turn(2);
-    let rejected = world.response(4_097).expect("one too many is answered").1.body;
+    let rejected = world.response(4_097).expect("the request over the limit gets a response").1.body;
     assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy(_))), "{rejected:?}");
     assert_eq!(world.used(2, "parked_requests"), 4_096);
     world.pass(151);
     assert!(
         (1..=4_096).all(|id| world.is_rejected(id, &RequestError::NoLeader)),
-        "the others waited as long as ever"
+        "the other requests waited for the normal time"
     );
 }
 
 #[test]
-fn request_in_the_place_of_one_that_left_waits_its_own_time() {
+fn request_in_a_reused_slot_gets_a_new_timer() {
     let mut world = World::last_of_three();
     world.ask(2, 1, put(1, "key", "value"));
     world.pass(100);
@@ -483,14 +493,14 @@ fn request_in_the_place_of_one_that_left_waits_its_own_time() {
         Request { id: 2, time_left_ms: 5_000, unresponsive_leader: None, body: put(2, "key", "value") };
     world.node(2).on_request(now, ClientConnection(2), request);
     world.pass(149);
-    assert!(world.response(2).is_none(), "the timer of the one before is not its own");
+    assert!(world.response(2).is_none(), "the previous request's timer does not apply");
     world.pass(2);
     assert!(world.is_rejected(2, &RequestError::NoLeader));
     assert!(world.response(1).is_none());
 }
 
 #[test]
-fn read_that_waits_for_its_index_dies_with_its_connection() {
+fn read_that_waits_for_its_index_is_dropped_with_its_connection() {
     let mut world = World::bootstrapped(3);
     world.ask(1, 1, get("key"));
     world.turn(1);
@@ -498,7 +508,7 @@ fn read_that_waits_for_its_index_dies_with_its_connection() {
     world.ask(1, 2, get("key"));
     world.node(1).on_client_gone(CLIENT);
     world.turn(1);
-    assert_eq!(world.used(1, "waiting_reads"), 0, "neither those of this turn nor those asked for");
+    assert_eq!(world.used(1, "waiting_reads"), 0, "both the new read and the pending read are dropped");
     world.kill(0);
     world.turn(1);
     assert_eq!(world.used(1, "parked_requests"), 0);
@@ -564,7 +574,7 @@ fn removals_of_large_values_are_applied_over_several_turns() {
 }
 
 #[test]
-fn bounds_of_connections_are_looked_up_once_for_all_who_ask_in_a_turn() {
+fn connection_usage_is_computed_once_per_turn() {
     let mut world = World::bootstrapped(1);
     let before = world.network.looked_up.get();
     (0..1_000).for_each(|id| world.ask(0, id, RequestBody::Status));
@@ -578,7 +588,7 @@ fn bounds_of_connections_are_looked_up_once_for_all_who_ask_in_a_turn() {
 }
 
 #[test]
-fn transfer_that_waits_dies_with_its_connection() {
+fn transfer_that_waits_is_dropped_with_its_connection() {
     let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     world.ask(0, 1, RequestBody::Transfer { to: NodeId(2) });
@@ -601,13 +611,13 @@ fn read_whose_time_is_over_is_served_if_there_is_a_leader() {
     world.node(1).on_message(now, member(3), heartbeat(2));
     world.turn(1);
     world.turn(1);
-    assert!(world.response(1).is_none(), "nobody says that there is no leader");
+    assert!(world.response(1).is_none(), "the read is not rejected with NoLeader");
     let asked = world.network.queue.iter().find(|(_, _, message)| matches!(message, Message::ReadIndex(_)));
     assert_eq!(asked.map(|(_, to, _)| *to), Some(NodeId(3)));
 }
 
 #[test]
-fn request_that_names_the_present_leader_silent_in_an_earlier_term_is_parked_unless_that_one_is_heard() {
+fn request_that_reports_the_leader_in_an_earlier_term_is_parked_unless_it_is_responsive() {
     let mut world = World::bootstrapped(3);
     let now = world.now;
     world.node(1).on_message(now, member(3), heartbeat(2));
@@ -620,16 +630,16 @@ fn request_that_names_the_present_leader_silent_in_an_earlier_term_is_parked_unl
     world.turn(1);
     assert!(
         world.response(1).is_none(),
-        "that it leads a later term by now is no reason to send anybody there"
+        "a later term of the same leader is no reason to redirect the client"
     );
     world.ask_within(1, 2, 5_000, Some(UnresponsiveLeader { id: NodeId(1), term: Term(1) }));
     world.turn(1);
-    let referred = world.response(2).expect("node 3 is news").1.body;
+    let referred = world.response(2).expect("the client does not know that node 3 leads").1.body;
     assert!(matches!(referred, ResponseBody::Error(RequestError::NotLeader { .. })), "{referred:?}");
 }
 
 #[test]
-fn read_that_names_a_silent_leader_waits_no_longer_for_that() {
+fn read_that_reports_an_unresponsive_leader_is_not_parked() {
     let mut world = World::bootstrapped(3);
     let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1) });
     let now = world.now;
@@ -642,7 +652,7 @@ fn read_that_names_a_silent_leader_waits_no_longer_for_that() {
     assert_eq!(world.response(1).expect("its node hears the leader").1.body, ResponseBody::Value(None));
 }
 
-/// A disk that takes long gathers more in each turn than a turn applies by itself.
+/// With a slow disk, more entries arrive per turn than a turn normally applies.
 #[test]
 fn follower_that_stores_much_in_each_turn_applies_as_much() {
     const EACH_TURN: u64 = 3_000;
@@ -668,7 +678,7 @@ fn follower_that_stores_much_in_each_turn_applies_as_much() {
 }
 
 #[test]
-fn node_in_no_cluster_says_so_at_once_to_all_who_ask_and_in_its_status() {
+fn node_without_a_cluster_rejects_requests_and_reports_it_in_status() {
     let disks = (0..2).map(|_| Free::default()).collect();
     let mut world = World::linked(TempDir::new().unwrap(), disks, SnapshotOptions::default());
     let stale = RequestBody::Get { key: "key".into(), stale: true };
@@ -692,7 +702,7 @@ fn node_in_no_cluster_says_so_at_once_to_all_who_ask_and_in_its_status() {
 }
 
 #[test]
-fn read_on_a_node_that_is_still_joining_is_referred_to_the_leader() {
+fn read_on_a_node_that_is_still_joining_is_redirected_to_the_leader() {
     let (mut world, now) = follower_bootstrapped_late(64 << 10);
     world.node(1).on_message(now, member(1), heartbeat(1));
     world.ask(1, 1, get("key"));

@@ -1,15 +1,16 @@
-//! Crashes and failures at each operation.
+//! Tests recovery after a crash or an I/O error at every disk operation.
 
 use kvstore::storage::OpenError;
 use testkit::sim_disk::{End, Fault};
 
 use super::script::{Ended, Node};
 
-/// First boot, appends, markers, spares and two segment rolls.
+/// Enough turns to cover the first boot, appends, markers, spares and two new segments.
 const TURNS: usize = 30;
 const MAX_BYTES: usize = 800;
 
-/// Lives with `fault`. Gives whether it came; if so, what follows finds all that was promised.
+/// Runs the script with `fault`, then checks that recovery finds everything acknowledged. Returns whether the
+/// fault occurred.
 fn survives(seed: u64, fault: Fault, end: End) -> bool {
     let mut node = Node::new(seed, TURNS, MAX_BYTES);
     node.disk.set_fault(fault);
@@ -18,7 +19,7 @@ fn survives(seed: u64, fault: Fault, end: End) -> bool {
     expect_honest(ended);
     node.disk.end_process(end);
 
-    // Recovery is hit as well, at an early operation.
+    // Crash again during recovery, at an early operation.
     let operation = match fault {
         Fault::Crash(n) | Fault::Once(n) | Fault::From(n) => n.wrapping_mul(7).wrapping_add(seed) % 40,
         Fault::None | Fault::NextSync | Fault::NextSyncFull => 0,
@@ -27,16 +28,16 @@ fn survives(seed: u64, fault: Fault, end: End) -> bool {
     expect_honest(node.live());
     node.disk.end_process(End::PowerCut);
 
-    node.live().expect("a start without faults needs no hand");
+    node.live().expect("a start without faults recovers automatically");
     node.disk.end_process(End::PowerCut);
-    node.start().expect("and neither does the next");
+    node.start().expect("the next start succeeds too");
     assert_eq!(node.acknowledged, TURNS);
     let segments = node.disk.names().iter().filter(|name| name.starts_with('0')).count();
     assert!(segments >= 3, "the script fills three segments");
     came
 }
 
-/// A disk that fails is never taken for a log that is damaged.
+/// Asserts that an I/O error was not reported as a damaged log.
 fn expect_honest(ended: Result<(), Ended>) {
     match ended {
         Ok(()) | Err(Ended::Write | Ended::Open(OpenError::Read { .. } | OpenError::Write(_))) => {}
@@ -44,10 +45,10 @@ fn expect_honest(ended: Result<(), Ended>) {
     }
 }
 
-/// Lives once with each fault, until one no longer comes.
+/// Runs the script with a fault at each operation in turn, until the script ends before the fault.
 fn survives_each(seed: u64, end: End, fault: impl Fn(u64) -> Fault) {
     let faults = (0..).take_while(|n| survives(seed, fault(*n), end)).count();
-    assert!(faults > 100, "{faults} operations are too few to be true");
+    assert!(faults > 100, "the script ran only {faults} operations");
 }
 
 #[test]
@@ -73,15 +74,15 @@ fn failure_of_each_operation_once_ends_the_process_and_loses_nothing() {
 }
 
 #[test]
-fn failure_of_each_operation_for_ever_ends_the_process_and_loses_nothing() {
+fn permanent_failure_at_each_operation_loses_nothing() {
     for seed in 0..4 {
         survives_each(seed, End::Kill, Fault::From);
         survives_each(seed, End::PowerCut, Fault::From);
     }
 }
 
-/// After a failed sync reads may show what is not stored. What a restart then recovers from the
-/// cache it must store itself before it says so.
+/// After a failed sync, reads may return data that is not durable. A restart must sync whatever it recovers
+/// from the cache before it returns.
 #[test]
 fn failed_sync_then_restart_then_power_cut_keeps_what_the_restart_found() {
     let mut kept = 0;
@@ -112,7 +113,7 @@ fn short_counts_and_interrupts_change_nothing() {
 }
 
 #[test]
-fn disk_full_ends_the_process_and_room_heals_it() {
+fn log_recovers_from_a_full_disk_once_space_is_free() {
     let mut outcomes = Vec::new();
     for pages in 1..20 {
         let mut node = Node::new(3, TURNS, MAX_BYTES);
@@ -122,9 +123,9 @@ fn disk_full_ends_the_process_and_room_heals_it() {
         expect_honest(ended);
         node.disk.end_process(End::PowerCut);
         node.disk.set_capacity(u64::MAX);
-        node.live().expect("with room all goes well");
+        node.live().expect("the script completes once there is space");
         assert_eq!(node.acknowledged, TURNS);
     }
-    assert!(outcomes.is_sorted(), "more room never hurts: {outcomes:?}");
+    assert!(outcomes.is_sorted(), "more space never causes a failure: {outcomes:?}");
     assert!(!outcomes[0] && outcomes[18], "{outcomes:?}");
 }

@@ -1,5 +1,5 @@
-//! Torn writes, misplaced records and forged ones, on a small log of three segments. What must come
-//! out is computed by rule for each case. Every byte of such a log is damaged in `every_byte.rs`.
+//! Tests torn writes, misplaced records and forged records in a small log of three segments. `every_byte.rs`
+//! damages each byte of such a log.
 
 use std::ops::Range;
 
@@ -18,17 +18,17 @@ pub(crate) const PAGE: usize = 4096;
 pub(crate) const SEGMENTS: [&str; 3] = ["0000000001.wal", "0000000002.wal", "0000000003.wal"];
 const LAST: &str = SEGMENTS[2];
 
-/// What an open may find.
+/// The result of opening a damaged log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// The state after so many turns.
+    /// The log holds the state after this number of turns.
     Turns(usize),
-    /// A refusal because of damage.
+    /// The log is rejected as damaged.
     Damaged,
 }
 
-/// A log of three segments, the last of them with three turns, all of it synced, and said to be so by
-/// a marker.
+/// Returns a node with a fully synced log of three segments that ends with a marker. The last segment holds
+/// three turns.
 fn marked() -> Node {
     let logs = (20..80).map(|turns| {
         let mut node = Node::new(1, turns, 450);
@@ -44,14 +44,14 @@ fn marked() -> Node {
     logs.into_iter().find(long_enough).expect("the script fills three segments")
 }
 
-/// The same, but its process died when it had written the last record and not yet synced it. With
-/// it: where the last record lies, and the last segment as it was before.
+/// Like `marked`, but the process died before it synced one more record. Also returns that record's byte
+/// range and the previous content of the last segment.
 fn unsynced() -> (Node, Range<usize>, Vec<u8>) {
     let mut node = marked();
     let mut storage = node.start().unwrap();
     let before = node.disk.content(LAST);
     let last = node.models.last().unwrap();
-    // A record that reaches over the marker into the next page.
+    // This record overwrites the marker on the next page.
     let rest_of_page = PAGE - records(&before).last().unwrap().end % PAGE;
     let entry = command(last.entries.len() as u64 + 1, last.hard_state.term.0, rest_of_page + 200);
     let turn = Turn { entries: vec![entry], ..Default::default() };
@@ -67,11 +67,11 @@ fn unsynced() -> (Node, Range<usize>, Vec<u8>) {
     (node, record, before)
 }
 
-/// Where the records of a segment lie, told by their lengths alone.
+/// Returns the byte ranges of a segment's records, using only their length fields.
 pub(crate) fn records(segment: &[u8]) -> Vec<Range<usize>> {
     let mut records = Vec::new();
     let mut offset = PAGE;
-    // A marker (3) is no record of the chain.
+    // A marker (type 3) is not part of the record chain.
     while matches!(segment[offset + 32], 1 | 2) {
         let length = u32::from_le_bytes(segment[offset + 24..offset + 28].try_into().unwrap());
         let end = offset + (40 + length as usize).next_multiple_of(8);
@@ -81,7 +81,7 @@ pub(crate) fn records(segment: &[u8]) -> Vec<Range<usize>> {
     records
 }
 
-/// Opens a disk whose damage was done and checks that nothing is found that was not written.
+/// Opens a damaged disk and checks that it recovers only data that was written.
 pub(crate) fn outcome(node: &Node, disk: &SimDisk) -> Outcome {
     let before: Vec<_> = disk.names().into_iter().map(|name| (disk.content(&name), name)).collect();
     let inspection = inspected(disk);
@@ -95,22 +95,21 @@ pub(crate) fn outcome(node: &Node, disk: &SimDisk) -> Outcome {
         }
         Err(OpenError::Damaged { .. }) => {
             let after: Vec<_> = disk.names().into_iter().map(|name| (disk.content(&name), name)).collect();
-            assert!(before == after, "what is refused is not touched");
+            assert!(before == after, "a rejected directory is not modified");
             Outcome::Damaged
         }
         Err(error) => panic!("{error}"),
     }
 }
 
-/// The outcome after one file was changed.
+/// Returns the outcome of opening the log with the file `name` replaced by `content`.
 fn outcome_with(node: &Node, name: &str, content: Vec<u8>) -> Outcome {
     let disk = node.disk.fork(1);
     disk.put(name, content);
     outcome(node, &disk)
 }
 
-/// The bytes of a segment that are to be damaged one by one: all that are in use, and samples of
-/// those that are not.
+/// Returns the offsets to damage in a segment: all used bytes and a sample of the unused ones.
 fn places(segment: &[u8]) -> impl Iterator<Item = usize> {
     let used = records(segment).last().unwrap().end;
     let marker = used.next_multiple_of(PAGE)..used.next_multiple_of(PAGE) + 40;
@@ -120,7 +119,7 @@ fn places(segment: &[u8]) -> impl Iterator<Item = usize> {
 }
 
 #[test]
-fn bit_flipped_in_the_unsynced_record_drops_it_and_elsewhere_is_refused() {
+fn bit_flipped_in_the_unsynced_record_drops_it_and_elsewhere_is_rejected() {
     let (node, last, _) = unsynced();
     let content = node.disk.content(LAST);
     for at in places(&content) {
@@ -135,8 +134,8 @@ fn bit_flipped_in_the_unsynced_record_drops_it_and_elsewhere_is_refused() {
     }
 }
 
-/// The last write at each byte: its first part, and then what was there, zeroes, or anything. The
-/// node goes on from there, and what was torn off never comes back.
+/// Tears the last write at each byte, and fills the rest with the old content, zeroes or random bytes. A
+/// dropped record must not reappear after a second start.
 #[test]
 fn last_write_torn_at_each_byte_is_dropped_or_whole() {
     let (node, last, before) = unsynced();
@@ -163,10 +162,10 @@ fn last_write_torn_at_each_byte_is_dropped_or_whole() {
     }
 }
 
-/// Beyond what disks are trusted with: the write also destroys synced bytes of the page that it
-/// begins in. Then nothing is found that was not written, and that is all that can be said.
+/// The write also destroys synced bytes of its first page, which is outside the fault model. The only
+/// guarantee is that no unwritten data is recovered.
 #[test]
-fn last_write_that_destroys_its_whole_page_is_never_believed() {
+fn last_write_that_destroys_its_whole_page_is_never_recovered() {
     let (node, last, _) = unsynced();
     let after = node.disk.content(LAST);
     let mut rng = Rng::seed_from_u64(6);
@@ -181,7 +180,7 @@ fn last_write_that_destroys_its_whole_page_is_never_believed() {
 }
 
 #[test]
-fn segment_of_an_older_copy_is_refused() {
+fn segment_of_an_older_copy_is_rejected() {
     let node = marked();
     let older = node.disk.fork(1);
     for end in [End::Kill, End::PowerCut] {
@@ -201,7 +200,7 @@ fn segment_of_an_older_copy_is_refused() {
 }
 
 #[test]
-fn records_swapped_doubled_or_missing_are_refused() {
+fn records_swapped_doubled_or_missing_are_rejected() {
     let node = marked();
     let content = node.disk.content(SEGMENTS[1]);
     let ranges = records(&content);
@@ -221,8 +220,8 @@ fn records_swapped_doubled_or_missing_are_refused() {
     }
 }
 
-/// Two histories part at one record and have the same lengths; a record of one, in its right place
-/// of the other, does not follow what stands before it.
+/// Two logs diverge at one record but have equal record lengths. A later record copied from one into the
+/// other must break the checksum chain.
 #[test]
 fn record_of_another_history_in_its_place_is_dropped() {
     let mut node = marked();
@@ -252,7 +251,7 @@ fn record_of_another_history_in_its_place_is_dropped() {
 }
 
 #[test]
-fn length_of_any_size_is_never_believed() {
+fn corrupt_record_length_is_rejected() {
     let node = marked();
     let content = node.disk.content(LAST);
     let last = records(&content).last().unwrap().clone();
@@ -280,7 +279,7 @@ fn random_damage_never_panics_and_never_invents() {
 }
 
 #[test]
-fn damage_is_named_with_file_offset_and_cure() {
+fn damage_error_has_file_offset_and_hint() {
     let node = marked();
     let mut content = node.disk.content(SEGMENTS[1]);
     let second = records(&content)[1].clone();
@@ -294,7 +293,7 @@ fn damage_is_named_with_file_offset_and_cure() {
 }
 
 #[test]
-fn version_of_another_program_is_refused_by_name() {
+fn unknown_segment_version_is_rejected() {
     let node = marked();
     let mut content = node.disk.content(SEGMENTS[0]);
     content[8] = 7;
@@ -306,14 +305,16 @@ fn version_of_another_program_is_refused_by_name() {
 }
 
 #[test]
-fn entry_of_an_unknown_type_is_refused_and_not_skipped() {
+fn entry_of_an_unknown_type_is_rejected_and_not_skipped() {
     let (node, last, _) = unsynced();
     let mut content = node.disk.content(LAST);
-    // Behind the record's header: no hard state, no admission, no peers, one entry, its length, and 24 bytes of it.
+    // After the record header come: no hard state, no join record, no peers, the entry count, the entry
+    // length, and 24 bytes of the entry.
     content[last.start + 40 + 1 + 1 + 4 + 4 + 4 + 24] = 9;
     let payload = crc32c::crc32c(&content[last.start + 40..last.end]);
     content[last.start + 28..last.start + 32].copy_from_slice(&payload.to_le_bytes());
-    // The first start drew incarnation 1. The header page tells the checksum of the record before the segment.
+    // The first start chose incarnation 1. The header page holds the checksum of the record before the
+    // segment.
     let salt = [1, 3, last.start as u64].map(u64::to_le_bytes).concat();
     let header =
         crc32c::crc32c(&[&salt, &content[72..76], &content[last.start + 4..last.start + 40]].concat());
@@ -328,7 +329,7 @@ fn entry_of_an_unknown_type_is_refused_and_not_skipped() {
 }
 
 #[test]
-fn log_of_a_level_that_the_program_does_not_support_is_left_alone_and_the_cure_named() {
+fn unsupported_cluster_version_is_rejected_with_a_hint_and_no_writes() {
     let VersionRange { lowest, highest } = VersionRange::SUPPORTED;
     let newer = format!("install kvstore {} or later", Release(highest + 1));
     for (cluster_version, hint) in [(lowest - 1, "on every node first"), (highest + 1, newer.as_str())] {
@@ -348,12 +349,12 @@ fn log_of_a_level_that_the_program_does_not_support_is_left_alone_and_the_cure_n
             matches!(error, OpenError::ClusterVersion { .. }) && error.to_string().contains(hint),
             "{error}"
         );
-        assert!(files() == before, "it has written something");
+        assert!(files() == before, "the directory was modified");
     }
 }
 
 #[test]
-fn directory_of_another_node_is_refused_by_name_and_left_alone() {
+fn directory_of_another_node_is_rejected_by_name_and_left_alone() {
     let mut node = marked();
     node.disk.create("large.tmp").unwrap();
     let error = Storage::open(node.disk.clone(), NodeId(3), SMALL, Incarnation(9)).unwrap_err();

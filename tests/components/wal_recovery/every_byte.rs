@@ -1,8 +1,8 @@
-//! Every byte and every bit of a log of fifty records in three segments, and of a snapshot's file.
+//! Damages every byte and bit of a log with fifty records in three segments, and of a snapshot file.
 //!
-//! What must come out is computed for each case by the rule of docs/formats.md, "Recovery", from the
-//! places of the records in the intact log and from which of their bytes were changed: a prefix of
-//! whole records, or refusal. Nothing here knows how the log is read.
+//! The expected result is a prefix of whole records or a rejection. It is computed from the rule in
+//! docs/formats.md, "Recovery", using only the record positions and the changed bytes, independently of the
+//! recovery code.
 
 use std::ops::Range;
 
@@ -25,7 +25,7 @@ const RECORD_HEADER: usize = 40;
 const BATCH: u8 = 2;
 const MARKER: u8 = 3;
 
-/// A log as it was written, and where everything in it lies.
+/// An intact log and the positions of its records.
 struct Log {
     node: Node,
     disk: Memory,
@@ -37,15 +37,16 @@ struct Segment {
     records: Vec<Range<usize>>,
     /// The number of its first record.
     first_record: u64,
-    /// How many turns were written before each of its records, and before the end.
+    /// The number of turns written before each record, followed by the total.
     turns: Vec<usize>,
     markers: Vec<Range<usize>>,
 }
 
 impl Log {
-    /// Fifty records in three segments. Whether the last one was synced, and said to be so.
+    /// Writes fifty records in three segments. If `last_is_synced`, the last record is synced and followed by
+    /// a marker.
     fn new(last_is_synced: bool) -> Self {
-        // A state begins each segment; the other records are turns.
+        // Each segment starts with a state record. The other records are turns.
         let turns = RECORDS - SEGMENTS.len();
         let nodes = (100..2000).step_by(10).map(|max_bytes| {
             let mut node = Node::new(3, turns, max_bytes);
@@ -84,7 +85,7 @@ impl Log {
         Self { node, disk, segments }
     }
 
-    /// What must come out when one segment holds these bytes instead.
+    /// Returns the expected outcome when segment `at` holds `changed`.
     fn expected(&self, at: usize, changed: &[u8]) -> Outcome {
         let segment = &self.segments[at];
         if changed.len() != segment.content.len() || segment.is_changed(&(0..PAGE), changed) {
@@ -101,7 +102,7 @@ impl Log {
         }
     }
 
-    /// What does come out with these files.
+    /// Returns the actual outcome of opening `disk`.
     fn outcome(&self, disk: &Memory) -> Outcome {
         match Storage::open(disk.clone(), NODE, SMALL, Incarnation(9)) {
             Ok((_, recovered)) => {
@@ -110,14 +111,14 @@ impl Log {
                 Outcome::Turns(turns.unwrap_or_else(|| panic!("never written: {found:?}")))
             }
             Err(OpenError::Damaged { .. }) => {
-                assert!(!disk.is_touched(), "what is refused is not touched");
+                assert!(!disk.is_touched(), "a rejected directory is not modified");
                 Outcome::Damaged
             }
             Err(error) => panic!("{error}"),
         }
     }
 
-    /// Compares what comes out with what must, when one segment holds these bytes instead.
+    /// Asserts that the actual and expected outcomes match when segment `at` holds `changed`.
     fn check(&self, at: usize, changed: &[u8], tally: &mut Tally, what: impl FnOnce() -> String) {
         let disk = self.disk.with(SEGMENTS[at], changed);
         let expected = self.expected(at, changed);
@@ -145,8 +146,8 @@ impl Segment {
         self.content[range.clone()] != changed[range.clone()]
     }
 
-    /// The highest number of which the changed segment still says that all up to it was synced: in
-    /// its header page, or in any header of a record or a marker that is as it was written.
+    /// Returns the highest record number that the changed segment still shows as synced, in its header page
+    /// or in any intact record or marker header.
     fn proven(&self, changed: &[u8]) -> u64 {
         let headers = self.records.iter().map(|record| record.start..record.start + RECORD_HEADER);
         let intact =
@@ -156,7 +157,7 @@ impl Segment {
     }
 }
 
-/// Counts what came out, so that a test whose cases all end alike is noticed.
+/// Counts the outcomes, so that a test can check that its cases differ.
 #[derive(Default)]
 struct Tally {
     damaged: u64,
@@ -179,7 +180,7 @@ impl Tally {
     }
 }
 
-/// All cases of one kind that a log without its last sync, and one with it, can suffer.
+/// Applies `damage` to each segment of a synced log, and to the last segment of a log with an unsynced tail.
 fn check_all(what: &str, damage: impl Fn(&Log, usize, &mut Tally)) -> Tally {
     let (synced, unsynced) = (Log::new(true), Log::new(false));
     let mut tally = Tally::default();
@@ -204,19 +205,19 @@ fn flip_every_bit(last_is_synced: bool, at: usize) -> Tally {
 }
 
 #[test]
-fn every_bit_of_the_first_segment_flipped_is_refused_or_harmless() {
+fn every_bit_of_the_first_segment_flipped_is_rejected_or_harmless() {
     let tally = flip_every_bit(true, 0);
     assert!(tally.damaged > 0 && tally.whole > 0 && tally.shortened == 0);
 }
 
 #[test]
-fn every_bit_of_the_middle_segment_flipped_is_refused_or_harmless() {
+fn every_bit_of_the_middle_segment_flipped_is_rejected_or_harmless() {
     let tally = flip_every_bit(true, 1);
     assert!(tally.damaged > 0 && tally.whole > 0 && tally.shortened == 0);
 }
 
 #[test]
-fn every_bit_of_the_last_segment_flipped_is_refused_or_harmless() {
+fn every_bit_of_the_last_segment_flipped_is_rejected_or_harmless() {
     let tally = flip_every_bit(true, 2);
     assert!(tally.damaged > 0 && tally.whole > 0 && tally.shortened == 0);
 }
@@ -227,9 +228,9 @@ fn every_bit_of_a_segment_with_an_unsynced_end_flipped_drops_that_end_at_most() 
     assert!(tally.damaged > 0 && tally.whole > 0 && tally.shortened > 0);
 }
 
-/// The file is shorter than it says.
+/// The file is shorter than the size in its header.
 #[test]
-fn log_file_cut_short_at_every_byte_is_refused() {
+fn log_file_cut_short_at_every_byte_is_rejected() {
     let tally = check_all("each segment's file cut short at each byte", |log, at, tally| {
         let content = &log.segments[at].content;
         (0..content.len()).for_each(|cut| log.check(at, &content[..cut], tally, || format!("cut at {cut}")));
@@ -237,11 +238,10 @@ fn log_file_cut_short_at_every_byte_is_refused() {
     assert!(tally.damaged > 0 && tally.whole == 0 && tally.shortened == 0);
 }
 
-/// The file has its size, and nothing was written from some byte on: what a power cut leaves of what
-/// was not synced. What was synced must then be refused, but for the very last of it, of which
-/// nothing is left to tell (docs/formats.md, "Damage").
+/// The file keeps its size but is zeroed from some byte on, as after a power cut. Losing synced data must
+/// cause a rejection, unless all evidence of the sync is lost too (docs/formats.md, "Damage").
 #[test]
-fn log_written_up_to_every_byte_is_a_prefix_or_refused() {
+fn log_written_up_to_every_byte_is_a_prefix_or_rejected() {
     let tally = check_all("each segment zeroed from each byte on", |log, at, tally| {
         let mut changed = log.segments[at].content.clone();
         for cut in (0..changed.len()).rev() {
@@ -253,7 +253,7 @@ fn log_written_up_to_every_byte_is_a_prefix_or_refused() {
 }
 
 #[test]
-fn every_block_of_a_log_zeroed_is_refused_or_harmless() {
+fn every_block_of_a_log_zeroed_is_rejected_or_harmless() {
     let tally = check_all("each block of 512 and of 4096 bytes zeroed", |log, at, tally| {
         let content = &log.segments[at].content;
         for bytes in [BLOCK, PAGE] {
@@ -267,10 +267,9 @@ fn every_block_of_a_log_zeroed_is_refused_or_harmless() {
     assert!(tally.damaged > 0 && tally.whole > 0);
 }
 
-/// Behind the end of the file it is refused; behind the end of the records nobody looks at it, unless
-/// it hides the marker.
+/// Garbage after the end of the file is rejected. Garbage after the last record is ignored.
 #[test]
-fn garbage_appended_to_a_log_is_refused_or_harmless() {
+fn garbage_appended_to_a_log_is_rejected_or_harmless() {
     let tally = check_all("garbage behind each segment, and behind its records", |log, at, tally| {
         let Segment { content, records, .. } = &log.segments[at];
         let mut rng = Rng::seed_from_u64(1);
@@ -289,9 +288,9 @@ fn garbage_appended_to_a_log_is_refused_or_harmless() {
     assert!(tally.damaged > 0 && tally.whole > 0 && tally.shortened == 0);
 }
 
-/// Each of four names is missing, or holds any of the three segments.
+/// Each of four file names is either missing or holds one of the three segments.
 #[test]
-fn segments_dropped_doubled_or_swapped_in_every_way_are_refused_or_a_prefix() {
+fn segments_dropped_doubled_or_swapped_in_every_way_are_rejected_or_a_prefix() {
     let log = Log::new(true);
     let names = [SEGMENTS[0], SEGMENTS[1], SEGMENTS[2], "0000000004.wal"];
     let mut tally = Tally::default();
@@ -305,10 +304,10 @@ fn segments_dropped_doubled_or_swapped_in_every_way_are_refused_or_a_prefix() {
         let present = held.iter().flatten().count();
         let in_place = (0..4).all(|at| held[at] == (at < present).then_some(at));
         let expected = match present {
-            // No log at all is a new directory, whose incarnation nobody knows.
+            // A directory without a log counts as new, and gets a new incarnation.
             0 => Outcome::Turns(0),
             _ if !in_place => Outcome::Damaged,
-            // That a log goes on behind its last segment only the other nodes know.
+            // Only other nodes can detect that the last segments are missing.
             _ => Outcome::Turns(*log.segments[present - 1].turns.last().unwrap()),
         };
         assert_eq!(log.outcome(&disk), expected, "names hold segments {held:?}, from 0 on");
@@ -318,8 +317,7 @@ fn segments_dropped_doubled_or_swapped_in_every_way_are_refused_or_a_prefix() {
     assert_eq!((tally.damaged, tally.whole, tally.shortened), (252, 1, 3));
 }
 
-/// A small log that begins after a snapshot, and what is in it. It may be damaged anywhere in the
-/// snapshot's file, and must then be refused.
+/// A small log with a snapshot. Any damage to the snapshot file must cause a rejection.
 struct Snapshotted {
     disk: Memory,
     name: &'static str,
@@ -346,7 +344,7 @@ impl Snapshotted {
         Self { content: disk.content(name), disk, name, recovered }
     }
 
-    /// Whether the directory is refused; if not, the same is found as without damage.
+    /// Returns whether the directory is rejected. If it is not, asserts that it recovers as if undamaged.
     fn is_rejected(&self, disk: &Memory) -> bool {
         match Storage::open(disk.clone(), NODE, SMALL, Incarnation(9)) {
             Ok((_, recovered)) => {
@@ -355,14 +353,14 @@ impl Snapshotted {
             }
             Err(OpenError::Damaged { path, .. }) => {
                 assert!(path.ends_with(self.name), "{path}");
-                assert!(!disk.is_touched(), "what is refused is not touched");
+                assert!(!disk.is_touched(), "a rejected directory is not modified");
                 true
             }
             Err(error) => panic!("{error}"),
         }
     }
 
-    /// Checks that it is refused if and only if any of its bytes differ.
+    /// Asserts that the snapshot is rejected if and only if `changed` differs from the original.
     fn check(&self, changed: &[u8], what: impl FnOnce() -> String) {
         let disk = self.disk.with(self.name, changed);
         assert_eq!(self.is_rejected(&disk), changed != self.content, "{}", what());
@@ -370,7 +368,7 @@ impl Snapshotted {
 }
 
 #[test]
-fn snapshot_with_any_bit_flipped_is_refused() {
+fn snapshot_with_any_bit_flipped_is_rejected() {
     let log = Snapshotted::new();
     log.check(&log.content, || "nothing changed".to_owned());
     let mut changed = log.content.clone();
@@ -383,7 +381,7 @@ fn snapshot_with_any_bit_flipped_is_refused() {
 }
 
 #[test]
-fn snapshot_cut_zeroed_lengthened_or_missing_is_refused() {
+fn snapshot_cut_zeroed_lengthened_or_missing_is_rejected() {
     let log = Snapshotted::new();
     let content = &log.content;
     for cut in 0..content.len() {

@@ -1,4 +1,4 @@
-//! Real files in a real directory.
+//! Tests storage on a real file system.
 
 use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -45,7 +45,7 @@ fn first_segment_is_small_since_others_may_wait_for_the_node() {
     assert_eq!(segment.len(), 1 << 20);
 }
 
-/// What others may do with a directory and all files in it.
+/// Returns the group and other permission bits of a directory and of each file in it.
 fn open_to_others(path: &Path) -> Vec<u32> {
     let files = std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
     let modes = files.chain([path.to_owned()]).map(|path| path.metadata().unwrap().mode() & 0o077);
@@ -53,7 +53,7 @@ fn open_to_others(path: &Path) -> Vec<u32> {
 }
 
 #[test]
-fn directory_and_files_are_their_owners_alone_also_if_they_were_not_before() {
+fn start_makes_the_directory_and_its_files_private() {
     let parent = tempfile::tempdir().unwrap();
     let path = parent.path().join("node-2");
     drop(open(&path).unwrap());
@@ -69,14 +69,14 @@ fn directory_and_files_are_their_owners_alone_also_if_they_were_not_before() {
     assert_eq!(
         open_after_start(),
         [0o055; 2],
-        "what is no file of a node's is left as it is, and so is what holds it"
+        "a foreign file and the directory that contains it keep their permissions"
     );
     std::fs::remove_file(path.join("notes")).unwrap();
     assert!(open_after_start().is_empty());
 }
 
 #[test]
-fn jobs_of_a_directory_are_done_by_threads_that_wake_who_waits() {
+fn worker_threads_run_jobs_and_wake_the_caller() {
     let directory = tempfile::tempdir().unwrap();
     let (mut storage, _) = open(directory.path()).unwrap();
     let (woken, wakes) = mpsc::channel();
@@ -89,7 +89,7 @@ fn jobs_of_a_directory_are_done_by_threads_that_wake_who_waits() {
 }
 
 #[test]
-fn directory_in_use_is_refused_with_the_process_that_uses_it() {
+fn directory_in_use_is_rejected_with_the_process_that_uses_it() {
     let directory = tempfile::tempdir().unwrap();
     let storage = open(directory.path()).unwrap();
     let error = open(directory.path()).unwrap_err();
@@ -101,7 +101,7 @@ fn directory_in_use_is_refused_with_the_process_that_uses_it() {
 }
 
 #[test]
-fn path_that_is_a_file_is_refused_with_its_name_and_the_cure() {
+fn path_that_is_a_file_is_rejected_with_a_hint() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("file");
     std::fs::write(&file, b"not ours").unwrap();
@@ -116,7 +116,7 @@ fn path_that_is_a_file_is_refused_with_its_name_and_the_cure() {
 }
 
 #[test]
-fn directory_of_another_node_is_refused_with_both_ids() {
+fn directory_of_another_node_is_rejected_with_both_ids() {
     let directory = tempfile::tempdir().unwrap();
     open(directory.path()).unwrap();
     let disk = FileDisk::open(directory.path()).unwrap();
@@ -167,7 +167,7 @@ fn directory_whose_lock_file_was_removed_is_still_in_use() {
 }
 
 #[test]
-fn directories_with_names_of_ours_are_refused_and_all_directories_left_alone() {
+fn subdirectory_with_a_reserved_name_is_rejected_and_kept() {
     let directory = tempfile::tempdir().unwrap();
     let other = directory.path().join("other.tmp");
     std::fs::create_dir(&other).unwrap();
@@ -180,6 +180,6 @@ fn directories_with_names_of_ours_are_refused_and_all_directories_left_alone() {
         std::fs::remove_dir(path).expect("it is still there");
     }
     let (_, recovered) = open(directory.path()).unwrap();
-    assert_eq!(recovered.boot, BootNumber(2), "who is refused raises no boot");
+    assert_eq!(recovered.boot, BootNumber(2), "a rejected start does not raise the boot number");
     assert!(other.is_dir());
 }

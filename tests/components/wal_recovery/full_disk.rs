@@ -1,4 +1,5 @@
-//! A disk that is full where nothing builds on the file yet: that file goes, and the log goes on.
+//! Tests a disk that fills up while a snapshot or spare is written: the unfinished file is removed and the
+//! log stays writable.
 
 use kvstore::storage::{Storage, StorageEvent, WriteError};
 use kvstore::types::{Incarnation, Term};
@@ -10,7 +11,7 @@ use super::snapshots::{begin, copy, file_at};
 
 const INDEX: u64 = 40;
 
-/// A log of 50 entries, and the last index.
+/// Returns a disk with a log of 50 entries, and the last index.
 fn filled() -> (SimDisk, u64) {
     let disk = SimDisk::new(1);
     let mut storage = open(&disk);
@@ -28,26 +29,26 @@ fn turn(indexes: impl Iterator<Item = u64>) -> Turn {
     Turn { entries: indexes.map(|index| command(index, 0, 10)).collect(), ..Turn::default() }
 }
 
-/// A snapshot of the node's own, if there is room for it.
+/// Saves a local snapshot. Returns `None` if it does not fit.
 fn try_local(storage: &mut Storage<SimDisk>) -> Result<Option<SnapshotId>, WriteError> {
     begin(storage, INDEX, Term(0));
-    match storage.next_event()?.expect("it comes to an end") {
+    match storage.next_event()?.expect("the job finishes") {
         StorageEvent::SnapshotWritten => Ok(Some(storage.save_snapshot()?.0)),
         StorageEvent::NoSpaceForSnapshot | StorageEvent::NoSpaceForSegment => Ok(None),
     }
 }
 
-/// The same with another node's.
+/// Installs a received snapshot. Returns `None` if it does not fit.
 fn try_receive(storage: &mut Storage<SimDisk>, id: SnapshotId, file: &[u8]) -> Option<SnapshotId> {
     copy(storage, id, file);
-    match storage.next_event().unwrap().expect("it comes to an end") {
+    match storage.next_event().unwrap().expect("the job finishes") {
         StorageEvent::SnapshotWritten => Some(storage.install_snapshot().unwrap().0),
         StorageEvent::NoSpaceForSnapshot | StorageEvent::NoSpaceForSegment => None,
     }
 }
 
-/// With room for any number of its bytes but all of them the snapshot is given up, and gives back what it took;
-/// the log goes on, and the same snapshot is saved once there is room.
+/// Asserts that with less than `bytes` free, the snapshot is abandoned and removed, the log stays writable,
+/// and a retry succeeds once there is space.
 fn is_given_up_at_each_byte(mut save: impl FnMut(&mut Storage<SimDisk>) -> Option<SnapshotId>, bytes: u64) {
     let (full, last) = filled();
     for left in (0..bytes).step_by(71).chain([bytes - 1]) {
@@ -55,30 +56,30 @@ fn is_given_up_at_each_byte(mut save: impl FnMut(&mut Storage<SimDisk>) -> Optio
         disk.keep_secret();
         let mut storage = open(&disk);
         disk.leave_free(left);
-        assert_eq!(save(&mut storage), None, "with room for {left} bytes");
+        assert_eq!(save(&mut storage), None, "with {left} bytes free");
         assert!(!disk.has_unfinished_snapshot(), "{:?}", disk.names());
         storage.persist(&turn(last + 1..=last + 1).batch()).expect("the log has room in its segment");
         disk.leave_free(bytes);
-        let id = save(&mut storage).expect("there is room now");
+        let id = save(&mut storage).expect("there is enough space now");
         disk.end_process(End::PowerCut);
         assert_eq!(open(&disk).snapshot_id(), Some(id));
     }
 }
 
 #[test]
-fn snapshot_that_finds_the_disk_full_at_any_byte_is_given_up_and_the_log_goes_on() {
+fn local_snapshot_is_abandoned_on_a_full_disk() {
     let (_, file) = file_at(INDEX, Term(0));
     is_given_up_at_each_byte(|storage| try_local(storage).unwrap(), file.len() as u64);
 }
 
 #[test]
-fn copy_that_finds_the_disk_full_at_any_byte_is_given_up_and_the_log_goes_on() {
+fn received_snapshot_is_abandoned_on_a_full_disk() {
     let (id, file) = file_at(60, Term(0));
     is_given_up_at_each_byte(|storage| try_receive(storage, id, &file), file.len() as u64);
 }
 
 #[test]
-fn snapshot_whose_sync_finds_the_disk_full_is_given_up_and_a_log_whose_sync_does_ends_the_process() {
+fn full_disk_at_sync_abandons_a_snapshot_but_is_fatal_for_the_log() {
     let (disk, last) = filled();
     let mut storage = open(&disk);
     disk.set_fault(Fault::NextSyncFull);
@@ -92,13 +93,16 @@ fn snapshot_whose_sync_finds_the_disk_full_is_given_up_and_a_log_whose_sync_does
 }
 
 #[test]
-fn spare_that_finds_the_disk_full_is_removed_and_begun_anew_once_there_is_room() {
+fn spare_is_removed_on_a_full_disk_and_retried_later() {
     let (disk, last) = filled();
     let mut storage = open(&disk);
     disk.leave_free(10_000);
     storage.prepare_segment();
     assert_eq!(storage.next_event(), Ok(Some(StorageEvent::NoSpaceForSegment)));
-    assert!(!disk.names().contains(&"spare.tmp".to_owned()), "what it took may be what the log needs");
+    assert!(
+        !disk.names().contains(&"spare.tmp".to_owned()),
+        "the unfinished spare is removed, because the log may need its space"
+    );
     storage.persist(&turn(last + 1..=last + 1).batch()).unwrap();
     disk.leave_free(SMALL.segment_bytes);
     storage.prepare_segment();
@@ -107,7 +111,7 @@ fn spare_that_finds_the_disk_full_is_removed_and_begun_anew_once_there_is_room()
 }
 
 #[test]
-fn log_that_finds_no_room_for_its_next_segment_ends_the_process() {
+fn no_space_for_the_next_segment_is_fatal() {
     let (disk, last) = filled();
     let mut storage = open(&disk);
     disk.leave_free(1000);

@@ -1,5 +1,4 @@
-//! What `inspect` says of a directory is what a start does, whatever was done to it; and it leaves
-//! every byte as it was.
+//! Tests that `inspect` predicts what a start does with any damaged directory, and that it modifies nothing.
 
 use kvstore::storage::{Batch, FileUse, Inspection, OpenError, Recovered, Storage, inspect};
 use kvstore::types::{BootNumber, ClusterId, Incarnation, LogIndex, Term};
@@ -11,7 +10,7 @@ use testkit::sim_disk::{End, Fault, SimDisk};
 use super::script::{NODE, Node, SMALL, Turn, bootstrap, command};
 use super::snapshots::{file_at, install};
 
-/// Inspects, and checks that this changed nothing.
+/// Inspects `disk` and asserts that this changed nothing.
 pub(crate) fn inspected(disk: &SimDisk) -> Inspection {
     let content = || disk.names().into_iter().map(|name| (disk.content(&name), name)).collect::<Vec<_>>();
     let before = content();
@@ -20,7 +19,7 @@ pub(crate) fn inspected(disk: &SimDisk) -> Inspection {
     inspection
 }
 
-/// Checks that a start came to what the inspection before it says.
+/// Asserts that the result of a start matches the preceding inspection.
 pub(crate) fn agree(inspection: &Inspection, opened: Result<&Recovered, &OpenError>) {
     match (&inspection.verdict, opened) {
         (Err(said), Err(done)) => assert_eq!(said.to_string(), done.to_string()),
@@ -42,7 +41,7 @@ fn inspect_of_any_damage_says_what_a_start_does() {
     for seed in 0..400 {
         let mut rng = Rng::seed_from_u64(seed);
         let mut node = Node::new(seed, rng.random_range(1..60), 900);
-        // A life that ends somewhere, by a crash, and a directory that is damaged afterwards.
+        // Crash at a random operation, then damage the directory.
         node.disk.set_fault(Fault::Crash(rng.random_range(1..200)));
         _ = node.live();
         node.disk.end_process(if rng.random_bool(0.5) { End::Kill } else { End::PowerCut });
@@ -54,10 +53,10 @@ fn inspect_of_any_damage_says_what_a_start_does() {
         agree(&inspection, opened.as_ref().map(|(_, recovered)| recovered));
         *(if opened.is_ok() { &mut starts } else { &mut rejections }) += 1;
     }
-    assert!(starts > 50 && rejections > 50, "{starts} starts, {rejections} refusals");
+    assert!(starts > 50 && rejections > 50, "{starts} starts, {rejections} rejections");
 }
 
-/// Flips a bit, cuts a file short, or takes one away.
+/// Flips a bit in a random file, truncates it, or removes it.
 fn damage(disk: &SimDisk, rng: &mut Rng) {
     let names = disk.names();
     if names.is_empty() {
@@ -120,7 +119,7 @@ fn inspect_of_leftovers_says_what_a_start_removes() {
     for name in unfinished.into_iter().chain(foreign) {
         node.disk.put(name, vec![1; 10]);
     }
-    node.disk.put("spare.wal", vec![0; 16 << 10]); // of the size of this node's segments: it is kept
+    node.disk.put("spare.wal", vec![0; 16 << 10]); // has the configured segment size, so it is kept
     let removed: Vec<String> = inspected(&node.disk)
         .files
         .into_iter()
@@ -131,15 +130,16 @@ fn inspect_of_leftovers_says_what_a_start_removes() {
     node.start().unwrap();
     let gone: Vec<String> = before.into_iter().filter(|name| !node.disk.names().contains(name)).collect();
     assert_eq!(removed, gone);
-    assert_eq!(gone, ["0000000009.snap", "large.tmp", "snapshot.tmp", "spare.tmp"], "and nobody else's");
+    assert_eq!(gone, ["0000000009.snap", "large.tmp", "snapshot.tmp", "spare.tmp"], "foreign files are kept");
 }
 
-/// By their header pages one sees whose they are, also where the log begins with another node's snapshot.
+/// With a join record, segment header pages name the cluster, even if the log starts with a received
+/// snapshot.
 const JOIN_RECORD: Option<JoinRecord> =
     Some(JoinRecord { cluster: ClusterId(77), index: LogIndex(1), removed: None });
 
 #[test]
-fn segments_name_the_cluster_from_the_one_after_its_founding_on() {
+fn segments_created_after_joining_name_the_cluster() {
     let bootstrapped: [fn(&mut Storage<SimDisk>) -> u64; 2] = [
         |storage| {
             storage.persist(&Batch { join_record: JOIN_RECORD, ..bootstrap().batch() }).unwrap();
@@ -165,9 +165,9 @@ fn segments_name_the_cluster_from_the_one_after_its_founding_on() {
     }
 }
 
-/// Every segment is gone, and what a log alone leaves is still there: that is no new directory.
+/// All segments are missing, but a snapshot or recycled segment shows that the directory is not new.
 #[test]
-fn log_that_is_missing_beside_its_snapshot_or_its_spares_is_refused_and_nothing_is_removed() {
+fn log_that_is_missing_beside_its_snapshot_or_its_spares_is_rejected_and_nothing_is_removed() {
     for (name, hint) in [("0000000009.snap", "`kvstore restore`"), ("spare-0000000001.wal", "Damage")] {
         let disk = SimDisk::new(1);
         disk.put(name, vec![1; 10]);

@@ -1,5 +1,5 @@
-//! The log on a disk that does what real disks do: nothing acknowledged is ever lost, nothing that
-//! was not written is ever found, and what cannot be trusted is refused.
+//! Tests the write-ahead log on a faulty disk. Acknowledged data is never lost, unwritten data is never
+//! recovered, and a damaged log is rejected.
 
 mod crashes;
 mod damage;

@@ -1,4 +1,4 @@
-//! Backups as files, and directories that are restored: with a crash or a failure at each operation, and with damage.
+//! Tests backup files and restores, with damage and with a crash or I/O error at every operation.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -17,7 +17,7 @@ use super::snapshots::{save, state_at};
 const INDEX: u64 = 40;
 const FAULTS: [fn(u64) -> Fault; 3] = [Fault::Crash, Fault::Once, Fault::From];
 
-/// A backup: its id and its bytes.
+/// Returns the id and the content of a backup file.
 fn backup() -> (SnapshotId, Vec<u8>) {
     let disk = SimDisk::new(1);
     let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(5)).unwrap();
@@ -41,8 +41,8 @@ fn write<D: kvstore::storage::Disk>(
     writer.finish()
 }
 
-/// Does something with a fault at each operation in turn, until one run has met none. Gives how many
-/// operations there were.
+/// Calls `run` with a fault at each operation in turn, until it finishes before the fault. Returns the number
+/// of operations.
 fn at_each_operation(mut run: impl FnMut(Fault, End, u64) -> bool) -> u64 {
     let mut operations = 0;
     for fault in FAULTS {
@@ -73,7 +73,7 @@ fn crash_at_each_operation_of_a_backup_leaves_the_old_file_or_the_new_one() {
         disk.end_process(end);
         let content = disk.content("b");
         assert!(content == bytes || (made.is_err() && content == b"the one before"), "{fault:?} {end:?}");
-        make(disk.clone()).expect("the next attempt needs no hand");
+        make(disk.clone()).expect("the next attempt needs no manual cleanup");
         assert_eq!(disk.content("b"), bytes);
         is_through
     });
@@ -81,7 +81,7 @@ fn crash_at_each_operation_of_a_backup_leaves_the_old_file_or_the_new_one() {
 }
 
 #[test]
-fn backup_is_refused_for_any_damage_and_an_unknown_version_by_name() {
+fn backup_is_rejected_for_any_damage_and_an_unknown_version_by_name() {
     let (id, bytes) = backup();
     let read = |bytes: Vec<u8>| {
         let mut disk = SimDisk::new(1);
@@ -106,13 +106,13 @@ fn backup_is_refused_for_any_damage_and_an_unknown_version_by_name() {
 }
 
 #[test]
-fn snapshot_of_an_unknown_version_is_refused_by_name_and_left_alone() {
+fn snapshot_of_an_unknown_version_is_rejected_by_name_and_left_alone() {
     let (_, bytes) = backup();
     let mut unknown = bytes;
     unknown[8] = 77;
     let checksum = crc32c::crc32c(&unknown[..4092]);
     unknown[4092..4096].copy_from_slice(&checksum.to_le_bytes());
-    // The snapshot that a log names, and the one of which a directory was made.
+    // Replace the snapshot that the log refers to.
     let disk = SimDisk::new(1);
     let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(5)).unwrap();
     storage.persist(&super::script::bootstrap().batch()).unwrap();
@@ -127,9 +127,9 @@ fn snapshot_of_an_unknown_version_is_refused_by_name_and_left_alone() {
     assert_eq!(disk.names(), names);
 }
 
-/// On a real file system, where both are there at a time.
+/// Uses a real file system, where two writers can exist concurrently.
 #[test]
-fn backups_into_one_name_at_a_time_never_mix_and_replace_nothing_unasked() {
+fn concurrent_backups_to_one_file_never_mix_or_overwrite_by_default() {
     let (id, bytes) = backup();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("b");
@@ -138,7 +138,7 @@ fn backups_into_one_name_at_a_time_never_mix_and_replace_nothing_unasked() {
         BackupWriter::begin(disk, &name, Some(id), may_replace)
     };
     let names = || std::fs::read_dir(directory.path()).unwrap().count();
-    // What died, longer than what comes.
+    // A partial file from a failed backup, longer than the new one.
     std::fs::write(directory.path().join("b.kvstore.part"), vec![7; 2 * bytes.len()]).unwrap();
 
     let first = begin(false).unwrap();
@@ -184,7 +184,7 @@ fn backup_is_private_and_removes_what_killed_ones_left_and_nothing_else() {
 }
 
 #[test]
-fn backup_of_another_snapshot_than_announced_never_gets_its_name() {
+fn backup_that_differs_from_the_announced_snapshot_is_discarded() {
     let (id, bytes) = backup();
     let disk = SimDisk::new(1);
     let other = SnapshotId { checksum: id.checksum ^ 1, ..id };
@@ -195,7 +195,7 @@ fn backup_of_another_snapshot_than_announced_never_gets_its_name() {
     assert_eq!(disk.names(), [""; 0], "nothing is left of them");
 }
 
-/// Makes the directory of the only member of a cluster.
+/// Restores a snapshot into `disk` as the only member of a cluster.
 fn make(disk: SimDisk) -> Result<(), RestoreError> {
     let member = Member { id: NODE, incarnation: Incarnation(7) };
     let configuration = Configuration::bootstrap(ClusterId(9), 1, [(member, "db2:9001".to_owned())]).unwrap();
@@ -205,7 +205,7 @@ fn make(disk: SimDisk) -> Result<(), RestoreError> {
     restore(disk, NODE, SMALL, member.incarnation, snapshot, slices.into_iter())
 }
 
-/// Whether a directory is restored, whole. One that is not is refused, or nothing is there yet.
+/// Returns whether `disk` holds a complete restore. Otherwise it must be empty or rejected as unfinished.
 fn is_restored(disk: &SimDisk) -> bool {
     let is_untouched = disk.names().is_empty();
     let inspection = inspected(disk);
@@ -240,7 +240,7 @@ fn crash_at_each_operation_of_a_restore_leaves_nothing_to_start_from_by_mistake(
         match make(disk.clone()) {
             Ok(()) => assert!(!restored && is_restored(&disk)),
             Err(RestoreError::Place(BackupError::NotEmpty { .. })) => {
-                assert!(restored, "an unfinished one is done again");
+                assert!(restored, "an unfinished restore can be repeated");
             }
             Err(error) => panic!("{error}"),
         }
@@ -250,7 +250,7 @@ fn crash_at_each_operation_of_a_restore_leaves_nothing_to_start_from_by_mistake(
 }
 
 #[test]
-fn restore_over_anything_is_refused_and_changes_nothing() {
+fn restore_over_anything_is_rejected_and_changes_nothing() {
     for name in ["0000000001.wal", "notes.txt", "spare.tmp"] {
         let disk = SimDisk::new(1);
         disk.put(name, vec![1]);

@@ -1,5 +1,5 @@
-//! What a node writes in these tests, the model that says what it must find again, and its lives
-//! from one start to the next.
+//! A script of random writes, a model of what recovery must find, and a node that runs the script across
+//! restarts.
 
 use std::collections::BTreeMap;
 
@@ -12,18 +12,18 @@ use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 use testkit::sim_disk::SimDisk;
 
-/// The node whose directory it is.
+/// The id of the node under test.
 pub(crate) const NODE: NodeId = NodeId(2);
-/// The smallest segments: two pages of records each.
+/// Options for the smallest possible segments, with two pages of records each.
 pub(crate) const SMALL: StorageOptions =
     StorageOptions { segment_bytes: 16 << 10, sync: true, versions: VersionRange::SUPPORTED };
 
-/// Another node.
+/// Returns the peer with this id.
 pub(crate) fn peer(id: u64) -> Member {
     Member { id: NodeId(id), incarnation: Incarnation(100 + id) }
 }
 
-/// One batch, owned.
+/// An owned version of `Batch`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Turn {
     pub(crate) hard_state: Option<HardState>,
@@ -37,7 +37,7 @@ impl Turn {
     }
 }
 
-/// What must be found.
+/// The state that recovery must find.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Model {
     pub(crate) hard_state: HardState,
@@ -66,7 +66,7 @@ impl Model {
     }
 }
 
-/// The founding record.
+/// Returns the turn that writes the bootstrap entry.
 pub(crate) fn bootstrap() -> Turn {
     let voters = (1..=3).map(|id| (peer(id), format!("db{id}:9001")));
     let configuration = Configuration::bootstrap(ClusterId(77), 1, voters).unwrap();
@@ -74,13 +74,13 @@ pub(crate) fn bootstrap() -> Turn {
     Turn { entries: vec![entry], ..Turn::default() }
 }
 
-/// One command of `bytes` bytes.
+/// Returns a command entry with a payload of `bytes` bytes.
 pub(crate) fn command(index: u64, term: u64, bytes: usize) -> Entry {
     let content: Vec<u8> = (0..bytes).map(|at| (index as usize + at) as u8 | 1).collect();
     Entry::new(LogIndex(index), Term(term), ClusterTime(index), Payload::Command(Bytes::from(content)))
 }
 
-/// A random turn that may follow `model`.
+/// Returns a random turn that is valid after `model`.
 pub(crate) fn random_turn(model: &Model, rng: &mut Rng, max_bytes: usize) -> Turn {
     let mut turn = Turn::default();
     let mut hard_state = model.hard_state;
@@ -108,12 +108,12 @@ pub(crate) fn random_turn(model: &Model, rng: &mut Rng, max_bytes: usize) -> Tur
             .map(|position| command(kept + position, hard_state.term.0, rng.random_range(0..max_bytes)));
         turn.entries = entries.collect();
     }
-    // Boots of a peer only rise.
+    // A peer's boot number only increases.
     turn.peers.retain(|(id, boot)| model.peers.get(id).is_none_or(|known| known.boot < boot.boot));
     turn
 }
 
-/// Turns, and what must be there after each number of them.
+/// Returns `turns` random turns, and the expected state after each prefix of them.
 pub(crate) fn script(seed: u64, turns: usize, max_bytes: usize) -> (Vec<Turn>, Vec<Model>) {
     let mut rng = Rng::seed_from_u64(seed);
     let (mut script, mut models) = (vec![bootstrap()], vec![Model::default()]);
@@ -136,14 +136,14 @@ pub(crate) struct Node {
     pub(crate) models: Vec<Model>,
     /// How many turns were acknowledged.
     pub(crate) acknowledged: usize,
-    /// How many turns were begun: one more may be durable than was acknowledged.
+    /// The number of turns started. One unacknowledged turn may be durable.
     begun: usize,
     /// The incarnation and the last boot that a start returned.
     identity: Option<(Incarnation, BootNumber)>,
     starts: u64,
 }
 
-/// Why a start did not live to the end of its script.
+/// The reason why a run stopped before the end of its script.
 #[derive(Debug)]
 pub(crate) enum Ended {
     Open(OpenError),
@@ -157,7 +157,7 @@ impl Node {
         Self { disk, turns, models, acknowledged: 0, begun: 0, identity: None, starts: 0 }
     }
 
-    /// Starts, checks what is recovered, and goes on with the script until it ends or fails.
+    /// Starts, checks the recovered state, and continues the script until it finishes or fails.
     pub(crate) fn live(&mut self) -> Result<(), Ended> {
         let mut storage = self.start().map_err(Ended::Open)?;
         let lived = self.write(&mut storage);

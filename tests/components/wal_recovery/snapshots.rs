@@ -1,4 +1,4 @@
-//! Snapshots and installs, with a crash or a failure at each operation, and with damage.
+//! Tests saving and installing snapshots, with damage and with a crash or I/O error at every operation.
 
 use std::sync::Arc;
 
@@ -18,17 +18,17 @@ use super::script::{NODE, SMALL, Turn, bootstrap, command};
 
 mod releasing;
 
-/// What one step makes durable.
+/// One durable change in a script.
 #[derive(Clone, Debug)]
 enum Step {
     Turn(Turn),
-    /// A snapshot of the node's own, at this index.
+    /// Saves a local snapshot at this index.
     Snapshot(u64),
-    /// A snapshot of another node, which replaces the log.
+    /// Installs another node's snapshot, which replaces the log.
     Install(SnapshotId, Vec<u8>),
 }
 
-/// What must be found.
+/// The state that recovery must find.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Model {
     hard_state: HardState,
@@ -74,7 +74,7 @@ impl Model {
     }
 }
 
-/// What stands for a state: several slices of it.
+/// Returns placeholder state bytes for a snapshot at `index`, long enough for several slices.
 pub(crate) fn state_at(index: u64) -> Vec<u8> {
     (0..3000 + index * 7).map(|at| (at * index % 251) as u8).collect()
 }
@@ -89,21 +89,21 @@ fn open(disk: &SimDisk) -> Result<(Storage<SimDisk>, Recovered), OpenError> {
     Storage::open(disk.clone(), NODE, SMALL, Incarnation(9))
 }
 
-/// Begins to write a snapshot.
+/// Starts writing a snapshot.
 pub(crate) fn begin(storage: &mut Storage<SimDisk>, index: u64, term: Term) {
     let state = state_at(index);
     let slices: Vec<Bytes> = state.chunks(1000).map(Bytes::copy_from_slice).collect();
     storage.write_snapshot(snapshot_of(index, term), state.len() as u64, slices.into_iter());
 }
 
-/// Saves a snapshot.
+/// Writes and saves a snapshot, and returns its id.
 pub(crate) fn save(storage: &mut Storage<SimDisk>, index: u64, term: Term) -> Result<SnapshotId, WriteError> {
     begin(storage, index, term);
     assert_eq!(storage.next_event()?, Some(StorageEvent::SnapshotWritten));
     Ok(storage.save_snapshot()?.0)
 }
 
-/// Lets the disk do all that it was told to.
+/// Lets the disk finish all pending jobs.
 fn settle(storage: &mut Storage<SimDisk>) {
     assert_eq!(storage.next_event(), Ok(None));
 }
@@ -124,7 +124,7 @@ fn read_at(
     }
 }
 
-/// Hands over another node's snapshot, piece by piece.
+/// Passes another node's snapshot file to `storage` in chunks.
 pub(crate) fn copy(storage: &mut Storage<SimDisk>, id: SnapshotId, file: &[u8]) {
     storage.begin_receive(id);
     for piece in file.chunks(1500) {
@@ -132,14 +132,14 @@ pub(crate) fn copy(storage: &mut Storage<SimDisk>, id: SnapshotId, file: &[u8]) 
     }
 }
 
-/// Takes over another node's snapshot.
+/// Receives and installs another node's snapshot.
 pub(crate) fn install(storage: &mut Storage<SimDisk>, id: SnapshotId, file: &[u8]) -> Result<(), WriteError> {
     copy(storage, id, file);
     assert_eq!(storage.next_event()?, Some(StorageEvent::SnapshotWritten));
     storage.install_snapshot().map(drop)
 }
 
-/// The file of another node's snapshot.
+/// Returns the id and the file of another node's snapshot at `index`.
 pub(crate) fn file_at(index: u64, term: Term) -> (SnapshotId, Vec<u8>) {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
@@ -151,8 +151,8 @@ pub(crate) fn file_at(index: u64, term: Term) -> (SnapshotId, Vec<u8>) {
     (id, disk.content(&format!("{index:010}.snap")))
 }
 
-/// Steps with models before each and after the last: batches that replace only what no snapshot
-/// stands for, every few of them a snapshot, at times one of another node, at or beyond the end.
+/// Returns random steps, and the expected state after each prefix of them. The steps are batches, local
+/// snapshots, and occasional installs.
 fn script(seed: u64, steps: usize) -> (Vec<Step>, Vec<Model>) {
     let mut rng = Rng::seed_from_u64(seed);
     let (mut script, mut models) = (Vec::new(), vec![Model::default()]);
@@ -201,7 +201,8 @@ impl Node {
         Self { disk: SimDisk::new(seed), script, models, done: 0, begun: 0 }
     }
 
-    /// Opens, and checks that exactly what was done is found, or what was begun besides.
+    /// Opens the directory and checks that it holds exactly the completed steps, plus at most the one in
+    /// progress.
     fn start(&mut self) -> Result<Storage<SimDisk>, OpenError> {
         let (storage, recovered) = open(&self.disk)?;
         let found = Model::of(&recovered);
@@ -223,7 +224,7 @@ impl Node {
         Ok(storage)
     }
 
-    /// Lives to the end of the script, or to the first failure. False if it failed.
+    /// Runs the script to its end or to the first failure. Returns false if it failed.
     fn live(&mut self) -> bool {
         let mut storage = match self.start() {
             Ok(storage) => storage,
@@ -270,7 +271,8 @@ impl Node {
 
 const STEPS: usize = 45;
 
-/// Lives with `fault`, then recovers with a crash, then twice without. Gives whether it came.
+/// Runs the script with `fault`, then recovers once with a crash and twice without. Returns whether the fault
+/// occurred.
 fn survives(seed: u64, fault: Fault, end: End) -> bool {
     let mut node = Node::new(seed, STEPS);
     node.disk.set_fault(fault);
@@ -284,9 +286,9 @@ fn survives(seed: u64, fault: Fault, end: End) -> bool {
     node.disk.set_fault(Fault::Crash(operation));
     node.live();
     node.disk.end_process(End::PowerCut);
-    assert!(node.live(), "a start without faults needs no hand");
+    assert!(node.live(), "a start without faults recovers automatically");
     node.disk.end_process(End::PowerCut);
-    node.start().expect("and neither does the next");
+    node.start().expect("the next start succeeds too");
     assert_eq!(node.done, STEPS);
     match fault {
         Fault::Crash(n) | Fault::Once(n) | Fault::From(n) => n < operations,
@@ -316,8 +318,8 @@ fn snapshot_and_install_with_a_failure_of_each_operation_end_the_process_and_los
     }
 }
 
-/// The process dies as it records a snapshot, the record is read at the next start, and the power
-/// goes before that start has made it durable: then the snapshot before is the one that counts.
+/// The process dies while it records a snapshot. The next start reads that record, but loses power before
+/// syncing it. The previous snapshot must then still be usable.
 #[test]
 fn snapshot_whose_record_was_read_but_never_synced_leaves_the_one_before_in_place() {
     let disk = SimDisk::new(1);
@@ -350,7 +352,7 @@ fn snapshot_whose_record_was_read_but_never_synced_leaves_the_one_before_in_plac
             node.set_fault(Fault::Crash(start));
             let _ = open(&node);
             node.end_process(End::PowerCut);
-            let (_, recovered) = open(&node).expect("a crash needs no hand");
+            let (_, recovered) = open(&node).expect("a crash recovers automatically");
             let snapshot = recovered.snapshot.expect("there was one").snapshot.index;
             assert_eq!(recovered.entries.last().unwrap().index, LogIndex(19));
             outcomes.insert(snapshot.0);
@@ -374,9 +376,9 @@ fn unfinished_snapshot_of_any_length_is_removed_at_the_next_start() {
     }
 }
 
-/// The disk is at a snapshot beside the log, and the process hears of some of its parts, or of all.
+/// The process exits after each part of a snapshot that is written in the background.
 #[test]
-fn process_that_ends_while_its_disk_is_at_a_snapshot_finds_its_log_and_the_snapshot_before() {
+fn exit_during_a_snapshot_keeps_the_log_and_the_previous_snapshot() {
     let (mut seed, mut is_written) = (0, false);
     while !is_written {
         seed += 1;
@@ -403,7 +405,7 @@ fn process_that_ends_while_its_disk_is_at_a_snapshot_finds_its_log_and_the_snaps
     assert!(seed > 3, "{seed} parts");
 }
 
-/// Entries up to 30 and a snapshot at 20.
+/// Returns a node with entries up to index 30 and a snapshot at index 20.
 fn small_node() -> Node {
     let mut node = Node::new(1, 1);
     let mut storage = node.start().unwrap();
@@ -416,7 +418,7 @@ fn small_node() -> Node {
 }
 
 #[test]
-fn snapshot_with_a_flipped_bit_is_refused_with_its_file_and_offset() {
+fn snapshot_with_a_flipped_bit_is_rejected_with_its_file_and_offset() {
     let node = small_node();
     let file = node.disk.content("0000000020.snap");
     for at in (0..100).chain(4090..4110).chain((0..file.len()).step_by(64)) {
@@ -427,12 +429,12 @@ fn snapshot_with_a_flipped_bit_is_refused_with_its_file_and_offset() {
         let error = open(&disk).unwrap_err();
         let OpenError::Damaged { path, offset, .. } = &error else { panic!("{at}: {error}") };
         assert!(path.ends_with("0000000020.snap") && *offset <= at as u64, "{at}: {error}");
-        assert_eq!(disk.names(), before, "what is refused is not touched");
+        assert_eq!(disk.names(), before, "a rejected directory is not modified");
     }
 }
 
 #[test]
-fn snapshot_that_is_missing_or_cut_or_another_is_refused() {
+fn snapshot_that_is_missing_or_cut_or_another_is_rejected() {
     let node = small_node();
     let file = node.disk.content("0000000020.snap");
     let missing = node.disk.fork(1);
@@ -451,7 +453,7 @@ fn snapshot_that_is_missing_or_cut_or_another_is_refused() {
 }
 
 #[test]
-fn segment_that_the_snapshot_does_not_replace_is_missed() {
+fn missing_segment_after_the_snapshot_is_detected() {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
     storage.persist(&bootstrap().batch()).unwrap();
@@ -467,7 +469,7 @@ fn segment_that_the_snapshot_does_not_replace_is_missed() {
     assert!(error.to_string().contains("entries 4 to"), "{error}");
 }
 
-/// The start releases the log before the snapshot for good, so the snapshot must be there for good.
+/// A start permanently deletes the log before the snapshot, so it must make the snapshot durable first.
 #[test]
 fn snapshot_written_without_syncs_is_durable_once_a_start_with_syncs_has_built_on_it() {
     for seed in 0..20 {
@@ -488,7 +490,7 @@ fn snapshot_written_without_syncs_is_durable_once_a_start_with_syncs_has_built_o
 }
 
 #[test]
-fn copy_that_is_damaged_or_not_the_announced_one_is_given_up() {
+fn damaged_or_unexpected_received_snapshot_is_abandoned() {
     let (id, file) = file_at(50, Term(0));
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
@@ -513,7 +515,7 @@ fn copy_that_is_damaged_or_not_the_announced_one_is_given_up() {
     assert_eq!(storage.snapshot_id(), Some(id));
     disk.end_process(End::PowerCut);
     let (mut storage, recovered) = open(&disk).unwrap();
-    assert_eq!(recovered.entries, [], "the log begins anew after it");
+    assert_eq!(recovered.entries, [], "the log restarts after the snapshot");
     let next = Turn { entries: vec![command(51, 0, 5)], ..Turn::default() };
     storage.persist(&next.batch()).unwrap();
 }
@@ -539,12 +541,12 @@ fn snapshot_open_for_reading_can_be_read_when_another_has_replaced_it() {
 }
 
 #[test]
-fn snapshot_that_was_damaged_since_the_start_is_found_out_before_its_last_byte_is_given() {
+fn snapshot_damaged_after_start_is_detected_before_its_last_byte_is_read() {
     let node = small_node();
     let file = node.disk.content("0000000020.snap");
     let read = |storage: &mut Storage<SimDisk>| {
         let mut reader = storage.open_snapshot().unwrap().unwrap();
-        // Given up, begun anew, and each slice asked for twice.
+        // Abandon the read, restart it, and request each slice twice.
         for offset in [0, 900, 0, 0] {
             read_at(storage, &mut reader, offset, 900)?;
         }
@@ -565,13 +567,13 @@ fn snapshot_that_was_damaged_since_the_start_is_found_out_before_its_last_byte_i
         let words = error.to_string();
         let is_reported = words.contains("0000000020.snap") && words.contains("damaged at offset");
         assert!(is_reported || (8..12).contains(&at) && words.contains("version"), "{at}: {words}");
-        assert!(words.contains("start the node again"), "{words}");
+        assert!(words.contains("restart the node"), "{words}");
         assert_eq!(storage.next_event(), Err(error), "the process must end");
     }
 }
 
 #[test]
-fn replaced_snapshot_is_closed_beside_the_log_once_nobody_reads_it() {
+fn replaced_snapshot_is_closed_in_the_background_after_its_last_reader() {
     let disk = small_node().disk.fork(1);
     let (mut storage, _) = open(&disk).unwrap();
     let mut readers = [(); 2].map(|()| storage.open_snapshot().unwrap().unwrap());
@@ -589,11 +591,11 @@ fn replaced_snapshot_is_closed_beside_the_log_once_nobody_reads_it() {
     assert_eq!(disk.take_begun(), []);
     drop(readers);
     settle(&mut storage);
-    assert_eq!(disk.take_begun().len(), 1, "what closes it frees what it took");
+    assert_eq!(disk.take_begun().len(), 1, "a background job closes the file and frees its space");
 }
 
 #[test]
-fn large_snapshot_that_was_replaced_is_freed_in_parts_once_nobody_reads_it() {
+fn large_replaced_snapshot_is_freed_in_parts_after_its_last_reader() {
     let directory = tempfile::tempdir().unwrap();
     let disk = FileDisk::open(directory.path()).unwrap();
     let (mut storage, _) = Storage::open(disk, NODE, StorageOptions::default(), Incarnation(9)).unwrap();
@@ -616,17 +618,17 @@ fn large_snapshot_that_was_replaced_is_freed_in_parts_once_nobody_reads_it() {
     assert_eq!(storage.next_event(), Ok(None));
     assert!(watched.metadata().unwrap().len() <= 4 << 20);
 
-    // Another program that reads the file at such a moment is told what has happened.
+    // Another program that is reading the file at that moment gets a clear error.
     let (mut disk, name) = FileDisk::of_file(&directory.path().join("0000000003.snap")).unwrap();
     let read = read_backup::<_, BackupError>(&mut disk, &name, |_, _| {
         drop(std::fs::File::create(directory.path().join(&name)).unwrap());
         Ok(())
     });
-    assert!(read.unwrap_err().to_string().contains("it became shorter while it was read"));
+    assert!(read.unwrap_err().to_string().contains("the file shrank while it was read"));
 }
 
 #[test]
-fn room_for_a_snapshot_is_what_is_left_of_the_disk() {
+fn snapshot_reserve_accounts_for_segments_and_written_parts() {
     let disk = SimDisk::new(1);
     let options = StorageOptions { segment_bytes: 16 << 10, ..SMALL };
     let (mut storage, _) = Storage::open(disk.clone(), NODE, options, Incarnation(9)).unwrap();

@@ -1,4 +1,4 @@
-//! What is written when nothing goes wrong.
+//! Tests the log's writes and syncs in normal operation.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ fn vote(term: u64, voted_for: Option<u64>) -> Turn {
     Turn { hard_state: Some(hard_state), ..Turn::default() }
 }
 
-/// One entry of this size.
+/// Returns a turn with one entry of `bytes` bytes.
 fn commands_of(index: u64, bytes: usize) -> Turn {
     Turn { entries: vec![command(index, 0, bytes)], ..Turn::default() }
 }
@@ -88,7 +88,7 @@ fn next_segment_is_made_once_and_synced_in_parts() {
 }
 
 #[test]
-fn log_whose_next_segment_is_not_ready_goes_on_in_a_small_one() {
+fn log_uses_a_small_segment_if_the_spare_is_not_ready() {
     let disk = SimDisk::new(1);
     let options = StorageOptions { segment_bytes: 4 << 20, ..SMALL };
     let (mut storage, mut model) = open(&disk, options);
@@ -103,7 +103,7 @@ fn log_whose_next_segment_is_not_ready_goes_on_in_a_small_one() {
         let segments = disk.names().into_iter().filter(|name| name.starts_with('0'));
         segments.map(|name| disk.content(&name).len() >> 20).collect::<Vec<_>>()
     };
-    assert_eq!(sizes(&disk), [1; 12], "the disk has not told of a spare");
+    assert_eq!(sizes(&disk), [1; 12], "the spare is not ready yet");
     disk.end_job(JobKind::Files);
     assert_eq!(storage.next_event(), Ok(None));
     let turn = commands_of(14, 512 << 10);
@@ -115,7 +115,7 @@ fn log_whose_next_segment_is_not_ready_goes_on_in_a_small_one() {
 }
 
 #[test]
-fn what_was_seen_of_a_removed_member_is_gone_with_the_next_segment() {
+fn progress_of_a_removed_member_is_dropped_at_the_next_segment() {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk, SMALL);
     storage.persist(&bootstrap().batch()).unwrap();
@@ -195,8 +195,7 @@ fn segment_size_may_change_between_starts() {
     assert_eq!(open(&disk, SMALL).1, model);
 }
 
-/// What was written without a sync survives the end of the process, and is durable once a start
-/// with syncs has returned.
+/// Unsynced data survives a kill, and becomes durable during the next start with syncs enabled.
 #[test]
 fn log_written_without_syncs_is_durable_after_a_start_with_them() {
     for seed in 0..50 {
@@ -216,7 +215,7 @@ fn log_written_without_syncs_is_durable_after_a_start_with_them() {
     }
 }
 
-/// Nothing says of it that it is synced, so whatever a power cut leaves of it is a torn tail, and no damage.
+/// No record is marked as synced, so whatever a power cut leaves is a torn tail and not damage.
 #[test]
 fn log_written_without_syncs_is_a_prefix_after_a_power_cut() {
     let mut lost = 0;
@@ -238,17 +237,17 @@ fn log_written_without_syncs_is_a_prefix_after_a_power_cut() {
         assert!(models.contains(&found), "seed {seed}: {found:?}");
         lost += usize::from(found != model);
     }
-    assert!(lost > 10, "{lost} power cuts took something");
+    assert!(lost > 10, "only {lost} power cuts lost data");
 }
 
 #[test]
 fn batch_that_contradicts_the_log_panics_and_writes_nothing() {
     let cases = [
         ("entry 4 does not follow", commands([(4, 2)])),
-        ("entry 5 stands", commands([(3, 2), (5, 2)])),
+        ("entry 5 is out of sequence", commands([(3, 2), (5, 2)])),
         ("entry 4 has term 1", commands([(3, 2), (4, 1)])),
         ("entry 3 has term 3", commands([(3, 3)])),
-        ("entry 1 is no configuration", commands([(1, 0)])),
+        ("entry 1 is not a configuration", commands([(1, 0)])),
         ("entry 0 does not follow", commands([(0, 0)])),
         ("the term falls from 2 to 1", vote(1, None)),
         ("the vote of term 2 changes", vote(2, Some(1))),

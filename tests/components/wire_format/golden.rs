@@ -1,7 +1,7 @@
-//! The bytes of some values, written out by hand: whoever changes one of these changes the
-//! protocol or the disk, and must say so with a new version.
+//! Handwritten encodings of sample values. Changing one changes the protocol or the disk format, and requires
+//! a new version.
 //!
-//! Checksums were computed by an independent implementation of CRC-32C.
+//! The checksums were computed by an independent implementation of CRC-32C.
 
 use bytes::{Bytes, BytesMut};
 use kvstore::types::{
@@ -20,8 +20,8 @@ use kvstore::wire::peer::*;
 
 use super::Format;
 
-/// The bytes of a listing: a line has bytes in hex with one space between, then two spaces or
-/// more and what they are.
+/// Parses a listing into bytes. Each line has hex bytes separated by one space, then at least two spaces and
+/// a description.
 fn listed(listing: &str) -> Bytes {
     let bytes = listing.lines().flat_map(|line| {
         let hex = line.trim_start().split("  ").next().expect("split gives at least one part");
@@ -74,7 +74,7 @@ fn frame_of_a_get() {
          23 36 05 D9  checksum
          07 00 00 00 00 00 00 00  request id: 7
          88 13 00 00  time left: 5000 ms
-         00  no silent leader
+         00  no unresponsive leader
          02  type: get
          01 00 00 00 61  key: a
          00  not stale",
@@ -118,7 +118,7 @@ fn frame_of_a_heartbeat() {
 }
 
 #[test]
-fn chunk_of_a_snapshot_and_its_answer() {
+fn snapshot_chunk_and_its_response() {
     let (index, term) = (LogIndex(258), Term(2));
     let snapshot = SnapshotId { index, term, bytes: 16, checksum: 0x0102_0304 };
     let chunk = Bytes::from_static(b"ab");
@@ -149,7 +149,7 @@ fn chunk_of_a_snapshot_and_its_answer() {
 }
 
 #[test]
-fn status_of_a_member_and_what_it_saw() {
+fn peer_status_with_a_high_water_mark() {
     let space = DiskSpace { free_bytes: 0x0302, reserve_bytes: 0x0303, level: SpaceLevel::Low };
     let high_water_mark = HighWaterMark { boot: BootNumber(4), before: LogIndex(7), index: LogIndex(258) };
     assert_bytes(
@@ -177,24 +177,24 @@ fn status_of_a_member_and_what_it_saw() {
 }
 
 #[test]
-fn frame_of_a_refusal() {
+fn frame_of_a_rejection() {
     let message = String::from("stranger");
     assert_frame(
         FrameKind::Reject,
         &Reject::of_removal(LogIndex(258), message),
         "4B 56  magic
          01  version
-         04  kind: refusal
+         04  kind: reject
          15 00 00 00  length: 21
          D7 FD 2E 69  checksum
          0B  reason: removed
-         08 00 00 00 73 74 72 61 6E 67 65 72  stranger
+         08 00 00 00 73 74 72 61 6E 67 65 72  message
          02 01 00 00 00 00 00 00  not in the configuration at: 258",
     );
 }
 
 #[test]
-fn hello_of_a_peer_before_the_founding() {
+fn peer_hello_before_the_bootstrap() {
     let hello = PeerHello {
         cluster: None,
         node: NodeId(2),
@@ -221,16 +221,16 @@ fn hello_of_a_peer_before_the_founding() {
          01 00 00 00  met: one
          02 00 00 00 00 00 00 00  node: 2
          B2 A1 00 00 00 00 00 00  incarnation
-         2C 01 00 00 00 00 00 00  admitted by entry 300
+         2C 01 00 00 00 00 00 00  joined at entry 300
          00  it has not moved
          00  no committed voters
-         02 00 00 00  lowest level: 0.2
-         00 00 01 00  highest level: 1.0",
+         02 00 00 00  lowest cluster version: 0.2
+         00 00 01 00  highest cluster version: 1.0",
     );
 }
 
 #[test]
-fn inquiry_about_two_dials_and_its_answer() {
+fn dial_back_with_two_dials_and_its_confirmation() {
     let dials = vec![DialNumber(0xD1A1), DialNumber(0xD1A2)];
     let dial_back = DialBack { node: NodeId(3), advertise: "h:9003".to_owned(), dials };
     assert_bytes(
@@ -258,7 +258,7 @@ fn inquiry_about_two_dials_and_its_answer() {
 }
 
 #[test]
-fn welcome_of_a_leader() {
+fn server_hello_of_a_leader() {
     let server_hello = ServerHello {
         cluster: Some(ClusterId(0x0102)),
         node: NodeId(1),
@@ -303,7 +303,7 @@ fn append_entries_with_a_no_op() {
          21 00 00 00  of 33 bytes
          06 00 00 00 00 00 00 00  index: 6
          03 00 00 00 00 00 00 00  term: 3
-         FF 00 00 00 00 00 00 00  stamp: 255 ms
+         FF 00 00 00 00 00 00 00  timestamp: 255 ms
          00  type: no-op
          02 00 00 00 00 00 00 00  leader: 2",
     );
@@ -343,7 +343,7 @@ fn request_vote_of_a_transfer() {
 }
 
 #[test]
-fn entry_with_the_founding_configuration() {
+fn entry_with_the_bootstrap_configuration() {
     let voters = [(member(2, 20), "b:2".to_owned()), (member(1, 10), "a:1".to_owned())];
     let configuration = Configuration::bootstrap(ClusterId(0xFF), 1, voters);
     let payload = Payload::Configuration(configuration.expect("two distinct members"));
@@ -351,23 +351,23 @@ fn entry_with_the_founding_configuration() {
         &Entry::new(LogIndex(1), Term(1), ClusterTime::ZERO, payload),
         "01 00 00 00 00 00 00 00  index: 1
          01 00 00 00 00 00 00 00  term: 1
-         00 00 00 00 00 00 00 00  stamp: 0 ms
+         00 00 00 00 00 00 00 00  timestamp: 0 ms
          01  type: configuration
          FF 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00  cluster
-         01 00 00 00  level: 1
+         01 00 00 00  cluster version: 1
          02 00 00 00  members: two, ids ascending
          01 00 00 00 00 00 00 00  node: 1
          01 0A 00 00 00 00 00 00 00  its directory: 10
          03 00 00 00 61 3A 31  address
          03  role: voter
          00  goal: none
-         01 00 00 00  level: 1
+         01 00 00 00  cluster version: 1
          02 00 00 00 00 00 00 00  node: 2
          01 14 00 00 00 00 00 00 00  its directory: 20
          03 00 00 00 62 3A 32  address
          03  role: voter
          00  goal: none
-         01 00 00 00  level: 1",
+         01 00 00 00  cluster version: 1",
     );
 }
 
@@ -394,34 +394,34 @@ fn command_of_a_named_compare_and_set() {
 }
 
 #[test]
-fn command_that_closes_a_library_session() {
+fn command_that_closes_an_ephemeral_session() {
     let client = ClientId::Ephemeral { born: ClusterTime(1000), nonce: 0xAB };
     let operation = Operation::CloseSession { client: client.clone() };
     let write = Write { client, sequence: Sequence(2), acknowledged: Sequence(2), operation };
     assert_bytes(
         &Command::Write(write),
         "01  type: write
-         00  client: library
+         00  client: ephemeral
          E8 03 00 00 00 00 00 00  born: 1000 ms
          AB 00 00 00 00 00 00 00  nonce
          02 00 00 00 00 00 00 00  sequence: 2
          02 00 00 00 00 00 00 00  acknowledged: 2
          04  operation: close session
-         00  of a client: library
+         00  of a client: ephemeral
          E8 03 00 00 00 00 00 00  born: 1000 ms
          AB 00 00 00 00 00 00 00  nonce",
     );
 }
 
 #[test]
-fn answer_of_a_node_that_does_not_lead() {
+fn not_leader_response() {
     let leader = Some(MemberAddress { id: NodeId(2), address: String::from("h:2") });
     let body = ResponseBody::Error(RequestError::NotLeader { term: Term(3), leader });
     assert_bytes(
         &Response { id: 7, revision: Revision(42), body },
         "07 00 00 00 00 00 00 00  request id: 7
          2A 00 00 00 00 00 00 00  revision: 42
-         08  type: refused
+         08  type: error
          01  not leader
          03 00 00 00 00 00 00 00  term: 3
          01  the leader is known

@@ -1,4 +1,4 @@
-//! Lengths and counts at their limits and beyond, and the largest values in their frames.
+//! Tests lengths and counts at and beyond their limits, and that the largest values fit in their frames.
 
 use bytes::Bytes;
 use kvstore::types::{
@@ -43,9 +43,9 @@ fn key_and_value_at_their_limits_decode() {
 }
 
 #[test]
-fn key_or_value_beyond_its_limit_is_refused_and_the_answer_finds_its_request() {
+fn oversized_key_or_value_is_rejected_with_the_request_id() {
     let too_long = |what, limit| DecodeError::TooLong { what, length: limit + 1, limit };
-    let empty = DecodeError::Invalid("key: it has 1 byte to 4 KiB");
+    let empty = DecodeError::Invalid("key: it must have 1 byte to 4 KiB");
     for (request, error) in [
         (get(0), empty.clone()),
         (get(wire::MAX_KEY_BYTES + 1), too_long("key", wire::MAX_KEY_BYTES)),
@@ -58,11 +58,11 @@ fn key_or_value_beyond_its_limit_is_refused_and_the_answer_finds_its_request() {
 }
 
 #[test]
-fn client_name_of_no_or_too_many_bytes_is_refused() {
+fn client_name_of_no_or_too_many_bytes_is_rejected() {
     for length in [0, ClientName::MAX_BYTES + 1] {
         let mut out = Writer::new();
-        out.u8(2); // the end of a session
-        out.u8(1); // a named one
+        out.u8(2); // command: close a session
+        out.u8(1); // client: named
         out.byte_string(&vec![b'n'; length]);
         assert!(Command::decode(out.into_bytes()).is_err(), "a name of {length} bytes");
     }
@@ -88,7 +88,7 @@ fn status_without_members() -> NodeStatus {
     }
 }
 
-/// The longest welcome with this many members.
+/// Returns the longest `ServerHello` with this number of members.
 fn server_hello(members: usize) -> ServerHello {
     let member = |id| MemberAddress { id: NodeId(id), address: "a".repeat(wire::MAX_ADDRESS_BYTES) };
     ServerHello {
@@ -102,7 +102,7 @@ fn server_hello(members: usize) -> ServerHello {
     }
 }
 
-/// The longest hello of a node that met this many.
+/// Returns the longest `PeerHello` of a node that has met `met` nodes.
 fn hello(met: usize) -> PeerHello {
     let member = |id| Member { id: NodeId(id), incarnation: Incarnation(id) };
     PeerHello {
@@ -121,13 +121,13 @@ fn hello(met: usize) -> PeerHello {
     }
 }
 
-/// Takes a value whose list is empty and ends `after` bytes before its end, and claims 2^32 - 1
-/// members there.
+/// Sets the count of an empty list, which ends `after` bytes before the end of `value`, to 2^32 - 1. Asserts
+/// that decoding reports truncation.
 fn assert_count_is_not_trusted<F: Format>(value: &F, after: usize) {
     let bytes = value.encoded();
     let mut claiming = bytes[..bytes.len() - after - 4].to_vec();
     claiming.extend(u32::MAX.to_le_bytes());
-    // Room for so many values of any type here would be 64 GiB or more, and end this test.
+    // Preallocating for this count would need at least 64 GiB and abort the test.
     let read = F::read(claiming.into());
     assert!(matches!(read, Err(DecodeError::Truncated { left: 0, .. })), "{value:?}: {read:?}");
 }
@@ -147,9 +147,9 @@ fn list_with_a_count_far_beyond_its_bytes_is_cut_short_and_allocates_nothing_for
     assert_count_is_not_trusted(&response(ResponseBody::Pairs { pairs: vec![], more: false }), 1);
     assert_count_is_not_trusted(&response(ResponseBody::Sessions(vec![])), 0);
     assert_count_is_not_trusted(&status, 4); // members
-    assert_count_is_not_trusted(&status, 0); // bounds
+    assert_count_is_not_trusted(&status, 0); // resources
     assert_count_is_not_trusted(&server_hello(0), 0);
-    assert_count_is_not_trusted(&hello(0), 18); // admitted, has_moved, committed_voters, levels
+    assert_count_is_not_trusted(&hello(0), 18); // joined, has_moved, committed_voters, versions
     assert_count_is_not_trusted(&dial_back_about(0), 0);
     let before_members = [0; 20];
     let claiming = [&before_members[..], &u32::MAX.to_le_bytes()].concat();
@@ -178,7 +178,7 @@ fn largest_values_fit_into_their_frames() {
     assert_decodes_to_itself(&append);
     assert!(append.encoded().len() <= wire::MAX_PEER_FRAME_BYTES as usize);
 
-    // A page of a scan: as many rows as there may be, or one of the largest size.
+    // A scan page has either the maximum number of pairs, or one pair of the maximum size.
     let pair_bytes = MAX_SCAN_BYTES / MAX_SCAN_PAIRS as usize;
     let small = (Bytes::from_static(b"k"), Bytes::from(vec![b'v'; pair_bytes]));
     for pairs in [vec![small; MAX_SCAN_PAIRS as usize], vec![(key, value())]] {
@@ -202,7 +202,7 @@ fn largest_greetings_fit_into_their_frames() {
 }
 
 #[test]
-fn inquiry_about_more_dials_than_may_be_is_refused() {
+fn dial_back_with_too_many_dials_is_rejected() {
     let bytes = dial_back_about(DialBack::MAX_DIALS).encoded();
     assert!(bytes.len() <= wire::MAX_HELLO_BYTES as usize);
     assert!(DialBack::read(bytes).is_ok());
@@ -214,14 +214,14 @@ fn dial_back_about(dials: usize) -> DialBack {
 }
 
 #[test]
-fn refusal_with_line_breaks_in_it_is_logged_as_one_line() {
+fn rejection_with_line_breaks_is_logged_as_one_line() {
     let message = "no\n[ERROR] made up\u{1b}[2J".to_owned();
     let rejection = Reject::new(RejectReason::Busy, message);
     assert_eq!(rejection.line(), "no [ERROR] made up [2J");
 }
 
 #[test]
-fn what_contradicts_itself_is_refused() {
+fn inconsistent_values_are_rejected() {
     let no_op = |index, term| {
         Entry::new(LogIndex(index), Term(term), ClusterTime::ZERO, Payload::NoOp { leader: NodeId(1) })
     };
@@ -247,7 +247,7 @@ fn what_contradicts_itself_is_refused() {
     };
     assert_decodes_to_itself(&chunk(2, 90));
     for rejected in [chunk(2, 91), chunk(2, u64::MAX), chunk(1, 0)] {
-        assert_eq!(Message::decode(rejected.encoded()), Err(DecodeError::Invalid("chunk of a snapshot")));
+        assert_eq!(Message::decode(rejected.encoded()), Err(DecodeError::Invalid("snapshot chunk")));
     }
     let backup = |offset| {
         let snapshot = SnapshotId { index: LogIndex(4), term: Term(2), bytes: 100, checksum: 7 };
@@ -256,10 +256,10 @@ fn what_contradicts_itself_is_refused() {
     };
     assert_decodes_to_itself(&backup(90));
     for rejected in [backup(91), backup(u64::MAX)] {
-        assert_eq!(Response::decode(rejected.encoded()), Err(DecodeError::Invalid("chunk of a snapshot")));
+        assert_eq!(Response::decode(rejected.encoded()), Err(DecodeError::Invalid("snapshot chunk")));
     }
     let mut out = Writer::new();
     HighWaterMark { boot: BootNumber(1), before: LogIndex(3), index: LogIndex(2) }.encode(&mut out);
     let rejected = HighWaterMark::decode(&mut Reader::new(out.into_bytes()));
-    assert_eq!(rejected, Err(DecodeError::Invalid("index that was reached")));
+    assert_eq!(rejected, Err(DecodeError::Invalid("high-water mark")));
 }

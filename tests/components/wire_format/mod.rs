@@ -1,6 +1,5 @@
-//! The wire format as a whole, held to what `kvstore::wire` promises: each value decodes to
-//! itself, anything else is refused or is the one encoding of another value, nothing panics, and
-//! the bytes are those that are written down here.
+//! Tests the guarantees of `kvstore::wire`: each value round-trips, any other input is rejected or is the
+//! only encoding of another value, decoding never panics, and the bytes match the golden listings.
 
 mod golden;
 mod limits;
@@ -19,15 +18,15 @@ use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-/// A value with an encoding of its own.
+/// A type with a wire encoding.
 trait Format: PartialEq + std::fmt::Debug + Sized {
     fn write(&self, out: &mut Writer);
 
-    /// Takes exactly one value.
+    /// Decodes exactly one value and rejects trailing bytes.
     fn read(bytes: Bytes) -> Result<Self, DecodeError>;
 
-    /// How many of `length` bytes must all be there. Only an entry leaves its end to what carries
-    /// it: its command is "the rest".
+    /// Returns how many of an encoding's `length` bytes are required to decode it. Only an entry needs fewer,
+    /// because its command extends to the end of its container.
     fn indivisible(length: usize) -> usize {
         length
     }
@@ -39,7 +38,7 @@ trait Format: PartialEq + std::fmt::Debug + Sized {
     }
 }
 
-/// Formats that are the whole of a payload: their decoder itself refuses what follows.
+/// Implements `Format` for types whose decoder rejects trailing bytes.
 macro_rules! whole {
     ($($format:ty),*) => {$(
         impl Format for $format {
@@ -54,7 +53,7 @@ macro_rules! whole {
     )*};
 }
 
-/// Formats that may stand before others: what follows is their user's to judge.
+/// Implements `Format` for types whose decoder leaves trailing bytes to the caller.
 macro_rules! part {
     ($($format:ty),*) => {$(
         impl Format for $format {
@@ -102,7 +101,7 @@ impl Format for Entry {
     }
 
     fn read(bytes: Bytes) -> Result<Self, DecodeError> {
-        // Through the fields: an entry that only gave its bytes back would prove nothing.
+        // Rebuild the entry from its fields, because a decoded entry only returns its original bytes.
         Self::decode(bytes).map(|entry| Entry::new(entry.index, entry.term, entry.timestamp, entry.payload))
     }
 
@@ -123,7 +122,7 @@ fn assert_cut_anywhere_is_rejected<F: Format>(value: &F) {
     }
 }
 
-/// Bytes that decode at all are the only bytes of their value.
+/// Asserts that `bytes` either fail to decode or encode back to the same bytes.
 fn assert_rejected_or_canonical<F: Format>(bytes: Bytes) {
     if let Ok(value) = F::read(bytes.clone()) {
         assert_eq!(value.encoded(), bytes, "{value:?} has two encodings");
@@ -139,7 +138,7 @@ fn assert_flips_are_rejected_or_canonical<F: Format>(value: &F) {
     }
 }
 
-/// Appends some bytes, then overwrites some.
+/// Encodes `value`, appends some bytes, and overwrites some.
 fn damaged<F: Format>(value: &F, overwritten: &[(Index, u8)], appended: &[u8]) -> Bytes {
     let mut bytes = [&value.encoded(), appended].concat();
     for (place, byte) in overwritten {
@@ -151,7 +150,7 @@ fn damaged<F: Format>(value: &F, overwritten: &[(Index, u8)], appended: &[u8]) -
     bytes.into()
 }
 
-/// The same five promises for each format.
+/// Generates the same five property tests for each format.
 macro_rules! promises {
     ($($name:ident: $format:ty = $values:expr;)*) => {$(
         mod $name {
@@ -164,17 +163,17 @@ macro_rules! promises {
                 }
 
                 #[test]
-                fn cut_anywhere_is_refused(value in $values) {
+                fn cut_anywhere_is_rejected(value in $values) {
                     assert_cut_anywhere_is_rejected(&value);
                 }
 
                 #[test]
-                fn with_any_bit_flipped_is_refused_or_canonical(value in $values) {
+                fn with_any_bit_flipped_is_rejected_or_canonical(value in $values) {
                     assert_flips_are_rejected_or_canonical(&value);
                 }
 
                 #[test]
-                fn damaged_is_refused_or_canonical(
+                fn damaged_is_rejected_or_canonical(
                     value in $values,
                     overwritten in vec(any::<(Index, u8)>(), 0..4),
                     appended in vec(any::<u8>(), 0..4),
@@ -183,7 +182,7 @@ macro_rules! promises {
                 }
 
                 #[test]
-                fn from_random_bytes_is_refused_or_canonical(bytes in vec(any::<u8>(), 0..300)) {
+                fn from_random_bytes_is_rejected_or_canonical(bytes in vec(any::<u8>(), 0..300)) {
                     assert_rejected_or_canonical::<$format>(bytes.into());
                 }
             }

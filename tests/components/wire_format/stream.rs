@@ -1,4 +1,4 @@
-//! Frames in a stream: the same however it is cut, and nothing after its first damage.
+//! Tests that a stream yields the same frames however it is split, and no frames after the first corruption.
 
 use bytes::BytesMut;
 use kvstore::wire::Writer;
@@ -28,7 +28,7 @@ fn stream(frames: &[Frame]) -> Vec<u8> {
     out.into_bytes().to_vec()
 }
 
-/// The frames cut out of `stream`, which arrives in pieces that end at `cuts`.
+/// Decodes `stream` in pieces that end at `cuts`. Returns the frames and the unconsumed bytes.
 fn cut_out(stream: &[u8], cuts: &[Index]) -> (Vec<Frame>, BytesMut) {
     let mut ends: Vec<usize> = cuts.iter().map(|cut| cut.index(stream.len() + 1)).collect();
     ends.push(stream.len());

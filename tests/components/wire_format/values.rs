@@ -1,4 +1,4 @@
-//! Values of each type, small enough that every bit of them can be flipped.
+//! Proptest strategies for each wire type. The values are small enough to flip every bit.
 
 use bytes::Bytes;
 use kvstore::types::account::Account;
@@ -140,7 +140,7 @@ fn append_result() -> impl Strategy<Value = AppendResult> {
     ]
 }
 
-/// Four numbers and a mark: enough for every message that has nothing else.
+/// Generates the messages that consist only of up to four numbers and a flag.
 fn plain_message() -> impl Strategy<Value = Message> {
     (0..8_u8, any::<(u64, u64, u64, u64, bool)>()).prop_map(|(which, (a, b, c, d, mark))| {
         let (term, last_log_index, last_log_term) = (Term(a), LogIndex(b), Term(c));

@@ -1,4 +1,4 @@
-//! What sockets do: dial, accept, read, write, and go.
+//! The operations of a simulated socket: dial, accept, read, write and close.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ impl State {
         *self.faults.entry(fault).or_insert(0) += 1;
     }
 
-    /// A new connection, about to be dialled.
+    /// Creates a connection and queues its SYN.
     pub(crate) fn dial(&mut self, from: usize, address: SocketAddr, id: Option<ConnectionId>) -> Connection {
         self.made += 1;
         let name = Connection(self.made);
@@ -26,7 +26,7 @@ impl State {
         name
     }
 
-    /// The next who waits at a site's door.
+    /// Accepts the next connection in a site's backlog, or returns an `errno` value.
     pub(crate) fn accept(&mut self, site: usize, id: ConnectionId) -> Result<Connection, i32> {
         const ECONNABORTED: i32 = 103;
         if self.is_exhausted(site) {
@@ -35,7 +35,7 @@ impl State {
         let Some(name) = self.sites[site].backlog.pop_front() else {
             return Err(EAGAIN);
         };
-        let end = &mut self.pipes.get_mut(&name).expect("who waits has a pipe").ends[1];
+        let end = &mut self.pipes.get_mut(&name).expect("a connection in the backlog exists").ends[1];
         if end.is_reset && self.rng.chance(500_000) {
             self.leave(name, 1);
             self.count(SocketFault::AbortedAccept);
@@ -60,13 +60,13 @@ impl State {
         self.actions.push(Action { pipe, side, syncs, what });
     }
 
-    /// Something has changed for an end.
+    /// Queues a readiness event for an end.
     pub(crate) fn edge(&mut self, name: Connection, side: usize) {
         let Some(pipe) = self.pipes.get_mut(&name) else { return };
         let end = &mut pipe.ends[side];
         let site = &mut self.sites[end.site];
         if end.is_gone || site.is_node && end.id.is_none() {
-            return; // nobody, or somebody who is not let in yet
+            return; // closed, or not accepted yet
         }
         if !std::mem::replace(&mut end.has_edge, site.is_node) {
             if site.is_node {
@@ -76,7 +76,7 @@ impl State {
         }
     }
 
-    /// Somebody waits at a site's door.
+    /// Adds a connection to the backlog of the site that was dialled.
     pub(crate) fn enqueue_connection(&mut self, name: Connection) {
         let end = &mut self.pipes.get_mut(&name).expect("its dial has just arrived").ends[1];
         end.is_gone = false;
@@ -86,7 +86,7 @@ impl State {
         self.woken.push((name, 1));
     }
 
-    /// An end's socket is dropped.
+    /// Closes an end. This sends a FIN, or a reset if input was left unread.
     pub(crate) fn leave(&mut self, name: Connection, side: usize) {
         let Some(pipe) = self.pipes.get_mut(&name) else { return };
         let end = &mut pipe.ends[side];
@@ -105,7 +105,7 @@ impl State {
         }
     }
 
-    /// Reads what has arrived at an end.
+    /// Reads the bytes that have arrived at an end.
     pub(crate) fn read(
         &mut self,
         name: Connection,
@@ -137,7 +137,7 @@ impl State {
         Ok(count)
     }
 
-    /// Writes as much as an end's flow has room for.
+    /// Writes as many bytes as fit into the end's buffer.
     pub(crate) fn write(&mut self, name: Connection, side: usize, bytes: &[u8]) -> Result<usize, ErrorKind> {
         if self.rng.chance(self.plan.interrupts_per_million) {
             self.count(SocketFault::Interrupted);
@@ -173,7 +173,7 @@ impl State {
         Ok(part.len())
     }
 
-    /// An event that means nothing, of some connection of the site.
+    /// Returns a spurious event for a random connection of `site`.
     pub(crate) fn spurious(&mut self, site: usize) -> Option<(ConnectionId, Readiness)> {
         let ends = self.pipes.values().flat_map(|pipe| &pipe.ends);
         let local = ends.filter(|end| end.site == site && !end.is_gone).filter_map(|end| end.id);

@@ -1,4 +1,4 @@
-//! What arrives, and what that does to pipes.
+//! Delivery of simulated packets, and their effect on connections.
 
 use kvstore::time::{Duration, Instant};
 
@@ -7,29 +7,29 @@ use crate::addresses::refuses_when_vacant;
 use crate::node::Connection;
 use crate::pipe_plan::SocketFault;
 
-/// What became of a segment.
+/// The result of delivering a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Delivery {
-    /// It is there, or will be.
+    /// The segment was delivered, or is held for later delivery.
     Taken,
-    /// Nobody knows of this connection.
+    /// The receiver has closed this connection and must reply with a reset.
     Unknown,
 }
 
-/// Bytes that a narrow link passes on at once.
+/// The packet size on a link with limited bandwidth.
 const PACKET_BYTES: u64 = 100;
 
-/// A part of what was written in one piece.
+/// A fragment of one write.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Piece {
-    /// Where it ends.
+    /// The stream offset at which the fragment ends.
     pub(crate) upto: u64,
-    /// How long the link is busy with it.
+    /// How long the fragment occupies the link.
     pub(crate) takes: Duration,
 }
 
 impl Pipes {
-    /// The pieces in which arrives what an end wrote since its last launch.
+    /// Splits the bytes that an end wrote since the last call into fragments.
     pub(crate) fn pieces(&self, pipe: Connection, side: usize, upto: u64) -> Vec<Piece> {
         let state = &mut *self.state();
         let Some(pipe) = state.pipes.get_mut(&pipe) else { return Vec::new() };
@@ -55,13 +55,13 @@ impl Pipes {
         pieces.into_iter().map(|upto| Piece { upto, takes: Duration::ZERO }).collect()
     }
 
-    /// How much an end wrote.
+    /// Returns the total number of bytes that an end has written.
     pub(crate) fn written(&self, pipe: Connection, side: usize) -> u64 {
         self.state().pipes.get(&pipe).map_or(0, |pipe| pipe.flows[side].written)
     }
 
-    /// When what leaves an end arrives, that would be there at `at` if nothing were before it, and with
-    /// which the link is busy for so long; none if nobody is there.
+    /// Returns the arrival time of a packet from end `from`: no earlier than `at`, and at least `takes` after
+    /// the previous packet. Returns `None` if the connection no longer exists.
     pub(crate) fn in_order(
         &self,
         pipe: Connection,
@@ -75,7 +75,7 @@ impl Pipes {
         Some(*last)
     }
 
-    /// A dial arrives; what it finds. None if that is silence.
+    /// Delivers a SYN and returns the state of the listener, or `None` if there is no response.
     pub(crate) fn on_syn(&self, name: Connection) -> Option<ListenerState> {
         let state = &mut *self.state();
         let pipe = state.pipes.get_mut(&name).filter(|pipe| !pipe.ends[0].is_gone)?;
@@ -97,7 +97,7 @@ impl Pipes {
         Some(listener)
     }
 
-    /// A dial has succeeded. False if the dialler has gone meanwhile.
+    /// Completes a dial. Returns false if the dialler has closed its socket meanwhile.
     pub(crate) fn on_connected(&self, name: Connection) -> bool {
         let state = &mut *self.state();
         let Some(pipe) = state.pipes.get_mut(&name) else { return true };
@@ -109,7 +109,7 @@ impl Pipes {
         true
     }
 
-    /// A dial was refused.
+    /// Fails a dial with "connection refused".
     pub(crate) fn on_refused(&self, name: Connection) {
         let state = &mut *self.state();
         let Some(pipe) = state.pipes.get_mut(&name) else { return };
@@ -118,7 +118,7 @@ impl Pipes {
         state.edge(name, 0);
     }
 
-    /// Bytes arrive at an end, if the way is open; `fin`: the last ones.
+    /// Delivers bytes to end `to`, or holds them if the route is blocked. `fin` marks the end of the stream.
     pub(crate) fn on_segment(
         &self,
         name: Connection,
@@ -156,7 +156,7 @@ impl Pipes {
         Delivery::Taken
     }
 
-    /// An end is told that its connection is broken. What it had not read may still be read.
+    /// Delivers a reset to an end. Its unread input may be kept or lost.
     pub(crate) fn on_reset(&self, name: Connection, to: usize) {
         let state = &mut *self.state();
         let Some(pipe) = state.pipes.get_mut(&name) else { return };
@@ -171,12 +171,12 @@ impl Pipes {
         state.edge(name, to);
     }
 
-    /// An end may write again.
+    /// Notifies an end that it may write again.
     pub(crate) fn on_window_update(&self, name: Connection, to: usize) {
         self.state().edge(name, to);
     }
 
-    /// Takes what was held, where nothing holds it any more: pipe, end, up to where, the last.
+    /// Takes the held segments that can now be delivered, as (connection, receiving end, end offset, FIN).
     pub(crate) fn take_held(
         &self,
         is_open: impl Fn(usize, usize) -> bool,

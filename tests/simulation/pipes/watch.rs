@@ -1,4 +1,4 @@
-//! What leaves nodes' sockets, cut into frames again for the checkers.
+//! Splits the bytes that nodes write back into frames for the checkers.
 
 use std::collections::VecDeque;
 
@@ -15,42 +15,42 @@ use super::{Pipe, Pipes, State};
 use crate::node::Connection;
 use crate::open_tls;
 
-/// Cuts what an end writes into frames.
+/// Reassembles frames from the bytes that one end writes.
 pub(super) struct FrameTap {
-    /// What was written and is in no frame yet; with TLS, in no record.
+    /// Written bytes that do not form a complete frame yet or, with TLS, a complete record.
     written: BytesMut,
-    /// With TLS: what records said and is in no frame yet, and where the last of them ended.
+    /// With TLS, the plaintext that does not form a complete frame yet, and the end offset of the last
+    /// record.
     opened: (BytesMut, u64),
-    /// In which turn a write blocked, if what was left then has not been written since.
+    /// The turn in which a write blocked, until a later turn writes again.
     pub(super) blocked_in: Option<u64>,
-    /// What is written in this turn may have been queued in an earlier one.
+    /// A turn whose output may have been queued in an earlier turn.
     pub(super) late_in: u64,
-    /// Its introduction: where it ends, and which boot of whom it names.
+    /// The `PeerHello` that this end sent: its end offset, and the member and boot number in it.
     pub(super) hello: Option<(u64, (Member, BootNumber))>,
-    /// It has sent a message.
+    /// Whether this end has sent a Raft message.
     is_link: bool,
-    /// What it said as a leader: where that ends, and in which term it was.
+    /// The end offset and term of each message that this end sent as leader.
     pub(super) as_leader: VecDeque<(u64, Term)>,
 }
 
-/// A frame that left a node's socket.
+/// A frame that a node wrote to a socket.
 pub(crate) struct SentFrame {
     pub(crate) pipe: Connection,
-    /// The node at the other end, if it has introduced itself.
+    /// The receiving node, if it has sent its hello.
     pub(crate) to: Option<Member>,
     pub(crate) frame: Frame,
-    /// After how many of the turn's syncs.
+    /// The number of syncs in the turn before the frame was written.
     pub(crate) syncs: u64,
-    /// The socket was full before: the frame may be of an earlier turn.
+    /// Whether the socket was full before, so that the frame may come from an earlier turn.
     pub(crate) is_late: bool,
-    /// The other end is of an older boot than one that this process has shaken hands with.
+    /// Whether the sender has already completed a handshake with a newer boot of the receiver.
     pub(crate) is_outlived: bool,
 }
 
 impl Pipes {
-    /// The terms in which a leader speaks in what this site's process could read now of its link to
-    /// it: whole messages. What waits in a connection that the process has given up for another is
-    /// nobody's any more.
+    /// Returns the terms of the complete leader messages that `site` could read from `link` now. Messages in
+    /// a connection that the process has replaced do not count.
     pub(crate) fn unread_of_leader(&self, site: usize, link: ConnectionId) -> Vec<Term> {
         let mut state = self.state();
         let is_link = |pipe: &Pipe, side: usize| {
@@ -70,7 +70,7 @@ impl Pipes {
 }
 
 impl State {
-    /// Notes the frames that are complete with what an end has just written.
+    /// Records the frames that an end's latest write completed.
     pub(super) fn note_frames(&mut self, name: Connection, side: usize) {
         let pipe = self.pipes.get_mut(&name).expect("it has just been written to");
         let (site, to) = (pipe.ends[side].site, pipe.ends[1 - side].site);
@@ -106,8 +106,9 @@ impl State {
         }
     }
 
-    /// Whether a process talks to an older boot of another site than one that it believes: it has read
-    /// that one's introduction, and has answered it or, if it has dialled, sent a message.
+    /// Returns whether a process is sending to an older boot of a peer although it has accepted a newer one.
+    /// A boot is accepted once the process has read its hello and replied to it or, as the dialler, sent a
+    /// message.
     fn is_outlived(&self, site: usize, to: usize, name: Connection, side: usize) -> bool {
         let boot_behind = |pipe: &Pipe, side: usize| {
             let (end, boot) = pipe.ends[1 - side].watch.hello?;
@@ -127,7 +128,7 @@ impl State {
     }
 }
 
-/// The term of a message that only a leader sends, and that is heard as such.
+/// Returns the term of a heartbeat or `AppendEntries`, and `None` for other messages.
 fn leader_term(payload: &Bytes) -> Option<Term> {
     match Message::decode(payload.clone()) {
         Ok(Message::Heartbeat(heartbeat)) => Some(heartbeat.term),
@@ -150,7 +151,8 @@ impl FrameTap {
         }
     }
 
-    /// The next whole frame, and how much must have arrived for it to be read; so much was `written` in all.
+    /// Returns the next complete frame, and the stream offset up to which bytes must arrive before it can be
+    /// read. `written` is the total number of bytes written.
     fn next_frame(&mut self, written: u64, is_secured: bool) -> Option<(Frame, u64)> {
         let cut = |bytes: &mut BytesMut| frame::cut(bytes, u32::MAX).expect("a node writes frames");
         if !is_secured {

@@ -1,4 +1,4 @@
-//! Backups that clients make: fetched chunk by chunk from any node, and read back as a restore does.
+//! Client backups: fetched in chunks from any node, then verified by reading them as a restore would.
 
 use bytes::Bytes;
 use kvstore::kv::SnapshotReader;
@@ -11,7 +11,7 @@ use crate::checker::violated;
 use crate::clients::Backup;
 
 impl World {
-    /// Some bytes came: the next, or the first, of another snapshot or of the same once more.
+    /// Adds a chunk to a client's backup. A chunk at offset 0, or of another snapshot, restarts the backup.
     pub(super) fn on_backup_chunk(&mut self, client: usize, id: SnapshotId, offset: u64, chunk: &Bytes) {
         let this = &mut self.clients.all[client];
         let before = this.backup.take().filter(|backup| backup.id == id && offset > 0);
@@ -27,7 +27,7 @@ impl World {
         }
     }
 
-    /// A whole backup holds the state of its index.
+    /// Checks that a complete backup holds the reference state at its index.
     fn check_backup(&mut self, Backup { id, bytes }: Backup) {
         self.checker.transfers.counts.backed_up += 1;
         let mut disk = SimDisk::new(0);
@@ -45,7 +45,10 @@ impl World {
         let revision = id.index.0;
         match state {
             Ok(state) if state.digest() == self.checker.reference.digest_at(revision) => {}
-            other => violated!("a backup holds the state of its index", "{id:?} is another: {other:?}"),
+            other => violated!(
+                "a backup holds the state of its index",
+                "{id:?} holds a different state: {other:?}"
+            ),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! A follower that comes back and lacks what the others' logs no longer have, while everybody writes.
+//! Scenario: a follower returns under write load and needs entries that the other nodes have compacted.
 //!
-//! A calm cluster on links with round trips of 30 ms. Each snapshot is many chunks, and what is written while
-//! one of them is under way is soon more than the log keeps for anybody who is not behind.
+//! There are no faults, and round trips take 30 ms. A snapshot has many chunks, and the writes during one
+//! transfer soon exceed what the log normally retains.
 
 use kvstore::raft::LogLimits;
 use kvstore::replica::SnapshotOptions;
@@ -12,27 +12,28 @@ use super::{SimEvent, World};
 use crate::pipe_plan::Mode;
 use crate::plan::{NodeLimits, Plan, Timing};
 
-/// For so long links are made, the cluster is founded, and the state grows.
+/// The time allowed for connecting, bootstrapping and growing the state.
 const SETTLING: Duration = Duration::from_secs(8);
-/// For so long the follower is away.
+/// How long the follower is down.
 const AWAY: Duration = Duration::from_secs(4);
-/// Who has not caught up by then never will.
+/// The run fails if the follower has not caught up within this time.
 const LONGEST: Duration = Duration::from_secs(60);
 const ONE_WAY: Duration = Duration::from_millis(15);
 const CHUNK_BYTES: usize = 1 << 10;
 
-/// What became of a run.
+/// The measurements of one run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Outcome {
-    /// From the start of the follower's process until it has what was committed a moment ago.
+    /// The time from the follower's restart until it has caught up.
     pub(crate) took: Duration,
-    /// Chunks of the last snapshot of the leader.
+    /// The number of chunks in a snapshot of the leader's final state.
     pub(crate) chunks: u64,
     /// Snapshots that the follower installed.
     pub(crate) installed: u64,
 }
 
-/// Ends a follower, and starts it again. With `slow_disk`, each of its writes takes so much longer then.
+/// Kills a follower, restarts it, and measures how it catches up. After the restart, each of its syncs takes
+/// up to `slow_disk` longer.
 pub(crate) fn run(seed: u64, mode: Mode, slow_disk: Duration) -> Outcome {
     let mut world = World::new(seed, plan(seed, mode), false);
     world.run_until(Instant::ZERO + SETTLING);
@@ -48,7 +49,7 @@ pub(crate) fn run(seed: u64, mode: Mode, slow_disk: Duration) -> Outcome {
         assert!(world.now.since(began) < LONGEST, "node {} does not catch up", follower + 1);
         world.run_until(world.now + Duration::from_millis(10));
     }
-    let state = world.nodes[leader].process.as_ref().expect("it runs").replica().state();
+    let state = world.nodes[leader].process.as_ref().expect("the process is running").replica().state();
     Outcome {
         took: world.now.since(began),
         chunks: state.snapshot_bytes() / CHUNK_BYTES as u64,
@@ -77,7 +78,7 @@ fn plan(seed: u64, mode: Mode) -> Plan {
     plan.snapshots = SnapshotOptions { floor_bytes: 20_000, slice_bytes: CHUNK_BYTES, log_limits };
     plan.faults.means.clear();
     plan.clock_error_ppm = 0;
-    // Who was ended is started by the run alone.
+    // Only `run` restarts the killed node.
     plan.longest_fault = Duration::from_secs(1 << 20);
     (plan.pipes.capacity, plan.pipes.fragments_per_million) = (256 << 10, 0);
     (plan.pipes.oddity_per_million, plan.pipes.interrupts_per_million) = (0, 0);
@@ -94,7 +95,7 @@ impl World {
         (0..self.plan.nodes).find(leads)
     }
 
-    /// Whether a node lacks no more than is always under way: a few writes of each client.
+    /// Returns whether a node lags by no more than the normal number of writes in flight.
     fn has_caught_up(&self, node: usize) -> bool {
         let Some(process) = &self.nodes[node].process else { return false };
         let lag = self.checker.committed_index() - process.replica().raft().log().applied().0;

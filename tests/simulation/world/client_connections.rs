@@ -1,4 +1,4 @@
-//! Byte mode: clients' connections, driven as the blocking client drives its own.
+//! Byte mode: client connections, driven in the same way as by the blocking client.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,22 +16,22 @@ use crate::node::{Connection, Engine};
 use crate::open_tls;
 use crate::sockets::SimSocket;
 
-/// Bytes that are read at once.
+/// The size of one read.
 const READ_BYTES: usize = 4 << 10;
 
 /// A connection of a client, or of an operator.
 pub(super) struct ClientStream {
     owner: Owner,
     talk: Talk<SimSocket>,
-    /// Requests that were sent on it and not answered.
+    /// The ids of the requests on this connection that await a response.
     asked: BTreeSet<u64>,
 }
 
 #[derive(Clone, Debug)]
 enum Owner {
-    /// A client, and how its session names the connection.
+    /// A client, and its session's id for the connection.
     Client(usize, LinkId),
-    /// Asks one thing, and goes once it is answered.
+    /// An operator that sends one request and disconnects after the response.
     Operator(Request),
     /// Sends these requests to the impostor at this site, and disconnects after the last response.
     OperatorOfImpostor(usize, Vec<Request>),
@@ -51,19 +51,20 @@ impl ClientStream {
         self.talk.queue(request);
     }
 
-    /// The next thing that the node said. It must speak the protocol, and answer what was asked here.
+    /// Returns the next frame from the node. Checks that it is valid, and that a response matches a request
+    /// on this connection.
     fn next_said(&mut self) -> io::Result<Option<ServerFrame>> {
         let said = self.talk.next_said();
         match &said {
             Ok(Some(ServerFrame::Response(response))) if !self.asked.remove(&response.id) => {
-                violated!("answers go to who asked", "nobody asked here for {response:?}");
+                violated!("responses match requests", "no request on this connection matches {response:?}");
             }
             Err(error) if is_nonsense(error) => violated!("nodes speak the protocol", "{error}"),
             _ => said,
         }
     }
 
-    /// Reads what has arrived.
+    /// Reads all bytes that have arrived.
     fn read(&mut self) -> io::Result<()> {
         let mut buffer = [0; READ_BYTES];
         while self.talk.stream.is_readable() {
@@ -73,14 +74,14 @@ impl ClientStream {
     }
 }
 
-/// Whether the client took what a node said for something else than a reason to part.
+/// Returns whether `error` means that the node violated the protocol.
 fn is_nonsense(error: &io::Error) -> bool {
     let text = error.to_string();
-    text.starts_with("unexpected frame") || text.starts_with("it is no node")
+    text.starts_with("unexpected frame") || text.starts_with("not a kvstore node")
 }
 
 impl World {
-    /// A client's session wants a connection.
+    /// Opens a connection that a client's session requested.
     pub(super) fn dial_line(&mut self, client: usize, link: LinkId, name: &str) {
         let Some(address) = self.network.pipes.book().resolve(name) else {
             let error = io::Error::from(io::ErrorKind::NotFound);
@@ -96,7 +97,7 @@ impl World {
         self.launch(&[self.now]);
     }
 
-    /// A client's session has something to say.
+    /// Sends a request of a client's session.
     pub(super) fn send_on_line(&mut self, client: usize, link: LinkId, request: &Request) {
         let pipe = self.clients.all[client].links.get(&link).and_then(|end| end.connection);
         match pipe.and_then(|pipe| Some((pipe, self.clients.lines.get_mut(&pipe)?))) {
@@ -108,7 +109,7 @@ impl World {
         }
     }
 
-    /// Writes what a line's socket takes. What an error says is for the next read.
+    /// Writes as much queued output as the socket accepts. The next read reports any error.
     fn flush_line(&mut self, pipe: Connection) {
         let Some(ClientStream { owner, talk, .. }) = self.clients.lines.get_mut(&pipe) else { return };
         let result = talk.flush();
@@ -125,7 +126,7 @@ impl World {
         self.launch(&[self.now]);
     }
 
-    /// Something has changed for a line's socket.
+    /// Handles a readiness event on a client's or operator's socket.
     pub(super) fn on_line_ready(&mut self, pipe: Connection) {
         let Some(line) = self.clients.lines.get_mut(&pipe) else { return };
         let owner = line.owner.clone();
@@ -133,7 +134,7 @@ impl World {
         let result = match line.talk.stream.finish_connect() {
             Ok(true) => {
                 let result = self.read_line(pipe, &owner);
-                // With TLS, what was read may be what the output waited for.
+                // With TLS, the output may have been waiting for the handshake data just read.
                 self.flush_line(pipe);
                 result
             }
@@ -153,12 +154,12 @@ impl World {
         }
     }
 
-    /// Reads a line and hands on what was said.
+    /// Reads from a connection and passes each frame to its owner.
     fn read_line(&mut self, pipe: Connection, owner: &Owner) -> io::Result<()> {
         let Some(line) = self.clients.lines.get_mut(&pipe) else { return Ok(()) };
         let result = line.read();
         loop {
-            // What was said may have ended the line.
+            // Handling the previous frame may have closed the connection.
             let Some(line) = self.clients.lines.get_mut(&pipe) else { return Ok(()) };
             let Some(said) = line.next_said()? else {
                 if let Owner::Client(client, link) = *owner
@@ -184,13 +185,13 @@ impl World {
         }
     }
 
-    /// A client lets go of a connection.
+    /// Closes a client's or operator's connection.
     pub(super) fn hang_up(&mut self, pipe: Connection) {
         self.clients.lines.remove(&pipe);
         self.launch(&[self.now]);
     }
 
-    /// An operator connects to a node and asks for something, whatever becomes of it.
+    /// Connects to a node as an operator and sends `request`, without waiting for the response.
     pub(super) fn operate(&mut self, node: usize, request: &Request) {
         self.dial_as_operator(node, Owner::Operator(request.clone()));
     }
@@ -232,7 +233,7 @@ impl World {
         }
     }
 
-    /// What an operator wanted and no node has read yet comes to nothing.
+    /// Drops the operator requests that no node has read yet.
     pub(super) fn forget_operators(&mut self) {
         let of_operator = |line: &ClientStream| matches!(line.owner, Owner::Operator(_));
         let lines = self.clients.lines.iter().filter(|(_, line)| of_operator(line));
@@ -260,7 +261,7 @@ impl World {
         }
     }
 
-    /// Asks a node something over a connection of its own; none if it does not answer.
+    /// Sends a request on a new connection and waits up to 1 s for the response.
     pub(super) fn ask_node(&mut self, node: usize, request: &Request) -> Option<Response> {
         self.clients.operator_response = None;
         self.operate(node, request);

@@ -1,4 +1,4 @@
-//! Clients: their sessions are driven over simulated connections.
+//! Drives the clients' sessions over simulated connections.
 
 use kvstore::client::session::{Action, Completion, LinkId};
 use kvstore::client::{Error, WriteId};
@@ -27,7 +27,7 @@ impl World {
     pub(super) fn on_client_wake(&mut self, client: usize) {
         let this = &mut self.clients.all[client];
         if this.wake_at != Some(self.now) {
-            return; // it was put to another moment
+            return; // the wake-up was rescheduled
         }
         this.wake_at = None;
         if this.operation.is_none() && self.phase != Phase::Calm {
@@ -36,7 +36,7 @@ impl World {
         self.pull(client);
     }
 
-    /// Asks something new, or once more for a write whose outcome is unknown.
+    /// Starts a new operation, or retries a write whose outcome is unknown.
     fn begin_operation(&mut self, client: usize) {
         let knew_core = self.knows_core(client);
         let this = &mut self.clients.all[client];
@@ -60,7 +60,7 @@ impl World {
         }
     }
 
-    /// Does what the session wants, until it waits.
+    /// Carries out the session's actions until it has to wait.
     pub(super) fn pull(&mut self, client: usize) {
         loop {
             match self.clients.all[client].session.pull(self.now) {
@@ -123,20 +123,20 @@ impl World {
             return self.send_on_line(client, link, request);
         }
         let Some(end) = self.clients.ends.get(&connection).copied() else {
-            // The process is gone; its machine says so, if it is there.
+            // The process has exited. Its machine sends a reset if it is reachable.
             if self.nodes[node].is_on && self.network.is_open_both_ways(site, node) {
                 self.report_lost(client, self.clients.all[client].life, link, "reset");
             }
             return;
         };
-        // A connection gives nothing twice: what is sent twice is sent by the session.
+        // A connection never duplicates a request. Only the session retries.
         if let [Some(at), _] = self.network.send(site, node, self.now) {
             let input = Input::ClientRequest { connection, bytes: bytes.clone() };
             self.queue.add(at, SimEvent::Arrive { node, process: end.process, input, other: 0 });
         }
     }
 
-    /// An operator's request arrives at a node, whatever becomes of it.
+    /// Delivers an operator's request to a node, without waiting for the response.
     pub(super) fn on_operator(&mut self, node: usize, request: &Request) {
         if self.is_bytes() {
             return self.operate(node, request);
@@ -158,7 +158,7 @@ impl World {
         }
     }
 
-    /// A node finds out that a client's connection is gone.
+    /// Notifies a node that a client's connection has closed.
     fn drop_connection(&mut self, connection: Connection) {
         if let Some(ClientEnd { node, process, .. }) = self.clients.ends.remove(&connection) {
             let at = self.now + self.network.latency();
@@ -182,7 +182,7 @@ impl World {
                 None => self.drop_connection(connection),
             },
             ToClient::Response(bytes) if this.links.contains_key(&link) => {
-                let response = Response::decode(bytes).expect("what a node answers can be read");
+                let response = Response::decode(bytes).expect("a node's response decodes");
                 this.session.on_response(self.now, link, response);
             }
             ToClient::Response(_) => {}
@@ -197,7 +197,7 @@ impl World {
 
     fn on_finished(&mut self, client: usize, result: &Result<Completion, Error>) {
         let this = &mut self.clients.all[client];
-        let number = this.operation.take().expect("an operation was under way");
+        let number = this.operation.take().expect("an operation was in flight");
         self.trace.line(self.now, || format!("client {client} ends {number}: {result:?}"));
         self.trace.note(self.now, &[4, client as u64, number as u64, u64::from(result.is_ok())]);
         self.operations.end(self.now, number, result, &self.checker.reference);
@@ -207,7 +207,7 @@ impl World {
         self.wake_client(client, self.now + pause);
     }
 
-    /// What a client remembers of an answer, and of a failure.
+    /// Updates a client's state with the result of an operation.
     fn learn(&mut self, client: usize, number: usize, result: &Result<Completion, Error>) {
         if matches!(result, Err(Error::NoSpace(_))) {
             self.stats.disks.refusing += 1;
@@ -236,10 +236,12 @@ impl World {
         }
     }
 
-    /// A client's process ends, with whatever it was doing; sometimes it says farewell.
+    /// Restarts a client and abandons its operation. In half of the cases it closes its session first.
     pub(super) fn end_client(&mut self, client: usize) {
         let says_farewell = self.clients.workload.rng.chance(500_000);
-        if let Some((link, request)) = self.clients.all[client].session.farewell().filter(|_| says_farewell) {
+        if let Some((link, request)) =
+            self.clients.all[client].session.close_request().filter(|_| says_farewell)
+        {
             let RequestBody::Write(write) = &request.body else { unreachable!("it closes a session") };
             let number = self.operations.begin(self.now, client, Asked::Write(write.operation.clone()));
             self.operations.on_named(number, write);
@@ -260,7 +262,7 @@ impl World {
         self.wake_client(client, self.now + pause);
     }
 
-    /// All connections of clients to a node are reset.
+    /// Resets all client connections to a node.
     pub(super) fn reset_clients_of(&mut self, node: usize) {
         if self.is_bytes() {
             let nodes = self.plan.nodes;
@@ -276,7 +278,7 @@ impl World {
     }
 }
 
-/// Whether the next process of a client knows the name of a write, too.
+/// Returns whether a write belongs to a named session, so that a restarted client can retry it.
 fn is_named(identity: &WriteId) -> bool {
     matches!(identity.client, ClientId::Named(_))
 }

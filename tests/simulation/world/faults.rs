@@ -1,4 +1,4 @@
-//! What goes wrong, and for how long.
+//! Schedules faults and injects them.
 
 use kvstore::time::{Duration, Instant};
 use kvstore::wire::client::{Request, RequestBody, RoleName};
@@ -11,13 +11,13 @@ use crate::plan::{DueFault, Fault};
 impl World {
     pub(super) fn schedule_fault(&mut self, fault: Fault, mean: Duration) {
         let at = self.now + self.streams.faults.around(mean);
-        // Where faults are fixed this was drawn for the sake of the draws that follow.
+        // When faults are replayed, the time is still drawn so that later draws stay the same.
         if at < Instant::ZERO + self.plan.turmoil && self.plan.faults.fixed.is_none() {
             self.queue.add(at, SimEvent::Fault(fault));
         }
     }
 
-    /// Faults of an earlier run come at their moments again.
+    /// Schedules the faults of an earlier run at their original times.
     pub(super) fn schedule_fixed_faults(&mut self) {
         let end = Instant::ZERO + self.plan.turmoil;
         for due in self.plan.faults.fixed.iter().flatten().filter(|due| due.at < end) {
@@ -25,7 +25,7 @@ impl World {
         }
     }
 
-    /// A fault draws what it drew in the earlier run, whatever became of those before it.
+    /// Replays a fault with its original random stream, so that skipping earlier faults does not change it.
     pub(super) fn on_fixed_fault(&mut self, due: Box<DueFault>) {
         if self.phase != Phase::Faults {
             return;
@@ -89,7 +89,7 @@ impl World {
                 self.pause(node, until);
             }
             Fault::ClockJump => {
-                // A client's id that is a session's lifetime ahead of the log was made up.
+                // A node treats a session id that is a whole lifetime ahead of the log as forged.
                 let by = self.how_long().min(self.plan.limits.sessions.lifetime / 2);
                 self.jump_clock(node, by);
             }
@@ -119,7 +119,7 @@ impl World {
         }
     }
 
-    /// What changes the members, their addresses or their programs.
+    /// Injects a fault that changes the members, their addresses or their releases, or a socket fault.
     fn on_fault_of_members(&mut self, fault: Fault, node: usize) {
         match fault {
             Fault::MemberCommand => self.command_members(),
@@ -140,7 +140,8 @@ impl World {
         }
     }
 
-    /// A disk fails one of its next operations, or its next sync, and often takes its machine along.
+    /// Makes one of a disk's next operations, or its next sync, fail. In half of the cases a power cut
+    /// follows.
     fn fail_disk(&mut self, node: usize) {
         let rng = &mut self.streams.faults;
         let fault = match rng.chance(500_000) {
@@ -154,7 +155,7 @@ impl World {
         }
     }
 
-    /// So little is left of a disk that its node keeps it in reserve, or not even that.
+    /// Temporarily reduces a disk's free space to less than six segments.
     fn fill_disk(&mut self, node: usize) {
         let left = self.streams.faults.below(6 * self.plan.disk.segment_bytes);
         let until = self.now + self.how_long();
@@ -162,7 +163,7 @@ impl World {
         self.queue.add(until, SimEvent::FreeDisk { node });
     }
 
-    /// The nodes that write a snapshot of their own or receive one.
+    /// Returns the nodes that are writing or receiving a snapshot.
     fn writers_of_snapshots(&self) -> Vec<usize> {
         let is_writer = |node: &usize| {
             let node = &self.nodes[*node];
@@ -171,7 +172,7 @@ impl World {
         (0..self.plan.nodes).filter(is_writer).collect()
     }
 
-    /// How long a fault lasts: often short, at times very long.
+    /// Draws the duration of a fault: usually short, sometimes long.
     pub(super) fn how_long(&mut self) -> Duration {
         let longest = self.plan.longest_fault;
         let longest = if self.streams.faults.chance(600_000) { longest / 8 } else { longest };
@@ -197,7 +198,7 @@ impl World {
         }
     }
 
-    /// The ways that a partition cuts. Clients stay with some of the nodes.
+    /// Returns the routes that a partition blocks. It may also separate clients from some nodes.
     fn ways_of(&mut self, fault: Fault, node: usize) -> Vec<(usize, usize)> {
         let nodes = self.plan.nodes;
         let sites = nodes + self.plan.clients.count;
@@ -230,8 +231,8 @@ impl World {
         self.network.delay(way, until, by);
     }
 
-    /// The leader goes on for a while with most of the clients and a minority that it hears late;
-    /// then an operator wants it to lead again.
+    /// Partitions the leader with most clients and a minority of delayed followers. Afterwards an operator
+    /// transfers leadership back to it.
     fn cut_leader(&mut self) {
         let leader = self.leader().unwrap_or_else(|| self.streams.faults.index(self.plan.nodes));
         let others: Vec<usize> = (0..self.plan.nodes).filter(|node| *node != leader).collect();
@@ -264,7 +265,7 @@ impl World {
         }
     }
 
-    /// The leader of the highest term.
+    /// Returns the leader with the highest term.
     pub(super) fn leader(&self) -> Option<usize> {
         let raft = |node: &usize| Some(self.nodes[*node].process.as_ref()?.replica().raft());
         let leads = |node: &usize| raft(node).is_some_and(|raft| raft.role_name() == RoleName::Leader);

@@ -1,4 +1,4 @@
-//! What a power cut would leave on a disk, read back.
+//! Checks disk images: what a node would recover after a power cut or a flipped bit.
 
 use kvstore::kv::{SessionLimits, SnapshotReader, StateMachine};
 use kvstore::storage::{self, OpenError, Recovered, Storage};
@@ -11,19 +11,19 @@ use super::releases::NEW;
 use crate::checker::violated;
 use crate::reference;
 
-/// Of so many new snapshots about one is read back.
+/// One in this number of new snapshots triggers a check of the disk.
 const IMAGES_ONE_IN: u64 = 8;
 
 impl World {
-    /// A node has a new snapshot, and the log before it may be released.
+    /// Sometimes checks a node's disk after a new snapshot, when older segments may have been released.
     pub(super) fn on_snapshot(&mut self, node: usize) {
         if self.streams.disks.below(IMAGES_ONE_IN) == 0 {
             self.check_disk(node);
         }
     }
 
-    /// What a power cut leaves on the disk is the snapshot that the node counts on and the log after
-    /// it, and replaying both gives the state that is committed.
+    /// Checks that after a power cut the disk would hold the node's current snapshot and the log after it,
+    /// and that replaying both gives the committed state.
     pub(super) fn check_disk(&mut self, node: usize) {
         let Some(process) = &self.nodes[node].process else { return };
         self.stats.disks.read_back += 1;
@@ -40,7 +40,7 @@ impl World {
         let Member { id, incarnation } = self.nodes[node].member();
         let recovered = match Storage::open(image, id, options, incarnation) {
             Ok((_, recovered)) => recovered,
-            Err(error) => violated!("a sound disk is not refused", "node {}: {error}", node + 1),
+            Err(error) => violated!("an intact disk is accepted", "node {}: {error}", node + 1),
         };
         let found = recovered.snapshot.as_ref().map_or(LogIndex::ZERO, |found| found.snapshot.index);
         if found != snapshot {
@@ -53,14 +53,17 @@ impl World {
         let state = replay(&recovered, committed, self.plan.limits.sessions);
         let revision = state.revision().0;
         if revision < committed.0 || state.digest() != self.checker.reference.digest_at(revision) {
-            violated!("replay gives the same state", "node {} replays to another at {revision}", node + 1);
+            violated!(
+                "replay gives the same state",
+                "node {} replays to a different state at revision {revision}",
+                node + 1
+            );
         }
     }
 }
 
 impl World {
-    /// One bit of what a process that was killed left is another: all of it is found all the same, if
-    /// the bit meant nothing, or the disk is refused.
+    /// Flips one bit in a copy of a node's disk. Recovery must either reject the disk or find all its data.
     pub(super) fn check_damage(&mut self, node: usize) {
         if self.nodes[node].process.is_none() {
             return;
@@ -94,12 +97,12 @@ impl World {
             ) => {
                 self.stats.disks.rejected += 1;
             }
-            Err(error) => violated!("damage is called damage", "bit {bit} of {name}: {error}"),
+            Err(error) => violated!("damage is reported as damage", "bit {bit} of {name}: {error}"),
         }
     }
 }
 
-/// The state that a disk holds, up to an index.
+/// Returns the state after replaying the recovered snapshot and log up to `upto`.
 fn replay(recovered: &Recovered, upto: LogIndex, limits: SessionLimits) -> StateMachine {
     let mut state = StateMachine::new(limits);
     if let Some(snapshot) = &recovered.snapshot {

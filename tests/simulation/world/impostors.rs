@@ -8,7 +8,7 @@
 //! Three things are not promised, and the simulator keeps them out of the run:
 //!
 //! * An impostor may serve old data to a client. So the workload's clients cannot connect to it.
-//! * A node that has no record of what an image has forgotten accepts it ("Put back" in `docs/formats.md`). So an impostor
+//! * A node that has no record of what an image has forgotten accepts it ("Rollback detection" in `docs/formats.md`). So an impostor
 //!   loses power just before it sends a Raft message to such a node. Its handshakes and rejections are delivered.
 //! * A member obeys a removal that a verified member has applied. So an impostor also loses power when it removes a current
 //!   member, which it can do if it is the only voter in its image and that member is a learner there.
@@ -41,7 +41,7 @@ const BOOTSTRAP_WATCH: Duration = Duration::from_secs(2);
 /// Invariants: every machine in `running` has a process. A node has no process while an impostor runs at its site.
 #[derive(Default)]
 pub(super) struct Impostors {
-    /// By site.
+    /// The running impostors, by site.
     running: BTreeMap<usize, Impostor>,
     /// Sites whose nodes stay down because impostors are about to start there.
     reserved: Range<usize>,
@@ -307,7 +307,7 @@ impl World {
         let Some(Impostor { machine, .. }) = self.impostors.running.get_mut(&site) else { return };
         self.trace.speaker(Some((self.now, site)));
         let changes = |machine: &SimNode| {
-            let replica = machine.process.as_ref().expect("it runs").replica();
+            let replica = machine.process.as_ref().expect("the process is running").replica();
             (replica.leader() == Some(machine.member())).then(|| replica.raft().log().configured_at())
         };
         let before = changes(machine);
@@ -329,7 +329,7 @@ impl World {
     fn end_turn_of_impostor(&mut self, site: usize) {
         let machine = &mut self.impostors.running.get_mut(&site).expect("it took a turn").machine;
         let is_removed = machine.take_removal().expect("its disk has no faults");
-        let process = machine.process.as_mut().expect("it runs");
+        let process = machine.process.as_mut().expect("the process is running");
         if is_removed || process.take_unfit().is_some() {
             return self.end_impostor(site, End::Kill);
         }
@@ -356,7 +356,8 @@ impl World {
 
     /// Returns whether a rolled-back impostor has applied the removal of a current member.
     fn has_removed_member(&self, site: usize) -> bool {
-        let removed = self.impostors.process(site).expect("it runs").replica().removed_members();
+        let removed =
+            self.impostors.process(site).expect("the process is running").replica().removed_members();
         let mut members =
             self.checker.membership.configuration().into_iter().flat_map(Configuration::members);
         self.impostors.running[&site].kind == Kind::RolledBack
@@ -366,7 +367,7 @@ impl World {
     /// Returns whether the cluster must withstand all Raft messages that an impostor sent in a turn.
     fn may_deliver(&self, site: usize, effects: &TurnEffects) -> bool {
         let Impostor { kind, machine } = &self.impostors.running[&site];
-        let (member, process) = (machine.member(), machine.process.as_ref().expect("it runs"));
+        let (member, process) = (machine.member(), machine.process.as_ref().expect("the process is running"));
         // The index in its handshake was at most this one.
         let (boot, last_index) = (process.boot, process.replica().durable_index());
         let mut sends = effects.sends.iter().map(|sent| &sent.what).chain(&effects.late_sends);

@@ -1,4 +1,5 @@
-//! Leaders that live are not deposed for want of reading, and none is held for dead that lives.
+//! Checks that a follower never treats a live leader as dead, or campaigns while the leader's messages wait
+//! unread.
 
 use kvstore::raft::{Cause, Raft};
 use kvstore::types::Term;
@@ -9,23 +10,23 @@ use super::World;
 use crate::checker::violated;
 use crate::node::{Engine, TurnEffects, index_of};
 
-/// What a node thinks of its leader before a turn, and what it could read of it.
+/// A node's view of its leader before a turn.
 pub(super) struct LeaderView {
     term: Term,
     leader: Option<Member>,
-    /// In which terms that one speaks as a leader in what waits to be read.
+    /// The terms of the leader's messages that are waiting to be read.
     unread: Vec<Term>,
 }
 
 impl World {
     fn raft(&self, node: usize) -> &Raft {
-        self.nodes[node].process.as_ref().expect("it runs").replica().raft()
+        self.nodes[node].process.as_ref().expect("the process is running").replica().raft()
     }
 
     pub(super) fn before_turn(&self, node: usize) -> LeaderView {
         let raft = self.raft(node);
         let leader = raft.leader().filter(|leader| *leader != self.nodes[node].member());
-        let engine = &self.nodes[node].process.as_ref().expect("it runs").engine;
+        let engine = &self.nodes[node].process.as_ref().expect("the process is running").engine;
         let link = match (engine, leader) {
             (Engine::Bytes(bytes), Some(leader)) => bytes.node.bus().link(leader),
             _ => None,
@@ -34,26 +35,26 @@ impl World {
         LeaderView { term: raft.term(), leader, unread }
     }
 
-    /// Compares what a node thinks of its leader after a turn.
+    /// Checks how a turn changed a node's view of its leader.
     pub(super) fn check_leader_of(&mut self, node: usize, before: &LeaderView, effects: &TurnEffects) {
         let raft = self.raft(node);
         let (term, leader, cause) = (raft.term(), raft.leader(), raft.election_cause());
         if leader == Some(self.nodes[node].member()) {
-            let number = self.process_number(node).expect("it runs");
+            let number = self.process_number(node).expect("the process is running");
             self.checker.led_by.insert(term, number);
         }
         let Some(old) = before.leader.filter(|_| before.term == term) else { return };
         let process = self.process_number(index_of(old.id));
         let lives = process.is_some() && process == self.checker.led_by.get(&term).copied();
         if lives && leader.is_none() && cause == Some(Cause::LostConnection) {
-            violated!("who is held for dead is dead", "node {} forgets node {old} of {term}", node + 1);
+            violated!("a live leader is not declared dead", "node {} forgets node {old} of {term}", node + 1);
         }
-        // The leader alone is asked whether its order to campaign holds.
+        // A pre-vote sent only to the leader confirms a leadership transfer, and is not a campaign.
         let is_question =
             |(to, message): &(Member, Message)| *to != old && matches!(message, Message::PreVote(_));
         let asks = effects.sends.iter().any(|sent| is_question(&sent.what));
         if lives && asks && before.unread.contains(&term) {
-            violated!("who is heard is not deposed", "node {} did not read node {old}", node + 1);
+            violated!("a reachable leader is not deposed", "node {} did not read node {old}", node + 1);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Message mode: connections between nodes. Both modes: the cuts between sites.
+//! Links between nodes in message mode, and network partitions in both modes.
 
 use bytes::Bytes;
 use kvstore::time::{Duration, Instant};
@@ -9,11 +9,11 @@ use crate::handshake::Hello;
 use crate::message_node::Input;
 use crate::node::{Connection, LinkRejection, index_of};
 
-/// How long a dial that gets no answer waits for the next.
+/// The delay before a failed dial is retried.
 const REDIAL: Duration = Duration::from_millis(100);
 
 impl World {
-    /// A process that has just started dials all others.
+    /// Makes a newly started process dial all other nodes.
     pub(super) fn dial_others(&mut self, node: usize) {
         for other in (0..self.plan.nodes).filter(|other| *other != node) {
             let pause = self.network.latency();
@@ -21,13 +21,13 @@ impl World {
         }
     }
 
-    /// The connection that a process has to another node.
+    /// Returns the connection that `node` has to `peer`, if any.
     pub(super) fn link_between(&self, node: usize, peer: usize) -> Option<Connection> {
         let messages = self.nodes[node].process.as_ref()?.messages()?;
         messages.links.get(&peer).map(|link| link.connection)
     }
 
-    /// Two nodes that have no connection in common try to get one.
+    /// Tries to connect two nodes, unless they already share a connection.
     pub(super) fn on_dial(&mut self, one: usize, other: usize) {
         self.network.to_meet.remove(&(one.min(other), one.max(other)));
         let ends = [self.link_between(one, other), self.link_between(other, one)];
@@ -35,7 +35,7 @@ impl World {
             return;
         }
         if !self.network.is_open_both_ways(one, other) {
-            return; // it is tried again when the way is open
+            return; // retried when the route is unblocked
         }
         match (self.process_number(one), self.process_number(other)) {
             (Some(_), Some(_)) if self.is_paused(one) || self.is_paused(other) => {
@@ -44,7 +44,7 @@ impl World {
             (Some(_), Some(_)) => self.connect(one, other),
             (Some(number), None) if self.nodes[other].is_on => self.reject(one, number, other),
             (None, Some(number)) if self.nodes[one].is_on => self.reject(other, number, one),
-            _ => {} // it is tried again when the other starts
+            _ => {} // retried when the other node starts
         }
     }
 
@@ -58,10 +58,10 @@ impl World {
         let connection = Connection(self.take_number());
         for (node, peer) in [(one, other), (other, one)] {
             let at = self.now + self.network.latency();
-            let there = self.nodes[peer].process.as_ref().expect("it runs");
+            let there = self.nodes[peer].process.as_ref().expect("the process is running");
             let (hello, other) =
                 (Hello::of(self.nodes[peer].member(), there.boot, there.replica()), there.number);
-            let process = self.process_number(node).expect("it runs");
+            let process = self.process_number(node).expect("the process is running");
             let input = Input::LinkUp { hello, connection };
             self.queue.add(at, SimEvent::Arrive { node, process, input, other });
         }
@@ -71,7 +71,7 @@ impl World {
         self.nodes[node].process.as_ref().is_some_and(|process| process.schedule.paused_until > self.now)
     }
 
-    /// One end of a connection finds out that it is lost.
+    /// Notifies `node`, after the delay `after`, that its connection to `peer` is lost.
     pub(super) fn lose_link_end(
         &mut self,
         node: usize,
@@ -85,7 +85,7 @@ impl World {
         }
     }
 
-    /// A connection is reset; both ends find out soon.
+    /// Resets the connection between two nodes.
     pub(super) fn reset_link(&mut self, one: usize, other: usize) {
         if self.is_bytes() {
             return self.cut_pipes(one, |site| site == other);
@@ -98,9 +98,9 @@ impl World {
         }
     }
 
-    /// A node that has become a member says so on its links.
+    /// Sends a new hello on each link of a node that has just become a member.
     pub(super) fn introduce_again(&mut self, node: usize) {
-        let process = self.nodes[node].process.as_ref().expect("it runs");
+        let process = self.nodes[node].process.as_ref().expect("the process is running");
         let hello = Hello::of(self.nodes[node].member(), process.boot, process.replica());
         let links = process.messages().into_iter().flat_map(|messages| &messages.links);
         let links: Vec<_> = links.map(|(peer, link)| (*peer, link.connection)).collect();
@@ -113,7 +113,7 @@ impl World {
         }
     }
 
-    /// A node tells another that it wants no link with it; they will meet again.
+    /// Delivers a link rejection to the peer and schedules a redial.
     pub(super) fn reject_link(&mut self, node: usize, rejection: LinkRejection) {
         let peer = rejection.peer;
         let member = self.nodes[peer].member();
@@ -131,8 +131,7 @@ impl World {
         }
     }
 
-    /// A message leaves over the link that its sender has, and is taken by a receiver that has the
-    /// same.
+    /// Sends a message over the sender's link. The receiver accepts it only if it still has the same link.
     pub(super) fn send_to_peer(&mut self, node: usize, to: Member, bytes: Bytes, depart: Instant) {
         let to = index_of(to.id);
         let Some(connection) = self.link_between(node, to) else { return };
@@ -143,7 +142,7 @@ impl World {
         }
     }
 
-    /// Cuts ways. Some of the ends that can hear each other no more find out after a while.
+    /// Blocks routes. Some of the affected nodes notice the lost connection after a delay.
     pub(super) fn block(&mut self, ways: &[(usize, usize)]) {
         self.trace.line(self.now, || format!("cut: {}", shown(ways)));
         for (from, to) in ways.iter().copied() {
@@ -158,7 +157,7 @@ impl World {
         }
     }
 
-    /// Opens ways again.
+    /// Unblocks routes.
     pub(super) fn unblock(&mut self, ways: &[(usize, usize)]) {
         self.trace.line(self.now, || format!("open: {}", shown(ways)));
         for (from, to) in ways.iter().copied() {

@@ -1,4 +1,4 @@
-//! After the turmoil: a majority is well, the rest is broken for good; later all is well.
+//! Liveness checks after the fault phase: first with only a majority healthy, then with all nodes healthy.
 
 use std::collections::BTreeSet;
 
@@ -17,26 +17,26 @@ use crate::linear_order;
 use crate::node::{Engine, id_of};
 use crate::operations::Asked;
 
-/// How a node outside the core is broken for ever.
+/// The permanent defect of a node outside the healthy majority (the core).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Defect {
-    /// It does not run.
+    /// The node does not run.
     Dead,
-    /// Nothing reaches it.
+    /// The node receives no messages.
     Deaf,
-    /// Nothing that it says arrives.
+    /// The node's outgoing messages are lost.
     Mute,
-    /// It sees one node of the core only.
+    /// The node can reach only one node of the core.
     HalfConnected,
-    /// Its links break again and again.
+    /// The node's links are reset repeatedly.
     Flapping,
-    /// Its process ends again and again.
+    /// The node's process is killed repeatedly.
     Restarting,
-    /// It sleeps most of the time.
+    /// The node is paused most of the time.
     Sleepy,
     /// Its syncs take longer than an election timeout.
     SlowDisk,
-    /// Other programs keep what is left of its disk.
+    /// Other programs keep the node's disk full.
     FullDisk,
 }
 
@@ -52,17 +52,18 @@ const DEFECTS: [Defect; 9] = [
     Defect::FullDisk,
 ];
 
-/// For so many maximum election timeouts the cluster may look for a leader.
+/// The time allowed for electing a leader, in maximum election timeouts.
 const SETTLING_TIMEOUTS: u32 = 20;
-/// For so long (longer than any client waits) its term must stay as it is then, and every request be answered.
+/// How long the term must then stay the same, with every request served. It is longer than any client's
+/// timeout.
 const STABLE: Duration = Duration::from_secs(6);
 
 impl World {
-    /// Chooses a majority and heals it; breaks the others for good. Within 20 election timeouts
-    /// there must be a leader, then terms must stand still and every request be answered.
+    /// Heals a random majority and makes the other nodes permanently faulty. Checks that a leader is elected
+    /// within 20 election timeouts, and that afterwards the term is stable and every request is served.
     pub(crate) fn check_liveness(&mut self) {
         if !self.is_bootstrapped() {
-            return; // the founding needs all nodes
+            return; // bootstrapping needs all nodes
         }
         let core = self.choose_core();
         self.trace.line(self.now, || format!("liveness: the core is {:?}", shown(&core)));
@@ -72,9 +73,9 @@ impl World {
         let mut may_lead = None;
         for node in (0..self.plan.nodes).filter(|node| !core.contains(node)) {
             let how = self.streams.faults.pick(&DEFECTS);
-            self.trace.line(self.now, || format!("node {} is broken for good: {how:?}", node + 1));
-            self.break_for_good(node, how, &core);
-            // A leader with a full disk gives way as often as it is made one.
+            self.trace.line(self.now, || format!("node {} is permanently faulty: {how:?}", node + 1));
+            self.break_permanently(node, how, &core);
+            // A node with a full disk transfers leadership away whenever it is made leader.
             may_lead = may_lead.or((how != Defect::FullDisk).then_some(node));
         }
         if let Some(node) = may_lead {
@@ -85,7 +86,7 @@ impl World {
             while self.is_transferring() {
                 self.run_until(self.now + Duration::from_millis(100));
             }
-            // Who leads now may be broken.
+            // The new leader may be a faulty node.
             self.run_until(self.now + self.plan.timing.election_max * SETTLING_TIMEOUTS);
         }
         // A leader's slow disk shows only at the next write, which may come late; then that leader is rightly deposed.
@@ -100,11 +101,11 @@ impl World {
         self.run_until(self.now + STABLE);
         let after = (self.led_term(), self.highest_term(&core));
         if after != terms {
-            violated!("terms come to rest", "led and highest term {terms:?}, after {STABLE:?} {after:?}");
+            violated!("terms stabilize", "led and highest term {terms:?}, after {STABLE:?} {after:?}");
         }
     }
 
-    /// An operator who does not know better wants a broken node to lead.
+    /// Repeatedly asks the core to transfer leadership to a faulty node, as a mistaken operator might.
     fn request_leadership_transfer(&mut self, core: &[usize], to: NodeId) {
         let request =
             Request { id: 1, time_left_ms: 1, unresponsive_leader: None, body: RequestBody::Transfer { to } };
@@ -116,7 +117,7 @@ impl World {
         }
     }
 
-    /// Whether some client still asks for another leader.
+    /// Returns whether any client is waiting for a leadership transfer.
     fn is_transferring(&self) -> bool {
         let numbers = self.clients.all.iter().filter_map(|client| client.operation);
         let mut asked = numbers.map(|number| &self.operations.record(number).asked);
@@ -131,7 +132,7 @@ impl World {
         core
     }
 
-    /// Nothing goes wrong any more by itself, and everything that ended is started.
+    /// Ends all faults and restarts all stopped nodes.
     pub(super) fn heal(&mut self) {
         self.network.heal();
         self.plan.disk.slow_per_million = 0;
@@ -154,7 +155,7 @@ impl World {
         self.heal_pipes();
     }
 
-    fn break_for_good(&mut self, node: usize, how: Defect, core: &[usize]) {
+    fn break_permanently(&mut self, node: usize, how: Defect, core: &[usize]) {
         let sites = self.plan.nodes + self.plan.clients.count;
         let others = (0..sites).filter(|other| *other != node);
         let outwards: Vec<(usize, usize)> = others.map(|other| (node, other)).collect();
@@ -178,7 +179,7 @@ impl World {
         self.limp(node, how);
     }
 
-    /// A node that is broken for good shows it, again and again.
+    /// Applies a faulty node's defect and schedules its next occurrence.
     pub(super) fn limp(&mut self, node: usize, how: Defect) {
         if !matches!(self.phase, Phase::Liveness { .. }) {
             return;
@@ -193,8 +194,8 @@ impl World {
             }
             Defect::Restarting => self.end_process(node, End::Kill),
             Defect::Sleepy => self.pause(node, self.now + next * 9 / 10),
-            // Less than any snapshot takes: it is low from the beginning, and a leader gives way at once. What it
-            // gives back itself is taken, too: else it may have room for a while, and be low again in the end.
+            // Leave less space than any snapshot needs, so that a leader transfers leadership immediately.
+            // Also take any space that the node frees, or it could recover and run low again later.
             Defect::FullDisk => {
                 let left = self.streams.faults.below(8 << 10);
                 self.nodes[node].disk.leave_free(left);
@@ -205,9 +206,9 @@ impl World {
         self.queue.add(self.now + next, SimEvent::Limp { node, how });
     }
 
-    /// The term in which somebody leads a majority. That need not be the core: a node that is broken in
-    /// that it sees a part of the core only can lead that part, and then the others of the core may
-    /// be in a higher term, in which they are not heard.
+    /// Returns the term of a leader that a majority follows. That majority may differ from the core: a
+    /// half-connected node can lead part of the core while the rest of the core is in a higher term and is
+    /// ignored.
     fn led_term(&self) -> Option<Term> {
         let rafts: Vec<&Raft> =
             self.nodes.iter().filter_map(|node| Some(node.process.as_ref()?.replica().raft())).collect();
@@ -227,7 +228,7 @@ impl World {
         core.iter().filter_map(term).max()
     }
 
-    /// Whether a client knows a node that is well: else nobody can help it.
+    /// Returns whether a client knows a healthy node. If it does not, its requests may fail.
     pub(super) fn knows_core(&self, client: usize) -> bool {
         let Phase::Liveness { core } = &self.phase else { return true };
         self.knows_any(client, core)
@@ -239,7 +240,7 @@ impl World {
         members.iter().any(|member| nodes.iter().any(|node| self.advertise(*node) == member.address))
     }
 
-    /// In a healed cluster no request fails that began after it had settled.
+    /// Checks that a request that began after the cluster had settled was served.
     pub(super) fn check_liveness_of(&self, number: usize, result: &Result<Completion, Error>) {
         let record = self.operations.record(number);
         let is_served = matches!(
@@ -249,7 +250,8 @@ impl World {
             result,
             Err(Error::Unknown { reason, .. }) if !matches!(reason, kvstore::client::UnknownReason::Deadline)
         );
-        // A stale read and a status ask one very node, which may be broken; and full is full.
+        // Stale reads and status requests go to one specific node, which may be faulty. Requests may also
+        // fail when a session limit is reached.
         let may_fail = self.checker.reference.is_near_limits()
             || !self.clients.all[record.client].knew_core
             || matches!(
@@ -261,11 +263,11 @@ impl World {
         }
     }
 
-    /// All is well again: everybody comes to the same state, and nothing is left over.
+    /// Heals all nodes, then checks that they reach the same state and leak no resources.
     pub(crate) fn check_rest(&mut self) {
         self.phase = Phase::Calm;
         self.heal();
-        // The longest deadline, and time for everybody to catch up.
+        // Wait for the longest deadline, and for all nodes to catch up.
         self.run_until(self.now + Duration::from_secs(11));
         // The leader proposes to expire sessions every now and then, perhaps just now.
         for _ in 0..20 {
@@ -275,7 +277,7 @@ impl World {
         }
         let unanswered = self.clients.all.iter().filter(|client| client.operation.is_some()).count();
         if unanswered > 0 {
-            violated!("every request is answered", "{unanswered} clients wait for ever");
+            violated!("every request is answered", "{unanswered} clients never got a response");
         }
         self.check_all_equal();
         for node in self.members() {
@@ -300,12 +302,12 @@ impl World {
         self.check_others_know();
         for node in self.members() {
             let Some(process) = &self.nodes[node].process else {
-                violated!("everybody comes back", "node {} does not run", node + 1);
+                violated!("every member restarts", "node {} does not run", node + 1);
             };
             let log = process.replica().raft().log();
             if (log.committed(), log.applied(), log.last_index()) != (committed, committed, committed) {
                 violated!(
-                    "everybody catches up",
+                    "every member catches up",
                     "node {}: committed {}, applied {}, last {} of {committed}",
                     node + 1,
                     log.committed(),
@@ -324,8 +326,8 @@ impl World {
         }
     }
 
-    /// Nobody waits for anything on a node at rest. What is left when it is asked may be an expiry that
-    /// was proposed just then: only what stays is left over.
+    /// Checks that an idle node has no waiting requests or uncommitted entries. It retries, because a session
+    /// expiry may have just been proposed.
     fn check_tables_empty(&mut self, node: usize) {
         let mut left = self.left_over(node);
         for _ in 0..20 {
@@ -341,14 +343,14 @@ impl World {
     fn left_over(&mut self, node: usize) -> Vec<String> {
         let request =
             Request { id: 1, time_left_ms: 1, unresponsive_leader: None, body: RequestBody::Status };
-        let process = self.nodes[node].process.as_mut().expect("it runs");
+        let process = self.nodes[node].process.as_mut().expect("the process is running");
         let local = process.clock.at(self.now);
         let reply = match &mut process.engine {
             Engine::Messages(messages) => ask_replica(&mut messages.replica, local, request),
             Engine::Bytes(_) => self.ask_node(node, &request).map(|response| response.body),
         };
         let Some(ResponseBody::Status(status)) = reply else {
-            violated!("status is answered", "node {} does not say how it is", node + 1);
+            violated!("status is answered", "node {} did not respond to a status request", node + 1);
         };
         let tables = [
             "uncommitted_bytes",
@@ -365,7 +367,7 @@ impl World {
     }
 }
 
-/// Takes what a replica answers to nobody.
+/// A transport that keeps the response for connection 0 and discards everything else.
 #[derive(Default)]
 struct ResponseSink(Option<ResponseBody>);
 

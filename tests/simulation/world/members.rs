@@ -1,4 +1,4 @@
-//! Operators change the members, machines take places, and disks are lost for good.
+//! Simulated membership changes: operator commands, replacement machines and permanently lost disks.
 
 use kvstore::server::node::membership;
 use kvstore::time::{Duration, Instant};
@@ -12,13 +12,13 @@ use super::{Phase, SimEvent, World};
 use crate::checker::violated;
 use crate::node::{Purpose, SimNode, id_of, index_of};
 
-/// What a process has said may arrive so long after its end, and it is taken for alive.
+/// How long after a process exits its messages may still arrive and make it look alive.
 const LATEST_WORDS: Duration = Duration::from_secs(2);
-/// With all nodes well and linked, everything that was asked for of the members has come about by then.
+/// The time within which a healthy cluster must complete all requested member changes.
 const LONGEST_CHANGE: Duration = Duration::from_secs(60);
 
 impl World {
-    /// Who is not to found the cluster waits to be invited.
+    /// Marks the machines that are not initial members as spares.
     pub(super) fn set_spares_aside(&mut self) {
         let initial_members = self.plan.nodes - self.plan.spares;
         self.nodes[initial_members..].iter_mut().for_each(|node| node.purpose = Purpose::Spare);
@@ -28,7 +28,7 @@ impl World {
         }
     }
 
-    /// The machines of all members; before the founding, of those that are to found.
+    /// Returns the machines of all members or, before the bootstrap, of the initial members.
     pub(super) fn members(&self) -> Vec<usize> {
         let now = self.checker.membership.configuration().filter(|_| self.plan.spares > 0);
         let initial_members = || (0..self.plan.nodes - self.plan.spares).collect();
@@ -37,14 +37,14 @@ impl World {
         })
     }
 
-    /// The same of those that vote.
+    /// Returns the machines of all voters or, before the bootstrap, of the initial members.
     pub(super) fn voters(&self) -> Vec<usize> {
         let now = self.checker.membership.configuration().filter(|_| self.plan.spares > 0);
         now.map_or_else(|| self.members(), |now| now.voters().map(|voter| index_of(voter.id)).collect())
     }
 
-    /// The nodes of `--peers`. The start line of a member stays as it was, however old it is. Who is to come is told
-    /// of some of the voters.
+    /// Returns a node's `--peers` list. A member keeps its old list, however outdated. A joining node gets
+    /// some of the current voters.
     pub(super) fn peers_of(&mut self, node: usize) -> Vec<(usize, String)> {
         let machine = &self.nodes[node];
         // A list that names only the node itself would make a cluster of one.
@@ -54,7 +54,7 @@ impl World {
         }
         let mut all = self.members();
         if let Some(now) = self.checker.membership.configuration().filter(|_| self.plan.spares > 0) {
-            // Nobody whose disk is lost: two with empty ones that know only each other would found a cluster.
+            // Exclude lost disks: two empty nodes that know only each other would bootstrap a cluster.
             let is_there = |other: &usize| now.voters().any(|voter| voter == self.nodes[*other].member());
             all.retain(|other| *other != node && is_there(other));
             let count = self.streams.starts.between(1, all.len().max(1) as u64) as usize;
@@ -63,16 +63,16 @@ impl World {
         self.with_addresses(all)
     }
 
-    /// These nodes, as somebody would list them now.
+    /// Pairs each node with the address that it currently advertises.
     pub(super) fn with_addresses(&self, nodes: Vec<usize>) -> Vec<(usize, String)> {
         nodes.into_iter().map(|node| (node, self.advertise(node))).collect()
     }
 
-    /// An operator looks who the members are, and wants others; at times two do so at once, and at times one asks
-    /// again later, as no answer came.
+    /// Sends a random member change to the leader. Sometimes two changes race, and sometimes one is retried
+    /// later.
     pub(super) fn command_members(&mut self) {
         let Some(leader) = self.leader() else { return };
-        let replica = self.nodes[leader].process.as_ref().expect("it leads").replica();
+        let replica = self.nodes[leader].process.as_ref().expect("the leader is running").replica();
         let (Some(now), seen) = (replica.configuration().cloned(), replica.seen_members()) else { return };
         self.take_image(leader);
         for _ in 0..=u64::from(self.streams.faults.chance(200_000)) {
@@ -119,8 +119,9 @@ impl World {
         }
     }
 
-    /// A machine goes down for good, with its disk. It is off for a while before that counts: a leader that has not
-    /// noticed yet could take a step that needs it, and people who lose two disks at once lose data by right.
+    /// Turns a machine off and schedules the loss of its disk. The delay is needed because a leader that has
+    /// not noticed the failure could make a change that relies on this disk, and losing data would then be
+    /// legitimate.
     pub(super) fn lose_disk(&mut self, node: usize) {
         let machine = &self.nodes[node];
         let member = machine.member();
@@ -138,7 +139,7 @@ impl World {
 
     pub(super) fn on_disk_lost(&mut self, node: usize) {
         if self.nodes[node].purpose != Purpose::Doomed {
-            return; // all was healed meanwhile
+            return; // the cluster was healed meanwhile
         }
         let member = self.nodes[node].member();
         self.nodes[node].purpose = Purpose::Node;
@@ -153,8 +154,7 @@ impl World {
         self.queue.add(self.now, SimEvent::Start { node });
     }
 
-    /// A disk that was taken for lost is back, while its place may have been given away. Where another directory has
-    /// taken that, it stays: it counts now.
+    /// Puts a lost disk back, unless the directory that replaced it has already joined the cluster.
     pub(super) fn on_disk_back(&mut self, node: usize) {
         let is_idle = !self.checker.membership.was_joined(self.nodes[node].member());
         if self.phase != Phase::Faults || self.nodes[node].purpose != Purpose::Node || !is_idle {
@@ -167,7 +167,7 @@ impl World {
         }
     }
 
-    /// A disk that was about to be lost is sound after all.
+    /// Cancels the pending loss of a node's disk.
     pub(super) fn spare_disk(&mut self, node: usize) {
         let purpose = &mut self.nodes[node].purpose;
         *purpose = if *purpose == Purpose::Doomed { Purpose::Node } else { *purpose };
@@ -180,14 +180,13 @@ impl World {
         self.trace.line(self.now, || format!("node {} has an empty disk", node + 1));
     }
 
-    /// A directory says that it was removed from the cluster: its machine has nothing to do.
+    /// Makes a machine a spare because its directory records that it was removed.
     pub(super) fn retire(&mut self, node: usize) {
         self.nodes[node].purpose = Purpose::Spare;
         self.trace.line(self.now, || format!("node {} does not start: it was removed", node + 1));
     }
 
-    /// Operators do what commands ask of them: they start who was invited, and say what shall become of members whose
-    /// disks are lost.
+    /// Acts as the operator: starts invited nodes, and replaces or removes members whose disks are lost.
     pub(super) fn look_after_members(&mut self, led_at: Instant) {
         let is_turmoil = self.phase == Phase::Faults;
         if !is_turmoil && self.phase != Phase::Settling {
@@ -231,13 +230,14 @@ impl World {
 
     pub(super) fn ask_leader(&mut self, change: MemberChange) {
         let Some(leader) = self.leader() else { return };
-        let seen = self.nodes[leader].process.as_ref().expect("it leads").replica().seen_members();
+        let seen =
+            self.nodes[leader].process.as_ref().expect("the leader is running").replica().seen_members();
         let body = RequestBody::ChangeMembers { seen, change };
         let request = Request { id: 1, time_left_ms: 500, unresponsive_leader: None, body };
         self.queue.add(self.now, SimEvent::Operator { node: leader, request });
     }
 
-    /// Whoever knows only nodes that have moved or are members no more is told of others.
+    /// Restarts, with a new `--peers` list, each node whose known peers have all moved or left.
     fn restart_the_lost(&mut self, now: &Configuration) {
         for node in (0..self.plan.nodes).filter(|node| self.is_lost(*node, now)).collect::<Vec<_>>() {
             self.nodes[node].peers.clear();
@@ -245,7 +245,7 @@ impl World {
         }
     }
 
-    /// Whether a process knows only nodes that have moved or are members no more, by its start line and its log.
+    /// Returns whether every voter in a process's `--peers` list and log has moved or left.
     fn is_lost(&self, node: usize, now: &Configuration) -> bool {
         let machine = &self.nodes[node];
         let Some(process) = &machine.process else { return false };
@@ -262,7 +262,7 @@ impl World {
         !is_last && !known.any(is_there)
     }
 
-    /// After the turmoil, with all nodes up and linked, the members become what was asked for.
+    /// Heals the cluster after the fault phase, and checks that all requested member changes complete.
     pub(crate) fn reach_goals(&mut self) {
         if self.plan.spares == 0 {
             return;
@@ -271,20 +271,17 @@ impl World {
         self.heal();
         self.finish_upgrade();
         let began = self.now;
-        // A command of the turmoil's last moment may wait at a leader that was paused.
+        // A command from the end of the fault phase may still be waiting at a paused leader.
         self.run_until(self.now + Duration::from_secs(1));
         while !self.is_settled() {
             if self.now.since(began) > LONGEST_CHANGE {
                 let now = self.checker.membership.configuration().map(Configuration::records);
-                violated!(
-                    "what is asked for of the members comes about",
-                    "after {LONGEST_CHANGE:?}: {now:?}"
-                );
+                violated!("member changes complete", "after {LONGEST_CHANGE:?}: {now:?}");
             }
             self.run_until(self.now + Duration::from_millis(20));
         }
         self.checker.membership.counts.settled_within = self.now.since(began);
-        // Clients that know no address of any member are started anew.
+        // Restart the clients that know no member's address.
         let members = self.members();
         self.clients.workload.known = members.iter().map(|node| self.advertise(*node)).collect();
         for client in 0..self.plan.clients.count {
@@ -308,7 +305,7 @@ impl World {
         let leader = self.leader().and_then(|leader| self.nodes[leader].process.as_ref());
         let last = leader.and_then(|process| process.replica().configuration());
         let now = self.checker.membership.configuration();
-        // Who belongs to the cluster no more has started, too, and knows whom to ask.
+        // A former member must also be running and know a current voter.
         let is_well = |node: &SimNode, now: &Configuration| {
             (node.purpose != Purpose::Node || node.process.is_some()) && !self.is_lost(node.index, now)
         };
@@ -337,7 +334,11 @@ impl World {
                 }) && index.zip(known.join_record).is_some_and(|(index, joined)| *index > joined.index)
             };
             if members.iter().any(can_report_removal) {
-                violated!("who was removed learns it", "node {} takes itself for a member", node + 1);
+                violated!(
+                    "a removed node learns of its removal",
+                    "node {} still considers itself a member",
+                    node + 1
+                );
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Byte mode: nodes get other names and addresses, and operators do about it what `docs/operations.md` says.
+//! Byte mode: nodes change names and addresses, and operators react as `docs/operations.md` advises.
 
 use std::net::SocketAddr;
 
@@ -13,18 +13,18 @@ use crate::addresses::refuses_when_vacant;
 use crate::node::index_of;
 use crate::plan::Fault;
 
-/// So many of a million processes start at another address than the last one of their node, under the same name.
+/// The probability that a node restarts at a new address under the same name.
 const RELOCATIONS_PER_MILLION: u64 = 200_000;
-/// After so long without a leader, operators correct all start lines.
+/// After this time without a leader, operators correct every node's `--peers`.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 impl World {
-    /// The `--advertise` of a node.
+    /// Returns the `--advertise` value of a node.
     pub(super) fn advertise(&self, node: usize) -> String {
         self.network.pipes.book().advertise(node)
     }
 
-    /// A process is about to listen.
+    /// Sometimes moves a starting node to a new address under the same name.
     pub(super) fn draw_relocation(&mut self, node: usize) {
         // A member that still has an old address of an empty node cannot stop it from bootstrapping.
         if self.streams.faults.chance(RELOCATIONS_PER_MILLION) && !self.plan.has(Fault::EmptyDirectories) {
@@ -33,7 +33,7 @@ impl World {
         }
     }
 
-    /// An address that nobody has. Where nodes move, another one may have had it.
+    /// Returns a free address. In runs with moves, it may be a node's former address.
     fn free_address(&mut self) -> SocketAddr {
         let book = self.network.pipes.book();
         let mut free = vec![book.unused()];
@@ -43,7 +43,7 @@ impl World {
         self.streams.faults.pick(&free)
     }
 
-    /// One node moves, or all do at once, or two take each other's place.
+    /// Moves one node or all nodes, or swaps the addresses of two nodes.
     pub(super) fn move_nodes(&mut self, node: usize) {
         if !self.is_bootstrapped() {
             return;
@@ -82,7 +82,7 @@ impl World {
         book.rename(node, new, address);
     }
 
-    /// For a while the name of a node leads nowhere, to another member, or to where one was.
+    /// Temporarily makes a node's name fail to resolve, or resolve to a member's current or former address.
     pub(super) fn mislead(&mut self, node: usize) {
         if !self.is_bootstrapped() {
             return;
@@ -95,8 +95,8 @@ impl World {
         self.queue.add(until, SimEvent::Relief(FaultEnd::Names));
     }
 
-    /// Operators help only where nodes cannot know of a move: where nothing answers at the old address, and where there is
-    /// no leader who could note the new one.
+    /// Acts as the operator where nodes cannot detect a move: when the old address does not respond, or when
+    /// there is no leader to record the new one.
     pub(super) fn look_after_moves(&mut self, now: &Configuration, led_at: Instant) {
         if !self.plan.has(Fault::Move) {
             return;

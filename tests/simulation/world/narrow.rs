@@ -1,7 +1,8 @@
-//! Narrow links: where an AppendEntries takes longer to arrive than a follower is patient.
+//! Scenario: links so slow that one `AppendEntries` takes longer to arrive than the shortest election
+//! timeout.
 //!
-//! A calm cluster of whole servers (byte mode) on fast disks. What is large takes most of a second on
-//! its way, and heartbeats wait behind it; the leader itself is patient enough.
+//! The cluster runs in byte mode with fast disks and no faults. A large message takes most of a second, and
+//! heartbeats queue behind it. The leader's timeout is long enough that it does not step down.
 
 use kvstore::replica::SnapshotOptions;
 use kvstore::time::{Duration, Instant};
@@ -12,22 +13,22 @@ use crate::operations::Ending;
 use crate::pipe_plan::Mode;
 use crate::plan::{NodeLimits, Plan, Timing};
 
-/// For so long links are made, the cluster is founded, and a leader is found.
+/// The time allowed for connecting, bootstrapping and electing a leader.
 const SETTLING: Duration = Duration::from_secs(10);
 const MEASURED: Duration = Duration::from_secs(120);
-/// 3 KB, the largest value, arrive within 750 ms.
+/// At this rate the largest value, 3 KB, takes 750 ms.
 const BYTES_PER_SECOND: u64 = 4_000;
 
-/// What became of a run.
+/// The measurements of one run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Outcome {
     /// The term at the beginning and at the end.
     pub(crate) terms: [Term; 2],
-    /// Puts that were answered in between.
+    /// The number of puts that succeeded during the measurement.
     pub(crate) puts: usize,
 }
 
-/// A client puts for two minutes, with or without TLS.
+/// Runs one writing client for two simulated minutes, with or without TLS.
 pub(crate) fn run(seed: u64, is_secured: bool) -> Outcome {
     let mut plan = plan(seed);
     plan.pipes.is_secured = is_secured;
@@ -65,6 +66,6 @@ fn plan(seed: u64) -> Plan {
 impl World {
     fn latest_term(&self) -> Term {
         let rafts = self.nodes.iter().filter_map(|node| Some(node.process.as_ref()?.replica().raft()));
-        rafts.map(|raft| raft.term()).max().expect("all run")
+        rafts.map(|raft| raft.term()).max().expect("all nodes are running")
     }
 }

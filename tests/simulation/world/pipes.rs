@@ -1,4 +1,4 @@
-//! Byte mode: what becomes of the bytes between sites, and when.
+//! Byte mode: schedules the packets between sites and injects socket faults.
 
 use std::collections::BTreeMap;
 
@@ -10,30 +10,30 @@ use crate::pipe_plan::SocketFault;
 use crate::pipes::{Action, ActionKind, Delivery, ListenerState, Packet, Piece};
 use crate::plan::Fault;
 
-/// After a segment was lost the sender waits so long before it sends it again.
+/// The delay before a lost segment is retransmitted.
 const RETRANSMISSION: Duration = Duration::from_millis(200);
 
-/// Something that is over again.
+/// The end of a temporary fault.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum FaultEnd {
-    /// A flow runs again: that of the bytes to this end.
+    /// Delivery to this end of a connection resumes.
     Flow(Connection, usize),
     /// A process has descriptors again.
     Descriptors(usize),
-    /// A door is opened, or closed for good, as its process lives or not.
+    /// A faulty listener becomes open if its process is running, and closed otherwise.
     Listener(usize),
-    /// All names lead where they should.
+    /// All names resolve correctly again.
     Names,
 }
 
 impl World {
-    /// What went wrong with sockets so far.
+    /// Returns how often each socket fault has occurred.
     pub(crate) fn socket_faults(&self) -> BTreeMap<SocketFault, u64> {
         self.network.pipes.faults()
     }
 
-    /// What processes did with their sockets takes its course. `departures` says when what was done
-    /// after so many syncs of a turn is on its way.
+    /// Schedules the packets for all pending socket actions. `departures[n]` is the departure time of an
+    /// action that followed n syncs of the turn.
     pub(super) fn launch(&mut self, departures: &[Instant]) {
         for action in self.network.pipes.take_actions() {
             self.launch_one(action, departures[action.syncs as usize]);
@@ -59,12 +59,12 @@ impl World {
         }
     }
 
-    /// Something leaves an end. Of one end, all arrives in the order in which it left.
+    /// Sends a packet from one end. Packets from the same end arrive in order.
     fn fly(&mut self, pipe: Connection, from: usize, depart: Instant, flight: Packet) {
         self.fly_for(pipe, from, depart, Duration::ZERO, flight);
     }
 
-    /// The same, if it keeps the link busy for so long.
+    /// Sends a packet that occupies the link for `takes`.
     fn fly_for(&mut self, pipe: Connection, from: usize, depart: Instant, takes: Duration, flight: Packet) {
         let mut at = depart + self.network.latency();
         if self.network.is_lost() {
@@ -124,7 +124,7 @@ impl World {
         }
     }
 
-    /// Whoever has something to be told gets to it: nodes in their next turn, clients at once.
+    /// Wakes the owners of sockets with new events: nodes in their next turn, clients immediately.
     fn wake_ends(&mut self) {
         for (pipe, side) in self.network.pipes.take_woken() {
             let Some(sites) = self.network.pipes.sites_of(pipe) else { continue };
@@ -138,7 +138,7 @@ impl World {
         }
     }
 
-    /// All connections between a node and some others are cut, as by a box on the way.
+    /// Resets all connections between `node` and the sites that satisfy `is_other`, as a middlebox would.
     pub(super) fn cut_pipes(&mut self, node: usize, is_other: impl Fn(usize) -> bool) {
         for pipe in self.network.pipes.pipes_between(node, is_other) {
             for to in 0..2 {
@@ -148,8 +148,8 @@ impl World {
         }
     }
 
-    /// What had to wait, and need not any more, arrives: at once or, as the sender tries again only
-    /// now and then, later.
+    /// Delivers the held segments that are no longer blocked: immediately if `at_once`, and otherwise after a
+    /// retransmission delay.
     pub(super) fn release_held(&mut self, at_once: bool) {
         let network = &self.network;
         for (pipe, to, upto, fin) in self.network.pipes.take_held(|from, to| network.is_open(from, to)) {
@@ -160,7 +160,7 @@ impl World {
         }
     }
 
-    /// A fault that is byte mode's own.
+    /// Injects a socket fault.
     pub(super) fn on_socket_fault(&mut self, fault: Fault, node: usize) {
         match fault {
             Fault::StreamStall => self.stall_flow(node),
@@ -170,7 +170,7 @@ impl World {
         }
     }
 
-    /// Some stream between nodes gets stuck one way.
+    /// Stalls one direction of a random connection between `node` and another node.
     fn stall_flow(&mut self, node: usize) {
         let nodes = self.plan.nodes;
         let pipes = self.network.pipes.pipes_between(node, |other| other < nodes);
@@ -189,8 +189,8 @@ impl World {
         self.queue.add(until, SimEvent::Relief(FaultEnd::Descriptors(node)));
     }
 
-    /// A door lets everybody in and throws everybody out for a while, though its process is well: a
-    /// box before it has lost its mind, and perhaps the connections that it knew.
+    /// Makes a healthy node's listener accept and immediately close connections for a while, as a broken
+    /// proxy would. Existing connections may be reset too.
     fn make_listener_faulty(&mut self, node: usize) {
         if self.nodes[node].process.is_some() {
             if self.streams.faults.chance(700_000) {
@@ -223,7 +223,7 @@ impl World {
         self.launch(&[self.now]);
     }
 
-    /// A process starts to listen.
+    /// Opens the listener of a starting process.
     pub(super) fn open_listener(&mut self, node: usize) {
         self.network.pipes.set_power(node, true);
         self.network.pipes.set_exhausted(node, false);
@@ -233,7 +233,7 @@ impl World {
         self.release_held(false);
     }
 
-    /// A process has ended with its sockets; its listener may outlive it for a moment.
+    /// Closes the listener of a process that has exited. It may keep accepting for up to 5 ms.
     pub(super) fn close_listener(&mut self, node: usize, with_power: bool) {
         let lingers = with_power && self.streams.faults.chance(750_000);
         self.network
@@ -246,7 +246,7 @@ impl World {
         self.launch(&[self.now]);
     }
 
-    /// All sockets work again, and what had to wait arrives.
+    /// Ends all socket faults and delivers the held segments.
     pub(super) fn heal_pipes(&mut self) {
         for node in 0..self.plan.nodes {
             self.network.pipes.set_exhausted(node, false);

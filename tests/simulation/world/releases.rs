@@ -1,7 +1,7 @@
-//! Byte mode: nodes are upgraded and go back, in any order.
+//! Byte mode: nodes are upgraded and downgraded in any order.
 //!
-//! The release before this one is this program, told that it supports level 0 only. So what is tried here is when the level
-//! is raised and who is refused. Formats that differ are tried by `tests/faults/upgrades.rs`.
+//! The old release is this program restricted to cluster version 0. So this tests when the cluster version is
+//! raised and which nodes are rejected. `tests/faults/upgrades.rs` tests real format differences.
 
 use kvstore::wire::cluster_version::VersionRange;
 
@@ -13,7 +13,8 @@ const OLD: VersionRange = VersionRange { lowest: 0, highest: 0 };
 pub(super) const NEW: VersionRange = VersionRange { lowest: 0, ..VersionRange::SUPPORTED };
 
 impl World {
-    /// Where releases change, the first machine has the old one and the others may.
+    /// In a run with upgrades, installs the old release on the first machine and a random release on the
+    /// others.
     pub(super) fn install_first_releases(&mut self) {
         if self.plan.has(Fault::Install) {
             for node in &mut self.nodes {
@@ -22,13 +23,13 @@ impl World {
         }
     }
 
-    /// An operator installs a release, mostly the new one, without a look at the level of the cluster.
+    /// Installs a random release, usually the new one, without checking the cluster version.
     pub(super) fn install_any(&mut self, node: usize) {
         let versions = if self.streams.faults.chance(800_000) { NEW } else { OLD };
         self.install(node, versions);
     }
 
-    /// All machines get the new release: then the cluster must go on to its level.
+    /// Installs the new release on all machines. The cluster must then raise its version.
     pub(super) fn finish_upgrade(&mut self) {
         if self.plan.has(Fault::Install) {
             (0..self.plan.nodes).for_each(|node| self.install(node, NEW));
@@ -44,19 +45,20 @@ impl World {
         }
     }
 
-    /// A program with these levels does not start, or ends, and says why. Only an old one may; the operator replaces it.
+    /// Handles a process that rejected the cluster version. Checks that it runs the old release, then
+    /// installs the new one.
     pub(super) fn on_unfit(&mut self, node: usize, versions: VersionRange, why: &str) {
         if versions != OLD || !self.checker.membership.has_seen_cluster_version(NEW.highest) {
-            violated!("only a program that is too old is refused", "node {}: {why}", node + 1);
+            violated!("only an outdated release is rejected", "node {}: {why}", node + 1);
         }
         self.trace.line(self.now, || format!("node {} is unfit: {why}", node + 1));
         self.checker.membership.counts.programs_rejected += 1;
         self.nodes[node].installed = NEW;
     }
 
-    /// No node has a configuration that its program could not read.
+    /// Checks that a node's release supports the cluster version of its configuration.
     pub(super) fn check_cluster_version(&self, node: usize) {
-        let process = self.nodes[node].process.as_ref().expect("it runs");
+        let process = self.nodes[node].process.as_ref().expect("the process is running");
         let cluster_version = process.replica().configuration().map(|known| known.cluster_version);
         if let Some(Err(error)) =
             cluster_version.map(|cluster_version| process.versions.check(cluster_version))

@@ -1,4 +1,4 @@
-//! Processes: started, taking turns, ended.
+//! The life cycle of simulated processes: starting, running turns and exiting.
 
 use kvstore::storage::{JobKind, OpenError};
 use kvstore::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use crate::pipe_plan::SocketFault;
 use crate::plan::Fault;
 
 impl World {
-    /// A node gets its process.
+    /// Starts a node's process, unless one is running.
     pub(super) fn start(&mut self, node: usize) {
         if self.nodes[node].purpose != Purpose::Node || !self.impostors.let_start(node) {
             return;
@@ -62,11 +62,11 @@ impl World {
                 self.nodes[node].disk.end_process(End::Kill);
                 self.queue.add(self.now + Duration::from_millis(50), SimEvent::Start { node });
             }
-            Err(error) => violated!("a sound disk is not refused", "node {}: {error}", node + 1),
+            Err(error) => violated!("an intact disk is accepted", "node {}: {error}", node + 1),
         }
     }
 
-    /// What the next process of a node is started with.
+    /// Draws the startup parameters of a node's next process.
     pub(super) fn draw_start(&mut self, node: usize) -> Start {
         let ppm = self.plan.clock_error_ppm;
         let rate = 1_000_000 - ppm + self.streams.starts.between(0, 2 * ppm);
@@ -88,7 +88,7 @@ impl World {
         }
     }
 
-    /// Something arrives at a process. `other` is the process at the other end of a new link.
+    /// Queues an input for a process. For a new link, `other` is the id of the peer's process.
     pub(super) fn on_arrival(&mut self, node: usize, number: u64, input: Input, other: u64) {
         let Some(process) = self.nodes[node].process.as_mut().filter(|process| process.number == number)
         else {
@@ -108,7 +108,7 @@ impl World {
         }
     }
 
-    /// A process is told to leave.
+    /// Starts the graceful shutdown of a process, if it still runs.
     pub(super) fn on_leave(&mut self, node: usize, number: u64) {
         if let Some(process) = self.nodes[node].process.as_mut().filter(|process| process.number == number) {
             process.leave(process.clock.at(self.now));
@@ -116,14 +116,14 @@ impl World {
         }
     }
 
-    /// Lets a process take a turn as soon as it can.
+    /// Schedules a turn for as soon as the process is neither busy nor paused.
     pub(super) fn schedule_turn_when_free(&mut self, node: usize) {
         let Some(process) = &self.nodes[node].process else { return };
         let at = self.now.max(process.schedule.busy_until).max(process.schedule.paused_until);
         self.schedule_turn(node, at);
     }
 
-    /// Puts the next turn at `at`, or leaves it where it is if that is earlier.
+    /// Schedules a turn at `at`, unless an earlier one is scheduled.
     pub(super) fn schedule_turn(&mut self, node: usize, at: Instant) {
         let Some(process) = &mut self.nodes[node].process else { return };
         if process.schedule.turn_at.is_none_or(|scheduled| at < scheduled) {
@@ -135,7 +135,7 @@ impl World {
     pub(super) fn on_turn_due(&mut self, node: usize) {
         let Some(process) = &mut self.nodes[node].process else { return };
         if process.schedule.turn_at != Some(self.now) {
-            return; // it was put to another moment
+            return; // the turn was rescheduled
         }
         process.schedule.turn_at = None;
         let free_at = process.schedule.busy_until.max(process.schedule.paused_until);
@@ -151,7 +151,7 @@ impl World {
         self.trace.speaker(Some((self.now, node)));
         let effects = self.nodes[node].turn(self.now);
         self.trace.speaker(None);
-        let replica = self.nodes[node].process.as_ref().expect("it runs").replica();
+        let replica = self.nodes[node].process.as_ref().expect("the process is running").replica();
         let raft = replica.raft();
         let words = [2, node as u64, raft.term().0, raft.log().last_index().0, raft.log().committed().0];
         self.trace.note(self.now, &words);
@@ -168,7 +168,7 @@ impl World {
         self.stats.faults.late_messages += effects.late;
         let end = *departures.last().expect("the turn ends after its last sync");
         let removal = if effects.failed.is_none() { self.nodes[node].take_removal() } else { Ok(false) };
-        let process = self.nodes[node].process.as_mut().expect("it runs");
+        let process = self.nodes[node].process.as_mut().expect("the process is running");
         process.schedule.busy_until = end;
         if let Some(error) = effects.failed.as_ref().or(removal.as_ref().err()) {
             self.trace.line(self.now, || format!("node {} fails: {error}", node + 1));
@@ -196,9 +196,9 @@ impl World {
         }
     }
 
-    /// A process that was stopped and goes on may find that its poll was interrupted.
+    /// Sometimes interrupts the first poll of a process after a pause.
     fn interrupt_poll(&mut self, node: usize) {
-        let process = self.nodes[node].process.as_mut().expect("it runs");
+        let process = self.nodes[node].process.as_mut().expect("the process is running");
         if let Engine::Bytes(bytes) = &mut process.engine
             && process.schedule.paused_until == self.now
             && self.streams.faults.chance(500_000)
@@ -208,20 +208,21 @@ impl World {
         }
     }
 
-    /// The jobs that were begun in this turn take their time, beside the process.
+    /// Schedules the completion of the background disk jobs that this turn started.
     fn begin_jobs(&mut self, node: usize) {
-        let process = self.process_number(node).expect("it runs");
+        let process = self.process_number(node).expect("the process is running");
         for (kind, syncs) in self.nodes[node].disk.take_begun() {
             let mut took = (0..=syncs).map(|_| self.sync_time(node)).sum::<Duration>();
             if syncs == 0 && self.nodes[node].slow_until.0 == Instant::MAX {
-                // Broken for good is how it syncs. A leader that read as slowly would send a snapshot for ever.
+                // The permanent defect affects only syncs. With equally slow reads, a snapshot transfer would
+                // never finish.
                 took = took.min(self.plan.disk.sync.1);
             }
             self.queue.add(self.now + took, SimEvent::JobDone { node, process, kind });
         }
     }
 
-    /// The disk of a process has done a job, unless the process has ended meanwhile.
+    /// Completes a background disk job, unless its process has exited.
     pub(super) fn on_job_done(&mut self, node: usize, number: u64, kind: JobKind) {
         if self.process_number(node) == Some(number) {
             self.nodes[node].disk.end_job(kind);
@@ -229,7 +230,7 @@ impl World {
         }
     }
 
-    /// How long a disk takes for its next sync.
+    /// Draws the duration of a node's next sync.
     fn sync_time(&mut self, node: usize) -> Duration {
         let disk = &self.plan.disk;
         let rng = &mut self.streams.disks;
@@ -244,7 +245,7 @@ impl World {
         took
     }
 
-    /// When what left after so many syncs is on its way: a turn's work takes time, its syncs most.
+    /// Returns the departure times of a turn's output. Element n applies to output that followed n syncs.
     fn departures(&mut self, node: usize, effects: &TurnEffects) -> Vec<Instant> {
         let work = 20 + 2 * (effects.sends.len() + effects.replies.len()) as u64;
         let mut at = self.now + Duration::from_micros(work);
@@ -257,7 +258,7 @@ impl World {
     }
 
     fn dispatch(&mut self, node: usize, effects: &TurnEffects, departures: &[Instant]) {
-        for (connection, server_hello) in &effects.welcomes {
+        for (connection, server_hello) in &effects.server_hellos {
             let Some(end) = self.clients.ends.get(connection).copied() else { continue };
             let site = self.site_of(end.client);
             for at in self.network.send(node, site, departures[0]).into_iter().flatten() {
@@ -302,7 +303,8 @@ impl World {
         }
     }
 
-    /// The lowest id founds once every node has met every other and none belongs to a cluster.
+    /// Makes the node with the lowest id bootstrap once all initial nodes are linked and none belongs to a
+    /// cluster.
     fn bootstrap_if_all_met(&mut self) {
         let initial_members = self.plan.nodes - self.plan.spares;
         let is_ready = |node: &crate::node::SimNode| {
@@ -313,23 +315,23 @@ impl World {
                 |other: usize| other == node.index || links.is_some_and(|links| links.contains_key(&other));
             links.is_some() && (0..initial_members).all(is_met)
         };
-        // Whose disk was emptied later asks to be let in.
+        // A node whose disk was emptied later must join instead.
         let is_bootstrapped = self.plan.spares > 0 && self.checker.membership.configuration().is_some();
         if is_bootstrapped || !self.nodes[..initial_members].iter().all(is_ready) {
             return;
         }
         let voters = self.nodes[..initial_members].iter().map(|node| (node.member(), address(node.index)));
-        // The same one again if the first founding never reached a disk.
+        // The id stays the same if the first bootstrap reached no disk and is retried.
         let cluster = ClusterId(7);
         let configuration = Configuration::bootstrap(cluster, 1, voters).expect("distinct ids");
-        let number = self.process_number(0).expect("it runs");
+        let number = self.process_number(0).expect("the process is running");
         self.queue.add(
             self.now,
             SimEvent::Arrive { node: 0, process: number, input: Input::Bootstrap(configuration), other: 0 },
         );
     }
 
-    /// A process ends, with or without its machine.
+    /// Stops a process by a kill or a power cut, and schedules its restart.
     pub(super) fn end_process(&mut self, node: usize, how: End) {
         let Some(process) = self.nodes[node].process.take() else { return };
         self.end_clone_of(node);
@@ -354,7 +356,7 @@ impl World {
         self.queue.add(self.now + downtime, SimEvent::Start { node });
     }
 
-    /// Message mode: whoever was connected to a process learns that it ended.
+    /// Message mode: notifies the peers and clients of a process that it has exited.
     fn lose_connections_of(&mut self, node: usize, number: u64, how: End) {
         for other in 0..self.plan.nodes {
             if let Some(connection) = self.link_between(other, node) {
@@ -373,8 +375,8 @@ impl World {
         }
     }
 
-    /// After how long the other end learns that a process ended: at once if the machine is there to
-    /// say so, else when it has waited long enough.
+    /// Returns how long `site` takes to notice that a process has exited: one latency if the machine can send
+    /// a reset, and otherwise a timeout.
     fn notice_of_end(&mut self, node: usize, site: usize, how: End) -> Duration {
         if how == End::Kill && self.network.is_open(node, site) {
             self.network.latency()

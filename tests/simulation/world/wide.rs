@@ -1,8 +1,7 @@
-//! Wide links: what a put and a fail-over cost where every message takes its time.
+//! Scenario: the latency of a put and of a failover on wide-area links.
 //!
-//! A calm cluster of whole servers (byte mode), all sites equally far from each other, one client
-//! that puts. What stands beside each figure is the least that the protocol allows: round trips,
-//! with nothing in between.
+//! The cluster runs in byte mode without faults, with equal latency between all sites and one writing client.
+//! Each measurement is compared with the minimum that the protocol's round trips allow.
 
 use kvstore::raft::Raft;
 use kvstore::replica::SnapshotOptions;
@@ -15,34 +14,34 @@ use crate::operations::Ending;
 use crate::pipe_plan::Mode;
 use crate::plan::{NodeLimits, Plan, Timing};
 
-/// For so long links are made, the cluster is founded, and a leader is found.
+/// The time allowed for connecting, bootstrapping and electing a leader.
 const SETTLING: Duration = Duration::from_secs(5);
-/// For so long puts are measured.
+/// How long puts are measured.
 const MEASURED: Duration = Duration::from_secs(5);
-/// A fail-over that takes longer is none.
+/// The run fails if a failover takes longer than this.
 const LONGEST: Duration = Duration::from_secs(60);
 
-/// A cluster on wide links.
+/// A cluster with wide-area links.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Wide {
     pub(crate) nodes: usize,
     pub(crate) round_trip: Duration,
 }
 
-/// What was measured, or the least that it could be.
+/// Measured latencies, or their theoretical minimums.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Measurements {
-    /// A put, median, by a client that is as far away as everybody else.
+    /// The median latency of a put.
     pub(crate) put: Duration,
-    /// From the death of the leader's process to the first entry that its successor commits.
+    /// The time from killing the leader until its successor commits an entry.
     pub(crate) killed: Duration,
-    /// The same, from the moment at which the leader's machine falls silent.
+    /// The time from a power cut of the leader until its successor commits an entry.
     pub(crate) unresponsive: Duration,
 }
 
 impl Wide {
-    /// The timing that such links want: the default where a heartbeat leaves room for three round
-    /// trips, else a heartbeat each round trip, and elections after 6 to 12 of them.
+    /// Returns suitable timeouts: the defaults if three round trips fit into a heartbeat interval, and
+    /// otherwise a heartbeat per round trip and an election timeout of 6 to 12 round trips.
     pub(crate) fn timing(&self) -> Timing {
         let usual = Duration::from_millis(30);
         if self.round_trip * 3 <= usual {
@@ -52,9 +51,12 @@ impl Wide {
         Timing { heartbeat, election_min: heartbeat * 6, election_max: heartbeat * 12 }
     }
 
-    /// Client to leader and back, around leader to follower and back. After a death: the reset comes
-    /// half a round trip later, then redial, pre-vote, vote, and the first entry. In silence: the
-    /// shortest election timeout since the last heartbeat, which left one interval before.
+    /// Returns the minimum latencies that the protocol allows.
+    ///
+    /// A put needs a round trip from client to leader and one from leader to follower. After a kill, the
+    /// reset takes half a round trip, followed by a redial, a pre-vote, a vote and the first entry. After a
+    /// power cut, followers instead wait the shortest election timeout from the last heartbeat, sent up to
+    /// one interval earlier.
     pub(crate) fn least(&self) -> Measurements {
         let Timing { heartbeat, election_min, .. } = self.timing();
         Measurements {
@@ -64,7 +66,7 @@ impl Wide {
         }
     }
 
-    /// Medians over some seeds.
+    /// Returns the median latencies over `seeds` runs.
     pub(crate) fn measure(&self, seeds: u64) -> Measurements {
         let (mut puts, mut killed, mut unresponsive) = (Vec::new(), Vec::new(), Vec::new());
         for seed in 1..=seeds {
@@ -74,7 +76,7 @@ impl Wide {
                 let first = world.operations.records().len();
                 world.run_until(world.now + MEASURED);
                 puts.extend(world.put_times(first));
-                // Somewhere between two heartbeats.
+                // Vary the time of the failure between two heartbeats.
                 world.run_until(world.now + self.timing().heartbeat * seed as u32 / seeds as u32);
                 times.push(world.fail_over(how));
             }
@@ -97,9 +99,9 @@ impl Wide {
         (plan.limits, plan.snapshots) = (NodeLimits::default(), SnapshotOptions::default());
         plan.faults.means.clear();
         plan.clock_error_ppm = 0;
-        // Who was ended stays away.
+        // A stopped node stays down.
         plan.longest_fault = Duration::from_secs(1 << 20);
-        // The least that the protocol allows is without the round trip of a handshake.
+        // The theoretical minimum does not include a TLS handshake.
         plan.pipes.is_secured = false;
         (plan.pipes.capacity, plan.pipes.fragments_per_million) = (256 << 10, 0);
         (plan.pipes.oddity_per_million, plan.pipes.interrupts_per_million) = (0, 0);
@@ -114,7 +116,7 @@ impl World {
         answered.filter_map(|record| Some(record.ended?.since(record.began))).collect()
     }
 
-    /// Ends the leader; how long it takes until another one has committed an entry of its own.
+    /// Stops the leader, and returns the time until a new leader has committed an entry of its term.
     fn fail_over(&mut self, how: End) -> Duration {
         let leads = |raft: &Raft| raft.role_name() == RoleName::Leader;
         let rafts = |world: &Self| -> Vec<Option<(bool, bool)>> {
@@ -129,7 +131,7 @@ impl World {
         self.end_process(leader.expect("a calm cluster has a leader"), how);
         let began = self.now;
         while !rafts(self).contains(&Some((true, true))) {
-            assert!(self.now.since(began) < LONGEST, "nobody takes over");
+            assert!(self.now.since(began) < LONGEST, "no node became leader");
             self.run_until(self.now + Duration::from_micros(100));
         }
         self.now.since(began)

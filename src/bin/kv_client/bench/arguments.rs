@@ -1,38 +1,38 @@
-//! The command line of `bench`.
+//! The command-line options of `kv_client bench`.
 
 use clap::{Args, ValueEnum};
 
-/// How the load is made, and how much of it.
+/// The kind, concurrency and duration of the benchmark load.
 #[derive(Debug, Args)]
 pub(crate) struct BenchArguments {
-    /// What each request does
+    /// The operation to benchmark
     #[arg(long, value_enum, default_value_t = Op::Put)]
     pub(crate) op: Op,
-    /// Clients, each with its own connections
+    /// Number of clients, each with separate connections
     #[arg(long, value_name = "C", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub(crate) clients: u32,
-    /// Requests in flight of each client, each with a session of its own
+    /// Requests in flight per client, each in a separate session
     #[arg(long, value_name = "P", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1_024))]
     pub(crate) pipeline: u32,
-    /// Open loop: so many requests a second, at even distances, whether the ones before have their
-    /// answers or not; latencies count from the moment at which a request was to be sent
+    /// Open loop: send R evenly spaced requests per second, without waiting for earlier responses. Latency is
+    /// measured from the time a request was due
     #[arg(long, value_name = "R")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     pub(crate) rate: Option<u64>,
-    /// End after this time
+    /// Stop after S seconds
     #[arg(long, value_name = "S", default_value_t = 10, conflicts_with = "count")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub(crate) seconds: u64,
-    /// End after this many requests instead
+    /// Stop after N requests instead of after a fixed time
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) count: Option<u64>,
-    /// Connections beside them that say hello and nothing more
+    /// Number of extra connections that complete the handshake and then stay idle
     #[arg(long, value_name = "N", default_value_t = 0)]
     #[arg(value_parser = clap::value_parser!(u32).range(..=100_000))]
     pub(crate) idle: u32,
-    /// The time from one line of progress to the next
+    /// Milliseconds between progress lines
     #[arg(long, value_name = "T", default_value_t = 1_000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=60_000))]
     pub(crate) interval_ms: u64,
@@ -40,21 +40,21 @@ pub(crate) struct BenchArguments {
     pub(crate) data: DataArguments,
 }
 
-/// What is written and read.
+/// The keys and values that the benchmark uses.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct DataArguments {
-    /// How many different keys, of 16 bytes each
+    /// Number of distinct keys, each 16 bytes long
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     pub(crate) keys: u64,
-    /// The size of a value
+    /// Size of each value in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 64)]
     #[arg(value_parser = clap::value_parser!(u32).range(..=1_048_576))]
     pub(crate) value_bytes: u32,
-    /// Which keys are chosen how often, as YCSB has it
+    /// How keys are chosen, using the distributions of the YCSB benchmark
     #[arg(long, value_enum, default_value_t = DistributionName::Uniform)]
     pub(crate) distribution: DistributionName,
-    /// How many of 100 requests read, with --op mixed [default: 50]
+    /// Percentage of requests that are reads, with --op mixed [default: 50]
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(..=100))]
     pub(crate) reads: Option<u32>,
     /// Put every key once before the measurement begins
@@ -62,33 +62,33 @@ pub(crate) struct DataArguments {
     pub(crate) fill: bool,
 }
 
-/// What a request does.
+/// The operation that each benchmark request performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Op {
     /// Set a key
     Put,
     /// Linearizable read
     Get,
-    /// Read what the asked node has
+    /// Read the node's local state, which may be out of date
     StaleGet,
     /// Puts and linearizable gets
     Mixed,
-    /// Compare with what this program last saw of the key, and set
+    /// Compare and set, expecting the value that the benchmark last saw for the key
     Cas,
 }
 
-/// How keys are chosen.
+/// The key distributions that `--distribution` accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum DistributionName {
-    /// All alike
+    /// Every key is equally likely
     Uniform,
-    /// The k-th favourite in proportion to 1/k^0.99; the favourites lie all over the keys
+    /// The k-th most popular key has a probability proportional to 1/k^0.99; popular keys are scattered
     Zipfian,
-    /// Writes go from key to key; reads prefer, by the same law, what was written last
+    /// Writes cycle through the keys; reads prefer recently written keys, with a zipfian distribution
     Latest,
 }
 
-/// As it is typed.
+/// Returns the name of an enum value as it is typed on the command line.
 pub(super) fn name_of(value: impl ValueEnum) -> String {
-    value.to_possible_value().expect("all of them can be typed").get_name().to_owned()
+    value.to_possible_value().expect("no variant is hidden from clap").get_name().to_owned()
 }

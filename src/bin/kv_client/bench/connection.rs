@@ -1,4 +1,4 @@
-//! One connection to one node, shared by the requests in flight of one client.
+//! A benchmark client's connection to one node, shared by all of that client's requests in flight.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -12,27 +12,28 @@ use kvstore::wire::client::Request;
 use kvstore::wire::hello::ServerHello;
 use mio::{Registry, Token};
 
-/// A connection to one node. Its requests are numbered so that each lane of its client knows its
-/// own: see [`Numbering`].
+/// A connection to one node. Request ids encode the lane that sent them: see [`Numbering`].
 #[derive(Debug)]
 pub(super) struct BenchConnection {
     pub(super) line: Line<TcpSocket>,
-    /// Who its client is, if it speaks TLS, until it is connected: a hello takes arithmetic, and many dials are refused
-    /// when a node dies.
+    /// The credential for the TLS handshake, which starts only once TCP has connected. A TLS hello is
+    /// expensive to compute, and many dials are refused when a node dies.
     tls: Option<Credential>,
-    /// The `HOST:PORT` of its node.
+    /// The `HOST:PORT` of the node.
     pub(super) address: String,
-    /// What the node said first; before that nobody asks it anything.
+    /// The node's server hello. No requests are sent until it arrives.
     pub(super) server_hello: Option<ServerHello>,
-    /// The client, and the lanes of it that use this connection, each under a name of its own.
+    /// The index of the client that owns this connection. `links` lists the lanes that use it, each with its
+    /// link id.
     pub(super) client: usize,
     pub(super) links: Vec<(usize, LinkId)>,
-    /// When bytes moved last.
+    /// When bytes were last sent or received.
     pub(super) moved: Instant,
 }
 
 impl BenchConnection {
-    /// Begins to dial `target`, an address of the node called `address`. Events follow under `token`.
+    /// Starts a non-blocking connect to `target`, a resolved address of `address`, and registers the socket
+    /// under `token`.
     pub(super) fn dial(
         registry: &Registry,
         token: Token,
@@ -47,14 +48,14 @@ impl BenchConnection {
         Ok(Self { line, tls, address, server_hello: None, client, links: Vec::new(), moved: now })
     }
 
-    /// Queues a request; whether it is the first since the last flush.
+    /// Queues a request, and returns whether the output buffer was empty before.
     pub(super) fn queue(&mut self, request: &Request) -> bool {
         let is_first = self.line.stream.unsent() == 0;
         self.line.queue(request);
         is_first
     }
 
-    /// Writes what the socket takes.
+    /// Writes as much buffered output as the socket accepts.
     pub(super) fn flush(&mut self, now: Instant) -> io::Result<()> {
         if self.line.stream.finish_connect()?
             && let Some(tls) = self.tls.take()
@@ -67,7 +68,7 @@ impl BenchConnection {
         Ok(())
     }
 
-    /// Reads what is there, and hands on what arrived whole.
+    /// Reads until the socket would block, and appends each complete message to the given list.
     pub(super) fn read(
         &mut self,
         buffer: &mut [u8],
@@ -82,14 +83,14 @@ impl BenchConnection {
                 arrivals.push(said);
             }
         }
-        // A handshake has said something by itself.
+        // Reading may have produced TLS handshake output.
         if self.line.stream.has_output() { self.flush(now) } else { Ok(()) }
     }
 }
 
-/// How the lanes of a client share the request numbers of a connection.
+/// Maps the request ids of a client's lanes onto the single id space of a shared connection.
 ///
-/// Invariant: `join` and `split` are each other's inverse for lanes below `lanes`.
+/// Invariant: `split` is the inverse of `join` for every lane below `lanes`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Numbering {
     pub(super) lanes: u64,
@@ -110,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbering_gives_every_lane_its_own_numbers_back() {
+    fn numbering_round_trips_lane_and_request_id() {
         let numbering = Numbering { lanes: 16 };
         for (lane, id) in [(0, 1), (15, 1), (0, 2), (7, 1 << 40)] {
             assert_eq!(numbering.split(numbering.join(lane, id)), (lane, id));

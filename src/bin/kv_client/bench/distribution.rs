@@ -1,30 +1,30 @@
-//! Which keys are chosen how often: the distributions of YCSB.
+//! The key distributions of the YCSB benchmark.
 //!
-//! The zipfian one draws rank `k` (from 1) in proportion to `1 / k^0.99`, by the method of Gray et
-//! al., "Quickly generating billion-record synthetic databases" (SIGMOD 1994), as YCSB does: exact
-//! for the first two ranks, and a close approximation for the others.
+//! The zipfian distribution draws rank `k` (from 1) with a probability proportional to `1 / k^0.99`. Like
+//! YCSB, it uses the method of Gray et al., "Quickly generating billion-record synthetic databases" (SIGMOD
+//! 1994), which is exact for the first two ranks and a close approximation for the rest.
 
 use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::arguments::DistributionName;
 
-/// YCSB's constant.
+/// The exponent of the zipfian distribution, as in YCSB.
 const THETA: f64 = 0.99;
 
-/// How keys, numbered from 0, are chosen.
+/// Chooses the key of each request. Keys are numbered from 0.
 #[derive(Debug)]
 pub(super) enum Distribution {
-    /// All alike.
+    /// Every key is equally likely.
     Uniform { keys: u64 },
-    /// A few favourites, which lie all over the keys.
+    /// A few keys are very popular, and they are scattered over the key space.
     Zipfian(Zipfian),
-    /// Reads prefer what was written last. Writes take one key after the other, round and round.
+    /// Writes cycle through the keys in order, and reads prefer recently written keys.
     Latest { ranks: Zipfian, written: u64 },
 }
 
 impl Distribution {
-    /// The one of this name over so many keys, at least one.
+    /// Creates the named distribution over `keys` keys, which must be at least 1.
     pub(super) fn new(name: DistributionName, keys: u64) -> Self {
         match name {
             DistributionName::Uniform => Self::Uniform { keys },
@@ -33,7 +33,7 @@ impl Distribution {
         }
     }
 
-    /// The key of the next read.
+    /// Returns the key for the next read.
     pub(super) fn read(&self, rng: &mut StdRng) -> u64 {
         match self {
             Self::Uniform { keys } => rng.random_range(0..*keys),
@@ -45,7 +45,7 @@ impl Distribution {
         }
     }
 
-    /// The key of the next write.
+    /// Returns the key for the next write.
     pub(super) fn write(&mut self, rng: &mut StdRng) -> u64 {
         match self {
             Self::Uniform { .. } | Self::Zipfian(_) => self.read(rng),
@@ -58,7 +58,7 @@ impl Distribution {
     }
 }
 
-/// Ranks from 0, the favourite, on.
+/// A generator of zipfian ranks. Rank 0 is the most likely.
 #[derive(Debug)]
 pub(super) struct Zipfian {
     items: u64,
@@ -88,8 +88,8 @@ impl Zipfian {
     }
 }
 
-/// The sum of `k^-0.99` for `k` from 1 to `items`: of the first terms exactly, of the others, which
-/// hardly differ from one to the next, by the trapezium under their curve.
+/// Returns the sum of `k^-0.99` for `k` from 1 to `items`. Adds the first 100,000 terms exactly, and
+/// approximates the rest with an integral.
 fn zeta(items: u64) -> f64 {
     const EXACT: u64 = 100_000;
     let term = |rank: u64| (rank as f64).powf(-THETA);
@@ -101,7 +101,7 @@ fn zeta(items: u64) -> f64 {
     first + integral(items) - integral(EXACT) + (term(items) - term(EXACT)) / 2.0
 }
 
-/// FNV-1a of a rank's bytes: where YCSB puts it among the keys.
+/// Hashes a rank with FNV-1a, which is how YCSB scatters ranks over the keys.
 fn fnv(rank: u64) -> u64 {
     const OFFSET: u64 = 0xCBF2_9CE4_8422_2325;
     const PRIME: u64 = 0x0000_0100_0000_01B3;
@@ -116,7 +116,7 @@ mod tests {
 
     const DRAWS: u64 = 400_000;
 
-    /// How often each of `keys` is drawn.
+    /// Returns the fraction of draws that hit each key.
     fn counts(keys: u64, mut draw: impl FnMut(&mut StdRng) -> u64) -> Vec<f64> {
         let mut rng = StdRng::seed_from_u64(7);
         let mut counts = vec![0.0; usize::try_from(keys).unwrap()];
@@ -126,36 +126,39 @@ mod tests {
         counts
     }
 
-    /// The share of all draws that the law gives to the `first` ranks of `items`.
+    /// Returns the exact zipfian probability of drawing one of the `first` ranks out of `items`.
     fn law(first: u64, items: u64) -> f64 {
         let sum = |upto: u64| (1..=upto).map(|rank| (rank as f64).powf(-THETA)).sum::<f64>();
         sum(first) / sum(items)
     }
 
     #[test]
-    fn zipfian_draws_follow_the_law() {
+    fn zipfian_draws_match_the_exact_distribution() {
         let items = 10_000;
         let ranks = Zipfian::new(items);
         let shares = counts(items, |rng| ranks.draw(rng));
         for (first, tolerance) in [(1, 0.003), (2, 0.003), (10, 0.02), (100, 0.02), (1_000, 0.02)] {
             let share: f64 = shares[..first].iter().sum();
             let expected = law(first as u64, items);
-            assert!((share - expected).abs() < tolerance, "first {first}: {share}, by the law {expected}");
+            assert!(
+                (share - expected).abs() < tolerance,
+                "first {first} ranks: got {share}, expected {expected}"
+            );
         }
         let uniform_share = 0.1;
         assert!(shares[..1_000].iter().sum::<f64>() > 5.0 * uniform_share);
     }
 
     #[test]
-    fn zeta_of_many_items_is_their_sum() {
+    fn zeta_approximation_matches_the_exact_sum() {
         for items in [1, 100_000, 100_001, 3_000_000] {
             let sum: f64 = (1..=items).map(|rank| (rank as f64).powf(-THETA)).sum();
-            assert!((zeta(items) - sum).abs() < 1e-6, "{items}: {} and not {sum}", zeta(items));
+            assert!((zeta(items) - sum).abs() < 1e-6, "{items} items: got {}, expected {sum}", zeta(items));
         }
     }
 
     #[test]
-    fn zipfian_favourites_lie_all_over_the_keys() {
+    fn zipfian_popular_keys_are_scattered() {
         let keys = 1_000;
         let distribution = Distribution::new(DistributionName::Zipfian, keys);
         let shares = counts(keys, |rng| distribution.read(rng));
@@ -167,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn uniform_draws_are_all_alike() {
+    fn uniform_keys_are_equally_likely() {
         let distribution = Distribution::new(DistributionName::Uniform, 100);
         let shares = counts(100, |rng| distribution.read(rng));
         assert!(shares.iter().all(|share| (share - 0.01).abs() < 0.001), "{shares:?}");
@@ -182,7 +185,7 @@ mod tests {
         assert_eq!((written[0], written[999], written[1_000], written[1_300]), (0, 999, 0, 300));
         let shares = counts(keys, |rng| distribution.read(rng));
         let last_ten: f64 = shares[291..=300].iter().sum();
-        assert!((last_ten - law(10, keys)).abs() < 0.02, "{last_ten}, by the law {}", law(10, keys));
+        assert!((last_ten - law(10, keys)).abs() < 0.02, "got {last_ten}, expected {}", law(10, keys));
         assert!(shares[300] > shares[299] && shares[299] > shares[298]);
     }
 

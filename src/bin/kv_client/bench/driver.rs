@@ -1,12 +1,12 @@
-//! Many clients on one thread: a poll loop around the very session that every client is.
+//! Runs many benchmark clients on one thread, with a poll loop around the same [`Session`] that every client
+//! uses.
 //!
-//! The load shares its machine with the nodes that it measures, so a request costs little here: a
-//! client's answers of one turn are read by one system call, its requests written by another. What
-//! a client does about redirects, silence and lost connections is [`Session`]'s business, as it is
-//! for everybody else, so a fail-over is seen here as users see it.
+//! The benchmark may share a machine with the nodes it measures, so requests must be cheap. In each turn of
+//! the loop, a connection's responses are read together, and its requests are written together. [`Session`]
+//! handles redirects, timeouts and lost connections, so the benchmark sees a failover as real users do.
 //!
-//! One *lane* is one request in flight with its session; a client is its lanes and the connections
-//! that they share. What was queued on a connection that broke counts as sent.
+//! A *lane* is a session with at most one request in flight. A client is a group of lanes that share
+//! connections. A request that was queued on a broken connection counts as sent.
 
 use std::collections::VecDeque;
 use std::io;
@@ -26,60 +26,60 @@ use super::pace::Pace;
 use super::sockets::{ConnectionPool, SocketPoll};
 use super::workload::{Task, TaskKind, Workload};
 
-/// The client of idle connections.
+/// The client index of idle connections, which belong to no client.
 const NO_CLIENT: usize = usize::MAX;
-/// Idle connections are dialled so many at a time: a listener's queue is short.
+/// The maximum number of concurrent dials for idle connections, because a listener's accept queue is short.
 const MAX_CONCURRENT_DIALS: usize = 256;
-/// How soon a dial that could not begin is tried again.
+/// The pause before retrying a dial that could not be started.
 const DIAL_PAUSE: Duration = Duration::from_millis(10);
-/// How long the nodes may take to close the sessions.
+/// How long to wait for the nodes to close the benchmark's sessions.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// One request in flight, or room for one.
+/// A session that has at most one request in flight.
 #[derive(Debug)]
 struct Lane {
     session: Session,
     client: usize,
-    /// The slots of its connections, by the session's names for them.
+    /// Maps each of the session's link ids to a slot in the connection pool.
     links: Vec<(LinkId, usize)>,
-    /// The request under way.
+    /// The request in flight, or `None` if the lane is free.
     task: Option<InFlightRequest>,
 }
 
-/// A request under way.
+/// A request in flight.
 #[derive(Debug)]
 struct InFlightRequest {
     task: Task,
-    /// When it was to be sent.
+    /// When the request was due. Its latency is measured from this time.
     intended: Instant,
 }
 
-/// Where requests come from, and where their results go.
+/// The source of one run's requests, and the destination of its results.
 pub(super) struct Load<'a> {
     pub(super) workload: &'a mut Workload,
-    /// Makes the next request.
+    /// Generates the next request.
     pub(super) next: &'a mut dyn FnMut(&mut Workload) -> Task,
     pub(super) pace: &'a mut Pace,
     pub(super) measurements: &'a mut Measurements,
-    /// Becomes true if no more requests are wanted.
+    /// Set to `true` to stop sending new requests.
     pub(super) is_over: &'a AtomicBool,
     pub(super) interval: Duration,
-    /// Told of every interval, and who leads as far as it is known.
+    /// Called after each progress interval, with its measurements and the current leader if known.
     pub(super) on_interval: &'a mut dyn FnMut(&Interval, Option<NodeId>),
 }
 
-/// How many clients, and requests in flight of each.
+/// The number of clients, and the number of requests in flight per client.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Concurrency {
     pub(super) clients: usize,
     pub(super) pipeline: usize,
 }
 
-/// The clients.
+/// The event loop that drives all benchmark clients.
 ///
-/// Invariants: lane `l` of client `c` stands at place `c * pipeline + l`; a lane stands in `free` if
-/// and only if it has no task; `due[lane]` is when its session wants to be asked again, and
-/// `next_due` is no later than any of these.
+/// Invariants: lane `l` of client `c` has index `c * pipeline + l`. A lane is in `free` exactly when it has
+/// no task. `due[lane]` is when its session must be pulled again, and `next_due` is no later than any entry
+/// of `due`.
 pub(super) struct Driver {
     socket_poll: SocketPoll,
     clock: Clock,
@@ -89,20 +89,21 @@ pub(super) struct Driver {
     due: Vec<Instant>,
     next_due: Instant,
     connections: ConnectionPool,
-    /// All answers that arrived.
+    /// The total number of responses received.
     responses: usize,
-    /// Requests that ended in this turn.
+    /// The requests that finished in this turn of the loop.
     finished: Vec<(InFlightRequest, Result<Completion, Error>)>,
     timeout: Duration,
-    /// The node that led when we heard of it last.
+    /// The most recently reported leader.
     leader: Option<NodeId>,
-    /// The first that a welcome named. All clients keep to it, though they begin at different nodes.
+    /// The first cluster that a server hello named. All clients stick to it, even though they start at
+    /// different nodes.
     cluster: Option<ClusterId>,
 }
 
 impl Driver {
-    /// Clients that begin with these endpoints, each with another one of them: reads, which any node
-    /// answers, are so spread over all that were given.
+    /// Creates the clients. Each starts at a different endpoint, which spreads reads over all of the given
+    /// nodes.
     pub(super) fn new(options: &Options, size: Concurrency, seed: u64) -> io::Result<Self> {
         let Options { endpoints, timeout, tls } = options;
         let lane = |number: usize| {
@@ -137,7 +138,7 @@ impl Driver {
         self.clock.now()
     }
 
-    /// Runs a load until its last request has ended.
+    /// Runs `load` until its last request has finished.
     pub(super) fn run(&mut self, load: &mut Load<'_>) -> io::Result<()> {
         let mut next_interval = self.clock.now() + load.interval;
         loop {
@@ -146,7 +147,7 @@ impl Driver {
             self.report_finished(now, load);
             let next_request = self.send_what_is_due(now, load);
             self.flush(now);
-            // The last answers come a moment after the last request: they belong to its interval.
+            // Extend the final interval a little, so that it includes the responses to the last requests.
             let grace = if next_request.is_none() { load.interval / 10 } else { Duration::ZERO };
             if next_interval + grace <= now {
                 (load.on_interval)(load.measurements.end_interval(now), self.leader);
@@ -165,18 +166,17 @@ impl Driver {
         }
     }
 
-    /// Opens connections that say hello and nothing more, spread over the endpoints. How many the
-    /// nodes took.
+    /// Opens `count` idle connections, spread over `endpoints`, and returns how many the nodes accepted.
     pub(super) fn open_idle(&mut self, endpoints: &[String], count: usize) -> io::Result<usize> {
         let until = self.clock.now() + self.timeout;
         let mut dialled = 0;
         loop {
             let now = self.clock.now();
             while dialled < count && self.connections.unwelcome < MAX_CONCURRENT_DIALS {
-                // No client has this number: nobody listens to what they hear.
+                // Idle connections belong to no client, so responses on them are ignored.
                 let address = &endpoints[dialled % endpoints.len()];
                 if self.connections.dial(self.socket_poll.registry(), address, NO_CLIENT, now).is_err() {
-                    break; // its name is being looked up, or this process may open no more
+                    break; // The name is still being resolved, or the process is out of file descriptors.
                 }
                 dialled += 1;
             }
@@ -187,7 +187,7 @@ impl Driver {
         }
     }
 
-    /// How many idle connections are open.
+    /// Returns the number of open idle connections.
     pub(super) fn idle(&self) -> usize {
         let is_idle = |connection: &BenchConnection| {
             connection.client == NO_CLIENT && connection.server_hello.is_some()
@@ -195,13 +195,13 @@ impl Driver {
         self.connections.slots.iter().filter(|(_, connection)| is_idle(connection)).count()
     }
 
-    /// Closes the sessions, where that is safe, and waits until the nodes have said so or for a
-    /// second: the cluster need not remember for ten minutes what was only a measurement.
+    /// Closes every session that is safe to close, and waits up to one second for the responses. Otherwise
+    /// the cluster would keep the benchmark's sessions for ten minutes.
     pub(super) fn close_sessions(&mut self) -> io::Result<()> {
         let now = self.clock.now();
         let mut said = 0;
         for lane in 0..self.lanes.len() {
-            if let Some((link, request)) = self.lanes[lane].session.farewell() {
+            if let Some((link, request)) = self.lanes[lane].session.close_request() {
                 self.send(lane, link, request);
                 said += 1;
             }
@@ -216,7 +216,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Waits for something to happen, and takes it in.
+    /// Runs one turn of the loop: waits for socket events or a timer, and handles the events.
     fn turn(&mut self, until: Instant, next_request: Option<Instant>) -> io::Result<()> {
         let now = self.clock.now();
         let until = until.min(self.next_due);
@@ -229,7 +229,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Gives requests that are due to free lanes. When the next one is due, if there is one.
+    /// Assigns due requests to free lanes. Returns when the next request is due, or `None` if there are no
+    /// more.
     fn send_what_is_due(&mut self, now: Instant, load: &mut Load<'_>) -> Option<Instant> {
         if load.is_over.load(Ordering::Relaxed) {
             load.pace.stop(now);
@@ -239,7 +240,7 @@ impl Driver {
             if now < due || self.free.is_empty() {
                 return Some(due);
             }
-            let lane = self.free.pop_front().expect("one is free");
+            let lane = self.free.pop_front().expect("a lane is free");
             load.pace.take();
             let task = (load.next)(load.workload);
             let session = &mut self.lanes[lane].session;
@@ -268,7 +269,7 @@ impl Driver {
         }
     }
 
-    /// Does what the session says until it waits.
+    /// Performs the actions of a lane's session until it has to wait.
     fn drive(&mut self, lane: usize, now: Instant) {
         loop {
             match self.lanes[lane].session.pull(now) {
@@ -276,11 +277,11 @@ impl Driver {
                 Action::Send { link, request } => self.send(lane, link, request),
                 Action::Close { link } => {
                     if let Some(slot) = self.lanes[lane].slot(link) {
-                        self.lose(slot, now, &"given up".into());
+                        self.lose(slot, now, &"closed by the client".into());
                     }
                 }
                 Action::Finished(result) => {
-                    let begun = self.lanes[lane].task.take().expect("only what was begun finishes");
+                    let begun = self.lanes[lane].task.take().expect("a lane that finishes has a task");
                     self.finished.push((begun, result));
                     self.free.push_back(lane);
                 }
@@ -289,7 +290,7 @@ impl Driver {
         }
     }
 
-    /// Joins the connection that the lane's client has to this address, or dials it.
+    /// Attaches the lane to its client's connection to `address`, and dials one if there is none.
     fn dial(&mut self, lane: usize, link: LinkId, address: &str, now: Instant) {
         let client = self.lanes[lane].client;
         let pipeline = self.numbering.lanes as usize;
@@ -327,7 +328,7 @@ impl Driver {
         }
     }
 
-    /// A connection is over: every lane that used it looks for another.
+    /// Removes a connection, and reports the loss to every lane that used it.
     fn lose(&mut self, slot: usize, now: Instant, why: &LastError) {
         for (lane, link) in self.connections.remove(slot).links {
             self.lanes[lane].links.retain(|(own, _)| *own != link);
@@ -341,7 +342,7 @@ impl Driver {
         self.next_due = self.next_due.min(at);
     }
 
-    /// Asks the sessions whose time has come what they want.
+    /// Drives the sessions whose timers have expired.
     fn wake_lanes(&mut self, now: Instant) {
         if now < self.next_due {
             return;

@@ -1,4 +1,4 @@
-//! What is counted and measured.
+//! The benchmark's counters and latency histograms.
 
 use std::collections::BTreeMap;
 
@@ -7,16 +7,19 @@ use kvstore::client::Error;
 use kvstore::time::{Duration, Instant};
 use kvstore::wire::client::Outcome;
 
-/// Longer latencies count as this one.
+/// The largest latency that the histogram can hold. Longer ones are clamped to it.
 const LONGEST: Duration = Duration::from_secs(3_600);
 
-/// Latencies in nanoseconds, to three digits.
+/// A histogram of latencies in nanoseconds, accurate to three significant digits.
 #[derive(Debug)]
 pub(super) struct Latencies(Histogram<u64>);
 
 impl Default for Latencies {
     fn default() -> Self {
-        Self(Histogram::new_with_max(LONGEST.as_nanos() as u64, 3).expect("three digits are allowed"))
+        Self(
+            Histogram::new_with_max(LONGEST.as_nanos() as u64, 3)
+                .expect("the histogram supports three significant digits"),
+        )
     }
 }
 
@@ -30,12 +33,12 @@ impl Latencies {
         self.0.len()
     }
 
-    /// In microseconds: what this share of the requests did not exceed. Zero if there was none.
+    /// Returns the latency in microseconds at the quantile `share` (0 to 1), or zero if there are no samples.
     pub(super) fn at(&self, share: f64) -> f64 {
         self.0.value_at_quantile(share) as f64 / 1e3
     }
 
-    /// In microseconds.
+    /// Returns the highest latency in microseconds.
     pub(super) fn max(&self) -> f64 {
         self.0.max() as f64 / 1e3
     }
@@ -45,48 +48,49 @@ impl Latencies {
     }
 }
 
-/// What a stretch of the load came to.
+/// The measurements of one progress interval.
 #[derive(Debug)]
 pub(super) struct Interval {
-    /// Of its end, since the beginning of the load.
+    /// The end of the interval, measured from the start of the run.
     pub(super) at: Duration,
-    /// How long it lasted.
+    /// The duration of the interval.
     pub(super) length: Duration,
     pub(super) responses: u64,
     pub(super) p50_us: f64,
     pub(super) p99_us: f64,
     pub(super) max_us: f64,
-    /// Errors and unknown outcomes.
+    /// The number of errors and unknown outcomes.
     pub(super) failures: u64,
 }
 
-/// All figures of one load.
+/// The measurements of a whole run.
 #[derive(Debug, Default)]
 pub(super) struct Measurements {
     pub(super) latencies: Latencies,
-    /// Answers that were no error: of any content.
+    /// The number of successful responses, including "not found" and mismatches.
     pub(super) responses: u64,
     pub(super) not_found: u64,
     pub(super) mismatches: u64,
-    /// Requests that ended without any effect, by the word for why.
+    /// The number of requests that certainly failed, by error name.
     pub(super) errors: BTreeMap<&'static str, u64>,
     pub(super) first_error: Option<Error>,
-    /// Writes of which nobody knows whether they were applied.
+    /// The number of writes with an unknown outcome.
     pub(super) unknown: u64,
-    /// Copies sent again, of requests that were answered.
+    /// The number of retries of requests that eventually succeeded.
     pub(super) resent: u64,
     pub(super) intervals: Vec<Interval>,
     clock: Timestamps,
     recent: Latencies,
 }
 
-/// Invariant: `began` <= `last_response` <= `ended`.
+/// The timestamps of a run. Invariant: `began` is no later than the last response, which is no later than
+/// `ended`.
 #[derive(Debug, Default)]
 struct Timestamps {
     began: Instant,
-    /// The beginning, while there is none.
+    /// When the latest response arrived, or the start of the run if none has.
     last_response: Instant,
-    /// The last answer, while it goes on.
+    /// When the run ended, or the time of the latest response while it is still running.
     ended: Instant,
     longest_gap: Duration,
     interval_began: Instant,
@@ -119,7 +123,7 @@ impl Measurements {
         self.clock.last_response = now;
     }
 
-    /// No more is under way: what was not answered since the last answer never will be.
+    /// Records `now` as the end of the run, and counts the time since the last response as a gap.
     pub(super) fn on_end(&mut self, now: Instant) {
         let gap = now.since(self.clock.last_response);
         self.clock.longest_gap = self.clock.longest_gap.max(gap);
@@ -134,7 +138,7 @@ impl Measurements {
         self.first_error.get_or_insert(error);
     }
 
-    /// Ends an interval and begins the next.
+    /// Finishes the current progress interval, starts the next one, and returns the finished one.
     pub(super) fn end_interval(&mut self, now: Instant) -> &Interval {
         let failures = self.failures();
         let interval = Interval {
@@ -160,7 +164,7 @@ impl Measurements {
         self.errors.values().sum::<u64>() + self.unknown
     }
 
-    /// From the beginning of the load to its end.
+    /// Returns the time from the start of the run to its end.
     pub(super) fn duration(&self) -> Duration {
         self.clock.ended.since(self.clock.began)
     }
@@ -169,8 +173,8 @@ impl Measurements {
         self.responses as f64 / self.duration().as_secs_f64().max(1e-9)
     }
 
-    /// Between two answers, of whatever client; from the beginning to the first; from the last to the
-    /// end.
+    /// Returns the longest time in which no client got a response, including the gaps at the start and end of
+    /// the run.
     pub(super) fn longest_gap(&self) -> Duration {
         self.clock.longest_gap
     }
@@ -193,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn longest_gap_is_between_two_answers_of_any_client() {
+    fn longest_gap_is_measured_between_responses_to_any_client() {
         let mut measurements = Measurements::new(at(1_000));
         for millis in [1_010, 1_020, 1_320, 1_330] {
             measurements.on_response(at(millis), Duration::from_millis(1), Outcome::Done, 1);
@@ -201,7 +205,11 @@ mod tests {
         assert_eq!(measurements.longest_gap(), Duration::from_millis(300));
         assert_eq!(measurements.duration(), Duration::from_millis(330));
         measurements.on_end(at(2_000));
-        assert_eq!(measurements.longest_gap(), Duration::from_millis(670), "nobody was answered any more");
+        assert_eq!(
+            measurements.longest_gap(),
+            Duration::from_millis(670),
+            "the gap at the end of the run counts"
+        );
         assert_eq!(measurements.duration(), Duration::from_secs(1));
     }
 

@@ -1,11 +1,12 @@
-//! `kv_client bench`: a load, and what it came to.
+//! `kv_client bench`: generates load and measures throughput and latency.
 //!
-//! Three loads after one another, on the same connections: each request in flight once, which dials
-//! and opens the sessions; with `--fill` every key once; then the one that is measured.
+//! It runs three phases on the same connections. A warm-up sends one request per lane, which opens the
+//! connections and sessions. With `--fill`, the second phase writes every key once. Only the third phase is
+//! measured.
 //!
-//! [`arguments`] says what can be asked for. [`workload`], with [`distribution`], makes the requests,
-//! [`pace`] says when they are due, [`driver`], over [`sockets`] and [`connection`], sends them,
-//! [`measurements`] counts, and [`report`] prints.
+//! [`arguments`] defines the options. [`workload`] and [`distribution`] generate the requests, and [`pace`]
+//! schedules them. [`driver`] sends them, using [`sockets`] and [`connection`]. [`measurements`] records the
+//! results, and [`report`] prints them.
 
 pub(crate) mod arguments;
 mod connection;
@@ -23,7 +24,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvstore::client::{Error, Options};
 use kvstore::net;
-use kvstore::terminal::{print_error, reader_may_leave, stdout};
+use kvstore::terminal::{ignore_broken_pipe, print_error, stdout};
 use kvstore::time::Duration;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
@@ -34,16 +35,17 @@ use measurements::{Interval, Measurements};
 use pace::{Pace, StopCondition};
 use workload::{Task, Workload};
 
-/// If no request has succeeded for so many timeouts, the cluster is gone, and the load ends.
+/// The benchmark assumes that the cluster is gone, and stops, if no request succeeds for this many request
+/// timeouts.
 const MAX_FAILED_TIMEOUTS: u32 = 12;
 
-/// So many lanes connect at once. A handshake of TLS takes time on both sides: if all began together, many would not be
-/// over before their sessions give them up and dial anew.
+/// How many lanes connect at a time. TLS handshakes are slow on both sides, so if all started together, many
+/// would time out and be redialled.
 const MAX_CONCURRENT_CONNECTS: usize = 64;
 
-/// Runs the load; whether every request of it was answered.
+/// Runs the benchmark, and returns whether every request succeeded.
 pub(crate) fn run(arguments: &BenchArguments, options: &Options, json: bool) -> Result<bool, Failure> {
-    net::raise_descriptor_limit(); // where it stays lower, dialling says so
+    net::raise_descriptor_limit(); // If the limit stays too low, the dials report it.
     let is_over = end_early_on_signal().map_err(no_poll)?;
     let size = Concurrency { clients: arguments.clients as usize, pipeline: arguments.pipeline as usize };
     let endpoints = &options.endpoints;
@@ -61,23 +63,24 @@ pub(crate) fn run(arguments: &BenchArguments, options: &Options, json: bool) -> 
     let result = report::Result { arguments, measurements: &measurements, unsent, idle };
     let mut out = stdout();
     let printed = if json { result.write_json(&mut out) } else { result.write_text(&mut out) };
-    reader_may_leave(printed.and_then(|()| out.flush()))?;
+    ignore_broken_pipe(printed.and_then(|()| out.flush()))?;
     driver.close_sessions().map_err(no_poll)?;
     Ok(measurements.failures() == 0)
 }
 
-/// The three loads.
+/// The state shared by the benchmark's three phases.
 struct Bench<'a> {
     arguments: &'a BenchArguments,
     driver: &'a mut Driver,
     workload: Workload,
     is_over: Arc<AtomicBool>,
-    /// For how long a load goes on though every request fails.
+    /// How long a phase continues while every request fails.
     timeout: Duration,
 }
 
 impl Bench<'_> {
-    /// Every lane once: those that have waited longest are the next.
+    /// Sends one request on every lane to open its connections. Free lanes are used in FIFO order, so each is
+    /// used once.
     fn connect(&mut self, lanes: usize) -> Result<(), Failure> {
         for begun in (0..lanes).step_by(MAX_CONCURRENT_CONNECTS) {
             let pace = (None, StopCondition::Count(MAX_CONCURRENT_CONNECTS.min(lanes - begun) as u64));
@@ -92,14 +95,15 @@ impl Bench<'_> {
         let open = self.driver.open_idle(endpoints, count).map_err(no_poll)?;
         if open < count {
             let message = format!(
-                "only {open} of {count} idle connections were taken: see `ulimit -n` of the nodes and of this shell"
+                "only {open} of {count} idle connections were accepted: check `ulimit -n` for the \
+                 nodes and for this shell"
             );
             return Err(Error::Unreachable(message).into());
         }
         Ok(())
     }
 
-    /// Every key once.
+    /// Writes every key once.
     fn fill(&mut self) -> Result<(), Failure> {
         let keys = self.arguments.data.keys;
         report::heading(&format!("putting {keys} keys"));
@@ -113,7 +117,8 @@ impl Bench<'_> {
         all_answered(measurements)
     }
 
-    /// The load that counts, and how many of its requests were never sent.
+    /// Runs the measured phase. Returns its measurements, and the number of requests that were due but never
+    /// sent.
     fn measure(&mut self) -> Result<(Measurements, u64), Failure> {
         let arguments = self.arguments;
         report::heading(&report::describe(arguments));
@@ -138,7 +143,9 @@ impl Bench<'_> {
             }
             let in_vain = interval.at.saturating_sub(responded_at);
             if in_vain >= self.timeout && !self.is_over.swap(true, Ordering::Relaxed) {
-                print_error(format_args!("no request has succeeded for {in_vain:.0?}: the load ends"));
+                print_error(format_args!(
+                    "no request has succeeded for {in_vain:.0?}: stopping the benchmark"
+                ));
             }
         };
         let mut load = Load {
@@ -155,12 +162,12 @@ impl Bench<'_> {
     }
 }
 
-/// What comes before the measurement must be right, or it measures something else.
+/// Fails if any request of a setup phase failed, since the measurement would then be misleading.
 fn all_answered(measurements: Measurements) -> Result<(), Failure> {
     match measurements.first_error {
         None => Ok(()),
         Some(Error::Forbidden(_)) => {
-            let needed = "this needs the right write:bench/, and your certificate does not have it";
+            let needed = "your certificate lacks the permission write:bench/. The benchmark needs it";
             Err(Error::Forbidden(needed.to_owned()).into())
         }
         Some(error) => Err(error.into()),
@@ -168,11 +175,11 @@ fn all_answered(measurements: Measurements) -> Result<(), Failure> {
 }
 
 fn no_poll(error: io::Error) -> Failure {
-    Error::Unreachable(format!("the load cannot run: {error}")).into()
+    Error::Unreachable(format!("cannot run the benchmark: {error}")).into()
 }
 
-/// Becomes true at the first SIGINT or SIGTERM: the load ends, and says what it came to. The second one
-/// ends the process.
+/// Returns a flag that the first SIGINT or SIGTERM sets, so that the benchmark stops and prints its summary.
+/// A second signal exits immediately.
 fn end_early_on_signal() -> io::Result<Arc<AtomicBool>> {
     let is_over = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM] {

@@ -1,27 +1,27 @@
-//! When requests are due, and when there are no more.
+//! Decides when each benchmark request is due, and when the run ends.
 
 use kvstore::time::{Duration, Instant};
 
-/// When the load ends.
+/// The condition that ends a run.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum StopCondition {
-    /// So long after its beginning.
+    /// Stop this long after the start.
     Elapsed(Duration),
-    /// After so many requests.
+    /// Stop after this many requests.
     Count(u64),
 }
 
-/// The beat of the load.
+/// The schedule of a run's requests.
 ///
-/// In a closed loop a request is due as soon as a client is free. In an open loop the n-th is due
-/// n periods after the beginning, whoever is free: waiting for a free client is part of its latency.
+/// In a closed loop, a request is due as soon as a lane is free. In an open loop, request n is due n periods
+/// after the start, and any wait for a free lane counts towards its latency.
 #[derive(Debug)]
 pub(super) struct Pace {
     began: Instant,
-    /// Of an open loop, in requests a second.
+    /// Requests per second for an open loop, or `None` for a closed loop.
     rate: Option<u64>,
     until: StopCondition,
-    /// Somebody wanted no more; else it lies beyond every end.
+    /// When the run was stopped early, or `Instant::MAX` if it was not.
     stopped_at: Instant,
     taken: u64,
 }
@@ -31,28 +31,28 @@ impl Pace {
         Self { began, rate, until, stopped_at: Instant::MAX, taken: 0 }
     }
 
-    /// When the next request is due; `None` if the load is over.
+    /// Returns when the next request is due, or `None` if the run is over.
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {
         let due = self.rate.map_or(now, |rate| self.intended(rate));
         let goes_on = match self.until {
             StopCondition::Count(count) => self.taken < count,
-            // Behind the end nothing is sent, though it was due before: see `unsent`.
+            // Nothing is sent after the end, even if it was due earlier. `unsent` counts those requests.
             StopCondition::Elapsed(time) => due.max(now) < self.began + time,
         };
         (goes_on && now < self.stopped_at).then_some(due)
     }
 
-    /// The request that is due is taken; `due` must have said so.
+    /// Counts the next request as sent. Call this only after `due` has reported that it is due.
     pub(super) fn take(&mut self) {
         self.taken += 1;
     }
 
-    /// Nothing is to be sent from this moment on, whatever was said at the beginning.
+    /// Stops the run early: no requests are due from `now` on.
     pub(super) fn stop(&mut self, now: Instant) {
         self.stopped_at = self.stopped_at.min(now);
     }
 
-    /// At the end: how many requests of an open loop were due, and never sent.
+    /// Returns how many requests of an open loop were due but never sent. Call this after the run.
     pub(super) fn unsent(&self) -> u64 {
         let Some(rate) = self.rate else { return 0 };
         let until_stopped = self.stopped_at.since(self.began);
@@ -80,7 +80,7 @@ mod tests {
     const BEGIN: Instant = Instant::from_millis(1_000);
 
     #[test]
-    fn open_loop_is_due_at_even_distances_however_late_it_is() {
+    fn open_loop_stays_evenly_spaced_when_running_late() {
         let mut pace = Pace::new(BEGIN, Some(100), StopCondition::Elapsed(Duration::from_secs(1)));
         let late = Instant::from_millis(1_700);
         let due: Vec<u64> = std::iter::from_fn(|| {
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn open_loop_that_is_stopped_owes_what_was_due_until_then_and_no_more() {
+    fn stopped_open_loop_counts_only_requests_due_before_the_stop() {
         let at = Instant::from_millis(2_000);
         let after_70 = |until| {
             let mut pace = Pace::new(BEGIN, Some(100), until);
@@ -109,12 +109,16 @@ mod tests {
         assert_eq!(after_70(StopCondition::Elapsed(Duration::from_secs(10))), 30);
         assert_eq!(after_70(StopCondition::Count(1_000)), 30);
         assert_eq!(after_70(StopCondition::Count(80)), 10);
-        assert_eq!(after_70(StopCondition::Count(70)), 0, "all were sent before somebody wanted no more");
-        assert_eq!(after_70(StopCondition::Elapsed(Duration::from_millis(800))), 10, "it had ended before");
+        assert_eq!(after_70(StopCondition::Count(70)), 0, "all requests were sent before the stop");
+        assert_eq!(
+            after_70(StopCondition::Elapsed(Duration::from_millis(800))),
+            10,
+            "the run had ended before the stop"
+        );
     }
 
     #[test]
-    fn closed_loop_is_due_at_once_until_the_count_is_taken() {
+    fn closed_loop_is_due_immediately_until_the_count_is_reached() {
         let mut pace = Pace::new(BEGIN, None, StopCondition::Count(2));
         let now = Instant::from_millis(5_000);
         assert_eq!(pace.due(now), Some(now));

@@ -1,6 +1,6 @@
-//! What people and programs read of the figures.
+//! Prints the benchmark's results as text or JSON.
 //!
-//! Progress goes to stderr while the load runs, the summary to stdout at its end.
+//! Progress goes to stderr during the run, and the summary goes to stdout at the end.
 
 use std::io::{self, Write};
 
@@ -11,18 +11,18 @@ use serde_json::{Value, json};
 use super::arguments::{BenchArguments, name_of};
 use super::measurements::{Interval, Measurements};
 
-/// What a load came to, apart from its figures.
+/// Everything that the benchmark's summary reports.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Result<'a> {
     pub(super) arguments: &'a BenchArguments,
     pub(super) measurements: &'a Measurements,
-    /// Requests of an open loop that were due, and never sent.
+    /// The number of open-loop requests that were due but never sent.
     pub(super) unsent: u64,
-    /// Idle connections that were open at the end.
+    /// The number of idle connections still open at the end.
     pub(super) idle: usize,
 }
 
-/// The heading of [`progress`].
+/// Prints a title and the column headings for [`progress`].
 pub(super) fn heading(what: &str) {
     print_error(format_args!(
         "{what}\n{:>8} {:>10} {:>9} {:>9} {:>7} {:>7}",
@@ -30,7 +30,7 @@ pub(super) fn heading(what: &str) {
     ));
 }
 
-/// A line of progress.
+/// Prints one progress line to stderr.
 pub(super) fn progress(interval: &Interval, leader: Option<NodeId>) {
     let leader = leader.map_or("-".to_owned(), |leader| leader.to_string());
     print_error(format_args!(
@@ -44,13 +44,13 @@ pub(super) fn progress(interval: &Interval, leader: Option<NodeId>) {
 }
 
 impl Result<'_> {
-    /// The summary for people.
+    /// Writes the summary as text.
     pub(super) fn write_text(&self, out: &mut impl Write) -> io::Result<()> {
         let measurements = self.measurements;
         let seconds = measurements.duration().as_secs_f64();
         let (responses, rate) = (measurements.responses, measurements.responses_per_second());
         writeln!(out, "{}", describe(self.arguments))?;
-        writeln!(out, "  {responses} answers in {seconds:.3} s, {rate:.0} a second")?;
+        writeln!(out, "  {responses} responses in {seconds:.3} s, {rate:.0} per second")?;
         let latencies = &measurements.latencies;
         let shown = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999)];
         let mut columns: Vec<String> =
@@ -73,7 +73,7 @@ impl Result<'_> {
         Ok(())
     }
 
-    /// The summary for programs: one object on one line.
+    /// Writes the summary as one line of JSON.
     pub(super) fn write_json(&self, out: &mut impl Write) -> io::Result<()> {
         let BenchArguments { op, clients, pipeline, rate, data, .. } = self.arguments;
         let measurements = self.measurements;
@@ -119,7 +119,8 @@ impl Result<'_> {
         writeln!(out, "{object}")
     }
 
-    /// What else happened, if it did.
+    /// Returns additional counters with their labels. The labels also become JSON keys, with underscores for
+    /// spaces.
     fn remarks(&self) -> [(&'static str, u64); 5] {
         [
             ("not found", self.measurements.not_found),
@@ -131,16 +132,16 @@ impl Result<'_> {
     }
 }
 
-/// The shares whose latencies make the curve of `--json`: every hundredth, and the tail.
+/// Returns the quantiles of the latency curve in `--json`: every percentile, plus finer steps in the tail.
 fn curve_shares() -> impl Iterator<Item = f64> {
     let hundredths = (0..100).map(|hundredth| f64::from(hundredth) / 100.0);
     hundredths.chain([0.995, 0.998, 0.999, 0.9995, 0.9999, 1.0])
 }
 
-/// The load in a line.
+/// Returns a one-line description of the benchmark's settings.
 pub(super) fn describe(arguments: &BenchArguments) -> String {
     let BenchArguments { op, clients, pipeline, rate, data, .. } = arguments;
-    let rate = rate.map_or("closed loop".to_owned(), |rate| format!("open loop of {rate} a second"));
+    let rate = rate.map_or("closed loop".to_owned(), |rate| format!("open loop at {rate} per second"));
     format!(
         "{}, {clients} clients with {pipeline} in flight each, {rate}, {} keys ({}), values of {} bytes",
         name_of(*op),

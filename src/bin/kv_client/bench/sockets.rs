@@ -1,4 +1,4 @@
-//! All connections of the load, and the poll that waits for them.
+//! The benchmark's connection pool, and the poll that waits on its sockets.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
@@ -20,26 +20,26 @@ use slab::Slab;
 
 use super::connection::BenchConnection;
 
-/// The token of the timer. No connection is ever named so: slots are counted from 0.
+/// The timer's poll token. It cannot collide with a connection's token, which is a slot index counted from 0.
 const TIMER: Token = Token(usize::MAX);
 const READ_BYTES: usize = 256 << 10;
 const EVENTS: usize = 1024;
-/// The poll waits for whole milliseconds.
+/// The resolution of the poll's timeout.
 const POLL_GRAIN: Duration = Duration::from_millis(1);
 
-/// Connections by slot, and what they share.
+/// All connections, indexed by slot, and the buffers and name lookups that they share.
 pub(super) struct ConnectionPool {
     pub(super) slots: Slab<BenchConnection>,
-    /// Those to which something was queued in this turn.
+    /// The slots of the connections that got new output in this turn and need a flush.
     pub(super) unsent: Vec<usize>,
-    /// How many wait for their welcome.
+    /// The number of connections that are still waiting for their server hello.
     pub(super) unwelcome: usize,
-    /// Room to read into.
+    /// The read buffer that all connections share.
     pub(super) buffer: Vec<u8>,
     pub(super) arrivals: Vec<ServerFrame>,
-    /// Where each `HOST:PORT` with a name was found last, or why nowhere.
+    /// The latest addresses that each host name resolved to, or the lookup error.
     addresses: HashMap<String, Result<Vec<SocketAddr>, String>>,
-    /// Looks them up beside the load, again if nobody answers there.
+    /// Resolves host names in the background. A name is resolved again after a failed dial.
     names: Resolver,
     dials: usize,
     tls: Option<Credential>,
@@ -60,8 +60,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Looks up the names among these, and waits for them as long as answers come within a second: each client shall
-    /// begin at the node that is meant for it.
+    /// Resolves the host names in `endpoints` in advance, waiting up to one second for each, so that every
+    /// client can start at its intended node.
     pub(super) fn look_up(&mut self, endpoints: &[String]) {
         let (found, responses) = mpsc::channel();
         let names = endpoints.iter().filter(|endpoint| endpoint.parse::<SocketAddr>().is_err());
@@ -72,7 +72,8 @@ impl ConnectionPool {
         (0..asked.count()).all(|_| responses.recv_timeout(Duration::from_secs(1)).is_ok());
     }
 
-    /// Begins to dial a `HOST:PORT`; another address of the host's with every try. It fails while a name is looked up.
+    /// Starts dialling a `HOST:PORT`, and returns the connection's slot. Successive dials rotate through the
+    /// host's addresses. Fails while the name is still being resolved.
     pub(super) fn dial(
         &mut self,
         registry: &Registry,
@@ -99,13 +100,13 @@ impl ConnectionPool {
         let why = match self.addresses.get(address) {
             Some(Ok(known)) => return Ok(known[self.dials % known.len()]),
             Some(Err(why)) => format!("the name cannot be resolved: {why}"),
-            None => "the name is being looked up".to_owned(),
+            None => "the name is still being resolved".to_owned(),
         };
-        _ = self.names.look_up(address.to_owned(), || {}); // the next dial takes what was found
+        _ = self.names.look_up(address.to_owned(), || {}); // The next dial uses the result.
         Err(io::Error::other(why))
     }
 
-    /// Forgets a connection, and so closes it.
+    /// Removes a connection from the pool. Dropping the returned value closes it.
     pub(super) fn remove(&mut self, slot: usize) -> BenchConnection {
         let connection = self.slots.remove(slot);
         self.unsent.retain(|unsent| *unsent != slot);
@@ -119,12 +120,12 @@ impl ConnectionPool {
     }
 }
 
-/// The poll, and a timer that is finer than its milliseconds.
+/// A poll with an additional timer, because the poll's timeout has only millisecond resolution.
 pub(super) struct SocketPoll {
     poll: Poll,
     events: Events,
     timer: OwnedFd,
-    /// The slots of the sockets of which the last wait had news.
+    /// The slots of the connections that had events in the last wait.
     pub(super) ready: Vec<usize>,
 }
 
@@ -141,8 +142,8 @@ impl SocketPoll {
         self.poll.registry()
     }
 
-    /// Waits for news of a socket, for `timeout` to the millisecond, or for `exactly` to the
-    /// microsecond, whichever is over first.
+    /// Waits for a socket event or a timeout. The first timeout has millisecond resolution, and `exactly` has
+    /// microsecond resolution.
     pub(super) fn wait(
         &mut self,
         timeout: Duration,
@@ -152,7 +153,8 @@ impl SocketPoll {
         let mut timeout = timeout;
         match exactly {
             Some(Duration::ZERO) => timeout = Duration::ZERO,
-            // The poll rounds up: a patience that ends a little earlier would end later.
+            // The poll rounds its timeout up, so even a slightly shorter timeout could expire after
+            // `exactly`.
             Some(exactly) if exactly < timeout + POLL_GRAIN => self.set_timer(exactly)?,
             _ => {}
         }
@@ -171,7 +173,8 @@ impl SocketPoll {
         Ok(())
     }
 
-    /// Edge-triggered, so nobody needs to read it: setting it anew takes back an expiry.
+    /// Arms the timer. It never has to be read, because the poll is edge-triggered and re-arming clears an
+    /// earlier expiry.
     fn set_timer(&self, after: Duration) -> io::Result<()> {
         let tv_sec = i64::try_from(after.as_secs()).unwrap_or(i64::MAX);
         let once = Itimerspec {

@@ -1,4 +1,4 @@
-//! What the requests ask.
+//! Generates the keys, values and operations of benchmark requests.
 
 use std::collections::HashMap;
 
@@ -10,35 +10,35 @@ use rand::{RngExt, SeedableRng};
 use super::arguments::{DataArguments, Op};
 use super::distribution::Distribution;
 
-/// From how many places of the one block of random letters values are cut.
+/// The number of distinct values. Each is a slice at a different offset into one block of random letters.
 const VALUES: usize = 4096;
 
-/// One request.
+/// One benchmark request.
 #[derive(Debug)]
 pub(super) struct Task {
-    /// Which key, from 0.
+    /// The number of the key, counted from 0.
     pub(super) key: u64,
     pub(super) call: TaskKind,
 }
 
-/// What it asks of that key.
+/// The read or write that a task performs.
 #[derive(Debug)]
 pub(super) enum TaskKind {
     Write(Operation),
     Read(RequestBody),
 }
 
-/// Makes requests, one after the other.
+/// A generator of benchmark requests.
 #[derive(Debug)]
 pub(super) struct Workload {
     op: Op,
-    /// Of 100 requests of `Op::Mixed`.
+    /// The percentage of requests that are reads, for `Op::Mixed`.
     reads: u32,
     distribution: Distribution,
-    /// Values are slices of it: nothing is copied or allocated for a value.
+    /// Random letters. Values are slices of this block, so creating one does not copy or allocate.
     block: Bytes,
     value_bytes: usize,
-    /// What each key was last seen to hold, for `Op::Cas`.
+    /// The last value seen for each key, which `Op::Cas` uses as the expected value.
     seen: HashMap<u64, Bytes>,
     rng: StdRng,
 }
@@ -60,7 +60,7 @@ impl Workload {
         }
     }
 
-    /// The next request of the load.
+    /// Generates the next request.
     pub(super) fn next(&mut self) -> Task {
         let reads = match self.op {
             Op::Put | Op::Cas => false,
@@ -83,13 +83,14 @@ impl Workload {
         }
     }
 
-    /// A put of one key.
+    /// Generates a put of a random value to `key`.
     pub(super) fn put(&mut self, key: u64) -> Task {
         let operation = Operation::Put { key: name(key), value: self.value() };
         Task { key, call: TaskKind::Write(operation) }
     }
 
-    /// Takes note of what came of a request.
+    /// Returns the outcome of a finished request. After a compare-and-set, also remembers the key's current
+    /// value.
     pub(super) fn on_response(&mut self, task: Task, body: ResponseBody) -> Outcome {
         match (task.call, body) {
             (TaskKind::Read(_), ResponseBody::Value(None)) => Outcome::NotFound,
@@ -118,7 +119,8 @@ impl Workload {
         self.block.slice(start..start + self.value_bytes)
     }
 
-    /// The value that begins so, if it was cut; one that we did not write cannot be completed.
+    /// Reconstructs a full value from the possibly truncated one in a mismatch. Returns `None` for a
+    /// truncated value that this benchmark did not write.
     fn whole(&self, current: &[u8], truncated: bool) -> Option<Bytes> {
         if !truncated {
             return Some(Bytes::copy_from_slice(current));
@@ -128,7 +130,7 @@ impl Workload {
     }
 }
 
-/// A key of 16 bytes.
+/// Returns the 16-byte key with this number.
 fn name(key: u64) -> Bytes {
     format!("bench/{key:010}").into()
 }
@@ -150,19 +152,19 @@ mod tests {
     fn expected_of(task: &Task) -> Option<Bytes> {
         match &task.call {
             TaskKind::Write(Operation::CompareAndSet { expected, .. }) => expected.clone(),
-            other => panic!("{other:?} is no comparison"),
+            other => panic!("{other:?} is not a compare-and-set"),
         }
     }
 
     #[test]
-    fn mixed_load_reads_as_often_as_it_was_told() {
+    fn mixed_load_has_the_requested_share_of_reads() {
         let mut workload = workload(Op::Mixed, 64);
         let reads = (0..10_000).filter(|_| matches!(workload.next().call, TaskKind::Read(_))).count();
         assert!((1_800..2_200).contains(&reads), "{reads} of 10,000");
     }
 
     #[test]
-    fn cas_expects_what_it_saw_last_even_of_a_value_that_was_cut() {
+    fn cas_expects_the_last_seen_value_even_if_it_was_truncated() {
         let mut workload = workload(Op::Cas, 5_000);
         let first = workload.next();
         assert_eq!(expected_of(&first), None);

@@ -1,4 +1,4 @@
-//! The authority of a cluster: a key that signs certificates.
+//! A cluster's certificate authority (CA), which signs the certificates of its nodes and users.
 
 use std::time::{Duration, SystemTime};
 
@@ -13,37 +13,38 @@ use x509_parser::pem::Pem;
 use super::DAY;
 use super::issued::name_of;
 
-/// How long nodes and the authority itself are good for. A node whose certificate expires protects nobody, and has
-/// stopped many a cluster.
+/// The lifetime of node and CA certificates: ten years. An expiring node certificate adds little security and
+/// is a common cause of outages.
 pub(super) const LONG_LIFE: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
-/// Every node's certificate has this name, and no user's: whoever dials a node expects it, wherever the node is.
+/// The DNS name in every node certificate and in no user certificate. Anything that dials a node verifies
+/// this name, whatever the node's address is.
 pub(super) const NODE_NAME: &str = "node.kvstore";
 
-/// It makes all other certificates of a cluster.
+/// The CA's key and certificate, which are used to issue all other certificates of a cluster.
 pub(super) struct ClusterCa {
     cluster: String,
     issuer: Issuer<'static, KeyPair>,
-    /// Its own certificate.
+    /// The CA's self-signed certificate, in PEM format.
     certificate: String,
     serial: String,
-    /// In seconds since 1970.
+    /// When the CA's certificate expires, in seconds since the Unix epoch.
     expires: i64,
 }
 
-/// A certificate that was made now.
+/// A newly issued certificate.
 pub(super) struct NewCertificate {
-    /// All that its owner needs: private key, certificate, and that of the authority.
+    /// The contents of the credential file: the private key, the certificate, and the CA's certificate.
     pub(super) file: String,
     pub(super) certificate: String,
 }
 
 impl ClusterCa {
-    /// A new one, for a cluster of this name.
+    /// Creates a CA with a new key for the named cluster.
     pub(super) fn new(cluster: &str) -> anyhow::Result<Self> {
         Self::sign_itself(cluster, new_key()?)
     }
 
-    /// The same, with a certificate that ends later.
+    /// Returns a CA with the same key and a new certificate that expires later.
     pub(super) fn renewed(self) -> anyhow::Result<Self> {
         let key = KeyPair::from_pem(&self.issuer.key().serialize_pem())?;
         Self::sign_itself(&self.cluster, key)
@@ -57,29 +58,34 @@ impl ClusterCa {
         Self::read(&(key.serialize_pem() + &certificate))
     }
 
-    /// Takes what [`ClusterCa::pem`] gave.
+    /// Parses a CA from its private key and certificate in PEM format.
     pub(super) fn read(pem: &str) -> anyhow::Result<Self> {
         let key = KeyPair::from_pem(pem).context("its private key cannot be read")?;
         let parts = Pem::iter_from_buffer(pem.as_bytes()).collect::<Result<Vec<_>, _>>()?;
-        let part = parts.iter().find(|part| part.label == "CERTIFICATE").context("it has no certificate")?;
+        let part =
+            parts.iter().find(|part| part.label == "CERTIFICATE").context("it contains no certificate")?;
         let certificate = part.parse_x509()?;
-        let cluster = certificate.subject().iter_organization().next().context("it names no cluster")?;
+        let cluster = certificate
+            .subject()
+            .iter_organization()
+            .next()
+            .context("its certificate has no cluster name")?;
         Ok(Self {
             cluster: cluster.as_str()?.to_owned(),
             serial: certificate.raw_serial_as_string().replace(':', ""),
             expires: certificate.validity().not_after.timestamp(),
-            certificate: pem[pem.find("-----BEGIN CERTIFICATE").context("it has no certificate")?..]
+            certificate: pem[pem.find("-----BEGIN CERTIFICATE").context("it contains no certificate")?..]
                 .to_owned(),
             issuer: Issuer::from_ca_cert_der(&part.contents.as_slice().into(), key)?,
         })
     }
 
-    /// Key and certificate.
+    /// Returns the CA's private key and certificate in PEM format.
     pub(super) fn pem(&self) -> String {
         self.issuer.key().serialize_pem() + &self.certificate
     }
 
-    /// The name of its cluster.
+    /// Returns the name of the CA's cluster.
     pub(super) fn cluster(&self) -> &str {
         &self.cluster
     }
@@ -92,8 +98,10 @@ impl ClusterCa {
         self.expires
     }
 
-    /// Makes a key and its certificate, which is valid for so long. The authority may end sooner: nodes and `kv_client`
-    /// believe its key, and for others it is renewed under the same one.
+    /// Generates a key and issues a certificate for it that is valid for `life`.
+    ///
+    /// The certificate may outlive the CA's. Nodes and `kv_client` trust the CA's key regardless of its
+    /// expiry, and for other tools the CA can be renewed with the same key.
     pub(super) fn issue(
         &self,
         identity: &Identity,
@@ -122,18 +130,18 @@ impl ClusterCa {
     }
 }
 
-/// The curve that every client knows, and with which a node has least to compute.
+/// Generates an ECDSA P-256 key. Every TLS client supports that curve, and it is cheap for a node to use.
 fn new_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
 
-/// What all certificates have.
+/// Returns the parameters that all certificates share: validity, serial number and subject.
 fn params(name: &str, cluster: &str, life: Duration) -> CertificateParams {
     let mut params = CertificateParams::default();
     let now = SystemTime::now();
-    // A day early, for clocks that differ.
+    // Start the validity one day early, to tolerate clock skew.
     (params.not_before, params.not_after) = ((now - DAY).into(), (now + life).into());
-    // Positive, and of the same length each time.
+    // Fix the top two bits, so that the serial number is positive and always has the same length.
     let serial = rand::random::<u64>() >> 2 | 1 << 62;
     params.serial_number = Some(SerialNumber::from_slice(&serial.to_be_bytes()));
     params.distinguished_name = rcgen::DistinguishedName::new();

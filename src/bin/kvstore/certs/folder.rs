@@ -1,4 +1,4 @@
-//! The directory with a cluster's certificates and keys.
+//! Reads and writes the directory that holds a cluster's certificates and keys.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{ErrorKind, Write};
@@ -12,37 +12,39 @@ use tempfile::{Builder, NamedTempFile};
 use super::ca::{ClusterCa, NewCertificate};
 use super::issued::{self, IssuedCertificate, now};
 
-/// The key that makes all certificates.
+/// The file that holds the CA's private key and certificate.
 pub(super) const CA_FILE_NAME: &str = "authority.pem";
-/// Every certificate that was made, without its key: whoever got a file away from here can still be revoked.
+/// The file that records every issued certificate, without its key. This allows revoking a certificate whose
+/// file was moved away.
 const ISSUED: &str = "issued.pem";
 /// The first line of [`ISSUED`] once a certificate was revoked. Readers of PEM skip it.
 const HAS_LIST: &str = "Some of these are revoked: the file \"revoked\" names them.\n";
-/// What the names of files begin with that are not finished.
+/// The name prefix of temporary files.
 const DRAFT: &str = ".kvstore-draft-";
 
-/// The directory. Nobody else changes it meanwhile.
+/// The certificate directory, locked against concurrent `kvstore certs` commands.
 pub(super) struct CertsDirectory {
     path: PathBuf,
     _lock: File,
 }
 
 impl CertsDirectory {
-    /// A directory for a new cluster, made if it is missing.
+    /// Opens the directory for a new cluster, and creates it if it does not exist.
     pub(super) fn create(path: &Path) -> anyhow::Result<Self> {
         let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
-        made.with_context(|| format!("cannot make the directory {}", path.display()))?;
+        made.with_context(|| format!("cannot create the directory {}", path.display()))?;
         Self::lock(path)
     }
 
-    /// The directory of a cluster that has an authority.
+    /// Opens a directory that already contains a CA.
     pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
-        // Without the right to look, the lock fails and says so.
+        // A permission error is reported later, when taking the lock fails.
         if path.join(CA_FILE_NAME).metadata().is_err_and(|error| error.kind() != ErrorKind::PermissionDenied)
         {
             let dir = path.display();
             bail!(
-                "there is no {CA_FILE_NAME} in {dir}: name its directory with --dir, or begin with `kvstore certs init`"
+                "there is no {CA_FILE_NAME} in {dir}: give its directory with --dir, or run `kvstore \
+                 certs init` first"
             );
         }
         Self::lock(path)
@@ -51,7 +53,7 @@ impl CertsDirectory {
     fn lock(path: &Path) -> anyhow::Result<Self> {
         let lock = File::open(path).and_then(|lock| lock.lock().map(|()| lock));
         let lock = lock.with_context(|| format!("cannot use the directory {}", path.display()))?;
-        // Keys that nobody will ever ask for: a command was killed before their files had names.
+        // Remove temporary files left by a command that was killed. They may contain private keys.
         for left in fs::read_dir(path)?.flatten() {
             if left.file_name().as_encoded_bytes().starts_with(DRAFT.as_bytes()) {
                 _ = fs::remove_file(left.path());
@@ -65,13 +67,13 @@ impl CertsDirectory {
             .with_context(|| format!("cannot use {}", self.path.join(CA_FILE_NAME).display()))
     }
 
-    /// All certificates that were made, the oldest first.
+    /// Returns all issued certificates, oldest first.
     pub(super) fn issued(&self) -> anyhow::Result<Vec<IssuedCertificate>> {
         issued::read(&self.read(ISSUED)?)
             .with_context(|| format!("cannot use {}", self.path.join(ISSUED).display()))
     }
 
-    /// Those of this name that are still valid.
+    /// Returns the certificates named `name` that are neither expired nor revoked.
     pub(super) fn valid(&self, name: &str) -> anyhow::Result<Vec<IssuedCertificate>> {
         let (mut issued, revoked) = (self.issued()?, self.revoked()?);
         issued.retain(|issued| {
@@ -81,15 +83,16 @@ impl CertsDirectory {
         Ok(issued)
     }
 
-    /// Those that are valid no more, as nodes read it: of a damaged list nobody is forgotten.
+    /// Reads the revocation list with the same parser as the nodes. A damaged list is an error, so that no
+    /// entry is silently dropped.
     pub(super) fn revoked(&self) -> anyhow::Result<Revoked> {
         let list = self.path.join(Revoked::FILE);
         if !list.exists() {
-            // A new list would lack the earlier ones, and nodes would let those in again.
+            // A new list would lack the earlier entries, and nodes would accept those certificates again.
             ensure!(
                 !self.read(ISSUED)?.contains(HAS_LIST),
-                "{} is gone, though certificates were revoked: copy it back from a node. If no copy is left, delete the \
-                 first line of {ISSUED}, and revoke them all again",
+                "{} is missing, but certificates were revoked: copy it back from a node. If no node \
+                 has it, delete the first line of {ISSUED} and revoke them all again",
                 list.display()
             );
             return Ok(Revoked::default());
@@ -97,17 +100,19 @@ impl CertsDirectory {
         Revoked::parse(&self.read(Revoked::FILE)?).with_context(|| format!("cannot use {}", list.display()))
     }
 
-    /// Writes the first files, each new.
+    /// Writes the initial files of a new cluster. `files` must start with the CA. Fails if any of them
+    /// already exists.
     pub(super) fn begin(&self, files: &[(String, String)], issued: &str) -> anyhow::Result<()> {
         let issued = (ISSUED.to_owned(), issued.to_owned());
-        // If this ends half way, what is missing can be made by other commands, and what is there can be revoked.
+        // Write the CA and the record of issued certificates first. After a crash, missing files can then be
+        // issued and existing ones revoked.
         let (ca, others) = files.split_at(1);
         let files = ca.iter().chain([&issued]).chain(others);
-        // All are on the disk before the first has its name: a full disk leaves nothing behind.
+        // Sync all temporary files before renaming any, so that a full disk leaves nothing behind.
         let drafts = files.map(|(name, text)| Ok((name, self.draft(name, text)?)));
         let drafts = drafts.collect::<anyhow::Result<Vec<_>>>()?;
         if let Some((name, _)) = drafts.iter().find(|(name, _)| self.path.join(name).exists()) {
-            bail!(self.exists(name, "name another directory with --dir"));
+            bail!(self.exists(name, "choose another directory with --dir"));
         }
         for (name, draft) in drafts {
             self.finish(name, draft, false)?;
@@ -115,18 +120,20 @@ impl CertsDirectory {
         Ok(())
     }
 
-    /// Writes the file of somebody who has none.
+    /// Writes a new credential file. Fails if `name` already has one.
     pub(super) fn add(&self, name: &str, made: &NewCertificate) -> anyhow::Result<()> {
         let file = format!("{name}.pem");
         if self.path.join(&file).exists() {
-            let hint =
-                format!("`kvstore certs renew {name}` replaces it; to change what it says, revoke it first");
+            let hint = format!(
+                "run `kvstore certs renew {name}` to replace it, or revoke it first to change its \
+                     contents"
+            );
             bail!(self.exists(&file, &hint));
         }
         self.write(&file, made, false)
     }
 
-    /// Writes the file of somebody, in place of the one before.
+    /// Writes a credential file, replacing any existing one for `name`.
     pub(super) fn replace(&self, name: &str, made: &NewCertificate) -> anyhow::Result<()> {
         self.write(&format!("{name}.pem"), made, true)
     }
@@ -135,19 +142,20 @@ impl CertsDirectory {
         self.finish(CA_FILE_NAME, self.draft(CA_FILE_NAME, &ca.pem())?, true)
     }
 
-    /// Notes that these are valid no more, and removes the files that have them.
+    /// Adds the certificates to the revocation list, and deletes the credential files that contain them.
     pub(super) fn revoke(&self, meant: &[IssuedCertificate]) -> anyhow::Result<()> {
         let (known, revoked) = (self.issued()?, self.revoked()?);
         let mut lines: Vec<String> = self.read(Revoked::FILE)?.lines().map(str::to_owned).collect();
         let new = meant.iter().filter(|issued| !revoked.has(&issued.certificate.serial));
         lines.extend(new.map(|issued| Revoked::line(&issued.certificate.serial, &issued.name())));
-        // Who has expired is let in no more, but may still be connected: so that one stays as long as there is room.
+        // Drop expired certificates only when the list is full. They cannot open new connections, but may
+        // still have open ones.
         let expired = known.iter().map(|issued| &issued.certificate).filter(|known| known.expires < now());
         let is_over = |line: &String| expired.clone().any(|known| line.starts_with(&known.serial));
         while lines.len() > Revoked::MAX {
             let oldest = lines.iter().position(is_over).with_context(|| {
                 format!(
-                    "{} certificates are revoked, and nodes read no more: make a new authority",
+                    "{} certificates are revoked, which is the most that nodes accept: create a new CA",
                     Revoked::MAX
                 )
             })?;
@@ -155,7 +163,8 @@ impl CertsDirectory {
         }
         let text = lines.iter().map(|line| format!("{line}\n")).collect::<String>();
         let draft = self.draft(Revoked::FILE, &text)?;
-        // No secret; and a copy is often made by somebody else than the node's user, who must read it.
+        // The list is not secret. It is often copied by a different user than the one the node runs as, so
+        // make it world-readable.
         draft.as_file().set_permissions(Permissions::from_mode(0o644))?;
         self.finish(Revoked::FILE, draft, true)?;
         let issued = self.read(ISSUED)?;
@@ -164,7 +173,7 @@ impl CertsDirectory {
         }
         for issued in meant {
             let file = self.path.join(format!("{}.pem", issued.name()));
-            // It may have a newer one.
+            // Keep the file if it holds a newer certificate.
             let found = fs::read_to_string(&file).map_or_else(|_| Ok(Vec::new()), |pem| issued::read(&pem));
             if found.is_ok_and(|found| {
                 found.iter().any(|found| found.certificate.serial == issued.certificate.serial)
@@ -175,7 +184,8 @@ impl CertsDirectory {
         Ok(())
     }
 
-    /// Notes the certificate before anybody can have it, and then writes its file.
+    /// Records the certificate as issued before writing its file, so that every usable certificate can be
+    /// revoked.
     fn write(&self, file: &str, made: &NewCertificate, may_replace: bool) -> anyhow::Result<()> {
         let draft = self.draft(file, &made.file)?;
         // An editor may have removed the final newline, and the parser would then skip the new certificate.
@@ -184,7 +194,7 @@ impl CertsDirectory {
         self.finish(file, draft, may_replace)
     }
 
-    /// Nothing, if there is no such file.
+    /// Returns the contents of a file, or an empty string if it does not exist.
     fn read(&self, name: &str) -> anyhow::Result<String> {
         let path = self.path.join(name);
         match fs::read_to_string(&path) {
@@ -193,7 +203,7 @@ impl CertsDirectory {
         }
     }
 
-    /// A file that is on the disk and has no name yet. Nobody but its owner may read it.
+    /// Writes `text` to a temporary file that only its owner can read, and syncs it.
     fn draft(&self, name: &str, text: &str) -> anyhow::Result<NamedTempFile> {
         let written = Builder::new().prefix(DRAFT).tempfile_in(&self.path).and_then(|mut draft| {
             draft.write_all(text.as_bytes())?;
@@ -211,6 +221,6 @@ impl CertsDirectory {
     }
 
     fn exists(&self, name: &str, hint: &str) -> String {
-        format!("{} exists, and is not overwritten: {hint}", self.path.join(name).display())
+        format!("{} already exists and was not overwritten: {hint}", self.path.join(name).display())
     }
 }

@@ -1,4 +1,4 @@
-//! What a certificate says that was made here.
+//! Parses the certificates that `kvstore certs` has issued.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
@@ -11,20 +11,20 @@ use x509_parser::pem::Pem;
 use super::DAY;
 use super::ca::NODE_NAME;
 
-/// A certificate that was made here.
+/// A node or user certificate that `kvstore certs` has issued.
 pub(super) struct IssuedCertificate {
     pub(super) certificate: Certificate,
-    /// A node's addresses and names.
+    /// A node's IP addresses and host names. Empty for a user.
     pub(super) hosts: Vec<String>,
 }
 
 impl IssuedCertificate {
-    /// That of its file, without `.pem`.
+    /// Returns the name of the certificate's file, without `.pem`.
     pub(super) fn name(&self) -> String {
         name_of(&self.certificate.identity)
     }
 
-    /// For people.
+    /// Formats the certificate's permissions for display.
     pub(super) fn permissions(&self) -> String {
         match self.certificate.identity.who() {
             Principal::Node(_) => "node".to_owned(),
@@ -35,14 +35,14 @@ impl IssuedCertificate {
         }
     }
 
-    /// For how long it was made.
+    /// Returns the lifetime that the certificate was issued with, excluding the extra day for clock skew.
     pub(super) fn life(&self) -> Duration {
         let Certificate { begins, expires, .. } = self.certificate;
         Duration::from_secs(expires.abs_diff(begins)).saturating_sub(DAY)
     }
 }
 
-/// The name of a file for this one, without `.pem`.
+/// Returns the file name for a node's or user's credential, without `.pem`.
 pub(super) fn name_of(identity: &Identity) -> String {
     match identity.who() {
         Principal::Node(id) => format!("node-{id}"),
@@ -50,7 +50,7 @@ pub(super) fn name_of(identity: &Identity) -> String {
     }
 }
 
-/// The certificates in a PEM file, in order, apart from those of authorities.
+/// Parses the certificates in a PEM file, in order, and skips CA certificates.
 pub(super) fn read(pem: &str) -> anyhow::Result<Vec<IssuedCertificate>> {
     let mut found = Vec::new();
     for part in Pem::iter_from_buffer(pem.as_bytes()) {
@@ -81,7 +81,7 @@ fn address(bytes: &[u8]) -> Option<String> {
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok().map(|address| address.to_string())
 }
 
-/// In seconds since 1970, as certificates have it.
+/// Returns the current time in seconds since the Unix epoch.
 pub(super) fn now() -> i64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     0_i64.saturating_add_unsigned(now.as_secs())

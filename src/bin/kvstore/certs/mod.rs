@@ -1,4 +1,4 @@
-//! `kvstore certs`: makes the certificates by which nodes and users know each other, and revokes them.
+//! `kvstore certs`: issues, lists, renews and revokes the TLS certificates of nodes and users.
 
 mod ca;
 mod folder;
@@ -23,25 +23,25 @@ use folder::{CA_FILE_NAME, CertsDirectory};
 use issued::{IssuedCertificate, name_of, now};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Names of files that are no user's.
+/// File names that are reserved and cannot be used as user names.
 const TAKEN: [&str; 2] = ["authority", "issued"];
 
 const AFTER_HELP: &str = "\
-Each file NAME.pem is one credential: a private key, its certificate and that of the authority. Give it to its owner
-and to nobody else. authority.pem makes all others: keep it off the nodes.
+Each file NAME.pem is one credential: a private key, its certificate and the CA's certificate. Give it only to its
+owner. authority.pem holds the CA's key, which signs all certificates: keep it off the nodes.
 
-A right is one of:
-  observe         see how the cluster is, but no key and no value; everybody with a certificate may
-  read[:PREFIX]   get and scan keys that begin with PREFIX, or all
-  write[:PREFIX]  the same, and put, delete and cas
-  admin           everything, also backups and changes of the members
-In a PREFIX, anything but letters, digits and - . _ ~ / : @ is written as %HH: a blank is %20.";
+Permissions:
+  observe         see the cluster's status, but no keys or values; every certificate allows this
+  read[:PREFIX]   get and scan the keys that start with PREFIX, or all keys
+  write[:PREFIX]  as read, plus put, delete and cas
+  admin           everything, including backups and membership changes
+In a PREFIX, write any byte other than letters, digits and - . _ ~ / : @ as %HH. For example, a space is %20.";
 
-/// What is to be done, and where.
+/// The arguments of `kvstore certs`.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP, arg_required_else_help = false)]
 pub(crate) struct CertsFlags {
-    /// Where the files are
+    /// The directory that holds the certificates
     #[arg(long, value_name = "DIR", default_value = "certs", global = true)]
     dir: PathBuf,
     #[command(subcommand)]
@@ -50,57 +50,58 @@ pub(crate) struct CertsFlags {
 
 #[derive(Debug, Subcommand)]
 enum CertsCommand {
-    /// Make an authority for a new cluster, and with it a certificate for each node and one for you
+    /// Create a CA for a new cluster, a certificate for each node, and an admin certificate for you
     Init {
-        /// The cluster's name, such as `prod`: nodes take only certificates that have it
+        /// The cluster's name, such as `prod`. Nodes accept only certificates with this name
         cluster: String,
-        /// The address or name of node 1, of node 2 and so on, by which browsers and curl find it
+        /// The IP address or host name of node 1, node 2 and so on, as browsers and curl will use it
         #[arg(value_name = "HOST", value_parser = |hosts: &str| part_of_list(hosts, host))]
         hosts: Vec<Part<String>>,
     },
-    /// Make a certificate for one more node
+    /// Issue a certificate for an additional node
     Node {
-        /// Its --id
+        /// The node's --id
         id: u64,
-        /// Its addresses and names
+        /// The node's IP addresses and host names
         #[arg(value_name = "HOST", value_parser = |hosts: &str| part_of_list(hosts, host))]
         hosts: Vec<Part<String>>,
     },
-    /// Make a certificate for a person or a program
+    /// Issue a certificate for a person or a program
     User {
-        /// Letters, digits and . _ - @
+        /// The user name, made of letters, digits and . _ - @
         name: String,
-        /// What it may do; may be given several times [default: observe]
+        /// A permission to grant; may be repeated [default: observe]
         #[arg(long, value_name = "RIGHT", value_delimiter = ',', value_parser = |permission: &str| permission.trim_start().parse::<Permission>())]
         can: Vec<Permission<'static>>,
-        /// How long it is valid
+        /// The number of days for which the certificate is valid, 1 to 3650
         #[arg(long, value_name = "N", default_value_t = 365, value_parser = clap::value_parser!(u16).range(1..=3650))]
         days: u16,
     },
-    /// List the certificates that were made
+    /// List the issued certificates
     List,
-    /// Make a new certificate for the same owner, for as long again, in place of the file
+    /// Replace a credential file with a new one that has the same owner and lifetime
     Renew {
-        /// As `list` has it: a user's name, node-N, or authority
+        /// The name as `list` shows it: a user name, node-N, or authority
         name: String,
     },
-    /// Say that a certificate is valid no more
+    /// Revoke a certificate
     Revoke {
-        /// As `list` has it: all certificates of that name, or the one with this serial number
+        /// A name, to revoke all of its certificates, or the serial number of one certificate, as `list`
+        /// shows them
         #[arg(value_name = "NAME|SERIAL")]
         which: String,
     },
 }
 
-/// A name or an address, as a certificate has it.
+/// Parses a host name or IP address into the form used in a certificate.
 fn host(text: &str) -> Result<String, String> {
     match address::join(text, 1) {
         Some(_) if !address::is_wildcard(text) => Ok(text.trim_matches(['[', ']']).to_owned()),
-        _ => Err("nobody finds a node there: give its name or address, without a port".to_owned()),
+        _ => Err("not a reachable host: give a host name or IP address, without a port".to_owned()),
     }
 }
 
-/// Does it, and says what came of it.
+/// Runs a `kvstore certs` command, prints its result, and returns the exit status.
 pub(crate) fn run(flags: &CertsFlags) -> ExitCode {
     let mut reported = Vec::new();
     match flags.run(&mut reported) {
@@ -122,7 +123,10 @@ impl CertsFlags {
             }
             CertsCommand::User { name, can, days } => {
                 if TAKEN.contains(&name.as_str()) || name.starts_with("node-") {
-                    bail!("{name:?} is kept for another file in the directory: choose another name");
+                    bail!(
+                        "the name {name:?} is reserved for another file in the directory: choose another \
+                         name"
+                    );
                 }
                 let who = Principal::User { name: name.clone(), permissions: can.clone() };
                 self.add(who, &[], DAY * u32::from(*days), out)
@@ -131,8 +135,8 @@ impl CertsFlags {
             CertsCommand::Renew { name } if name == "authority" => self.renew_ca(out),
             CertsCommand::Renew { name } => self.renew(name, out),
             CertsCommand::Revoke { which } if which == "authority" => bail!(
-                "the authority cannot revoke itself: make another one with `kvstore certs --dir NEW init`, and change over \
-                 to it as docs/operations.md tells"
+                "the CA cannot revoke itself: create a new one with `kvstore certs --dir NEW init`, \
+                 and switch to it as described in docs/operations.md"
             ),
             CertsCommand::Revoke { which } => self.revoke(which, out),
         }
@@ -142,7 +146,7 @@ impl CertsFlags {
         let nodes =
             (1..).zip(hosts).map(|(id, host)| (Principal::Node(NodeId(id)), std::slice::from_ref(host)));
         let admin = Principal::User { name: "admin".to_owned(), permissions: vec![Permission::Admin] };
-        // All names are checked before anything is written.
+        // Validate all names before writing anything.
         let owners = nodes.chain([(admin, &[][..])]);
         let owners = owners.map(|(who, hosts)| Ok((Identity::new(cluster, who)?, hosts)));
         let owners = owners.collect::<Result<Vec<_>, IdentityError>>()?;
@@ -157,20 +161,24 @@ impl CertsFlags {
         }
         folder.begin(&files, &issued)?;
         let purposes = owners.iter().map(|(identity, hosts)| match identity.who() {
-            Principal::Node(id) => format!("for node {id} at {}: copy it there, for --tls", hosts.join(", ")),
+            Principal::Node(id) => {
+                format!("for node {id} at {}: copy it there and pass it to --tls", hosts.join(", "))
+            }
             Principal::User { .. } => format!(
-                "for you, who may do everything: export KVSTORE_TLS={}",
+                "for you, with all permissions: export KVSTORE_TLS={}",
                 self.dir.join("admin.pem").display()
             ),
         });
-        let purposes = ["makes all others: keep it off the nodes".to_owned()].into_iter().chain(purposes);
+        let purposes = ["the CA, which signs all certificates: keep it off the nodes".to_owned()]
+            .into_iter()
+            .chain(purposes);
         let row = |((name, _), purpose): (&(String, String), String)| {
             vec![self.dir.join(name).display().to_string(), purpose]
         };
         Ok(write_table(out, &[], files.iter().zip(purposes).map(row))?)
     }
 
-    /// A new certificate, in a file of its own.
+    /// Issues a certificate and writes it to a new credential file.
     fn add(&self, who: Principal, hosts: &[String], life: Duration, out: &mut Vec<u8>) -> anyhow::Result<()> {
         let folder = CertsDirectory::open(&self.dir)?;
         let ca = folder.ca()?;
@@ -181,7 +189,11 @@ impl CertsFlags {
         self.report(&made.certificate, &before, "made", out)?;
         let list = self.dir.join(Revoked::FILE);
         if matches!(identity.who(), Principal::Node(_)) && list.exists() {
-            writeln!(out, "Copy {} beside it, or the node lets in whoever was revoked.", list.display())?;
+            writeln!(
+                out,
+                "Copy {} into the same directory, or the node will accept revoked certificates.",
+                list.display()
+            )?;
         }
         warn_of_end(&ca, out)
     }
@@ -192,7 +204,8 @@ impl CertsFlags {
         let before = before.with_context(|| self.unknown(name))?;
         if folder.revoked()?.has(&before.certificate.serial) {
             bail!(
-                "the certificate of {name:?} was revoked: make a new one with `kvstore certs node` or `user`"
+                "the certificate of {name:?} was revoked: issue a new one with `kvstore certs node` \
+                 or `user`"
             );
         }
         let still_valid = folder.valid(name)?;
@@ -201,14 +214,15 @@ impl CertsFlags {
         folder.replace(name, &made)?;
         self.report(&made.certificate, &still_valid, "renewed", out)?;
         let takes = match before.certificate.identity.who() {
-            Principal::Node(_) => "a node takes it within seconds, without a restart",
-            Principal::User { .. } => "a client takes it at its next start",
+            Principal::Node(_) => "a node reloads it within seconds, without a restart",
+            Principal::User { .. } => "a client uses it from its next start",
         };
         writeln!(out, "Copy it over the old file: {takes}.")?;
         warn_of_end(&ca, out)
     }
 
-    /// Its key stays, so all that it has signed stays valid, with the old certificate and with the new one.
+    /// Renews the CA's certificate. The key stays the same, so all issued certificates are valid under both
+    /// the old and the new one.
     fn renew_ca(&self, out: &mut Vec<u8>) -> anyhow::Result<()> {
         let folder = CertsDirectory::open(&self.dir)?;
         let ca = folder.ca()?.renewed()?;
@@ -222,7 +236,8 @@ impl CertsFlags {
         Ok(())
     }
 
-    /// What was made, and which other certificates of the same name are still good.
+    /// Prints the new certificate's details, and any earlier certificates with the same name that are still
+    /// valid.
     fn report(
         &self,
         made: &str,
@@ -244,7 +259,8 @@ impl CertsFlags {
             let expires = day(*expires);
             writeln!(
                 out,
-                "The one before stays valid until {expires} ({permissions}); to end that: kvstore certs revoke {serial}"
+                "An earlier certificate stays valid until {expires} ({permissions}); to revoke it: \
+                 kvstore certs revoke {serial}"
             )?;
         }
         Ok(())
@@ -261,7 +277,7 @@ impl CertsFlags {
         let own = (ca.expires(), ca.serial());
         let mut rows = vec![vec![
             "authority".to_owned(),
-            "makes the others".to_owned(),
+            "signs certificates".to_owned(),
             state(own.0, own.1),
             own.1.to_owned(),
         ]];
@@ -287,7 +303,7 @@ impl CertsFlags {
         let list = self.dir.join(Revoked::FILE);
         writeln!(
             out,
-            "Copy {} to each node, beside its own certificate: it is used within seconds.",
+            "Copy {} to each node, next to the node's certificate. It takes effect within seconds.",
             list.display()
         )?;
         Ok(())
@@ -295,17 +311,19 @@ impl CertsFlags {
 
     fn unknown(&self, name: &str) -> String {
         let dir = self.dir.display();
-        format!("no certificate of {name:?} was made in {dir}: `kvstore certs list` has all names")
+        format!("no certificate of {name:?} was issued in {dir}: run `kvstore certs list` to see all names")
     }
 }
 
-/// Nodes and `kv_client` look at the authority's key alone, but browsers, curl and collectors at its time, too.
+/// Warns if the CA's certificate expires soon. Nodes and `kv_client` check only the CA's key, but browsers,
+/// curl and metrics collectors also check its expiry.
 fn warn_of_end(ca: &ClusterCa, out: &mut Vec<u8>) -> anyhow::Result<()> {
     if ca.expires() - now() < NOTICE_SECONDS {
         let day = day(ca.expires());
         writeln!(
             out,
-            "Its authority is good until {day}: `kvstore certs renew authority`, then renew this again."
+            "The CA is valid only until {day}: run `kvstore certs renew authority`, then renew this \
+             certificate again."
         )?;
     }
     Ok(())

@@ -1,6 +1,8 @@
-//! `kvstore demo`: runs the quest on three real processes and checks it, or starts a cluster to play with.
+//! `kvstore demo`: demonstrates and checks failover on three real processes, or starts an interactive
+//! cluster.
 
-/// Prints a line on standard output. `println` would panic where nobody reads any more.
+/// Prints a line on standard output. Unlike `println!`, returns an error instead of panicking if the pipe is
+/// closed.
 macro_rules! say {
     ($($line:tt)*) => {
         $crate::demo::print(format_args!("{}\n", format_args!($($line)*)))
@@ -21,25 +23,26 @@ use kvstore::local_cluster::{cleanup, stall_detector};
 use kvstore::terminal::{print_error, stdout};
 use thiserror::Error;
 
-/// What the demo is asked to do.
+/// The arguments of `kvstore demo`.
 #[derive(Debug, Args)]
 pub(crate) struct DemoFlags {
-    /// Runs three nodes to play with: they are watched in a browser, and killed, stopped and cut off from here.
+    /// Runs an interactive three-node cluster: watch it in a browser, and kill, stop or partition nodes from
+    /// the terminal.
     #[arg(long)]
     view: bool,
-    /// Makes their heartbeats and election timeouts so many times as long, for eyes to follow.
+    /// Makes heartbeats and election timeouts N times as long, so that you can follow them by eye.
     #[arg(long, value_name = "N", default_value_t = 1, requires = "view")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=view::SLOWEST))]
     slow: u32,
-    /// Stands beside a soak: naps, and reports how long the naps took.
+    /// Internal: sleeps repeatedly and reports how long each sleep took, to detect pauses of the machine.
     #[arg(long, hide = true, exclusive = true)]
     bystander: bool,
-    /// Stands beside a demo, and removes its directory when it is gone.
+    /// Internal: waits for the parent demo to exit, then removes its directory.
     #[arg(long, value_name = "DIR", hide = true, exclusive = true)]
     remove: Option<PathBuf>,
 }
 
-/// Plays the quest, telling what it does as it goes.
+/// Runs the mode of the demo that `flags` selects, and returns the exit status.
 pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
     let result = match *flags {
         DemoFlags { bystander: true, .. } => stall_detector::stand_by(|line| Ok(say!("{line}")?)),
@@ -51,7 +54,7 @@ pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let output = error.downcast_ref::<OutputError>();
-            // Who has read enough hears no more. But not all was seen that success stands for.
+            // Print nothing if the reader closed the pipe, but still fail, because not all checks have run.
             if output.is_none_or(|OutputError(cause)| cause.kind() != ErrorKind::BrokenPipe) {
                 print_error(format_args!("kvstore demo: {error:#}"));
             }
@@ -60,17 +63,17 @@ pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
     }
 }
 
-/// This program's own file.
+/// Returns the path of the running executable.
 fn current_program() -> Result<PathBuf> {
-    std::env::current_exe().context("cannot find this program's own file")
+    std::env::current_exe().context("cannot find the path of this executable")
 }
 
-/// Standard output takes no more.
+/// A failed write to standard output.
 #[derive(Debug, Error)]
 #[error("cannot write to standard output: {0}")]
 struct OutputError(io::Error);
 
-/// Prints a part of a line, or a line; see `say`.
+/// Writes `text` to standard output and flushes it. The `say!` macro calls this.
 fn print(text: fmt::Arguments<'_>) -> Result<(), OutputError> {
     let mut out = stdout();
     out.write_fmt(text).and_then(|()| out.flush()).map_err(OutputError)

@@ -1,4 +1,4 @@
-//! The quest: eight things that a replicated store must be seen to do.
+//! The default demo: checks eight requirements of a replicated store on a real three-node cluster.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant};
@@ -15,19 +15,20 @@ use rustix::process::Signal;
 
 use super::{OutputError, current_program};
 
-/// Within so long a follower must have become a candidate and won.
+/// The time within which a new leader must be elected after the old one is killed.
 const ELECTION_LIMIT: Duration = Duration::from_millis(500);
-/// A shorter pause of the machine moves no leadership and keeps no answer waiting for long.
+/// Pauses of the machine up to this length are ignored, because they are too short to cause an election or a
+/// retry.
 const PAUSE: Duration = Duration::from_millis(75);
 
-/// What the quest found out.
+/// The demo's cluster and the measurements taken so far.
 pub(super) struct Quest {
     cluster: Cluster,
     bystander: StallDetector,
     failovers: Vec<Failover>,
 }
 
-/// One fail-over, as measured from outside.
+/// The timings of one failover, measured from outside the nodes.
 struct Failover {
     what: &'static str,
     struck: Instant,
@@ -35,10 +36,10 @@ struct Failover {
     first_write: Duration,
 }
 
-/// Plays the quest.
+/// Runs the demo and prints each requirement as it is checked.
 ///
 /// # Errors
-/// The first requirement that was not seen to hold, and why.
+/// Fails with the first requirement that does not hold.
 pub(super) fn play() -> Result<()> {
     let program = current_program()?;
     let (cluster, _cleaner) = prepare(&program, 3, list_of_others)?;
@@ -69,10 +70,13 @@ impl Quest {
         }
         let leader = self.cluster.wait_until_whole()?;
         let took = start.elapsed().as_millis();
-        // That line is read by now, then, and not taken for one of the first fail-over.
+        // Wait for this log line now, so that it is not attributed to the first failover.
         self.cluster.wait_for_line(leader, start, |line| line.contains("elected leader"))?;
         if leader != 0 {
-            let instead = format!("the lowest id founds, so node 1 leads first, not node {}", leader + 1);
+            let instead = format!(
+                "node 1 bootstraps the cluster and should be the first leader, but node {} is",
+                leader + 1
+            );
             self.blame_the_machine(start, &instead)?;
         }
         seen(
@@ -83,8 +87,8 @@ impl Quest {
         Ok(leader)
     }
 
-    /// What should not be is no fault of ours if the machine stood still since then: nodes and clients that
-    /// do not run seem silent to each other. That is told.
+    /// Excuses the unexpected event `what` if the machine has paused since `since`, and fails otherwise.
+    /// During a pause, nodes and clients appear unresponsive to each other.
     fn blame_the_machine(&mut self, since: Instant, what: &str) -> Result<()> {
         let pause = self.pause_between(since, Instant::now());
         ensure!(!pause.is_zero(), "{what}");
@@ -92,7 +96,7 @@ impl Quest {
         Ok(())
     }
 
-    /// How long the machine stood still at a time, if that was for long.
+    /// Returns the longest pause of the machine in the given period, or zero if none exceeded `PAUSE`.
     fn pause_between(&mut self, since: Instant, until: Instant) -> Duration {
         Some(self.bystander.longest(since, until)).filter(|gap| *gap > PAUSE).unwrap_or_default()
     }
@@ -110,10 +114,10 @@ impl Quest {
         let next = self.fail_over(leader, Signal::KILL, "SIGKILL")?;
         self.cluster.wait_for_exit(leader)?;
         seen(3, "the leader is killed", format_args!("SIGKILL to node {}", leader + 1))?;
-        let Failover { struck, elected, .. } = *self.failovers.last().context("a fail-over was measured")?;
+        let Failover { struck, elected, .. } = *self.failovers.last().context("no failover was measured")?;
         if elected > ELECTION_LIMIT {
             let pause = self.pause_between(struck, struck + elected);
-            let late = format!("the election took {elected:?}, at most {ELECTION_LIMIT:?} is allowed");
+            let late = format!("the election took {elected:?}, but the limit is {ELECTION_LIMIT:?}");
             ensure!(elected <= ELECTION_LIMIT + pause, "{late}; the machine stood still for {pause:?}");
             self.blame_the_machine(struck, &late)?;
         }
@@ -127,8 +131,8 @@ impl Quest {
         Ok(next)
     }
 
-    /// Strikes the leader while a client is connected, and measures until its next write is
-    /// acknowledged. Gives the new leader.
+    /// Sends `signal` to the leader while a client is connected, and measures the time until the client's
+    /// next write is acknowledged. Returns the new leader.
     fn fail_over(&mut self, leader: usize, signal: Signal, what: &'static str) -> Result<usize> {
         let mut client = self.cluster.client()?;
         client.put("connected", what)?;
@@ -157,28 +161,30 @@ impl Quest {
 
     fn check_all_keys(&mut self, node: usize) -> Result<()> {
         for number in 1..=5 {
-            // A client asks another node if its own is silent for a quarter of a second.
+            // Repeat until this node serves the read itself. The client tries other nodes after 250 ms
+            // without a response.
             while !self.responds_itself(node, number)? {}
         }
         Ok(())
     }
 
-    /// Reads a key, and checks its value. Whether the node that was asked gave it; if not, it was kept from it.
+    /// Reads a key from `node` and checks its value. Returns whether that node served the read. Another node
+    /// may serve it only after a pause of the machine.
     fn responds_itself(&mut self, node: usize, number: u32) -> Result<bool> {
         let (asked, expected) = (Instant::now(), format!("value{number}"));
         let reply = self.cluster.client_of(node)?.get(format!("key{number}"))?;
         ensure!(reply.value.as_deref() == Some(expected.as_bytes()), "key{number} is {:?}", reply.value);
         let is_same = place_of(reply.node)? == node;
         if !is_same {
-            self.blame_the_machine(asked, &format!("node {} answered instead", reply.node))?;
+            self.blame_the_machine(asked, &format!("node {} responded instead", reply.node))?;
         }
         Ok(is_same)
     }
 
-    /// The same (client id, sequence) twice, with another client's write between: if it were applied
-    /// twice, the other's value would be gone.
+    /// Sends the same write twice, with a different write to the same key in between. If the duplicate were
+    /// applied, it would overwrite the second value.
     fn write_twice(&mut self) -> Result<()> {
-        let name = ClientName::new(b"demo").context("a name of four bytes")?;
+        let name = ClientName::new(b"demo").context("invalid client name")?;
         let identity = WriteId { client: ClientId::Named(name), sequence: Sequence(1) };
         let operation =
             Operation::Put { key: Bytes::from_static(b"once"), value: Bytes::from_static(b"first") };
@@ -222,7 +228,7 @@ impl Quest {
         self.cluster.signal(leader, Signal::CONT)?;
         self.cluster.wait_for_line(leader, since, |line| line.contains("stepping down"))?;
         let now = self.cluster.wait_until_whole()?;
-        ensure!(now != leader, "the stopped leader leads again");
+        ensure!(now != leader, "the stopped leader became the leader again");
         self.check_all_keys(leader)?;
         seen(
             8,
@@ -236,11 +242,11 @@ impl Quest {
         let leader = self.cluster.wait_until_whole()?;
         let next = self.fail_over(leader, Signal::TERM, "SIGTERM")?;
         let status = self.cluster.wait_for_exit(leader)?;
-        ensure!(status.success(), "node {} left with {status}", leader + 1);
+        ensure!(status.success(), "node {} exited with {status}", leader + 1);
         self.check_all_keys(next)?;
         seen(
             3,
-            "a leader that is told to leave hands over first",
+            "on SIGTERM the leader transfers leadership first",
             format_args!("node {} exit 0, node {} leads", leader + 1, next + 1),
         )?;
         Ok(())

@@ -1,4 +1,4 @@
-//! `kvstore demo --view`: a cluster to play with from the terminal, and to watch in a browser.
+//! `kvstore demo --view`: a cluster that you control from the terminal and watch in a browser.
 
 use std::io::{BufRead, BufReader};
 use std::thread;
@@ -16,21 +16,21 @@ use rustix::process::Signal;
 use super::current_program;
 
 const NODES: usize = 3;
-/// With longer timeouts a node would not start.
+/// The maximum value of `--slow`. A node would reject longer timeouts.
 pub(super) const SLOWEST: i64 = 200;
-/// Between two writes of the load, at full speed.
+/// The pause between two background writes, before scaling by `--slow`.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long a write may take, at full speed, until the next one is tried.
+/// The timeout of a background write, before scaling by `--slow`.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-const HELP: &str = "  kill N       its process dies; the others find nobody at its port
-  start N      it comes back, with the data it had
-  stop N       it stands still, and its connections stay
-  cut N        its cables to the other nodes are cut, and nobody is told
-  continue N   it goes on, or its cables are mended
-  quit         ends all nodes and removes their data";
+const HELP: &str = "  kill N       kill the node's process; connections to it are refused
+  start N      restart a killed node with its data
+  stop N       pause the node's process; its connections stay open
+  cut N        silently drop all traffic between the node and the others
+  continue N   resume a paused node, or reconnect one that was cut off
+  quit         stop all nodes and remove their data";
 
-/// Three nodes, and the cables between them.
+/// The three nodes, and the proxies that carry the traffic between them.
 struct Playground {
     cluster: Cluster,
     mesh: Mesh,
@@ -38,7 +38,7 @@ struct Playground {
     is_cut: [bool; NODES],
 }
 
-/// Runs until it is told to quit, or hears no more.
+/// Runs the interactive demo until the user types `quit` or standard input is closed.
 pub(super) fn play(slow: u32) -> Result<()> {
     let (cluster, mesh, _cleaner) = prepare_with_links(&current_program()?, NODES, || timings(slow))?;
     let mut stage = Playground { cluster, mesh, is_dead: [false; NODES], is_cut: [false; NODES] };
@@ -48,7 +48,7 @@ pub(super) fn play(slow: u32) -> Result<()> {
     let endpoints: Vec<String> = (0..NODES).map(|node| stage.mesh.listener(node)).collect();
     say!("three nodes; open one of these in a browser:\n")?;
     endpoints.iter().try_for_each(|endpoint| say!("  http://{endpoint}/"))?;
-    say!("\nand then tell here what shall happen:\n\n{HELP}\n")?;
+    say!("\nthen type commands here:\n\n{HELP}\n")?;
     thread::spawn(move || write_all_the_time(&endpoints, slow));
     for line in BufReader::new(stdin()).lines() {
         let line = line.context("cannot read standard input")?;
@@ -65,23 +65,23 @@ pub(super) fn play(slow: u32) -> Result<()> {
     Ok(())
 }
 
-/// The defaults, so many times as long.
+/// Returns the flags that set the heartbeat and election timeouts to `slow` times their defaults.
 fn timings(slow: u32) -> Vec<String> {
     let millis = |millis: u64| (millis * u64::from(slow)).to_string();
     let election = format!("{}-{}", millis(150), millis(250));
     ["--heartbeat-ms".to_owned(), millis(DEFAULT_HEARTBEAT_MS), "--election-ms".to_owned(), election].into()
 }
 
-/// A small load, so that there is something to see.
+/// Writes continuously at a low rate, so that the live view has activity to show.
 fn write_all_the_time(endpoints: &[String], slow: u32) {
     let options = Options::new(endpoints.to_vec()).with_timeout(TIMEOUT * slow);
-    // Without a majority nothing is written for a while, as the view shows.
+    // Writes fail while there is no majority. The view already shows that, so just reconnect.
     while let Ok(mut client) = Client::connect(options.clone()) {
         for number in 0_u64.. {
             if client.put(format!("key{}", number % 100), number.to_string()).is_err() {
                 break;
             }
-            thread::sleep(PAUSE * slow); // the pace of the load
+            thread::sleep(PAUSE * slow); // Limit the write rate.
         }
     }
 }
@@ -90,19 +90,19 @@ impl Playground {
     fn act(&mut self, act: &str, node: &str) -> Result<()> {
         let place =
             node.parse::<usize>().ok().and_then(|id| id.checked_sub(1)).filter(|place| *place < NODES);
-        let node = place.with_context(|| format!("there is no node {node}: they are 1, 2 and 3"))?;
+        let node = place.with_context(|| format!("there is no node {node}: use 1, 2 or 3"))?;
         let is_dead = self.is_dead[node];
         match act {
             "start" if !is_dead => {
-                bail!("node {0} runs; if it stands still or is cut off: continue {0}", node + 1)
+                bail!("node {0} is already running; if it is paused or cut off, type: continue {0}", node + 1)
             }
             "kill" | "stop" | "cut" | "continue" if is_dead => {
-                bail!("node {0} does not run: start {0}", node + 1)
+                bail!("node {0} is not running; type: start {0}", node + 1)
             }
             "kill" | "start" => (self.is_dead[node], self.is_cut[node]) = (!is_dead, false),
             "stop" => {}
             "cut" | "continue" => self.is_cut[node] = act == "cut",
-            _ => bail!("{act} is none of these:\n{HELP}"),
+            _ => bail!("unknown command {act}; the commands are:\n{HELP}"),
         }
         self.set_links();
         match act {
@@ -117,7 +117,8 @@ impl Playground {
         }
     }
 
-    /// Doors have ports of their own: that of a dead node must refuse, as its port does.
+    /// Updates the proxies to match the nodes' states. A proxy listens on a separate port, so it must refuse
+    /// connections on behalf of a dead node.
     fn set_links(&self) {
         for (from, to) in (0..NODES).flat_map(|from| (0..NODES).map(move |to| (from, to))) {
             let (cut, refuses) = (self.is_cut[from] || self.is_cut[to], self.is_dead[to]);

@@ -1,4 +1,4 @@
-//! A backup, checked from its first byte to its last.
+//! Reads a backup, verifies all of it, and prints a summary.
 
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::Path;
@@ -19,7 +19,7 @@ const STDIN_NAME: &str = "standard input";
 /// The size of one read from standard input.
 const READ_BYTES: usize = 256 << 10;
 
-/// What a whole backup holds.
+/// The contents of a complete, verified backup.
 pub(crate) struct Backup {
     snapshot: Snapshot,
     id: SnapshotId,
@@ -43,7 +43,7 @@ impl Backup {
 
     fn read_stdin() -> anyhow::Result<Self> {
         anyhow::ensure!(!io::stdin().is_terminal(), "it is a terminal");
-        anyhow::ensure!(!stdin().was_closed(), "it is closed, or /dev/null");
+        anyhow::ensure!(!stdin().was_closed(), "it is closed or is /dev/null");
         let invalid = |cause| BackupError::Content { path: STDIN_NAME.to_owned(), cause };
         let (mut check, mut reader) =
             (SnapshotCheck::begin(None), SnapshotReader::new(SessionLimits::STANDARD));
@@ -58,17 +58,17 @@ impl Backup {
         }
     }
 
-    /// What was read, with all of its state.
+    /// Finishes decoding the state, and checks that its revision matches the snapshot's header.
     fn of((snapshot, id): (Snapshot, SnapshotId), reader: SnapshotReader) -> anyhow::Result<Self> {
         let state = reader.finish()?;
         anyhow::ensure!(
             state.revision() == snapshot.index.into(),
-            "its state has another revision than its header"
+            "the revision of its state differs from the one in its header"
         );
         Ok(Self { snapshot, id, state })
     }
 
-    /// What it stands for, and its state.
+    /// Returns the snapshot's metadata and the state machine.
     pub(crate) fn into_parts(self) -> (Snapshot, StateMachine) {
         (self.snapshot, self.state)
     }
@@ -104,8 +104,8 @@ impl Backup {
             ("bytes", id.bytes.to_string()),
             ("keys", state.key_count().to_string()),
             ("sessions", state.session_count().to_string()),
-            ("of cluster", snapshot.configuration.cluster.to_string()),
-            ("its members", members.collect::<Vec<_>>().join(", ")),
+            ("cluster", snapshot.configuration.cluster.to_string()),
+            ("members", members.collect::<Vec<_>>().join(", ")),
         ];
         write_table(out, &[], facts.map(|(name, value)| vec![name.to_owned(), value]))?;
         let sessions = state.sessions();
@@ -115,15 +115,15 @@ impl Backup {
             writeln!(out)?;
             write_table(out, &["NAMED SESSION", "LAST SEQ"], sessions.iter().map(row))?;
         }
-        writeln!(out, "\na whole backup: `kvstore restore` makes a new cluster of it")
+        writeln!(out, "\nthe backup is complete: `kvstore restore` can create a new cluster from it")
     }
 }
 
-/// What is told of a file that is none, or of a place where none can be restored.
+/// Returns the error message for an invalid backup or a failed restore.
 pub(crate) fn rejection(path: &Path, error: &anyhow::Error) -> String {
     match error.is::<BackupError>() || error.is::<OpenError>() || error.is::<RestoreError>() {
         true => error.to_string(),
-        false if path == Path::new(STDIN_PATH) => format!("{STDIN_NAME} is no whole backup: {error:#}"),
-        false => format!("{} is no whole backup: {error:#}", path.display()),
+        false if path == Path::new(STDIN_PATH) => format!("{STDIN_NAME} is not a complete backup: {error:#}"),
+        false => format!("{} is not a complete backup: {error:#}", path.display()),
     }
 }

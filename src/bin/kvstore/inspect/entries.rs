@@ -1,4 +1,4 @@
-//! Entries of the log, for people.
+//! Formats log entries for `kvstore inspect --entries`.
 
 use std::str::FromStr;
 
@@ -7,10 +7,10 @@ use kvstore::wire::client::{Command, Operation, Write};
 use kvstore::wire::entry::{Entry, Payload};
 use serde_json::{Value, json};
 
-/// Longer keys and values are cut to this many bytes.
+/// Longer keys and values are truncated to this many bytes.
 const SHOWN_BYTES: usize = 40;
 
-/// A range of indexes, both ends included.
+/// An inclusive range of log indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Span {
     first: u64,
@@ -27,7 +27,7 @@ impl FromStr for Span {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let malformed = || format!("{text:?} is no range of indexes: write A..B, A.., ..B or A");
+        let malformed = || format!("{text:?} is not a range of indexes: use A..B, A.., ..B or A");
         let end = |text: &str, open: u64| match text {
             "" => Ok(open),
             text => text.parse().map_err(|_| malformed()),
@@ -41,10 +41,10 @@ impl FromStr for Span {
     }
 }
 
-/// What is told of an entry.
+/// The fields shown for each entry, in column order.
 pub(super) const FIELDS: [&str; 6] = ["index", "term", "kind", "client", "seq", "content"];
 
-/// An entry, with these fields.
+/// Returns an entry as a JSON object with the keys in `FIELDS`.
 pub(super) fn describe(entry: &Entry) -> Value {
     let (mut client, mut sequence) = (None, None);
     let (kind, content) = match &entry.payload {
@@ -79,7 +79,7 @@ fn operation(write: &Write) -> (&'static str, String) {
     }
 }
 
-/// Bytes as text in quotes; what is long is cut, and its size said.
+/// Formats bytes as escaped, quoted text. Long input is truncated and followed by its size.
 fn shown(bytes: &[u8]) -> String {
     let cut = &bytes[..bytes.len().min(SHOWN_BYTES)];
     let more = if cut.len() < bytes.len() { format!("... ({} bytes)", bytes.len()) } else { String::new() };
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn span_in_each_form_is_read() {
+    fn span_parses_every_range_form() {
         let span = |text: &str| text.parse::<Span>().map(|span| (span.first, span.last)).ok();
         assert_eq!(span("3..7"), Some((3, 7)));
         assert_eq!(span("3.."), Some((3, u64::MAX)));
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_long_or_no_text_are_shown_in_one_short_line() {
+    fn long_or_binary_bytes_are_shown_on_one_short_line() {
         assert_eq!(shown(b"a\n\xff"), r#""a\n\xff""#);
         assert_eq!(shown(&[b'x'; 1000]), format!("\"{}\"... (1000 bytes)", "x".repeat(40)));
     }

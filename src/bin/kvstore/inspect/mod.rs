@@ -1,5 +1,5 @@
-//! `kvstore inspect`: what a node's directory holds, and what a start would make of it; or what a
-//! backup holds. It reads, and changes nothing.
+//! `kvstore inspect`: shows the contents of a backup or a data directory, and whether a node could start from
+//! that directory. It never writes anything.
 
 mod backup;
 mod entries;
@@ -25,13 +25,13 @@ use entries::Span;
 use report::Report;
 use serde_json::json;
 
-/// What to read, and how to tell of it.
+/// The arguments of `kvstore inspect`.
 #[derive(Debug, Args)]
 pub(crate) struct InspectFlags {
-    /// A node's directory, or a backup. `-` reads a backup from standard input.
+    /// A node's data directory, or a backup file. `-` reads a backup from standard input.
     #[arg(value_name = "DIR|FILE")]
     path: PathBuf,
-    /// Prints the entries of these indexes too, both ends included; either may be left out.
+    /// Also prints the log entries in this inclusive range of indexes. Either end may be omitted.
     #[arg(long, value_name = "A..B")]
     entries: Option<Span>,
     /// Prints one JSON object instead of tables.
@@ -39,14 +39,15 @@ pub(crate) struct InspectFlags {
     json: bool,
 }
 
-/// Reads, and prints what was found. Success is a directory in which a start would succeed.
+/// Inspects a data directory or a backup, and prints the report. For a directory, succeeds only if a node
+/// could start from it.
 pub(crate) fn run(flags: &InspectFlags) -> ExitCode {
     if flags.path == Path::new(STDIN_PATH) || flags.path.is_file() {
         return run_on_backup(flags);
     }
     if flags.path.exists() && !flags.path.is_dir() {
         print_error(format_args!(
-            "kvstore: {} is neither a directory nor a file: name a node's directory, or a backup",
+            "kvstore: {} is neither a directory nor a file: give a node's data directory or a backup",
             flags.path.display()
         ));
         return ExitCode::FAILURE;
@@ -71,7 +72,7 @@ pub(crate) fn run(flags: &InspectFlags) -> ExitCode {
     after_printing(printed, if findings.rejection.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// The same for a backup. Success is a whole one.
+/// Inspects a backup and prints the report. Succeeds only if the backup is complete and intact.
 fn run_on_backup(flags: &InspectFlags) -> ExitCode {
     let path = &flags.path;
     let mut out = stdout();
@@ -88,12 +89,13 @@ fn run_on_backup(flags: &InspectFlags) -> ExitCode {
     after_printing(printed, status)
 }
 
-/// All that was found in a directory.
+/// The results of inspecting a data directory.
 struct Findings {
     inspection: Inspection,
-    /// The state in the snapshot, or why it cannot be read.
+    /// The state machine decoded from the snapshot, or the decoding error. `None` if no snapshot was
+    /// recovered.
     state: Option<Result<StateMachine, String>>,
-    /// Why a start would be refused.
+    /// Why a node would fail to start from this directory, or `None` if it would start.
     rejection: Option<String>,
 }
 
@@ -121,7 +123,7 @@ impl Findings {
     }
 }
 
-/// The files that a start opens, in its order.
+/// Returns the files that a node opens at startup, in the order it opens them.
 fn used_files(inspection: &Inspection) -> impl Iterator<Item = &str> {
     let segments = inspection.segments.iter().flatten().map(|segment| segment.name.as_str());
     let of_use = |use_of: FileUse| {

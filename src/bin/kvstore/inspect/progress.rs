@@ -1,10 +1,11 @@
-//! How much was read, for whoever waits.
+//! Shows progress while a large backup or data directory is being read.
 
 use std::fs;
 
 use kvstore::terminal::ProgressReporter;
 
-/// Tells of it until it is dropped, if that takes long.
+/// Starts reporting how many MiB have been read, if reading takes long. Reporting stops when the result is
+/// dropped.
 pub(crate) fn watch_reading() -> ProgressReporter {
     let before = read_bytes();
     ProgressReporter::begin("kvstore", move || match (read_bytes() - before) >> 20 {
@@ -13,7 +14,7 @@ pub(crate) fn watch_reading() -> ProgressReporter {
     })
 }
 
-/// What this process has read so far of files and pipes, as the system counts it.
+/// Returns how many bytes this process has read from files and pipes, according to the kernel.
 fn read_bytes() -> u64 {
     let counts = fs::read_to_string("/proc/self/io").unwrap_or_default();
     counts.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok()).unwrap_or(0)

@@ -1,4 +1,4 @@
-//! What was found, as tables or as JSON.
+//! Formats the inspection of a data directory as tables or as JSON.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -15,14 +15,14 @@ use serde_json::{Value, json};
 use super::Findings;
 use super::entries::{FIELDS, Span, describe};
 
-/// What is told of a directory.
+/// The report on one data directory.
 pub(super) struct Report<'a> {
     path: &'a Path,
     findings: &'a Findings,
     span: Option<Span>,
 }
 
-/// A named session: as the snapshot has it, and what the log after it adds.
+/// A named session's last sequence number in the snapshot, and its writes in the log after the snapshot.
 #[derive(Debug, Default)]
 struct Named {
     in_snapshot: Option<u64>,
@@ -43,7 +43,7 @@ impl<'a> Report<'a> {
         self.inspection().recovered.as_ref()
     }
 
-    /// The last one that the node has, committed or not.
+    /// Returns the node's latest configuration, whether or not it is committed.
     fn configuration(&self) -> Option<&'a Configuration> {
         let recovered = self.recovered()?;
         let in_log = recovered.entries.iter().rev().find_map(|entry| match &entry.payload {
@@ -53,13 +53,13 @@ impl<'a> Report<'a> {
         in_log.or_else(|| Some(&recovered.snapshot.as_ref()?.snapshot.configuration))
     }
 
-    /// What a start would do, in words.
+    /// Returns a sentence that says what a node would do if it started from this directory.
     fn verdict(&self) -> String {
         if let Some(rejection) = &self.findings.rejection {
             return format!("would refuse: {rejection}");
         }
         let Some(recovered) = self.recovered() else {
-            return "would start as a new node: nothing here is a node's".to_owned();
+            return "would start as a new node: the directory holds no node data".to_owned();
         };
         let snapshot = recovered.snapshot.as_ref().map(|found| found.snapshot.index.0);
         let last = last_index(recovered);
@@ -69,13 +69,15 @@ impl<'a> Report<'a> {
         };
         let (node, boot) = (recovered.node, recovered.boot);
         let mut words =
-            format!("would start as node {node}, with a boot above {boot}, at index {last}: {begins}");
+            format!("would start as node {node}, with a boot number above {boot}, at index {last}: {begins}");
         if let Ok(start) = &self.inspection().verdict
             && let Some(torn) = &start.torn
         {
             let (bytes, path, offset) = (torn.bytes, &torn.path, torn.offset);
-            words +=
-                &format!("; dropping a torn tail of {bytes} bytes at {path}:{offset}, promised to nobody");
+            words += &format!(
+                "; dropping a torn tail of {bytes} bytes at {path}:{offset}, which was never \
+                     acknowledged"
+            );
         }
         let removed = self.inspection().files.iter().filter(|file| file.used_as == FileUse::Removed);
         let removed: Vec<&str> = removed.map(|file| file.name.as_str()).collect();
@@ -98,7 +100,7 @@ impl<'a> Report<'a> {
         all.iter().filter(move |entry| span.is_some_and(|span| span.contains(entry.index)))
     }
 
-    /// The named sessions of the snapshot and of the writes after it, by name.
+    /// Returns the named sessions found in the snapshot and in the log, sorted by name.
     fn named_sessions(&self) -> Vec<Value> {
         let mut named: BTreeMap<String, Named> = BTreeMap::new();
         if let Some(Ok(state)) = &self.findings.state {
@@ -151,8 +153,8 @@ impl<'a> Report<'a> {
         })
     }
 
-    /// For programs: every figure is a number, and the verdict alone is in words. What has 64 bits or more of randomness is
-    /// text: many readers of JSON round it.
+    /// Returns the report as JSON. Random ids of 64 bits or more are strings, because many JSON parsers round
+    /// large numbers.
     pub(super) fn json(&self) -> Value {
         let header = self.inspection().segments.iter().flatten().next();
         let recovered = self.recovered();
@@ -184,7 +186,7 @@ impl<'a> Report<'a> {
         object
     }
 
-    /// The same for people.
+    /// Prints the report as tables.
     pub(super) fn print(&self, out: &mut impl Write) -> io::Result<()> {
         let reported = self.json();
         write_table(out, &[], facts(&reported))?;
@@ -218,7 +220,7 @@ impl<'a> Report<'a> {
         writeln!(out, "\n{}", cell(&reported["verdict"]))
     }
 
-    /// Those that were asked for; if the log has none of them, which it has.
+    /// Prints the requested entries. If the log has none of them, prints the range that it does have.
     fn write_entries(&self, entries: &Value, out: &mut impl Write) -> io::Result<()> {
         if each(entries).next().is_some() {
             let heads = FIELDS.map(str::to_uppercase);
@@ -231,12 +233,12 @@ impl<'a> Report<'a> {
                 let (first, last) = (first.index, last.index);
                 writeln!(out, "none of these entries is in the log, which has {first} to {last}")
             }
-            _ => writeln!(out, "no entry is in the log"),
+            _ => writeln!(out, "the log has no entries"),
         }
     }
 }
 
-/// Name and value of everything there is one of.
+/// Returns the name and value of each line in the summary table.
 fn facts(reported: &Value) -> Vec<Vec<String>> {
     let known = ["directory", "node", "incarnation", "boot", "term"]
         .into_iter()
@@ -269,7 +271,7 @@ fn facts(reported: &Value) -> Vec<Vec<String>> {
     facts.into_iter().map(|(name, value)| vec![name.to_owned(), value]).collect()
 }
 
-/// Where the log ends.
+/// Returns the index of the last log entry, or of the snapshot if the log is empty.
 fn last_index(recovered: &Recovered) -> u64 {
     let snapshot = recovered.snapshot.as_ref().map_or(0, |found| found.snapshot.index.0);
     recovered.entries.last().map_or(snapshot, |entry| entry.index.0)
@@ -309,7 +311,7 @@ fn each(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// These fields for people, who see a dash where there is nothing.
+/// Formats the given fields of `object` as table cells, with a dash for each missing value.
 fn row(object: &Value, fields: &[&str]) -> Vec<String> {
     fields.iter().map(|field| cell(&object[field])).collect()
 }

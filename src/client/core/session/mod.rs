@@ -1,49 +1,54 @@
-//! One client's conversation with a cluster, without its sockets.
+//! The client's state machine: request routing, retries and failover, without any I/O.
 //!
-//! A [`Session`] knows what to ask, of whom, under which number, when to ask somebody else, and
-//! what may be said at the end. It owns no socket, no thread and no clock: events and the time come
-//! in as arguments, [`Action`]s are pulled out, and the same inputs give the same outputs. The
-//! blocking [`Client`](crate::client::Client) drives it over TCP, the simulator over a simulated network.
+//! A [`Session`] decides which node gets a request, which sequence number a write has, when to try another
+//! node, and what to report in the end. It has no socket, thread or clock. Events and the time are passed in,
+//! [`Action`]s are pulled out, and the same inputs always give the same outputs. The blocking
+//! [`Client`](crate::client::Client) drives it over TCP, and the simulator drives it over a simulated
+//! network.
 //!
-//! # How it asks
+//! # Routing and retries
 //!
-//! A write goes to the leader, as far as one is known from a [`ServerHello`] or a `NotLeader`; else to
-//! any node, which keeps it for 150 ms and answers when it knows better. A read goes to the first
-//! node of the caller's list that answers. Every copy of a write has the same client id and
-//! sequence number, so it is applied once however many arrive.
+//! A write goes to the leader, if a server hello or a `NotLeader` redirect has named one. Otherwise it goes
+//! to any node, which holds it for up to 150 ms while waiting for a leader. A read goes to the first of the
+//! caller's endpoints that responds. Every attempt of a write has the same client id and sequence number, so
+//! the write is applied once however many attempts arrive.
 //!
-//! | what happens | what follows |
+//! If a node does not respond within the *hedge delay*, the session also sends the request to all other nodes
+//! ("fans out").
+//!
+//! | event | reaction |
 //! |---|---|
-//! | a redirect that is news (a higher term) | that leader is asked at once |
-//! | a connection breaks, or the leader cannot be dialled | all others are asked at once, and told that this leader is silent |
-//! | the leader is silent for [`LEADER_HEDGE_DELAY`], or twice as long as it took lately | the same; its late answer is still welcome |
-//! | a node that does not lead is silent for [`PARKED_HEDGE_DELAY`], one that reads for [`READ_HEDGE_DELAY`] | all others are asked at once |
-//! | a node under another address than its own names a leader that cannot be dialled | that address is dialled anew: it may be a load balancer's |
-//! | it goes on asking for [`SPARE_PAUSE_MIN`] and longer | it connects to the others, one by one |
-//! | nobody can be asked, and somebody's certificate is not accepted | the end: more dials would not help |
-//! | nobody listens where a node is asked for its status | the same |
-//! | every node had its turn | a pause of [`PAUSE_MIN`] to [`PAUSE_MAX`], then a new round |
-//! | no byte moved on a connection for [`GIVE_UP`] after that patience | it is given up, and dialled anew |
+//! | a redirect names a leader with a higher term | send to that leader immediately |
+//! | a connection breaks, or the leader cannot be dialled | fan out, and report the leader as unresponsive |
+//! | the leader does not respond within [`LEADER_HEDGE_DELAY`], or twice its recent latency | the same; a late response is still accepted |
+//! | a follower does not respond within [`PARKED_HEDGE_DELAY`], or [`READ_HEDGE_DELAY`] for a read | fan out |
+//! | a node reached through an alias names a leader that cannot be dialled | redial the alias, which may be a load balancer |
+//! | the session has been in use for [`SPARE_PAUSE_MIN`] or longer | connect to the other nodes, one at a time |
+//! | no node is usable, and a certificate was rejected | fail, because redialling would not help |
+//! | no node is listening for a status request | the same |
+//! | every node has been tried | pause for [`PAUSE_MIN`] to [`PAUSE_MAX`], then start a new round |
+//! | a connection makes no progress for [`GIVE_UP`] after the hedge delay | close it and redial |
 //!
-//! Patience with a leader is short since asking others is cheap: they keep the copy and drop it if
-//! the leader is well after all. It is longer with a follower, which may keep a request for 150 ms
-//! in good faith. Pauses never grow: in a cluster of this size the clients are not the problem, and
-//! a client that sleeps through the election's end is. In a round every node is asked at most
-//! once, or twice if its connection broke, so nodes that redirect in circles cost one round.
+//! The hedge delay for the leader is short because hedging is cheap: followers hold the attempt, and drop it
+//! if the leader turns out to be healthy. It is longer for a follower, which may legitimately hold a request
+//! for 150 ms. There is no exponential backoff: in a cluster of this size, retries do less harm than a client
+//! that sleeps past the end of an election. Each node is tried once per round, or twice if its connection
+//! broke, so a redirect loop costs only one round.
 //!
 //! # Endpoints of different clusters
 //!
-//! A node that restarts without its data may bootstrap a cluster that lists none of the other members. So before the
-//! session sends anything to the first cluster that responds, it dials every endpoint that this cluster does not list, and
-//! waits up to [`ENDPOINT_CHECK_TIMEOUT`] for them. If one names another cluster, every request fails with
-//! [`Error::DifferentClusters`]. So it does if the first responder leads alone and an endpoint has another leader, in the
-//! same or a later term. Each endpoint is checked once in the life of a session.
+//! A node that restarts without its data may bootstrap a cluster that lists none of the other members. So
+//! before the session sends anything to the first cluster that responds, it dials every endpoint that this
+//! cluster does not list, and waits up to [`ENDPOINT_CHECK_TIMEOUT`] for them. If one names another cluster,
+//! every request fails with [`Error::DifferentClusters`]. The same happens if the first responder leads alone
+//! and an endpoint has another leader, in the same or a later term. Each endpoint is checked once in the life
+//! of a session.
 //!
-//! # What it reports
+//! # Results
 //!
-//! A result, a definite error, or [`Error::Unknown`]; the table of it stands above
-//! `src/client/core/attempts.rs`. Unknown is sticky: once a copy of a write may be in a log, no later
-//! refusal makes it undone.
+//! A request finishes with a result, a definite error, or [`Error::Unknown`]. The tables in
+//! `src/client/core/attempts.rs` give the rules. Once an attempt of a write may be in a log, the rejection of
+//! a later attempt generally cannot make the failure definite.
 
 mod requests;
 mod responses;
@@ -66,77 +71,86 @@ use crate::wire::hello::{MemberAddress, ServerHello};
 pub use super::known_nodes::LinkId;
 pub use super::last_error::LastError;
 
-/// How long the leader may be silent before others are asked beside it; longer if twice as long as
-/// it took lately is longer. Asking others is cheap only for a leader that is gone: one that is busy
-/// would get busier with the copies, take longer, and be asked for more of them.
+/// The minimum time to wait for the leader before also sending the request to other nodes.
+///
+/// The actual delay is twice the leader's recent write latency, if that is longer. Hedging is cheap only if
+/// the leader is gone. A busy leader would be slowed further by the extra attempts, which would trigger even
+/// more of them.
 pub const LEADER_HEDGE_DELAY: Duration = Duration::from_millis(100);
-/// The longest patience with a leader, however long it took lately.
+/// The maximum time to wait for the leader before also trying other nodes, however slow it has been recently.
 pub const LEADER_HEDGE_DELAY_MAX: Duration = Duration::from_secs(1);
-/// The same for another node that was sent what only the leader takes: it may keep it for 150 ms.
+/// How long to wait for a follower that was sent a leader-only request before also trying other nodes. The
+/// follower may hold the request for 150 ms.
 pub const PARKED_HEDGE_DELAY: Duration = Duration::from_millis(200);
-/// The same for a read: the node may have to wait for an election to end.
+/// How long to wait for a read before also trying other nodes. The node may have to wait for an election to
+/// finish.
 pub const READ_HEDGE_DELAY: Duration = Duration::from_millis(250);
-/// The same for a hand-over, which lasts until the new leader leads.
+/// How long to wait for a leadership transfer before also trying other nodes. The response comes only once
+/// the new leader is elected.
 pub const TRANSFER_HEDGE_DELAY: Duration = Duration::from_secs(2);
-/// The same for the next bytes of a backup: other work may delay them.
+/// How long to wait for the next chunk of a backup before also trying other nodes. Other work on the node may
+/// delay it.
 pub const BACKUP_HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// How long a request waits for endpoints that the cluster does not list, at most a quarter of its timeout.
 pub const ENDPOINT_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a connection on which we wait may stay without a byte after that patience ended.
+/// How long a connection may make no progress after the hedge delay has expired, before the session closes
+/// it.
 pub const GIVE_UP: Duration = Duration::from_secs(1);
-/// The shortest pause between two rounds.
+/// The minimum pause after every node has been tried, before the next round starts.
 pub const PAUSE_MIN: Duration = Duration::from_millis(2);
-/// The longest pause between two rounds.
+/// The maximum pause after every node has been tried, before the next round starts.
 pub const PAUSE_MAX: Duration = Duration::from_millis(20);
-/// So close to its deadline a write whose copies were all refused is not sent once more: the answer
-/// might come too late, and the definite no that its caller is due would become an unknown outcome.
+/// A write whose attempts were all rejected is not retried this close to its deadline. The response might
+/// come too late, which would turn a definite failure into an unknown outcome.
 const LAST_ATTEMPT_MARGIN: Duration = Duration::from_millis(100);
-/// A session that has been connected for so long, or up to twice that, connects to one more node, which it does not need
-/// yet: should the leader die, that one can be asked without a dial and a handshake first.
+/// The initial delay before a session opens a spare connection to one more node. Jitter stretches it up to
+/// twice as long. If the leader dies, that node can then be used without a dial and a handshake.
 pub const SPARE_PAUSE_MIN: Duration = Duration::from_millis(500);
-/// The pause doubles each time, up to this: a node may be gone for good.
+/// The maximum delay between spare connections. The delay doubles each time, because a node may be gone
+/// permanently.
 pub const SPARE_PAUSE_MAX: Duration = Duration::from_secs(64);
-/// What may take long in good faith, a snapshot or a backup, ends earlier than at its deadline if no node is at it for
-/// so long.
+/// A snapshot or backup request fails before its deadline if no node has been working on it for this long.
 pub const TAKEN_WITHIN: Duration = Duration::from_secs(5);
-/// How many times longer the pause is after `Busy`: a full queue needs time, not more requests.
+/// The factor by which the pause between rounds grows after `Busy`. A full queue needs time to drain, not
+/// more requests.
 pub const BUSY_FACTOR: u32 = 5;
 
-/// What the driver of a session has to do next.
+/// The next thing that the code driving a [`Session`] must do.
 #[derive(Debug)]
 pub enum Action {
-    /// Dial, say hello, and report [`Session::on_connected`] or [`Session::on_lost`].
+    /// Open a connection and send the client hello, then call [`Session::on_connected`] or
+    /// [`Session::on_lost`].
     Dial {
-        /// Names the connection from now on.
+        /// The id of the new connection in all later actions and events.
         link: LinkId,
         /// The `HOST:PORT` to dial.
         address: String,
     },
-    /// Send a request over a connection that is up.
+    /// Send a request over an established connection.
     Send {
-        /// The connection.
+        /// The connection to send on.
         link: LinkId,
-        /// The request.
+        /// The request to encode and send.
         request: Request,
     },
-    /// Close this connection, or stop dialling it. Nothing that it still says is listened to.
+    /// Close a connection, or cancel its dial. The session ignores any further events from it.
     Close {
-        /// The connection.
+        /// The connection to close.
         link: LinkId,
     },
-    /// Nothing to do before this moment, unless an event comes first.
+    /// Wait for an event or until the given time, whichever comes first.
     Wait {
-        /// When to pull again at the latest.
+        /// The latest time at which to call [`Session::pull`] again.
         until: Instant,
     },
-    /// The request is over. Pulled once; the next one may begin.
+    /// The request has finished with this result. It is returned once, and then the next request may begin.
     Finished(Result<Completion, Error>),
 }
 
-/// A node's answer, never a refusal, and how it came about.
+/// A successful response from a node, with details of how it was served. The body is never an error.
 pub type Completion = Reply<ResponseBody>;
 
-/// What the caller wants.
+/// The request that the caller made.
 #[derive(Clone, Debug)]
 enum Call {
     Write(Operation),
@@ -144,7 +158,7 @@ enum Call {
 }
 
 impl Call {
-    /// Which nodes may answer.
+    /// Returns which nodes can serve this request.
     fn route(&self) -> Route {
         match self {
             Call::Write(_)
@@ -170,39 +184,42 @@ impl Call {
     }
 }
 
-/// The request under way.
+/// The state of the request in progress.
 #[derive(Debug)]
 struct Pending {
     asked: Call,
     named_by: NamedBy,
-    /// Of a write: its name, from its first copy on.
+    /// A write's client id and sequence number. If the caller gave none, they are assigned with the first
+    /// attempt.
     identity: Option<WriteId>,
     began: Instant,
     deadline: Instant,
-    /// Of what may take long: since when no node is at it.
+    /// For a snapshot or backup: the time since which no node has been working on it.
     untaken_since: Option<Instant>,
     attempts: Attempts,
-    /// Someone was silent or broke off: ask everybody at once.
+    /// Whether to try all nodes in parallel, because one was unresponsive or disconnected.
     fan_out: bool,
-    /// Every node had its turn; the next round begins then.
+    /// When the next round starts, if the session is pausing between rounds.
     pause_until: Option<Instant>,
-    /// The session was found expired, and was replaced for this request.
+    /// Whether this request has already replaced an expired session, which it may do only once.
     renewed: bool,
-    /// The newest definite refusal that was no reason to stop.
+    /// The latest error that led to a retry. It is reported if the deadline passes.
     rejection: Option<Error>,
-    /// A revision that the cluster had reached before the first copy was sent.
+    /// A revision that the cluster had already reached before the first attempt was sent.
     revision_before: Revision,
 }
 
-/// One client's conversation with a cluster; see the [module](self).
+/// The state machine of one client. See the [module documentation](self) for its retry rules.
 ///
-/// *Commands*: [`begin_write`](Self::begin_write), [`begin`](Self::begin),
-/// [`farewell`](Self::farewell). *Inputs*: the methods `on_…`. *Output*: [`pull`](Self::pull), to
-/// be called after each of them until it says [`Action::Wait`].
+/// Start a request with [`begin_write`](Self::begin_write) or [`begin`](Self::begin), and report events with
+/// the `on_…` methods. After each of these calls, call [`pull`](Self::pull) until it returns
+/// [`Action::Wait`]. Call [`close_request`](Self::close_request) before dropping the session.
 ///
-/// Invariants: one request at a time; every copy of a write carries the same identity, but where
-/// no copy can have been applied and the session is renewed; a request ends at its deadline; once a welcome has named a
-/// cluster, there are connections only to nodes whose welcome named that one.
+/// Invariants:
+///
+/// - At most one request is in progress, and it finishes by its deadline.
+/// - All attempts of a write have the same id, unless none can have been applied and the session is renewed.
+/// - Once a server hello has named a cluster, only connections to nodes of that cluster are kept.
 #[derive(Debug)]
 pub struct Session {
     known: KnownNodes,
@@ -210,21 +227,22 @@ pub struct Session {
     pending: Option<Pending>,
     finished: Option<Result<Completion, Error>>,
     closing: Vec<LinkId>,
-    /// The cluster time that was heard last, and when.
+    /// The latest cluster time that a node reported, and the local time when it arrived.
     cluster_time: Option<(ClusterTime, Instant)>,
-    /// The highest revision heard of.
+    /// The highest revision that any node has reported.
     revision: Revision,
-    /// When to connect to one more node, and how long to wait at least before the one after that.
+    /// When to open the next spare connection, and the minimum delay before the one after that.
     next_spare: (Instant, Duration),
-    /// How long leaders took for a write lately: a mean in which the last one counts for a quarter.
+    /// The leader's recent write latency: an exponential moving average that gives the newest sample a weight
+    /// of 1/4.
     usual: Duration,
     next_request: u64,
     rng: StdRng,
 }
 
 impl Session {
-    /// A session that starts from these `HOST:PORT`s, in order of preference. The seed decides its
-    /// jitter and the random half of its ids: two clients of a cluster need different ones.
+    /// Creates a session for these `HOST:PORT` endpoints, in order of preference. `seed` determines the
+    /// jitter and the random half of the client id, so every client of a cluster needs a different seed.
     #[must_use]
     pub fn new(endpoints: &[String], seed: u64) -> Self {
         Self {
@@ -242,10 +260,11 @@ impl Session {
         }
     }
 
-    /// Begins a write: under a number of this session, or under the caller's identity.
+    /// Starts a write. It uses the caller's id if one is given, and otherwise the session's next sequence
+    /// number.
     ///
     /// # Panics
-    /// While another request is under way.
+    /// Panics if another request is in progress.
     pub fn begin_write(
         &mut self,
         now: Instant,
@@ -256,18 +275,22 @@ impl Session {
         self.begin_request(now, deadline, Call::Write(operation), identity);
     }
 
-    /// Begins a request that is no write.
+    /// Starts a request other than a write.
     ///
     /// # Panics
-    /// While another request is under way, or with [`RequestBody::Write`].
+    /// Panics if another request is in progress, or if `body` is [`RequestBody::Write`].
     pub fn begin(&mut self, now: Instant, deadline: Instant, body: RequestBody) {
-        assert!(!matches!(body, RequestBody::Write(_)), "writes begin with begin_write, which names them");
+        assert!(
+            !matches!(body, RequestBody::Write(_)),
+            "writes must use begin_write, which assigns their id"
+        );
         self.begin_request(now, deadline, Call::Other(body), None);
     }
 
-    /// The last word of a client that leaves: a write which closes the session that it made for
-    /// itself, where that is safe and the leader is connected. Nobody waits for the answer.
-    pub fn farewell(&mut self) -> Option<(LinkId, Request)> {
+    /// Returns a request that closes the ephemeral session, and the connection to send it on. The caller need
+    /// not wait for the response. Returns `None` if no session is open, closing is not safe, or the leader is
+    /// not connected.
+    pub fn close_request(&mut self) -> Option<(LinkId, Request)> {
         let link = self.known.leader_link().filter(|_| self.pending.is_none())?;
         let WriteId { client, sequence } = self.ephemeral.take_to_close()?;
         let (id, time_left_ms) = (self.take_request_id(), 1_000);
@@ -276,7 +299,7 @@ impl Session {
         Some((link, Request { id, time_left_ms, unresponsive_leader: None, body }))
     }
 
-    /// A dial succeeded and the node said welcome.
+    /// Reports that a dial succeeded and the node sent its server hello.
     pub fn on_connected(&mut self, now: Instant, link: LinkId, server_hello: &ServerHello) {
         let Some(index) = self.known.by_link(link) else { return };
         let Some(is_news) = self.known.on_connected(link, index, server_hello) else {
@@ -292,9 +315,10 @@ impl Session {
         }
         self.cut_pause_if(is_news);
         if self.next_spare.0 == Instant::MAX {
-            self.put_off_spare(now);
+            self.schedule_spare(now);
         }
-        // The leader's clock runs; others know the time of what they applied last.
+        // Prefer the leader's cluster time, which is current. A follower knows only the time of the last
+        // entry in its log.
         if server_hello.leader == Some(server_hello.node)
             || self.cluster_time_at(now) < Some(server_hello.cluster_time)
         {
@@ -303,18 +327,19 @@ impl Session {
         self.on_revision(server_hello.revision);
     }
 
-    /// The cluster time now, about: it may have stood still. Nothing but a detour depends on that, since the cluster
-    /// refuses an id that is too old for it, or too far ahead, and tells the time.
+    /// Estimates the current cluster time, which may have stood still since it was reported. A wrong estimate
+    /// costs only a retry: the cluster rejects an id that is too old or too new, and reports the correct
+    /// time.
     fn cluster_time_at(&self, now: Instant) -> Option<ClusterTime> {
         self.cluster_time.map(|(time, heard)| time.plus(now.since(heard)))
     }
 
-    /// A dial failed, or a connection was lost.
+    /// Reports that a dial failed or a connection was lost.
     pub fn on_lost(&mut self, now: Instant, link: LinkId, why: impl Into<LastError>) {
         let Some(index) = self.known.by_link(link) else { return };
         if matches!(self.known.node(index).link, LinkState::Up { .. }) {
             self.next_spare.1 = SPARE_PAUSE_MIN;
-            self.put_off_spare(now);
+            self.schedule_spare(now);
         }
         let had_attempt = self.drop_attempts_on(link);
         self.known.on_lost(index, now, why.into());
@@ -323,14 +348,14 @@ impl Session {
         }
     }
 
-    /// Closes a connection of which nothing more is expected.
+    /// Treats a connection as lost, and queues an [`Action::Close`] for it.
     fn give_up(&mut self, now: Instant, link: LinkId, why: &str) {
         self.on_lost(now, link, why);
         self.closing.push(link);
     }
 
-    /// This request could not be written whole; the connection is about to be lost, and the
-    /// node is not asked again before that.
+    /// Reports that `request` could not be completely written. The caller must report the loss of the
+    /// connection next. The node is not tried again before that.
     pub fn on_not_sent(&mut self, now: Instant, link: LinkId, request: u64) {
         self.ephemeral.on_not_sent(request, link);
         if let Some(pending) = &mut self.pending
@@ -341,7 +366,8 @@ impl Session {
         }
     }
 
-    /// Bytes moved on a connection, in either direction, that are no whole answer yet.
+    /// Reports that bytes were sent or received on `link` without completing a response. This postpones the
+    /// connection's timeout.
     pub fn on_progress(&mut self, now: Instant, link: LinkId) {
         let Some(pending) = &mut self.pending else { return };
         for attempt in pending.attempts.in_flight().iter_mut().filter(|attempt| attempt.link == link) {
@@ -349,7 +375,7 @@ impl Session {
         }
     }
 
-    /// A node answered.
+    /// Reports a response that arrived on `link`.
     pub fn on_response(&mut self, now: Instant, link: LinkId, response: Response) {
         let Some(index) = self.known.by_link(link) else { return };
         self.known.on_heard(index);
@@ -364,7 +390,7 @@ impl Session {
             Some(attempt) => {
                 self.known.on_answered(index);
                 self.handle_response(now, index, &attempt, settles, response);
-                // Only the welcome of a new connection can tell which cluster the node joins.
+                // Only the server hello of a new connection can show which cluster the node joins.
                 if self.known.links_without_cluster().any(|other| other == link) {
                     self.give_up(now, link, NO_CLUSTER);
                 }
@@ -373,7 +399,7 @@ impl Session {
         }
     }
 
-    /// What to do now. To be called until it says [`Action::Wait`].
+    /// Returns the next action to perform. Call it repeatedly until it returns [`Action::Wait`].
     pub fn pull(&mut self, now: Instant) -> Action {
         self.note_unresponsive(now);
         if let Some(link) = self.closing.pop() {
@@ -384,32 +410,32 @@ impl Session {
         }
         let Some(pending) = &mut self.pending else { return Action::Wait { until: Instant::MAX } };
         if pending.ends_at(now) <= now {
-            let error = self.error_at_deadline().expect("it is under way");
+            let error = self.error_at_deadline().expect("a request is in progress");
             self.finish(Err(error));
             return self.pull(now);
         }
         self.ask(now)
     }
 
-    /// The members as far as they are known: ids and addresses.
+    /// Returns the id and address of every node whose id is known.
     #[must_use]
     pub fn members(&self) -> Vec<MemberAddress> {
         let known = |node: &KnownNode| node.id.map(|id| MemberAddress { id, address: node.address.clone() });
         self.known.nodes().iter().filter_map(known).collect()
     }
 
-    /// The addresses that the caller gave.
+    /// Returns the endpoints that the caller gave.
     pub(in crate::client) fn endpoints(&self) -> BTreeSet<String> {
         self.known.nodes().iter().filter(|node| node.given).map(|node| node.address.clone()).collect()
     }
 
-    /// Why the first of them could not be asked last time.
+    /// Returns why the first endpoint could not be reached last time.
     pub(in crate::client) fn first_error(&self) -> LastError {
-        self.known.node(0).last_error.clone().unwrap_or_else(|| "no answer".into())
+        self.known.node(0).last_error.clone().unwrap_or_else(|| "no response".into())
     }
 
     fn begin_request(&mut self, now: Instant, deadline: Instant, asked: Call, identity: Option<WriteId>) {
-        assert!(self.pending.is_none() && self.finished.is_none(), "one request at a time");
+        assert!(self.pending.is_none() && self.finished.is_none(), "another request is still in progress");
         self.known.begin_request();
         let named_by = match &asked {
             Call::Other(_) => NamedBy::Unnamed,

@@ -1,4 +1,5 @@
-//! Sessions against nodes that do anything the protocol allows, checked for what they report.
+//! Runs sessions against nodes that randomly do anything the protocol allows, and checks that every reported
+//! outcome is true.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,17 +15,17 @@ const NODES: u64 = 3;
 
 type Name = (ClientId, Sequence);
 
-/// Nodes that share one state and are all allowed to apply: what a session can see of a cluster
-/// whose leader changes all the time. A name is applied once; an expired client's never again.
+/// A model of a cluster whose leader changes constantly: all nodes share one state, and any of them may apply
+/// a write. Each write id is applied at most once, and never after its session has expired.
 struct Cluster {
     rng: StdRng,
     term: u64,
     revision: u64,
     dials: Vec<(LinkId, u64)>,
     links: BTreeMap<LinkId, u64>,
-    /// Copies that a node holds.
+    /// Attempts that a node has received and not yet responded to.
     held: Vec<(LinkId, u64, Write)>,
-    /// Copies that nobody can call back: they may be applied at any time.
+    /// Attempts that the client has lost track of. They may be applied at any time.
     loose: Vec<Write>,
     applied: BTreeMap<Name, u64>,
     expired: BTreeSet<ClientId>,
@@ -68,7 +69,7 @@ impl Cluster {
         }
     }
 
-    /// Copies on a lost link are loose: whether they were taken in, nobody knows.
+    /// Drops a connection. Its attempts become `loose`, because the client cannot know whether they arrived.
     fn drop_link(&mut self, link: LinkId) {
         self.links.remove(&link);
         self.dials.retain(|(dial, _)| *dial != link);
@@ -78,7 +79,7 @@ impl Cluster {
         self.loose.extend(lost.into_iter().map(|(.., write)| write));
     }
 
-    /// One event, of whatever kind.
+    /// Performs one random event.
     fn step(&mut self, session: &mut Session, now: Instant) {
         match self.rng.random_range(0..10) {
             0..3 => self.end_dial(session, now),
@@ -122,7 +123,7 @@ impl Cluster {
         session.on_connected(now, link, &server_hello);
     }
 
-    /// Applies a write unless it was, or its client has expired.
+    /// Applies a write unless it is a duplicate or its session has expired. Returns whether it was applied.
     fn apply(&mut self, write: &Write) -> bool {
         let is_new = !self.applied.contains_key(&name(write)) && !self.expired.contains(&write.client);
         if is_new {
@@ -158,14 +159,14 @@ impl Cluster {
         ResponseBody::Error(error)
     }
 
-    /// Some nodes remember that a client never wrote, and some forgot it.
+    /// Builds a `SessionExpired` error. Only some nodes still know that the client id was never used.
     fn reject_expired(&mut self, write: &Write) -> RequestError {
         let wrote = self.applied.keys().any(|(client, _)| *client == write.client);
         let unused = !wrote && self.rng.random_bool(0.5);
         RequestError::SessionExpired { cluster_time: ClusterTime(self.revision), unused }
     }
 
-    /// Whether this name can still be applied by a copy that is under way.
+    /// Returns whether an attempt in flight could still apply the write with this id.
     fn may_yet_be_applied(&self, name_of_write: &Name) -> bool {
         let is_it = |write: &Write| name(write) == *name_of_write && !self.expired.contains(&write.client);
         self.loose.iter().any(is_it) || self.held.iter().any(|(.., write)| is_it(write))
@@ -176,7 +177,8 @@ fn name(write: &Write) -> Name {
     (write.client.clone(), write.sequence)
 }
 
-/// One write under random events; what was reported, and under how many names it was sent.
+/// Runs one write under random events, and returns its result. The ids it was sent under are left in
+/// `cluster.sent`.
 fn run_write(session: &mut Session, cluster: &mut Cluster, now: &mut Instant) -> Result<Completion, Error> {
     let deadline = *now + Duration::from_secs(2);
     let operation = Operation::Put { key: Bytes::from_static(b"k"), value: Bytes::new() };
@@ -186,17 +188,20 @@ fn run_write(session: &mut Session, cluster: &mut Cluster, now: &mut Instant) ->
         let mut actions = 0;
         loop {
             actions += 1;
-            assert!(actions < 50, "the session runs in circles");
+            assert!(actions < 50, "the session is stuck in a loop");
             match session.pull(*now) {
                 Action::Finished(result) => return result,
                 Action::Wait { until } => {
-                    assert!(*now < until && until <= deadline, "a wait into the past or past the deadline");
+                    assert!(
+                        *now < until && until <= deadline,
+                        "the wake-up time is in the past or after the deadline"
+                    );
                     break;
                 }
                 action => cluster.on_action(action),
             }
         }
-        assert!(*now < deadline, "the deadline passed and the request goes on");
+        assert!(*now < deadline, "the request is still running after its deadline");
         cluster.step(session, *now);
         *now += Duration::from_micros(cluster.rng.random_range(0..40_000));
     }
@@ -218,7 +223,7 @@ fn random_events_never_lead_to_a_false_report() {
             match result {
                 Ok(response) => {
                     assert_eq!((applied, open), (1, 0), "seed {seed}: {sent:?}");
-                    assert!(!response.cached, "seed {seed}: nothing of it was applied before it began");
+                    assert!(!response.cached, "seed {seed}: a new write was reported as cached");
                     cached += usize::from(1 < response.attempts);
                     done += 1;
                 }
@@ -232,18 +237,21 @@ fn random_events_never_lead_to_a_false_report() {
                 }
             }
         }
-        if let Some((_, request)) = session.farewell() {
-            let RequestBody::Write(write) = request.body else { panic!("no write") };
-            let Operation::CloseSession { client } = write.operation else { panic!("no close") };
+        if let Some((_, request)) = session.close_request() {
+            let RequestBody::Write(write) = request.body else { panic!("the final request is not a write") };
+            let Operation::CloseSession { client } = write.operation else {
+                panic!("the final write does not close the session")
+            };
             let names = cluster.applied.keys().filter(|(owner, _)| *owner == client).cloned();
             let names: Vec<Name> = names.collect();
             let again = names.iter().find(|name| cluster.may_yet_be_applied(name));
-            assert_eq!(again, None, "seed {seed}: a copy would be applied a second time");
+            assert_eq!(again, None, "seed {seed}: a late attempt would be applied a second time");
         }
     }
     let least = done.min(definite).min(unknown).min(cached);
     assert!(
         200 < least,
-        "one-sided: {done} done, {cached} of them retried, {definite} definite, {unknown} unknown"
+        "an outcome is too rare: {done} done, {cached} of them retried, {definite} definite, \
+         {unknown} unknown"
     );
 }

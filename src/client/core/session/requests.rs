@@ -1,4 +1,4 @@
-//! Asking: whom, when, and with what.
+//! The sending half of a session: chooses the node for each attempt, and when to send it.
 
 use rand::RngExt;
 
@@ -15,13 +15,13 @@ use crate::types::Sequence;
 use crate::wire::client::{Request, RequestBody, Write};
 
 impl Session {
-    /// The next step of the request under way.
+    /// Returns the next action for the request in progress.
     pub(super) fn ask(&mut self, now: Instant) -> Action {
         if let Some(action) = self.check_endpoints(now) {
             return action;
         }
         let pending = self.pending_mut();
-        if pending.must_rest(now) {
+        if pending.should_stop_retrying(now) {
             return Action::Wait { until: pending.deadline };
         }
         match pending.pause_until {
@@ -33,23 +33,25 @@ impl Session {
             None => {}
         }
         let pending = self.pending_mut();
-        let (route, patient, fan_out) =
+        let (route, within_hedge_delay, fan_out) =
             (pending.asked.route(), pending.attempts.is_within_hedge_delay(), pending.fan_out);
         let to_leader = route == Route::Leader;
-        let asks_how_it_is = matches!(pending.asked, Call::Other(RequestBody::Status));
+        let is_status_request = matches!(pending.asked, Call::Other(RequestBody::Status));
         let fan_out = fan_out || to_leader && self.known.leader_is_demoted(now);
-        let knows_better =
+        let is_untried_leader =
             |index: usize| to_leader && self.known.is_leader(index) && !self.known.leader_is_awaited();
         match self.known.next(route, now, fan_out) {
-            Some(index) if !patient || fan_out || knows_better(index) => self.turn_to(index, now),
+            Some(index) if !within_hedge_delay || fan_out || is_untried_leader(index) => {
+                self.send_or_dial(index, now)
+            }
             Some(_) => self.wait(now),
-            None if patient || self.known.dial_is_young(route, now) => self.wait(now),
-            None => match self.known.lost(route, asks_how_it_is) {
+            None if within_hedge_delay || self.known.has_recent_dial(route, now) => self.wait(now),
+            None => match self.known.lost(route, is_status_request) {
                 Some(error) if self.known.next_dial_due(now) == Instant::MAX => {
-                    self.end_lost(error);
+                    self.fail_early(error);
                     self.pull(now)
                 }
-                // A dial that is under way may find somebody yet.
+                // A pending dial may still reach a usable node.
                 Some(_) => self.wait(now),
                 None => {
                     if self.known.another_round_helps(route, now) {
@@ -64,7 +66,7 @@ impl Session {
     /// Returns the next step of checking the endpoints that the cluster does not list, or `None` if the request may go on.
     fn check_endpoints(&mut self, now: Instant) -> Option<Action> {
         if let Some(error) = self.known.conflict() {
-            self.end_lost(error);
+            self.fail_early(error);
             return Some(self.pull(now));
         }
         if let Some(index) = self.known.next_to_check() {
@@ -76,8 +78,9 @@ impl Session {
         (now < until).then_some(Action::Wait { until: until.min(deadline) })
     }
 
-    /// Sends to a node, dials it, or waits for the dial that is under way.
-    fn turn_to(&mut self, index: usize, now: Instant) -> Action {
+    /// Sends an attempt to node `index` if it is connected. Otherwise dials it, or waits for its pending
+    /// dial.
+    fn send_or_dial(&mut self, index: usize, now: Instant) -> Action {
         match self.known.node(index).link {
             LinkState::Up { link } => Action::Send { link, request: self.next_attempt(index, link, now) },
             LinkState::Down => self.dial(index, now),
@@ -90,14 +93,14 @@ impl Session {
         Action::Dial { link, address: self.known.node(index).address.clone() }
     }
 
-    /// The next connection that is not needed yet may be made after a pause, and the pause after that is longer.
-    pub(super) fn put_off_spare(&mut self, now: Instant) {
+    /// Schedules the next spare connection, and doubles the delay for the one after it.
+    pub(super) fn schedule_spare(&mut self, now: Instant) {
         let (at, pause) = &mut self.next_spare;
         *at = now + *pause + *pause * self.rng.random_range(0..=1_000) / 1_000;
         *pause = (*pause * 2).min(SPARE_PAUSE_MAX);
     }
 
-    /// Ends a round: everybody gets another turn after a little while.
+    /// Ends the round, and schedules the next one after a random pause multiplied by `factor`.
     pub(super) fn pause(&mut self, now: Instant, factor: u32) {
         let nanos = self.rng.random_range(PAUSE_MIN.as_nanos()..=PAUSE_MAX.as_nanos());
         let pause = Duration::from_nanos(u64::try_from(nanos).expect("milliseconds")) * factor;
@@ -110,12 +113,12 @@ impl Session {
         }
     }
 
-    /// Waits for the first moment at which something is due without any event.
+    /// Returns a wait until the next timer expires, or a dial if a spare connection is due.
     fn wait(&mut self, now: Instant) -> Action {
         let is_due = self.next_spare.0 <= now;
         let pending = self.pending_mut();
         if is_due && pending.attempts.is_within_hedge_delay() && pending.asked.route() != Route::Given {
-            self.put_off_spare(now);
+            self.schedule_spare(now);
             if let Some(index) = self.known.unconnected(now) {
                 return self.dial(index, now);
             }
@@ -126,7 +129,7 @@ impl Session {
         Action::Wait { until: due.min(pending.pause_until.unwrap_or(Instant::MAX)) }
     }
 
-    /// One more copy of the request, for this node.
+    /// Builds the next attempt of the request for node `index`, and records it as in flight.
     fn next_attempt(&mut self, index: usize, link: LinkId, now: Instant) -> Request {
         let id = self.take_request_id();
         let body = self.next_body(now);
@@ -135,15 +138,15 @@ impl Session {
         self.known.on_asked(index);
         let (usual, leader_term) = (self.usual, self.known.leader_term());
         let pending = self.pending_mut();
-        let patient_until = now + pending.timeout(leads, usual);
+        let hedge_at = now + pending.timeout(leads, usual);
         pending.attempts.on_sent(Attempt {
             request: id,
             link,
             sent_at: now,
             to_leader: leads,
             leader_term,
-            patient_until,
-            give_up_at: patient_until + GIVE_UP,
+            hedge_at,
+            give_up_at: hedge_at + GIVE_UP,
             overdue: false,
         });
         let time_left = pending.deadline.since(now).as_millis().max(1);
@@ -156,8 +159,8 @@ impl Session {
     }
 
     fn next_body(&mut self, now: Instant) -> RequestBody {
-        let cluster_time = self.cluster_time_at(now).expect("a welcome came before");
-        let pending = self.pending.as_mut().expect("a request is under way");
+        let cluster_time = self.cluster_time_at(now).expect("a server hello has reported the cluster time");
+        let pending = self.pending.as_mut().expect("a request is in progress");
         let operation = match &pending.asked {
             Call::Other(body) => return body.clone(),
             Call::Write(operation) => operation.clone(),
@@ -172,15 +175,16 @@ impl Session {
         RequestBody::Write(Write { client, sequence, acknowledged, operation })
     }
 
-    /// Notices dials and copies that have waited too long.
+    /// Handles expired timers: fans out after slow dials and overdue attempts, and closes connections that
+    /// have timed out.
     pub(super) fn note_unresponsive(&mut self, now: Instant) {
         let began = self.pending.as_ref().map(|pending| pending.began);
         let (mut given_up, unresponsive) = self.known.note_slow_dials(now, began);
         if let Some(pending) = &mut self.pending {
-            // Nobody waits for the dial if a copy is in good hands.
+            // A slow dial is no reason to fan out while an attempt is still within its hedge delay.
             pending.fan_out |= unresponsive && !pending.attempts.is_within_hedge_delay();
             for attempt in pending.attempts.in_flight() {
-                if !attempt.overdue && attempt.patient_until <= now {
+                if !attempt.overdue && attempt.hedge_at <= now {
                     attempt.overdue = true;
                     pending.fan_out = true;
                     self.known.on_unresponsive(attempt.link, now);
@@ -191,7 +195,7 @@ impl Session {
             }
         }
         for link in given_up {
-            self.give_up(now, link, "no answer");
+            self.give_up(now, link, "no response");
         }
     }
 
@@ -201,16 +205,18 @@ impl Session {
     }
 
     pub(super) fn pending_mut(&mut self) -> &mut Pending {
-        self.pending.as_mut().expect("only called while a request is under way")
+        self.pending.as_mut().expect("a request is in progress")
     }
 }
 
 impl Pending {
-    /// When it ends at the latest, as things stand.
+    /// Returns the request's effective deadline. It is earlier for a snapshot or backup that no node is
+    /// working on.
     pub(super) fn ends_at(&mut self, now: Instant) -> Instant {
         let takes_long =
             matches!(self.asked, Call::Other(RequestBody::Snapshot | RequestBody::Backup { .. }));
-        // A node that refuses does so earlier; one that is busy may have a place soon.
+        // A rejection would have arrived by now, so an older attempt is being worked on. A busy node may
+        // accept it soon.
         let is_taken = self.attempts.in_flight().iter().any(|attempt| attempt.sent_at + GIVE_UP <= now);
         if !takes_long || is_taken || matches!(self.rejection, Some(Error::Busy(_))) {
             self.untaken_since = None;
@@ -219,17 +225,19 @@ impl Pending {
         self.deadline.min(*self.untaken_since.get_or_insert(now) + TAKEN_WITHIN)
     }
 
-    /// Whether another copy could only spoil what is certain: that the write was not applied.
-    fn must_rest(&self, now: Instant) -> bool {
+    /// Returns whether to stop retrying a rejected write near its deadline, so that its failure stays
+    /// definite.
+    fn should_stop_retrying(&self, now: Instant) -> bool {
         let last_attempt_margin = LAST_ATTEMPT_MARGIN.min(self.deadline.since(self.began) / 10);
         let is_rejected = self.attempts.sent() > 0 && !self.attempts.perhaps_applied();
         matches!(self.asked, Call::Write(_)) && is_rejected && self.deadline.since(now) < last_attempt_margin
     }
 
-    /// How long a node may be silent before others are asked beside it.
+    /// Returns how long to wait for a node's response before also trying other nodes.
     fn timeout(&self, leads: bool, usual: Duration) -> Duration {
         match (self.asked.route(), &self.asked) {
-            // A snapshot takes as long as it takes, and another node would only take one more.
+            // Never hedge a snapshot: it can take any amount of time, and another node would only start a
+            // second one.
             (_, Call::Other(RequestBody::Snapshot | RequestBody::Backup { snapshot: None, .. })) => {
                 self.deadline.since(self.began)
             }

@@ -1,4 +1,4 @@
-//! Answers: what they mean, and how a request ends.
+//! The receiving half of a session: interprets responses, and finishes the request.
 
 use super::{BUSY_FACTOR, Call, Completion, EphemeralSession, LinkId, Pending, Session};
 use crate::client::core::attempts::{Attempt, NamedBy, RetryDecision, meaning_of};
@@ -25,18 +25,18 @@ impl Session {
                 self.on_result(index, revision, body);
             }
             _ => {
-                let link = self.known.node(index).link.id().expect("it answered over one");
-                self.give_up(now, link, "answered what was not asked");
+                let link = self.known.node(index).link.id().expect("the response arrived over this link");
+                self.give_up(now, link, "sent a response that does not match the request");
             }
         }
     }
 
-    /// A result of what only a leader does tells who leads, and how long leaders take. What another
-    /// node kept until it led tells of an election, not of the next leader's pace.
+    /// Learns the leader and its write latency from a successful leader-only request. An attempt that was
+    /// sent to a follower is not a latency sample, because it includes the election.
     fn note_leader(&mut self, now: Instant, index: usize, attempt: &Attempt) {
-        let pending = self.pending.as_ref().expect("only called while a request is under way");
+        let pending = self.pending.as_ref().expect("a request is in progress");
         let leader = match &pending.asked {
-            // The leader that was answers, once it knows the new one.
+            // The response to a transfer comes from the old leader, once it knows the new one.
             Call::Other(RequestBody::Transfer { to }) => Some(*to),
             _ => self.known.node(index).id,
         };
@@ -49,11 +49,11 @@ impl Session {
     }
 
     fn on_result(&mut self, index: usize, revision: Revision, body: ResponseBody) {
-        let pending = self.pending.as_ref().expect("only called while a request is under way");
+        let pending = self.pending.as_ref().expect("a request is in progress");
         let known_before = revision <= pending.revision_before || !pending.attempts.perhaps_applied();
         let response = Completion {
             revision,
-            node: self.known.node(index).id.expect("its welcome told"),
+            node: self.known.node(index).id.expect("the server hello gave the node's id"),
             attempts: pending.attempts.sent(),
             cached: matches!(body, ResponseBody::Written { cached: true, .. }) && known_before,
             value: body,
@@ -62,11 +62,11 @@ impl Session {
     }
 
     fn on_error_response(&mut self, now: Instant, index: usize, rejection: RequestError) {
-        let pending = self.pending.as_mut().expect("only called while a request is under way");
+        let pending = self.pending.as_mut().expect("a request is in progress");
         let doubt = pending.is_in_doubt();
         match &rejection {
             RequestError::Busy(message) => pending.rejection = Some(Error::Busy(message.clone())),
-            // What a node of a cluster has said goes before it.
+            // An error from a node that is in a cluster takes priority over this one.
             RequestError::NoCluster(message) => {
                 if matches!(pending.rejection, None | Some(Error::NoCluster(_))) {
                     pending.rejection = Some(Error::NoCluster(message.clone()));
@@ -75,8 +75,8 @@ impl Session {
             _ => pending.rejection = Some(Error::NoLeader),
         }
         if pending.named_by == NamedBy::Session {
-            // Nothing was written under an id of this client yet. It was made of the time that some node told, which may be
-            // one that has just been let in, and may be too old for the others.
+            // If nothing was written under the id yet, discard it. Its timestamp may come from a node that
+            // has only just joined, and be too old for the other nodes.
             let is_first = |identity: &mut WriteId| identity.sequence == Sequence(1);
             if !rejection.is_definite() {
                 self.ephemeral.on_attempt_lost();
@@ -97,15 +97,16 @@ impl Session {
             let is_news = self.known.on_not_leader(index, *term, leader.clone());
             self.cut_pause_if(is_news);
         }
-        let is_about_one = matches!(rejection, RequestError::NoCluster(_)) && self.was_last_given(now);
+        let is_about_one = matches!(rejection, RequestError::NoCluster(_)) && self.all_endpoints_tried(now);
         match meaning {
             RetryDecision::RetryNow if is_about_one => {
-                let reject = self.pending_mut().rejection.take().expect("it was noted above");
+                let reject = self.pending_mut().rejection.take().expect("the error was stored above");
                 self.finish(Err(reject));
             }
-            // It may have just started: its next welcome may name others.
-            RetryDecision::RetryNow if is_lost_alone => self.hang_up(now, index, "it knew no leader"),
-            // The next dial looks the name up again.
+            // The only known node may have just started. Reconnect, since its next server hello may list
+            // other members.
+            RetryDecision::RetryNow if is_lost_alone => self.hang_up(now, index, "the node knows no leader"),
+            // Reconnect, so that the host name is resolved again.
             RetryDecision::RetryNow if self.known.node(index).hides.is_some() => {
                 self.hang_up(now, index, WRONG_NODE)
             }
@@ -113,47 +114,50 @@ impl Session {
             RetryDecision::RetryNow => {}
             RetryDecision::RetryLater => self.pause(now, BUSY_FACTOR),
             RetryDecision::Renew(cluster_time) => self.renew(now, cluster_time),
-            // What is full is one node's disk, and any other will do.
-            RetryDecision::Fail(error @ Error::NoSpace(_)) if self.others_may_do(now) => {
+            // Only this node's disk is full, and any other node can serve the request.
+            RetryDecision::Fail(error @ Error::NoSpace(_)) if self.has_untried_node(now) => {
                 self.pending_mut().rejection = Some(error);
             }
             RetryDecision::Fail(error) => self.finish(Err(error)),
         }
     }
 
-    /// This client knows its cluster, and a node's welcome names none. That ends a request which is about this node alone.
+    /// Handles a server hello that names no cluster when the client already knows its cluster. Closes the
+    /// connection, and fails the request if only this node could serve it.
     pub(super) fn on_empty_node(&mut self, now: Instant, index: usize) {
         self.hang_up(now, index, NO_CLUSTER);
         let is_only_given = self.known.node(index).given && self.endpoints().len() == 1;
-        if is_only_given && self.was_last_given(now) {
+        if is_only_given && self.all_endpoints_tried(now) {
             let address = &self.known.node(index).address;
-            let why =
-                format!("the node at {address} has no data; `kv_client status` tells what it waits for");
+            let why = format!(
+                "the node at {address} has no data; run `kv_client status` to see what it is waiting \
+                     for"
+            );
             self.finish(Err(Error::NoCluster(why)));
         }
     }
 
-    /// Whether any node may answer, and some had no turn in this round.
-    fn others_may_do(&self, now: Instant) -> bool {
+    /// Returns whether any node can serve the request, and one has not been tried in this round.
+    fn has_untried_node(&self, now: Instant) -> bool {
         let route = self.pending.as_ref().map(|pending| pending.asked.route());
         route == Some(Route::Any) && self.known.next(Route::Any, now, false).is_some()
     }
 
-    /// Whether the question is about the nodes that the caller gave, and all of them had their turn.
-    fn was_last_given(&self, now: Instant) -> bool {
+    /// Returns whether only the caller's endpoints can serve the request, and all of them have been tried.
+    fn all_endpoints_tried(&self, now: Instant) -> bool {
         let route = self.pending.as_ref().map(|pending| pending.asked.route());
         route == Some(Route::Given) && self.known.next(Route::Given, now, false).is_none()
     }
 
-    /// If the leader cannot be reached where clients are sent, an address that the caller gave is dialled anew: behind it may
-    /// be a load balancer, whose next choice is the leader.
+    /// Reconnects to one of the caller's endpoints if the leader is unreachable at its advertised address.
+    /// The endpoint may be a load balancer that picks the leader next time.
     fn try_again_for_leader(&mut self, now: Instant, index: usize) {
         let is_alias = self.known.has_other_address(index);
         if let Some(error @ Error::LeaderUnreachable { .. }) =
             self.known.unreachable_leader().filter(|_| is_alias)
         {
             self.pending_mut().rejection = Some(error);
-            self.hang_up(now, index, "it does not lead");
+            self.hang_up(now, index, "the node is not the leader");
         }
     }
 
@@ -164,7 +168,8 @@ impl Session {
         }
     }
 
-    /// The write was not applied under the id that it had, and cannot be any more: it goes on under a new one.
+    /// Restarts the write in a new session, once it is certain that it was not and cannot be applied in the
+    /// old one.
     fn renew(&mut self, now: Instant, cluster_time: ClusterTime) {
         self.ephemeral = EphemeralSession::new();
         self.cluster_time = Some((cluster_time, now));
@@ -176,7 +181,7 @@ impl Session {
     }
 
     pub(super) fn finish(&mut self, result: Result<Completion, Error>) {
-        let mut pending = self.pending.take().expect("only called while a request is under way");
+        let mut pending = self.pending.take().expect("a request is in progress");
         if pending.named_by == NamedBy::Session {
             let attempts = pending.attempts.in_flight().iter();
             self.ephemeral.leave_behind(attempts.map(|attempt| (attempt.request, attempt.link)));
@@ -193,12 +198,12 @@ impl Session {
             let (identity, reason) = (pending.identity.clone(), UnknownReason::Deadline);
             return Some(Error::Unknown { identity, reason });
         }
-        Some(self.hindrance().unwrap_or(Error::TimedOut))
+        Some(self.blocking_error().unwrap_or(Error::TimedOut))
     }
 
-    /// What keeps the request under way from being answered, as far as that is known.
+    /// Returns the error that is delaying the current request, or `None` if the cause is unknown.
     #[must_use]
-    pub fn hindrance(&self) -> Option<Error> {
+    pub fn blocking_error(&self) -> Option<Error> {
         let pending = self.pending.as_ref()?;
         match &pending.rejection {
             Some(Error::NoLeader) => Some(self.known.unreachable_leader().unwrap_or(Error::NoLeader)),
@@ -208,8 +213,8 @@ impl Session {
         }
     }
 
-    /// Ends the request since no node can be asked before somebody has acted.
-    pub(super) fn end_lost(&mut self, error: Error) {
+    /// Fails the request early, because retrying cannot succeed until an operator intervenes.
+    pub(super) fn fail_early(&mut self, error: Error) {
         let pending = self.pending_mut();
         let error = match pending.is_in_doubt() {
             true => Error::Unknown {
@@ -240,7 +245,8 @@ impl Session {
 }
 
 impl Pending {
-    /// Whether it may have had an effect. Only what the leader takes can have one, but for a look at the members.
+    /// Returns whether the request may have taken effect. Only leader-only requests have effects, and listing
+    /// the members has none.
     fn is_in_doubt(&self) -> bool {
         let may_have =
             self.asked.route() == Route::Leader && !matches!(self.asked, Call::Other(RequestBody::Members));

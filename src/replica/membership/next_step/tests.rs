@@ -16,7 +16,7 @@ fn cluster(voters: &[u64]) -> Configuration {
     Configuration::bootstrap(ClusterId(1), 1, voters).unwrap()
 }
 
-/// Node 1 leads; these others answer, keep up, and are linked to everybody.
+/// Returns the view of leader 1, in which the given nodes are responsive, up to date and fully connected.
 fn facts(now: &Configuration, answering: &[u64]) -> ClusterFacts {
     let links: Vec<Member> = now.members().collect();
     let fact = |id: &u64| {
@@ -50,7 +50,8 @@ fn replace(old: u64, new: Option<u64>) -> MemberChange {
     MemberChange::Replace { old: NodeId(old), new: new.map(NodeId) }
 }
 
-/// What is known if these answer, and each node that is awaited comes, answers and keeps up.
+/// Returns the leader's view when the given nodes are responsive, and every invited node asks to join and
+/// then keeps up.
 fn come(now: &Configuration, answering: &[u64]) -> ClusterFacts {
     let mut known = facts(now, answering);
     let awaited = now.records().iter().filter(|record| record.is_awaited());
@@ -60,7 +61,7 @@ fn come(now: &Configuration, answering: &[u64]) -> ClusterFacts {
             (record.id, JoinRequest { member, address: format!("new{}:9001", record.id) })
         })
         .collect();
-    // Who has come answers and keeps up.
+    // Nodes that joined during the test are responsive and up to date.
     let links: Vec<Member> = now.members().collect();
     for member in now.members().filter(|member| member.incarnation.0 > 100) {
         let fact = MemberFacts {
@@ -75,8 +76,8 @@ fn come(now: &Configuration, answering: &[u64]) -> ClusterFacts {
     known
 }
 
-/// Takes steps until there is none. A node that is awaited comes as soon as it may. Gives the voters after each
-/// step that changed them, and whether this node gives way in the end.
+/// Takes steps until none is left, with invited nodes joining as early as possible. Returns each successive
+/// set of voters, and whether the leader finally transfers leadership.
 fn run(mut now: Configuration, answering: &[u64]) -> (Vec<Vec<u64>>, bool) {
     let voters = |all: &Configuration| all.voters().map(|voter| voter.id.0).collect::<Vec<_>>();
     let mut seen = vec![voters(&now)];
@@ -91,7 +92,7 @@ fn run(mut now: Configuration, answering: &[u64]) -> (Vec<Vec<u64>>, bool) {
             seen.push(voters(&now));
         }
     }
-    panic!("it never comes to an end: {now:?}");
+    panic!("the steps did not converge: {now:?}");
 }
 
 #[test]
@@ -107,21 +108,21 @@ fn cluster_grows_and_shrinks_by_one_voter_at_a_time() {
 }
 
 #[test]
-fn leader_that_is_to_leave_removes_the_others_first_and_gives_way() {
+fn leaving_leader_removes_the_others_first_and_then_transfers_leadership() {
     let five = cluster(&[1, 2, 3, 4, 5]);
     let shrinking = wish(&five, &[2, 3, 4, 5], &remove(&[1, 5], true)).unwrap();
     assert_eq!(run(shrinking, &[2, 3, 4, 5]), (vec![vec![1, 2, 3, 4, 5], vec![1, 2, 3, 4]], true));
 }
 
 #[test]
-fn leader_that_is_to_leave_lets_its_successor_in_first() {
+fn leaving_leader_completes_a_pending_replacement_first() {
     let two = wish(&cluster(&[1, 2]), &[2], &remove(&[1], true)).unwrap();
     let goal = wish(&two, &[2], &replace(2, Some(3))).unwrap();
     assert_eq!(run(goal, &[2]), (vec![vec![1, 2], vec![1, 2, 3], vec![1, 3]], true));
 }
 
 #[test]
-fn last_voter_stays_though_it_was_to_leave() {
+fn removal_of_the_last_voter_is_cancelled() {
     let leaving = with_record(&cluster(&[1]), NodeId(1), |record| record.goal = Some(Goal::Leave)).unwrap();
     assert_eq!(next_step(&leaving, &facts(&leaving, &[])), Some(MembershipStep::Change(cluster(&[1]))));
 }
@@ -135,13 +136,16 @@ fn successor_whose_directory_is_lost_is_replaced_under_its_id() {
 }
 
 #[test]
-fn reader_whose_place_is_taken_is_not_promoted_and_goes_once_its_successor_is_ready() {
+fn replaced_reader_is_not_promoted_and_leaves_once_its_successor_is_ready() {
     let with_reader =
         wish(&cluster(&[1]), &[], &MemberChange::Add { id: NodeId(2), read_only: true }).unwrap();
     let goal = wish(&with_reader, &[], &replace(2, Some(3))).unwrap();
     let promoted = wish(&goal, &[], &MemberChange::Promote { id: NodeId(2) });
-    assert_eq!(promoted, Err("node 3 takes the place of node 2: member promote 3".to_owned()));
-    // As it could stand in a log, too.
+    assert_eq!(
+        promoted,
+        Err("node 3 is replacing node 2. Promote the new node instead: member promote 3".to_owned())
+    );
+    // The command is rejected, but an existing log could still contain such a promotion.
     for role in [MemberRole::Reader, MemberRole::Joining] {
         let mut now = with_record(&goal, NodeId(2), |record| record.role = role).unwrap();
         while let Some(MembershipStep::Change(next)) = next_step(&now, &come(&now, &[])) {
@@ -156,12 +160,12 @@ fn lost_directory_is_replaced_under_its_id_and_votes_again() {
     let three = cluster(&[1, 2, 3]);
     let goal = wish(&three, &[2], &replace(3, None)).unwrap();
     assert_eq!(run(goal.clone(), &[2]).0, [vec![1, 2, 3], vec![1, 2], vec![1, 2, 3]]);
-    // The old one answers after all: it was not lost.
+    // If the old directory responds again, the replacement is cancelled.
     assert_eq!(run(goal, &[2, 3]).0, [vec![1, 2, 3]]);
 }
 
 #[test]
-fn successor_votes_before_who_answers_leaves_and_after_who_is_silent() {
+fn replaced_voter_leaves_before_the_promotion_only_if_unresponsive() {
     let three = cluster(&[1, 2, 3]);
     let goal = wish(&three, &[2, 3], &replace(3, Some(4))).unwrap();
     assert_eq!(run(goal.clone(), &[2, 3]).0, [vec![1, 2, 3], vec![1, 2, 3, 4], vec![1, 2, 4]]);
@@ -169,21 +173,24 @@ fn successor_votes_before_who_answers_leaves_and_after_who_is_silent() {
 }
 
 #[test]
-fn successor_that_is_replaced_leaves_both_places_to_the_next_and_never_gets_one_back() {
+fn replacements_can_be_chained_but_cannot_form_a_cycle() {
     let third = wish(&cluster(&[1, 2]), &[2], &replace(2, Some(3))).unwrap();
     let circle = wish(&third, &[2], &replace(3, Some(2)));
-    assert_eq!(circle, Err("node 2 votes already: to let node 3 go, member remove 3".to_owned()));
+    assert_eq!(circle, Err("node 2 is already a voter. To remove node 3, run: member remove 3".to_owned()));
     let fourth = wish(&third, &[2], &replace(3, Some(4))).unwrap();
     assert_eq!(run(fourth, &[2]), (vec![vec![1, 2], vec![1, 2, 4], vec![1, 4]], false));
-    // The same of two that do not vote yet.
+    // A cycle between two nodes that are not voters yet is rejected too.
     let two = wish(&cluster(&[1]), &[], &MemberChange::Add { id: NodeId(2), read_only: false }).unwrap();
     let third = wish(&two, &[], &replace(2, Some(3))).unwrap();
     let circle = wish(&third, &[], &replace(3, Some(2)));
-    assert_eq!(circle, Err("node 3 takes the place of node 2: member replace 3 4".to_owned()));
+    assert_eq!(
+        circle,
+        Err("node 2 is itself being replaced by node 3. Use a free id: member replace 3 4".to_owned())
+    );
 }
 
 #[test]
-fn successor_of_a_reader_is_a_reader_and_of_a_voter_a_voter() {
+fn successor_inherits_the_role_of_the_replaced_member() {
     let add = MemberChange::Add { id: NodeId(4), read_only: true };
     let with_reader = |directory: bool| {
         let invited = wish(&cluster(&[1, 2, 3]), &[2, 3], &add).unwrap();
@@ -197,11 +204,13 @@ fn successor_of_a_reader_is_a_reader_and_of_a_voter_a_voter() {
     }
     let next = wish(&with_reader(true), &[2, 3, 4], &replace(3, Some(4))).unwrap();
     assert_eq!(run(next, &[2, 3, 4]).0, [vec![1, 2, 3], vec![1, 2, 3, 4], vec![1, 2, 4]]);
-    assert!(wish(&cluster(&[1, 2, 3]), &[2, 3], &replace(3, Some(2))).unwrap_err().contains("votes already"));
+    assert!(
+        wish(&cluster(&[1, 2, 3]), &[2, 3], &replace(3, Some(2))).unwrap_err().contains("is already a voter")
+    );
 }
 
 #[test]
-fn members_are_noted_where_they_were_found_and_nobody_else_is_there_any_more() {
+fn verified_addresses_are_recorded_and_duplicates_are_cleared() {
     let now = cluster(&[1, 2, 3]);
     let noted = |local: Option<&str>, others: &[(u64, &str)]| {
         let mut known = facts(&now, &[2, 3]);
@@ -218,35 +227,39 @@ fn members_are_noted_where_they_were_found_and_nobody_else_is_there_any_more() {
     };
     assert_eq!(noted(Some("db9:9001"), &[(2, "db2:9001")]), ["db9:9001", "db2:9001", "db3:9001"]);
     let rotated = noted(Some("db2:9001"), &[(2, "db3:9001"), (3, "db1:9001")]);
-    assert_eq!(rotated, ["db2:9001", "db3:9001", "db1:9001"], "in one step");
-    assert_eq!(noted(None, &[(2, "db3:9001")]), ["db1:9001", "db3:9001", ""], "node 3 is elsewhere, or dead");
+    assert_eq!(rotated, ["db2:9001", "db3:9001", "db1:9001"], "all addresses change in one step");
+    assert_eq!(noted(None, &[(2, "db3:9001")]), ["db1:9001", "db3:9001", ""], "node 3 has moved or is dead");
 }
 
 #[test]
-fn newcomer_at_the_address_of_a_member_takes_it_only_once_it_was_found_there() {
+fn new_node_takes_the_address_of_a_member_only_once_it_is_verified() {
     let goal = wish(&cluster(&[1, 2, 3]), &[2], &replace(3, Some(4))).unwrap();
     let mut known = come(&goal, &[2]);
     known.join_requests.get_mut(&NodeId(4)).unwrap().address = "db3:9001".to_owned();
-    let Some(MembershipStep::Change(filled)) = next_step(&goal, &known) else { panic!("it is not let in") };
+    let Some(MembershipStep::Change(filled)) = next_step(&goal, &known) else {
+        panic!("the new node was not accepted")
+    };
     let addresses = |all: &Configuration| [3, 4].map(|id| all.record(NodeId(id)).unwrap().address.clone());
     assert_eq!(addresses(&filled), ["db3:9001", ""]);
     let mut known = facts(&filled, &[2]);
     let found =
         MemberFacts { is_responsive: true, address: Some("db3:9001".to_owned()), ..MemberFacts::default() };
     known.members.insert(filled.member(NodeId(4)).unwrap(), found);
-    let Some(MembershipStep::Change(noted)) = next_step(&filled, &known) else { panic!("it is not noted") };
+    let Some(MembershipStep::Change(noted)) = next_step(&filled, &known) else {
+        panic!("the address was not recorded")
+    };
     assert_eq!(addresses(&noted), ["", "db3:9001"]);
 }
 
 #[test]
-fn members_on_their_way_out_count_no_more_when_others_are_to_leave() {
+fn leaving_members_do_not_count_as_remaining_voters() {
     let leaving = wish(&cluster(&[1, 2, 3]), &[2, 3], &remove(&[2, 3], true)).unwrap();
     let rejected = wish(&leaving, &[2, 3], &remove(&[1], true)).unwrap_err();
-    assert!(rejected.contains("the last voter cannot leave"), "{rejected}");
+    assert!(rejected.contains("the last voter cannot be removed"), "{rejected}");
 }
 
 #[test]
-fn lost_directory_can_be_replaced_or_removed_while_all_others_are_to_leave_and_one_comes() {
+fn lost_directory_can_be_replaced_or_removed_while_the_others_leave_and_one_joins() {
     let four = wish(&cluster(&[1, 2, 3]), &[2, 3], &MemberChange::Add { id: NodeId(4), read_only: false });
     let four =
         with_record(&four.unwrap(), NodeId(4), |record| record.directory = Some(Incarnation(4))).unwrap();
@@ -258,7 +271,7 @@ fn lost_directory_can_be_replaced_or_removed_while_all_others_are_to_leave_and_o
 }
 
 #[test]
-fn who_is_on_the_way_in_or_out_does_not_count_for_those_that_a_removal_leaves() {
+fn removal_check_ignores_joining_and_leaving_members() {
     let three = cluster(&[1, 2, 3]);
     let come = |now: &Configuration, role| {
         with_record(now, NodeId(4), |record| (record.directory, record.role) = (Some(Incarnation(4)), role))
@@ -266,15 +279,22 @@ fn who_is_on_the_way_in_or_out_does_not_count_for_those_that_a_removal_leaves() 
     };
     let added = wish(&three, &[2, 3], &MemberChange::Add { id: NodeId(4), read_only: false }).unwrap();
     let replaced = wish(&three, &[2, 3], &replace(3, Some(4))).unwrap();
-    let rejected =
-        |now: &Configuration| wish(now, &[2, 3, 4], &remove(&[2], false)).expect_err("it is refused");
+    let rejected = |now: &Configuration| {
+        wish(now, &[2, 3, 4], &remove(&[2], false)).expect_err("the change is rejected")
+    };
     for catching_up in [&added, &replaced] {
         let reported = rejected(&come(catching_up, MemberRole::Joining));
-        assert_eq!(reported, "one of 3 voters may fail now, none of 2 could: add --force if you mean it");
+        assert_eq!(
+            reported,
+            "one of 3 voters may fail now, but none could with 2 voters: add --force to proceed"
+        );
     }
-    // Node 3 has yet to leave.
+    // Node 4 is a voter now, but node 3 has not been removed yet.
     let reported = rejected(&come(&replaced, MemberRole::Voter));
-    assert_eq!(reported, "one of 4 voters may fail now, none of 2 could: add --force if you mean it");
+    assert_eq!(
+        reported,
+        "one of 4 voters may fail now, but none could with 2 voters: add --force to proceed"
+    );
     let voting = come(&added, MemberRole::Voter);
     let shrinking = wish(&voting, &[2, 3, 4], &remove(&[2], false)).unwrap();
     assert_eq!(run(shrinking, &[2, 3, 4]).0, [vec![1, 2, 3, 4], vec![1, 3, 4]]);
@@ -285,14 +305,21 @@ fn forced_removal_names_all_voters_that_leave() {
     let reader = MemberChange::Add { id: NodeId(4), read_only: true };
     let four = wish(&cluster(&[1, 2, 3]), &[2, 3], &reader).unwrap();
     let leaving = wish(&four, &[2, 3], &remove(&[1], true)).unwrap();
-    let reported = wish(&leaving, &[2, 3], &remove(&[3], true)).expect_err("somebody agreed to two voters");
-    assert_eq!(reported, "others are leaving already: if you mean that, member remove 3 1 --force");
+    let reported = wish(&leaving, &[2, 3], &remove(&[3], true))
+        .expect_err("the earlier --force only agreed to two voters");
+    assert_eq!(
+        reported,
+        "other voters are already being removed. To remove them all, run: member remove 3 1 --force"
+    );
     assert!(wish(&leaving, &[2, 3], &remove(&[1, 3], true)).is_ok());
-    assert!(wish(&leaving, &[2, 3], &remove(&[4], false)).is_ok(), "it never voted");
+    assert!(
+        wish(&leaving, &[2, 3], &remove(&[4], false)).is_ok(),
+        "removing a read-only member needs no --force"
+    );
 }
 
 #[test]
-fn vote_waits_until_every_voter_reaches_the_newcomer() {
+fn promotion_waits_until_every_voter_reaches_the_new_node() {
     let now = wish(&cluster(&[1, 2]), &[2], &MemberChange::Add { id: NodeId(3), read_only: false }).unwrap();
     let now = with_record(&now, NodeId(3), |record| record.directory = Some(Incarnation(3))).unwrap();
     let mut known = facts(&now, &[2, 3]);
@@ -311,48 +338,57 @@ fn reader_never_votes_unless_it_is_promoted() {
 }
 
 #[test]
-fn change_that_would_stop_the_cluster_or_lock_out_a_member_is_refused_with_the_cure() {
+fn unsafe_membership_change_is_rejected_with_a_hint() {
     let (two, three) = (cluster(&[1, 2]), cluster(&[1, 2, 3]));
     let rejected = |now: &Configuration, answering: &[u64], change: &MemberChange| {
-        wish(now, answering, change).expect_err("it is refused")
+        wish(now, answering, change).expect_err("the change is rejected")
     };
     assert_eq!(
         rejected(&three, &[2], &remove(&[2], true)),
-        "would leave voters 1 and 3, and 3 is silent: the cluster would stop. Remove node 3 first"
+        "removal would leave voters 1 and 3, and 3 is unresponsive: the cluster would stop. Remove \
+         node 3 first"
     );
     assert_eq!(
         rejected(&three, &[2, 3], &remove(&[3], false)),
-        "one of 3 voters may fail now, none of 2 could: add --force if you mean it"
+        "one of 3 voters may fail now, but none could with 2 voters: add --force to proceed"
     );
     assert_eq!(
         rejected(&three, &[2, 3], &remove(&[2, 3], false)),
-        "one of 3 voters may fail now, the last one could not: add --force if you mean it"
+        "one of 3 voters may fail now, but none could with 1 voter: add --force to proceed"
     );
     assert_eq!(
         rejected(&cluster(&[1, 2, 3, 4, 5]), &[2, 3, 4], &remove(&[4], false)),
-        "one of 5 voters may fail now, none of 4 could: add --force if you mean it"
+        "one of 5 voters may fail now, but none could with 4 voters: add --force to proceed"
     );
     assert_eq!(
         rejected(&three, &[2, 3], &replace(3, None)),
-        "node 3 answers: if it is the new one, all is done. Else stop it first, or name its successor: member replace 3 4"
+        "node 3 is responding, so it may already have been replaced. If not, stop it first, or \
+         replace it with a new id: member replace 3 4"
     );
     let elsewhere = MemberChange::Move { id: NodeId(2), address: "db9:9001".to_owned() };
     assert_eq!(
         rejected(&three, &[2, 3], &elsewhere),
-        "node 2 answers at db2:9001: a wrong address would lock it out"
+        "node 2 is still responding at db2:9001: it cannot be moved, because a wrong address would \
+         lock it out"
     );
     let taken = MemberChange::Move { id: NodeId(3), address: "db2:9001".to_owned() };
     assert_eq!(
         rejected(&three, &[2], &taken),
-        "node 2 answers at db2:9001: name the address at which others reach node 3"
+        "node 2 is already running at db2:9001: give the address at which other nodes reach node 3"
     );
-    assert_eq!(rejected(&two, &[2], &remove(&[1, 2], true)), "the last voter cannot leave: stop it instead");
+    assert_eq!(
+        rejected(&two, &[2], &remove(&[1, 2], true)),
+        "the last voter cannot be removed: stop it instead"
+    );
     for address in ["db9", "0.0.0.0:9001", "db9:9001\n", "\u{1b}[2J:9001"] {
         let nowhere = MemberChange::Move { id: NodeId(3), address: address.to_owned() };
-        assert!(rejected(&three, &[2], &nowhere).ends_with("is no HOST:PORT at which others reach a node"));
+        assert!(
+            rejected(&three, &[2], &nowhere)
+                .ends_with("is not a HOST:PORT address that other nodes can connect to")
+        );
     }
     for unused in [replace(3, Some(0)), MemberChange::Add { id: NodeId(0), read_only: true }] {
-        assert_eq!(rejected(&three, &[2], &unused), "the id of a node is 1 or more");
+        assert_eq!(rejected(&three, &[2], &unused), "a node id must be at least 1");
     }
     for mistyped in [replace(7, None), replace(7, Some(2))] {
         assert!(rejected(&two, &[2], &mistyped).starts_with("there is no node 7 in this cluster"));
@@ -360,24 +396,26 @@ fn change_that_would_stop_the_cluster_or_lock_out_a_member_is_refused_with_the_c
 }
 
 #[test]
-fn second_wish_for_a_member_that_comes_or_leaves_contradicts_none_or_names_the_cure() {
+fn conflicting_membership_change_is_rejected_with_a_hint() {
     let three = cluster(&[1, 2, 3]);
     let add = |id, read_only| MemberChange::Add { id: NodeId(id), read_only };
-    let rejected = |now: &Configuration, change| wish(now, &[2, 3], &change).expect_err("it is refused");
+    let rejected =
+        |now: &Configuration, change| wish(now, &[2, 3], &change).expect_err("the change is rejected");
     let replaced = wish(&three, &[2, 3], &replace(3, Some(4))).unwrap();
     assert_eq!(
         rejected(&replaced, replace(2, Some(4))),
-        "node 4 takes the place of node 3: member replace 2 5"
+        "node 4 is already replacing node 3. Use a free id: member replace 2 5"
     );
-    let other = "node 4 takes the place of node 3 already: member remove 4 first";
+    let other = "node 4 is already replacing node 3. To cancel that first, run: member remove 4";
     assert_eq!(rejected(&replaced, replace(3, Some(5))), other);
     assert_eq!(rejected(&replaced, replace(3, None)), other);
-    let keep = "node 4 takes the place of node 3: member remove 4 keeps node 3";
+    let keep = "node 4 is replacing node 3. To keep node 3, run: member remove 4";
     assert_eq!(rejected(&replaced, add(3, false)), keep);
     let undone = wish(&replaced, &[2, 3], &remove(&[4], false)).unwrap();
     assert_eq!(plan(&undone, &facts(&undone, &[2, 3]), &add(3, false)), Ok(ChangePlan::Nothing));
     assert_eq!(run(undone, &[2, 3]).0, [vec![1, 2, 3]]);
-    // Also if the successor votes already, and the other one has not left yet.
+    // A replacement can also be cancelled after the successor became a voter, as long as the old node is
+    // still a member.
     let votes = |record: &mut MemberRecord| {
         (record.directory, record.role) = (Some(Incarnation(4)), MemberRole::Voter)
     };
@@ -388,25 +426,29 @@ fn second_wish_for_a_member_that_comes_or_leaves_contradicts_none_or_names_the_c
     let with_reader = wish(&three, &[2, 3], &add(4, true)).unwrap();
     assert_eq!(
         rejected(&with_reader, add(4, false)),
-        "node 4 is read-only: member promote 4 gives it a vote"
+        "node 4 is read-only. To make it a voter, run: member promote 4"
     );
     assert!(
-        rejected(&with_reader, add(3, true)).starts_with("node 3 was added with a vote: member remove 3")
+        rejected(&with_reader, add(3, true))
+            .starts_with("node 3 was added as a voter. To make it read-only, run: member remove 3")
     );
 
     let leaving = wish(&three, &[2, 3], &remove(&[3], true)).unwrap();
-    assert_eq!(rejected(&leaving, replace(2, Some(3))), "node 3 is leaving: member add 3 keeps it");
+    assert_eq!(
+        rejected(&leaving, replace(2, Some(3))),
+        "node 3 is being removed. To keep it, run: member add 3"
+    );
     for stays in [add(3, false), MemberChange::Promote { id: NodeId(3) }] {
         assert_eq!(wish(&leaving, &[2, 3], &stays), Ok(three.clone()));
     }
     let leaving = wish(&with_reader, &[2, 3], &remove(&[4], false)).unwrap();
-    assert!(rejected(&leaving, add(4, false)).contains("member promote 4 gives it a vote"));
+    assert!(rejected(&leaving, add(4, false)).contains("To make it a voter, run: member promote 4"));
     let promoted = wish(&leaving, &[2, 3], &MemberChange::Promote { id: NodeId(4) }).unwrap();
     assert_eq!(run(promoted, &[2, 3]).0, [vec![1, 2, 3], vec![1, 2, 3, 4]]);
 }
 
 #[test]
-fn what_is_so_already_changes_nothing() {
+fn already_satisfied_command_changes_nothing() {
     let three = cluster(&[1, 2, 3]);
     let known = facts(&three, &[2]);
     let add = MemberChange::Add { id: NodeId(2), read_only: false };
@@ -415,12 +457,12 @@ fn what_is_so_already_changes_nothing() {
     }
     let goal = wish(&three, &[2], &replace(3, None)).unwrap();
     assert_eq!(plan(&goal, &known, &replace(3, None)), Ok(ChangePlan::Nothing));
-    // Its new directory has come, and answers: nobody means that one.
+    // The new directory has joined and is responsive, so repeating the command must not replace it.
     let come = with_record(&three, NodeId(3), |record| record.role = MemberRole::Joining).unwrap();
     assert_eq!(plan(&come, &facts(&come, &[2, 3]), &replace(3, None)), Ok(ChangePlan::Nothing));
 }
 
-/// No step leads where no majority answers, whatever the goals, and none changes more than one voter.
+/// For any combination of goals, a step changes at most one voter and leaves a responsive majority.
 #[test]
 fn every_step_from_every_state_of_five_nodes_leaves_a_majority() {
     let goals = [None, Some(Goal::Leave), Some(Goal::ReplacedBy(NodeId(5)))];
@@ -446,13 +488,13 @@ fn every_step_from_every_state_of_five_nodes_leaves_a_majority() {
 }
 
 #[test]
-fn member_that_the_others_still_need_holds_up_nobody_who_leaves() {
+fn blocked_removal_does_not_delay_other_removals() {
     let now = wish(&cluster(&[1, 2, 3, 4]), &[2, 3, 4], &remove(&[2, 3], true)).unwrap();
     let mut known = facts(&now, &[2, 3, 4]);
     for behind in [3, 4] {
         known.members.get_mut(&member(behind)).unwrap().is_current = false;
     }
-    let Some(MembershipStep::Change(next)) = next_step(&now, &known) else { panic!("nobody leaves") };
+    let Some(MembershipStep::Change(next)) = next_step(&now, &known) else { panic!("no member was removed") };
     assert_eq!(next.voters().map(|voter| voter.id.0).collect::<Vec<_>>(), [1, 2, 4]);
 }
 

@@ -14,7 +14,8 @@ use crate::types::account::Account;
 use crate::types::identity::Identity;
 use crate::wire::hello::{Reject, RejectReason};
 
-/// Who is put out in one turn, at most: each takes a write of its own, and there may be tens of thousands.
+/// The maximum number of connections closed per turn after a credential change. Each needs a write, and there
+/// may be tens of thousands.
 pub(crate) const EVICTIONS_PER_TURN: usize = 64;
 
 /// Why an open connection is no longer accepted.
@@ -48,26 +49,27 @@ impl<S: Socket> Connections<S> {
             connection.stream.secure(tls)?;
             return Ok(true);
         }
-        // The refusal is in plain text, which the other end recognises as that.
-        let why = "it speaks TLS, and this node was started without --tls FILE";
+        // The rejection is sent in plain text, from which the remote end can tell that this node has no TLS.
+        let why = "the connection uses TLS, but this node was started without --tls FILE";
         self.end(id, Reject::new(RejectReason::Certificate, why).into());
         Ok(false)
     }
 
-    /// Returns the identity of a client or HTTP connection, or `None` in plain text.
+    /// Returns the certificate identity of a client or HTTP connection, or `None` if it does not use TLS.
     pub(crate) fn identify(&self, id: ConnectionId) -> Result<Option<Identity>, Reject> {
         let identity = self.encryption.identify(self.tls(id))?;
         self.encryption.check_client(identity.as_ref())?;
         Ok(identity)
     }
 
-    /// Returns whether the limit on viewers, and its identity's share of it, allow this connection to become one.
+    /// Returns whether this connection may become a viewer, given the viewer limit and its identity's share
+    /// of that limit.
     pub(crate) fn may_watch(&self, id: ConnectionId) -> bool {
         let account = |id| Account::of(self.identify(id).ok().flatten().as_ref());
         account(id).may_join(self.limits.viewers().iter().copied().map(account), self.limits().viewers)
     }
 
-    /// Checks that the certificate of a connection is that of a node, and of node `claimed` if that is given.
+    /// Checks that a connection has a node certificate and, if `claimed` is given, that it is that node's.
     pub(crate) fn identify_node(&self, id: ConnectionId, claimed: Option<NodeId>) -> Result<(), Reject> {
         self.encryption.identify_node(self.tls(id), claimed)
     }
@@ -87,9 +89,11 @@ impl<S: Socket> Connections<S> {
         }
     }
 
-    /// This node's certificate was renewed, or others were revoked: who has shown one of those is put out. If an authority is
-    /// believed no more, all must come anew, since nobody has noted who was let in by which. Everybody is looked at, and that
-    /// takes its time; but no stranger can cause it.
+    /// Replaces the credential and marks connections with a revoked certificate for closing.
+    ///
+    /// If a CA is no longer trusted, all TLS connections are marked, because the CA that verified each one is
+    /// not recorded. This scans every connection, which is acceptable because a remote peer cannot trigger
+    /// it.
     pub(crate) fn renew(&mut self, credential: Credential) {
         let before = self.encryption.credential();
         let is_doubted = before.is_some_and(|before| !credential.trusts_all_of(before));
@@ -112,15 +116,15 @@ impl<S: Socket> Connections<S> {
         self.encryption.set_renewal_error(error);
     }
 
-    /// Makes those connections fail that are unwanted since [`Connections::renew`], as many as one turn may end.
+    /// Fails as many of the connections that [`Connections::renew`] marked for closing as one turn allows.
     pub(crate) fn evict_unwanted(&mut self) {
         let kept = self.unwanted.len().saturating_sub(EVICTIONS_PER_TURN);
         for (id, why) in self.unwanted.split_off(kept) {
             let Some(connection) = self.get(id) else { continue };
             let cause = match (connection.kind, why, self.encryption.identify(connection.stream.tls())) {
-                (_, Unwanted::Ca, _) => CloseCause::Local("an authority is believed no more"),
+                (_, Unwanted::Ca, _) => CloseCause::Local("a CA is no longer trusted"),
                 (_, Unwanted::RemovedNode, _) => {
-                    CloseCause::Local("its certificate is that of a removed node")
+                    CloseCause::Local("its certificate belongs to a removed node")
                 }
                 (ConnectionKind::Http, ..) => CloseCause::Local("its certificate was revoked"),
                 (.., Err(rejection)) => rejection.into(),

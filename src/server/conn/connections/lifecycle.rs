@@ -15,21 +15,22 @@ use crate::types::account::Account;
 use crate::wire::frame::{FrameError, FrameKind};
 use crate::wire::hello::{Reject, RejectReason};
 
-/// How long a connection may take to introduce itself.
+/// How long a new connection has to complete its handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a refusal may take to be read.
+/// How long a closing connection stays open so that the remote end can read the last frame.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause after running out of descriptors.
+/// How long to stop accepting connections after running out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Sockets that are closed at the end of one turn, at most. Each takes the system some microseconds, and tens of
-/// thousands may end at once.
+/// The maximum number of sockets closed per turn. Each close takes some microseconds, and tens of thousands
+/// of connections may end together.
 const CLOSES_PER_TURN: usize = 1024;
 
 impl<S: Socket> Connections<S> {
-    /// The name that the next connection will have. A socket needs it before it exists, since its events are named so
-    /// from its registration on.
+    /// Returns the ID that the next connection will get. A socket is registered with the poll under its ID,
+    /// so the ID is needed before the connection exists.
     pub(crate) fn next_id(&self) -> ConnectionId {
-        let slot = u32::try_from(self.slots.vacant_key()).expect("caps keep slots far below 2^32");
+        let slot = u32::try_from(self.slots.vacant_key())
+            .expect("the connection limits keep slot numbers far below 2^32");
         ConnectionId { generation: self.next_generation, slot }
     }
 
@@ -40,14 +41,15 @@ impl<S: Socket> Connections<S> {
         id
     }
 
-    /// Begins to dial. An event says when to ask whether that has succeeded.
+    /// Starts a non-blocking connect to `address`. A later readiness event signals that it has succeeded or
+    /// failed.
     pub(crate) fn dial(&mut self, address: SocketAddr, kind: ConnectionKind) -> io::Result<ConnectionId> {
         let id = self.next_id();
         let stream = Stream::dialled(S::dial(&mut self.driver, id, address)?);
         Ok(self.insert(stream, kind))
     }
 
-    /// Somebody waits to be accepted.
+    /// Records that a listener may have connections waiting to be accepted.
     pub(crate) fn on_listener_ready(&mut self, listener: ListenerKind) {
         if !self.waiting.contains(&listener) {
             self.waiting.push_back(listener);
@@ -59,27 +61,28 @@ impl<S: Socket> Connections<S> {
         self.limits.accepts_per_turn()
     }
 
-    /// Accepts a connection, if one waits and can be accepted. Where it came in.
+    /// Accepts one waiting connection, if possible, and starts its handshake timer. Returns its ID and the
+    /// listener that accepted it.
     pub(crate) fn accept(&mut self) -> Option<(ConnectionId, ListenerKind)> {
         let now = self.now;
         let accepted = self.accept_socket().unwrap_or_else(|error| {
             let hint = if net::is_exhausted(&error) { " (raise the limit on open files)" } else { "" };
-            self.log.warn(now, format!("no connections are accepted for now: {error}{hint}"));
+            self.log.warn(now, format!("cannot accept connections, will retry: {error}{hint}"));
             None
         });
         let (id, listener) = accepted?;
         self.set_timer(id, now + HANDSHAKE_TIMEOUT);
         if listener == ListenerKind::Main {
-            self.note_unknown(id, "no introduction while others waited");
+            self.note_unknown(id, "evicted because too many connections have not sent a hello");
         }
         accepted
     }
 
-    /// Accepts a connection, if one waits. Where it came in.
+    /// Accepts one waiting connection, if there is one. Returns its ID and the listener that accepted it.
     ///
     /// # Errors
-    /// The process has run out of descriptors or memory. Those who wait cause no further event: it is tried again after a
-    /// pause, or once something was closed.
+    /// Fails if the process is out of file descriptors or memory. Connections that are already waiting raise
+    /// no new event, so accepting is retried after a pause, or as soon as a socket is closed.
     fn accept_socket(&mut self) -> io::Result<Option<(ConnectionId, ListenerKind)>> {
         while let Some(listener) = self.waiting.front().copied().filter(|_| !self.is_paused) {
             let id = self.next_id();
@@ -87,11 +90,11 @@ impl<S: Socket> Connections<S> {
                 Ok(socket) => {
                     self.insert(Stream::connected(socket), ConnectionKind::Unknown);
                     self.enlist(id);
-                    self.waiting.rotate_left(1); // each in its turn
+                    self.waiting.rotate_left(1); // alternate between the listeners
                     return Ok(Some((id, listener)));
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => drop(self.waiting.pop_front()),
-                // Who waited has gone away; the next one may not have.
+                // This connection was aborted while it waited, but others may be waiting behind it.
                 Err(error)
                     if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::Interrupted) => {}
                 Err(error) => {
@@ -104,19 +107,21 @@ impl<S: Socket> Connections<S> {
         Ok(None)
     }
 
-    /// Accepting makes sense again after a pause.
+    /// Resumes accepting connections after the pause that follows an accept error.
     pub(crate) fn resume_accepting(&mut self) {
         self.is_paused = false;
     }
 
-    /// A connection has not said who it is, or is about to end. The oldest of these makes room if there are too many.
+    /// Counts a connection as unidentified or closing. If there are too many, closes an old one with the
+    /// reason `why`.
     fn note_unknown(&mut self, id: ConnectionId, why: &'static str) {
         if let Some(oldest) = self.limits.on_unknown(id) {
             self.close(oldest, &CloseCause::Local(why));
         }
     }
 
-    /// It is known who is behind a connection: from now on its larger frames are taken.
+    /// Records the kind of remote end that a connection turned out to have. From now on it may send larger
+    /// frames.
     pub(crate) fn recognise(&mut self, id: ConnectionId, kind: ConnectionKind, rank: Priority) {
         let Some(connection) = self.get_mut(id) else { return };
         (connection.kind, connection.rank) = (kind, rank);
@@ -124,17 +129,21 @@ impl<S: Socket> Connections<S> {
         self.enlist(id);
     }
 
-    /// Makes an unknown connection a client's, and charges it to `account` until [`Connections::release_client`].
+    /// Marks an unidentified connection as a client, and charges it to `account` until
+    /// [`Connections::release_client`].
     ///
     /// # Errors
-    /// The limit on clients, or the account's share of it, is reached.
+    /// Fails if the client limit, or the account's share of it, is reached.
     pub(crate) fn recognise_client(&mut self, id: ConnectionId, account: Account) -> Result<(), Reject> {
         if !self.limits.accept_client(account) {
             let most = self.limits().clients;
             let message = if self.limits.clients() < most {
-                format!("this identity has used its share of the {most} client connections: close some")
+                format!(
+                    "this identity has used its share of the node's {most} client connections; close \
+                     some of its connections"
+                )
             } else {
-                format!("{most} clients are connected, and no more are allowed: try again later")
+                format!("the node has reached its limit of {most} client connections; try again later")
             };
             return Err(Reject::new(RejectReason::Busy, message));
         }
@@ -156,7 +165,8 @@ impl<S: Socket> Connections<S> {
         self.limits.on_claim(id)
     }
 
-    /// Records that an unknown connection has sent its TLS hello, perhaps as a node.
+    /// Records that an unidentified connection has sent its TLS hello. `is_node` is whether the hello claims
+    /// to come from a node.
     pub(crate) fn on_tls_hello(&mut self, id: ConnectionId, is_node: bool) {
         self.limits.on_hello(id, is_node);
     }
@@ -164,7 +174,7 @@ impl<S: Socket> Connections<S> {
     /// Marks an HTTP connection as the most recently used. At the limit, closes the one that has been idle longest.
     pub(crate) fn on_http_activity(&mut self, id: ConnectionId) {
         if let Some(idle) = self.limits.on_http(id) {
-            self.close(idle, &CloseCause::Local("idle while others wanted to ask over HTTP"));
+            self.close(idle, &CloseCause::Local("evicted as the longest idle of too many HTTP connections"));
         }
     }
 
@@ -173,18 +183,18 @@ impl<S: Socket> Connections<S> {
         self.limits.on_viewer(id);
     }
 
-    /// A connection cannot go on: its owner is to close it.
+    /// Queues a connection for closing. The message bus closes it and notifies the module that serves it.
     pub(crate) fn fail(&mut self, id: ConnectionId, cause: CloseCause) {
         self.failed.push((id, cause));
     }
 
-    /// The next that is to be closed, and why.
+    /// Takes the next connection that is queued for closing, with the cause.
     pub(crate) fn next_failed(&mut self) -> Option<(ConnectionId, CloseCause)> {
         self.failed.pop()
     }
 
-    /// Ends a connection. An other end that can be told why is told first. Gives who was there, and the cause: the
-    /// caller passes both on to whoever looked after that party.
+    /// Closes a connection, first sending the reason to the remote end if there is one to send. Returns the
+    /// connection's kind and the cause, which the caller passes to the module that served it.
     pub(crate) fn end(
         &mut self,
         id: ConnectionId,
@@ -195,7 +205,8 @@ impl<S: Socket> Connections<S> {
                 Reject::new(RejectReason::FrameTooLarge, error.to_string()).into()
             }
             CloseCause::Frame(error) if error.header_was_sound() => malformed(error.to_string()).into(),
-            // Where both are spoken, that address is dialled in plain text next.
+            // During a migration to TLS, report an early close instead, so that the next dial to this address
+            // uses plain text.
             _ if cause.tls_error() == Some(&TlsError::Plain) && self.encryption.takes_plain() => {
                 CloseCause::Io(ErrorKind::UnexpectedEof.into())
             }
@@ -207,16 +218,18 @@ impl<S: Socket> Connections<S> {
             self.dismiss(id)
         } else if let Some(error) = cause.tls_error() {
             self.log_tls_error(id, error);
-            self.dismiss(id) // the alert must arrive
+            self.dismiss(id) // close gracefully so that the TLS alert is delivered
         } else {
             self.close(id, &cause)
         };
         Some((kind?, cause))
     }
 
-    /// Delivers what is queued, ignores what arrives, and lets the other end close. It is written at once, as
-    /// far as the socket takes it: the connection may be read to its end, and closed, before this turn's flush.
-    /// Gives who was there.
+    /// Closes a connection gracefully: sends the queued output, discards further input, and waits for the
+    /// remote end to close. Returns the connection's previous kind.
+    ///
+    /// The output is flushed immediately, because the connection may reach end of file and be closed before
+    /// this turn's flush.
     pub(crate) fn dismiss(&mut self, id: ConnectionId) -> Option<ConnectionKind> {
         let connection = self.get_mut(id)?;
         let kind = std::mem::replace(&mut connection.kind, ConnectionKind::Closing);
@@ -224,11 +237,12 @@ impl<S: Socket> Connections<S> {
         self.set_timer(id, self.now + DRAIN_TIMEOUT);
         self.flush(id);
         self.enlist(id);
-        self.note_unknown(id, "closed early to make room for others");
+        self.note_unknown(id, "evicted because too many connections are unidentified or closing");
         Some(kind)
     }
 
-    /// Ends a connection at once. Gives who was there.
+    /// Closes a connection immediately, dropping unsent output. Returns its kind, or `None` if it was already
+    /// closed.
     pub(crate) fn close(&mut self, id: ConnectionId, cause: &CloseCause) -> Option<ConnectionKind> {
         self.get(id)?;
         let ConnectionSlot { stream, kind, timer, .. } = self.slots.remove(id.slot as usize);
@@ -236,12 +250,12 @@ impl<S: Socket> Connections<S> {
             self.timers.cancel(timer);
         }
         self.ended.push_back(stream.into_socket());
-        debug!("connection {id:?} ended: {cause}");
+        debug!("connection {id:?} closed: {cause}");
         self.limits.forget(id);
         Some(kind)
     }
 
-    /// Closes the sockets of what has ended, as many as one turn may close.
+    /// Releases the sockets of closed connections, at most `CLOSES_PER_TURN` per call.
     pub(crate) fn reap(&mut self) {
         let count = self.ended.len().min(CLOSES_PER_TURN);
         self.ended.drain(..count);
@@ -258,9 +272,10 @@ impl<S: Socket> Connections<S> {
         self.log.warn_of_unauthenticated(self.now, line);
     }
 
-    /// This node's own dials are logged by `links`, which knows the address.
+    /// Logs a rejection that this node sends. Outgoing dials are skipped: `links` logs them, since it knows
+    /// the address.
     fn log_rejecting(&mut self, id: ConnectionId, rejection: &Reject) {
-        let line = format!("refused a connection{}: {}", self.from(id), rejection.message);
+        let line = format!("rejected a connection{}: {}", self.from(id), rejection.message);
         match self.kind(id) {
             None | Some(ConnectionKind::Dialled(_)) => {}
             Some(ConnectionKind::Claimant | ConnectionKind::Peer) => {
@@ -271,7 +286,8 @@ impl<S: Socket> Connections<S> {
         }
     }
 
-    /// A refusal between nodes is worth a warning, but for what passes by itself.
+    /// Logs a rejection between nodes as a warning. An `Early` rejection usually resolves itself, so it is
+    /// logged only if it persists.
     pub(crate) fn log_rejection(&mut self, reason: Option<RejectReason>, line: String) {
         match reason {
             Some(RejectReason::Early) => self.log.warn_if_it_lasts(self.now, line),
@@ -284,21 +300,23 @@ impl<S: Socket> Connections<S> {
         match self.kind(id) {
             None | Some(ConnectionKind::Dialled(_)) => return,
             Some(ConnectionKind::Peer | ConnectionKind::Claimant) => {
-                return self.log.warn(now, format!("a link has ended: {error}"));
+                return self.log.warn(now, format!("a link to another node failed: {error}"));
             }
             Some(ConnectionKind::Unknown) => self.count_handshake(HandshakeEnd::Failed),
             Some(_) => {}
         }
         let line = match error {
             TlsError::Rejected(why) => {
-                format!("somebody{from} refuses this node: {why}, unless the wrong file is there")
+                format!(
+                    "a TLS client{from} rejected this node: {why}; check the credential files on both sides"
+                )
             }
-            error => format!("refused a connection{from}: {error}"),
+            error => format!("rejected a connection{from}: {error}"),
         };
         self.log.warn_of_unauthenticated(now, line);
     }
 
-    /// Where a connection comes from, for a line of the log.
+    /// Returns " from IP" for use in a log line, or an empty string if the remote address is unknown.
     fn from(&self, id: ConnectionId) -> String {
         let from = self.get(id).and_then(|connection| connection.stream.socket().peer_address());
         from.map_or_else(String::new, |from| format!(" from {}", from.ip()))

@@ -1,8 +1,8 @@
-//! All connections of a node as streams of bytes: which of them have input, which have output, and which have stalled.
-//! `lifecycle` opens and closes them, and `certificates` applies the TLS policy to them.
+//! The table of a node's connections, which tracks those that have input, have output, or have stalled.
+//! `lifecycle` opens and closes connections, and `certificates` applies the TLS policy.
 //!
-//! Nothing that a stranger does goes through all connections, on purpose: there may be tens of thousands, and whoever can
-//! make a node do that again and again can stop it.
+//! No action of an unauthenticated peer causes a scan of all connections. There may be tens of thousands, so
+//! an attacker who could trigger scans repeatedly could stall the node.
 
 mod certificates;
 mod lifecycle;
@@ -28,61 +28,65 @@ use crate::tls::Tls;
 use crate::wire::Writer;
 use crate::wire::frame::{self, FrameKind};
 
-/// Read by everybody together, so that an idle connection needs no room.
+/// The size of the read buffer. All connections share it, so that an idle connection needs no buffer.
 const SCRATCH_BYTES: usize = 256 << 10;
 
-/// What a timer is for.
+/// What to do when a timer fires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConnectionTimer {
-    /// A connection is to be looked at: its time may be over.
+    /// Check whether this connection has timed out.
     Connection(ConnectionId),
-    /// The pause of accepting is over.
+    /// Resume accepting connections.
     Accept,
-    /// An entry of `--peers` is to be dialled.
+    /// Dial this address book entry again.
     Redial(usize),
-    /// One is to be asked about nodes that came in.
+    /// Dial back this address book entry to verify incoming connections.
     DialBack(usize),
-    /// The founding is to be looked after.
+    /// Run the periodic bootstrap work.
     Bootstrap,
 }
 
-/// The connections, by name.
+/// All connections of a node, indexed by ID.
 ///
-/// Invariants: a name finds exactly the connection that it was given to, or nothing. A connection that may have input
-/// stands in the queue of its rank, unless its owner took it out and did not want more of it; one with output stands in
-/// the list of those until the next flush.
+/// Invariants:
+///
+/// * An ID refers to the connection that it was assigned to, or to nothing once that connection is closed.
+/// * A connection that may have input is in the ready queue for its priority, unless the module that serves
+///   it has paused reading.
+/// * A connection with new output is in a `dirty` list until the next flush.
 pub(crate) struct Connections<S: Socket> {
     driver: S::Driver,
-    /// As of the last call that was told.
+    /// The latest time that the caller passed in.
     now: Instant,
     slots: Slab<ConnectionSlot<S>>,
     next_generation: u32,
-    /// Sockets of connections that have ended.
+    /// Sockets of closed connections that have not been released yet.
     ended: VecDeque<S>,
-    /// Connections that cannot go on, and why. Their owner closes them.
+    /// Connections that the message bus must close, each with the cause.
     failed: Vec<(ConnectionId, CloseCause)>,
-    /// Who may have input, by rank.
+    /// Connections that may have input, by priority.
     ready: [VecDeque<ConnectionId>; 2],
-    /// Who has output since the last flush, by rank.
+    /// Connections with new output since the last flush, by priority.
     dirty: [Vec<ConnectionId>; 2],
     timers: TimerWheel<ConnectionTimer>,
-    /// Where somebody may be waiting to be accepted.
+    /// Listeners that may have connections waiting to be accepted.
     waiting: VecDeque<ListenerKind>,
-    /// The process has run out of descriptors: nobody is accepted until some are free again.
+    /// Whether accepting is paused because the process ran out of file descriptors.
     is_paused: bool,
     scratch: Box<[u8]>,
-    /// What reading has taken since this was set to zero: see [`Connections::read`].
+    /// The total cost of reads since the last reset, in bytes. See [`Connections::read`].
     work: usize,
     limits: ConnectionLimits,
     encryption: Encryption,
-    /// Who is still to be put out: those whose certificate was revoked, or whose authority is believed no more.
+    /// Connections that must still be closed because their certificate or its CA is no longer accepted.
     unwanted: Vec<(ConnectionId, Unwanted)>,
     handshake_counts: HandshakeCounts,
     log: RateLimitedLog,
 }
 
 impl<S: Socket> Connections<S> {
-    /// Without connections. Somebody may have come before the listener was looked at.
+    /// Creates an empty table. The main listener starts out ready, because connections may have arrived
+    /// before it was polled.
     pub(crate) fn new(driver: S::Driver, limits: Limits, encryption: Encryption, now: Instant) -> Self {
         Self {
             driver,
@@ -115,27 +119,27 @@ impl<S: Socket> Connections<S> {
         self.now = now;
     }
 
-    /// The connection of this name, unless it has ended.
+    /// Returns the connection with this ID, or `None` if it was closed.
     pub(crate) fn get(&self, id: ConnectionId) -> Option<&ConnectionSlot<S>> {
         self.slots.get(id.slot as usize).filter(|connection| connection.id == id)
     }
 
-    /// The same, to change it.
+    /// Returns the connection with this ID mutably, or `None` if it was closed.
     pub(crate) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut ConnectionSlot<S>> {
         self.slots.get_mut(id.slot as usize).filter(|connection| connection.id == id)
     }
 
-    /// Who is behind a connection, unless it has ended.
+    /// Returns the kind of a connection's remote end, or `None` if the connection was closed.
     pub(crate) fn kind(&self, id: ConnectionId) -> Option<ConnectionKind> {
         self.get(id).map(ConnectionSlot::kind)
     }
 
-    /// The TLS state of a connection that has one.
+    /// Returns a connection's TLS state, or `None` if it is closed or uses plain text.
     pub(crate) fn tls(&self, id: ConnectionId) -> Option<&Tls> {
         self.get(id)?.stream.tls()
     }
 
-    /// An event names a connection. One that has ended meanwhile is not known any more.
+    /// Records a readiness event for a connection. Events for closed connections are ignored.
     pub(crate) fn on_event(&mut self, id: ConnectionId, readiness: Readiness) {
         let Some(connection) = self.get_mut(id) else { return };
         connection.stream.on_event(readiness);
@@ -143,7 +147,7 @@ impl<S: Socket> Connections<S> {
         self.note_output(id);
     }
 
-    /// Puts a connection that may have input into the queue of its rank, if it does not stand there.
+    /// Adds a connection to the ready queue for its priority if it may have input and is not queued yet.
     pub(crate) fn enlist(&mut self, id: ConnectionId) {
         let connection = self.slots.get_mut(id.slot as usize).filter(|connection| connection.id == id);
         let Some(connection) = connection else { return };
@@ -157,7 +161,7 @@ impl<S: Socket> Connections<S> {
         }
     }
 
-    /// Puts a connection that has output among those who are written to by the next flush.
+    /// Queues a connection for the next flush if it has output.
     pub(crate) fn note_output(&mut self, id: ConnectionId) {
         let connection = self.slots.get_mut(id.slot as usize).filter(|connection| connection.id == id);
         let Some(connection) = connection.filter(|connection| connection.stream.has_output()) else { return };
@@ -166,12 +170,12 @@ impl<S: Socket> Connections<S> {
         }
     }
 
-    /// How many of a rank may have input.
+    /// Returns how many connections of this priority may have input.
     pub(crate) fn ready(&self, rank: Priority) -> usize {
         self.ready[rank as usize].len()
     }
 
-    /// Takes the one of a rank that has waited longest to be read.
+    /// Takes the connection of this priority that has waited longest to be read.
     pub(crate) fn next_ready(&mut self, rank: Priority) -> Option<ConnectionId> {
         let id = self.ready[rank as usize].pop_front()?;
         if let Some(connection) = self.get_mut(id) {
@@ -180,8 +184,8 @@ impl<S: Socket> Connections<S> {
         Some(id)
     }
 
-    /// Reads once from a connection, no more than so many bytes. How much that was; with TLS, as many bytes as would take
-    /// as long.
+    /// Reads at most `most` bytes from a connection with one system call. Returns the cost in bytes: the
+    /// number read, or more if TLS had to decrypt many small records.
     pub(crate) fn read(&mut self, id: ConnectionId, most: usize) -> io::Result<usize> {
         let Some(connection) = self.slots.get_mut(id.slot as usize) else { return Ok(0) };
         let window = most.min(self.scratch.len());
@@ -191,7 +195,7 @@ impl<S: Socket> Connections<S> {
         let work = (work(&connection.stream) - before).max(*result.as_ref().unwrap_or(&0));
         self.work += work;
         if result? > 0 {
-            // Who comes back after a silence may have nothing to say any more.
+            // After a long gap, the remote end may have stopped sending regularly, so no longer expect it to.
             let pause = self.now.since(connection.heard_at);
             connection.due_within = connection.due_within.filter(|within| pause <= *within);
             connection.heard_at = self.now;
@@ -208,7 +212,8 @@ impl<S: Socket> Connections<S> {
         self.work = 0;
     }
 
-    /// A connection was read from; whether something was taken from its input.
+    /// Updates a connection's queues and stall timer after a read. `has_taken` is whether a complete frame or
+    /// request was consumed from its input.
     pub(crate) fn on_read(&mut self, id: ConnectionId, has_taken: bool) {
         let now = self.now;
         let Some(connection) = self.get_mut(id) else { return };
@@ -216,11 +221,12 @@ impl<S: Socket> Connections<S> {
         let since = connection.input_since.filter(|_| !has_taken).unwrap_or(now);
         connection.input_since = (connection.stream.arriving() > 0).then_some(since);
         self.enlist(id);
-        self.note_output(id); // TLS answers by itself
+        self.note_output(id); // reading can make TLS produce output
         self.watch(id);
     }
 
-    /// Queues a frame on a connection, if it still exists and is not about to end.
+    /// Queues a frame on a connection, unless it is closed or closing. Fails the connection if it has too
+    /// much unsent output.
     pub(crate) fn queue(&mut self, id: ConnectionId, kind: FrameKind, write: impl FnOnce(&mut Writer)) {
         let Some(ConnectionSlot { stream, kind: connection_kind, .. }) = self.get_mut(id) else { return };
         if matches!(connection_kind, ConnectionKind::Closing) {
@@ -228,18 +234,19 @@ impl<S: Socket> Connections<S> {
         }
         frame::encode(kind, stream.output(), write);
         if stream.unsent() > self.limits().peer_output_bytes {
-            self.fail(id, CloseCause::Local("it does not read what it is sent"));
+            self.fail(id, CloseCause::Local("too much unsent output; the remote end is not reading"));
         } else {
             self.note_output(id);
         }
     }
 
-    /// Takes those of a rank that have output since the last flush.
+    /// Takes the connections of this priority that have new output since the last flush.
     pub(crate) fn take_dirty(&mut self, rank: Priority) -> Vec<ConnectionId> {
         std::mem::take(&mut self.dirty[rank as usize])
     }
 
-    /// Writes out what waits on a connection, as far as its socket takes it now. How many bytes it took.
+    /// Writes as much of a connection's queued output as its socket accepts. Returns the number of bytes
+    /// written.
     pub(crate) fn flush(&mut self, id: ConnectionId) -> u64 {
         let now = self.now;
         let Some(connection) = self.get_mut(id) else { return 0 };
@@ -255,7 +262,7 @@ impl<S: Socket> Connections<S> {
         written
     }
 
-    /// Looks at a connection again once it has kept this node waiting for too long.
+    /// Sets a connection's timer to its stall deadline, unless the timer already fires sooner.
     fn watch(&mut self, id: ConnectionId) {
         let Some(connection) = self.get(id) else { return };
         if let Some(at) = connection.stalls_at()
@@ -265,7 +272,7 @@ impl<S: Socket> Connections<S> {
         }
     }
 
-    /// Looks at a connection at this time, instead of any other that was set.
+    /// Sets a connection's timer to fire at `at`, replacing any previous timer.
     pub(crate) fn set_timer(&mut self, id: ConnectionId, at: Instant) {
         let connection = self.slots.get_mut(id.slot as usize).filter(|connection| connection.id == id);
         let Some(connection) = connection else { return };
@@ -300,14 +307,13 @@ impl<S: Socket> Connections<S> {
         self.timers.advance(now, fired);
     }
 
-    /// Whether something is left to do for which no event will come, but for reading clients.
+    /// Returns whether work is pending that no poll event will announce. Unread client input does not count.
     pub(crate) fn has_work(&self) -> bool {
         let is_idle = self.ready[0].is_empty() && self.dirty.iter().all(Vec::is_empty);
         let may_accept = !self.waiting.is_empty() && !self.is_paused;
         !is_idle || may_accept || !self.ended.is_empty() || !self.unwanted.is_empty()
     }
 
-    /// All of them.
     #[cfg(test)]
     pub(crate) fn iter(&self) -> impl Iterator<Item = (ConnectionId, &ConnectionSlot<S>)> {
         self.slots.iter().map(|(_, connection)| (connection.id, connection))
@@ -317,7 +323,7 @@ impl<S: Socket> Connections<S> {
         self.limits.limits()
     }
 
-    /// Returns the name, the use and the value of each limit on the number of connections.
+    /// Returns the name, current usage and maximum of each connection limit.
     pub(crate) fn counts(&self) -> [(&'static str, usize, usize); 5] {
         self.limits.counts()
     }
@@ -335,7 +341,6 @@ impl<S: Socket> Connections<S> {
         self.handshake_counts.record(end);
     }
 
-    /// How many there are.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.slots.len()
@@ -356,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn event_for_a_connection_that_has_ended_does_not_reach_its_successor() {
+    fn event_for_a_closed_connection_does_not_reach_the_next_one_in_its_slot() {
         let mut connections = connections();
         let first = connections.dial(ADDRESS, ConnectionKind::Dialled(1)).unwrap();
         let closed = [(); 2].map(|()| connections.close(first, &CloseCause::Rejected));
@@ -370,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn timer_that_was_set_anew_fires_once_and_at_its_last_time() {
+    fn replaced_timer_fires_once_at_its_new_time() {
         let mut connections = connections();
         let id = connections.dial(ADDRESS, ConnectionKind::Dialled(1)).unwrap();
         connections.set_timer(id, Instant::from_millis(10));
@@ -384,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn name_of_a_connection_packed_and_unpacked_is_the_same() {
+    fn connection_id_round_trips_through_u64() {
         let id = ConnectionId { generation: u32::MAX, slot: 7 };
         assert_eq!(ConnectionId::from_u64(id.to_u64()), id);
     }

@@ -1,4 +1,4 @@
-//! Clients: welcomed, served, refused, and bounded.
+//! Tests for client connections: the handshake, requests, rejections and limits.
 
 use super::*;
 use crate::server::clients::{ALL_INPUT_BYTES, ALL_WITHHELD_BYTES, SOFT_OUTPUT_BYTES, WITHHELD_BYTES};
@@ -7,11 +7,11 @@ use crate::types::{ClusterTime, LogIndex, Term};
 use crate::wire::entry::{Entry, Payload};
 use crate::wire::peer::AppendEntries;
 
-/// A client that is not played here.
+/// The ID of an imaginary client, used to fill the shared memory pools.
 const ELSEWHERE: ConnectionId = ConnectionId { generation: u32::MAX, slot: u32::MAX };
 
 #[test]
-fn client_is_welcomed_asks_and_is_answered() {
+fn client_connects_sends_a_request_and_receives_the_response() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
     client.send_get(5);
@@ -29,7 +29,7 @@ fn client_is_welcomed_asks_and_is_answered() {
 }
 
 #[test]
-fn large_request_right_behind_the_introduction_is_taken() {
+fn large_request_directly_after_the_hello_is_accepted() {
     let mut world = World::bootstrapped(1);
     let mut client = world.client(1);
     let mut out = Writer::new();
@@ -43,7 +43,7 @@ fn large_request_right_behind_the_introduction_is_taken() {
 }
 
 #[test]
-fn request_that_makes_no_sense_is_answered_and_the_connection_lives_on() {
+fn malformed_request_gets_an_error_and_the_connection_stays_open() {
     let mut world = World::bootstrapped(1);
     let (mut client, _) = world.connected(1);
     client.send(FrameKind::Request, |out| {
@@ -64,7 +64,7 @@ fn request_that_makes_no_sense_is_answered_and_the_connection_lives_on() {
 }
 
 #[test]
-fn frame_beyond_the_limit_is_refused_with_a_word_and_the_client_is_gone_once() {
+fn oversized_frame_is_rejected_and_the_client_is_reported_gone_once() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
     let mut out = Writer::new();
@@ -83,7 +83,7 @@ fn frame_beyond_the_limit_is_refused_with_a_word_and_the_client_is_gone_once() {
 }
 
 #[test]
-fn refusal_reaches_whoever_has_closed_his_half_already() {
+fn rejection_reaches_a_client_that_has_half_closed() {
     let mut world = World::bootstrapped(1);
     let (mut client, _) = world.connected(1);
     client.receive();
@@ -96,7 +96,7 @@ fn refusal_reaches_whoever_has_closed_his_half_already() {
 }
 
 #[test]
-fn foreign_greeting_is_closed_without_a_word() {
+fn unknown_protocol_is_closed_without_a_response() {
     let mut world = World::bootstrapped(1);
     let mut client = world.client(1);
     client.send_bytes(b"helo example.org\r\n");
@@ -106,7 +106,7 @@ fn foreign_greeting_is_closed_without_a_word() {
 }
 
 #[test]
-fn frame_that_has_no_place_is_refused_in_every_role() {
+fn unexpected_frame_kind_is_rejected_before_and_after_the_hello() {
     let mut world = World::bootstrapped(1);
     let mut unknown = world.client(1);
     unknown.send_get(1);
@@ -118,7 +118,7 @@ fn frame_that_has_no_place_is_refused_in_every_role() {
 }
 
 #[test]
-fn message_that_is_none_ends_the_link_without_a_panic() {
+fn malformed_message_closes_the_link_without_a_panic() {
     let mut world = World::bootstrapped(2);
     let link = world.node(2).bus.link(member(1)).unwrap();
     world.node(2).bus.connections.queue(link, FrameKind::Message, |out| out.put(b"\xff\xff"));
@@ -128,7 +128,7 @@ fn message_that_is_none_ends_the_link_without_a_panic() {
 }
 
 #[test]
-fn entry_for_newer_programs_ends_the_node_and_is_never_handed_on() {
+fn entry_from_a_newer_version_stops_the_node_and_is_not_delivered() {
     let mut newer = cluster_of(&[1, 2]);
     newer.cluster_version = VersionRange::SUPPORTED.highest + 1;
     let unknown = Payload::Command(Bytes::from_static(b"\xff"));
@@ -151,7 +151,7 @@ fn entry_for_newer_programs_ends_the_node_and_is_never_handed_on() {
 }
 
 #[test]
-fn client_beyond_the_cap_is_told_and_may_come_when_one_has_gone() {
+fn client_over_the_limit_is_rejected_until_another_disconnects() {
     let mut world = World::bootstrapped(1);
     let first = world.connected(1);
     let _second = world.connected(1);
@@ -166,7 +166,7 @@ fn client_beyond_the_cap_is_told_and_may_come_when_one_has_gone() {
 }
 
 #[test]
-fn silent_connections_make_room_for_each_other_and_never_keep_a_node_out() {
+fn connections_without_a_hello_are_evicted_and_time_out() {
     let mut world = World::bootstrapped(1);
     let mut idle: Vec<TestClient> = (0..10).map(|_| world.client(1)).collect();
     world.settle();
@@ -179,12 +179,12 @@ fn silent_connections_make_room_for_each_other_and_never_keep_a_node_out() {
     world.pass(2_001);
     for client in &mut idle {
         client.receive();
-        assert!(client.is_closed, "nobody stays silent for longer than the handshake may take");
+        assert!(client.is_closed, "a connection without a hello is closed after the handshake timeout");
     }
 }
 
 #[test]
-fn clients_that_are_being_refused_count_as_unknown() {
+fn closing_connections_count_against_the_unknown_limit() {
     let mut world = World::bootstrapped(1);
     let mut rejected = Vec::new();
     for _ in 0..10 {
@@ -197,7 +197,7 @@ fn clients_that_are_being_refused_count_as_unknown() {
 }
 
 #[test]
-fn frame_that_never_ends_is_given_up() {
+fn incomplete_frame_times_out() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
     client.send_bytes(b"KV\x01\x06");
@@ -208,7 +208,7 @@ fn frame_that_never_ends_is_given_up() {
 }
 
 #[test]
-fn idle_client_is_left_alone() {
+fn briefly_idle_client_stays_connected() {
     let mut world = World::bootstrapped(1);
     let (mut client, _) = world.connected(1);
     world.pass(30_000);
@@ -218,19 +218,22 @@ fn idle_client_is_left_alone() {
 }
 
 #[test]
-fn client_that_does_not_read_its_answers_is_not_read_and_then_closed() {
+fn client_that_does_not_read_responses_is_paused_and_then_closed() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
     world.node(1).bus.reply(name, &response(1, SOFT_OUTPUT_BYTES + (300 << 10)));
     world.node(1).bus.flush();
     client.send_get(2);
     world.settle();
-    assert_eq!(world.inbound(1), [], "not read while its answers wait");
+    assert_eq!(world.inbound(1), [], "the client is not read while its responses are unsent");
     for _ in 0..10 {
         client.receive();
         world.settle();
     }
-    assert!(matches!(world.inbound(1)[..], [Inbound::Request(..)]), "read again once they have left");
+    assert!(
+        matches!(world.inbound(1)[..], [Inbound::Request(..)]),
+        "reading resumes once the responses are sent"
+    );
     world.node(1).bus.reply(name, &response(2, 1 << 20));
     world.node(1).bus.flush();
     world.pass(2 * 10_000);
@@ -238,7 +241,7 @@ fn client_that_does_not_read_its_answers_is_not_read_and_then_closed() {
 }
 
 #[test]
-fn client_that_reads_its_answers_slowly_but_reads_them_is_not_closed() {
+fn client_that_reads_responses_slowly_stays_connected() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
     world.node(1).bus.reply(name, &response(1, SOFT_OUTPUT_BYTES));
@@ -247,11 +250,11 @@ fn client_that_reads_its_answers_slowly_but_reads_them_is_not_closed() {
         world.pass(4_000);
         client.socket.read(&mut [0; 100_000]).unwrap();
     }
-    assert_eq!(world.inbound(1), [], "32 s, and 10 s without a byte would have been too long");
+    assert_eq!(world.inbound(1), [], "each read resets the 10 s stall timeout");
 }
 
 #[test]
-fn client_that_is_never_done_with_a_frame_but_sends_many_is_not_closed() {
+fn client_that_always_has_a_partial_frame_but_makes_progress_stays_connected() {
     let mut world = World::bootstrapped(1);
     let (mut client, _) = world.connected(1);
     let mut out = Writer::new();
@@ -268,7 +271,7 @@ fn client_that_is_never_done_with_a_frame_but_sends_many_is_not_closed() {
 }
 
 #[test]
-fn client_that_waits_for_an_answer_is_not_idle() {
+fn client_waiting_for_a_response_is_not_idle() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
     client.send_get(1);
@@ -286,7 +289,7 @@ fn client_that_waits_for_an_answer_is_not_idle() {
 }
 
 #[test]
-fn client_that_asks_nothing_for_ten_minutes_is_closed_and_one_that_asks_is_not() {
+fn client_is_closed_after_ten_minutes_without_a_request() {
     let mut world = World::bootstrapped(1);
     let (_idle, idle_name) = world.connected(1);
     let (mut busy, busy_name) = world.connected(1);
@@ -304,15 +307,15 @@ fn client_that_asks_nothing_for_ten_minutes_is_closed_and_one_that_asks_is_not()
 }
 
 #[test]
-fn client_that_waits_for_too_many_answers_is_not_read_until_it_has_half_of_them() {
+fn client_at_the_request_limit_is_paused_until_half_are_complete() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
-    client.send_get(0); // what is left is no whole number of turns' shares
+    client.send_get(0); // so that the remaining allowance is not a multiple of the per-turn budget
     world.settle();
     (1..1_500).for_each(|id| client.send_get(id));
     world.pass(20);
     assert_eq!(world.inbound(1).len(), 1_024);
-    assert_eq!(world.node(1).bus.ready_clients(), 0, "and nobody is kept awake for it");
+    assert_eq!(world.node(1).bus.ready_clients(), 0, "a paused client does not keep the loop awake");
     for id in 0..512 {
         world.node(1).bus.reply(name, &response(id, 1));
     }
@@ -326,7 +329,7 @@ fn client_that_waits_for_too_many_answers_is_not_read_until_it_has_half_of_them(
 }
 
 #[test]
-fn answers_to_far_more_than_may_wait_all_reach_a_client_that_reads_in_order() {
+fn withheld_responses_are_all_delivered_in_order() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
     for id in 0..=24 {
@@ -336,7 +339,7 @@ fn answers_to_far_more_than_may_wait_all_reach_a_client_that_reads_in_order() {
     while ids.len() <= 24 {
         let queued = world.node(1).bus.resources();
         let queued = queued.iter().find(|resource| resource.name == "client_output_bytes").unwrap();
-        assert!(queued.used <= (3 << 20), "{} bytes wait", queued.used);
+        assert!(queued.used <= (3 << 20), "{} bytes are unsent", queued.used);
         let before = ids.len();
         for _ in 0..1000 {
             world.settle();
@@ -346,16 +349,16 @@ fn answers_to_far_more_than_may_wait_all_reach_a_client_that_reads_in_order() {
                 break;
             }
         }
-        assert!(ids.len() > before, "nothing more came after {before} answers");
+        assert!(ids.len() > before, "no more responses arrived after the first {before}");
     }
     assert!(ids.into_iter().eq(0..=24));
     client.send_get(1);
     world.settle();
-    assert_eq!(world.inbound(1).len(), 1, "and it is read again");
+    assert_eq!(world.inbound(1).len(), 1, "the client is read again");
 }
 
 #[test]
-fn answers_withheld_beyond_their_bound_are_refused_as_busy_and_each_request_is_answered_once() {
+fn responses_over_the_withheld_limit_become_busy_errors() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
     (0..100).for_each(|id| client.send_get(id));
@@ -379,17 +382,17 @@ fn answers_withheld_beyond_their_bound_are_refused_as_busy_and_each_request_is_a
         }
     }
     assert!(ids.into_iter().eq(0..100));
-    assert!((30..40).contains(&busy), "{busy} busy");
+    assert!((30..40).contains(&busy), "{busy} responses were Busy");
     for name in ["client_withheld_bytes", "all_clients_withheld_bytes", "client_requests"] {
         assert_eq!(resource(&mut world, name).used, 0, "{name}");
     }
 }
 
 #[test]
-fn answer_to_a_write_for_which_there_is_no_room_is_no_refusal_but_the_end() {
+fn write_response_over_the_withheld_limit_closes_the_connection() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
-    // Two fill the output, then this many what may be withheld, to the last byte.
+    // Two responses fill the output buffer. The others fill the limit on withheld responses exactly.
     let most = (1 << 20) + 64;
     let (whole, rest) = (WITHHELD_BYTES / most, WITHHELD_BYTES % most);
     let sizes = [1 << 20; 2].into_iter().chain(std::iter::repeat_n(1 << 20, whole)).chain([rest - 64]);
@@ -397,20 +400,24 @@ fn answer_to_a_write_for_which_there_is_no_room_is_no_refusal_but_the_end() {
         world.node(1).bus.reply(name, &response(id as u64, bytes));
     }
     world.settle();
-    assert_eq!(world.inbound(1), [], "all of it may wait");
+    assert_eq!(world.inbound(1), [], "all responses fit within the limit");
     world.node(1).bus.reply(name, &response(198, 1));
     world.settle();
-    assert_eq!(world.inbound(1), [], "a read may be asked again");
+    assert_eq!(world.inbound(1), [], "a read can be retried, so the connection stays open");
     let body = ResponseBody::Written { outcome: Outcome::Done, cached: false };
     world.node(1).bus.reply(name, &Response { id: 199, revision: Revision(2), body });
     world.settle();
-    assert_eq!(world.inbound(1), [Inbound::ClientGone(name)], "what was done is never called refused");
+    assert_eq!(
+        world.inbound(1),
+        [Inbound::ClientGone(name)],
+        "an applied write must never be reported as rejected"
+    );
     let responses = client.receive().into_iter().map(|frame| Response::decode(frame.payload).unwrap());
     assert!(responses.into_iter().all(|reply| matches!(reply.body, ResponseBody::Value(_))));
 }
 
 #[test]
-fn flush_writes_no_more_to_clients_than_its_share_and_the_rest_in_their_order() {
+fn flush_to_clients_is_limited_and_continues_in_order() {
     const RESPONSE_BYTES: usize = 200 << 10;
     let mut world = World { limits: Limits { clients: 50, ..LIMITS }, ..World::new() }.bootstrap(2);
     let mut clients: Vec<(TestClient, ClientConnection)> = (0..50).map(|_| world.connected(1)).collect();
@@ -435,7 +442,11 @@ fn flush_writes_no_more_to_clients_than_its_share_and_the_rest_in_their_order() 
     assert!(!world.node(1).bus.has_work());
     let turn_of_the_other = 1;
     world.turn_of(turn_of_the_other);
-    assert_eq!(world.inbound(2), [Inbound::Message(member(1), heartbeat(7))], "nodes wait for no client");
+    assert_eq!(
+        world.inbound(2),
+        [Inbound::Message(member(1), heartbeat(7))],
+        "output to nodes does not wait for clients"
+    );
 }
 
 #[test]
@@ -463,7 +474,7 @@ fn input_of_incomplete_frames_is_counted_until_they_are_complete_or_closed() {
 }
 
 #[test]
-fn frame_that_comes_byte_by_byte_counts_from_its_first() {
+fn partial_frame_is_timed_from_its_first_byte() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
     let id = ConnectionId::from_u64(name.0);
@@ -475,7 +486,7 @@ fn frame_that_comes_byte_by_byte_counts_from_its_first() {
     world.pass(50);
     client.send_bytes(b"\x06");
     world.settle();
-    assert_eq!(partial(&mut world), (began, 4), "who takes longest is known by this");
+    assert_eq!(partial(&mut world), (began, 4), "the frame keeps the arrival time of its first byte");
     let mut out = Writer::new();
     frame::encode(FrameKind::Request, &mut out, |out| request(1).encode(out));
     let rest = out.into_bytes().split_off(4);
@@ -483,11 +494,11 @@ fn frame_that_comes_byte_by_byte_counts_from_its_first() {
     client.send_bytes(&rest);
     client.send_bytes(b"KV");
     world.settle();
-    assert_eq!(partial(&mut world), (world.now, 2), "the next frame has its own time");
+    assert_eq!(partial(&mut world), (world.now, 2), "the next frame has a new arrival time");
 }
 
 #[test]
-fn answers_withheld_for_a_client_that_goes_hold_on_to_nothing_any_more() {
+fn withheld_responses_are_released_when_the_client_disconnects() {
     let mut world = World::bootstrapped(1);
     let (client, name) = world.connected(1);
     for id in 0..10 {
@@ -504,7 +515,7 @@ fn answers_withheld_for_a_client_that_goes_hold_on_to_nothing_any_more() {
 }
 
 #[test]
-fn link_may_have_more_waiting_than_a_client() {
+fn link_has_a_higher_output_limit_than_a_client() {
     let mut world = World::bootstrapped(2);
     let link = world.node(1).bus.link(member(2)).unwrap();
     world
@@ -520,11 +531,11 @@ fn link_may_have_more_waiting_than_a_client() {
         .connections
         .queue(link, FrameKind::Message, |out| out.put(&vec![0; LIMITS.peer_output_bytes]));
     world.node(1).bus.settle();
-    assert_ne!(world.node(1).bus.link(member(2)), Some(link), "but not without bound");
+    assert_ne!(world.node(1).bus.link(member(2)), Some(link), "a link's output is limited too");
 }
 
 #[test]
-fn client_whose_frame_takes_longest_makes_room_where_memory_is_short() {
+fn client_with_the_oldest_partial_frame_is_evicted_when_the_input_pool_is_full() {
     let mut world = World::bootstrapped(1);
     let (mut slow, slow_name) = world.connected(1);
     let (mut quick, _) = world.connected(1);
@@ -532,17 +543,17 @@ fn client_whose_frame_takes_longest_makes_room_where_memory_is_short() {
     world.pass(1);
     quick.send_bytes(b"K");
     world.settle();
-    // Clients that are not played here have sent the rest.
+    // Pretend that other clients use the rest of the input pool.
     world.node(1).bus.clients.input_pool().update(Account::ANONYMOUS, ELSEWHERE, &mut 0, ALL_INPUT_BYTES - 3);
     world.settle();
-    assert_eq!(world.inbound(1), [], "as much as may be");
+    assert_eq!(world.inbound(1), [], "the input pool is exactly full");
     quick.send_bytes(b"V");
     world.settle();
     assert_eq!(world.inbound(1), [Inbound::ClientGone(slow_name)]);
 }
 
 #[test]
-fn client_that_has_introduced_itself_makes_room_for_nobody() {
+fn unidentified_connections_do_not_evict_clients_or_links() {
     let mut world = World::bootstrapped(2);
     let (mut first, _) = world.connected(1);
     let (mut second, _) = world.connected(1);
@@ -556,10 +567,10 @@ fn client_that_has_introduced_itself_makes_room_for_nobody() {
 }
 
 #[test]
-fn answers_withheld_for_all_clients_together_are_bounded_too() {
+fn withheld_responses_of_all_clients_share_a_limit() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
-    // Answers to clients that are not played here hold on to the rest.
+    // Pretend that responses to other clients use the rest of the pool.
     let others = ALL_WITHHELD_BYTES - response(0, 1 << 20).body.payload_bytes();
     world.node(1).bus.clients.withheld_pool().update(Account::ANONYMOUS, ELSEWHERE, &mut 0, others);
     for id in 0..3 {
@@ -572,18 +583,22 @@ fn answers_withheld_for_all_clients_together_are_bounded_too() {
     }
     let is_busy = |reply: &Response| matches!(reply.body, ResponseBody::Error(RequestError::Busy(_)));
     let busy: Vec<bool> = responses.iter().map(is_busy).collect();
-    assert_eq!(busy, [false, false, true], "one is on its way, one just fits, and one does not");
+    assert_eq!(
+        busy,
+        [false, false, true],
+        "the first response is sent, the second just fits, and the third does not"
+    );
     assert_eq!(world.node(1).bus.clients.withheld_pool().sum(), others);
 }
 
 #[test]
-fn client_that_goes_while_it_is_not_read_is_gone_at_once_and_leaves_nothing_behind() {
+fn paused_client_that_disconnects_is_removed_and_its_output_released() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
     world.node(1).bus.reply(name, &response(1, SOFT_OUTPUT_BYTES + (300 << 10)));
     client.send_get(2);
     world.settle();
-    assert_eq!(world.inbound(1), [], "its answers wait, so it is not read");
+    assert_eq!(world.inbound(1), [], "the client is not read while its responses are unsent");
     assert!(world.node(1).bus.clients.output_bytes() > 0);
     drop(client);
     world.settle();
@@ -592,7 +607,7 @@ fn client_that_goes_while_it_is_not_read_is_gone_at_once_and_leaves_nothing_behi
 }
 
 #[test]
-fn client_that_goes_while_it_waits_for_too_many_answers_is_gone_at_once() {
+fn reset_of_a_client_at_the_request_limit_is_noticed_immediately() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
     (0..1_100).for_each(|id| client.send_get(id));
@@ -600,11 +615,15 @@ fn client_that_goes_while_it_waits_for_too_many_answers_is_gone_at_once() {
     assert_eq!(world.inbound(1).len(), 1_024);
     world.network.reset(world.network.pipes() - 1);
     world.settle();
-    assert_eq!(world.inbound(1), [Inbound::ClientGone(name)], "though 76 of its requests were never read");
+    assert_eq!(
+        world.inbound(1),
+        [Inbound::ClientGone(name)],
+        "the reset is noticed although 76 requests are unread"
+    );
 }
 
 #[test]
-fn answer_does_not_overtake_those_that_are_withheld() {
+fn response_does_not_overtake_withheld_responses() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
     for id in 0..2 {
@@ -629,7 +648,7 @@ fn answer_does_not_overtake_those_that_are_withheld() {
 }
 
 #[test]
-fn crowd_that_ends_at_once_is_written_to_and_closed_in_several_turns() {
+fn flushing_and_closing_many_clients_is_spread_over_several_turns() {
     const CROWD: usize = 3_000;
     let mut world =
         World { limits: Limits { clients: CROWD, unknown: 256, ..LIMITS }, ..World::new() }.bootstrap(1);
@@ -640,7 +659,7 @@ fn crowd_that_ends_at_once_is_written_to_and_closed_in_several_turns() {
     }
     world.node(1).bus.flush();
     let answered = clients.iter_mut().filter_map(|(client, _)| (!client.receive().is_empty()).then_some(()));
-    assert_eq!(answered.count(), 1_024, "a thousand small writes are enough for one flush");
+    assert_eq!(answered.count(), 1_024, "one flush writes to at most 1,024 clients");
     assert!(world.node(1).bus.has_work());
     (0..2).for_each(|_| world.node(1).bus.flush());
     assert!(!world.node(1).bus.has_work());
@@ -655,10 +674,11 @@ fn crowd_that_ends_at_once_is_written_to_and_closed_in_several_turns() {
 }
 
 #[test]
-fn client_that_is_given_up_with_responses_withheld_releases_them_once() {
+fn closing_a_client_releases_its_withheld_responses_once() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
-    // The first fills the output. A write's response beyond the limit cannot be `Busy`, so the client is given up.
+    // The first response fills the output buffer. A write's response cannot be replaced by `Busy`, so
+    // exceeding the limit with one closes the connection.
     for id in 0..3 {
         world.node(1).bus.reply(name, &response(id, 1 << 20));
     }
@@ -688,7 +708,9 @@ fn identity_that_holds_most_input_loses_a_connection_although_another_is_slower(
         client.stream.output().put(partial_frame);
         world.talk(&mut client);
         world.pass(1);
-        let Some(Inbound::ClientHello(name, account)) = world.inbound(1).pop() else { panic!("no hello") };
+        let Some(Inbound::ClientHello(name, account)) = world.inbound(1).pop() else {
+            panic!("expected a client hello")
+        };
         (client, name, account)
     };
     let (mut alice, ..) = connect("alice", b"K");

@@ -1,4 +1,4 @@
-//! Introductions that are not what they say.
+//! Tests for forged and replayed peer hellos.
 
 use super::*;
 
@@ -20,7 +20,7 @@ fn hello_of(node: u64, boot: u64, dial: u64) -> PeerHello {
 }
 
 impl World {
-    /// Somebody introduces himself to node 1 as another node, and goes on at once as if he were it.
+    /// Connects to node 1 with a forged hello and immediately sends a heartbeat in the name of that node.
     fn forger(&mut self, hello: &PeerHello) -> TestClient {
         let mut forger = self.client(1);
         forger.send(FrameKind::PeerHello, |out| hello.encode(out));
@@ -30,8 +30,8 @@ impl World {
 }
 
 #[test]
-fn forged_or_replayed_introduction_of_a_linked_node_disturbs_nothing() {
-    // Within the time of a race of dials, and after it.
+fn forged_or_replayed_hello_does_not_disturb_an_existing_link() {
+    // Try both within the time window for crossing dials and after it.
     for age in [0, 4_000] {
         for boot in [1, 2, u64::MAX] {
             let mut world = World::bootstrapped(2);
@@ -51,16 +51,16 @@ fn forged_or_replayed_introduction_of_a_linked_node_disturbs_nothing() {
             let up =
                 Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), VersionRange::SUPPORTED);
             let mut inbound = world.inbound(1);
-            // Once by each of two dials that cross.
+            // Two dials that cross can each report the link.
             inbound.dedup();
             let expected = [Inbound::LinkDown(member(2)), Inbound::PeerDead(member(2)), up];
-            assert_eq!(inbound, expected, "the true next boot is linked");
+            assert_eq!(inbound, expected, "the real next boot is linked");
         }
     }
 }
 
 #[test]
-fn forged_introduction_of_a_dead_node_is_no_link_and_the_node_itself_is_when_it_returns() {
+fn forged_hello_of_a_dead_node_is_rejected_and_the_real_node_links_on_return() {
     let mut world = World::bootstrapped(2);
     world.kill(2);
     world.settle();
@@ -81,7 +81,7 @@ fn forged_introduction_of_a_dead_node_is_no_link_and_the_node_itself_is_when_it_
 }
 
 #[test]
-fn flood_of_forged_introductions_cuts_no_link_and_keeps_no_node_out() {
+fn flood_of_forged_hellos_neither_breaks_nor_blocks_links() {
     let mut world = World::bootstrapped(2);
     let mut forgers = Vec::new();
     for dial in 0..2_000 {
@@ -101,7 +101,7 @@ fn flood_of_forged_introductions_cuts_no_link_and_keeps_no_node_out() {
 }
 
 #[test]
-fn introduction_as_the_node_itself_is_answered_once_and_not_listened_to() {
+fn hello_with_the_local_identity_gets_one_response_and_is_closed() {
     let mut world = World::bootstrapped(1);
     let mut forger = world.client(1);
     for _ in 0..3 {
@@ -116,10 +116,10 @@ fn introduction_as_the_node_itself_is_answered_once_and_not_listened_to() {
 }
 
 #[test]
-fn node_that_can_only_dial_and_not_be_dialled_is_told_why_it_is_no_link() {
+fn node_that_cannot_be_dialled_back_receives_a_rejection() {
     let mut world = World::new();
     world.start(1, 1, &[1, 2], Some(cluster_of(&[1, 2])));
-    // Nobody listens at node 2's address.
+    // Nothing listens at node 2's address.
     let mut lonely = world.forger(&hello_of(2, 1, 7));
     world.pass(1_001);
     assert_eq!(lonely.rejection(), RejectReason::NotConfirmed);

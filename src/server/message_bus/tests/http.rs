@@ -1,4 +1,4 @@
-//! Those who speak HTTP: one request after the other, and bounded like everybody.
+//! Tests for HTTP connections: sequential requests, timeouts and limits.
 
 use super::*;
 use crate::server::http::{HttpResponse, HttpRoute};
@@ -6,7 +6,7 @@ use crate::server::metrics::StepKind;
 
 const LIVEZ: &[u8] = b"GET /livez HTTP/1.1\r\nHost: a\r\n\r\n";
 
-/// Node 1 alone, with somebody who has sent these bytes.
+/// Returns a single-node cluster and an HTTP client that has sent `bytes` to it.
 fn asked(bytes: &[u8]) -> (World, TestClient) {
     let mut world = World::bootstrapped(1);
     let mut client = world.client(1);
@@ -15,7 +15,7 @@ fn asked(bytes: &[u8]) -> (World, TestClient) {
     (world, client)
 }
 
-/// The pages that were asked for since the last call, each of which is shown now.
+/// Responds to every pending HTTP request, and returns the pages that were requested.
 fn show(world: &mut World) -> Vec<HttpRoute> {
     let mut pages = Vec::new();
     for inbound in world.inbound(1) {
@@ -27,7 +27,7 @@ fn show(world: &mut World) -> Vec<HttpRoute> {
     pages
 }
 
-/// What has arrived, as text.
+/// Returns the text that the client has received since the last call.
 fn read(client: &mut TestClient) -> String {
     let mut text = Vec::new();
     let mut buffer = [0; 4096];
@@ -47,7 +47,7 @@ fn note_step(world: &mut World) {
 }
 
 #[test]
-fn next_request_is_read_once_the_answer_to_the_last_one_has_left() {
+fn next_http_request_is_read_after_the_previous_response_is_sent() {
     let (mut world, mut client) =
         asked(&[LIVEZ, b"HEAD /readyz HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"].concat());
     assert_eq!(show(&mut world), [HttpRoute::Alive]);
@@ -64,7 +64,7 @@ fn next_request_is_read_once_the_answer_to_the_last_one_has_left() {
 }
 
 #[test]
-fn frame_behind_a_request_is_no_request() {
+fn binary_frame_on_an_http_connection_gets_status_400() {
     let (mut world, mut client) = asked(LIVEZ);
     show(&mut world);
     read(&mut client);
@@ -78,7 +78,7 @@ fn frame_behind_a_request_is_no_request() {
 }
 
 #[test]
-fn request_may_take_two_seconds_however_it_drips_and_a_pause_a_minute() {
+fn http_request_times_out_after_two_seconds_and_idle_connection_after_a_minute() {
     let (mut world, mut client) = asked(&LIVEZ[..1]);
     for byte in &LIVEZ[1..] {
         world.pass(100);
@@ -102,7 +102,7 @@ fn request_may_take_two_seconds_however_it_drips_and_a_pause_a_minute() {
 }
 
 #[test]
-fn who_takes_no_answers_asks_no_more_and_is_closed() {
+fn http_client_that_does_not_read_responses_is_paused_and_closed() {
     let (mut world, _client) = asked(&LIVEZ.repeat(2_000));
     let mut answered = 0;
     loop {
@@ -113,13 +113,13 @@ fn who_takes_no_answers_asks_no_more_and_is_closed() {
             break;
         }
     }
-    assert!(answered < 2_000, "what was sent fits into its socket");
+    assert!(answered < 2_000, "the node stops reading requests once the socket is full");
     world.pass(10_001);
     assert_eq!(world.node(1).bus.connections.len(), 0);
 }
 
 #[test]
-fn one_too_many_takes_the_place_of_the_one_that_asked_nothing_for_longest() {
+fn http_connection_over_the_limit_evicts_the_longest_idle_one() {
     let (mut world, mut first) = asked(LIVEZ);
     show(&mut world);
     let mut second = world.client(1);
@@ -142,11 +142,11 @@ fn one_too_many_takes_the_place_of_the_one_that_asked_nothing_for_longest() {
 
 const EVENTS: &[u8] = b"GET /events HTTP/1.1\r\nHost: a\r\n\r\n";
 
-/// Node 1 with somebody who watches it.
+/// Returns a single-node cluster and a viewer of its event stream.
 fn watched() -> (World, TestClient) {
     let (mut world, mut client) = asked(EVENTS);
     let Some(Inbound::Http(id, HttpRoute::Events(_))) = world.inbound(1).pop() else {
-        panic!("nobody watches")
+        panic!("expected a request for /events")
     };
     world.node(1).bus.respond_http(id, &HttpResponse::events(0, None));
     world.node(1).bus.flush();
@@ -156,7 +156,7 @@ fn watched() -> (World, TestClient) {
 }
 
 #[test]
-fn viewer_is_told_of_each_step_once_and_lives_without_a_word() {
+fn viewer_receives_each_step_once_and_never_times_out_as_idle() {
     let (mut world, mut client) = watched();
     note_step(&mut world);
     for expected in [1, 0] {
@@ -175,7 +175,7 @@ fn viewer_is_told_of_each_step_once_and_lives_without_a_word() {
 }
 
 #[test]
-fn viewer_that_reads_nothing_is_told_no_more_than_fits_and_closed() {
+fn viewer_that_does_not_read_has_limited_output_and_is_closed() {
     let (mut world, _client) = watched();
     let state = "x".repeat(10 << 10);
     for _ in 0..100 {

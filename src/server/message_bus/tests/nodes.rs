@@ -1,4 +1,4 @@
-//! Nodes that find each other, lose each other, and found a cluster.
+//! Tests for how nodes discover each other, lose and restore links, and bootstrap a cluster.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::wire::peer::JoinAccept;
 
 #[test]
-fn nodes_that_start_one_after_the_other_found_one_cluster_through_the_lowest_id() {
+fn nodes_started_in_sequence_are_bootstrapped_by_the_lowest_id() {
     let mut world = World::new();
     for id in [3, 1, 2] {
         world.start(id, 1, &[1, 2, 3], None);
@@ -16,9 +16,9 @@ fn nodes_that_start_one_after_the_other_found_one_cluster_through_the_lowest_id(
         Inbound::Bootstrap(configuration) => Some(configuration),
         _ => None,
     });
-    let configuration = bootstrap.expect("node 1 founds");
+    let configuration = bootstrap.expect("node 1 bootstraps the cluster");
     assert!(configuration.members().eq([1, 2, 3].map(member)));
-    // They are admitted before they hear anything else.
+    // The other nodes must receive the configuration before any other message.
     world.node(1).bus.set_membership(membership_of(&configuration));
     world.node(1).bus.send(member(2), &heartbeat(1));
     world.settle();
@@ -31,7 +31,7 @@ fn nodes_that_start_one_after_the_other_found_one_cluster_through_the_lowest_id(
 }
 
 #[test]
-fn node_that_was_told_and_does_not_know_is_told_again() {
+fn configuration_is_resent_until_the_node_has_joined() {
     let mut world = World::new();
     world.start(1, 1, &[1, 2], Some(cluster_of(&[1, 2])));
     world.start(2, 1, &[1, 2], None);
@@ -58,16 +58,16 @@ fn each_pair_of_nodes_ends_with_one_connection() {
 }
 
 #[test]
-fn peer_socket_takes_no_byte_and_the_others_heartbeat_leaves_in_the_same_flush() {
+fn blocked_link_does_not_delay_heartbeats_to_other_nodes() {
     let mut world = World::bootstrapped(3);
     let stuck = world.node(1).bus.link(member(2)).unwrap();
     let bytes = vec![7; 1 << 20];
     world.node(1).bus.connections.queue(stuck, FrameKind::Message, |out| out.put(&bytes));
-    world.node(1).bus.flush(); // fills its socket: nobody reads at node 2
+    world.node(1).bus.flush(); // fills the socket, because node 2 is not reading
     let unsent = |world: &mut World| {
         world.node(1).bus.connections.get(stuck).map(|connection| connection.stream.unsent())
     };
-    let before = unsent(&mut world).expect("the link stands");
+    let before = unsent(&mut world).expect("the link is still open");
     assert!(before > 0);
     for round in 1..=3 {
         world.node(1).bus.send(member(2), &heartbeat(round));
@@ -76,10 +76,11 @@ fn peer_socket_takes_no_byte_and_the_others_heartbeat_leaves_in_the_same_flush()
         world.turn_of(2);
         assert_eq!(world.inbound(3), [Inbound::Message(member(1), heartbeat(round))]);
     }
-    assert!(unsent(&mut world) > Some(before), "it took nothing, and its link stands");
+    assert!(unsent(&mut world) > Some(before), "the blocked link stays open and its output grows");
 }
 
-/// Lets the first bytes of a long frame of node 1 arrive at node 2, and looks whether it is waited for.
+/// Delivers the next `bytes` bytes of a large frame from node 1 to node 2. Returns whether node 2 counts the
+/// link as having unread input.
 fn drip(world: &mut World, bytes: usize) -> bool {
     let link = world.node(2).bus.link(member(1)).unwrap();
     let mut frame = Writer::new();
@@ -91,7 +92,7 @@ fn drip(world: &mut World, bytes: usize) -> bool {
 }
 
 #[test]
-fn frame_that_goes_on_arriving_counts_as_unread_until_it_stops() {
+fn partial_frame_counts_as_unread_while_bytes_keep_arriving() {
     let mut world = World::bootstrapped(2);
     assert!(!world.node(2).bus.has_unread(member(1)));
     for _ in 0..20 {
@@ -100,33 +101,33 @@ fn frame_that_goes_on_arriving_counts_as_unread_until_it_stops() {
         assert!(world.node(2).bus.has_unread(member(1)));
     }
     world.pass(1);
-    assert!(!world.node(2).bus.has_unread(member(1)), "nothing came for a heartbeat");
+    assert!(!world.node(2).bus.has_unread(member(1)), "no bytes arrived for one heartbeat interval");
     assert!(drip(&mut world, 1));
     (0..world.network.pipes()).for_each(|pipe| world.network.reset(pipe));
     world.turn_of(1);
-    assert!(!world.node(2).bus.has_unread(member(1)), "its link is lost");
+    assert!(!world.node(2).bus.has_unread(member(1)), "the link is lost");
 }
 
 #[test]
-fn frame_that_drips_counts_as_unread_for_a_while_only() {
+fn trickling_frame_counts_as_unread_for_a_limited_time() {
     let mut world = World::bootstrapped(2);
     let began = world.now;
     while drip(&mut world, 1) {
-        assert!(world.now.since(began) < Duration::from_secs(1), "for ever");
+        assert!(world.now.since(began) < Duration::from_secs(1), "a trickling frame is awaited for too long");
         world.pass(10);
     }
-    assert!(world.now.since(began) >= Duration::from_millis(840), "a MiB at 10 Mbit/s may arrive");
+    assert!(world.now.since(began) >= Duration::from_millis(840), "the wait must allow 1 MiB at 10 Mbit/s");
 }
 
 #[test]
-fn frame_that_follows_others_has_as_much_time_as_they_had() {
+fn arrival_time_limit_restarts_with_each_frame() {
     let mut world = World::bootstrapped(2);
     let link = world.node(2).bus.link(member(1)).unwrap();
     let mut frame = Writer::new();
     frame::encode(FrameKind::Message, &mut frame, |out| heartbeat(1).encode(out));
     let frame = frame.into_bytes();
     for _ in 0..100 {
-        // The rest of one frame, and the beginning of the next.
+        // Deliver the rest of one frame and the start of the next.
         let come = world.node(2).bus.connections.get(link).unwrap().stream.input.len();
         world.network.arrive(address(2), link, &[&frame[come..], &frame[..7]].concat());
         world.pass(20);
@@ -136,7 +137,7 @@ fn frame_that_follows_others_has_as_much_time_as_they_had() {
 }
 
 #[test]
-fn links_broken_at_random_moments_end_in_one_that_both_ends_agree_on() {
+fn randomly_broken_links_converge_to_one_link_per_pair() {
     for seed in 0..60 {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut world = World::new();
@@ -158,7 +159,10 @@ fn links_broken_at_random_moments_end_in_one_that_both_ends_agree_on() {
         world.pass(5_000);
         let is_dead = |inbound: &Inbound| matches!(inbound, Inbound::PeerDead(_));
         let found_dead = world.nodes.iter().any(|node| node.inbound.iter().any(is_dead));
-        assert!(seed % 2 == 0 || !found_dead, "seed {seed}: nobody died");
+        assert!(
+            seed % 2 == 0 || !found_dead,
+            "seed {seed}: a node was reported dead although none restarted"
+        );
         for (from, to) in [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)] {
             assert_eq!(world.node(from).bus.connections.len(), 2, "seed {seed}, node {from}");
             world.inbound(to);
@@ -172,7 +176,7 @@ fn links_broken_at_random_moments_end_in_one_that_both_ends_agree_on() {
 }
 
 #[test]
-fn founding_among_restarts_and_broken_links_ends_in_one_cluster() {
+fn bootstrap_with_restarts_and_broken_links_creates_one_cluster() {
     for seed in 0..60 {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut world = World::new();
@@ -190,7 +194,8 @@ fn founding_among_restarts_and_broken_links_ends_in_one_cluster() {
                 2..5 if step < 40 && world.network.pipes() > 0 => {
                     world.network.reset(rng.random_range(0..world.network.pipes()));
                 }
-                // A node may die before what it found or was told is durable.
+                // Persist configurations only now and then, so that a node can crash before its configuration
+                // is durable.
                 5..7 => {
                     for node in &mut world.nodes {
                         let reported = node.inbound.drain(..).find_map(|inbound| match inbound {
@@ -219,7 +224,7 @@ fn founding_among_restarts_and_broken_links_ends_in_one_cluster() {
 }
 
 #[test]
-fn killed_node_is_found_dead_by_all_at_once() {
+fn killed_node_is_reported_dead_by_all_peers_immediately() {
     let mut world = World::bootstrapped(3);
     world.kill(1);
     world.settle();
@@ -230,10 +235,10 @@ fn killed_node_is_found_dead_by_all_at_once() {
 }
 
 #[test]
-fn dying_node_that_still_accepts_is_found_dead_once_it_refuses() {
+fn exiting_node_is_reported_dead_once_its_listener_closes() {
     let mut world = World::bootstrapped(2);
     world.kill(1);
-    world.network.begin_to_die(address(1));
+    world.network.close_new_connections(address(1));
     world.pass(20);
     assert_eq!(world.inbound(2), [Inbound::LinkDown(member(1))]);
     world.network.stop_listening(address(1));
@@ -242,7 +247,7 @@ fn dying_node_that_still_accepts_is_found_dead_once_it_refuses() {
 }
 
 #[test]
-fn node_that_comes_back_with_a_later_boot_is_linked_again_and_its_death_is_known() {
+fn restarted_node_is_linked_again_and_its_previous_boot_reported_dead() {
     let mut world = World::bootstrapped(2);
     world.nodes.retain(|node| node.id != 1);
     world.start(1, 2, &[1, 2], Some(cluster_of(&[1, 2])));
@@ -256,7 +261,7 @@ fn node_that_comes_back_with_a_later_boot_is_linked_again_and_its_death_is_known
 }
 
 #[test]
-fn nodes_of_two_clusters_refuse_each_other_and_stay_apart() {
+fn nodes_of_different_clusters_reject_each_other() {
     let mut world = World::new();
     let other =
         Configuration::bootstrap(ClusterId(8), 1, [1, 2].map(|id| (member(id), String::new()))).unwrap();
@@ -266,12 +271,12 @@ fn nodes_of_two_clusters_refuse_each_other_and_stay_apart() {
     assert_eq!(world.inbound(1), []);
     assert_eq!(world.inbound(2), []);
     for node in &world.nodes {
-        assert!(node.bus.connections.len() < 20, "refused connections are let go");
+        assert!(node.bus.connections.len() < 20, "rejected connections are closed");
     }
 }
 
 #[test]
-fn node_that_never_answers_is_given_up_and_delays_nobody() {
+fn unresponsive_node_times_out_without_delaying_other_links() {
     let mut world = World::new();
     let _idle = world.network.listen(address(2));
     world.start(1, 1, &[1, 2, 3], Some(cluster_of(&[1, 2, 3])));
@@ -282,7 +287,7 @@ fn node_that_never_answers_is_given_up_and_delays_nobody() {
     assert!(world.node(1).bus.connections.len() <= 3);
 }
 
-/// Whether each of the nodes that run has a link to every other.
+/// Returns whether every running node has a link to every other.
 fn all_are_linked(world: &World) -> bool {
     let ids: Vec<u64> = world.nodes.iter().map(|node| node.id).collect();
     let reaches_all = |node: &TestNode| {
@@ -292,7 +297,7 @@ fn all_are_linked(world: &World) -> bool {
     world.nodes.iter().all(reaches_all)
 }
 
-/// All orders of these.
+/// Returns all permutations of `ids`.
 fn orders(ids: &[u64]) -> Vec<Vec<u64>> {
     let begun_with = |first: &u64| {
         let rest: Vec<u64> = ids.iter().copied().filter(|id| id != first).collect();
@@ -302,10 +307,10 @@ fn orders(ids: &[u64]) -> Vec<Vec<u64>> {
 }
 
 #[test]
-fn nodes_that_come_back_with_their_addresses_in_any_order_find_each_other() {
+fn nodes_that_swap_addresses_find_each_other() {
     let ids = [1, 2, 3, 4];
     for order in orders(&ids) {
-        // Whoever keeps its address may have stayed, and one may be dead.
+        // A node that keeps its address may or may not restart, and one node may stay down.
         for (stays, dead) in [(false, 0), (true, 0), (false, 1), (true, 4)] {
             let mut world = World::bootstrapped(4);
             let moved = ids.into_iter().zip(&order).filter(|(id, place)| !stays || id != *place);
@@ -321,14 +326,14 @@ fn nodes_that_come_back_with_their_addresses_in_any_order_find_each_other() {
     }
 }
 
-/// The only voter, whose log has it at place 1, is started at place 2 with this list.
+/// Starts node 1, the only voter, at address 2 although its log records address 1. `list` is its `--peers`.
 fn only_voter_elsewhere(world: &mut World, list: &[u64]) {
     world.start_at(2, 1, 2, list, Some(cluster_of(&[1])));
     world.nodes.last_mut().unwrap().id = 2;
 }
 
 #[test]
-fn copy_of_the_only_voter_ends_beside_it_and_leads_never() {
+fn clone_of_the_only_voter_exits_while_the_original_runs() {
     for list in [&[][..], &[1]] {
         let mut world = World::new();
         world.start(1, 2, &[], Some(cluster_of(&[1])));
@@ -338,15 +343,15 @@ fn copy_of_the_only_voter_ends_beside_it_and_leads_never() {
         world.pass(10);
         let inbound = world.inbound(2);
         let is_reported = |reported: &str| {
-            reported.contains("node 1 runs at 10.0.0.1:9000") && reported.contains("is a copy")
+            reported.contains("node 1 is already running at 10.0.0.1:9000") && reported.contains("is a clone")
         };
         assert!(matches!(&inbound[..], [Inbound::Unfit(reported)] if is_reported(reported)), "{inbound:?}");
-        assert_eq!(world.inbound(1), [], "it goes on");
+        assert_eq!(world.inbound(1), [], "the original node keeps running");
     }
 }
 
 #[test]
-fn only_voter_started_where_it_was_before_it_moved_finds_itself_by_the_list_and_ends() {
+fn only_voter_at_its_old_address_exits_if_peers_lists_its_moved_clone() {
     let mut world = World::new();
     only_voter_elsewhere(&mut world, &[]);
     world.pass(5_000);
@@ -355,11 +360,11 @@ fn only_voter_started_where_it_was_before_it_moved_finds_itself_by_the_list_and_
     assert!(
         matches!(&world.inbound(1)[..], [Inbound::Unfit(reported)] if reported.contains("10.0.0.2:9000"))
     );
-    assert_eq!(world.inbound(2), [], "it goes on");
+    assert_eq!(world.inbound(2), [], "the node at the new address keeps running");
 }
 
 #[test]
-fn copy_of_the_only_voter_finds_it_by_the_list_where_it_has_moved() {
+fn clone_of_the_only_voter_finds_the_moved_original_through_peers() {
     let mut world = World::new();
     world.start_at(3, 1, 2, &[], Some(cluster_of(&[1])));
     only_voter_elsewhere(&mut world, &[3]);
@@ -370,7 +375,7 @@ fn copy_of_the_only_voter_finds_it_by_the_list_where_it_has_moved() {
 }
 
 #[test]
-fn only_voter_that_has_moved_waits_for_a_refusal_from_its_old_address_or_for_two_seconds() {
+fn moved_only_voter_waits_until_its_old_address_refuses_or_two_seconds_pass() {
     for (is_idle, wait) in [(false, 0), (true, 2_000)] {
         let mut world = World::new();
         let _idle = is_idle.then(|| world.network.listen(address(1)));
@@ -382,6 +387,6 @@ fn only_voter_that_has_moved_waits_for_a_refusal_from_its_old_address_or_for_two
         assert_eq!(world.now.since(began).as_millis(), wait);
         world.pass(5_000);
         assert_eq!(world.inbound(2), []);
-        assert!(world.node(2).bus.connections.len() <= 1, "nobody is asked for ever");
+        assert!(world.node(2).bus.connections.len() <= 1, "the old address is not dialled forever");
     }
 }

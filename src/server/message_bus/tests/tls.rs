@@ -1,4 +1,4 @@
-//! Connections that speak TLS, and those that should.
+//! Tests for TLS connections, and for plain-text connections to a node that requires TLS.
 
 use super::*;
 use crate::net::Stream;
@@ -17,7 +17,7 @@ fn with_high_connection_limit() -> World {
     World { limits: Limits { unknown: 100, clients: 100, ..LIMITS }, ..secured(false) }.bootstrap(1)
 }
 
-/// A client that speaks TLS.
+/// The client end of a TLS connection, driven by the test.
 pub(super) struct TlsClient {
     pub(super) stream: Stream<MemorySocket>,
     end: Option<std::io::Error>,
@@ -40,15 +40,15 @@ impl World {
         TlsClient { stream, end: None }
     }
 
-    /// So many clients whose hello has arrived, and is not answered.
+    /// Returns `count` accepted clients whose TLS hello the node has not responded to yet.
     fn crowd(&mut self, count: usize) -> Vec<TlsClient> {
         let alice = self.credential(ALICE);
         let crowd = (0..count).map(|_| self.begin_tls(1, alice.dial())).collect();
-        self.turn_of(0); // lets them in
+        self.turn_of(0); // accepts the connections
         crowd
     }
 
-    /// Client and nodes take turns until the client has nothing more to do.
+    /// Alternates between the client and the nodes for enough rounds to finish any exchange.
     pub(super) fn talk(&mut self, client: &mut TlsClient) {
         for _ in 0..20 {
             client.turn();
@@ -59,7 +59,7 @@ impl World {
 
 impl TlsClient {
     fn turn(&mut self) {
-        // Nobody tells it of events: it tries.
+        // The test client has no poll, so it assumes that the socket is ready.
         let ready = Readiness { readable: true, writable: true, ..Readiness::default() };
         self.stream.on_event(ready);
         let _ = self.stream.flush();
@@ -69,7 +69,7 @@ impl TlsClient {
         let _ = self.stream.flush();
     }
 
-    /// Whether its hello was answered.
+    /// Returns whether the node has responded to this client's TLS hello.
     fn is_answered(&mut self) -> bool {
         self.turn();
         self.stream.tls().unwrap().may_seal()
@@ -79,7 +79,7 @@ impl TlsClient {
         frame::encode(kind, self.stream.output(), write);
     }
 
-    /// Each byte in a record of its own.
+    /// Sends each byte in a separate TLS record.
     fn drip(&mut self, bytes: &[u8]) {
         for byte in bytes {
             self.stream.output().put(&[*byte]);
@@ -92,7 +92,7 @@ impl TlsClient {
     }
 
     fn rejection(&mut self) -> Reject {
-        let frame = self.next_frame().unwrap().expect("a frame");
+        let frame = self.next_frame().unwrap().expect("a frame has arrived");
         assert_eq!(frame.kind, FrameKind::Reject);
         Reject::decode(&mut Reader::new(frame.payload)).unwrap()
     }
@@ -114,7 +114,7 @@ fn nodes_with_certificates_link_and_messages_pass() {
 }
 
 #[test]
-fn nodes_move_from_plain_text_to_tls_one_by_one_and_never_lose_each_other_for_long() {
+fn rolling_migration_to_tls_restores_all_links_after_each_restart() {
     let mut world = World::bootstrapped(3);
     let ca = TestCa::new();
     world.ca = Some(ca);
@@ -133,7 +133,7 @@ fn nodes_move_from_plain_text_to_tls_one_by_one_and_never_lose_each_other_for_lo
 }
 
 #[test]
-fn client_over_tls_is_welcomed_and_its_requests_in_one_record_all_arrive() {
+fn all_requests_in_one_tls_record_are_delivered() {
     let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     client.send(FrameKind::ClientHello, |_| {});
@@ -141,16 +141,18 @@ fn client_over_tls_is_welcomed_and_its_requests_in_one_record_all_arrive() {
     world.talk(&mut client);
     let inbound = world.inbound(1);
     assert!(matches!(inbound[0], Inbound::ClientHello(..)));
-    assert_eq!(inbound.len(), 41, "no event tells of what lies in a record");
+    assert_eq!(inbound.len(), 41, "all frames in one TLS record are read without another event");
 }
 
 #[test]
-fn record_that_does_not_end_counts_and_is_waited_for_like_a_frame() {
+fn incomplete_tls_record_is_counted_and_times_out_like_a_frame() {
     let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     client.send(FrameKind::ClientHello, |_| {});
     world.talk(&mut client);
-    let Some(Inbound::ClientHello(name, _)) = world.inbound(1).pop() else { panic!("it is let in") };
+    let Some(Inbound::ClientHello(name, _)) = world.inbound(1).pop() else {
+        panic!("expected a client hello")
+    };
     let mut record = vec![23, 3, 3, 0x40, 0];
     record.resize(10_000, 0);
     world.network.arrive(address(1), ConnectionId::from_u64(name.0), &record);
@@ -166,7 +168,7 @@ fn record_that_does_not_end_counts_and_is_waited_for_like_a_frame() {
 }
 
 #[test]
-fn last_request_end_of_tls_and_end_of_the_socket_at_once_are_taken_in_this_order() {
+fn request_sent_just_before_closing_tls_is_delivered_before_the_disconnect() {
     let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     client.send(FrameKind::ClientHello, |_| {});
@@ -180,7 +182,7 @@ fn last_request_end_of_tls_and_end_of_the_socket_at_once_are_taken_in_this_order
 }
 
 #[test]
-fn plain_text_is_refused_in_plain_words_unless_it_is_allowed() {
+fn plain_text_client_is_rejected_unless_plain_text_is_allowed() {
     for takes_plain in [false, true] {
         let mut world = secured(takes_plain).bootstrap(1);
         let mut client = world.client(1);
@@ -195,23 +197,21 @@ fn plain_text_is_refused_in_plain_words_unless_it_is_allowed() {
 }
 
 #[test]
-fn tls_where_there_is_none_is_answered_in_plain_text() {
+fn node_without_tls_rejects_a_tls_client_in_plain_text() {
     let mut world = World::bootstrapped(1);
     world.ca = Some(TestCa::new());
     let mut client = world.tls_client(1, ALICE);
     world.talk(&mut client);
-    assert!(
-        client.end.unwrap().to_string().contains("does not speak TLS there: start the node with --tls, or")
-    );
+    assert!(client.end.unwrap().to_string().contains("does not use TLS: start the node with --tls, or"));
     assert!(world.inbound(1).is_empty());
 }
 
 #[test]
-fn certificate_of_another_node_or_a_user_is_refused_to_who_says_it_is_a_node() {
+fn peer_hello_with_another_nodes_or_a_users_certificate_is_rejected() {
     let mut world = secured(false).bootstrap(1);
     for (name, why) in [
-        ("kvstore://prod/node/3", "it says that it is node 2, and its certificate is that of node 3"),
-        (ALICE, "is a user's"),
+        ("kvstore://prod/node/3", "claims to be node 2, but its certificate is for node 3"),
+        (ALICE, "is a user certificate"),
     ] {
         let mut client = world.tls_client(1, name);
         client.send(FrameKind::PeerHello, |out| {
@@ -239,18 +239,18 @@ fn certificate_of_another_node_or_a_user_is_refused_to_who_says_it_is_a_node() {
 }
 
 #[test]
-fn handshake_ends_though_nobody_has_an_answer_to_send() {
+fn tls_handshake_completes_without_application_data_and_then_times_out() {
     let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     world.talk(&mut client);
     assert!(client.stream.tls().unwrap().may_seal() && client.end.is_none());
     world.pass(3_000);
     world.talk(&mut client);
-    assert!(client.end.is_some(), "two seconds for the handshake and an introduction, together");
+    assert!(client.end.is_some(), "the TLS handshake and the hello share one 2 s timeout");
 }
 
 #[test]
-fn over_https_everybody_may_probe_and_only_with_a_certificate_see_more() {
+fn https_metrics_require_a_certificate_that_is_not_revoked() {
     let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     client.stream.output().put(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n");
@@ -269,10 +269,10 @@ fn over_https_everybody_may_probe_and_only_with_a_certificate_see_more() {
 }
 
 #[test]
-fn request_with_which_the_stream_ends_is_read_though_the_handshake_is_not_over() {
+fn request_that_arrives_with_the_last_handshake_step_and_a_close_is_read() {
     let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
-    world.settle(); // the node answers the hello
+    world.settle(); // the node responds to the TLS hello
     client.stream.output().put(b"GET /metrics HTTP/1.0\r\n\r\n");
     client.turn();
     client.stream.socket().close_half();
@@ -281,7 +281,7 @@ fn request_with_which_the_stream_ends_is_read_though_the_handshake_is_not_over()
 }
 
 #[test]
-fn request_without_the_right_to_it_is_refused_before_anybody_looks_for_its_result() {
+fn request_without_permission_is_rejected_before_it_reaches_the_replica() {
     let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, "kvstore://prod/user/alice?can=write:app/");
     client.send(FrameKind::ClientHello, |_| {});
@@ -293,13 +293,14 @@ fn request_without_the_right_to_it_is_refused_before_anybody_looks_for_its_resul
     }
     world.talk(&mut client);
     assert!(matches!(&world.inbound(1)[..], [Inbound::Request(_, Request { id: 2, .. })]));
-    let response = Response::decode(client.next_frame().unwrap().expect("an answer").payload).unwrap();
+    let response =
+        Response::decode(client.next_frame().unwrap().expect("a response has arrived").payload).unwrap();
     let ResponseBody::Error(RequestError::Forbidden(why)) = response.body else { panic!("{response:?}") };
-    assert!(response.id == 1 && why.contains("needs the right read:app, and alice"), "{why}");
+    assert!(response.id == 1 && why.contains("alice lacks the permission read:app"), "{why}");
 }
 
 #[test]
-fn who_was_revoked_is_put_out_and_all_others_stay() {
+fn revocation_closes_only_connections_with_that_certificate() {
     const BOB: &str = "kvstore://prod/user/bob";
     let mut world = secured(false).bootstrap(2);
     let mut clients = [ALICE, BOB].map(|name| world.tls_client(1, name));
@@ -324,13 +325,13 @@ fn who_was_revoked_is_put_out_and_all_others_stay() {
 }
 
 #[test]
-fn who_was_let_in_by_an_authority_that_is_believed_no_more_must_come_anew() {
+fn removing_a_ca_closes_existing_tls_connections() {
     let mut world = secured(false).bootstrap(1);
     let mut connected = world.tls_client(1, ALICE);
     connected.send(FrameKind::ClientHello, |_| {});
     world.talk(&mut connected);
     let mut shaking_hands = world.tls_client(1, ALICE);
-    world.settle(); // its hello is answered, by the authorities of now
+    world.settle(); // the node responds to the TLS hello while it still trusts the old CA
     world.inbound(1);
     let successor = TestCa::new();
     let local = successor.issue("kvstore://prod/node/1");
@@ -341,7 +342,7 @@ fn who_was_let_in_by_an_authority_that_is_believed_no_more_must_come_anew() {
         world.inbound(1).len()
     };
     let both = local.clone() + &world.ca.as_ref().unwrap().pem();
-    assert_eq!(renew(&mut world, both), 0, "one more authority is no reason to go");
+    assert_eq!(renew(&mut world, both), 0, "adding a CA closes no connection");
     assert_eq!(renew(&mut world, local), 1);
     for client in [&mut connected, &mut shaking_hands] {
         world.talk(client);
@@ -350,7 +351,7 @@ fn who_was_let_in_by_an_authority_that_is_believed_no_more_must_come_anew() {
 }
 
 #[test]
-fn crowd_whose_authority_is_believed_no_more_is_put_out_in_several_turns() {
+fn evictions_after_removing_a_ca_are_spread_over_several_turns() {
     let mut world = with_high_connection_limit();
     let mut crowd: Vec<TlsClient> = (0..90).map(|_| world.tls_client(1, ALICE)).collect();
     for client in &mut crowd {
@@ -361,7 +362,7 @@ fn crowd_whose_authority_is_believed_no_more_is_put_out_in_several_turns() {
     let local = TestCa::new().issue("kvstore://prod/node/1");
     world.node(1).bus.renew(Credential::from_pem(local.as_bytes(), Revoked::default()).unwrap());
     for left in [90 - EVICTIONS_PER_TURN, 0] {
-        assert!(world.node(1).bus.has_work(), "no event tells of the rest");
+        assert!(world.node(1).bus.has_work(), "the remaining evictions count as pending work");
         world.turn_of(0);
         assert_eq!(world.node(1).bus.connections.len(), left);
     }
@@ -370,10 +371,10 @@ fn crowd_whose_authority_is_believed_no_more_is_put_out_in_several_turns() {
 }
 
 #[test]
-fn handshake_at_the_second_door_may_take_two_seconds() {
+fn tls_handshake_on_the_http_listener_times_out_after_two_seconds() {
     let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
-    world.turn_of(0); // lets it in
+    world.turn_of(0); // accepts the connection
     let id = world.node(1).bus.connections.iter().next().unwrap().0;
     let bus = &mut world.node(1).bus;
     bus.http.begin(&mut bus.connections, id, ListenerKind::Http);
@@ -383,7 +384,7 @@ fn handshake_at_the_second_door_may_take_two_seconds() {
 }
 
 #[test]
-fn of_a_crowd_the_newest_eight_are_answered_in_a_turn_and_a_node_besides() {
+fn turn_serves_the_newest_eight_handshakes_plus_those_of_nodes() {
     let mut world = with_high_connection_limit();
     let mut crowd = world.crowd(30);
     let mut node = world.begin_tls(1, world.credential("kvstore://prod/node/2").dial_as_node());
@@ -392,7 +393,7 @@ fn of_a_crowd_the_newest_eight_are_answered_in_a_turn_and_a_node_besides() {
     assert!(
         answered[22..].iter().all(|answered| *answered) && answered[..22].iter().all(|answered| !answered)
     );
-    assert!(!node.is_answered(), "it came in after the others had their turn");
+    assert!(!node.is_answered(), "the node was accepted too late in the turn for a handshake step");
     world.turn_of(0);
     assert!(node.is_answered());
     for _ in 0..20 {
@@ -403,14 +404,14 @@ fn of_a_crowd_the_newest_eight_are_answered_in_a_turn_and_a_node_besides() {
 }
 
 #[test]
-fn crowd_that_comes_in_a_short_turn_gets_as_much_time_as_all_else_had() {
+fn handshakes_get_as_much_time_as_the_rest_of_the_turn() {
     for (others_ms, expected) in [(0, 1), (3, 3), (9, 8)] {
         let mut world = with_high_connection_limit();
         let mut crowd = world.crowd(30);
         let (now, mut passed) = (world.now, others_ms);
         let bus = &mut world.node(1).bus;
         (0..bus.ready_peers()).for_each(|_| bus.read_next_peer(now));
-        // A step takes a millisecond.
+        // Simulate a clock on which each handshake step takes 1 ms.
         bus.shake_hands(now, || {
             passed += 1;
             now + Duration::from_millis(passed - 1)
@@ -423,14 +424,14 @@ fn crowd_that_comes_in_a_short_turn_gets_as_much_time_as_all_else_had() {
 }
 
 #[test]
-fn second_step_of_a_node_does_not_wait_among_strangers_either() {
+fn second_handshake_step_of_a_node_also_has_priority() {
     let mut world = with_high_connection_limit();
     let alice = world.credential(ALICE);
     let mut node = world.begin_tls(1, world.credential("kvstore://prod/node/2").dial_as_node());
     world.settle();
     let mut crowd: Vec<_> = (0..20).map(|_| world.network.connect(address(1)).unwrap()).collect();
     world.settle();
-    node.turn(); // shows its certificate, and they come right behind
+    node.turn(); // the node sends its certificate just before the other connections send their hellos
     for unauthenticated in &mut crowd {
         let mut hello = Vec::new();
         alice.dial().seal(b"", &mut hello);
@@ -441,7 +442,7 @@ fn second_step_of_a_node_does_not_wait_among_strangers_either() {
 }
 
 #[test]
-fn strangers_who_connect_and_say_nothing_push_out_nobody_whose_handshake_is_under_way() {
+fn idle_connections_do_not_evict_a_tls_handshake_in_progress() {
     let mut world = with_high_connection_limit();
     let mut client = world.tls_client(1, ALICE);
     world.settle();
@@ -454,12 +455,12 @@ fn strangers_who_connect_and_say_nothing_push_out_nobody_whose_handshake_is_unde
 }
 
 #[test]
-fn handshake_whose_dialler_has_gone_costs_no_step_and_one_that_waited_for_a_second_is_closed() {
+fn abandoned_handshakes_are_skipped_and_queued_ones_time_out_after_a_second() {
     let mut world = with_high_connection_limit();
     let unauthenticated =
         Credential::from_pem(TestCa::new().issue(ALICE).as_bytes(), Revoked::default()).unwrap();
     let mut crowd = world.crowd(30);
-    crowd.truncate(20); // the newest ten have given up
+    crowd.truncate(20); // the ten newest clients disconnect
     world.turn_of(0);
     assert_eq!(crowd.iter_mut().filter_map(|client| client.is_answered().then_some(())).count(), 8);
     world.now += Duration::from_millis(1_100);
@@ -475,13 +476,13 @@ fn handshake_whose_dialler_has_gone_costs_no_step_and_one_that_waited_for_a_seco
     assert_eq!(ends, [("ok", 8), ("failed", 1), ("given up", 12)]);
 }
 
-/// How much text has come of all who are connected.
+/// Returns the total number of decrypted bytes in node 1's input buffers.
 fn text_of(world: &mut World) -> usize {
     world.node(1).bus.connections.iter().map(|(_, connection)| connection.stream.input.len()).sum()
 }
 
 #[test]
-fn request_over_https_in_a_record_for_each_byte_does_not_hold_up_the_turn() {
+fn https_request_in_one_byte_records_is_spread_over_several_turns() {
     let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     world.talk(&mut client);
@@ -493,7 +494,7 @@ fn request_over_https_in_a_record_for_each_byte_does_not_hold_up_the_turn() {
 }
 
 #[test]
-fn strangers_who_send_a_record_for_each_byte_share_what_a_turn_has_for_them() {
+fn unauthenticated_peers_sending_one_byte_records_share_one_read_budget() {
     let mut world = with_high_connection_limit();
     let mut crowd: Vec<TlsClient> = (0..60).map(|_| world.tls_client(1, ALICE)).collect();
     for _ in 0..30 {
@@ -515,7 +516,7 @@ fn strangers_who_send_a_record_for_each_byte_share_what_a_turn_has_for_them() {
 }
 
 #[test]
-fn client_who_sends_a_record_for_each_byte_uses_up_the_budget_of_a_turn_by_more_than_bytes() {
+fn one_byte_tls_record_costs_more_than_one_byte_of_read_budget() {
     let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     client.send(FrameKind::ClientHello, |_| {});
@@ -538,7 +539,7 @@ fn certificate_of_a_node_has_client_permissions_only_while_it_is_a_member() {
 
     world.node(1).bus.set_membership(membership_of(&cluster_of(&[1])));
     world.talk(&mut client);
-    assert!(client.end.is_some(), "its open connection is closed");
+    assert!(client.end.is_some(), "the removed node's client connection is closed");
     let mut client = world.tls_client(1, NODE_2);
     client.send(FrameKind::ClientHello, |_| {});
     world.talk(&mut client);

@@ -1,4 +1,4 @@
-//! When an empty node refuses to take part in a bootstrap.
+//! Tests for when an empty node vetoes a bootstrap.
 
 use super::*;
 use crate::server::peers::bootstrap::Veto;
@@ -7,7 +7,8 @@ fn bootstraps(peers: &mut Peers) -> bool {
     peers.take_effects().iter().any(|effect| matches!(effect, Effect::Bootstrap(_)))
 }
 
-/// Delivers a dial of node 7, whose address the node does not know, so that it rejects the dial.
+/// Delivers `hello` on an incoming connection. The node does not know the sender's address, so it rejects the
+/// connection.
 fn dial_with(peers: &mut Peers, hello: PeerHello) {
     peers.on_hello(at(1), connection(7), None, dialling(7, hello)).unwrap_err();
 }

@@ -1,12 +1,13 @@
-//! The leader hears of an invited node once that was found at the address which it gives.
+//! Tests that an invited node's join request is passed on only after the node has responded at its advertised
+//! address.
 
 use super::*;
 use crate::wire::entry::{MemberRecord, MemberRole};
 
-/// The entry of the address that node 2 gives.
+/// The address book entry for the address that node 2 advertises.
 const CLAIMED: usize = 0;
 
-/// Node 1, alone, which has invited node 2.
+/// Returns node 1 of a single-node cluster that has invited node 2.
 fn inviting() -> Peers {
     let (directory, address, role) = (None, String::new(), MemberRole::Joining);
     let mut records = cluster_of(&[1]).records().to_vec();
@@ -14,13 +15,14 @@ fn inviting() -> Peers {
     peers(1, &[], Configuration::new(ClusterId(9), 1, records))
 }
 
-/// Node 2 says hello, and is refused for now: with these words.
+/// Delivers node 2's hello, and returns the message with which it is rejected.
 fn say_hello(peers: &mut Peers, now: Instant, advertise: &str) -> String {
     let hello = PeerHello { advertise: advertise.to_owned(), ..hello_before_bootstrap(2, &[]) };
     peers.on_hello(now, connection(1), None, dialling(1, hello)).unwrap_err().message
 }
 
-/// An inquiry is wanted, and this node answers it, or nobody listens.
+/// Completes the pending dial-back with a response from `node`, or with a refused connection if `node` is
+/// `None`.
 fn respond(peers: &mut Peers, now: Instant, node: Option<u64>) {
     assert!(peers.take_effects().contains(&Effect::DialBack(CLAIMED)));
     peers.on_dial_back_started(CLAIMED);
@@ -36,19 +38,19 @@ fn join_request(address: &str) -> Effect {
 }
 
 #[test]
-fn invited_node_knocks_only_once_it_answers_at_its_address() {
+fn join_request_is_passed_on_only_after_the_node_responds_at_its_address() {
     let mut peers = inviting();
     say_hello(&mut peers, at(0), "10.0.0.2:9");
     assert_eq!(peers.effects, [Effect::DialBack(CLAIMED)]);
     respond(&mut peers, at(1), None);
     assert_eq!(peers.take_effects(), []);
-    assert!(say_hello(&mut peers, at(100), "10.0.0.2:9").contains("does not find it at 10.0.0.2:9"));
+    assert!(say_hello(&mut peers, at(100), "10.0.0.2:9").contains("cannot reach it at 10.0.0.2:9"));
     respond(&mut peers, at(101), Some(2));
     assert_eq!(peers.take_effects(), [join_request("10.0.0.2:9")]);
 }
 
 #[test]
-fn invited_node_is_found_behind_another_node_at_the_first_address_of_its_name() {
+fn invited_node_is_found_at_the_second_address_of_its_name() {
     let mut peers = inviting();
     say_hello(&mut peers, at(0), "db2:9");
     peers.on_looked_up(
@@ -62,7 +64,7 @@ fn invited_node_is_found_behind_another_node_at_the_first_address_of_its_name() 
 }
 
 #[test]
-fn name_of_an_invited_node_that_leads_nowhere_is_not_looked_up_for_ever() {
+fn unresolvable_name_of_an_invited_node_is_not_looked_up_forever() {
     let mut peers = inviting();
     say_hello(&mut peers, at(0), "nowhere:9");
     assert_eq!(peers.take_effects(), [Effect::LookUp("nowhere:9".to_owned())]);

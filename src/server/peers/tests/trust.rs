@@ -1,4 +1,4 @@
-//! The limits of each rule that decides whom a node believes.
+//! Tests for the edge cases of the rules that decide which nodes are trusted.
 
 use super::*;
 
@@ -29,7 +29,7 @@ fn removal_on_a_link_counts_only_while_the_sender_is_a_current_member() {
 }
 
 #[test]
-fn only_a_sole_voter_suspects_itself_when_an_unknown_node_claims_a_later_admission() {
+fn only_a_sole_voter_suspects_itself_when_an_unknown_node_claims_a_later_join() {
     let joined_at = |index| PeerHello { joined: LogIndex(index), ..hello(4, 1) };
     let mut sole = peers(1, &[], Some(cluster_of(&[1])));
     assert_eq!(reason(sole.may_link(None, &joined_at(2))), RejectReason::Contradiction);

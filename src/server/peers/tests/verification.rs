@@ -1,24 +1,24 @@
-//! Who says that it is a node is believed when that node confirms the dial.
+//! Tests for dial-backs, which verify that an incoming connection comes from the node that it names.
 
 use super::*;
 use crate::server::peers::address_book::AlternateAddresses;
 
 #[test]
-fn claim_waits_for_the_node_that_it_names_and_changes_nothing_meanwhile() {
+fn unverified_claim_does_not_affect_the_existing_link() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.take_effects();
     peers.on_hello(at(5), connection(2), None, dialling(2, hello(2, 9))).unwrap();
-    assert_eq!(peers.take_effects(), [Effect::DialBack(0)], "only its own address is asked");
+    assert_eq!(peers.take_effects(), [Effect::DialBack(0)], "only node 2's address is dialled back");
     assert!(peers.is_claim(connection(2)) && !peers.is_handshaken(connection(2)));
     assert_eq!(peers.node_behind(connection(2)), None);
     assert_eq!(peers.link(member(2)), Some(connection(1)));
     peers.on_closed(at(6), connection(2));
-    assert_eq!(peers.take_effects(), [], "nor does its end");
+    assert_eq!(peers.take_effects(), [], "closing a claim has no effects");
 }
 
 #[test]
-fn forged_boot_is_refused_and_the_true_one_is_linked_afterwards() {
+fn forged_boot_number_is_rejected_and_the_real_node_links_afterwards() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.on_hello(at(5), connection(2), None, dialling(2, hello(2, 9))).unwrap();
@@ -29,19 +29,19 @@ fn forged_boot_is_refused_and_the_true_one_is_linked_afterwards() {
     let [Effect::Reject(id, rejection)] = &effects[..] else { panic!("{effects:?}") };
     assert_eq!(*id, connection(2));
     for word in
-        ["from node 2", "at 10.0.0.2:9", "--peers of node 1", "node 1, 10.0.0.1:9, in --peers of node 2"]
+        ["from node 2", "at 10.0.0.2:9", "--peers of node 1", "node 1 (10.0.0.1:9) in --peers of node 2"]
     {
         assert!(rejection.message.contains(word), "{word}: {}", rejection.message);
     }
     peers.on_dial_back_ended(at(6), 0, false);
     peers.on_closed(at(100), connection(1));
-    come_in(&mut peers, at(101), 3, hello(2, 1)).unwrap();
+    connect_and_confirm(&mut peers, at(101), 3, hello(2, 1)).unwrap();
     assert_eq!(peers.link(member(2)), Some(connection(3)));
     assert!(!peers.take_effects().contains(&Effect::Dead(member(2))));
 }
 
 #[test]
-fn claim_that_would_be_refused_by_the_time_it_is_confirmed_is_refused() {
+fn claim_is_checked_again_when_it_is_confirmed() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), None, dialling(1, comes_with(1, 5))).unwrap();
     peers.dial_back(0);
@@ -56,20 +56,20 @@ fn claim_that_would_be_refused_by_the_time_it_is_confirmed_is_refused() {
 }
 
 #[test]
-fn dial_that_is_closed_as_a_duplicate_is_confirmed_no_more() {
+fn dial_closed_as_a_duplicate_is_no_longer_confirmed() {
     let mut peers = bootstrapped(2);
     let number = peers.hello(connection(1000)).dial;
     peers.on_hello(at(0), connection(1000), Some(0), hello(1, 1)).unwrap();
-    come_in(&mut peers, at(1), 1, hello(1, 1)).unwrap();
+    connect_and_confirm(&mut peers, at(1), 1, hello(1, 1)).unwrap();
     assert!(
         peers.take_effects().contains(&Effect::Close(connection(1000))),
-        "the lower id dialled the other"
+        "the connection dialled by the higher ID is closed"
     );
     assert_eq!(peers.confirmation(&dial_back_of(1, "10.0.0.1:9", &[number])).dials, []);
 }
 
 #[test]
-fn replayed_introduction_is_not_confirmed_by_the_living_node() {
+fn replayed_hello_is_not_confirmed_by_the_real_node() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.on_hello(at(9_000), connection(2), None, dialling(2, hello(2, 1))).unwrap();
@@ -81,7 +81,7 @@ fn replayed_introduction_is_not_confirmed_by_the_living_node() {
 }
 
 #[test]
-fn claim_of_a_process_that_has_ended_and_was_started_again_is_nothing_to_complain_about() {
+fn claim_from_a_previous_boot_is_closed_without_an_error() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), None, dialling(1, hello(2, 1))).unwrap();
     peers.dial_back(0);
@@ -92,9 +92,9 @@ fn claim_of_a_process_that_has_ended_and_was_started_again_is_nothing_to_complai
 }
 
 #[test]
-fn dial_number_is_good_for_one_connection_and_none_for_no_connection() {
+fn reused_or_missing_dial_number_is_rejected() {
     let mut peers = bootstrapped(1);
-    come_in(&mut peers, at(0), 5, hello(2, 1)).unwrap();
+    connect_and_confirm(&mut peers, at(0), 5, hello(2, 1)).unwrap();
     let again = peers.on_hello(at(1), connection(6), None, dialling(5, hello(2, 1)));
     assert_eq!(reason(again), RejectReason::NotConfirmed);
     let without = peers.on_hello(at(1), connection(7), None, hello(2, 1));
@@ -102,7 +102,7 @@ fn dial_number_is_good_for_one_connection_and_none_for_no_connection() {
 }
 
 #[test]
-fn answer_of_another_node_or_boot_or_to_an_earlier_inquiry_confirms_nothing() {
+fn confirmation_for_another_node_boot_or_dial_does_not_link() {
     for (response, is_settled) in [
         (confirmation(3, 1, &[2]), false),
         (confirmation(2, 2, &[2]), true),
@@ -116,12 +116,15 @@ fn answer_of_another_node_or_boot_or_to_an_earlier_inquiry_confirms_nothing() {
         peers.on_confirmation(at(1), 0, &response);
         assert_eq!(peers.link(member(2)), None, "{response:?}");
         assert_eq!(!peers.is_claim(connection(2)), is_settled, "{response:?}");
-        assert!(peers.is_claim(connection(3)), "not asked about: {response:?}");
+        assert!(
+            peers.is_claim(connection(3)),
+            "a claim that arrived after the dial-back stays open: {response:?}"
+        );
     }
 }
 
 #[test]
-fn flood_of_claims_costs_one_inquiry_at_a_time_and_three_a_heartbeat() {
+fn flood_of_claims_causes_three_dial_backs_per_heartbeat() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.take_effects();
@@ -146,10 +149,14 @@ fn flood_of_claims_costs_one_inquiry_at_a_time_and_three_a_heartbeat() {
 }
 
 #[test]
-fn node_owns_up_to_its_living_dials_only() {
+fn node_confirms_only_its_open_dials() {
     let mut peers = bootstrapped(2);
     let number = peers.hello(connection(1000)).dial;
-    assert_eq!(peers.hello(connection(1)).dial, DialNumber::NONE, "not dialled by us");
+    assert_eq!(
+        peers.hello(connection(1)).dial,
+        DialNumber::NONE,
+        "an incoming connection has no dial number"
+    );
     let dial_back = dial_back_of(1, "node-1:1", &[DialNumber(1), number]);
     assert_eq!(peers.confirmation(&dial_back).dials, [number]);
     peers.on_dial_failed(at(1), 0, connection(1000), DialFailure::Other);
@@ -157,8 +164,8 @@ fn node_owns_up_to_its_living_dials_only() {
 }
 
 #[test]
-fn dial_passed_on_to_another_member_than_the_one_known_there_is_not_confirmed() {
-    // Node 1 was met at entry 0; then somebody else has its address, and shows the redial to node 3.
+fn dial_forwarded_to_a_different_member_is_not_confirmed() {
+    // Node 1 was seen at entry 0. An attacker then takes over that address and forwards the redial to node 3.
     let mut peers = bootstrapped_behind_proxies(2);
     peers.on_hello(at(0), connection(1000), Some(0), hello(1, 1)).unwrap_err();
     peers.on_dial_failed(at(1), 0, connection(1000), DialFailure::Rejected);
@@ -166,17 +173,18 @@ fn dial_passed_on_to_another_member_than_the_one_known_there_is_not_confirmed() 
     let number = peers.hello(connection(1002)).dial;
     assert_eq!(peers.confirmation(&dial_back_of(3, "else:3", &[number])).dials, []);
     assert_eq!(peers.confirmation(&dial_back_of(1, "else:1", &[number])).dials, [number]);
-    // And whoever answers there with node 3's words is not believed.
+    // Node 3's hello is not trusted at that address either.
     let rejection = peers.on_hello(at(2), connection(1002), Some(0), hello(3, 1)).unwrap_err();
     assert!(
-        rejection.message.contains("node 3 answers at 192.0.2.1:9, but node 1 answered there before"),
+        rejection.message.contains("node 3 responds at 192.0.2.1:9, where node 1 responded before"),
         "{rejection:?}"
     );
 }
 
-/// It has no entry yet, and the configuration by which it was let in may be the only one that it is ever told.
+/// The joining node has no log entry yet, and the configuration that it joined with may be the only one that
+/// it ever receives.
 #[test]
-fn member_that_has_another_ones_address_now_is_linked_by_a_node_that_was_just_let_in() {
+fn joining_node_links_to_a_member_at_another_members_address() {
     let mut peers = peers(4, &[1], None);
     let membership = MembershipView { join_record: None, ..membership_of(&cluster_of(&[1, 2, 3, 4])) };
     peers.set_membership(at(1), membership);
@@ -190,28 +198,29 @@ fn member_that_has_another_ones_address_now_is_linked_by_a_node_that_was_just_le
 }
 
 #[test]
-fn dial_passed_on_to_a_member_whose_address_is_another_entry_is_not_confirmed() {
-    // This node has just started and has met nobody yet.
+fn dial_forwarded_to_a_member_listed_at_another_entry_is_not_confirmed() {
+    // This node has just started and has not reached any other node yet.
     let mut peers = bootstrapped_behind_proxies(2);
     let (to_first, third) = (peers.hello(connection(1000)).dial, peers.address(1).to_owned());
     assert_eq!(peers.confirmation(&dial_back_of(3, &third, &[to_first])).dials, []);
     let to_third = peers.hello(connection(1001)).dial;
     assert_eq!(peers.confirmation(&dial_back_of(3, &third, &[to_third])).dials, [to_third]);
-    // Behind proxies no entry has the address that node 3 has itself: nothing speaks against it.
+    // Behind proxies, node 3's advertised address is not in `--peers`, so nothing contradicts the dial-back.
     assert_eq!(peers.confirmation(&dial_back_of(3, "else:3", &[to_first])).dials, [to_first]);
 }
 
 #[test]
-fn node_that_nobody_confirms_in_time_is_told_where_it_was_looked_for() {
+fn claim_timeout_names_the_address_that_was_dialled_back() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(2), None, dialling(2, hello(2, 1))).unwrap();
-    let message = peers.rejection_of_overdue(connection(2)).expect("it is not confirmed").message;
-    assert!(message.contains("node 2 does not answer at 10.0.0.2:9, its own address"), "{message}");
+    let message =
+        peers.rejection_of_overdue(connection(2)).expect("an unconfirmed claim has a rejection").message;
+    assert!(message.contains("node 2 does not respond at its advertised address 10.0.0.2:9"), "{message}");
     peers.on_hello(at(0), connection(3), Some(1), hello(3, 1)).unwrap();
     assert_eq!(peers.rejection_of_overdue(connection(3)), None);
 }
 
-/// A member that comes from another address than the log has for it.
+/// Returns the hello of a member that advertises a different address than the log records.
 fn moved(id: u64, number: u32) -> PeerHello {
     PeerHello { advertise: format!("10.0.9.{id}:9"), ..dialling(number, hello(id, 1)) }
 }
@@ -226,7 +235,7 @@ fn asked(peers: &mut Peers) -> Vec<String> {
 }
 
 #[test]
-fn member_from_another_address_is_asked_there_only_once_nobody_is_at_its_own() {
+fn new_address_is_dialled_back_only_after_the_old_one_refuses_connections() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), None, moved(2, 1)).unwrap();
     assert_eq!(asked(&mut peers), ["10.0.0.2:9"]);
@@ -244,7 +253,7 @@ fn member_from_another_address_is_asked_there_only_once_nobody_is_at_its_own() {
 }
 
 #[test]
-fn copy_at_a_listed_address_is_no_link_while_the_member_is_at_its_own() {
+fn clone_at_a_listed_address_is_rejected_while_the_member_is_at_its_logged_address() {
     let mut peers = bootstrapped_behind_proxies(1);
     assert_eq!(reason(peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1))), RejectReason::Early);
     assert_eq!(peers.link(member(2)), None);
@@ -255,12 +264,12 @@ fn copy_at_a_listed_address_is_no_link_while_the_member_is_at_its_own() {
 }
 
 #[test]
-fn members_whose_addresses_are_all_silent_find_each_other_by_the_list_unless_somebody_leads() {
+fn unresponsive_members_are_trusted_at_listed_addresses_only_without_a_leader() {
     for has_leader in [false, true] {
         let mut peers = bootstrapped_behind_proxies(1);
         peers.set_has_leader(at(0), has_leader);
         for entry in peers.book.entries() {
-            if peers.book[entry].is_members() {
+            if peers.book[entry].has_logged_member() {
                 peers.on_dial(entry, connection(entry as u32));
                 peers.on_dial_failed(at(1), entry, connection(entry as u32), DialFailure::Other);
             }
@@ -271,7 +280,7 @@ fn members_whose_addresses_are_all_silent_find_each_other_by_the_list_unless_som
 }
 
 #[test]
-fn node_that_no_member_vouches_for_is_not_believed_whatever_it_says_of_its_admission() {
+fn unknown_node_is_rejected_until_a_member_vouches_for_it() {
     let mut peers = bootstrapped(1);
     let outsider = PeerHello { joined: LogIndex(u64::MAX), ..dialling(1, hello(9, 1)) };
     assert_eq!(reason(peers.on_hello(at(0), connection(1), None, outsider.clone())), RejectReason::Early);
@@ -284,16 +293,22 @@ fn node_that_no_member_vouches_for_is_not_believed_whatever_it_says_of_its_admis
 }
 
 #[test]
-fn node_that_comes_in_before_the_founding_is_dialled_without_the_rest_of_the_pause() {
+fn incoming_connection_before_bootstrap_triggers_an_immediate_dial() {
     let mut peers = peers(2, &[3], None);
     peers.on_dial_failed(at(0), 0, connection(1000), DialFailure::ConnectionRefused);
-    assert!(matches!(peers.take_effects()[..], [Effect::DialAfter(0, _)]), "nobody listens there yet");
-    come_in(&mut peers, at(1), 3, hello_before_bootstrap(3, &[])).unwrap();
-    assert!(peers.take_effects().contains(&Effect::Dial(0)), "what it has met counts once it was dialled");
+    assert!(
+        matches!(peers.take_effects()[..], [Effect::DialAfter(0, _)]),
+        "a refused dial is retried after a pause"
+    );
+    connect_and_confirm(&mut peers, at(1), 3, hello_before_bootstrap(3, &[])).unwrap();
+    assert!(
+        peers.take_effects().contains(&Effect::Dial(0)),
+        "the node is dialled immediately, because only outgoing dials count for a bootstrap"
+    );
 }
 
 #[test]
-fn copy_that_runs_beside_its_original_is_called_one() {
+fn clone_running_beside_its_original_is_reported_as_a_clone() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
     peers.on_closed(at(100), connection(1));
@@ -304,15 +319,15 @@ fn copy_that_runs_beside_its_original_is_called_one() {
     peers.on_confirmation(at(201), 0, &confirmation(2, 1, &[]));
     let effects = peers.take_effects();
     let [Effect::Reject(_, rejection)] = &effects[..] else { panic!("{effects:?}") };
-    let expected =
-        "node 2 runs at 10.0.0.2:9 with the same data directory, so what runs at 10.0.0.9:9 is a copy";
+    let expected = "node 2 is already running at 10.0.0.2:9 with the same data directory, so the process at \
+         10.0.0.9:9 is a clone";
     assert!(rejection.message.contains(expected), "{}", rejection.message);
 }
 
-/// Nodes are started one after the other, and met before there is a cluster. What was found at an address then tells
-/// nothing of where a member is.
+/// Nodes start one after another, so a dial from before the bootstrap says nothing about whether a member has
+/// moved.
 #[test]
-fn copy_is_not_asked_where_it_is_whatever_was_found_at_the_members_address_before_the_founding() {
+fn dial_results_from_before_bootstrap_do_not_let_a_clone_in() {
     for has_answered in [false, true] {
         let mut peers = peers(1, &[2, 3], None);
         if has_answered {
@@ -328,7 +343,7 @@ fn copy_is_not_asked_where_it_is_whatever_was_found_at_the_members_address_befor
     }
 }
 
-/// What the replica is told of a member's address, with each new link to it.
+/// Returns the member address that each pending link-up effect reports to the replica.
 fn found_at(peers: &mut Peers) -> Vec<String> {
     let effects = peers.take_effects().into_iter();
     let found = effects.filter_map(|effect| match effect {
@@ -338,7 +353,8 @@ fn found_at(peers: &mut Peers) -> Vec<String> {
     found.collect()
 }
 
-/// Node 1, which knows node 2 by another address than the log, where nobody listens any more.
+/// Returns node 1 and its entry for `listed`, another address of node 2. Node 2's address in the log refuses
+/// connections.
 fn with_node_2_elsewhere(listed: &str, leads_to: &str) -> (Peers, usize) {
     let mut peers = bootstrapped(1);
     peers.on_dial_failed(at(0), 0, connection(1000), DialFailure::ConnectionRefused);
@@ -350,28 +366,32 @@ fn with_node_2_elsewhere(listed: &str, leads_to: &str) -> (Peers, usize) {
 }
 
 #[test]
-fn member_that_has_moved_and_is_found_by_its_name_is_noted_at_its_new_address() {
+fn moved_member_found_by_host_name_is_reported_at_its_new_address() {
     let (mut peers, by_name) = with_node_2_elsewhere("db2:9", "10.0.9.2:9");
     peers.on_hello(at(1), connection(7), Some(by_name), moved(2, 0)).unwrap();
     assert_eq!(found_at(&mut peers), ["10.0.9.2:9"]);
 }
 
 #[test]
-fn address_that_a_member_gives_counts_once_it_was_found_there_on_whatever_connection() {
+fn advertised_address_is_reported_once_any_connection_verifies_it() {
     let (mut peers, proxy) = with_node_2_elsewhere("proxy:9", "192.0.2.2:9");
     peers.on_hello(at(1), connection(7), Some(proxy), moved(2, 0)).unwrap();
-    assert_eq!(found_at(&mut peers), [""], "a proxy answers for it");
+    assert_eq!(
+        found_at(&mut peers),
+        [""],
+        "a response through a proxy does not verify the advertised address"
+    );
     peers.on_hello(at(2), connection(8), None, moved(2, 8)).unwrap();
     let local = (0..9).find(|entry| peers.address(*entry) == "10.0.9.2:9").unwrap();
     peers.on_dial_back_started(local);
     peers.dial_back(local);
     peers.on_confirmation(at(3), local, &confirmation(2, 1, &[8]));
-    assert_eq!(peers.link(member(2)), Some(connection(7)), "the lower id dialled it");
+    assert_eq!(peers.link(member(2)), Some(connection(7)), "the connection dialled by the lower ID is kept");
     assert_eq!(found_at(&mut peers), ["10.0.9.2:9"]);
 }
 
 #[test]
-fn node_that_gives_the_address_of_another_one_is_refused_with_the_cure() {
+fn node_advertising_another_nodes_address_is_rejected_with_a_hint() {
     for configuration in [None, Some(cluster_of(&[1, 2, 3]))] {
         let mut peers = peers(1, &[2, 3], configuration.clone());
         let cluster = configuration.map(|all| all.cluster);
@@ -380,7 +400,7 @@ fn node_that_gives_the_address_of_another_one_is_refused_with_the_cure() {
         peers.on_hello(at(0), connection(1000), Some(0), hello(2, 2)).unwrap();
         for (place, other) in [(1, 1), (2, 2)] {
             let rejection = peers.on_hello(at(1), connection(1001), Some(1), hello(3, place)).unwrap_err();
-            let expected = format!("nodes {other} and 3 both say that they are at 10.0.0.{place}:9");
+            let expected = format!("nodes {other} and 3 both advertise 10.0.0.{place}:9");
             assert!(
                 rejection.message.contains(&expected) && rejection.message.contains("--advertise"),
                 "{rejection:?}"
@@ -391,7 +411,7 @@ fn node_that_gives_the_address_of_another_one_is_refused_with_the_cure() {
 }
 
 #[test]
-fn member_that_comes_without_the_last_configuration_is_told_of_it_once() {
+fn lagging_member_receives_each_configuration_once() {
     let reported = |peers: &mut Peers| {
         let effects = peers.take_effects().into_iter();
         effects.filter(|effect| matches!(effect, Effect::SendJoinAccept(..))).count()
@@ -411,7 +431,7 @@ fn member_that_comes_without_the_last_configuration_is_told_of_it_once() {
         peers.resend_join_accepts();
         assert_eq!(reported(&mut peers), 0);
         peers.set_membership(at(2), moved(6));
-        assert_eq!(reported(&mut peers), 1, "its leader may have moved since it came");
+        assert_eq!(reported(&mut peers), 1, "a new configuration is sent, because the leader may have moved");
     }
 }
 
@@ -419,7 +439,8 @@ fn entry_at(peers: &Peers, address: &str) -> usize {
     peers.book.find(address).unwrap()
 }
 
-/// The inquiry that is due at an address is answered; without an answer, nobody listens there.
+/// Completes the dial-back to `address` with the given response, or with a refused connection if that is
+/// `None`.
 fn respond_at(peers: &mut Peers, now: Instant, address: &str, response: Option<Confirmation>) {
     let entry = entry_at(peers, address);
     peers.on_dial_back_timer(now, entry);
@@ -430,7 +451,7 @@ fn respond_at(peers: &mut Peers, now: Instant, address: &str, response: Option<C
 }
 
 #[test]
-fn copy_whose_original_was_down_a_moment_ago_waits_until_that_was_asked_again() {
+fn clone_waits_for_a_fresh_check_of_the_originals_address() {
     for is_back in [true, false] {
         let mut peers = bootstrapped(1);
         peers.on_dial_failed(at(0), 0, connection(1000), DialFailure::ConnectionRefused);
@@ -444,7 +465,7 @@ fn copy_whose_original_was_down_a_moment_ago_waits_until_that_was_asked_again() 
 }
 
 #[test]
-fn copy_whose_original_has_a_name_waits_until_that_was_looked_up_again() {
+fn clone_waits_for_a_fresh_lookup_of_the_originals_name() {
     let records = [(member(1), "10.0.0.1:9".to_owned()), (member(2), "two:9".to_owned())];
     let mut peers = peers_at(1, Vec::new(), Configuration::bootstrap(ClusterId(9), 1, records));
     let found = Ok(vec!["10.0.0.2:9".parse().unwrap()]);
@@ -459,7 +480,7 @@ fn copy_whose_original_has_a_name_waits_until_that_was_looked_up_again() {
 }
 
 #[test]
-fn copy_of_a_member_that_the_log_does_not_know_yet_is_not_vouched_for() {
+fn vouching_does_not_cover_a_node_that_has_moved() {
     let mut peers = bootstrapped(1);
     let vouched = [member(9)].into();
     peers.set_membership(at(0), MembershipView { vouched, ..membership_of(&cluster_of(&[1, 2, 3])) });
@@ -472,7 +493,7 @@ fn copy_of_a_member_that_the_log_does_not_know_yet_is_not_vouched_for() {
 }
 
 #[test]
-fn stranger_that_refuses_at_a_members_address_is_asked_who_it_is() {
+fn rejection_at_a_members_address_triggers_a_dial_back() {
     let mut peers = bootstrapped(1);
     peers.on_dial_failed(at(0), 0, connection(1000), DialFailure::Rejected);
     assert_eq!(asked(&mut peers), ["10.0.0.2:9"]);
@@ -481,7 +502,7 @@ fn stranger_that_refuses_at_a_members_address_is_asked_who_it_is() {
 }
 
 #[test]
-fn stranger_that_refuses_is_asked_at_each_address_of_the_members_name() {
+fn dial_back_after_a_rejection_tries_every_address_of_the_name() {
     let records = [(member(1), "10.0.0.1:9".to_owned()), (member(2), "two:9".to_owned())];
     let mut peers = peers_at(1, Vec::new(), Configuration::bootstrap(ClusterId(9), 1, records));
     let found: Vec<SocketAddr> = ["[::2]:9", "10.0.0.2:9"].map(|address| address.parse().unwrap()).into();
@@ -499,7 +520,7 @@ fn stranger_that_refuses_is_asked_at_each_address_of_the_members_name() {
 }
 
 #[test]
-fn inquiry_that_was_answered_late_does_not_count_as_silence_when_it_ends() {
+fn late_dial_back_response_does_not_count_as_no_response() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1), None, moved(2, 1)).unwrap();
     respond_at(&mut peers, at(100), "10.0.0.2:9", Some(confirmation(7, 1, &[])));
@@ -507,7 +528,7 @@ fn inquiry_that_was_answered_late_does_not_count_as_silence_when_it_ends() {
 }
 
 #[test]
-fn listed_address_at_which_a_member_was_refused_is_dialled_again_after_a_pause() {
+fn listed_address_is_redialled_with_a_pause_after_a_rejection() {
     let mut peers = bootstrapped_behind_proxies(1);
     peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap_err();
     peers.take_effects();
@@ -516,12 +537,12 @@ fn listed_address_at_which_a_member_was_refused_is_dialled_again_after_a_pause()
 }
 
 #[test]
-fn node_that_was_refused_as_an_old_copy_ends_its_links_and_takes_no_more() {
+fn node_rejected_as_stale_drops_its_links_and_accepts_no_more() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap();
     peers.on_rejected_as_stale("node 3 says so".to_owned());
     assert!(peers.take_effects().contains(&Effect::Down(member(2))));
-    assert!(come_in(&mut peers, at(9_000), 1, hello(2, 1)).is_err());
+    assert!(connect_and_confirm(&mut peers, at(9_000), 1, hello(2, 1)).is_err());
     assert!(peers.on_hello(at(9_000), connection(1001), Some(1), hello(3, 1)).is_err());
     assert_eq!(peers.connections().count(), 0);
 }

@@ -1,21 +1,20 @@
-//! The calls and returns of a history as a list that operations can leave and come back to.
+//! A linked list of a history's calls and returns, from which operations can be removed and restored.
 
 use super::{Model, Operation};
 
-/// What happens at a moment: the call of the operation with this number, or a return.
+/// The call of the operation with this index, or a return.
 #[derive(Clone, Copy)]
 pub(super) enum HistoryEvent {
     Call(usize),
     Return,
 }
 
-/// The events of the operations that are not placed, by time, as a linked list.
+/// A doubly linked list of the events of all unplaced operations, ordered by time.
 ///
 /// Invariants:
-/// - Links are the positions of events among all events, by time; the one after the last event
-///   stands for both ends of the list.
-/// - The events of an operation that is removed still know their former neighbours. So operations
-///   can be restored in the opposite order of their removal, and only so.
+/// - Links are indexes into `events`. The index `events.len()` is a sentinel for both ends of the list.
+/// - Removed events keep the links to their former neighbours, so operations must be restored in the reverse
+///   order of their removal.
 pub(super) struct EventList {
     events: Vec<HistoryEvent>,
     next: Vec<usize>,
@@ -30,7 +29,7 @@ impl EventList {
         for (number, operation) in operations.iter().enumerate() {
             timestamped.push((operation.call, false, number));
             if let Some(response) = &operation.response {
-                assert!(operation.call <= response.at, "an answer before its question: {operation}");
+                assert!(operation.call <= response.at, "an operation returns before its call: {operation}");
                 timestamped.push((response.at, true, number));
             }
         }
@@ -52,7 +51,7 @@ impl EventList {
         Self { events, next, previous, call_of, return_of }
     }
 
-    /// The event at a position, or `None` at the end of the list.
+    /// Returns the event at a position, or `None` at the end of the list.
     pub(super) fn get(&self, at: usize) -> Option<HistoryEvent> {
         self.events.get(at).copied()
     }

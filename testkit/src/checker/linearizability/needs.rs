@@ -1,14 +1,12 @@
-//! What the operations that are not placed yet wait for, and whether it can still come.
+//! Tracks the states that unplaced operations require, and whether any remaining operation can produce them.
 
 use std::collections::HashMap;
 
 use super::{Makes, Model, Operation};
 
-/// For each state that some operation must find: how many wait for it, and how many could still
-/// bring it about.
+/// Counts, for each state, the unplaced operations that require it and those that can produce it.
 ///
-/// Invariants: the counts are those of the operations that are not placed; `stranded` counts the
-/// states that some wait for and none could make.
+/// Invariant: `stranded` is the number of states that some unplaced operation requires and none produces.
 pub(super) struct Needs<S> {
     by_operation: Vec<(Option<usize>, Makes<usize>)>,
     numbers: HashMap<S, usize>,
@@ -19,7 +17,7 @@ pub(super) struct Needs<S> {
 }
 
 impl<S: Clone + Eq + std::hash::Hash> Needs<S> {
-    /// No operation is placed.
+    /// Creates the counts with no operation placed.
     pub(super) fn new<M: Model<State = S>>(operations: &[Operation<M>]) -> Self {
         let mut numbers = HashMap::new();
         let mut number = |state: S| {
@@ -43,17 +41,18 @@ impl<S: Clone + Eq + std::hash::Hash> Needs<S> {
         needs
     }
 
-    /// This operation has a place now.
+    /// Removes a placed operation from the counts.
     pub(super) fn place(&mut self, operation: usize) {
         self.count(operation, |count| *count -= 1);
     }
 
-    /// This operation has no place any more.
+    /// Adds an operation back to the counts after backtracking.
     pub(super) fn take_back(&mut self, operation: usize) {
         self.count(operation, |count| *count += 1);
     }
 
-    /// Whether some operation needs a state other than this one, and nothing can bring it about.
+    /// Returns whether some operation requires a state other than `state` that no unplaced operation can
+    /// produce.
     pub(super) fn is_hopeless_at(&self, state: &S) -> bool {
         let is_here = self.numbers.get(state).is_some_and(|number| self.is_stranded(*number));
         self.makers_of_anything == 0 && self.stranded > usize::from(is_here)
@@ -82,8 +81,8 @@ impl<S: Clone + Eq + std::hash::Hash> Needs<S> {
     }
 }
 
-/// Whether some answer can only be given in a state that nothing asked by then can have brought about,
-/// or not even there: then there is no need to try any order.
+/// Returns whether some response is impossible in every order: it requires a state that no operation called
+/// before it returned can produce, or it does not match that state.
 pub(super) fn is_impossible<M: Model>(operations: &[Operation<M>]) -> bool {
     operations.iter().any(|operation| {
         let Some(response) = &operation.response else { return false };

@@ -1,4 +1,4 @@
-//! The search itself, of one key's operations.
+//! The backtracking search for a linear order of one key's operations.
 
 use std::mem;
 
@@ -7,24 +7,23 @@ use super::needs::{Needs, is_impossible};
 use super::visited::{Placed, Visited};
 use super::{Model, Operation};
 
-/// What a search has come to.
+/// The result of a search.
 pub(super) enum SearchResult {
-    /// An order that explains all answers, by the numbers of the operations. Those that were not
-    /// answered are in it only if they are needed.
+    /// The indexes of the operations in an order that explains all responses. Operations without a response
+    /// appear only if they are needed.
     Order(Vec<usize>),
-    /// That there is none.
+    /// No valid order exists.
     NoOrder,
-    /// Neither, within the steps that it had.
+    /// The step limit was reached.
     Undecided,
 }
 
 /// The search for an order of one key's operations.
 ///
 /// Invariants:
-/// - `state` is where the placed operations lead, in the order in which they were placed.
-/// - The placed operations are exactly those in `placed`, and exactly those without events in the
-///   list.
-/// - `waiting` counts the answered operations that are not placed.
+/// - `state` is the result of applying the placed operations in order.
+/// - An operation is in `placed` if and only if it has no events in `events`.
+/// - `waiting` is the number of unplaced operations that have a response.
 pub(super) struct Search<M: Model> {
     operations: Vec<Operation<M>>,
     twins: Vec<Option<usize>>,
@@ -38,16 +37,16 @@ pub(super) struct Search<M: Model> {
     steps: u64,
 }
 
-/// An operation that was given its place in the order.
+/// An operation that was placed in the order.
 struct Placement<M: Model> {
     operation: usize,
     state_before: M::State,
-    /// Another could have come in its place.
+    /// Whether this placement was a choice that backtracking can revise.
     chosen: bool,
 }
 
 impl<M: Model> Search<M> {
-    /// Nothing is placed.
+    /// Creates a search with no operation placed.
     pub(super) fn new(mut operations: Vec<Operation<M>>) -> Self {
         M::simplify(&mut operations);
         Self {
@@ -64,7 +63,7 @@ impl<M: Model> Search<M> {
         }
     }
 
-    /// Looks for an order, within so many steps.
+    /// Searches for an order in at most `step_limit` steps.
     pub(super) fn run(mut self, step_limit: u64) -> SearchResult {
         self.place_what_only_looks();
         if self.needs.is_hopeless_at(&self.state) || is_impossible(&self.operations) {
@@ -75,7 +74,8 @@ impl<M: Model> Search<M> {
             if self.steps >= step_limit {
                 return SearchResult::Undecided;
             }
-            at = match self.events.get(at).expect("what is waited for has a return in the list") {
+            at = match self.events.get(at).expect("an unplaced operation with a response has a return event")
+            {
                 HistoryEvent::Call(operation) if self.choose(operation) => self.events.first(),
                 HistoryEvent::Call(_) => self.events.after(at),
                 HistoryEvent::Return => match self.take_back() {
@@ -87,7 +87,7 @@ impl<M: Model> Search<M> {
         SearchResult::Order(self.order.iter().map(|placement| placement.operation).collect())
     }
 
-    /// Gives an operation the next place, if it may take it and this leads to anything new.
+    /// Places `operation` next if the model allows it and the result is unexplored. Returns whether it did.
     fn choose(&mut self, operation: usize) -> bool {
         let Some(after) = self.step(operation) else { return false };
         if self.is_pointless(operation, &after) {
@@ -106,8 +106,8 @@ impl<M: Model> Search<M> {
         is_new
     }
 
-    /// Places what only looks at the state and finds it as it should be. There is nothing to choose:
-    /// in any order from here on, it could as well come first.
+    /// Places every read-only operation whose response matches the current state. This needs no backtracking,
+    /// because such an operation can come first in any valid continuation.
     fn place_what_only_looks(&mut self) {
         let mut at = self.events.first();
         while let Some(HistoryEvent::Call(operation)) = self.events.get(at) {
@@ -121,7 +121,7 @@ impl<M: Model> Search<M> {
         }
     }
 
-    /// The state after an operation, if it can be the next.
+    /// Counts one step and returns the state after `operation`, or `None` if it cannot come next.
     fn step(&mut self, operation: usize) -> Option<M::State> {
         self.steps += 1;
         self.operations[operation].step(&self.state)
@@ -136,13 +136,14 @@ impl<M: Model> Search<M> {
         self.order.push(Placement { operation, state_before, chosen });
     }
 
-    /// Notes that an operation is placed, or is no more.
+    /// Toggles an operation's membership in `placed`.
     fn mark(&mut self, operation: usize) {
         self.placed.flip(operation, self.operations[operation].response.is_some());
     }
 
-    /// Whether the same is reached with another operation of unknown outcome, or with none: this one
-    /// changes nothing, or has a twin that was asked earlier, or hides the effect of the last one.
+    /// Returns whether placing `operation` is redundant. That is the case if its outcome is unknown and it
+    /// changes nothing or has an unplaced earlier twin, or if it hides the effect of a preceding operation
+    /// with an unknown outcome.
     fn is_pointless(&self, operation: usize, after: &M::State) -> bool {
         let unanswered = |operation: usize| self.operations[operation].response.is_none();
         if unanswered(operation) {
@@ -157,7 +158,7 @@ impl<M: Model> Search<M> {
         })
     }
 
-    /// Takes the last chosen operation out of the order again, and what was placed since.
+    /// Backtracks: undoes the last chosen placement and all later ones. Returns the chosen operation.
     fn take_back(&mut self) -> Option<usize> {
         loop {
             let Placement { operation, state_before, chosen } = self.order.pop()?;
@@ -173,7 +174,8 @@ impl<M: Model> Search<M> {
     }
 }
 
-/// For each operation without an answer, the one like it that was asked last before it.
+/// Returns each operation's twin: for an operation without a response, the latest earlier one with the same
+/// input that also has none.
 fn twins<M: Model>(operations: &[Operation<M>]) -> Vec<Option<usize>> {
     let mut unanswered: Vec<usize> = (0..operations.len()).collect();
     unanswered.retain(|operation| operations[*operation].response.is_none());

@@ -1,42 +1,42 @@
-//! Where a search has been already.
+//! The cache of search states that were already explored.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 
-/// The operations that are placed, by number: those that were answered, and those that were not.
+/// The set of placed operations, split into those with and without a response.
 #[derive(Clone)]
 pub(super) struct Placed {
     answered: Bits,
     unanswered: Bits,
 }
 
-/// What was tried.
+/// The explored search states.
 ///
-/// Of two ways to place the same answered operations and come to the same state, the one that used
-/// fewer of the others can be completed wherever the other can. So a set of these is remembered
-/// only while none of its subsets is.
+/// If two branches place the same completed operations and reach the same state, the one that used a subset
+/// of the other's unknown-outcome operations can finish whenever the other can. So only minimal sets are
+/// kept.
 pub(super) struct Visited<S> {
     unanswered: HashMap<(Bits, S), Vec<Bits>>,
 }
 
-/// A set of numbers below a bound, one bit each.
+/// A fixed-size bit set.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Bits(Box<[u64]>);
 
 impl Placed {
-    /// None of so many operations.
+    /// Returns an empty set with capacity for `operations` operations.
     pub(super) fn none(operations: usize) -> Self {
         let none = Bits(vec![0; operations.div_ceil(64)].into());
         Self { answered: none.clone(), unanswered: none }
     }
 
-    /// Puts an operation in or takes it out.
+    /// Adds an operation to the set, or removes it if it is present.
     pub(super) fn flip(&mut self, operation: usize, answered: bool) {
         let bits = if answered { &mut self.answered } else { &mut self.unanswered };
         bits.0[operation / 64] ^= 1 << (operation % 64);
     }
 
-    /// Whether this operation without an answer is placed.
+    /// Returns whether this operation, which has no response, is placed.
     pub(super) fn has_unanswered(&self, operation: usize) -> bool {
         self.unanswered.0[operation / 64] & (1 << (operation % 64)) != 0
     }
@@ -47,8 +47,7 @@ impl<S: Clone + Eq + Hash> Visited<S> {
         Self { unanswered: HashMap::new() }
     }
 
-    /// Notes that these operations were placed and led to this state. False if what was noted
-    /// before makes it superfluous to go on from here.
+    /// Records a search state. Returns false if an explored state already covers it.
     pub(super) fn note(&mut self, placed: &Placed, state: &S) -> bool {
         let sets = self.unanswered.entry((placed.answered.clone(), state.clone())).or_default();
         if sets.iter().any(|set| set.is_subset(&placed.unanswered)) {

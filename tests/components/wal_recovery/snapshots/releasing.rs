@@ -1,4 +1,4 @@
-//! The release of the log before a snapshot: its segments are used again, or given back.
+//! Tests that the segments before a snapshot are recycled or deleted.
 
 use super::*;
 
@@ -31,7 +31,7 @@ fn segments_before_a_snapshot_are_released_and_used_again() {
 }
 
 #[test]
-fn released_segments_of_another_size_than_the_next_start_wants_are_not_used_again() {
+fn released_segments_of_another_size_are_not_recycled() {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
     let put = |storage: &mut Storage<SimDisk>, index| {
@@ -49,7 +49,7 @@ fn released_segments_of_another_size_than_the_next_start_wants_are_not_used_agai
     let (mut storage, _) = Storage::open(disk.clone(), NODE, larger, Incarnation(9)).unwrap();
     assert!(!has_recycled(&disk));
     (40..120).for_each(|index| put(&mut storage, index));
-    // Neither are those that are released only now, of the size of before.
+    // Segments of the old size that are released later are not recycled either.
     save(&mut storage, 118, Term(0)).unwrap();
     settle(&mut storage);
     (120..240).for_each(|index| put(&mut storage, index));
@@ -66,7 +66,7 @@ fn power_cut_while_large_segments_are_released_leaves_no_gap() {
         let (mut storage, _) = open(&disk).unwrap();
         storage.persist(&bootstrap().batch()).unwrap();
         for index in 2..12 {
-            // Larger than a segment: it has one to itself, which is no spare for others.
+            // An oversized entry gets a dedicated segment, which cannot be recycled.
             let turn = Turn { entries: vec![command(index, 0, 20_000)], ..Turn::default() };
             storage.persist(&turn.batch()).unwrap();
         }
@@ -85,7 +85,7 @@ fn power_cut_while_large_segments_are_released_leaves_no_gap() {
 }
 
 #[test]
-fn many_segments_released_at_once_are_kept_to_a_few() {
+fn at_most_four_released_segments_are_kept() {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
     storage.persist(&bootstrap().batch()).unwrap();
@@ -105,7 +105,7 @@ fn many_segments_released_at_once_are_kept_to_a_few() {
 }
 
 #[test]
-fn spares_are_given_back_for_good_but_for_the_last_one() {
+fn all_spares_except_one_are_deleted_durably() {
     let spares = |disk: &SimDisk| disk.names().iter().filter(|name| name.starts_with("spare")).count();
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();

@@ -57,7 +57,7 @@ fn check_takes_at_most_a_quarter_of_a_short_timeout() {
 }
 
 #[test]
-fn conflict_that_shows_after_the_write_was_sent_leaves_its_outcome_unknown() {
+fn conflict_found_after_sending_makes_the_outcome_unknown() {
     let mut script = checking_b_and_c();
     script.advance(250);
     script.pull();
@@ -68,7 +68,7 @@ fn conflict_that_shows_after_the_write_was_sent_leaves_its_outcome_unknown() {
 }
 
 #[test]
-fn lone_leader_conflicts_with_another_leader_unless_that_is_of_an_earlier_term() {
+fn lone_leader_conflicts_with_another_leader_unless_its_term_is_older() {
     for (term, leader, is_conflict) in [(5, B, true), (6, C, true), (4, B, false), (5, A, false)] {
         let mut script = Script::new(&[A, B]);
         script.put();

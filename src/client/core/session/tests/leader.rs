@@ -1,4 +1,4 @@
-//! The way to the leader, and to the next one.
+//! Tests of finding the leader and failing over to the next one.
 
 use super::*;
 
@@ -15,11 +15,11 @@ fn first_write_learns_the_members_and_goes_to_the_leader() {
     let response = script.done();
     assert_eq!((response.node, response.attempts, response.cached), (NodeId(1), 1, false));
     script.put();
-    assert_eq!(script.pull(), "put a seq 2 ack 2, wait 100", "the connection is kept");
+    assert_eq!(script.pull(), "put a seq 2 ack 2, wait 100", "the connection is reused");
 }
 
 #[test]
-fn leader_reached_at_another_address_than_its_own_gets_one_copy() {
+fn leader_reached_through_an_alias_gets_one_attempt() {
     let mut script = Script::new(&[B]);
     script.put();
     script.pull();
@@ -32,7 +32,7 @@ fn leader_reached_at_another_address_than_its_own_gets_one_copy() {
 }
 
 #[test]
-fn redirect_to_a_newer_leader_is_followed_at_once_under_the_same_name() {
+fn redirect_to_a_newer_leader_is_followed_with_the_same_write_id() {
     let mut script = Script::with_put_at_leader();
     script.written(A, 11, false);
     script.done();
@@ -48,31 +48,31 @@ fn redirect_to_a_newer_leader_is_followed_at_once_under_the_same_name() {
 }
 
 #[test]
-fn redirects_in_a_circle_end_with_the_round() {
+fn redirect_loop_costs_only_one_round() {
     let mut script = Script::with_put_at_leader();
     script.redirect(A, 5, Some(B));
     assert_eq!(script.pull(), "dial b, wait 100");
     script.server_hello(B);
     assert_eq!(script.pull(), "put b seq 1 ack 1, wait 100");
     script.redirect(B, 5, Some(A));
-    assert_eq!(script.pull(), "dial c, wait 100", "a had its turn");
+    assert_eq!(script.pull(), "dial c, wait 100", "a was already tried in this round");
     script.lost(C);
     let words = script.pull();
     let pause: u64 = words.strip_prefix("wait ").unwrap().parse().unwrap();
     assert!((2..=20).contains(&pause), "{words}");
     script.advance(20);
-    assert!(script.pull().starts_with("put a seq 1 ack 1,"), "a new round");
+    assert!(script.pull().starts_with("put a seq 1 ack 1,"), "a new round starts");
 }
 
 #[test]
-fn redirect_of_a_node_to_itself_says_nothing() {
+fn redirect_from_a_node_to_itself_is_ignored() {
     let mut script = Script::with_put_at_leader();
     script.redirect(A, 9, Some(A));
     assert_eq!(script.pull(), "dial b, wait 100");
 }
 
 #[test]
-fn silent_leader_is_named_to_the_others_and_its_late_answer_taken() {
+fn unresponsive_leader_is_reported_and_its_late_response_accepted() {
     let mut script = Script::with_put_at_leader();
     script.advance(99);
     assert_eq!(script.pull(), "wait 100");
@@ -86,7 +86,7 @@ fn silent_leader_is_named_to_the_others_and_its_late_answer_taken() {
 }
 
 #[test]
-fn highest_term_that_a_node_can_claim_ends_no_client() {
+fn maximum_term_does_not_panic_the_client() {
     let mut script = Script::new(&[A, B, C]);
     script.term = u64::MAX;
     script.put();
@@ -98,24 +98,24 @@ fn highest_term_that_a_node_can_claim_ends_no_client() {
     script.server_hello(B);
     script.pull();
     script.written(B, 11, false);
-    assert_eq!(script.done().node, NodeId(2), "it leads, in whatever term");
+    assert_eq!(script.done().node, NodeId(2), "node 2 is the leader, whatever its term");
 }
 
 #[test]
-fn leader_that_was_slow_lately_is_waited_for_twice_as_long() {
+fn hedge_delay_is_twice_the_recent_leader_latency() {
     let mut script = Script::with_put_at_leader();
     script.advance(90);
     script.written(A, 11, false);
     script.done();
-    // The mean of writes is 22.5 ms now: the least patience still holds.
+    // The average write latency is now 22.5 ms, so the minimum hedge delay still applies.
     script.put();
     assert_eq!(script.pull(), "put a seq 2 ack 2, wait 190");
     script.advance(800);
     script.written(A, 12, false);
     script.done();
-    // Now it is 216.9 ms.
+    // The average write latency is now 216.9 ms.
     script.put();
-    assert_eq!(script.pull(), "put a seq 3 ack 3, dial b, wait 990", "b is not needed yet");
+    assert_eq!(script.pull(), "put a seq 3 ack 3, dial b, wait 990", "b is dialled as a spare");
     script.server_hello(B);
     assert_eq!(script.pull(), "wait 1323");
     for sequence in 4..12 {
@@ -124,11 +124,11 @@ fn leader_that_was_slow_lately_is_waited_for_twice_as_long() {
         script.put();
         script.pull();
     }
-    assert_eq!(script.pull(), "wait 990", "answers that come at once make it short again");
+    assert_eq!(script.pull(), "wait 990", "fast responses shorten the hedge delay again");
 }
 
 #[test]
-fn only_known_node_without_a_leader_is_asked_for_the_others() {
+fn only_known_node_without_a_leader_is_redialled_to_learn_members() {
     let mut script = Script::new(&[A]);
     script.leader = None;
     script.get(false);
@@ -143,11 +143,11 @@ fn only_known_node_without_a_leader_is_asked_for_the_others() {
     assert!(script.pull().starts_with("ask a, "));
     script.advance(150);
     script.rejected(A, RequestError::NoLeader);
-    assert!(script.pull().starts_with("dial b, "), "now it knows others");
+    assert!(script.pull().starts_with("dial b, "), "the client has learned the other members");
 }
 
 #[test]
-fn silent_leader_and_all_others_without_one_are_asked_again_after_a_pause() {
+fn followers_without_a_leader_are_retried_after_a_pause() {
     let mut script = Script::with_put_at_leader();
     script.advance(100);
     script.pull();
@@ -167,7 +167,7 @@ fn silent_leader_and_all_others_without_one_are_asked_again_after_a_pause() {
 }
 
 #[test]
-fn broken_connection_has_all_others_asked_at_once_and_the_node_redialled() {
+fn broken_connection_triggers_fan_out_and_redial() {
     let mut script = Script::with_put_at_leader();
     script.lost(A);
     assert_eq!(script.pull(), "dial b, dial c, dial a, wait 100");
@@ -177,22 +177,22 @@ fn broken_connection_has_all_others_asked_at_once_and_the_node_redialled() {
     script.written(B, 11, false);
     assert_eq!(script.done().node, NodeId(2));
     script.put();
-    assert!(script.pull().starts_with("put b seq 2 ack 2,"), "b is known to lead");
+    assert!(script.pull().starts_with("put b seq 2 ack 2,"), "b is known to be the leader");
 }
 
 #[test]
-fn leader_that_only_closed_the_connection_is_asked_again_in_the_same_round() {
+fn leader_that_closed_the_connection_is_retried_in_the_same_round() {
     let mut script = Script::with_put_at_leader();
     script.lost(A);
     assert_eq!(script.pull(), "dial b, dial c, dial a, wait 100");
     script.server_hello(A);
     assert_eq!(script.pull(), "put a seq 1 ack 1, wait 100");
     script.lost(A);
-    assert!(!script.pull().contains("dial a"), "but only once a round");
+    assert!(!script.pull().contains("dial a"), "a is redialled only once per round");
 }
 
-/// A session whose first leader died and whose second, node `b` of this term, has answered a copy
-/// that it kept.
+/// Returns a session that has failed over from `a` to `b`. Later server hellos report `b` as the leader in
+/// `term`.
 fn after_a_failover_to_b(term: u64) -> Script {
     let mut script = Script::with_put_at_leader();
     script.lost(A);
@@ -206,7 +206,7 @@ fn after_a_failover_to_b(term: u64) -> Script {
 }
 
 #[test]
-fn second_failover_names_the_second_leader_in_a_term_of_its_own() {
+fn second_failover_reports_the_second_leader_with_its_term() {
     for term in [6, 8] {
         let mut script = after_a_failover_to_b(term);
         script.put();
@@ -216,12 +216,15 @@ fn second_failover_names_the_second_leader_in_a_term_of_its_own() {
         script.server_hello(C);
         let words = script.pull();
         let expected = format!("put c seq 2 ack 2 silent 2@{term},");
-        assert!(words.starts_with(&expected), "what c tells of b is not news: {words}");
+        assert!(
+            words.starts_with(&expected),
+            "the hello from c must not make b look like a new leader: {words}"
+        );
     }
 }
 
 #[test]
-fn late_answer_of_an_old_leader_does_not_hide_the_new_one() {
+fn late_response_from_an_old_leader_does_not_override_the_new_one() {
     let mut script = Script::with_put_at_leader();
     script.advance(100);
     script.pull();
@@ -235,7 +238,7 @@ fn late_answer_of_an_old_leader_does_not_hide_the_new_one() {
 }
 
 #[test]
-fn write_after_a_transfer_goes_to_the_new_leader_though_the_old_one_answered() {
+fn write_after_a_transfer_goes_to_the_new_leader() {
     let mut script = Script::with_put_at_leader();
     script.written(A, 11, false);
     script.done();
@@ -251,7 +254,7 @@ fn write_after_a_transfer_goes_to_the_new_leader_though_the_old_one_answered() {
 }
 
 #[test]
-fn failover_does_not_make_patience_longer() {
+fn failover_does_not_increase_the_hedge_delay() {
     for (leader, term) in [(1, 5), (2, 6)] {
         let mut script = Script::with_put_at_leader();
         script.lost(A);
@@ -267,12 +270,12 @@ fn failover_does_not_make_patience_longer() {
         script.written(B, 11, false);
         script.done();
         script.put();
-        assert_eq!(script.pull(), "put b seq 2 ack 2, wait 1000", "100 ms, as ever");
+        assert_eq!(script.pull(), "put b seq 2 ack 2, wait 1000", "the hedge delay is still 100 ms");
     }
 }
 
 #[test]
-fn copy_that_a_dead_leader_did_not_take_whole_has_the_others_asked_at_once() {
+fn partly_written_attempt_triggers_fan_out() {
     let mut script = Script::with_put_at_leader();
     script.not_sent(A);
     assert_eq!(script.pull(), "dial b, dial c, wait 100");
@@ -282,8 +285,8 @@ fn copy_that_a_dead_leader_did_not_take_whole_has_the_others_asked_at_once() {
     assert_eq!(script.pull(), "put c seq 1 ack 1 silent 1@5, wait 100");
 }
 
-/// A put whose client has found node `b` under the name of the leader `a`.
-fn with_put_astray() -> Script {
+/// Returns a session with a pending put, in which the address of leader `a` led to node `b`.
+fn with_put_at_wrong_node() -> Script {
     let mut script = Script::new(&[A]);
     script.put();
     script.pull();
@@ -295,8 +298,8 @@ fn with_put_astray() -> Script {
 }
 
 #[test]
-fn leaders_name_that_has_led_to_a_follower_is_dialled_again() {
-    let mut script = with_put_astray();
+fn leader_address_that_reached_a_follower_is_redialled() {
+    let mut script = with_put_at_wrong_node();
     script.advance(50);
     assert!(script.pull().starts_with("dial a"));
     script.server_hello(A);
@@ -306,15 +309,16 @@ fn leaders_name_that_has_led_to_a_follower_is_dialled_again() {
 }
 
 #[test]
-fn leaders_address_that_always_leads_to_a_follower_is_named_in_the_error() {
-    let error = with_put_astray().error_at_deadline();
+fn leader_address_that_always_reaches_a_follower_is_reported() {
+    let error = with_put_at_wrong_node().error_at_deadline();
     assert!(
-        matches!(&error, Error::LeaderUnreachable { cause, .. } if cause == "another node answers there"),
+        matches!(&error, Error::LeaderUnreachable { cause, .. } if cause == "another node responds at that address"),
         "{error}"
     );
 }
 
-/// A put whose client was given a load balancer, `c`, which has led to node 2. Node 1 leads, and cannot be dialled.
+/// Returns a session with a pending put whose only endpoint, `c`, is a load balancer that picked node 2. Node
+/// 1 is the leader and cannot be dialled.
 fn with_put_behind_a_balancer() -> Script {
     let mut script = Script::new(&[C]);
     script.put();
@@ -330,7 +334,7 @@ fn with_put_behind_a_balancer() -> Script {
 }
 
 #[test]
-fn balancer_that_has_led_to_a_follower_is_dialled_again_if_the_leader_cannot_be() {
+fn load_balancer_is_redialled_if_the_leader_is_unreachable() {
     let mut script = with_put_behind_a_balancer();
     script.advance(50);
     assert!(script.pull().contains("dial c"));
@@ -341,7 +345,7 @@ fn balancer_that_has_led_to_a_follower_is_dialled_again_if_the_leader_cannot_be(
 }
 
 #[test]
-fn balancer_that_never_leads_to_the_leader_ends_with_the_leaders_address() {
+fn load_balancer_that_never_picks_the_leader_gives_leader_unreachable() {
     let error = with_put_behind_a_balancer().error_at_deadline();
     assert!(matches!(&error, Error::LeaderUnreachable { address, .. } if address == "a:1"), "{error}");
 }

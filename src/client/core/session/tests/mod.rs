@@ -1,4 +1,5 @@
-//! A session told what happens and asked what it does, over nodes `a`, `b`, `c` with ids 1, 2, 3.
+//! Scripted session tests: each feeds events to a session and checks its actions. Nodes `a`, `b` and `c` have
+//! ids 1, 2 and 3.
 
 use bytes::Bytes;
 
@@ -13,7 +14,7 @@ mod leader;
 mod nodes;
 mod outcomes;
 
-/// Drives a session by hand; renders its actions as words, times in milliseconds since the start.
+/// Drives a session step by step and renders its actions as text. Times are in milliseconds since the start.
 struct Script {
     session: Session,
     now: Instant,
@@ -22,7 +23,7 @@ struct Script {
     term: u64,
     cluster: Option<u128>,
     cluster_time: u64,
-    /// The newest link to each node, and the newest request sent to it.
+    /// The latest link to each node. `sent` holds the latest request sent to each node.
     links: [LinkId; 3],
     sent: [Option<Request>; 3],
     result: Option<Result<Completion, Error>>,
@@ -50,7 +51,7 @@ impl Script {
         }
     }
 
-    /// A session whose put was sent to its leader, node `a`.
+    /// Returns a session that has sent a put to the leader, node `a`.
     fn with_put_at_leader() -> Self {
         let mut script = Self::new(&[A, B, C]);
         script.put();
@@ -60,8 +61,8 @@ impl Script {
         script
     }
 
-    /// A session that was given node `a` alone and has read from it.
-    fn with_get_answered_by_the_only_node_given() -> Self {
+    /// Returns a session whose only endpoint is node `a`, after one successful read.
+    fn with_get_served_by_the_only_endpoint() -> Self {
         let mut script = Self::new(&[A]);
         script.get(false);
         script.pull();
@@ -72,8 +73,9 @@ impl Script {
         script
     }
 
-    /// Node 1 was silent for long enough that node 2 got a copy, and answered then.
-    fn with_put_answered_and_a_copy_on_its_way() -> Self {
+    /// Returns a session whose put succeeded on node `a` after the hedge delay, with a second attempt still
+    /// in flight to `b`.
+    fn with_put_done_and_an_attempt_in_flight() -> Self {
         let mut script = Self::with_put_at_leader();
         script.advance(100);
         script.pull();
@@ -109,11 +111,11 @@ impl Script {
         self.now += Duration::from_millis(millis);
     }
 
-    /// Pulls until the session waits or the request is over.
+    /// Pulls actions until the session waits or the request finishes, and returns them as text.
     fn pull(&mut self) -> String {
         let mut words = Vec::new();
         loop {
-            assert!(words.len() < 20, "the session runs in circles: {words:?}");
+            assert!(words.len() < 20, "the session is stuck in a loop: {words:?}");
             match self.session.pull(self.now) {
                 Action::Dial { link, address } => {
                     let node = NAMES.iter().position(|name| *name == address).unwrap();
@@ -153,19 +155,20 @@ impl Script {
     }
 
     fn node_of(&self, link: LinkId) -> usize {
-        self.links.iter().position(|known| *known == link).expect("a link that was dialled")
+        self.links.iter().position(|known| *known == link).expect("the link was dialled")
     }
 
     fn server_hello(&mut self, node: usize) {
         self.server_hello_of(node, &[A, B, C]);
     }
 
-    /// The node knows the addresses of these members; of the others it knows only that they are.
+    /// Delivers a server hello from `node` that lists all members, but gives addresses only for those in
+    /// `known`.
     fn server_hello_of(&mut self, node: usize, known: &[usize]) {
         self.server_hello_from(id(node), node, known);
     }
 
-    /// The address of `node` leads to another one.
+    /// Delivers a server hello from node `who` over the connection to the address of `node`.
     fn server_hello_from(&mut self, who: NodeId, node: usize, known: &[usize]) {
         let address = |index: usize| if known.contains(&index) { NAMES[index] } else { "" };
         let member = |index: usize| MemberAddress { id: id(index), address: address(index).into() };
@@ -185,15 +188,15 @@ impl Script {
         self.session.on_lost(self.now, self.links[node], "connection refused");
     }
 
-    /// The node does not accept this client's certificate, or has one that is not accepted here.
+    /// Fails the connection to `node` with a certificate error.
     fn unauthenticated(&mut self, node: usize) {
         let error = std::io::Error::other(Reject::new(RejectReason::Certificate, "revoked: ask for another"));
         self.session.on_lost(self.now, self.links[node], &error);
     }
 
-    /// The node's socket did not take all of the newest request; its connection is about to be lost.
+    /// Reports that the latest request to `node` was not completely written.
     fn not_sent(&mut self, node: usize) {
-        let request = self.sent[node].as_ref().expect("it was asked").id;
+        let request = self.sent[node].as_ref().expect("a request was sent to the node").id;
         self.session.on_not_sent(self.now, self.links[node], request);
     }
 
@@ -203,7 +206,7 @@ impl Script {
     }
 
     fn respond(&mut self, node: usize, revision: u64, body: ResponseBody) {
-        let id = self.sent[node].as_ref().expect("it was asked").id;
+        let id = self.sent[node].as_ref().expect("a request was sent to the node").id;
         let response = Response { id, revision: Revision(revision), body };
         self.session.on_response(self.now, self.links[node], response);
     }
@@ -216,7 +219,7 @@ impl Script {
         self.respond(node, 10, ResponseBody::Error(error));
     }
 
-    /// The node says that the client's id is too old, at this time, and perhaps that it was never used.
+    /// Makes `node` reject the write with `SessionExpired`. `unused` says that the client id was never used.
     fn expired(&mut self, node: usize, cluster_time: u64, unused: bool) {
         self.rejected(node, RequestError::SessionExpired { cluster_time: ClusterTime(cluster_time), unused });
     }
@@ -227,13 +230,13 @@ impl Script {
     }
 
     fn identity(&self, node: usize) -> (ClientId, Sequence) {
-        match &self.sent[node].as_ref().expect("it was asked").body {
+        match &self.sent[node].as_ref().expect("a request was sent to the node").body {
             RequestBody::Write(write) => (write.client.clone(), write.sequence),
             other => panic!("not a write: {other:?}"),
         }
     }
 
-    /// Lets the deadline pass and takes the error.
+    /// Advances the clock past the deadline, and returns the resulting error.
     fn error_at_deadline(&mut self) -> Error {
         self.advance(10_000);
         assert!(self.pull().ends_with("failed"));
@@ -241,7 +244,7 @@ impl Script {
     }
 
     fn error(&mut self) -> Error {
-        self.result.take().expect("it is over").expect_err("it failed")
+        self.result.take().expect("the request has finished").expect_err("the request has failed")
     }
 
     fn done(&mut self) -> Completion {

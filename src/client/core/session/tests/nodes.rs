@@ -1,9 +1,9 @@
-//! Which node is asked, given up, and left.
+//! Tests of which node a session tries, when it drops a connection, and when it closes its ephemeral session.
 
 use super::*;
 
 #[test]
-fn read_is_answered_by_the_first_endpoint_though_another_leads() {
+fn read_goes_to_the_first_endpoint_even_if_it_is_a_follower() {
     let mut script = Script::new(&[C, A]);
     script.get(false);
     assert_eq!(script.pull(), "dial c, wait 100");
@@ -14,7 +14,7 @@ fn read_is_answered_by_the_first_endpoint_though_another_leads() {
 }
 
 #[test]
-fn read_of_a_silent_node_is_asked_of_others_and_times_out_definitely() {
+fn read_from_an_unresponsive_node_fans_out_and_times_out() {
     let mut script = Script::new(&[C]);
     script.get(false);
     script.pull();
@@ -26,27 +26,27 @@ fn read_of_a_silent_node_is_asked_of_others_and_times_out_definitely() {
 }
 
 #[test]
-fn client_that_is_barred_says_so_once_nobody_is_left_who_may_let_it_in() {
+fn authentication_error_is_reported_once_no_other_node_is_left() {
     let mut script = Script::new(&[A, B, C]);
     script.put();
     assert_eq!(script.pull(), "dial a, wait 100");
     script.unauthenticated(A);
     assert_eq!(script.pull(), "dial b, wait 100");
     script.advance(100);
-    assert_eq!(script.pull(), "dial c, wait 200", "b is silent");
+    assert_eq!(script.pull(), "dial c, wait 200", "b is unresponsive");
     script.lost(C);
-    assert_eq!(script.pull(), "wait 1000", "b may yet answer, and a would say the same again");
+    assert_eq!(script.pull(), "wait 1000", "b may still respond, and a would reject the client again");
     script.advance(900);
     assert_eq!(script.pull(), "close b, failed");
     assert_eq!(script.error(), Error::Unauthenticated("a:1: revoked: ask for another".into()));
     script.put();
     script.pull();
     script.server_hello(A);
-    assert!(script.pull().starts_with("put a "), "somebody has acted");
+    assert!(script.pull().starts_with("put a "), "the certificate problem has been fixed");
 }
 
 #[test]
-fn follower_that_bars_a_client_is_done_without_and_a_leader_that_does_ends_the_request() {
+fn authentication_error_is_fatal_from_the_leader_but_not_a_follower() {
     let mut script = Script::with_put_at_leader();
     script.redirect(A, 6, None);
     assert!(script.pull().starts_with("dial b, "));
@@ -60,14 +60,14 @@ fn follower_that_bars_a_client_is_done_without_and_a_leader_that_does_ends_the_r
     script.redirect(A, 6, Some(B));
     assert_eq!(script.pull(), "dial b, wait 100");
     script.unauthenticated(B);
-    assert!(script.pull().starts_with("dial c, "), "it may lead by now");
+    assert!(script.pull().starts_with("dial c, "), "c may be the leader by now");
     script.lost(C);
     assert_eq!(script.pull(), "failed");
     assert_eq!(script.error(), Error::Unauthenticated("b:1: revoked: ask for another".into()));
 }
 
 #[test]
-fn client_that_is_put_out_in_the_middle_of_a_write_leaves_it_in_doubt() {
+fn revocation_during_a_write_makes_its_outcome_unknown() {
     let mut script = Script::with_put_at_leader();
     script.unauthenticated(A);
     script.pull();
@@ -76,13 +76,13 @@ fn client_that_is_put_out_in_the_middle_of_a_write_leaves_it_in_doubt() {
         script.pull();
     }
     let Error::Unknown { reason: UnknownReason::LaterRejection(why), .. } = script.error() else {
-        panic!("it may have been applied")
+        panic!("the write may have been applied, so its outcome must be unknown")
     };
     assert!(why.contains("revoked"), "{why}");
 }
 
 #[test]
-fn backup_for_which_one_disk_has_no_room_is_asked_of_the_others() {
+fn backup_tries_other_nodes_when_one_disk_is_full() {
     let no_space = || RequestError::NoSpace("the node's disk has no room for a snapshot".into());
     let mut script = Script::new(&[A]);
     let body = RequestBody::Backup { snapshot: None, offset: 0 };
@@ -99,12 +99,12 @@ fn backup_for_which_one_disk_has_no_room_is_asked_of_the_others() {
     script.server_hello(C);
     script.pull();
     script.rejected(C, no_space());
-    assert_eq!(script.pull(), "failed", "all of them were asked");
+    assert_eq!(script.pull(), "failed", "every node has been tried");
     assert_eq!(script.error().word(), "no_space");
 }
 
 #[test]
-fn snapshot_that_no_node_takes_is_given_up_long_before_its_deadline() {
+fn snapshot_that_no_node_accepts_fails_before_its_deadline() {
     let mut script = Script::new(&[A]);
     script.session.begin(script.now, script.now + Duration::from_secs(60), RequestBody::Snapshot);
     script.pull();
@@ -116,7 +116,7 @@ fn snapshot_that_no_node_takes_is_given_up_long_before_its_deadline() {
 }
 
 #[test]
-fn snapshot_that_a_node_is_at_is_waited_for() {
+fn snapshot_in_progress_is_awaited_until_the_deadline() {
     let mut script = Script::new(&[A]);
     script.session.begin(script.now, script.now + Duration::from_secs(60), RequestBody::Snapshot);
     script.pull();
@@ -124,14 +124,14 @@ fn snapshot_that_a_node_is_at_is_waited_for() {
     assert_eq!(script.pull(), "ask a, wait 5000");
     script.advance(5_000);
     assert_eq!(script.pull(), "wait 60000");
-    script.rejected(A, RequestError::Busy("4 backups are under way".into()));
+    script.rejected(A, RequestError::Busy("4 backups are in progress".into()));
     script.pull();
     script.advance(10_000);
-    assert!(script.pull().starts_with("ask a, "), "there may be a place by now");
+    assert!(script.pull().starts_with("ask a, "), "the node may have capacity by now");
 }
 
 #[test]
-fn dial_that_lasts_does_not_hide_why_the_last_one_failed() {
+fn slow_dial_keeps_the_previous_dial_error() {
     let mut script = Script::new(&[A]);
     script.get(false);
     script.pull();
@@ -159,7 +159,7 @@ fn stale_read_never_leaves_the_given_endpoints() {
 }
 
 #[test]
-fn endpoint_that_swallows_the_dial_costs_a_little_once() {
+fn endpoint_that_ignores_dials_delays_only_the_first_request() {
     let mut script = Script::new(&[A, B]);
     script.get(false);
     assert_eq!(script.pull(), "dial a, wait 100");
@@ -170,11 +170,11 @@ fn endpoint_that_swallows_the_dial_costs_a_little_once() {
     script.respond(B, 10, ResponseBody::Value(None));
     script.done();
     script.get(false);
-    assert!(script.pull().starts_with("ask b,"), "a stands back now");
+    assert!(script.pull().starts_with("ask b,"), "a is demoted now");
 }
 
 #[test]
-fn all_nodes_refusing_are_dialled_in_rounds_with_short_pauses_until_the_deadline() {
+fn refused_dials_are_retried_with_short_pauses_until_the_deadline() {
     let mut script = Script::new(&[A]);
     script.put();
     let mut dials = 0;
@@ -186,12 +186,12 @@ fn all_nodes_refusing_are_dialled_in_rounds_with_short_pauses_until_the_deadline
         script.advance(1);
     }
     assert!((5_000 / 22..5_000 / 2).contains(&dials), "{dials} dials in 5 seconds");
-    assert_eq!(script.now.as_millis(), 5_001, "the loop went one step on after the deadline");
+    assert_eq!(script.now.as_millis(), 5_001, "the loop advances once more after the deadline");
     assert!(matches!(script.error(), Error::Unreachable(_)));
 }
 
 #[test]
-fn connection_without_a_byte_is_given_up_and_dialled_anew() {
+fn stalled_connection_is_closed_and_redialled() {
     let mut script = Script::new(&[A]);
     script.leader = None;
     script.get(true);
@@ -202,14 +202,14 @@ fn connection_without_a_byte_is_given_up_and_dialled_anew() {
     assert_eq!(script.pull(), "wait 1250");
     script.advance(750);
     script.session.on_progress(script.now, script.links[A]);
-    assert_eq!(script.pull(), "wait 2000", "bytes arrive, if slowly");
+    assert_eq!(script.pull(), "wait 2000", "slow progress postpones the timeout");
     script.advance(1_000);
     assert_eq!(script.pull(), "close a, dial a, wait 2100");
 }
 
 #[test]
-fn new_id_is_born_when_it_is_made_however_old_the_welcome() {
-    let mut script = Script::with_get_answered_by_the_only_node_given();
+fn new_id_uses_the_current_time_even_after_an_old_server_hello() {
+    let mut script = Script::with_get_served_by_the_only_endpoint();
     script.advance(61_000);
     script.put();
     assert!(script.pull().starts_with("put a seq 1 ack 1"));
@@ -217,7 +217,7 @@ fn new_id_is_born_when_it_is_made_however_old_the_welcome() {
 }
 
 #[test]
-fn new_id_is_made_of_the_latest_time_that_any_node_told() {
+fn new_id_uses_the_latest_time_that_any_node_reported() {
     let mut script = Script::new(&[A, B]);
     script.get(false);
     script.pull();
@@ -232,12 +232,14 @@ fn new_id_is_made_of_the_latest_time_that_any_node_told() {
     script.done();
     script.put();
     script.pull();
-    let (ClientId::Ephemeral { born, .. }, _) = script.identity(A) else { panic!("an id of its own") };
-    assert_eq!(born, ClusterTime(1_000_250), "node b had heard of no entry for long");
+    let (ClientId::Ephemeral { born, .. }, _) = script.identity(A) else {
+        panic!("expected an ephemeral id")
+    };
+    assert_eq!(born, ClusterTime(1_000_250), "the older cluster time of node b is ignored");
 }
 
 #[test]
-fn id_made_of_the_time_of_a_node_that_knows_little_is_given_up_once_that_has_refused() {
+fn id_from_a_lagging_nodes_time_is_replaced_after_a_rejection() {
     let no_cluster = RequestError::NoCluster("it waits to be let in".to_owned());
     let let_in = RequestError::NotLeader { term: Term(5), leader: None };
     for error in [no_cluster, let_in] {
@@ -260,7 +262,7 @@ fn id_made_of_the_time_of_a_node_that_knows_little_is_given_up_once_that_has_ref
 }
 
 #[test]
-fn node_of_another_cluster_or_of_none_is_not_talked_to() {
+fn node_outside_the_cluster_is_disconnected() {
     for cluster in [Some(2), None] {
         let mut script = Script::with_put_at_leader();
         script.lost(A);
@@ -271,7 +273,7 @@ fn node_of_another_cluster_or_of_none_is_not_talked_to() {
     }
 }
 
-/// A put was sent to node `a`, whose welcome named no cluster.
+/// Returns a session that has sent a put to node `a`, whose server hello named no cluster.
 fn with_put_at_an_empty_node() -> Script {
     let mut script = Script::new(&[A, B]);
     script.put();
@@ -283,7 +285,7 @@ fn with_put_at_an_empty_node() -> Script {
 }
 
 #[test]
-fn connection_whose_welcome_named_no_cluster_is_closed_after_one_answer() {
+fn connection_without_a_cluster_is_closed_after_one_response() {
     let mut error = with_put_at_an_empty_node();
     error.rejected(A, RequestError::NoCluster("not invited".into()));
     assert_eq!(error.pull(), "close a, dial b, wait 100");
@@ -293,7 +295,7 @@ fn connection_whose_welcome_named_no_cluster_is_closed_after_one_answer() {
 }
 
 #[test]
-fn late_answer_of_a_node_that_named_no_cluster_is_ignored_once_another_has_named_one() {
+fn late_response_from_a_node_without_a_cluster_is_ignored() {
     let mut script = with_put_at_an_empty_node();
     script.advance(500);
     script.pull();
@@ -306,8 +308,8 @@ fn late_answer_of_a_node_that_named_no_cluster_is_ignored_once_another_has_named
 }
 
 #[test]
-fn stale_read_of_a_node_that_was_emptied_since_the_last_one_fails_at_once() {
-    let mut script = Script::with_get_answered_by_the_only_node_given();
+fn stale_read_from_a_wiped_node_fails_immediately() {
+    let mut script = Script::with_get_served_by_the_only_endpoint();
     script.lost(A);
     script.get(true);
     script.pull();
@@ -318,8 +320,8 @@ fn stale_read_of_a_node_that_was_emptied_since_the_last_one_fails_at_once() {
 }
 
 #[test]
-fn members_are_kept_though_a_node_that_restarted_does_not_know_where_they_are() {
-    let mut script = Script::with_get_answered_by_the_only_node_given();
+fn member_addresses_are_kept_when_a_restarted_node_omits_them() {
+    let mut script = Script::with_get_served_by_the_only_endpoint();
     script.lost(A);
     script.leader = None;
     script.get(false);
@@ -331,7 +333,7 @@ fn members_are_kept_though_a_node_that_restarted_does_not_know_where_they_are() 
 }
 
 #[test]
-fn words_of_an_old_connection_are_not_listened_to() {
+fn events_from_an_old_connection_are_ignored() {
     let mut script = Script::with_put_at_leader();
     let old = script.links[A];
     script.lost(A);
@@ -340,11 +342,11 @@ fn words_of_an_old_connection_are_not_listened_to() {
     let body = ResponseBody::Error(RequestError::NoLeader);
     script.session.on_response(script.now, old, Response { id, revision: Revision(99), body });
     script.session.on_lost(script.now, old, "again");
-    assert!(script.pull().starts_with("wait 100"), "the new dial goes on");
+    assert!(script.pull().starts_with("wait 100"), "the new dial is unaffected");
 }
 
 #[test]
-fn answer_to_another_question_leaves_a_write_in_doubt() {
+fn mismatched_response_makes_the_outcome_unknown() {
     let mut script = Script::with_put_at_leader();
     script.respond(A, 11, ResponseBody::Transferred);
     assert!(script.pull().starts_with("close a, dial"));
@@ -352,40 +354,40 @@ fn answer_to_another_question_leaves_a_write_in_doubt() {
 }
 
 #[test]
-fn farewell_closes_the_session_once_everything_is_answered() {
+fn session_is_closed_once_all_attempts_have_responses() {
     let mut script = Script::with_put_at_leader();
-    assert!(script.session.farewell().is_none(), "a request is under way");
+    assert!(script.session.close_request().is_none(), "a request is in progress");
     script.written(A, 11, false);
     script.done();
     let client = script.identity(A).0;
-    let (link, request) = script.session.farewell().expect("there is a session");
+    let (link, request) = script.session.close_request().expect("a session is open");
     let operation = Operation::CloseSession { client: client.clone() };
-    let farewell = Write { client, sequence: Sequence(2), acknowledged: Sequence(2), operation };
-    assert_eq!((link, request.body), (script.links[A], RequestBody::Write(farewell)));
-    assert!(script.session.farewell().is_none(), "it is said once");
+    let close_request = Write { client, sequence: Sequence(2), acknowledged: Sequence(2), operation };
+    assert_eq!((link, request.body), (script.links[A], RequestBody::Write(close_request)));
+    assert!(script.session.close_request().is_none(), "the session is closed only once");
 }
 
 #[test]
-fn farewell_is_left_unsaid_while_a_copy_may_still_arrive() {
-    let mut script = Script::with_put_answered_and_a_copy_on_its_way();
-    assert!(script.session.farewell().is_none(), "the copy at b would open the session again");
+fn session_is_not_closed_while_an_attempt_is_in_flight() {
+    let mut script = Script::with_put_done_and_an_attempt_in_flight();
+    assert!(script.session.close_request().is_none(), "the attempt at b could reopen the session");
     script.rejected(B, RequestError::NoLeader);
-    assert!(script.session.farewell().is_some(), "that copy is dead now");
+    assert!(script.session.close_request().is_some(), "the attempt at b can no longer be applied");
 }
 
 #[test]
-fn farewell_is_said_where_the_copy_was_answered_while_something_else_was_asked() {
-    let mut script = Script::with_put_answered_and_a_copy_on_its_way();
+fn session_is_closed_after_a_late_response_during_another_request() {
+    let mut script = Script::with_put_done_and_an_attempt_in_flight();
     script.get(false);
     assert!(script.pull().starts_with("ask a"));
     script.written(B, 11, true);
     script.respond(A, 11, ResponseBody::Value(None));
     script.done();
-    assert!(script.session.farewell().is_some());
+    assert!(script.session.close_request().is_some());
 }
 
 #[test]
-fn answer_over_another_connection_than_its_request_is_no_answer() {
+fn response_on_the_wrong_connection_is_ignored() {
     let mut script = Script::with_put_at_leader();
     script.advance(100);
     script.pull();
@@ -393,27 +395,27 @@ fn answer_over_another_connection_than_its_request_is_no_answer() {
     let id = script.sent[A].as_ref().unwrap().id;
     let body = ResponseBody::Written { outcome: Outcome::Done, cached: false };
     script.session.on_response(script.now, script.links[B], Response { id, revision: Revision(11), body });
-    assert!(script.pull().starts_with("put b"), "the write goes on");
+    assert!(script.pull().starts_with("put b"), "the write is still in progress");
     script.written(A, 12, false);
     assert_eq!(script.done().revision, Revision(12));
 }
 
 #[test]
-fn farewell_is_said_once_a_copy_has_its_result() {
-    let mut script = Script::with_put_answered_and_a_copy_on_its_way();
+fn session_is_closed_once_a_late_attempt_succeeds() {
+    let mut script = Script::with_put_done_and_an_attempt_in_flight();
     script.written(B, 11, true);
-    assert!(script.session.farewell().is_some(), "its session holds nothing any more that somebody may want");
+    assert!(script.session.close_request().is_some(), "no attempt needs the cached results any more");
 }
 
 #[test]
-fn farewell_is_said_once_a_copy_is_known_not_to_have_left() {
-    let mut script = Script::with_put_answered_and_a_copy_on_its_way();
+fn session_is_closed_once_an_attempt_is_known_to_be_unsent() {
+    let mut script = Script::with_put_done_and_an_attempt_in_flight();
     script.not_sent(B);
-    assert!(script.session.farewell().is_some());
+    assert!(script.session.close_request().is_some());
 }
 
 #[test]
-fn farewell_is_left_unsaid_after_a_copy_was_lost() {
+fn session_is_not_closed_after_an_attempt_was_lost() {
     let mut script = Script::with_put_at_leader();
     script.lost(A);
     script.pull();
@@ -421,11 +423,11 @@ fn farewell_is_left_unsaid_after_a_copy_was_lost() {
     script.pull();
     script.written(B, 11, false);
     script.done();
-    assert!(script.session.farewell().is_none());
+    assert!(script.session.close_request().is_none());
 }
 
 #[test]
-fn farewell_of_a_client_that_wrote_nothing_is_nothing() {
+fn named_session_is_not_closed_automatically() {
     let mut script = Script::new(&[A]);
     script.put_as("billing", 1);
     script.pull();
@@ -433,11 +435,11 @@ fn farewell_of_a_client_that_wrote_nothing_is_nothing() {
     script.pull();
     script.written(A, 11, false);
     script.done();
-    assert!(script.session.farewell().is_none(), "named sessions stay");
+    assert!(script.session.close_request().is_none(), "named sessions stay open");
 }
 
 #[test]
-fn dial_that_outlasts_its_request_is_given_up_once() {
+fn dial_that_outlasts_its_request_is_closed_once() {
     let mut script = Script::new(&[A, B]);
     script.get(false);
     script.pull();
@@ -452,14 +454,14 @@ fn dial_that_outlasts_its_request_is_given_up_once() {
 }
 
 #[test]
-fn write_that_was_refused_is_not_sent_again_at_the_last_moment() {
+fn rejected_write_is_not_retried_near_its_deadline() {
     for (left_ms, is_sent_again) in [(200, true), (99, false)] {
         let mut script = Script::new(&[A]);
         script.put();
         script.pull();
         script.advance(5_000 - left_ms);
         script.server_hello(A);
-        assert!(script.pull().contains("put a"), "a first copy is sent however late it is");
+        assert!(script.pull().contains("put a"), "the first attempt is sent however late it is");
         script.rejected(A, RequestError::NoLeader);
         for node in [B, C] {
             script.pull();
@@ -472,7 +474,7 @@ fn write_that_was_refused_is_not_sent_again_at_the_last_moment() {
 }
 
 #[test]
-fn write_with_little_time_is_sent_again_all_the_same() {
+fn write_with_a_short_timeout_is_still_retried() {
     let mut script = Script::new(&[A]);
     script.session.begin_write(script.now, script.now + Duration::from_millis(90), Script::operation(), None);
     script.pull();
@@ -489,7 +491,7 @@ fn write_with_little_time_is_sent_again_all_the_same() {
 }
 
 #[test]
-fn client_that_goes_on_connects_to_the_others_and_can_ask_them_at_once_when_the_leader_dies() {
+fn long_lived_client_uses_spare_connections_in_a_failover() {
     let mut script = Script::with_put_at_leader();
     script.written(A, 11, false);
     script.done();
@@ -510,7 +512,7 @@ fn client_that_goes_on_connects_to_the_others_and_can_ask_them_at_once_when_the_
 }
 
 #[test]
-fn client_that_ends_soon_connects_to_nobody_whom_it_does_not_ask() {
+fn short_lived_client_opens_no_spare_connections() {
     let mut script = Script::with_put_at_leader();
     script.written(A, 11, false);
     script.done();

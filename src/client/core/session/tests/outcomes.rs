@@ -1,9 +1,9 @@
-//! What a write came to, and what nobody knows.
+//! Tests of when a failed write is definite and when its outcome is unknown.
 
 use super::*;
 
 #[test]
-fn write_that_was_not_written_whole_is_definite() {
+fn partly_sent_write_fails_definitely() {
     let mut script = Script::with_put_at_leader();
     script.not_sent(A);
     script.lost(A);
@@ -17,7 +17,7 @@ fn write_that_was_not_written_whole_is_definite() {
 }
 
 #[test]
-fn write_whose_connection_broke_is_unknown_whatever_is_refused_later() {
+fn write_on_a_broken_connection_stays_unknown_after_rejections() {
     let (full, key) = ("full".to_owned(), "key".to_owned());
     let later = [
         RequestError::NoLeader,
@@ -39,7 +39,7 @@ fn write_whose_connection_broke_is_unknown_whatever_is_refused_later() {
 }
 
 #[test]
-fn write_whose_number_has_the_result_of_another_is_definite_though_a_copy_was_lost() {
+fn sequence_reused_is_definite_even_after_a_lost_attempt() {
     let mut script = Script::with_put_at_leader();
     script.lost(A);
     script.pull();
@@ -52,16 +52,16 @@ fn write_whose_number_has_the_result_of_another_is_definite_though_a_copy_was_lo
 }
 
 #[test]
-fn write_without_space_ends_at_once_and_is_definite() {
+fn no_space_fails_a_write_immediately_and_definitely() {
     let mut script = Script::with_put_at_leader();
     script.rejected(A, RequestError::NoSpace("node 2 has 1 MiB of disk left".into()));
-    assert!(script.pull().ends_with("failed"), "another try would not make room");
+    assert!(script.pull().ends_with("failed"), "a retry would not free any space");
     let error = script.error();
     assert_eq!((error.is_definite(), error.word(), error.exit_status()), (true, "no_space", 4));
 }
 
 #[test]
-fn write_refused_by_everyone_is_definite_at_the_deadline() {
+fn write_that_no_node_accepts_fails_definitely() {
     let mut script = Script::with_put_at_leader();
     script.redirect(A, 5, None);
     script.pull();
@@ -72,7 +72,7 @@ fn write_refused_by_everyone_is_definite_at_the_deadline() {
 }
 
 #[test]
-fn leader_that_another_node_follows_and_that_cannot_be_reached_is_named_at_the_deadline() {
+fn unreachable_leader_with_a_follower_is_reported_at_the_deadline() {
     let error_after = |last_word: fn(&mut Script)| {
         let mut script = Script::new(&[B]);
         script.put();
@@ -93,12 +93,12 @@ fn leader_that_another_node_follows_and_that_cannot_be_reached_is_named_at_the_d
     assert_eq!(
         error_after(|script| script.rejected(B, RequestError::NoLeader)),
         Error::NoLeader,
-        "it is dead"
+        "no node follows the leader any more"
     );
 }
 
 #[test]
-fn node_in_no_cluster_is_asked_after_the_others_and_ends_what_was_asked_of_it_alone() {
+fn node_in_no_cluster_is_demoted_and_fails_stale_reads() {
     let mut script = Script::new(&[A, B]);
     let outside = || RequestError::NoCluster("no link yet to c".into());
     script.get(false);
@@ -106,13 +106,13 @@ fn node_in_no_cluster_is_asked_after_the_others_and_ends_what_was_asked_of_it_al
     script.server_hello(A);
     assert!(script.pull().starts_with("ask a"));
     script.rejected(A, outside());
-    assert_eq!(script.pull(), "dial b, wait 100", "at once");
+    assert_eq!(script.pull(), "dial b, wait 100", "b is tried immediately");
     script.server_hello(B);
     assert!(script.pull().starts_with("ask b"));
     script.respond(B, 10, ResponseBody::Value(None));
     script.done();
     script.get(false);
-    assert!(script.pull().starts_with("ask b"), "the next one is spared the detour");
+    assert!(script.pull().starts_with("ask b"), "the next read skips a");
     script.respond(B, 10, ResponseBody::Value(None));
     script.done();
 
@@ -127,7 +127,7 @@ fn node_in_no_cluster_is_asked_after_the_others_and_ends_what_was_asked_of_it_al
 }
 
 #[test]
-fn write_unanswered_at_the_deadline_is_unknown_and_the_next_one_acknowledges_all_under_another_id() {
+fn timed_out_write_is_unknown_and_the_next_uses_a_new_session() {
     let mut script = Script::with_put_at_leader();
     let (client, sequence) = script.identity(A);
     let error = script.error_at_deadline();
@@ -136,12 +136,12 @@ fn write_unanswered_at_the_deadline_is_unknown_and_the_next_one_acknowledges_all
     script.put();
     script.pull();
     script.server_hello(A);
-    assert!(script.pull().starts_with("put a seq 1 ack 1,"), "results that nobody wants are kept for nobody");
-    assert_ne!(script.identity(A).0, client, "the first one may still be asked about");
+    assert!(script.pull().starts_with("put a seq 1 ack 1,"), "the next write starts a new session");
+    assert_ne!(script.identity(A).0, client, "the first write must remain retryable under its id");
 }
 
 #[test]
-fn leadership_lost_leaves_the_write_in_doubt_and_has_it_sent_again() {
+fn leadership_lost_is_retried_and_makes_the_outcome_unknown() {
     let mut script = Script::with_put_at_leader();
     script.rejected(A, RequestError::LeadershipLost);
     assert_eq!(script.pull(), "dial b, wait 100");
@@ -152,7 +152,7 @@ fn leadership_lost_leaves_the_write_in_doubt_and_has_it_sent_again() {
 }
 
 #[test]
-fn busy_leader_is_asked_again_after_a_longer_pause_and_no_other_node() {
+fn busy_leader_is_retried_after_a_longer_pause_without_fan_out() {
     let mut script = Script::with_put_at_leader();
     script.rejected(A, RequestError::Busy("4 MiB wait to be committed".into()));
     let words = script.pull();
@@ -180,7 +180,7 @@ fn expired_session_before_any_write_is_replaced_once() {
 }
 
 #[test]
-fn expired_session_after_a_copy_may_have_been_applied_is_unknown_and_the_write_not_renamed() {
+fn expired_session_after_a_lost_attempt_makes_the_outcome_unknown() {
     let mut script = Script::with_put_at_leader();
     script.lost(A);
     script.pull();
@@ -193,7 +193,7 @@ fn expired_session_after_a_copy_may_have_been_applied_is_unknown_and_the_write_n
 }
 
 #[test]
-fn first_write_whose_id_got_too_old_unused_goes_on_under_another_though_a_copy_is_lost() {
+fn unused_expired_id_is_replaced_even_with_an_attempt_in_flight() {
     let mut script = Script::with_put_at_leader();
     let (old, _) = script.identity(A);
     script.advance(100);
@@ -214,7 +214,7 @@ fn first_write_whose_id_got_too_old_unused_goes_on_under_another_though_a_copy_i
 }
 
 #[test]
-fn id_of_the_caller_that_was_never_used_and_is_too_old_is_definite() {
+fn unused_expired_caller_id_fails_definitely() {
     let mut script = Script::new(&[A]);
     script.put_as("billing", 1);
     script.pull();
@@ -226,7 +226,7 @@ fn id_of_the_caller_that_was_never_used_and_is_too_old_is_definite() {
 }
 
 #[test]
-fn identity_of_the_caller_is_kept_and_nothing_acknowledged_under_it() {
+fn caller_write_id_is_kept_and_acknowledges_nothing() {
     let mut script = Script::new(&[A]);
     script.put_as("billing", 42);
     script.pull();
@@ -243,8 +243,9 @@ fn identity_of_the_caller_is_kept_and_nothing_acknowledged_under_it() {
 }
 
 #[test]
-fn cached_is_said_only_of_writes_applied_before_the_request() {
-    // (how many copies, revision of the result, what the caller is told); the welcome said 10.
+fn cached_is_set_only_for_writes_applied_before_the_call() {
+    // Each case is (attempts, revision of the result, expected `cached`). The server hello reported revision
+    // 10.
     let cases = [(1, 11, true), (1, 9, true), (2, 11, false), (2, 10, true)];
     for (attempts, revision, expected) in cases {
         let mut script = Script::with_put_at_leader();
@@ -255,20 +256,21 @@ fn cached_is_said_only_of_writes_applied_before_the_request() {
             script.pull();
         }
         script.written(A, revision, true);
-        assert_eq!(script.done().cached, expected, "{attempts} copies, revision {revision}");
+        assert_eq!(script.done().cached, expected, "{attempts} attempts, revision {revision}");
     }
     let mut script = Script::with_put_at_leader();
     script.lost(A);
     script.pull();
-    script.revision = 50; // this welcome comes after the first copy: it proves nothing
+    // This server hello arrives after the first attempt, so its revision proves nothing.
+    script.revision = 50;
     script.server_hello(B);
     script.pull();
     script.written(B, 11, true);
-    assert!(!script.done().cached, "the first copy may be what was applied before the second");
+    assert!(!script.done().cached, "the cached result may come from this call's first attempt");
 }
 
 #[test]
-fn cached_after_definite_refusals_only_is_believed() {
+fn cached_flag_is_trusted_after_only_definite_rejections() {
     let mut script = Script::with_put_at_leader();
     script.redirect(A, 6, Some(B));
     script.pull();
@@ -279,7 +281,7 @@ fn cached_after_definite_refusals_only_is_believed() {
 }
 
 #[test]
-fn session_found_expired_while_in_doubt_is_left_for_a_new_one() {
+fn session_that_expired_with_an_unknown_outcome_is_replaced() {
     let mut script = Script::with_put_at_leader();
     let client = script.identity(A).0;
     script.lost(A);
@@ -296,7 +298,7 @@ fn session_found_expired_while_in_doubt_is_left_for_a_new_one() {
 }
 
 #[test]
-fn copy_sent_later_tells_how_little_time_is_left() {
+fn later_attempt_carries_the_remaining_time() {
     let mut script = Script::with_put_at_leader();
     let time_left = |script: &Script, node: usize| script.sent[node].as_ref().unwrap().time_left_ms;
     assert_eq!(time_left(&script, A), 5_000);

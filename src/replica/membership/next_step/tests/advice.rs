@@ -1,22 +1,22 @@
-//! What people are told to do is of use to them.
+//! Tests that the advice in membership messages is correct and can be followed.
 
 use super::*;
 use crate::replica::membership::member_list::{describe_next_steps, held_up};
 
 #[test]
-fn who_removes_members_is_told_to_let_them_run() {
+fn removal_message_says_to_keep_the_nodes_running() {
     let three = cluster(&[1, 2, 3]);
     for (ids, nodes) in [(&[2, 9, 2][..], "node 2"), (&[2, 3], "nodes 2 and 3")] {
         let reported = describe_next_steps(&three, &facts(&three, &[]), &three, &remove(ids, true));
         assert_eq!(
             reported,
-            format!("on the way out: {nodes}. What runs ends by itself: do not stop it before")
+            format!("removing {nodes}. Each node exits once it is removed: do not stop it earlier")
         );
     }
 }
 
 #[test]
-fn start_line_names_three_members_and_those_that_answer_first() {
+fn start_command_lists_three_peers_and_prefers_responsive_ones() {
     let all = cluster(&[1, 2, 3, 4, 5]);
     let add = MemberChange::Add { id: NodeId(6), read_only: false };
     let known = facts(&all, &[4, 5]);
@@ -25,16 +25,16 @@ fn start_line_names_three_members_and_those_that_answer_first() {
 }
 
 #[test]
-fn who_removes_a_successor_is_told_of_all_who_stay_because_of_that() {
+fn removing_a_successor_lists_the_cancelled_replacements() {
     let first = wish(&cluster(&[1, 2, 3]), &[2, 3], &replace(2, Some(4))).unwrap();
     let second = wish(&first, &[2, 3], &replace(4, Some(6))).unwrap();
     let undone = wish(&second, &[2, 3], &remove(&[6], false)).unwrap();
     let reported = describe_next_steps(&second, &facts(&second, &[2, 3]), &undone, &remove(&[6], false));
-    assert!(reported.ends_with("Not replaced any more: nodes 2 and 4"), "{reported}");
+    assert!(reported.ends_with("No longer being replaced: nodes 2 and 4"), "{reported}");
 }
 
 #[test]
-fn who_lets_a_cluster_of_one_grow_is_told_to_give_the_first_node_peers() {
+fn growing_a_single_node_cluster_advises_join_for_the_first_node() {
     let (one, add) = (cluster(&[1]), MemberChange::Add { id: NodeId(2), read_only: false });
     let reported = describe_next_steps(&one, &facts(&one, &[]), &wish(&one, &[], &add).unwrap(), &add);
     assert!(
@@ -43,7 +43,7 @@ fn who_lets_a_cluster_of_one_grow_is_told_to_give_the_first_node_peers() {
     );
 }
 
-/// The first command in a text for people.
+/// Parses the first `member` command that a message suggests.
 fn advised(text: &str) -> Option<MemberChange> {
     let mut words = text.split_once("member ")?.1.split(' ');
     let what = words.next()?;
@@ -58,9 +58,9 @@ fn advised(text: &str) -> Option<MemberChange> {
     })
 }
 
-/// Whatever two commands before have made of the members.
+/// Checks every configuration that two earlier commands can produce.
 #[test]
-fn command_that_people_are_advised_to_give_is_not_refused() {
+fn suggested_command_is_accepted() {
     let of = |id| {
         let add = |read_only| MemberChange::Add { id: NodeId(id), read_only };
         let others = (2..=5).filter(move |new| *new != id).map(move |new| replace(id, Some(new)));
@@ -71,7 +71,7 @@ fn command_that_people_are_advised_to_give_is_not_refused() {
     let reader = MemberChange::Add { id: NodeId(4), read_only: true };
     let mut advice = 0;
     for answering in [&[2, 3, 4, 5][..], &[2, 4, 5]] {
-        // Whoever is invited comes.
+        // Assume that every invited node joins.
         let after = |now: &Configuration, change: &MemberChange| {
             let next = wish(now, answering, change).ok()?;
             with_records(&next, |records| {
@@ -88,9 +88,10 @@ fn command_that_people_are_advised_to_give_is_not_refused() {
             for text in rejected.chain(listed) {
                 let Some(next) = advised(&text) else { continue };
                 let why = plan(&now, &known, &next).err();
-                // What these say holds for the command that was advised, too.
+                // These two errors are acceptable, because they apply equally to the original command.
                 let is_known = |why: &String| {
-                    why.contains("the cluster would stop") || why.starts_with("others are leaving already")
+                    why.contains("the cluster would stop")
+                        || why.starts_with("other voters are already being removed")
                 };
                 let why = why.filter(|why| !is_known(why));
                 assert_eq!(why, None, "{text}: {now:?}");
@@ -102,13 +103,14 @@ fn command_that_people_are_advised_to_give_is_not_refused() {
 }
 
 #[test]
-fn last_voter_is_told_of_whoever_may_take_its_place() {
+fn removing_the_last_voter_suggests_a_replacement() {
     let one = cluster(&[1]);
-    let rejected = |now: &Configuration| wish(now, &[], &remove(&[1], true)).expect_err("it is refused");
-    assert!(rejected(&one).starts_with("the last voter cannot leave"));
+    let rejected =
+        |now: &Configuration| wish(now, &[], &remove(&[1], true)).expect_err("the change is rejected");
+    assert!(rejected(&one).starts_with("the last voter cannot be removed"));
     for read_only in [false, true] {
         let invited = wish(&one, &[], &MemberChange::Add { id: NodeId(2), read_only }).unwrap();
-        let reported = "no voter would be left. To let node 2 take the place of node 1: member replace 1 2";
+        let reported = "no voter would be left. To replace node 1 with node 2, run: member replace 1 2";
         assert_eq!(rejected(&invited), reported);
     }
 }
@@ -116,13 +118,15 @@ fn last_voter_is_told_of_whoever_may_take_its_place() {
 #[test]
 fn removal_and_replacement_of_one_member_never_undo_each_other() {
     let three = cluster(&[1, 2, 3]);
-    let rejected = |now: &Configuration, change| wish(now, &[2, 3], &change).expect_err("it is refused");
+    let rejected =
+        |now: &Configuration, change| wish(now, &[2, 3], &change).expect_err("the change is rejected");
     let leaving = wish(&three, &[2, 3], &remove(&[2], true)).unwrap();
     for replaced in [replace(2, Some(4)), replace(2, None)] {
-        assert_eq!(rejected(&leaving, replaced), "node 2 is leaving: member add 2 keeps it");
+        assert_eq!(rejected(&leaving, replaced), "node 2 is being removed. To keep it, run: member add 2");
     }
     let replaced = wish(&three, &[2, 3], &replace(2, Some(4))).unwrap();
-    let reported = "node 4 takes the place of node 2, which leaves then: member remove 4 undoes that";
+    let reported = "node 4 is already replacing node 2, which will then be removed. To cancel that, run: member \
+         remove 4";
     assert_eq!(rejected(&replaced, remove(&[2], true)), reported);
     assert_eq!(
         run(wish(&replaced, &[2, 3], &remove(&[2, 4], true)).unwrap(), &[2, 3]).0.last(),
@@ -131,7 +135,7 @@ fn removal_and_replacement_of_one_member_never_undo_each_other() {
 }
 
 #[test]
-fn invited_node_is_told_of_as_such_whatever_was_asked_for_it() {
+fn replacement_by_an_invited_node_shows_its_start_command() {
     let three = cluster(&[1, 2, 3]);
     for read_only in [false, true] {
         let invited = wish(&three, &[2, 3], &MemberChange::Add { id: NodeId(4), read_only }).unwrap();
@@ -141,7 +145,7 @@ fn invited_node_is_told_of_as_such_whatever_was_asked_for_it() {
         let reported =
             describe_next_steps(&invited, &known, &wish(&invited, &[2, 3], &change).unwrap(), &change);
         assert!(
-            reported.starts_with("node 4 takes the place of node 2. On its machine")
+            reported.starts_with("node 4 will replace node 2. Run this on its machine")
                 && reported.contains("--id 4"),
             "{reported}"
         );
@@ -149,16 +153,20 @@ fn invited_node_is_told_of_as_such_whatever_was_asked_for_it() {
 }
 
 #[test]
-fn voters_that_a_removal_would_leave_are_named_as_in_a_sentence() {
+fn removal_error_lists_the_remaining_voters_grammatically() {
     let five = cluster(&[1, 2, 3, 4, 5]);
-    let rejected = |ids: &[u64]| wish(&five, &[2, 3], &remove(ids, true)).expect_err("it is refused");
+    let rejected =
+        |ids: &[u64]| wish(&five, &[2, 3], &remove(ids, true)).expect_err("the change is rejected");
     let stops = "the cluster would stop. Remove";
     assert_eq!(
         rejected(&[1, 2, 3, 4]),
-        format!("would leave voter 5, and 5 is silent: {stops} node 5 first")
+        format!("removal would leave voter 5, and 5 is unresponsive: {stops} node 5 first")
     );
     assert_eq!(
         rejected(&[2]),
-        format!("would leave voters 1, 3, 4 and 5, and 4 and 5 are silent: {stops} nodes 4 and 5 first")
+        format!(
+            "removal would leave voters 1, 3, 4 and 5, and 4 and 5 are unresponsive: {stops} nodes 4 and \
+             5 first"
+        )
     );
 }
