@@ -1,5 +1,5 @@
-# Alerts for Prometheus 2 and later: name this file under `rule_files`. What each figure is: docs/metrics.md.
-# The thresholds are for a cluster with the default timings; with longer heartbeats raise them in proportion.
+# Alerting rules for Prometheus 2 and later. Add this file to `rule_files`. docs/metrics.md describes the metrics.
+# The thresholds assume the default timings. If you increase the heartbeat interval, scale them to match.
 # The first two rules expect the scrape job to be named `kvstore`.
 groups:
   - name: kvstore
@@ -22,14 +22,14 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The cluster cannot lose another voter: see kv_client member list"
+          summary: "The cluster cannot tolerate another voter failure: check kv_client member list"
       - alert: KvstoreJoinStalled
         expr: kvstore_is_joining == 1
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has been joining for 30 minutes: see its log and kv_client member list"
-      # A generous estimate. If the node has a memory limit, compare with that instead.
+          summary: "{{ $labels.instance }} has been joining for 30 minutes: check its log and kv_client member list"
+      # The threshold is a generous estimate of normal usage. If the node has a memory limit, alert on that limit instead.
       - alert: KvstoreMemoryHigh
         expr: process_resident_memory_bytes > 3 * kvstore_data_bytes + 256 * kvstore_keys + 2 * 2^30
         for: 15m
@@ -41,36 +41,36 @@ groups:
         for: 10s
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} knows no leader: its clients cannot write"
+          summary: "{{ $labels.instance }} has no leader, so its clients cannot write"
       - alert: KvstoreLeaderChanges
         expr: increase(kvstore_leader_changes_total[15m]) > 3
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} saw more than three changes of the leader in a quarter of an hour"
+          summary: "{{ $labels.instance }} saw more than 3 leader changes in 15 minutes"
       - alert: KvstoreSlowCommits
         expr: histogram_quantile(0.99, rate(kvstore_commit_duration_seconds_bucket[5m])) > 0.1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "One write in a hundred takes the leader {{ $labels.instance }} longer than 100 ms"
+          summary: "p99 commit latency on leader {{ $labels.instance }} is above 100 ms"
       - alert: KvstoreSlowDisk
         expr: histogram_quantile(0.99, rate(kvstore_log_sync_duration_seconds_bucket[5m])) > 0.03
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "One sync in a hundred takes {{ $labels.instance }} longer than a heartbeat"
+          summary: "p99 log sync latency on {{ $labels.instance }} is above the heartbeat interval (30 ms)"
       - alert: KvstoreLinkDown
         expr: kvstore_link_up == 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} hears nothing of node {{ $labels.member }}"
+          summary: "{{ $labels.instance }} is receiving no messages from node {{ $labels.member }}"
       - alert: KvstoreMemberFallsBehind
         expr: deriv(kvstore_member_lag_entries[5m]) > 0 and kvstore_member_lag_entries > 1000
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Node {{ $labels.member }} takes entries more slowly than they are written"
+          summary: "Node {{ $labels.member }} is more than 1,000 entries behind the leader, and the lag is growing"
       - alert: KvstoreBusy
         expr: >
           sum by (instance) (rate(kvstore_responses_total{result="busy"}[5m]))
@@ -78,28 +78,28 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} refuses more than one request in a hundred as busy"
-      # The tables of library sessions may be full: they forget what is of no use any more (docs/bounds.md).
+          summary: "{{ $labels.instance }} is rejecting more than 1% of requests as busy"
+      # Ephemeral session limits are excluded: a full table is normal, because idle sessions are evicted (docs/bounds.md).
       - alert: KvstoreBoundNearlyReached
         expr: kvstore_bound_used{bound!~"library_.*"} / kvstore_bound_limit > 0.8
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} uses more than 80 % of {{ $labels.bound }}: docs/bounds.md says what follows"
+          summary: "{{ $labels.instance }} is above 80% of its {{ $labels.bound }} limit: see docs/bounds.md"
       - alert: KvstoreDiskNearlyFull
         expr: kvstore_disk_free_bytes < 2 * kvstore_disk_reserve_bytes
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "The disk of {{ $labels.instance }} will soon take no writes"
+          summary: "The disk of {{ $labels.instance }} is nearly full, so writes may soon be rejected"
       - alert: KvstoreCertificateExpires
         expr: kvstore_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: { severity: warning }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} or a CA in its chain expires within 30 days: kv_client status says which"
+          summary: "The certificate of {{ $labels.instance }} or a CA in its chain expires within 30 days: run kv_client status for details"
       - alert: KvstoreVersionsDiffer
         expr: count by (job) (count by (job, version) (kvstore_build_info)) > 1
         for: 1d
         labels: { severity: warning }
         annotations:
-          summary: "Nodes have run different versions for a day"
+          summary: "Nodes have been running different versions for more than a day"

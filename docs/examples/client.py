@@ -1,18 +1,18 @@
 #!/usr/bin/env python3
-"""A kvstore client, written from docs/protocol.md alone, with nothing but the standard library.
+"""An example client for the protocol in docs/protocol.md, using only the standard library.
 
     client.py HOST:PORT[,...] put KEY VALUE | get KEY | delete KEY | cas KEY OLD NEW | scan [PREFIX] | load SECONDS
 
-`load` writes one counter after the other and reads all of them at the end: kill leaders meanwhile.
+`load` writes numbered keys for SECONDS, then checks that none was lost. Kill the leader while it runs to test failover.
 """
 import random, socket, struct, sys, time
 
-HELLO, WELCOME, REQUEST, RESPONSE = 2, 3, 6, 7
-REFUSED, NOT_LEADER, NO_LEADER, BUSY, REUSED, EXPIRED, LOST = 8, 1, 2, 3, 6, 7, 9
-NOTHING = b"\x00"
+CLIENT_HELLO, SERVER_HELLO, REQUEST, RESPONSE = 2, 3, 6, 7
+ERROR, NOT_LEADER, NO_LEADER, BUSY, REUSED, EXPIRED, LOST = 8, 1, 2, 3, 6, 7, 9
+NONE = b"\x00"
 
-class Refused(Exception): """Certainly not applied."""
-class Unknown(Exception): """Perhaps applied; the same client id and sequence would tell."""
+class NotApplied(Exception): """The request failed and had no effect."""
+class Unknown(Exception): """The write may have been applied. Only a retry with the same client id and sequence number can tell."""
 
 def crc32c(data):
     crc = 0xFFFFFFFF
@@ -26,18 +26,18 @@ def frame(kind, payload=b""):
     head = b"KV\x01" + struct.pack("<BI", kind, len(payload))
     return head + struct.pack("<I", crc32c(head + payload)) + payload
 
-def new_identity(cluster_time):
+def new_client_id(cluster_time):
     return struct.pack("<BQQ", 0, cluster_time, random.getrandbits(64))
 
 def blob(data):
     return struct.pack("<I", len(data)) + data
 
 class Fields:
-    """Takes values off the front of a payload."""
+    """Decodes the fields of a payload in order."""
     def __init__(self, data): self.data = data
     def take(self, count):
         taken, self.data = self.data[:count], self.data[count:]
-        assert len(taken) == count, "cut short"
+        assert len(taken) == count, "truncated payload"
         return taken
     def u8(self): return self.take(1)[0]
     def u32(self): return struct.unpack("<I", self.take(4))[0]
@@ -48,24 +48,24 @@ class Fields:
     def member(self): return self.u64(), self.blob().decode()
 
 class Connection:
-    """One node: hello said, welcome read."""
+    """A connection to one node. The constructor performs the handshake."""
     def __init__(self, address, timeout):
         host, port = address.rsplit(":", 1)
         self.socket = socket.create_connection((host.strip("[]"), int(port)), timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.socket.sendall(frame(HELLO))
-        welcome = self.read(WELCOME, timeout)
-        self.cluster = welcome.option(lambda: welcome.take(16))
-        self.node, self.cluster_time, _, self.term = (welcome.u64() for _ in range(4))
-        self.leader, self.members = welcome.option(welcome.u64), dict(welcome.list(welcome.member))
+        self.socket.sendall(frame(CLIENT_HELLO))
+        hello = self.read(SERVER_HELLO, timeout)
+        self.cluster = hello.option(lambda: hello.take(16))
+        self.node, self.cluster_time, _, self.term = (hello.u64() for _ in range(4))
+        self.leader, self.members = hello.option(hello.u64), dict(hello.list(hello.member))
 
     def read(self, wanted, timeout):
         self.socket.settimeout(timeout)
         head = self.exactly(12)
         magic, kind, length, checksum = struct.unpack("<3sBII", head)
-        assert magic == b"KV\x01" and length <= 2_105_344, "not this protocol"
+        assert magic == b"KV\x01" and length <= 2_105_344, "invalid frame header"
         payload = self.exactly(length)
-        assert checksum == crc32c(head[:8] + payload) and kind == wanted, f"frame {kind}: {payload[:200]}"
+        assert checksum == crc32c(head[:8] + payload) and kind == wanted, f"corrupt or unexpected frame of kind {kind}: {payload[:200]}"
         return Fields(payload)
 
     def exactly(self, count):
@@ -73,91 +73,91 @@ class Connection:
         while len(data) < count:
             part = self.socket.recv(count - len(data))
             if not part:
-                raise ConnectionError("closed")
+                raise ConnectionError("the node closed the connection")
             data += part
         return data
 
 class Client:
     def __init__(self, addresses, timeout=5.0):
         self.addresses, self.timeout, self.connections = list(addresses), timeout, {}
-        self.leader, self.leader_term, self.silent = None, 0, NOTHING  # leader: its address
-        self.identity, self.sequence, self.request_id = None, 0, 0
-        self.cluster = None  # the first cluster id seen, and the address that gave it
+        self.leader, self.leader_term, self.unresponsive = None, 0, NONE  # self.leader is an address
+        self.client_id, self.sequence, self.request_id = None, 0, 0
+        self.cluster = None  # the first cluster id seen, and the address that reported it
 
     def put(self, key, value): return self.write(b"\x01" + blob(key) + blob(value))
     def delete(self, key): return self.write(b"\x02" + blob(key))
     def cas(self, key, old, new): return self.write(b"\x03" + blob(key) + b"\x01" + blob(old) + blob(new))
     def get(self, key):
-        answer = self.call(lambda _: b"\x02" + blob(key) + NOTHING, write=False)
-        return answer.option(answer.blob)
+        response = self.call(lambda _: b"\x02" + blob(key) + NONE, write=False)
+        return response.option(response.blob)
 
     def scan(self, prefix=b""):
-        after, more = NOTHING, True
+        after, more = NONE, True
         while more:
-            answer = self.call(lambda _: b"\x03" + blob(prefix) + after + struct.pack("<IB", 10_000, 0), write=False)
-            rows = answer.list(lambda: (answer.blob(), answer.blob()))
-            yield from rows
-            more, after = answer.u8(), b"\x01" + blob(rows[-1][0]) if rows else NOTHING
+            response = self.call(lambda _: b"\x03" + blob(prefix) + after + struct.pack("<IB", 10_000, 0), write=False)
+            pairs = response.list(lambda: (response.blob(), response.blob()))
+            yield from pairs
+            more, after = response.u8(), b"\x01" + blob(pairs[-1][0]) if pairs else NONE
 
     def write(self, operation):
-        """Waits for each answer, so a write acknowledges all before it. One of unknown outcome keeps its id to itself."""
+        """Sends a write and waits for its result. After an unknown outcome, later writes use a new client id."""
         self.sequence += 1
         def body(connection):
-            if self.identity is None:
-                self.identity = new_identity(connection.cluster_time)
-            return b"\x01" + self.identity + struct.pack("<QQ", self.sequence, self.sequence) + operation
+            if self.client_id is None:
+                self.client_id = new_client_id(connection.cluster_time)
+            return b"\x01" + self.client_id + struct.pack("<QQ", self.sequence, self.sequence) + operation
         try:
-            answer = self.call(body, write=True)
+            response = self.call(body, write=True)
         except Unknown:
-            self.identity, self.sequence = None, 0
+            self.client_id, self.sequence = None, 0
             raise
-        outcome = answer.u8()
-        return ("done", "not found", "mismatch")[outcome], answer.option(answer.blob) if outcome == 2 else None
+        outcome = response.u8()
+        return ("done", "not found", "mismatch")[outcome], response.option(response.blob) if outcome == 2 else None
 
     def call(self, body, write):
-        """Asks one node after the other, for a write the leader first, until one gives a result."""
-        deadline, doubt, turn, self.silent = time.monotonic() + self.timeout, False, 0, NOTHING
+        """Tries each node in turn until one returns a result or the deadline passes. Writes go to the leader first."""
+        deadline, in_doubt, turn, self.unresponsive = time.monotonic() + self.timeout, False, 0, NONE
         while (left := deadline - time.monotonic()) > 0:
-            leads = write and self.leader is not None
-            address, sent = self.leader if leads else self.addresses[turn % len(self.addresses)], False
-            turn += not leads
+            to_leader = write and self.leader is not None
+            address, sent = self.leader if to_leader else self.addresses[turn % len(self.addresses)], False
+            turn += not to_leader
             try:
                 connection = self.connect(address, min(left, 0.3))
                 self.request_id += 1
-                request = struct.pack("<QI", self.request_id, int(left * 1000)) + self.silent + body(connection)
+                request = struct.pack("<QI", self.request_id, int(left * 1000)) + self.unresponsive + body(connection)
                 sent = write
                 connection.socket.sendall(frame(REQUEST, request))
-                answer = self.answer(connection, min(left, 0.1 if leads else 0.25))
-            except (OSError, AssertionError):  # dead or silent: the next node, and tell it who
-                doubt |= sent
+                response = self.read_response(connection, min(left, 0.1 if to_leader else 0.25))
+            except (OSError, AssertionError):  # The node is down or unresponsive: try the next one.
+                in_doubt |= sent
                 self.connections.pop(address, None)
-                if leads:
-                    self.leader, self.silent = None, self.name_silent(address)
+                if to_leader:
+                    self.leader, self.unresponsive = None, self.encode_unresponsive(address)
                 continue
-            if answer.u8() != REFUSED:
+            if response.u8() != ERROR:
                 self.leader = address if write else self.leader
-                return answer
-            code = answer.u8()
-            doubt |= code == LOST
+                return response
+            code = response.u8()
+            in_doubt |= code == LOST
             if code in (NOT_LEADER, NO_LEADER, BUSY, LOST):
-                self.leader = None if leads and code != BUSY else self.leader
+                self.leader = None if to_leader and code != BUSY else self.leader
                 if code == NOT_LEADER:
-                    term, leader = answer.u64(), answer.option(answer.member)
-                    self.hear(term, leader[1] if leader else None)
+                    term, leader = response.u64(), response.option(response.member)
+                    self.update_leader(term, leader[1] if leader else None)
                 if code == BUSY or self.leader is None and turn % len(self.addresses) == 0:
                     time.sleep(random.uniform(0.01, 0.02))
             elif code == EXPIRED:
-                cluster_time, unused = answer.u64(), answer.u8()
-                if doubt and not unused:
-                    raise Unknown("its session has ended")
-                self.identity, self.sequence, doubt = new_identity(cluster_time), 1, False
+                cluster_time, unused = response.u64(), response.u8()
+                if in_doubt and not unused:
+                    raise Unknown("the session expired before the write was confirmed")
+                self.client_id, self.sequence, in_doubt = new_client_id(cluster_time), 1, False
             else:
-                raise (Unknown if doubt and code != REUSED else Refused)(f"code {code}")
-        raise (Unknown if doubt else Refused)("no answer before the deadline")
+                raise (Unknown if in_doubt and code != REUSED else NotApplied)(f"request failed with error code {code}")
+        raise (Unknown if in_doubt else NotApplied)("no response before the deadline")
 
-    def answer(self, connection, patience):
+    def read_response(self, connection, timeout):
         while True:
-            fields = connection.read(RESPONSE, patience)
+            fields = connection.read(RESPONSE, timeout)
             request, _revision = fields.u64(), fields.u64()
             if request == self.request_id:
                 return fields
@@ -168,11 +168,11 @@ class Client:
             self.check_cluster(address, connection)
             self.connections[address] = connection
             self.addresses += [known for known in connection.members.values() if known not in self.addresses + [""]]
-            self.hear(connection.term, connection.members.get(connection.leader))
+            self.update_leader(connection.term, connection.members.get(connection.leader))
         return self.connections[address]
 
     def check_cluster(self, address, connection):
-        """Before the first request, also asks the addresses that the first cluster does not list as members."""
+        """Exits if two nodes report different cluster ids. The first check also probes addresses missing from the member list."""
         if connection.cluster and self.cluster is None:
             self.cluster = connection.cluster, address
             for other in set(self.addresses) - {address, *connection.members.values()}:
@@ -183,27 +183,27 @@ class Client:
         elif connection.cluster and connection.cluster != self.cluster[0]:
             sys.exit(f"{self.cluster[1]} and {address} belong to different clusters")
 
-    def hear(self, term, address):
-        """Only news is followed, so that two nodes which name each other cannot keep us running."""
+    def update_leader(self, term, address):
+        """Accepts a leader only from a newer term, so that two nodes cannot redirect the client to each other forever."""
         if address and term > self.leader_term:
             self.leader, self.leader_term = address, term
 
-    def name_silent(self, address):
+    def encode_unresponsive(self, address):
         members = [member for connection in self.connections.values() for member in connection.members.items()]
         nodes = [node for node, known in members if known == address]
-        return b"\x01" + struct.pack("<QQ", nodes[0], self.leader_term) if nodes else NOTHING
+        return b"\x01" + struct.pack("<QQ", nodes[0], self.leader_term) if nodes else NONE
 
 def load(client, seconds):
     count, slowest, end = 0, 0.0, time.monotonic() + float(seconds)
     while (began := time.monotonic()) < end:
         client.put(b"load-%08d" % count, b"%d" % count)
         count, slowest = count + 1, max(slowest, time.monotonic() - began)
-    rows = dict(client.scan(b"load-"))
-    assert all(rows.get(b"load-%08d" % n) == b"%d" % n for n in range(count)), "a write was lost"
-    return f"{count} puts acknowledged, all there; the slowest took {slowest * 1000:.0f} ms"
+    pairs = dict(client.scan(b"load-"))
+    assert all(pairs.get(b"load-%08d" % n) == b"%d" % n for n in range(count)), "a write was lost"
+    return f"{count} puts acknowledged, none lost; the slowest took {slowest * 1000:.0f} ms"
 
 def printable(data):
-    """Escapes what would break a line of output, such as a newline."""
+    """Returns `data` as text, escaped if it contains unprintable characters such as newlines."""
     text = data.decode(errors="surrogateescape")
     return text if text.isprintable() else repr(data)
 
