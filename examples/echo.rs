@@ -2,8 +2,8 @@
 //!
 //!     cargo run --example echo [ADDRESS]
 //!
-//! One thread serves every client, so it must never wait for any one of them. All sockets are non-blocking, and the
-//! only call that sleeps is `poll`. One iteration of the loop is called a *turn*.
+//! One thread serves every client, so it must never wait for any one of them. All sockets are non-blocking,
+//! and the only call that sleeps is `poll`. One iteration of the loop is called a *turn*.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -105,8 +105,9 @@ struct Connection {
 }
 
 impl Connection {
-    /// Returns whether to read in this turn. Back-pressure is the last condition: while a client does not read its
-    /// responses, the server does not read its requests, and TCP eventually blocks the client's writes.
+    /// Returns whether to read in this turn. Back-pressure is the last condition: while a client does not
+    /// read its responses, the server does not read its requests, and TCP eventually blocks the client's
+    /// writes.
     fn wants_to_read(&self) -> bool {
         self.stream.is_readable() && !self.input_ended && self.stream.unsent() < MAX_UNSENT_BYTES
     }
@@ -122,8 +123,8 @@ impl Connection {
             }
         }
 
-        // TCP has no message boundaries: one read may bring half a line, or many lines. An incomplete line stays in
-        // `input` until the rest arrives.
+        // TCP has no message boundaries: one read may bring half a line, or many lines. An incomplete line
+        // stays in `input` until the rest arrives.
         while let Some(end) = self.stream.input.iter().position(|byte| *byte == b'\n') {
             let line = self.stream.input.split_to(end + 1);
             self.stream.output().put(&line);
@@ -133,7 +134,8 @@ impl Connection {
             return Err(ErrorKind::InvalidData.into());
         }
 
-        // The kernel may take only part of the output. The rest stays queued until the socket is writable again.
+        // The kernel may take only part of the output. The rest stays queued until the socket is writable
+        // again.
         let sent = self.stream.flush()?;
         if self.input_ended && !self.stream.has_output() {
             return Err(ErrorKind::UnexpectedEof.into());

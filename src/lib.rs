@@ -1,6 +1,7 @@
 //! A replicated key-value store built on Raft, and its Rust client.
 //!
-//! Start with [`client::Client`]. It finds the leader, retries during a failover, and applies each write at most once.
+//! Start with [`client::Client`]. It finds the leader, retries during a failover, and applies each write at
+//! most once.
 //!
 //! ```no_run
 //! use kvstore::client::{Client, Comparison, Options};
@@ -25,9 +26,9 @@
 //! - `internal-docs` shows the internal modules in this documentation. They are public for the binaries, tests and
 //!   benchmarks, and are not a stable API. `docs/architecture.md` explains how they fit together.
 
-// The simulator needs the library to be deterministic. See clippy.toml.
+// The simulator needs the library to be deterministic, so clippy.toml disallows nondeterministic APIs.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
-// `println!` panics if the reader has closed the pipe.
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 // The modules are layers, listed from the lowest up. Each imports only from lower layers, which
@@ -76,7 +77,7 @@ pub mod client;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod server;
 
-// Shared by the two binaries.
+// Terminal helpers shared by the `kvstore` and `kv_client` binaries.
 #[cfg(feature = "server")]
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod terminal;
@@ -84,5 +85,5 @@ pub mod terminal;
 // Layer 5: a cluster of child processes on this machine, for `kvstore demo` and the tests.
 #[cfg(feature = "server")]
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
-#[expect(clippy::disallowed_methods, reason = "it waits for real processes in real time")]
+#[expect(clippy::disallowed_methods, reason = "this module waits for real processes in real time")]
 pub mod local_cluster;

@@ -1,6 +1,7 @@
 //! Criterion benchmarks of single operations.
 //!
-//! `cargo bench --features criterion --bench micro` runs all of them. Add a filter such as `-- wire/` to run some.
+//! `cargo bench --features criterion --bench micro` runs all of them. Add a filter such as `-- wire/` to run
+//! some.
 
 mod cluster;
 mod kv;

@@ -1,7 +1,7 @@
 //! Benchmarks of whole clusters of real processes.
 //!
-//! `cargo bench --bench system -- NAME [OPTIONS]` runs one of them; its module describes the options. Without a name,
-//! all of them run. `--quick` shortens each to a check that it still works.
+//! `cargo bench --bench system -- NAME [OPTIONS]` runs one of them; its module describes the options. Without
+//! a name, all of them run. `--quick` shortens each to a check that it still works.
 
 mod bounded;
 mod compare;

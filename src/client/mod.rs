@@ -32,7 +32,7 @@
 //! # Ok::<(), Error>(())
 //! ```
 
-// `blocking` imports `driver` and `core`, and `driver` imports `core`.
+// The modules are layered: `blocking` imports `driver` and `core`, and `driver` imports only `core`.
 mod blocking;
 mod core;
 mod driver;
@@ -40,7 +40,8 @@ mod driver;
 pub use self::blocking::{BackupChunk, Client, Comparison, NodeView, Options, ScanPage};
 pub use self::core::{Error, Reply, UnknownReason, WriteId};
 
-// Every type that appears in the client's signatures, so that a user needs no internal module.
+// Re-export every type that appears in the client's signatures, so that users need not import internal
+// modules.
 #[doc(no_inline)]
 pub use bytes::Bytes;
 
@@ -59,7 +60,8 @@ pub use crate::{
     wire::{MAX_KEY_BYTES, MAX_MEMBERS, MAX_VALUE_BYTES},
 };
 
-// For `kv_client bench` and the simulator, which drive sessions from their own event loops.
+// These hidden exports are for `kv_client bench` and the simulator, which drive sessions from their own event
+// loops.
 #[doc(hidden)]
 pub use self::{
     core::session::{self, Action, Completion, LinkId, Session},

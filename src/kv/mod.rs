@@ -49,15 +49,15 @@ use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use sessions::{SessionCheck, Sessions};
 use store::{Hash64, Store};
 
-/// Domain separator for the digest of the whole state.
+/// The seed for the digest of the whole state. Each kind of hashed object has a different seed (domain).
 const STATE_DOMAIN: u64 = 5;
-/// The approximate cost of expiring one session, expressed as bytes of data processed.
+/// The approximate cost of expiring one session, in the unit of `work_bytes`: bytes of data processed.
 const SESSION_WORK_BYTES: u64 = 4 << 10;
 
 /// The result of applying a command. For a write, it becomes the response to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Applied {
-    /// The write was applied, by this entry or by an earlier one.
+    /// The write was applied, either by this log entry or by an earlier attempt's entry.
     Written {
         /// The revision at which the write was first applied.
         revision: Revision,
@@ -68,9 +68,9 @@ pub enum Applied {
     },
     /// The write was not applied.
     Rejected(RequestError),
-    /// Overdue ephemeral sessions were removed.
+    /// Ephemeral sessions that had been idle for longer than their lifetime were removed.
     Expired {
-        /// The number of sessions and closed ids that were removed.
+        /// The number of open sessions, plus remembered ids of closed sessions, that were removed.
         count: usize,
     },
 }
@@ -88,7 +88,7 @@ pub struct StateMachine {
     cluster_time: ClusterTime,
     store: Store,
     sessions: Sessions,
-    /// The number of sessions that this instance has expired.
+    /// The number of sessions that this state machine has expired. It is used only by `work_bytes`.
     expired: u64,
 }
 
@@ -104,7 +104,7 @@ impl StateMachine {
         Self { revision, cluster_time, store: Store::default(), sessions, expired: 0 }
     }
 
-    // Inputs. Each method consumes the next log entry.
+    // Methods that change the state. Each consumes the next log entry.
 
     /// Applies the command in the next log entry.
     ///
@@ -224,7 +224,7 @@ impl StateMachine {
         self.sessions.count()
     }
 
-    /// Returns the bytes of recorded results that count towards the session quotas.
+    /// Returns the total size of the write results that sessions keep for retries, in bytes.
     #[must_use]
     pub fn kept_bytes(&self) -> u64 {
         self.sessions.kept_bytes()
@@ -236,13 +236,13 @@ impl StateMachine {
         self.sessions.resources()
     }
 
-    /// Returns the cluster time at which the leader should next propose [`Command::ExpireSessions`]. It may
-    /// be in the past.
+    /// Returns the cluster time at which the leader should next propose [`Command::ExpireSessions`]. That
+    /// time may be in the past.
     ///
-    /// A proposal is due as soon as a session is overdue, and also after a quarter of the session lifetime
-    /// without any entry. These idle proposals keep the log's timestamps close to the time that the leader
-    /// reports to clients. A new leader resumes from those timestamps, so without them it could reject ids
-    /// created under the old leader as too far in the future.
+    /// A proposal is due as soon as a session has outlived its lifetime. One is also due after a quarter of
+    /// the session lifetime without any entry, to keep the log's timestamps close to the leader's clock.
+    /// Clients create their ids from that clock, but a new leader resumes from the log's last timestamp. If
+    /// the two were far apart, the new leader would reject those ids as too far in the future.
     #[must_use]
     pub fn next_expiry(&self) -> ClusterTime {
         let idle = self.cluster_time.plus(self.sessions.lifetime() / 4);
@@ -294,7 +294,8 @@ impl StateMachine {
                 let current = self.store.get(key);
                 if current == expected.as_deref() { Outcome::Done } else { mismatch(current) }
             }
-            // A client can always close its own session: this write opens the session if necessary.
+            // Closing the writer's session always succeeds, because this write first opens that session if it
+            // does not exist.
             Operation::CloseSession { client } if *client == write.client => Outcome::Done,
             Operation::CloseSession { client } => match self.sessions.is_open(client) {
                 true => Outcome::Done,
@@ -375,7 +376,8 @@ pub fn check_write(write: &Write) -> Result<(), RequestError> {
     }
 }
 
-/// Returns a mismatch outcome that carries `current`, truncated to `MAX_MISMATCH_BYTES`.
+/// Returns the outcome of a failed compare-and-set. It carries the key's `current` value, truncated to
+/// `MAX_MISMATCH_BYTES`.
 fn mismatch(current: Option<&[u8]>) -> Outcome {
     let truncated = current.is_some_and(|value| value.len() > MAX_MISMATCH_BYTES);
     let cut = |value: &[u8]| Bytes::copy_from_slice(&value[..value.len().min(MAX_MISMATCH_BYTES)]);

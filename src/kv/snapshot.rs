@@ -34,8 +34,8 @@ use crate::wire::{DecodeError, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer};
 
 /// The version of the snapshot's state format.
 const VERSION: u32 = 3;
-/// The maximum size of an item: the largest key-value pair, or a session with a full window of the largest
-/// results.
+/// The maximum size of one item in a snapshot: the largest key-value pair, or a session that keeps the
+/// maximum number of the largest results.
 const MAX_ITEM_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES + (64 << 10);
 
 const HEADER: u8 = 1;
@@ -55,7 +55,7 @@ pub struct SnapshotWriter {
     is_ended: bool,
 }
 
-/// The counts and digest in a snapshot's end item.
+/// The counts and digest in a snapshot's last item, with which the reader verifies the rebuilt state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct SnapshotTrailer {
     pairs: u64,
@@ -146,10 +146,10 @@ pub enum SnapshotError {
     /// The snapshot has a format version that this program does not support.
     #[error("the snapshot's state has format version {0}, but this program reads only version {VERSION}")]
     UnknownVersion(u32),
-    /// An item could not be decoded.
+    /// An item of the snapshot, such as a key-value pair or a session, could not be decoded.
     #[error("cannot decode the snapshot's state: {0}")]
     Item(#[from] DecodeError),
-    /// Each item is valid, but the items are inconsistent with each other.
+    /// Each item of the snapshot is valid, but together they are inconsistent, for example out of order.
     #[error("the snapshot's state is inconsistent: {0}")]
     Contradiction(&'static str),
 }
@@ -158,7 +158,7 @@ pub enum SnapshotError {
 pub struct SnapshotReader {
     state: StateMachine,
     read: SnapshotTrailer,
-    /// The bytes received so far of an incomplete item.
+    /// The start of an item whose remaining bytes have not arrived yet.
     partial: Vec<u8>,
     is_begun: bool,
     is_ended: bool,
@@ -191,7 +191,8 @@ impl SnapshotReader {
         let mut rest = &bytes[..];
         while let Some(item) = next_item(&mut rest)? {
             match item.split_first() {
-                // Key-value pairs are the most common item, so copy them directly into the store.
+                // Key-value pairs are the most common item, so copy them directly into the store, without a
+                // temporary buffer.
                 Some((&PAIR, pair)) => self.take_pair(pair)?,
                 _ => self.take_item(&mut Reader::new(Bytes::copy_from_slice(item)))?,
             }
@@ -279,7 +280,7 @@ impl SnapshotReader {
     }
 }
 
-/// Splits the first item off `bytes`. Returns `None` if the item is incomplete.
+/// Splits the first length-prefixed snapshot item off `bytes`. Returns `None` if the item is incomplete.
 fn next_item<'a>(bytes: &mut &'a [u8]) -> Result<Option<&'a [u8]>, DecodeError> {
     let Some((length, rest)) = bytes.split_first_chunk() else { return Ok(None) };
     let length = u32::from_le_bytes(*length) as usize;

@@ -29,7 +29,8 @@ pub fn prepare(
     Ok((cluster, cleaner))
 }
 
-/// Works like `prepare`, but routes the traffic between nodes through fault-injecting proxies.
+/// Prepares a cluster and its cleanup helper, and routes the traffic between the nodes through
+/// fault-injecting proxies. `more` returns extra arguments for each node.
 pub fn prepare_with_links(
     program: &Path,
     nodes: usize,
@@ -54,20 +55,20 @@ pub fn end_with(parent: i32) -> Result<()> {
 pub fn remove_after_demo(directory: &Path) -> Result<()> {
     let name = directory.file_name().context("the path to remove has no directory name")?.to_string_lossy();
     ensure!(name.starts_with(DIRECTORY_PREFIX), "{name} is not a demo directory, so it is not removed");
-    io::copy(&mut io::stdin(), &mut io::sink())?; // returns when the demo, the pipe's only writer, closes it
-    // Retry, because the nodes are being killed concurrently and may still create a file.
+    io::copy(&mut io::stdin(), &mut io::sink())?; // returns when the demo closes its end of the stdin pipe
+    // Retry the removal, because a node that has not been killed yet may still create a file.
     while fs::remove_dir_all(directory).is_err_and(|error| error.kind() == ErrorKind::DirectoryNotEmpty) {}
     Ok(())
 }
 
-/// A handle to the cleanup helper. After a normal exit it is dropped after the cluster, and has nothing left
-/// to remove.
+/// A handle to the helper process that removes the demo's directory if the demo is killed. After a normal
+/// exit, the cluster has already removed the directory, so the helper has nothing to do.
 pub struct Cleaner {
     process: Child,
 }
 
 impl Cleaner {
-    /// Spawns the helper in a separate process group, so that Ctrl-C does not reach it.
+    /// Spawns the cleanup helper in a separate process group, so that Ctrl-C does not kill it with the demo.
     fn start(program: &Path, directory: &Path) -> Result<Self> {
         let mut command = Command::new(program);
         command.args(["demo", "--remove"]).arg(directory).process_group(0);
@@ -78,7 +79,7 @@ impl Cleaner {
 
 impl Drop for Cleaner {
     fn drop(&mut self) {
-        // `wait` first closes the helper's stdin, which lets it finish.
+        // `wait` first closes the cleanup helper's stdin, which is the helper's signal to clean up and exit.
         let _ = self.process.wait();
     }
 }

@@ -126,7 +126,7 @@ impl Cluster {
         self.start_as(node, self.command(node))
     }
 
-    /// Starts a node like `start`, but with a custom command.
+    /// Starts a node with a custom command, and waits until the node logs that it is listening.
     pub fn start_as(&mut self, node: usize, mut command: Command) -> Result<()> {
         let since = Instant::now();
         let mut process = command
@@ -262,7 +262,8 @@ impl Cluster {
         let running = || (0..self.nodes.len()).filter(|node| self.nodes[*node].child.is_some());
         loop {
             let views: Vec<NodeStatus> = running().filter_map(|node| self.status(node).ok()).collect();
-            // Wait for the leader's first commit. Before that, every follower would appear to be caught up.
+            // Wait for the leader's first commit. Until then its commit index is 0, so even a follower that
+            // has applied nothing would appear to be caught up.
             let leads = |view: &&NodeStatus| view.role == RoleName::Leader && view.commit > LogIndex::ZERO;
             let leader = views.iter().find(leads);
             if let Some(leader) = leader
@@ -321,8 +322,9 @@ impl Port {
     fn claim(number: u16) -> io::Result<Self> {
         let name = SocketAddr::from_abstract_name(format!("kvstore port {number}"))?;
         let claim = UnixListener::bind_addr(&name)?;
-        // The probe must not listen. A child that another thread is spawning holds a duplicate of the socket
-        // until it calls `exec`, and a listening duplicate would prevent the node from binding.
+        // Test the port by binding a socket, but do not listen on it. A child process that another thread is
+        // spawning holds a duplicate of the socket until it calls `exec`, and a listening duplicate would
+        // prevent the node from binding the port.
         let probe = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         probe.set_reuse_address(true)?;
         probe.bind(&std::net::SocketAddr::from(([127, 0, 0, 1], number)).into())?;

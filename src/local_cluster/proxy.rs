@@ -39,8 +39,8 @@ pub struct LinkConditions {
     pub cut: bool,
     /// Resets open connections, and new ones as soon as they are established.
     pub resets: bool,
-    /// Refuses new connections, as if the process had died. Takes effect only once it is set for all other
-    /// nodes.
+    /// Refuses new connections, as if the receiving node had died. All senders share that node's proxy port,
+    /// so this takes effect only once it is set for every sender.
     pub refuses: bool,
     /// The minimum delay of each chunk.
     pub delay: Duration,
@@ -53,7 +53,7 @@ pub struct LinkConditions {
 }
 
 impl LinkConditions {
-    /// Returns a partition, which holds back all data.
+    /// Returns the conditions of a network partition, in which all data is held back.
     pub fn cut() -> Self {
         Self { cut: true, ..Self::default() }
     }
@@ -134,8 +134,8 @@ impl ProxyLink {
     }
 }
 
-/// Aborts a connection. The shutdown wakes its relay threads, and with a zero linger time their close sends a
-/// TCP reset.
+/// Aborts a connection. Shutting down the read side wakes the relay threads, which then close the socket. The
+/// zero linger time makes that close send a TCP reset.
 fn reset(stream: &TcpStream) {
     // Ignore errors: the connection may be closed already.
     let _ = socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO));
@@ -164,7 +164,7 @@ impl ProxyListener {
         let mut state = self.lock();
         if let Some(listener) = state.listener.as_ref().filter(|_| state.refuses != refuses) {
             // A listener that is shut down refuses connections but keeps its port, and can listen again
-            // later. If that fails, it keeps refusing.
+            // later. If `listen` fails, the port keeps refusing connections.
             let listener = socket2::SockRef::from(listener);
             _ = if refuses { listener.shutdown(Shutdown::Both) } else { listener.listen(BACKLOG) };
         }
@@ -239,13 +239,15 @@ impl Mesh {
         }
     }
 
-    /// Returns how many chunks and connections faults have affected so far.
+    /// Returns the number of data chunks that were delayed or held back, plus the number of connections that
+    /// were reset.
     pub fn disturbed(&self) -> u64 {
         self.links.iter().flatten().map(|link| link.disturbed.load(Ordering::Relaxed)).sum()
     }
 }
 
-/// Spawns a thread that relays each connection on `listener` to `target`, using the dialling node's link.
+/// Spawns a thread that relays each connection on `listener` to `target`, with the faults that are configured
+/// for the node that opened the connection.
 fn relay(
     listener: TcpListener,
     target: String,
@@ -366,7 +368,8 @@ fn write_chunks(mut to: &TcpStream, pieces: &Receiver<Chunk>, way: Direction, li
     link.wait_until_healed(way);
     let mut state = link.lock();
     let is_this = |ends: &[Arc<TcpStream>; 2]| ends.iter().any(|end| std::ptr::eq(&**end, to));
-    // A connection that was reset is no longer in the list, and must not be shut down gracefully.
+    // A connection that was reset is no longer in `connections`. Skip it, because a graceful shutdown would
+    // send a FIN instead of the reset.
     if let Some(at) = state.connections.iter().position(is_this) {
         let ends = state.connections.swap_remove(at);
         // Ignore errors: either socket may be closed already.

@@ -38,7 +38,7 @@ pub struct StallDetector {
     gaps: Vec<Gap>,
 }
 
-/// The longest sleep in one period, and when its report was received.
+/// The longest time that a 1 ms sleep took in one reporting period, and when that report was received.
 #[derive(Clone, Copy)]
 struct Gap {
     reported: Instant,

@@ -31,7 +31,7 @@ struct Listener {
     is_ready: bool,
     /// OS error codes that the next calls to `accept` return, one per call.
     errors: VecDeque<i32>,
-    /// Whether new connections are closed immediately, as by a process that is exiting.
+    /// Whether new connections are closed immediately, which simulates a process that is exiting.
     is_dying: bool,
 }
 
@@ -85,7 +85,7 @@ impl Network {
         self.0.borrow().pipes.len()
     }
 
-    /// Resets a connection at both ends, as a middlebox might. Data in flight is lost.
+    /// Resets the connection with index `pipe` at both ends, as a firewall might. Data in flight is lost.
     pub(crate) fn reset(&self, pipe: usize) {
         let mut state = self.0.borrow_mut();
         for side in 0..2 {
@@ -114,7 +114,8 @@ impl Network {
         self.0.borrow_mut().listeners.entry(address).or_default().errors.extend(errors);
     }
 
-    /// Returns a host's events since the last call, and whether its listener has become readable.
+    /// Returns the socket events for `host` since the last call, and whether its listener has become
+    /// readable.
     pub(crate) fn take_events(&self, host: SocketAddr) -> (Vec<(ConnectionId, Readiness)>, bool) {
         let mut state = self.0.borrow_mut();
         let (local, others) = std::mem::take(&mut state.events).into_iter().partition(|e| e.host == host);

@@ -38,15 +38,16 @@ pub use tcp::{
 // A mio token must be able to hold a whole 64-bit connection id.
 const _: () = assert!(usize::BITS >= 64);
 
-/// Identifies a connection by its slot and a generation, which distinguishes successive users of that slot.
-/// An id is not reused until 2^32 connections have been created.
+/// Identifies a connection by its slot in the connection table and a generation number, which distinguishes
+/// successive connections in that slot. An id is not reused until 2^32 connections have been created.
 ///
 /// Ids sort in order of creation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId {
     /// A counter that increases with every new connection.
     pub generation: u32,
-    /// The connection's index in the slab.
+    /// The connection's index in the table (slab) of open connections. It is reused after the connection
+    /// closes.
     pub slot: u32,
 }
 
@@ -143,8 +144,8 @@ pub trait Socket: Sized {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize>;
 }
 
-/// Returns whether a dial or accept failed for lack of file descriptors or memory. Pending connections
-/// trigger no new event in that case, so the caller must retry later.
+/// Returns whether `error` from a connect or accept means that file descriptors or memory have run out.
+/// Connections that are still waiting to be accepted trigger no new event, so the caller must retry later.
 #[must_use]
 pub fn is_exhausted(error: &io::Error) -> bool {
     use rustix::io::Errno;

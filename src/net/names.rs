@@ -13,8 +13,8 @@ use crate::worker::Worker;
 pub fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let port: u16 = port.parse().map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
-    // Brackets enclose an IPv6 address. It may include an interface name, which only the system resolver can
-    // parse.
+    // Strip the brackets around an IPv6 address. The address may include an interface name (`fe80::1%lo`),
+    // which only the system resolver can parse.
     let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     let mut found = Vec::new();
     let addresses = (host, port).to_socket_addrs();

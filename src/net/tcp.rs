@@ -1,8 +1,8 @@
 //! The TCP implementation of the socket trait. This is the only module in `net` that uses mio.
 //!
-//! mio registers all sockets as edge-triggered. `TCP_NODELAY` is set because each turn already writes its
-//! output in one piece. Keep-alive and the user timeout only clean up connections to machines that have
-//! vanished; Raft heartbeats are what detects a failed node.
+//! mio registers all sockets as edge-triggered. `TCP_NODELAY` is set because each iteration of the event loop
+//! already batches its output. Keep-alive and the user timeout only clean up connections to machines that
+//! have vanished; failed nodes are detected by Raft heartbeats.
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
@@ -16,7 +16,8 @@ use socket2::{Domain, SockRef, TcpKeepalive, Type};
 use super::{ConnectionId, ListenerKind, Readiness, Socket};
 use crate::time::Duration;
 
-/// The event token of the main listener. It cannot collide with a connection, because slots count up from 0.
+/// The event token of the main listener. It cannot collide with a connection's token, because connection
+/// slots count up from 0 and never get this high.
 pub const LISTENER: Token = Token(usize::MAX);
 /// The event token of the `--http` listener.
 pub const HTTP_LISTENER: Token = Token(usize::MAX - 3);
@@ -26,13 +27,14 @@ const _: () = assert!(usize::BITS >= u64::BITS);
 
 /// The number of connections that the kernel queues until they are accepted.
 const BACKLOG: i32 = 1024;
-/// The minimum descriptor numbers to try for the listener. The first that the open file limit allows is used.
+/// The minimum file descriptor numbers that `above_connections` tries for the listener, in order. It uses the
+/// first one that the open file limit allows.
 const LISTENER_DESCRIPTORS: [i32; 3] = [65_000, 4_000, 1_000];
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 const KEEPALIVE_PROBES: u32 = 3;
-/// The user timeout overrides the probe count, so it is set to the same total: 5 s idle plus 3 probes 4 s
-/// apart.
+/// The default `TCP_USER_TIMEOUT`. This option overrides the keep-alive probe count, so it equals the total
+/// keep-alive time: 5 s idle plus 3 probes 4 s apart.
 const USER_TIMEOUT: Duration = Duration::from_secs(17);
 
 /// The node's listeners, and the mio registry that all sockets are registered with.
@@ -63,10 +65,10 @@ impl Port {
         Ok(Self(socket))
     }
 
-    /// Returns a second descriptor for the same socket.
+    /// Returns a second file descriptor for the same listening socket.
     ///
     /// # Errors
-    /// The process cannot open another file.
+    /// Fails if the process cannot open another file descriptor.
     pub fn try_clone(&self) -> io::Result<Self> {
         self.0.try_clone().map(Self)
     }
@@ -74,7 +76,7 @@ impl Port {
     /// Accepts a connection without registering it with a poll.
     ///
     /// # Errors
-    /// `WouldBlock` if no connection is waiting.
+    /// Returns `WouldBlock` if no connection is waiting.
     pub fn accept(&self) -> io::Result<TcpSocket> {
         let (socket, _) = self.0.accept()?;
         socket.set_nonblocking(true)?;
@@ -90,10 +92,10 @@ impl AsFd for Port {
 }
 
 impl TcpDriver {
-    /// Registers the main listener.
+    /// Creates a driver and registers the node's main listener with `registry`.
     ///
     /// # Errors
-    /// The poll rejects the registration.
+    /// Fails if mio cannot register the listener.
     pub fn listen(registry: Registry, Port(socket): Port) -> io::Result<Self> {
         let above = above_connections(&socket).map_or(socket, socket2::Socket::from);
         let mut listener = TcpListener::from_std(above.into());
@@ -101,10 +103,10 @@ impl TcpDriver {
         Ok(Self { registry, listener, side: None })
     }
 
-    /// Registers the listener of `--http`.
+    /// Registers the additional listener that the `--http` option configures.
     ///
     /// # Errors
-    /// As [`TcpDriver::listen`].
+    /// Fails if mio cannot register the listener.
     pub fn listen_for_http(&mut self, Port(socket): Port) -> io::Result<()> {
         let mut listener = TcpListener::from_std(socket.into());
         self.registry.register(&mut listener, HTTP_LISTENER, Interest::READABLE)?;
@@ -237,8 +239,8 @@ pub fn finish_connect(socket: &impl AsFd) -> io::Result<bool> {
     }
 }
 
-/// Converts a mio event to readiness flags. Errors set both `readable` and `writable`, so that the next call
-/// reports them.
+/// Converts a mio event to readiness flags. A socket error sets both `readable` and `writable`, so that the
+/// next read or write returns that error.
 #[must_use]
 pub fn readiness(event: &Event) -> Readiness {
     Readiness {
@@ -277,8 +279,8 @@ mod tests {
     /// while the socket exists.
     fn bound() -> (socket2::Socket, SocketAddr) {
         let socket = socket2::Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-        // Probe with this socket itself. Without `SO_REUSEADDR`, it cannot bind a port that has connections
-        // in TIME-WAIT.
+        // Find a free port by binding this socket. It has no `SO_REUSEADDR`, so it skips ports that still
+        // have connections in TIME-WAIT.
         let address = address_where(|address| socket.bind(&(*address).into()).is_ok());
         (socket, address)
     }

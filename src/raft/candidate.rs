@@ -11,8 +11,8 @@ use crate::wire::peer::{Message, PreVoteResponse, RequestVote, RequestVoteRespon
 
 /// The state of a candidate or pre-candidate.
 ///
-/// Invariant: `votes` only holds responses from the current term. It is kept when the candidate retries,
-/// because a retry starts with a pre-vote in the same term. If the voters' disks are slower than the
+/// Invariant: `votes` only holds responses from the current term. The votes are kept when the candidate
+/// retries, because a retry starts with a pre-vote in the same term. If the voters' disks are slower than the
 /// candidate's timeout, their votes arrive during that pre-vote and are still valid.
 #[derive(Debug)]
 pub(super) struct Candidate {
@@ -22,15 +22,15 @@ pub(super) struct Candidate {
     /// Responses to this node's RequestVote, or `None` if it has not sent one in the current term.
     votes: Option<Tally>,
     campaign: Campaign,
-    /// When to retry the election. The timeout starts out shorter than a follower's, because the cluster has
-    /// no leader in the meantime.
+    /// When to retry the election. A candidate's timeout starts out shorter than a follower's election
+    /// timeout, because the cluster has no leader while the candidate waits.
     retry_deadline: Instant,
 }
 
 /// The phase of an election that a candidate is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The node asks whether the voters would elect it. This changes no node's term or vote.
+    /// The node asks whether the voters would elect it. A pre-vote changes no node's term or vote.
     PreVote {
         /// The number of this pre-vote round. Responses to other rounds are ignored.
         round: u64,
@@ -52,9 +52,9 @@ pub(super) struct Campaign {
 }
 
 impl Campaign {
-    /// Returns a random timeout for the next attempt. It doubles after each failed election, up to three
-    /// times. Otherwise, if slow disks make voting take longer than the timeout, competing candidates would
-    /// split the vote in every term.
+    /// Returns a random timeout for the next election attempt. The timeout doubles after each failed
+    /// election, up to three times. Otherwise, if slow disks make voting take longer than the timeout,
+    /// competing candidates would split the vote in every term.
     fn timeout(&self, core: &mut Core) -> Duration {
         core.candidate_timeout() * (1 << self.tries.saturating_sub(1).min(3))
     }
@@ -141,14 +141,15 @@ impl Candidate {
         }
         match (self.phase, self.pre_votes.result(core.voters())) {
             (Phase::PreVote { .. }, VoteResult::Won) => Transition::Candidate { cause: self.campaign.cause },
-            // Too many voters still follow a leader or have newer logs, so this node cannot win.
+            // Too many voters rejected the pre-vote (they still have a leader, or a newer log), so this node
+            // cannot win.
             (Phase::PreVote { .. }, VoteResult::Lost) => Transition::Follower,
             (Phase::PreVote { .. }, VoteResult::Pending) | (Phase::Vote, _) => Transition::Stay,
         }
     }
 
-    /// Counts this node's vote for itself once it is durable. The vote requests are sent only now, so the
-    /// timeout restarts.
+    /// Counts this node's vote for itself once that vote is on disk. The vote requests were held back until
+    /// now, so the election timeout restarts.
     pub(super) fn on_local_vote_durable(&mut self, core: &mut Core, now: Instant) -> Transition {
         if let Some(votes) = &mut self.votes
             && votes.record(core.config.member, true)
@@ -165,7 +166,7 @@ impl Candidate {
         message: PreVoteResponse,
     ) -> Transition {
         if self.phase != (Phase::PreVote { round: message.round }) {
-            return Transition::Stay; // a response to an earlier pre-vote round
+            return Transition::Stay; // Ignore responses to earlier pre-vote rounds.
         }
         self.pre_votes.record(from, message.vote_granted);
         self.count(core)
@@ -178,7 +179,7 @@ impl Candidate {
         message: RequestVoteResponse,
     ) -> Transition {
         let Some(votes) = &mut self.votes else {
-            return Transition::Stay; // this node has not requested votes in this term
+            return Transition::Stay; // This node has not requested votes in this term.
         };
         // Vote requests are sent only after this node's vote is durable, so no valid response can arrive
         // before that.

@@ -17,7 +17,8 @@ pub struct Config {
     pub election_min: Duration,
     /// The maximum election timeout. A leader steps down if it has not heard from a quorum for this long.
     pub election_max: Duration,
-    /// The maximum number of entry bytes in one AppendEntries. A larger entry is sent on its own.
+    /// The maximum total size, in bytes, of the entries in one AppendEntries. A larger entry is sent by
+    /// itself.
     pub max_append_bytes: usize,
     /// The maximum number of AppendEntries messages in flight to one follower.
     pub window_messages: usize,
@@ -60,8 +61,8 @@ impl Config {
     }
 
     /// Returns how long the leader waits for another AppendEntries to carry a new commit index before it
-    /// sends the index in a separate message. Stale reads can lag by this long. Linearizable reads do not
-    /// wait for it.
+    /// sends the index in a separate message. Stale reads on followers can lag by this long; linearizable
+    /// reads are not delayed.
     pub(super) fn commit_delay(&self) -> Duration {
         self.heartbeat / 3
     }
@@ -73,7 +74,7 @@ impl Config {
         self.election_max * 40
     }
 
-    /// The maximum time that a follower delays its response to a pre-vote while it redials the leader to find
-    /// out whether the leader is dead.
+    /// The maximum time that a follower delays its response to a pre-vote while it reconnects to the leader
+    /// to find out whether the leader is dead.
     pub(super) const HOLD: Duration = Duration::from_millis(10);
 }

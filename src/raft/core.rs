@@ -31,7 +31,7 @@ pub(super) struct Core {
     pub(super) numbers: UniqueCounter,
 }
 
-/// Tracks the state that is on disk and the batch that is being written.
+/// Tracks which Raft state is already on disk, and the disk write that is in progress.
 #[derive(Debug)]
 pub(super) struct Durable {
     pub(super) hard_state: HardState,
@@ -44,8 +44,8 @@ pub(super) struct Durable {
     pub(super) led_before: Option<Term>,
 }
 
-/// Counters for request numbers. They start at a random value and only increase, so a response from before a
-/// restart does not match a new request.
+/// Counters that number pre-vote rounds and ReadIndex requests. They start at a random value and only
+/// increase, so a response to a request from before a restart does not match a new request.
 #[derive(Debug)]
 pub(super) struct UniqueCounter {
     pub(super) pre_vote_round: u64,
@@ -84,7 +84,7 @@ pub enum TransferError {
 }
 
 impl Core {
-    /// Builds the core from the state that storage recovered.
+    /// Builds the state shared by all roles from the term, vote, snapshot and entries recovered from disk.
     pub(super) fn recover(
         config: Config,
         hard_state: HardState,
@@ -143,8 +143,8 @@ impl Core {
             .is_some_and(|record| record.goal.is_some())
     }
 
-    /// Returns this node's zero-based rank among the voters other than `dead`. Voters are ordered by id, and
-    /// those that are leaving come last.
+    /// Returns this node's zero-based position in the order in which voters campaign after the leader `dead`
+    /// has died. Voters are ordered by id, and those that are leaving the cluster come last.
     pub(super) fn rank_without(&self, dead: Member) -> u32 {
         let place = |voter: Member| (self.is_to_leave(voter), voter);
         let local = place(self.config.member);
@@ -152,13 +152,14 @@ impl Core {
         u32::try_from(before.count()).expect("the number of voters fits in a u32")
     }
 
-    /// "Election timeouts are chosen randomly from a fixed interval" (section 5.2).
+    /// Returns a new random election timeout: "election timeouts are chosen randomly from a fixed interval"
+    /// (section 5.2).
     pub(super) fn election_timeout(&mut self) -> Duration {
         self.random_between(self.config.election_min, self.config.election_max)
     }
 
-    /// Returns a candidate's base timeout. It is shorter than the election timeout, because a candidate only
-    /// waits for responses.
+    /// Returns a candidate's random timeout, before backoff. It is shorter than the election timeout, because
+    /// a candidate only has to wait for the responses to its vote requests.
     pub(super) fn candidate_timeout(&mut self) -> Duration {
         self.random_between(self.config.election_min / 4, self.config.election_min / 2)
     }
@@ -193,10 +194,10 @@ impl Core {
         self.log.commit_to(index.max(self.log.committed()));
     }
 
-    /// Sends a message that depends only on the current term: immediately if the hard state is durable,
-    /// otherwise after the next write.
+    /// Sends a message that carries the current term. If the term and vote are already on disk, the message
+    /// is sent immediately; otherwise it is sent after the next disk write.
     ///
-    /// The message also waits for a pending vote, so that it cannot overtake that vote. A candidate that
+    /// Waiting for the vote keeps a pre-vote response from overtaking a granted vote. A candidate that
     /// received granted pre-votes while the real votes were still being written would keep starting new
     /// elections.
     pub(super) fn send_in_term(&mut self, to: Member, message: Message) {
@@ -228,8 +229,8 @@ impl Core {
         self.events.push(RaftEvent::ProtocolViolation { from, what });
     }
 
-    /// "If votedFor is null or candidateId, and candidate's log is at least as up-to-date as
-    /// receiver's log, grant vote" (Figure 2).
+    /// Returns whether this node may vote for `from`: "if votedFor is null or candidateId, and candidate's
+    /// log is at least as up-to-date as receiver's log, grant vote" (Figure 2).
     pub(super) fn would_grant(&self, from: Member, request: &RequestVote) -> bool {
         let candidate = Position { index: request.last_log_index, term: request.last_log_term };
         let is_free = self.hard_state.voted_for.is_none_or(|voted_for| voted_for == from);
@@ -249,8 +250,8 @@ impl Core {
     }
 }
 
-/// Returns the term of the last no-op entry if this node appended it, which means that this node was the most
-/// recent leader in the log.
+/// Returns the term that node `local` led, if it is the most recent leader recorded in `entries`. Every new
+/// leader appends a no-op entry with its id, so the last no-op identifies that leader.
 fn term_led(local: Member, entries: &[Entry]) -> Option<Term> {
     let is_no_op = |entry: &&Entry| matches!(entry.payload, Payload::NoOp { .. });
     let last = entries.iter().rev().find(is_no_op)?;

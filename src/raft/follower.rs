@@ -17,8 +17,8 @@ use crate::wire::peer::{
 
 /// The state of a follower.
 ///
-/// Invariant: a follower without a leader has no pending redial, no pending TimeoutNow and no forwarded
-/// reads.
+/// Invariant: a follower without a leader is not waiting for a reconnection attempt, for the confirmation of
+/// a leadership transfer, or for a read index.
 #[derive(Debug)]
 pub(super) struct Follower {
     /// The leader of the current term, if known.
@@ -28,15 +28,16 @@ pub(super) struct Follower {
     heard_at: Instant,
     /// When to start a pre-vote.
     election_deadline: Instant,
-    /// The cause to report if the election deadline is reached.
+    /// The reason to log for the election that starts if `election_deadline` is reached.
     cause: Cause,
-    /// Set while the link to the leader is down and the redial has no result yet: the time until which
-    /// pre-votes are held.
+    /// The time until which responses to pre-votes are delayed. Set while this node is reconnecting to the
+    /// leader and does not know yet whether the leader is dead.
     undecided_until: Option<Instant>,
-    /// Pre-vote requests that are held until the redial shows whether the leader is dead.
+    /// Pre-vote requests whose responses are delayed until a reconnection attempt shows whether the leader is
+    /// dead.
     held: Vec<(Member, PreVote)>,
-    /// The pre-vote round that this node sent to the leader after a TimeoutNow, to confirm that the transfer
-    /// is still wanted.
+    /// The number of the pre-vote that this node sent to the leader after a TimeoutNow, to confirm that the
+    /// leader still wants to transfer leadership.
     transfer_round: Option<u64>,
     reads: ForwardedReads,
 }
@@ -58,13 +59,13 @@ impl Follower {
     }
 
     /// Restarts the election timer when the cluster is bootstrapped. No leader could exist before then, so
-    /// the earlier time does not count.
+    /// the time already spent waiting for one does not count.
     pub(super) fn begin_to_wait(&mut self, core: &mut Core, now: Instant) {
         self.heard_at = now;
         self.election_deadline = now + core.election_timeout();
     }
 
-    /// Asserts the invariant documented on the type.
+    /// Asserts that a follower without a leader is not waiting for any response from a leader.
     pub(super) fn check(&self) {
         let waits = self.undecided_until.is_some()
             || self.transfer_round.is_some()
@@ -93,8 +94,8 @@ impl Follower {
         self.leader.is_some() && now.since(self.heard_at) < config.election_min
     }
 
-    /// Returns whether pre-votes should be held: the link to the leader is down, and a redial will soon show
-    /// whether the leader is dead.
+    /// Returns whether responses to pre-votes should be delayed: the connection to the leader is down, and a
+    /// reconnection attempt will soon show whether the leader is dead.
     pub(super) fn is_undecided(&self) -> bool {
         self.undecided_until.is_some()
     }
@@ -111,9 +112,9 @@ impl Follower {
         election.min(self.undecided_until.unwrap_or(Instant::MAX)).min(retry)
     }
 
-    /// "If election timeout elapses without receiving AppendEntries RPC from current leader or granting vote
-    /// to candidate: convert to candidate" (Figure 2), starting with a pre-vote. A non-voter does not
-    /// campaign, but it does forget the unresponsive leader.
+    /// Starts a pre-vote if the election deadline has passed: "if election timeout elapses without receiving
+    /// AppendEntries RPC from current leader or granting vote to candidate: convert to candidate" (Figure 2).
+    /// A non-voter does not campaign, but it does forget the unresponsive leader.
     pub(super) fn tick(&mut self, core: &mut Core, now: Instant) -> Transition {
         match now >= self.election_deadline {
             true if core.is_voter() => return Transition::PreCandidate(self.cause),
@@ -123,14 +124,15 @@ impl Follower {
         Transition::Stay
     }
 
-    /// Carries over the deadline and the cause of a candidate that became a follower because it saw a higher
-    /// term.
+    /// Keeps the election deadline and cause that this node had as a candidate, before a higher term made it
+    /// a follower.
     pub(super) fn resume(&mut self, election_deadline: Instant, cause: Cause) {
         self.election_deadline = election_deadline;
         self.cause = cause;
     }
 
-    /// Takes the held pre-votes, unless the redial is still pending and the hold time has not expired.
+    /// Takes the pre-votes whose responses were delayed. Returns none while the attempt to reconnect to the
+    /// leader is still pending and `Config::HOLD` has not elapsed.
     pub(super) fn take_decided(&mut self, now: Instant) -> Vec<(Member, PreVote)> {
         match self.undecided_until {
             Some(until) if now < until => Vec::new(),
@@ -141,7 +143,8 @@ impl Follower {
         }
     }
 
-    /// Postpones the election because unread bytes from the leader show that it is alive.
+    /// Postpones the election if `from` is the leader, because bytes that are waiting to be read show that
+    /// the leader is alive.
     pub(super) fn on_unread(&mut self, now: Instant, from: Option<Member>, config: &Config) {
         if self.leader == from {
             self.election_deadline = self.election_deadline.max(now + config.heartbeat);
@@ -154,8 +157,9 @@ impl Follower {
         }
     }
 
-    /// Handles a new link to `peer`. If `peer` is the leader, it is alive, so the election is postponed: its
-    /// messages may have been lost with the previous link, and it sends a heartbeat on every new link.
+    /// Handles a new connection to `peer`. If `peer` is the leader, postpones the election: the leader is
+    /// alive, its messages may have been lost with the previous connection, and it sends a heartbeat on every
+    /// new one.
     pub(super) fn on_link_up(&mut self, now: Instant, peer: Member, config: &Config) {
         if self.leader == Some(peer) {
             self.undecided_until = None;
@@ -163,8 +167,9 @@ impl Follower {
         }
     }
 
-    /// Handles evidence that `peer`'s process has died. If it was the leader, schedules a pre-vote without
-    /// waiting for the election timeout. The surviving voters are staggered by rank to avoid a split vote.
+    /// Handles evidence that `peer`'s process has died. If `peer` was the leader, schedules a pre-vote
+    /// without waiting for the election timeout. Each surviving voter waits a different time, to avoid a
+    /// split vote.
     pub(super) fn on_peer_dead(&mut self, core: &mut Core, now: Instant, peer: Member) {
         if self.leader != Some(peer) {
             return;
@@ -204,8 +209,8 @@ impl Follower {
         true
     }
 
-    /// Performs receiver steps 2 to 5 of AppendEntries (Figure 2). The caller has done step 1, the term
-    /// check.
+    /// Appends the leader's entries and updates the commit index (AppendEntries receiver steps 2 to 5 in
+    /// Figure 2). The caller has done step 1, the term check.
     pub(super) fn on_append_entries(&mut self, core: &mut Core, from: Member, message: AppendEntries) {
         let prev = Position { index: message.prev_log_index, term: message.prev_log_term };
         match core.log.splice(prev, message.entries) {
@@ -235,7 +240,8 @@ impl Follower {
     }
 
     /// Handles a snapshot chunk. If the log already has the snapshot's last entry, or has committed past it,
-    /// there is nothing to install (Figure 13, step 6). Otherwise the chunk is passed to the caller.
+    /// there is nothing to install (Figure 13, step 6). Otherwise the chunk is queued for the caller of
+    /// `Raft`, which stores snapshot data.
     pub(super) fn on_install_snapshot(&mut self, core: &mut Core, from: Member, message: InstallSnapshot) {
         if core.needs_snapshot(&message.snapshot) {
             core.outbox.pass_to_caller(SnapshotInput::Chunk(from, message));
@@ -248,10 +254,10 @@ impl Follower {
         core.outbox.promise(from, Message::InstallSnapshotResponse(response));
     }
 
-    /// Updates the commit index and responds without waiting for entries to be written. The response does not
-    /// acknowledge any entries.
+    /// Handles a heartbeat: updates the commit index and responds without waiting for entries to be written
+    /// to disk. The response therefore does not acknowledge any entries.
     pub(super) fn on_heartbeat(&mut self, core: &mut Core, from: Member, message: Heartbeat) {
-        // A correct leader limits the commit index to this follower's match index.
+        // A correct leader never sends a commit index beyond the entries that this follower has acknowledged.
         if message.commit > core.log.last_index() {
             core.violation(from, "a commit index beyond the end of this node's log");
             return;
@@ -283,8 +289,8 @@ impl Follower {
         core.outbox.promise(from, Message::RequestVoteResponse(grant));
     }
 
-    /// Restarts the election timer when a granted vote becomes durable. The vote is sent only now, and the
-    /// candidate needs a full timeout to use it.
+    /// Restarts the election timer when a granted vote reaches the disk. The vote could not be sent earlier,
+    /// and the candidate needs a full timeout from now to win and send its first heartbeat.
     pub(super) fn on_vote_durable(&mut self, core: &mut Core, now: Instant) {
         self.election_deadline = self.election_deadline.max(now + core.election_timeout());
     }
@@ -307,7 +313,7 @@ impl Follower {
     /// starts an election immediately, with the transfer flag that overrides leader stickiness.
     pub(super) fn on_pre_vote_response(&mut self, from: Member, message: PreVoteResponse) -> Transition {
         if self.leader != Some(from) || self.transfer_round != Some(message.round) {
-            return Transition::Stay; // a response to an earlier pre-vote round
+            return Transition::Stay; // Ignore responses to earlier pre-vote rounds.
         }
         self.transfer_round = None;
         match message.vote_granted {
@@ -343,9 +349,9 @@ impl Follower {
         self.reads.wants_request(if is_late { now } else { Instant::ZERO })
     }
 
-    /// Handles a ReadIndex response. A rejection means that the leader has stepped down, and it cannot lead
-    /// again in this term, so the follower forgets it. Responses to requests from an earlier term are
-    /// ignored, because even an active leader rejects those.
+    /// Handles a ReadIndex response. A rejection means that the leader has stepped down and cannot lead again
+    /// in this term, so the follower forgets that leader. Responses to requests from an earlier term are
+    /// ignored, because even an active leader rejects such requests.
     pub(super) fn on_read_index_response(
         &mut self,
         core: &mut Core,

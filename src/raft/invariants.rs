@@ -1,7 +1,8 @@
 //! The invariants of a single Raft node.
 //!
-//! [`check`] is cheap and runs after every turn, even in release builds. [`check_step`] compares two
-//! [`View`]s of the same node; the tests and the simulator run it around every step.
+//! [`check`] is cheap and runs after every iteration of the event loop, even in release builds.
+//! [`check_step`] compares two [`InvariantState`]s of the same node; the tests and the simulator run it
+//! around every step.
 
 use super::node::{Raft, Role};
 use crate::types::{LogIndex, Term};
@@ -52,10 +53,10 @@ pub fn counted_of(raft: &Raft, peer: Member) -> Option<(LogIndex, u64)> {
     raft.leading()?.counted_of(peer)
 }
 
-/// Asserts the invariants that hold in every state.
+/// Asserts the invariants that every state of a Raft node must satisfy.
 ///
 /// # Panics
-/// If an invariant is violated. The node must stop before it does any damage.
+/// If an invariant is violated, so that the node stops before it can corrupt data.
 pub fn check(raft: &Raft) {
     let log = raft.log();
     let (applied, committed, last) = (log.applied(), log.committed(), log.last());

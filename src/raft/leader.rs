@@ -31,15 +31,17 @@ pub(super) struct Leader {
     pub(super) progress: BTreeMap<Member, Progress>,
     rounds: Rounds,
     heartbeat_deadline: Instant,
-    /// When to send the latest commit index to followers that have no entries in flight.
+    /// When to send the latest commit index in a separate message, to followers that have no entries in
+    /// flight.
     commit_deadline: Instant,
-    /// The commit index at each of the last three heartbeat intervals, oldest first. Extra rounds started for
-    /// reads do not count.
+    /// The commit index at each of the last three heartbeat intervals, oldest first. Used to decide whether a
+    /// follower keeps up. Extra heartbeats sent to confirm reads do not count as intervals.
     committed_before: [LogIndex; 3],
     readiness_deadline: Instant,
     no_op: LogIndex,
     term: Term,
-    /// The timings of the election. Taken and reported when the first entry of the term commits.
+    /// The timings of the election that this leader won. Reported and cleared when its first entry is
+    /// committed.
     timeline: Option<Timeline>,
     pub(super) transfer: Option<Transfer>,
 }
@@ -79,8 +81,8 @@ impl Leader {
         index
     }
 
-    /// "If command received from client: append entry to local log, respond after entry applied to
-    /// state machine" (Figure 2).
+    /// Appends a client's command: "if command received from client: append entry to local log, respond after
+    /// entry applied to state machine" (Figure 2).
     pub(super) fn propose(
         &mut self,
         core: &mut Core,
@@ -134,8 +136,8 @@ impl Leader {
         }
     }
 
-    /// Queues the messages for this turn: a heartbeat round if one is due or reads are waiting, then new
-    /// entries and commit indexes.
+    /// Queues the leader's outgoing messages: heartbeats if they are due or reads are waiting for
+    /// confirmation, then new entries and commit indexes.
     pub(super) fn fill_messages(&mut self, core: &mut Core, now: Instant) {
         if self.wants_round(core, now) {
             self.begin_round(core, now);
@@ -171,7 +173,8 @@ impl Leader {
         let round = self.rounds.begin(now, read_index);
         if now >= self.readiness_deadline {
             self.readiness_deadline = now + core.config.heartbeat;
-            // Compare with an older commit index, because a round trip may take a whole heartbeat interval.
+            // Judge whether each follower keeps up by the commit index of three intervals ago. The current
+            // index would be too strict, because a round trip may take a whole heartbeat interval.
             let [oldest, before, last] = self.committed_before;
             self.committed_before = [before, last, committed];
             self.progress.values_mut().for_each(|progress| progress.note_whether_ready(oldest));
@@ -184,7 +187,7 @@ impl Leader {
             let heartbeat = Heartbeat { term: core.term(), commit, round };
             core.outbox.send(*id, Message::Heartbeat(heartbeat));
         }
-        self.confirm_rounds(core); // a single voter is a majority by itself
+        self.confirm_rounds(core); // A single voter is a majority by itself.
     }
 
     fn wants_append(core: &Core, progress: &Progress) -> bool {
@@ -209,7 +212,7 @@ impl Leader {
             };
             let mut entries = match may_send(core, progress) {
                 true => core.log.entries_from(progress.next_index(), progress.window.available(&core.config)),
-                false => Vec::new(), // an empty message detects whether the entries in flight were lost
+                false => Vec::new(), // An empty message detects whether entries were lost.
             };
             if !progress.is_voter {
                 entries.retain(|entry| entry.index <= core.log.committed());
@@ -225,7 +228,8 @@ impl Leader {
         }
     }
 
-    /// Switches stalled followers to the latest snapshot, so that older snapshots need not be kept for them.
+    /// Switches followers whose snapshot transfer has stalled to the latest snapshot, so that the leader need
+    /// not keep older snapshots for them.
     fn renew_snapshots(&mut self, core: &Core, now: Instant) {
         let Some(last) = &core.durable.snapshot else { return };
         for progress in self.progress.values_mut() {
@@ -257,8 +261,8 @@ impl Leader {
                 if prev_log_index <= last_index =>
             {
                 let hint = Position { index: hint_index, term: hint_term };
-                // Entries below the log's base are compacted, so a follower that needs them will get a
-                // snapshot.
+                // If the follower's hint points into the compacted part of the log, continue right after the
+                // hint. The leader will then send a snapshot instead of the missing entries.
                 let next_index = match hint_index < core.log.base().index {
                     true => hint_index.next(),
                     false => core.log.last_possible_match(hint).index.next(),
@@ -322,8 +326,9 @@ impl Leader {
         self.progress.iter().map(move |(id, progress)| (*id, progress.match_index().min(committed)))
     }
 
-    /// Returns the index after which followers still need entries: the lowest match index or, for a follower
-    /// that is receiving a snapshot, that snapshot's index. Stalled and dead followers are ignored.
+    /// Returns the index after which the leader should keep entries for its followers. This is the lowest
+    /// match index, where a follower that is receiving a snapshot counts with that snapshot's index. Stalled
+    /// and dead followers are ignored.
     pub(super) fn wanted_after(&self, core: &Core, now: Instant) -> LogIndex {
         let moving = self.progress.values().filter(|progress| progress.is_responsive(&core.config, now));
         let after = moving.map(|progress| match progress.state() {
@@ -341,7 +346,7 @@ impl Leader {
         message: HeartbeatResponse,
     ) {
         if message.round == 0 {
-            return; // a response to a heartbeat from an earlier term
+            return; // Round 0 marks a response to a heartbeat from an earlier term.
         }
         if message.round > self.rounds.current() {
             core.violation(from, "a response to a heartbeat round that was never started");
@@ -388,9 +393,9 @@ impl Leader {
         self.rounds.register(ReadOrigin::Local { batch });
     }
 
-    /// "If there exists an N such that N > commitIndex, a majority of matchIndex[i] ≥ N, and log[N].term ==
-    /// currentTerm: set commitIndex = N" (Figure 2, sections 5.3 and 5.4). The leader counts itself only for
-    /// entries that are on its disk.
+    /// Advances the commit index: "if there exists an N such that N > commitIndex, a majority of
+    /// matchIndex[i] ≥ N, and log[N].term == currentTerm: set commitIndex = N" (Figure 2, sections 5.3 and
+    /// 5.4). The leader counts itself only for entries that are on its disk.
     pub(super) fn advance_commit(&mut self, core: &mut Core, now: Instant) {
         let matched = self.voters().map(Progress::match_index);
         let reached = quorum::reached(matched.chain([core.log.stable()]));
@@ -408,8 +413,8 @@ impl Leader {
         }
     }
 
-    /// Sends the commit index to each follower that [needs a separate message](owed_commit) for it. These
-    /// heartbeats have round 0, so followers do not respond.
+    /// Sends the commit index to each follower that [needs a separate message](owed_commit) for it. The
+    /// message is a heartbeat with round number 0, which means that no response is expected.
     pub(super) fn send_commit(&mut self, core: &mut Core, now: Instant) {
         let is_due = now >= self.commit_deadline;
         for (id, progress) in &mut self.progress {
@@ -421,9 +426,9 @@ impl Leader {
         }
     }
 
-    /// Handles a new link by making a heartbeat due immediately. A flapping link may be down again at the
-    /// next regular heartbeat, and a healthy leader would then step down for lack of responses. Also resends
-    /// a pending TimeoutNow, which may have been lost with the previous link.
+    /// Handles a new connection to `peer` by making a heartbeat due immediately. An unstable connection may
+    /// be down again by the next regular heartbeat, and a healthy leader would then step down for lack of
+    /// responses. Also resends a pending TimeoutNow, which may have been lost with the previous connection.
     pub(super) fn on_link_up(&mut self, core: &mut Core, now: Instant, peer: Member) {
         self.heartbeat_deadline = self.heartbeat_deadline.min(now);
         if let Some(progress) = self.progress.get_mut(&peer) {
@@ -434,9 +439,9 @@ impl Leader {
         }
     }
 
-    /// Handles a lost link: messages in flight may be lost, and a leadership transfer to `peer` is abandoned.
-    /// If the transfer was not confirmed, the target will not campaign. If it was, this node will soon see
-    /// the new term.
+    /// Handles a lost connection to `peer`: treats the messages in flight as lost, and abandons any
+    /// leadership transfer to `peer`. If the leader has not confirmed the transfer yet, `peer` will not
+    /// campaign. Otherwise `peer` may still win, and this node will soon see the new term.
     pub(super) fn on_link_down(&mut self, peer: Member) {
         if let Some(progress) = self.progress.get_mut(&peer) {
             progress.on_link_down();
@@ -478,8 +483,8 @@ impl Leader {
     }
 }
 
-/// Returns whether the entry at `index` is from the current term. Entries from earlier terms are only
-/// committed indirectly (Figure 8).
+/// Returns whether the entry at `index` is from the current term, and so may be committed by counting
+/// replicas. Entries from earlier terms are only committed together with a later entry (Figure 8).
 fn may_commit(core: &Core, index: LogIndex) -> bool {
     core.log.term_at(index) == Some(core.term())
 }
@@ -489,18 +494,18 @@ fn last_for(core: &Core, progress: &Progress) -> LogIndex {
     if progress.is_voter { core.log.last_index() } else { core.log.committed() }
 }
 
-/// Returns whether the follower's state and window allow sending its next entry.
+/// Returns whether the follower's replication state and flow-control window allow sending its next entry.
 fn may_send(core: &Core, progress: &Progress) -> bool {
     let entry = core.log.entry(progress.next_index());
     progress.may_send(&core.config, entry.map_or(0, |entry| entry.encoded().len()))
 }
 
-/// Returns the commit index to send to a follower in a separate message, limited to its match index, or
-/// `None` if no message is needed.
+/// Returns the commit index to send to a follower in a separate message, limited to the follower's match
+/// index, or `None` if no message is needed.
 ///
-/// A message is needed if the follower's reads are waiting for the index, or if it `is_due` and no entries
-/// are in flight. Under steady writes the next AppendEntries carries the commit index, which saves one
-/// message per write.
+/// A message is needed if reads on the follower are waiting for the index, or if the commit delay has expired
+/// (`is_due`) and no entries are in flight. Under steady writes the next AppendEntries carries the commit
+/// index, which saves one message per write.
 fn owed_commit(core: &Core, progress: &Progress, is_due: bool) -> Option<LogIndex> {
     let commit = core.log.committed().min(progress.match_index());
     let has_waiting_reads = progress.sent_commit < progress.read_index;

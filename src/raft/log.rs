@@ -34,7 +34,8 @@ pub struct Log {
     voters: Voters,
     /// Incremented whenever a configuration is appended, truncated or committed.
     configuration_version: u64,
-    /// Entries removed by a reset. They are freed gradually, so that the event loop does not stall.
+    /// Entries that were discarded when a snapshot replaced the log. They are freed gradually, so that the
+    /// event loop does not stall.
     discarded: VecDeque<Entry>,
 }
 
@@ -51,8 +52,8 @@ pub struct Position {
 /// The reason that a leader's entries were not appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mismatch {
-    /// The log has no entry that matches `prev`. No entry above `hint` can match the leader's log up to
-    /// `prev`.
+    /// The log has no entry that matches `prev`, the position just before the leader's new entries. The
+    /// leader should retry from `hint` or earlier.
     Conflict {
         /// The highest local position that could match the leader's log.
         hint: Position,
@@ -107,8 +108,8 @@ impl Log {
         log
     }
 
-    /// Frees one entry and returns its size: a discarded entry if there is one, otherwise the oldest entry if
-    /// its index is at most `upto`. Returns `None` if there is nothing to free.
+    /// Frees one entry and returns its size in bytes. Entries discarded by `reset` are freed first, then the
+    /// oldest log entry if its index is at most `upto`. Returns `None` if there is nothing to free.
     ///
     /// # Panics
     /// If `upto` is beyond the applied index or the durable index.
@@ -148,7 +149,8 @@ impl Log {
         let recovered = Self::recover_after(base, base_timestamp, Some(configuration), Vec::new());
         let before = std::mem::replace(self, recovered);
         self.configuration_version = before.configuration_version + 1;
-        // There may be millions of entries, so move the shorter queue into the longer one.
+        // Merge the two queues of discarded entries. There may be millions of entries, so move the shorter
+        // queue into the longer one.
         let mut both = [before.discarded, discarded];
         both.sort_by_key(VecDeque::len);
         let [fewer, more] = both;
@@ -163,7 +165,7 @@ impl Log {
         self.configuration_at(self.last_index())
     }
 
-    /// Returns the configuration in effect at `index`, which must not be below the base.
+    /// Returns the configuration in effect at `index`, which must not be below the last compacted index.
     #[must_use]
     pub fn configuration_at(&self, index: LogIndex) -> Option<&Configuration> {
         let last = self.configured_at.iter().rev().find(|at| **at <= index);
@@ -209,13 +211,14 @@ impl Log {
             .chain(later.filter_map(|at| self.configuration_of(*at)))
     }
 
-    /// Returns every configuration that is still in memory, oldest first. The history is complete if the
-    /// [base](Log::base) is at index 0.
+    /// Returns every configuration that is still in memory, oldest first. The history is complete if the log
+    /// has never been compacted, that is, if its [base](Log::base) is at index 0.
     pub fn configuration_history(&self) -> impl Iterator<Item = &Configuration> {
         self.indexed_configurations().map(|(_, configuration)| configuration)
     }
 
-    /// Returns the [history](Log::configuration_history), each configuration with the index of its entry or of the base.
+    /// Returns every configuration that is [still in memory](Log::configuration_history), each with the index
+    /// of its entry. A configuration whose entry has been compacted gets the last compacted index.
     pub fn indexed_configurations(&self) -> impl Iterator<Item = (LogIndex, &Configuration)> {
         let indexes = [self.base().index].into_iter().chain(self.configured_at.iter().copied());
         indexes.filter_map(|index| Some((index, self.configuration_at(index)?)))
@@ -242,7 +245,8 @@ impl Log {
         self.configuration_version += 1;
     }
 
-    /// Returns whether entries discarded by a reset are still waiting to be freed.
+    /// Returns whether entries that were discarded when a snapshot replaced the log are still waiting to be
+    /// freed.
     #[must_use]
     pub fn has_discarded(&self) -> bool {
         !self.discarded.is_empty()
@@ -254,14 +258,14 @@ impl Log {
         self.held_bytes
     }
 
-    /// Returns the position just before the first entry in memory.
+    /// Returns the log's base: the position of the last compacted entry, or index 0 if nothing is compacted.
     #[must_use]
     pub fn base(&self) -> Position {
         self.base
     }
 
-    /// Returns the timestamp of the entry at `index`, or `None` if `index` is below the base or beyond the
-    /// last entry.
+    /// Returns the timestamp of the entry at `index`, or `None` if `index` is below the last compacted entry
+    /// or beyond the end of the log.
     #[must_use]
     pub fn timestamp_at(&self, index: LogIndex) -> Option<ClusterTime> {
         if index == self.base.index {
@@ -270,26 +274,27 @@ impl Log {
         self.entry(index).map(|entry| entry.timestamp)
     }
 
-    /// Returns the position of the last entry, or the base if the log is empty.
+    /// Returns the position of the last entry, even if that entry has been compacted. It is index 0 for a new
+    /// log.
     #[must_use]
     pub fn last(&self) -> Position {
         let last = self.entries.back();
         last.map_or(self.base, |entry| Position { index: entry.index, term: entry.term })
     }
 
-    /// Returns the index of the last entry, or of the base if the log is empty.
+    /// Returns the index of the last entry, even if that entry has been compacted. It is 0 for a new log.
     #[must_use]
     pub fn last_index(&self) -> LogIndex {
         self.last().index
     }
 
-    /// Returns the index after the base: that of the first entry in memory, if there is one.
+    /// Returns the index of the first entry in memory or, if there is none, of the next entry to be appended.
     #[must_use]
     pub fn first_index(&self) -> LogIndex {
         self.base.index.next()
     }
 
-    /// Returns the timestamp of the last entry, or of the base if the log is empty.
+    /// Returns the timestamp of the last entry, even if that entry has been compacted.
     #[must_use]
     pub fn last_timestamp(&self) -> ClusterTime {
         self.entries.back().map_or(self.base_timestamp, |entry| entry.timestamp)
@@ -326,8 +331,8 @@ impl Log {
         self.entries.get(usize::try_from(offset).ok()?)
     }
 
-    /// Returns the term of the entry at `index`, or `None` if `index` is below the base or beyond the last
-    /// entry. Returning term 0 instead could make two missing entries appear to match.
+    /// Returns the term of the entry at `index`, or `None` if `index` is below the last compacted entry or
+    /// beyond the end of the log. Returning term 0 instead could make two missing entries appear to match.
     #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index == self.base.index {
@@ -406,9 +411,9 @@ impl Log {
         Ok(match_index)
     }
 
-    /// Returns whether `new` can replace the end of the log without breaking invariants 2 and 4 or making an
-    /// invalid configuration change. This keeps input from the network from triggering the assertions in
-    /// `append`.
+    /// Returns whether `new` can replace the end of the log without changing a committed entry, lowering a
+    /// term or timestamp, or making an invalid configuration change. This check keeps input from the network
+    /// from triggering the assertions in `append`.
     fn may_replace_from(&self, new: &[Entry]) -> bool {
         let first = &new[0];
         let before = first.index.prev();
@@ -492,7 +497,8 @@ impl Log {
         if index <= self.committed {
             return;
         }
-        // Sum the shorter range. After a restart, millions of entries may be committed in one step.
+        // Update `uncommitted_bytes` by summing either the newly committed entries or the still uncommitted
+        // ones, whichever are fewer. After a restart, millions of entries may be committed in one step.
         let (newly, above) = (index.distance_from(self.committed), self.last_index().distance_from(index));
         self.uncommitted_bytes = match newly <= above {
             true => self.uncommitted_bytes - self.bytes_between(self.committed, index),

@@ -84,10 +84,11 @@ pub enum ChangeError {
     /// Only the leader can change the configuration.
     #[error("this node is not the leader")]
     NotLeader,
-    /// An earlier entry must commit or a leadership transfer must finish first. Retry shortly.
+    /// The change must wait until an earlier entry is committed or a leadership transfer finishes. Retry
+    /// shortly.
     #[error("{0}")]
     NotYet(&'static str),
-    /// The change affects more than one voter, or removes the leader's vote.
+    /// The change adds or removes more than one voter, or would make the leader a non-voter.
     #[error("a configuration change may add or remove only one voter, and not the leader")]
     NoStep,
 }

@@ -18,8 +18,8 @@ use crate::wire::peer::{
     ReadIndexResponse, RequestVoteResponse,
 };
 
-/// The furthest that a message's term may be ahead of the local term. No correct node is that far ahead, and
-/// adopting such terms could exhaust the term counter.
+/// The largest amount by which a message's term may exceed the local term. No correct node is further ahead,
+/// and adopting such terms could exhaust the term counter.
 const MAX_TERM_JUMP: u64 = 1 << 32;
 
 /// The consensus state of one node. It does no I/O and reads no clock: the caller passes in time and
@@ -37,7 +37,7 @@ pub struct Raft {
     pub(super) role: Role,
 }
 
-/// "At any given time each server is in one of three states" (section 5.1).
+/// A node's role and its state: "at any given time each server is in one of three states" (section 5.1).
 #[derive(Debug)]
 pub(super) enum Role {
     Follower(Follower),
@@ -144,13 +144,13 @@ impl Raft {
         is_implausible
     }
 
-    /// "If RPC request or response contains term T > currentTerm: set currentTerm = T, convert to
-    /// follower" (Figure 2, All Servers).
+    /// Adopts a higher term: "if RPC request or response contains term T > currentTerm: set currentTerm = T,
+    /// convert to follower" (Figure 2, All Servers).
     fn adopt_term(&mut self, now: Instant, term: Term) {
         self.core.begin_term(term);
         self.core.end_old_leadership();
-        // Keep the election timer running. Seeing a higher term without voting in it is no reason to wait
-        // longer.
+        // Do not reset the election timer. Only a message from the leader or a granted vote resets it, not a
+        // higher term alone.
         match &mut self.role {
             Role::Follower(follower) => follower.forget_leader(&mut self.core),
             Role::Candidate(candidate) => {
@@ -164,8 +164,8 @@ impl Raft {
         }
     }
 
-    /// "Reply false if term < currentTerm" (Figure 2). The term in the response shows the sender that it is
-    /// behind. Responses from older terms are dropped.
+    /// Rejects a request from an older term: "reply false if term < currentTerm" (Figure 2). The term in the
+    /// rejection shows the sender that it is behind. Responses from older terms are dropped.
     fn respond_to_stale(&mut self, from: Member, message: &Message) {
         let term = self.core.term();
         let response = match message {
@@ -252,7 +252,7 @@ impl Raft {
             Message::TimeoutNow(_) => follower.on_timeout_now(core, from),
             Message::PreVoteResponse(m) => return follower.on_pre_vote_response(from, m),
             Message::ReadIndex(m) => core.reject_read(from, m),
-            _ => {} // responses to requests that this node sent in a previous role
+            _ => {} // Ignore responses to requests sent in a previous role.
         }
         Transition::Stay
     }
@@ -274,7 +274,7 @@ impl Raft {
             Message::ReadIndex(m) => leader.on_read_index(from, m),
             // A leader has already voted for itself in this term.
             Message::RequestVote(_) => core.reject_vote(from),
-            _ => {} // responses to requests that this node sent in a previous role
+            _ => {} // Ignore responses to requests sent in a previous role.
         }
         Transition::Stay
     }
@@ -324,8 +324,8 @@ impl Raft {
         }
     }
 
-    /// Requests a read index for a batch of reads. A heartbeat round that starts after this call confirms it,
-    /// and `take_reads` returns the result.
+    /// Requests a read index (the log index that must be applied before a linearizable read) for a batch of
+    /// reads. The leader confirms the index with a new round of heartbeats, and `take_reads` then returns it.
     pub fn read_index(&mut self, batch: u64) {
         match &mut self.role {
             Role::Leader(leader) => leader.read_index(batch),
@@ -391,7 +391,7 @@ impl Raft {
         Transition::Stay
     }
 
-    /// Prepares a follower to campaign: forgets its leader and responds to the held pre-votes.
+    /// Prepares a follower to campaign: forgets its leader and responds to the pre-votes that it has delayed.
     fn stop_following(&mut self, now: Instant, cause: Cause) -> Campaign {
         let Role::Follower(follower) = &mut self.role else {
             unreachable!("the node must be a follower");
@@ -420,7 +420,8 @@ impl Raft {
         Transition::Stay
     }
 
-    /// Returns the node's role as shown to operators, which also distinguishes learners and pre-candidates.
+    /// Returns the node's role as shown to operators. Unlike the three Raft roles, the result distinguishes
+    /// learners from followers and pre-candidates from candidates.
     #[must_use]
     pub fn role_name(&self) -> RoleName {
         match &self.role {

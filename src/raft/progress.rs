@@ -10,7 +10,8 @@ use crate::types::LogIndex;
 pub(super) enum ProgressState {
     /// The leader does not know where the logs diverge, so it sends one message at a time until one matches.
     Probe {
-        /// Set while a probe is in flight or the link is down.
+        /// Whether sending is paused, because the previous AppendEntries has no response yet or the
+        /// connection is down.
         paused: bool,
     },
     /// The logs match, so the leader pipelines messages and advances `next_index` without waiting for
@@ -49,26 +50,26 @@ pub(super) struct Progress {
     pub(super) heard_at: Instant,
     /// When the follower's latest response arrived, regardless of how old the request was.
     pub(super) seen_at: Instant,
-    /// When the follower last responded to entries or snapshot chunks, or when tracking or its link started.
-    /// `None` if its process has died.
+    /// When the follower last responded to entries or snapshot chunks. Also reset when the leader starts
+    /// tracking the follower or reconnects to it. `None` if the follower's process has died.
     responded_at: Option<Instant>,
     /// The highest commit index sent to the follower.
     pub(super) sent_commit: LogIndex,
-    /// The latest read index sent to the follower. Its reads wait until it learns that this index is
-    /// committed.
+    /// The latest read index sent to the follower. The follower's reads wait until it learns that this index
+    /// is committed.
     pub(super) read_index: LogIndex,
     /// Whether messages in flight may have been lost. If so, the leader sends an AppendEntries, empty if
     /// necessary, to find out.
     pub(super) may_have_lost: bool,
-    /// Whether the leader has confirmed a TimeoutNow to this follower, which may then win a later term at any
-    /// time.
+    /// Whether the leader has confirmed a leadership transfer to this follower. If so, the follower may win a
+    /// later term at any time, even after the transfer is abandoned.
     pub(super) may_win: bool,
 }
 
 impl Progress {
-    /// "nextIndex: initialized to leader last log index + 1; matchIndex: initialized to 0" (Figure 2). Pass
-    /// `paused` if the link to the follower is down. `now` counts as the first contact, because a new leader
-    /// has just received a majority of votes.
+    /// Starts tracking a follower: "nextIndex: initialized to leader last log index + 1; matchIndex:
+    /// initialized to 0" (Figure 2). Pass `paused` if the connection to the follower is down. `now` counts as
+    /// the first contact, because a new leader has just received a majority of votes.
     #[must_use]
     pub(super) fn new(config: &Config, last_index: LogIndex, paused: bool, now: Instant) -> Self {
         Self {
@@ -144,8 +145,8 @@ impl Progress {
         self.check();
     }
 
-    /// "If successful: update nextIndex and matchIndex for follower" (Figure 2). Returns whether the match
-    /// index advanced.
+    /// Handles a successful AppendEntries: "update nextIndex and matchIndex for follower" (Figure 2). Returns
+    /// whether the match index advanced.
     pub(super) fn on_match(&mut self, match_index: LogIndex) -> bool {
         let is_news = match_index > self.match_index;
         self.match_index = self.match_index.max(match_index);
@@ -164,9 +165,9 @@ impl Progress {
         is_news
     }
 
-    /// "If AppendEntries fails because of log inconsistency: decrement nextIndex and retry" (Figure 2), using
-    /// the follower's hint to skip back. The first argument is the `prev_log_index` of the rejected message;
-    /// it identifies late rejections of earlier messages, which are ignored.
+    /// Handles a rejected AppendEntries: "decrement nextIndex and retry" (Figure 2). `next_index` is where to
+    /// retry, derived from the follower's hint. `rejected` is the `prev_log_index` of the rejected message,
+    /// and is used to ignore late rejections of earlier messages.
     pub(super) fn on_conflict(&mut self, rejected: LogIndex, next_index: LogIndex) {
         let is_late = match self.state {
             ProgressState::Probe { .. } => rejected.next() != self.next_index,
@@ -202,13 +203,13 @@ impl Progress {
         self.responded_at = Some(now);
     }
 
-    /// Pauses replication until the link is back.
+    /// Pauses replication until the follower is connected again.
     pub(super) fn on_link_down(&mut self) {
         self.on_link_changed(true);
     }
 
-    /// Returns to probing, because entries in flight may have been lost. A snapshot transfer continues where
-    /// it left off.
+    /// Returns to sending one AppendEntries at a time, because entries in flight may have been lost with the
+    /// connection. A snapshot transfer continues where it left off.
     fn on_link_changed(&mut self, paused: bool) {
         if !matches!(self.state, ProgressState::Snapshot { .. }) {
             self.probe(paused);
@@ -254,8 +255,8 @@ impl Progress {
     }
 
     /// Handles a heartbeat response. If earlier AppendEntries are still unacknowledged, schedules an empty
-    /// one, which the follower rejects if they were lost. The entries are not resent yet, because they may
-    /// still be in flight.
+    /// AppendEntries, which the follower rejects if the earlier ones were lost. The entries are not resent
+    /// yet, because they may still be in flight.
     pub(super) fn on_heard(&mut self, last_index: LogIndex) {
         self.may_have_lost = match self.state {
             ProgressState::Probe { paused } => paused,

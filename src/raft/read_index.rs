@@ -19,19 +19,20 @@ use crate::wire::entry::Member;
 pub(super) enum ReadOrigin {
     /// A batch of reads on the leader itself.
     Local {
-        /// The caller's number for the batch.
+        /// The number that the caller of `Raft::read_index` gave the batch.
         batch: u64,
     },
     /// A follower's ReadIndex request.
     Remote {
         /// The follower that sent the request.
         follower: Member,
-        /// The follower's number for the request.
+        /// The request number that the follower chose, which the response repeats.
         request: u64,
     },
 }
 
-/// A leader's heartbeat rounds in its current term, and the reads that wait for them.
+/// A leader's heartbeat rounds in its current term, and the reads that wait for them. A round is one numbered
+/// heartbeat to every follower, and is confirmed once a majority has responded.
 ///
 /// Invariants: `confirmed` ≤ `current`; `open` holds the rounds above `confirmed`, in order; each in-flight
 /// read waits for a round above `confirmed`.
@@ -39,16 +40,17 @@ pub(super) enum ReadOrigin {
 pub(super) struct Rounds {
     current: u64,
     confirmed: u64,
-    /// When the latest confirmed round started. This node was certainly the leader at that time.
+    /// When the latest heartbeat round that a majority acknowledged was started. This node was certainly the
+    /// leader at that time.
     confirmed_at: Instant,
-    /// The start time of each unconfirmed round, oldest first.
+    /// The start time of each heartbeat round that a majority has not acknowledged yet, oldest first.
     open: VecDeque<Instant>,
     waiting: Vec<ReadOrigin>,
     in_flight: VecDeque<(u64, LogIndex, ReadOrigin)>,
 }
 
 impl Rounds {
-    /// Creates the state for a newly elected leader.
+    /// Creates the heartbeat round state of a newly elected leader, with no rounds started.
     pub(super) fn new(now: Instant) -> Self {
         Self {
             current: 0,
@@ -60,13 +62,13 @@ impl Rounds {
         }
     }
 
-    /// Returns the number of the most recently started round.
+    /// Returns the number of the most recently started heartbeat round.
     pub(super) fn current(&self) -> u64 {
         self.current
     }
 
-    /// Returns when `round` started, or `None` if it has not started or is older than the latest confirmed
-    /// round.
+    /// Returns when heartbeat round `round` started, or `None` if it has not started or is older than the
+    /// latest round that a majority acknowledged.
     pub(super) fn begun_at(&self, round: u64) -> Option<Instant> {
         match round.checked_sub(self.confirmed)? {
             0 => Some(self.confirmed_at),
@@ -74,18 +76,18 @@ impl Rounds {
         }
     }
 
-    /// Queues a read to be confirmed by the next round.
+    /// Queues a read to be confirmed by the next round of heartbeats.
     pub(super) fn register(&mut self, reader: ReadOrigin) {
         self.waiting.push(reader);
     }
 
-    /// Returns whether any reads are waiting for a round to start.
+    /// Returns whether any reads are waiting for a round of heartbeats to start.
     pub(super) fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// Starts a round and returns its number. `read_index` is the commit index, or `None` if no entry of this
-    /// term is committed yet, in which case the reads keep waiting.
+    /// Starts a heartbeat round and returns its number. `read_index` is the commit index, or `None` if no
+    /// entry of this term is committed yet, in which case the queued reads wait for a later round.
     pub(super) fn begin(&mut self, now: Instant, read_index: Option<LogIndex>) -> u64 {
         self.current += 1;
         self.open.push_back(now);
@@ -96,8 +98,8 @@ impl Rounds {
         self.current
     }
 
-    /// Records that a majority has acknowledged `round` or a later one. Returns the reads that this confirms,
-    /// each with its read index.
+    /// Records that a majority has acknowledged heartbeat round `round` or a later one. Returns the reads
+    /// that are now confirmed, each with its read index.
     pub(super) fn confirm(&mut self, round: u64) -> Vec<(LogIndex, ReadOrigin)> {
         assert!(round <= self.current, "cannot confirm round {round}: the latest round is {}", self.current);
         while self.confirmed < round {
@@ -128,16 +130,19 @@ impl Rounds {
 /// the read index after those reads arrived.
 #[derive(Debug, Default)]
 pub(super) struct ForwardedReads {
-    /// Pairs of (number of the first request that covered the batch, batch). Request 0 means not sent yet.
+    /// The waiting batches of reads, as `(request, batch)` pairs. `request` is the number of the first
+    /// ReadIndex request sent for the batch, or 0 if none has been sent yet.
     batches: Vec<(u64, u64)>,
-    /// Requests up to this number were sent to an earlier leader or in an earlier term.
+    /// ReadIndex requests up to this number were sent to an earlier leader or in an earlier term, so
+    /// responses to them are ignored.
     before: u64,
     last_request: u64,
     asked_at: Instant,
 }
 
 impl ForwardedReads {
-    /// Records that a new leader is known. `requests` is the number of the last request sent before that.
+    /// Records that a new leader is known. `requests` is the number of the last ReadIndex request sent to any
+    /// earlier leader.
     pub(super) fn begin(&mut self, requests: u64) {
         self.before = requests;
     }
@@ -147,24 +152,24 @@ impl ForwardedReads {
         self.before < request && request <= self.last_request
     }
 
-    /// Adds a batch to the request that is sent at the end of the turn.
+    /// Adds a batch of reads to the ReadIndex request that is sent at the end of this event loop iteration.
     pub(super) fn register(&mut self, batch: u64) {
         self.batches.push((0, batch));
     }
 
-    /// Returns whether to send a request: there are new batches, or batches are waiting and the last request
-    /// was sent before `retry_before`.
+    /// Returns whether to send a ReadIndex request: there are new batches of reads, or batches are waiting
+    /// and the last request was sent before `retry_before`.
     pub(super) fn wants_request(&self, retry_before: Instant) -> bool {
         let is_new = self.batches.iter().any(|(request, _)| *request == 0);
         is_new || (!self.batches.is_empty() && self.asked_at < retry_before)
     }
 
-    /// Returns when the latest request was sent, or `None` if no batches are waiting.
+    /// Returns when the latest ReadIndex request was sent, or `None` if no reads are waiting.
     pub(super) fn asked_at(&self) -> Option<Instant> {
         (!self.batches.is_empty()).then_some(self.asked_at)
     }
 
-    /// Records that `request` was sent for all waiting batches.
+    /// Records that ReadIndex request number `request` was sent for all waiting batches of reads.
     pub(super) fn on_asked(&mut self, now: Instant, request: u64) {
         assert!(request > self.last_request, "request numbers must increase");
         self.last_request = request;
@@ -174,7 +179,8 @@ impl ForwardedReads {
         }
     }
 
-    /// Removes and returns the batches that a response to `request` serves.
+    /// Removes and returns the batches of reads that may use the read index in the response to `request`:
+    /// those first sent in that request or an earlier one.
     pub(super) fn answered(&mut self, request: u64) -> Vec<u64> {
         let serves = |asked: u64| asked != 0 && asked <= request && request <= self.last_request;
         let (served, waiting) =
@@ -184,7 +190,7 @@ impl ForwardedReads {
         served.into_iter().map(|(_, batch)| batch).collect()
     }
 
-    /// Removes and returns all batches. Called when the leader changes.
+    /// Removes and returns all waiting batches of reads, so that they can be retried when the leader changes.
     pub(super) fn abandon(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.batches).into_iter().map(|(_, batch)| batch).collect()
     }

@@ -11,10 +11,12 @@ use super::log::Position;
 use super::node::{Raft, Role, Transition};
 use super::snapshots::SnapshotInput;
 
-/// The output of one turn, returned by [`super::Raft::ready`].
+/// The messages to send and the state to persist after one iteration of the event loop. Returned by
+/// [`super::Raft::ready`].
 #[derive(Debug)]
 pub struct Ready {
-    /// Messages that do not depend on this write. Send them before writing to disk.
+    /// Messages that do not depend on `hard_state` or `entries` being durable. Send them before writing to
+    /// disk.
     pub messages: Vec<Envelope>,
     /// The term and vote to persist, or `None` if they are unchanged.
     pub hard_state: Option<HardState>,
@@ -44,7 +46,7 @@ pub struct Mark {
 /// The result of a read index request for one batch of reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadState {
-    /// The number that the caller gave the batch.
+    /// The number that the caller of `Raft::read_index` gave the batch.
     pub batch: u64,
     /// The index that must be applied before the reads run. `None` means that the leader is unknown or has
     /// changed, and the caller must retry.
@@ -56,7 +58,7 @@ pub struct ReadState {
 pub enum Cause {
     /// The node did not hear from a leader for an election timeout.
     Timeout,
-    /// The link to the leader was lost, and a redial proved that its process has died.
+    /// The connection to the leader was lost, and an attempt to reconnect proved that its process has died.
     LostConnection,
     /// The leader is transferring leadership to this node (thesis 3.10).
     LeadershipTransfer,
@@ -91,7 +93,8 @@ pub struct Timeline {
 }
 
 impl Timeline {
-    /// Returns the time from `last_heard` to each of `noticed`, `won` and `committed`.
+    /// Returns the time from the last contact with the previous leader to each step of the failover: the
+    /// first pre-vote, the election win, and the first commit (`committed`).
     #[must_use]
     pub fn steps(&self, committed: Instant) -> [Duration; 3] {
         [self.noticed, self.won, committed].map(|moment| moment.since(self.last_heard))
@@ -154,7 +157,7 @@ pub enum RaftEvent {
 pub(super) struct Outbox {
     messages: Vec<Envelope>,
     promises: Vec<Envelope>,
-    /// The promises that wait for the batch that is currently being written.
+    /// The messages that may be sent once the disk write in progress has completed.
     in_batch: Vec<Envelope>,
     /// Received snapshot messages for the caller to handle.
     snapshot_inputs: Vec<SnapshotInput>,
@@ -166,13 +169,13 @@ impl Outbox {
         self.messages.push(Envelope { to, message });
     }
 
-    /// Queues a message that may be sent only after the next batch is durable.
+    /// Queues a message that may be sent only after the next disk write has completed.
     pub(super) fn promise(&mut self, to: Member, message: Message) {
         self.promises.push(Envelope { to, message });
     }
 
-    /// Queues an acknowledgement of entries, to be sent once they are durable. Acknowledgements in the same
-    /// turn are merged into one with the highest match index.
+    /// Queues an acknowledgement of entries, to be sent once they are durable. Acknowledgements that wait for
+    /// the same disk write are merged into one with the highest match index.
     pub(super) fn promise_match(&mut self, to: Member, term: Term, match_index: LogIndex) {
         for promise in &mut self.promises {
             if let Message::AppendEntriesResponse(AppendEntriesResponse {
@@ -200,7 +203,8 @@ impl Outbox {
         std::mem::take(&mut self.snapshot_inputs)
     }
 
-    /// Drops the queued promises. Called when a new term makes them obsolete.
+    /// Drops the messages that are waiting for the next disk write. Called when a new term makes them
+    /// obsolete.
     pub(super) fn forget_promises(&mut self) {
         self.promises.clear();
     }
@@ -210,25 +214,27 @@ impl Outbox {
         std::mem::take(&mut self.messages)
     }
 
-    /// Attaches the promises queued so far to the batch that is about to be written.
+    /// Assigns the messages that are waiting for a disk write to the write that is about to start.
     pub(super) fn begin_batch(&mut self) {
         self.in_batch.append(&mut self.promises);
     }
 
-    /// Releases the promises of the current batch for sending, now that the batch is durable.
+    /// Makes the messages that waited for the current disk write ready to send, now that it has completed.
     pub(super) fn release(&mut self) {
         self.messages.append(&mut self.in_batch);
     }
 
-    /// Returns whether no messages, promises or snapshot inputs are queued.
+    /// Returns whether nothing is queued for sending, for the next disk write, or as snapshot input for the
+    /// caller.
     pub(super) fn is_empty(&self) -> bool {
         self.messages.is_empty() && self.promises.is_empty() && self.snapshot_inputs.is_empty()
     }
 }
 
 impl Raft {
-    /// Returns the work to do at the end of a turn. The caller may send the messages immediately. Before
-    /// calling this again, it must persist the hard state and entries and pass the mark to `advance`.
+    /// Returns the messages to send and the state to persist at the end of an event loop iteration. The
+    /// caller may send the messages immediately. Before calling `ready` again, it must persist the hard state
+    /// and entries and pass the returned `mark` to `advance`.
     ///
     /// # Panics
     /// If the previous mark has not been passed to `advance`.
@@ -255,9 +261,11 @@ impl Raft {
     }
 
     /// Reports that the state identified by `mark` is durable, and returns the messages that were waiting for
-    /// it. Also counts this node's vote and entries, which may win an election or advance the commit index.
+    /// the write. This node's vote and entries now count towards a majority, which may win an election or
+    /// advance the commit index.
     ///
-    /// Read `now` after the write, because timeouts for responses start when the requests are sent.
+    /// The caller must read `now` from the clock after the write, because the timeouts for responses start
+    /// when the requests are sent.
     ///
     /// # Panics
     /// If `mark` is not from the latest call to `ready`.

@@ -30,9 +30,9 @@ pub enum SnapshotInput {
 pub struct LogLimits {
     /// The log is never compacted while it has at most this many bytes of entries.
     pub trailing_bytes: usize,
-    /// Up to this log size in bytes, entries are kept while a responsive follower still needs them, in
-    /// particular those after a snapshot that it is receiving. Entries that no snapshot covers are always
-    /// kept.
+    /// While the log is at most this many bytes, it keeps entries that a responsive follower still needs,
+    /// including those after a snapshot that the follower is receiving. Entries that no snapshot covers are
+    /// kept regardless of this limit.
     pub max_bytes: usize,
 }
 
@@ -66,7 +66,8 @@ impl Raft {
         if index <= known || index > log.stable() {
             return None;
         }
-        // Use the configuration at this index, because a later one may still be truncated.
+        // Use the configuration in effect at the snapshot's index, not the latest one, which may be
+        // uncommitted and could still be truncated.
         let configuration = log.configuration_at(index)?.clone();
         Some(Snapshot {
             index,
@@ -133,8 +134,8 @@ impl Raft {
         self.leading().into_iter().flat_map(|leader| leader.snapshot_receivers(&self.core))
     }
 
-    /// Reports that `bytes` bytes of snapshot data are in flight to follower `to`. Flow control needs this
-    /// because heartbeats queue behind that data.
+    /// Reports that `bytes` bytes of snapshot data are in flight to follower `to`. Flow control needs the
+    /// number because heartbeats queue behind that data.
     pub fn on_chunks(&mut self, to: Member, bytes: usize) {
         if let Role::Leader(leader) = &mut self.role {
             leader.on_chunks(to, bytes);

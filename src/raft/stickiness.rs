@@ -1,9 +1,10 @@
 //! Leader stickiness and fast failure detection: when a node supports an election against its leader.
 //!
-//! A lost connection does not prove that the leader has died. It triggers a redial, and the follower holds
-//! pre-votes until the redial has a result. If the connection is refused, or the peer responds with a higher
-//! boot number, the leader's process is dead. Its followers then forget it and start pre-votes one after
-//! another, without waiting for the election timeout. This is safe because no read relies on a clock lease.
+//! A lost connection does not prove that the leader has died. The follower tries to reconnect (a redial), and
+//! delays its responses to pre-votes until the attempt has a result. If the connection is refused, or the
+//! peer reports a higher boot number (it has restarted), the leader's process is dead. Its followers then
+//! forget it and start pre-votes one after another, without waiting for the election timeout. An early
+//! election is safe because no read relies on a clock lease.
 
 use super::log::Position;
 use super::node::{Raft, Role};
@@ -13,7 +14,7 @@ use crate::wire::entry::Member;
 use crate::wire::peer::{Message, PreVote, PreVoteResponse};
 
 impl Raft {
-    /// Reports that a link to `peer` has been established.
+    /// Reports that a link (an established peer connection) to `peer` is now available.
     pub fn on_link_up(&mut self, now: Instant, peer: Member) {
         self.core.links.insert(peer);
         match &mut self.role {
@@ -26,8 +27,8 @@ impl Raft {
         }
     }
 
-    /// Reports that the link to `peer` is down. The caller then redials to find out whether the peer's
-    /// process has died.
+    /// Reports that the connection to `peer` is down. The caller then reconnects to find out whether the
+    /// peer's process has died.
     pub fn on_link_down(&mut self, now: Instant, peer: Member) {
         self.core.links.remove(&peer);
         match &mut self.role {
@@ -37,7 +38,7 @@ impl Raft {
         }
     }
 
-    /// Reports evidence that the process at the other end of the lost link to `peer` has died.
+    /// Reports evidence that `peer`'s process has died, such as a refused attempt to reconnect.
     pub fn on_peer_dead(&mut self, now: Instant, peer: Member) {
         match &mut self.role {
             Role::Follower(follower) => {
@@ -49,7 +50,8 @@ impl Raft {
         }
     }
 
-    /// Responds to the held pre-votes once the redial has a result or the hold time has expired.
+    /// Responds to the pre-votes that this follower delayed, once its attempt to reconnect to the leader has
+    /// a result or `Config::HOLD` has elapsed.
     pub(super) fn respond_to_held(&mut self, now: Instant) {
         if let Role::Follower(follower) = &mut self.role {
             for (from, pre_vote) in follower.take_decided(now) {
@@ -66,8 +68,8 @@ impl Raft {
         }
     }
 
-    /// Returns the cause of this node's campaign or, for a follower, of its next one. Returns `None` on a
-    /// leader.
+    /// Returns the reason for this candidate's election or, on a follower, for the election that it would
+    /// start next. Returns `None` on a leader.
     #[must_use]
     pub fn election_cause(&self) -> Option<Cause> {
         match &self.role {

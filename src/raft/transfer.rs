@@ -43,7 +43,7 @@ impl Transfer {
         self.to
     }
 
-    /// Returns when the transfer next needs a tick.
+    /// Returns the next time at which the leader must send TimeoutNow or abandon the transfer.
     pub(super) fn next_deadline(&self) -> Instant {
         match self.stage {
             TransferStage::CatchingUp => self.deadline.min(self.stage_deadline),
@@ -61,9 +61,9 @@ impl Leader {
         self.continue_transfer(core, now);
     }
 
-    /// Returns the best transfer target among the connected voters that satisfy `may_lead`. Prefers one that
-    /// keeps up and is not leaving, then the highest match index, then the latest acknowledged heartbeat
-    /// round, then the lowest id.
+    /// Returns the best leadership transfer target among the connected voters that satisfy `may_lead`.
+    /// Prefers a voter that keeps up with the log and is not leaving the cluster, then the highest match
+    /// index, then the most recent heartbeat acknowledged, then the lowest id.
     fn successor(&self, core: &Core, may_lead: impl Fn(Member) -> bool) -> Option<Member> {
         let may_win = |id: Member, progress: &Progress| progress.is_voter && core.links.contains(&id);
         let linked = self.progress.iter().filter(|(id, progress)| may_win(**id, progress) && may_lead(**id));
@@ -141,9 +141,9 @@ impl Leader {
             .is_some_and(|transfer| transfer.to == peer && transfer.stage != TransferStage::CatchingUp)
     }
 
-    /// Handles the pre-vote with which the target confirms a TimeoutNow, and returns whether to grant it. A
-    /// target that can win gets one election timeout to do so. A target that lacks entries gets another
-    /// TimeoutNow once it has caught up.
+    /// Handles the pre-vote with which the transfer target confirms a TimeoutNow, and returns whether to
+    /// grant it. If the target's log is up to date (`would_win`), the target gets one election timeout to
+    /// win. Otherwise the leader sends another TimeoutNow once the target has caught up.
     pub(super) fn on_target_pre_vote(&mut self, core: &Core, now: Instant, would_win: bool) -> bool {
         let Some(transfer) = &mut self.transfer else { return false };
         match (would_win, transfer.stage) {
@@ -166,7 +166,7 @@ impl Leader {
 impl Raft {
     /// Starts transferring leadership to `to`. The transfer has succeeded once `to` is the leader. It has
     /// failed if [`transferring_to`](Raft::transferring_to) returns `None` and this node is still the leader,
-    /// unless it was [confirmed](Raft::has_confirmed_order), in which case it may still succeed.
+    /// unless it was [confirmed](Raft::has_confirmed_transfer), in which case it may still succeed.
     ///
     /// # Errors
     /// If the transfer cannot start. The node's state is then unchanged.
@@ -198,8 +198,8 @@ impl Raft {
         self.leading()?.transfer.map(|transfer| transfer.to)
     }
 
-    /// Returns whether this leader has confirmed a TimeoutNow to `peer` in the current term. If so, the
-    /// transfer may succeed even after the leader has abandoned it.
+    /// Returns whether this leader has allowed `peer` to campaign in a leadership transfer during the current
+    /// term. If so, the transfer may succeed even after the leader has abandoned it.
     #[must_use]
     pub fn has_confirmed_transfer(&self, peer: Member) -> bool {
         let progress = self.leading().and_then(|leader| leader.progress.get(&peer));

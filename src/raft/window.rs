@@ -110,8 +110,8 @@ impl Window {
         }
     }
 
-    /// Handles a heartbeat response. Doubles the window if the response would still have been on time behind
-    /// a full window of twice the size.
+    /// Handles a heartbeat response. Doubles the window if the measured delay shows that a heartbeat would
+    /// still be on time with twice the current window of data queued ahead of it.
     pub(super) fn on_heartbeat_response(&mut self, config: &Config, now: Instant, round: u64) {
         let Some(timed) = self.timed.take_if(|timed| timed.round <= round) else { return };
         let took = now.since(timed.left_at);
@@ -120,8 +120,8 @@ impl Window {
         }
         let waited = took.saturating_sub(self.round_trip.unwrap_or_default()).as_nanos();
         let twice = self.width.saturating_mul(2);
-        // Allow one interval less: the heartbeat may have been sent up to an interval after the data ahead of
-        // it, so part of that data had already arrived.
+        // Reduce the allowed delay by one heartbeat interval. The heartbeat may have been sent up to an
+        // interval after the data ahead of it, so its measured delay understates how long that data takes.
         let most = (timeout(config) - config.heartbeat).as_nanos();
         if waited * (twice as u128) < most * (timed.behind as u128) {
             self.width = twice.min(config.window_bytes);
@@ -129,7 +129,8 @@ impl Window {
     }
 }
 
-/// Returns the maximum queueing delay for a heartbeat, which is less than the minimum election timeout.
+/// Returns the longest queueing delay at which a heartbeat still counts as on time: three heartbeat
+/// intervals, which is less than the minimum election timeout.
 fn timeout(config: &Config) -> Duration {
     config.heartbeat * 3
 }

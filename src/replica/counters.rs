@@ -7,8 +7,8 @@ use crate::raft::Cause;
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
 
-/// The maximum number of turns whose unapplied entries are timed separately. Later turns are merged into the
-/// last.
+/// The maximum number of event loop turns for which the proposal time is kept, to measure commit latency.
+/// Beyond this limit, new entries are timed as if they were proposed in the last recorded turn.
 const MAX_TURNS: usize = 4096;
 
 /// The replica's metrics, accumulated since the process started.
@@ -18,14 +18,15 @@ pub struct Counters {
     pub elections: BTreeMap<&'static str, u64>,
     /// How often this node learned of a new leader, including the same leader in a later term.
     pub leader_changes: u64,
-    /// The duration of each phase of the failovers that this node won, starting at the old leader's last
-    /// message.
+    /// For failovers that this node won, the duration of each phase: noticing the old leader's failure
+    /// (counted from its last message), winning the election, and the first commit.
     pub failovers: [(&'static str, Histogram); 3],
     /// The commit latency on the leader: the time from proposing an entry to applying it.
     pub commits: Histogram,
     /// The duration of each log write, including its sync.
     pub syncs: Histogram,
-    /// The entries that this leader has proposed but not yet applied, grouped by turn.
+    /// The entries that this leader has proposed but not yet applied, grouped by the event loop turn that
+    /// proposed them.
     proposed: VecDeque<Proposed>,
     /// The last log index at the previous call to `on_log`.
     last: LogIndex,
@@ -55,7 +56,8 @@ impl Default for Counters {
 }
 
 impl Counters {
-    /// Starts timing the entries that this leader appended in the current turn, up to index `last`.
+    /// Starts measuring the commit latency of the entries that this leader appended since the last call, up
+    /// to index `last`.
     pub(super) fn on_log(&mut self, now: Instant, leads: bool, last: LogIndex) {
         let count = last.0.saturating_sub(std::mem::replace(&mut self.last, last).0);
         if !leads {
@@ -71,7 +73,8 @@ impl Counters {
         }
     }
 
-    /// Records the commit latency of each turn whose entries are all at or below `applied`.
+    /// Records the commit latency of each group of entries that is now fully applied. A group is the entries
+    /// proposed in one turn of the event loop.
     pub(super) fn on_applied(&mut self, now: Instant, applied: LogIndex) {
         while let Some(turn) = self.proposed.pop_front_if(|turn| turn.last <= applied) {
             self.commits.record(now.since(turn.at), turn.count);

@@ -16,12 +16,12 @@ use crate::timer_wheel::TimerKey;
 use crate::types::{ClientId, LogIndex};
 use crate::wire::client::{Command, RequestBody, RequestError, ResponseBody, UnresponsiveLeader, Write};
 
-/// The maximum number of reads served in one step of a turn. The rest wait for the next step, which keeps
-/// turns short.
+/// The maximum number of reads that one call to `respond_to_reads` serves. The rest wait for the next call,
+/// which keeps each turn of the event loop short.
 const MAX_ANSWERED_READS: usize = 4096;
 
-/// A step of a turn stops serving reads once their responses reach this size. The rest wait for the next
-/// step.
+/// One call to `respond_to_reads` stops once its responses total this many bytes. The remaining reads wait
+/// for the next call.
 const MAX_READ_BYTES: usize = 4 << 20;
 
 /// Returns whether a request is served from this node's local state, however stale that is.
@@ -34,7 +34,7 @@ fn is_local_read(body: &RequestBody) -> bool {
 }
 
 impl<D: Disk> Replica<D> {
-    /// Serves a new request, or retries one that was parked.
+    /// Serves a new request, or retries one that was parked (waiting for a leader).
     pub(super) fn serve(&mut self, now: Instant, pending: PendingRequest) {
         let waiter = pending.waiter();
         if let Err(error) = self.route(now, waiter, pending) {
@@ -42,7 +42,8 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Picks the handler for a request. Each guard applies to all arms below it.
+    /// Picks the handler for a request. The order of the match arms matters: a request that an `if` guard
+    /// catches never reaches the arms below it.
     fn route(&mut self, now: Instant, waiter: Waiter, pending: PendingRequest) -> Result<(), RequestError> {
         match &pending.request.body {
             RequestBody::Status => {
@@ -64,7 +65,7 @@ impl<D: Disk> Replica<D> {
             }
 
             _ if self.leader().is_none() => self.requests.park(now, pending, &mut self.timers),
-            // A new backup begins with a linearizable read.
+            // A new backup begins with a linearizable read, so that it contains every acknowledged write.
             RequestBody::Get { .. }
             | RequestBody::Scan { .. }
             | RequestBody::ListSessions
@@ -102,10 +103,10 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Returns whether this node knows a better leader than the one that the client reported as unresponsive:
-    /// either this node itself, or a leader of a later term.
+    /// either this node itself, or a leader of a later term. Also returns `true` if the client reported none.
     ///
-    /// The client may not know that the unresponsive node was re-elected. So the same node in a later term
-    /// counts only if this node has heard from it recently.
+    /// The unresponsive node may have been re-elected in a later term. It then counts as a better leader only
+    /// if this node has heard from it recently.
     fn knows_better_leader(&self, now: Instant, unresponsive: Option<UnresponsiveLeader>) -> bool {
         let is_news = |unresponsive: UnresponsiveLeader| {
             unresponsive.term < self.raft.term()
@@ -169,10 +170,10 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Rejects a parked request whose timer has fired.
+    /// Rejects a request that has waited too long for a usable leader.
     ///
     /// If this node still hears from the leader, it redirects the client there: the leader is alive, so the
-    /// fault is in the client's connection to it. That does not apply if the client has seen a later term,
+    /// fault is in the client's connection to it. There is no redirect if the client has seen a later term,
     /// because this node's leader is then about to be deposed.
     pub(super) fn on_parking_timeout(&mut self, now: Instant, slot: usize, timer: TimerKey) {
         let Some(pending) = self.requests.take_timed_out(slot, timer) else { return };
@@ -186,8 +187,8 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Collects read indexes from Raft. Reads that lost their leader before getting an index are routed
-    /// again.
+    /// Collects the read indexes that Raft has confirmed. If the leader changed before a read got its index,
+    /// the read is routed again like a new request.
     pub(super) fn take_read_indexes(&mut self, now: Instant) {
         for state in self.raft.take_reads() {
             for read in self.requests.on_read_state(state) {
@@ -196,7 +197,7 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Serves the reads whose read index has been applied, up to the limits for one step.
+    /// Serves the reads whose read index has been applied, up to `MAX_ANSWERED_READS` and `MAX_READ_BYTES`.
     pub(super) fn respond_to_reads(&mut self, now: Instant) {
         let applied = self.raft.log().applied();
         let mut bytes = 0;
@@ -207,7 +208,7 @@ impl<D: Disk> Replica<D> {
                 break;
             }
         }
-        // Serve at least one scan per step, so that other reads cannot starve scans.
+        // Serve one waiting scan even if the limits were reached, so that other reads cannot starve scans.
         if let Some(scan) = self.requests.next_scan(applied) {
             self.respond_to_read(now, scan);
         }
@@ -241,8 +242,9 @@ impl<D: Disk> Replica<D> {
         bytes
     }
 
-    /// Returns a named session's recorded result after a linearizable read. If the session was closed in the
-    /// meantime, routes the write again.
+    /// Responds to a named session's retry with the recorded result, now that a linearizable read has
+    /// confirmed that the state is current. If the session was closed in the meantime, routes the write
+    /// again.
     fn on_write_looked_up(&mut self, now: Instant, pending: PendingRequest, write: Write) {
         match self.state.recorded(&write) {
             Some(recorded) => self.respond_with_recorded(pending.waiter(), recorded),
@@ -266,8 +268,8 @@ impl<D: Disk> Replica<D> {
         self.responses.send(transport);
     }
 
-    /// Rejects clients with `LeadershipLost`, because this node can no longer report the outcome of their
-    /// entries.
+    /// Rejects `waiters` with `LeadershipLost`, because this node can no longer determine whether their log
+    /// entries will be committed.
     pub(super) fn reject_lost(&mut self, waiters: Vec<Waiter>) {
         for waiter in waiters {
             self.membership.finish_change(waiter);
@@ -275,7 +277,7 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Queues a response at the current revision.
+    /// Queues a response that carries the state machine's current revision.
     pub(super) fn respond(&mut self, waiter: Waiter, body: ResponseBody) {
         self.responses.at(self.state.revision()).respond(waiter, body);
     }

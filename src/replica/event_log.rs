@@ -17,7 +17,7 @@ pub(super) struct EventLog {
     started: Instant,
     /// The earliest time at which another protocol violation is logged.
     no_warning_before: Instant,
-    /// The Raft events of the last turn.
+    /// The Raft events from the last turn of the event loop.
     events: Vec<RaftEvent>,
 }
 
@@ -26,7 +26,7 @@ impl EventLog {
         Self { started: now, no_warning_before: now, events: Vec::new() }
     }
 
-    /// Returns the events of the last turn.
+    /// Returns the Raft events from the last turn of the event loop.
     pub(super) fn events(&self) -> &[RaftEvent] {
         &self.events
     }

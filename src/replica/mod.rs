@@ -64,7 +64,7 @@ pub struct ReplicaOptions {
     pub address: String,
     /// Raft's timeouts and limits. Its `member` field is ignored: the identity comes from the data directory.
     pub raft: raft::Config,
-    /// The session limits. They are part of the format, so they must be equal on all nodes.
+    /// The session limits. They must be equal on all nodes, or the nodes' states would diverge.
     pub sessions: SessionLimits,
     /// The cluster versions that this program supports.
     pub versions: VersionRange,
@@ -103,13 +103,15 @@ pub struct Replica<D: Disk> {
     event_log: EventLog,
 }
 
-/// The maximum number of entries applied in one step of a turn. The step after a disk write may apply up to
-/// twice the number just written, so that applying keeps up on a node that is catching up.
+/// The maximum number of entries that one call to `apply_committed` applies, which keeps each turn of the
+/// event loop short. After a disk write, the limit rises to twice the number of entries written if that is
+/// higher, so that a node that is catching up applies entries as fast as it stores them.
 const MAX_APPLY_ENTRIES: usize = 1024;
-/// A step of a turn stops applying entries after this many bytes of work, which takes a few milliseconds.
+/// One call to `apply_committed` stops after the state machine has processed this many bytes, which takes a
+/// few milliseconds.
 const MAX_APPLY_BYTES: u64 = 16 << 20;
 
-// Inputs.
+// Methods that feed events into the replica.
 impl<D: Disk> Replica<D> {
     /// Creates a replica from the state that storage has recovered.
     ///
@@ -184,24 +186,25 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Reports unread data from the leader, or from a peer that may be the leader. This delays elections,
-    /// because the data may contain a heartbeat.
+    /// Notifies Raft that data from the leader, or from a peer that may be the leader, has arrived but is not
+    /// read yet. This delays an election, because the data may contain a heartbeat.
     pub fn on_unread(&mut self, now: Instant, from: Option<Member>) {
         self.raft.on_unread(now, from);
     }
 
-    /// Charges the requests of a new connection to `account`.
+    /// Records that the requests of a new connection count towards the limits of `account`.
     pub fn on_client_hello(&mut self, client: ClientConnection, account: Account) {
         self.requests.on_client_hello(client, account);
     }
 
-    /// Handles a client request. The response is sent by `process_ready`, in this turn or a later one.
+    /// Handles a client request. The response is sent by `process_ready`, in this turn of the event loop or a
+    /// later one.
     pub fn on_request(&mut self, now: Instant, client: ClientConnection, request: Request) {
         self.serve(now, self.requests.accept(now, client, request));
     }
 
-    /// Drops the reads, parked requests and backups of a closed connection. Writes that are already in the
-    /// log are still applied.
+    /// Drops a closed connection's reads, backups and requests that were waiting for a leader. Its writes
+    /// that are already in the log are still applied.
     pub fn on_client_gone(&mut self, client: ClientConnection) {
         self.requests.on_client_gone(client, &mut self.timers);
         self.leadership_transfer.on_client_gone(client);
@@ -225,7 +228,8 @@ impl<D: Disk> Replica<D> {
         self.leadership_transfer.resign_again(now, &mut self.raft, &self.membership);
     }
 
-    /// Handles the loss of the link to `peer`. The next connection attempt shows whether the peer is dead.
+    /// Handles the loss of the connection to `peer`. The peer is not considered dead yet; the next connection
+    /// attempt decides that.
     pub fn on_link_down(&mut self, now: Instant, peer: Member) {
         self.membership.on_link_down(peer);
         self.space.on_link_down(now, peer);
@@ -238,7 +242,8 @@ impl<D: Disk> Replica<D> {
         self.raft.on_peer_dead(now, peer);
     }
 
-    /// Queues a join request from an invited node. It is handled, or forwarded to the leader, in this turn.
+    /// Queues a join request from a node that a `member` command has invited. The request is handled, or
+    /// forwarded to the leader, in this turn of the event loop.
     pub fn on_join_request(&mut self, now: Instant, join_request: JoinRequest) {
         self.membership.on_join_request(now, join_request);
     }
@@ -283,13 +288,14 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Reports when the turn ended, so that the replica can measure how long snapshot work delayed it.
+    /// Records when this turn of the event loop ended, so that the replica can measure how long snapshot work
+    /// delayed the turn.
     pub fn on_turn_end(&mut self, now: Instant) {
         self.snapshots.end_turn(now);
     }
 }
 
-// Effects.
+// Methods that perform the replica's effects: sending messages, writing to disk and applying entries.
 impl<D: Disk> Replica<D> {
     /// Performs all effects of one turn, in this order:
     ///
@@ -340,8 +346,9 @@ impl<D: Disk> Replica<D> {
             if has_entries {
                 self.membership.on_join_record_stored();
             }
-            // Write the marker before sending any acknowledgement, so that recovery cannot mistake damage to
-            // acknowledged entries for a torn write.
+            // Append a marker to the log that records the completed sync, before sending any acknowledgement.
+            // Without it, recovery could mistake damage to acknowledged entries for a torn write and discard
+            // them.
             self.storage.mark_synced()?;
             now = now.max(clock());
             self.counters.syncs.record(now.since(began), 1);
@@ -371,8 +378,8 @@ impl<D: Disk> Replica<D> {
         Ok(())
     }
 
-    /// Takes the members' high-water marks that have risen since the last call. The server checks new links
-    /// against them.
+    /// Returns the members' high-water marks (furthest known progress) that have risen since the last call.
+    /// The server uses them to reject a peer that reconnects with outdated data.
     pub fn take_high_water_marks(&mut self) -> Vec<(Member, HighWaterMark)> {
         self.membership.take_unpublished_progress()
     }
@@ -428,11 +435,13 @@ impl<D: Disk> Replica<D> {
         self.reject_lost(overwritten);
     }
 
-    /// Reacts to a change of leader or term, or to the end of a leadership transfer: updates the index of
-    /// in-flight writes, rejects truncated writes, and retries parked requests.
+    /// Reacts to a change of leader or term, or to the end of a leadership transfer: updates the lookup table
+    /// of in-flight writes, rejects writes whose entries were truncated, and retries the requests that were
+    /// waiting for a leader.
     fn check_leader_change(&mut self, now: Instant) {
-        // This parks the reads that lost their leader. It must come first: if the next leader is already
-        // known, reads parked later would not be retried.
+        // Reads whose leader was lost are parked (queued to wait for a new leader) by this call. It must come
+        // first: parked requests are retried only when a leader change is noticed below, so reads parked
+        // afterwards would miss that retry.
         self.take_read_indexes(now);
         let is_new = self.requests.observe_leader(&self.raft);
         if !self.raft.is_leader() {

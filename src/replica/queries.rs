@@ -91,15 +91,15 @@ impl<D: Disk> Replica<D> {
         self.membership.join_record()
     }
 
-    /// Returns the configurations whose members this node keeps links to: the last committed one and all
-    /// later ones. Includes the configuration received when joining, until the log reaches it.
+    /// Returns the configurations whose members this node stays connected to: the last committed one and all
+    /// later ones. The configuration received when joining is included until the log catches up with it.
     #[must_use]
     pub fn configurations(&self) -> Vec<Configuration> {
         self.membership.configurations(&self.raft)
     }
 
-    /// Returns the nodes to which other members report having a link. Only reports from current members and
-    /// connected peers count.
+    /// Returns the nodes to which other members report having a connection. Only reports from current members
+    /// and connected peers count.
     #[must_use]
     pub fn vouched(&self) -> BTreeSet<Member> {
         self.membership.vouched(&self.raft)
@@ -131,7 +131,8 @@ impl<D: Disk> Replica<D> {
         self.membership.high_water_mark(&self.raft)
     }
 
-    /// Returns the high-water mark that this node has recorded for `member`.
+    /// Returns the high-water mark of `member`: the highest boot number and log index that this node knows it
+    /// to have reached.
     #[must_use]
     pub fn seen(&self, member: Member) -> HighWaterMark {
         self.membership.seen(member)
@@ -146,8 +147,8 @@ impl<D: Disk> Replica<D> {
     /// Returns the hello message that the server sends to a new client.
     #[must_use]
     pub fn server_hello(&self, now: Instant) -> ServerHello {
-        // Use the log's last timestamp: after a restart the state machine lags behind, and a session id based
-        // on its time would soon be too old.
+        // Report at least the log's last timestamp. After a restart the state machine's time lags behind, and
+        // a client id created from that time would soon be too old to open a session.
         let timestamp = self.raft.log().last_timestamp().max(self.state.cluster_time());
         ServerHello {
             cluster: self.configuration().map(|configuration| configuration.cluster),
@@ -160,14 +161,15 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Returns this node's status. The transport later adds its limits, its security settings and, if there
-    /// is no cluster, the reason.
+    /// Returns this node's status. The transport later adds its resource limits, its security settings and,
+    /// if this node is not in a cluster, what the node is waiting for.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
         let log = self.raft.log();
         NodeStatus {
             id: self.raft.member().id,
-            // The transport fills in the reason why there is no cluster.
+            // If this node is not in a cluster, the transport later replaces the empty string with the
+            // reason.
             cluster: self.join_record().map(|join_record| join_record.cluster).ok_or_else(String::new),
             role: self.raft.role_name(),
             term: self.raft.term(),
@@ -177,7 +179,7 @@ impl<D: Disk> Replica<D> {
             first_index: log.first_index(),
             last_index: log.last_index(),
             disk: self.space.disk_status(),
-            security: SecurityStatus::default(), // filled in by the transport
+            security: SecurityStatus::default(), // Filled in by the transport.
             version: env!("CARGO_PKG_VERSION").to_owned(),
             members: self.membership.addresses(&self.raft),
             resources: self.resources(),
@@ -208,7 +210,7 @@ impl<D: Disk> Replica<D> {
         &self.counters
     }
 
-    /// Returns the Raft events of the last turn.
+    /// Returns the Raft events from the last turn of the event loop.
     #[must_use]
     pub fn events(&self) -> &[RaftEvent] {
         self.event_log.events()

@@ -18,7 +18,7 @@ pub(super) type Inbox = VecDeque<Inbound>;
 /// An event that the message bus delivers to the node.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Inbound {
-    /// A member sent a message.
+    /// Another member of the cluster sent a message.
     Message(Member, Message),
     /// A client sent a request.
     Request(ClientConnection, Request),
@@ -28,8 +28,8 @@ pub enum Inbound {
     ClientGone(ClientConnection),
     /// An HTTP client requested a page and waits for the response.
     Http(ConnectionId, HttpRoute),
-    /// A link to a member was established or replaced. Carries the member's boot number, its advertised
-    /// address (empty unless verified), and the cluster versions that it supports.
+    /// A link (the verified connection to a member) was established or replaced. Carries the member's boot
+    /// number, its advertised address (empty unless verified), and the cluster versions that it supports.
     LinkUp(Member, BootNumber, String, VersionRange),
     /// The link to a member was lost.
     LinkDown(Member),
@@ -37,7 +37,7 @@ pub enum Inbound {
     PeerDead(Member),
     /// This node must bootstrap a new cluster with this configuration.
     Bootstrap(Configuration),
-    /// An invited node asks to join the cluster.
+    /// A node that the operator has invited with `member add` asks to join the cluster.
     JoinRequest(JoinRequest),
     /// The configuration at this log index removed this node from the cluster.
     Removed(LogIndex),

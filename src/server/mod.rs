@@ -21,8 +21,8 @@
 //! |---|---|
 //! | this file | the poll, the clock and the signals |
 //! | `startup` | the configuration, the process setup, and the ports until the loop starts |
-//! | [`node`], `turns` | one turn: the order in which the replica and the message bus run, and how long that takes |
-//! | [`message_bus`] | the read budgets, and the dispatch of each connection to `clients`, `peers` or `http` |
+//! | [`node`], `turns` | one turn: the order in which replica and message bus run, and its duration |
+//! | [`message_bus`] | the read budgets, and the dispatch of input to `clients`, `peers` or `http` |
 //! | `clients` | client connections: requests, permissions and back-pressure |
 //! | [`peers`] | the other nodes: discovery, verification, and the link to each |
 //! | `inbound` | the events that the message bus delivers to the node |
@@ -121,8 +121,8 @@ impl<D: Disk> Server<D> {
         if let Some(removed) = StartError::of_removed(&recovered, &config.data_dir) {
             return Err(removed);
         }
-        // Raise the limit before listening, because the listener needs a higher file descriptor than any
-        // connection.
+        // Raise the limit on open files before listening, because the listener needs a higher file descriptor
+        // than any connection.
         let descriptors = net::raise_descriptor_limit();
         let mut reactor = Reactor::new()?;
         let renewal = ports.files.map(|files| Renewal::start(files, &reactor.wake, now));

@@ -16,8 +16,8 @@ use crate::types::LogIndex;
 use crate::wire::hello::VotersAt;
 
 /// The read budget that all clients share in one turn. The last read may exceed it, and remaining input waits
-/// for the next turn. Under heavy load this determines how long a turn takes, and so how long a heartbeat can
-/// be delayed.
+/// for the next turn. Under heavy load, this budget determines how long a turn takes, and so how long a
+/// heartbeat can be delayed.
 const CLIENTS_BUDGET: ReadBudget = ReadBudget { bytes: 8 << 20, frames: 1024 };
 
 /// A replica and the message bus that serves it.
@@ -131,8 +131,9 @@ impl<D: Disk, S: Socket> Node<D, S> {
         self.deliver(now);
     }
 
-    /// Fires the timers that are due. An election is postponed while the leader's link has unread input,
-    /// which shows that the leader is alive, and while this node may be a clone of a running node.
+    /// Fires the timers that are due. An election is postponed in two cases: the connection from the leader
+    /// has unread input, which shows that the leader is alive, or this node's data directory may have been
+    /// cloned from a running node.
     fn fire_timers(&mut self, now: Instant) {
         self.bus.fire_timers(now);
         self.deliver(now);
@@ -163,9 +164,10 @@ impl<D: Disk, S: Socket> Node<D, S> {
         Ok(())
     }
 
-    /// Records this turn's election and snapshot steps, and sends updates to the viewers.
+    /// Records this turn's election and snapshot events, and sends updates to the HTTP clients of the event
+    /// stream.
     fn update_viewers(&mut self, now: Instant) {
-        // The bus's time is later than `now` if this turn has synced the log.
+        // Use the bus's time for the events: it is later than `now` if this turn has synced the log.
         let (at, steps) = (self.bus.now(), self.bus.steps_mut());
         for event in self.replica.events() {
             steps.on_role_event(at, self.replica.raft().config().member.id, *event);
@@ -264,7 +266,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
     }
 }
 
-/// Borrows the parts of a node that its pages report.
+/// Borrows the parts of a node that the HTTP status pages report on.
 fn view<'a, D: Disk, S: Socket>(
     replica: &'a Replica<D>,
     bus: &'a MessageBus<S>,
@@ -273,11 +275,12 @@ fn view<'a, D: Disk, S: Socket>(
     NodeRef { replica, network: bus, turn_durations: turns.durations(), long_turns: turns.long() }
 }
 
-/// Builds the [`MembershipView`] that the link rules need from a replica's log.
+/// Builds a [`MembershipView`] from a replica's log. The `peers` module uses it to decide which nodes may
+/// connect.
 pub fn membership<D: Disk>(replica: &Replica<D>) -> MembershipView {
     let log = replica.raft().log();
     MembershipView {
-        // A node with an empty log may still join a different cluster.
+        // Report no cluster while the log is empty, because the node may then still join a different one.
         join_record: replica.join_record().filter(|_| log.last_index() > LogIndex::ZERO),
         configurations: replica.configurations(),
         committed: log.committed(),

@@ -146,7 +146,8 @@ impl<D: Disk> BackupWriter<D> {
         remove_leftovers(&mut disk, &part);
         let claimed = disk.claim(&part).map_err(|cause| failed(&disk, "create", &part, cause))?;
         let Some(file) = claimed else { return Err(BackupError::InUse { path: disk.path_of(&part) }) };
-        // Make the temporary name durable, so that the file is recognizable as unfinished after a power loss.
+        // Sync the directory, so that after a power loss the file still has the temporary name that marks it
+        // as unfinished.
         disk.sync_dir().map_err(|cause| failed(&disk, "sync the directory of", &part, cause))?;
         Ok(Self { disk, name: name.to_owned(), may_replace, file, check: SnapshotCheck::begin(id) })
     }
@@ -163,7 +164,8 @@ impl<D: Disk> BackupWriter<D> {
         self.disk.path_of(&unfinished(&self.name))
     }
 
-    /// Verifies and writes the next bytes. Returns the state chunks that these bytes complete.
+    /// Verifies and writes the next bytes of the backup. Returns the chunks of serialized state that are now
+    /// complete.
     ///
     /// # Errors
     /// Fails if the bytes are not valid backup data, or on an I/O error.
@@ -184,7 +186,7 @@ impl<D: Disk> BackupWriter<D> {
     pub fn finish(mut self) -> Result<(Snapshot, SnapshotId), BackupError> {
         let result = self.verify_and_rename();
         if result.is_err() {
-            // Remove the useless file, but report the original error even if the removal fails.
+            // Remove the temporary file, but report the original error even if the removal fails.
             _ = self.abandon();
         }
         result
@@ -215,7 +217,8 @@ impl<D: Disk> BackupWriter<D> {
     }
 }
 
-/// Removes other unfinished backups whose writers have exited. Errors are ignored.
+/// Removes the temporary files of interrupted backups, except the file named `local`. Skips files that a
+/// running writer has locked, and ignores errors.
 fn remove_leftovers<D: Disk>(disk: &mut D, local: &str) {
     let names = disk.list().unwrap_or_default();
     for name in names.iter().filter(|name| finished(name).is_some() && *name != local) {
@@ -225,8 +228,8 @@ fn remove_leftovers<D: Disk>(disk: &mut D, local: &str) {
     }
 }
 
-/// Reads and verifies a whole backup. Calls `take` with each slice of bytes and the state chunks that it
-/// completes.
+/// Reads and verifies a whole backup. After each read, calls `take` with the raw bytes and with the chunks of
+/// serialized state that are now complete.
 ///
 /// # Errors
 /// Fails if the backup is damaged or incomplete, on an I/O error, or if `take` fails.

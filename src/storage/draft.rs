@@ -1,5 +1,5 @@
-//! A snapshot file that is still being written. The log does not depend on it yet, so a full disk is not
-//! fatal here.
+//! A draft is a snapshot file that is still being written. The log does not depend on a draft, so running out
+//! of disk space while writing one is not fatal.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ pub(super) type DraftSource = Box<dyn Iterator<Item = Bytes> + Send>;
 
 /// A snapshot file that no log record refers to yet.
 pub(super) struct Draft<F> {
-    /// `None` until the first write.
+    /// The open file, or `None` until the first write creates it.
     file: Option<Arc<F>>,
     written_bytes: u64,
     /// The last four bytes written. When a locally created snapshot is complete, they are the checksum of the
@@ -27,7 +27,7 @@ pub(super) struct Draft<F> {
     checksum: u32,
     /// The bytes that remain to be written.
     source: Option<DraftSource>,
-    /// The final file name, set when `source` contains the end of the file.
+    /// The name that the complete file gets. `None` until the last bytes of the file have been queued.
     name: Option<String>,
 }
 
@@ -71,11 +71,11 @@ impl<F> Draft<F> {
         SnapshotId { index, term, bytes: self.written_bytes, checksum: self.checksum }
     }
 
-    /// Writes and syncs the next part, and renames the file after the last one. Parts are small because a log
-    /// sync may have to wait for this sync.
+    /// Writes and syncs the next part of the snapshot file, and renames the file after the last part. Parts
+    /// are small because a sync of the log may have to wait for the sync of a part.
     ///
-    /// Removes the draft if fewer than `needed_bytes` are free for the rest of the snapshot and the log. This
-    /// is checked for every part, because other programs write to the same disk.
+    /// Removes the file if fewer than `needed_bytes` are free for the rest of the snapshot and the log. Free
+    /// space is checked before every part, because other programs write to the same disk.
     pub(super) fn write<D: Disk<File = F>>(
         mut self,
         disk: &mut D,

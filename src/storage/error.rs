@@ -53,13 +53,13 @@ pub enum OpenError {
     NoFile {
         /// The path of the directory entry.
         path: String,
-        /// A description of its type, such as "a directory".
+        /// What was found instead of a regular file, such as "a directory".
         found: &'static str,
     },
     /// The directory was created by a node with a different id.
     #[error("{path} belongs to node {found}, not to node {asked}: choose another --data-dir or --id {found}")]
     OtherNode {
-        /// The path of the segment that contains the id.
+        /// The path of the log segment whose header contains the other node's id.
         path: String,
         /// The node id stored in the directory.
         found: NodeId,
@@ -76,8 +76,8 @@ pub enum OpenError {
     },
     /// A file has a format version that this build cannot read.
     #[error(
-        "{path} has format version {version}, this program reads version {read}: use the kvstore \
-         release that wrote it"
+        "{path} has format version {version}, but this program supports only version {read}: use the \
+         kvstore release that wrote it"
     )]
     UnknownVersion {
         /// The path of the unreadable file.
@@ -92,7 +92,7 @@ pub enum OpenError {
     ClusterVersion {
         /// The path of the file in which the mismatch was detected.
         path: String,
-        /// The mismatch, including which release to install.
+        /// The version error, whose message says which release to install.
         cause: ClusterVersionError,
     },
     /// A record has a valid checksum, but this build cannot decode it.

@@ -26,9 +26,9 @@ pub struct Inspection {
     /// The state replayed from the readable part of the log, or `None` if there is no log. Its boot number is
     /// that of the most recent start.
     pub recovered: Option<Recovered>,
-    /// The current snapshot according to the log, if there is one.
+    /// The id of the latest snapshot that the log refers to, if there is one.
     pub snapshot: Option<SnapshotId>,
-    /// The result that starting a node in this directory would have.
+    /// Whether a node could start from this directory and, if not, the error that it would report.
     pub verdict: Result<Start, OpenError>,
 }
 
@@ -71,9 +71,9 @@ pub struct FileReport {
 pub enum FileUse {
     /// The file is loaded as the snapshot that precedes the log.
     Snapshot,
-    /// The file is a preallocated blank segment, and is kept for later use.
+    /// The file is a preallocated blank file, and is kept to become a future log segment.
     Spare,
-    /// The file is a former segment, and is kept for reuse.
+    /// The file is a log segment that is no longer needed, and is kept to be reused for a future segment.
     Recycled,
     /// The file is removed, because it is obsolete or a crash left it unfinished.
     Removed,
@@ -81,7 +81,7 @@ pub enum FileUse {
     Ignored,
 }
 
-/// Details of a start that would succeed.
+/// What a node would have to repair when it starts successfully from the inspected directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Start {
     /// The incomplete write that recovery would drop from the last segment, if any.
@@ -120,8 +120,8 @@ pub fn inspect<D: Disk>(disk: &mut D) -> Inspection {
     Inspection { segments, files, recovered, snapshot, verdict }
 }
 
-/// Infers the previous start's segment size from the spare files, since a start removes spares of any other
-/// size. Segments are no guide, because one may be enlarged for a big batch.
+/// Infers the segment size of the node's last run from its spare (preallocated) files, which all have the
+/// configured size. The segments themselves are unreliable, because one may be enlarged for a big batch.
 fn last_options<D: Disk>(disk: &mut D) -> StorageOptions {
     let mut names = disk.list().unwrap_or_default();
     names.retain(|name| name == SPARE || is_recycled_name(name));
@@ -132,7 +132,7 @@ fn last_options<D: Disk>(disk: &mut D) -> StorageOptions {
     })
 }
 
-/// Runs the read-only part of recovery.
+/// Runs the read-only part of recovery, to find out whether a node could start from this directory.
 fn begin_start<D: Disk>(
     disk: &mut D,
     options: StorageOptions,
@@ -154,7 +154,7 @@ fn begin_start<D: Disk>(
 fn report<F>(segment: &Segment<F>) -> SegmentReport {
     let Segment { name, header, bytes, scan, .. } = segment;
     let batches = scan.records.iter().filter(|record| record.header.kind == RecordKind::Batch);
-    // Skip batches that cannot be decoded; the verdict reports them.
+    // Skip batches that cannot be decoded. `Inspection::verdict` reports the decoding error.
     let batches = batches.filter_map(|record| {
         StoredBatch::decode(Bytes::copy_from_slice(&bytes[record.payload.clone()])).ok()
     });
@@ -197,7 +197,7 @@ fn files<D: Disk>(
         let is_useless = useless.as_ref().is_ok_and(|useless| useless.contains(&name));
         let is_useless = is_useless || recovery::UNFINISHED.contains(&name.as_str());
         let used_as = match name.as_str() {
-            // A start that fails removes nothing.
+            // A node that fails to start removes nothing, so even an obsolete file would stay.
             _ if is_useless && !would_start => FileUse::Ignored,
             _ if is_useless => FileUse::Removed,
             SPARE => FileUse::Spare,

@@ -16,9 +16,9 @@ use super::reading::SnapshotRead;
 use super::wal::{self, Obsolete};
 use super::{Disk, StorageOptions, WriteError, spares};
 
-/// A large file is freed in steps of this many bytes. On file systems that discard each freed block on the
-/// device, log syncs wait for the discard: up to 70 ms for 1 GiB in one step, but 5 ms with steps of this
-/// size.
+/// A large file is freed in steps of this many bytes. Some file systems send a discard (TRIM) for each freed
+/// block, and log syncs must wait for it: up to 70 ms if 1 GiB is freed in one step, but only 5 ms with steps
+/// of this size.
 const FREED_BYTES: u64 = 4 << 20;
 
 /// A unit of background work, started with [`Disk::begin`].
@@ -33,7 +33,7 @@ pub struct Job<F> {
 pub enum JobKind {
     /// Writes and frees snapshot files.
     Snapshots,
-    /// Creates spare segments and removes obsolete files.
+    /// Preallocates files for future log segments, and removes obsolete files.
     Files,
     /// Reads snapshots for followers and backups.
     Reads,
@@ -44,11 +44,11 @@ pub enum JobKind {
 pub struct FinishedJob<F>(pub(super) Result<JobOutcome<F>, WriteError>);
 
 pub(super) enum JobWork<F> {
-    /// Creates a spare segment, syncing after every `part_bytes`.
+    /// Creates a spare (a preallocated file for a future log segment), syncing after every `part_bytes`.
     MakeSpare { part_bytes: u64 },
-    /// Removes obsolete files, or recycles them as spares.
+    /// Removes obsolete files, or renames old log segments for reuse.
     Clear(Vec<Obsolete>),
-    /// Writes the next part of a snapshot if at least `needed_bytes` are free.
+    /// Writes the next part of a snapshot file if the disk has at least `needed_bytes` free.
     Write { draft: Draft<F>, needed_bytes: u64 },
     /// Removes the file of an abandoned snapshot.
     Discard(Draft<F>),
@@ -58,15 +58,16 @@ pub(super) enum JobWork<F> {
     Unlink(String, Arc<F>),
     /// Frees and closes an unlinked snapshot file.
     Close(Arc<F>),
-    /// Drops a large value, which would take too long on the event loop.
+    /// Drops a large value, because freeing its memory on the event loop would take too long.
     Drop(Box<dyn Send>),
 }
 
 #[derive(Debug)]
 pub(super) enum JobOutcome<F> {
-    /// The names of the new spares. Fewer than `expected` means that the disk is full.
+    /// The job prepared the spare (preallocated) segment files named in `made`. If there are fewer than
+    /// `expected`, the disk is full.
     Spares { expected: usize, made: Vec<String> },
-    /// One more part of the snapshot is durable.
+    /// One more part of the snapshot file has been written and synced.
     Written(Draft<F>),
     /// The rest of the snapshot does not fit on the disk, so its file was removed.
     NoSpaceForSnapshot,

@@ -76,7 +76,7 @@ use crate::wire::cluster_version::VersionRange;
 use crate::wire::entry::{Entry, HardState, HighWaterMark, JoinRecord, Member, Snapshot};
 use crate::worker::Wake;
 
-/// The default segment size. Segments are smaller only if the log size limit is small.
+/// The default size of a log segment. `StorageOptions::for_log` chooses a smaller size for a small log.
 const MAX_SEGMENT_BYTES: u64 = 16 << 20;
 
 /// Settings for the storage layer.
@@ -105,8 +105,8 @@ impl StorageOptions {
         Self { segment_bytes: (log_bytes / 4).min(MAX_SEGMENT_BYTES), ..Self::default() }
     }
 
-    /// Returns how many bytes of a snapshot to write between syncs. This is kept small because log syncs may
-    /// have to wait.
+    /// Returns how many bytes of a snapshot file to write between syncs. The amount is small, because a sync
+    /// of the log may have to wait for a sync of the snapshot.
     fn part_bytes(self) -> u64 {
         self.segment_bytes / 16
     }
@@ -125,7 +125,7 @@ pub struct Recovered {
     pub node: NodeId,
     /// The random id that the directory was given when it was created.
     pub incarnation: Incarnation,
-    /// The boot number of this start, which is already durable.
+    /// The boot number of this run, which increases each time the directory is opened. It is already durable.
     pub boot: BootNumber,
     /// The most recently stored term and vote.
     pub hard_state: HardState,
@@ -133,9 +133,9 @@ pub struct Recovered {
     pub snapshot: Option<RecoveredSnapshot>,
     /// The log entries, without gaps. They start after the snapshot, or at index 1 if there is none.
     pub entries: Vec<Entry>,
-    /// The high-water mark of each peer, sorted by id.
+    /// The furthest progress known for each peer, sorted by id. Used to detect a peer that was rolled back.
     pub peers: Vec<(Member, HighWaterMark)>,
-    /// The directory's cluster membership, or `None` if it has not joined a cluster.
+    /// The record of which cluster the directory has joined, or `None` if it has not joined one.
     pub join_record: Option<JoinRecord>,
 }
 
@@ -165,11 +165,11 @@ pub enum StorageEvent {
 pub struct Batch<'a> {
     /// The new term and vote, or `None` if they are unchanged.
     pub hard_state: Option<HardState>,
-    /// The directory's new cluster membership, or `None` if it is unchanged.
+    /// The new record of which cluster the directory has joined, or `None` if it is unchanged.
     pub join_record: Option<JoinRecord>,
     /// New entries. They replace any stored entries from their first index on.
     pub entries: &'a [Entry],
-    /// The peers' high-water marks that have advanced.
+    /// The peers whose high-water mark (furthest known progress) has advanced, each with its new mark.
     pub peers: &'a [(Member, HighWaterMark)],
 }
 
@@ -202,7 +202,8 @@ pub struct Storage<D: Disk> {
     summary: LogSummary,
     /// The snapshot that is being created locally or received from the leader.
     writing: Option<SnapshotInProgress<D::File>>,
-    /// Whether a job is writing part of a snapshot, possibly one that has since been abandoned.
+    /// Whether a background job is writing part of a snapshot file. That snapshot may have been abandoned
+    /// since the job started.
     is_disk_writing: bool,
     /// The results of jobs that the disk ran synchronously.
     done: VecDeque<FinishedJob<D::File>>,
@@ -235,7 +236,8 @@ impl<D: Disk> Storage<D> {
         Self::open_any(disk, node, options, incarnation)
     }
 
-    /// Opens a directory like `open`, but also accepts one with an unfinished restore.
+    /// Opens and recovers a data directory without checking for an unfinished restore, so that the restore
+    /// itself can use it.
     fn open_any(
         mut disk: D,
         node: NodeId,
@@ -247,8 +249,8 @@ impl<D: Disk> Storage<D> {
         recovery::survey(&mut disk, Some(node), options.versions, &mut survey)?;
         let snapshot = survey.as_ref().and_then(recovery::Survey::snapshot_id);
         let ClassifiedFiles { spares, useless } = recovery::sort_files(&mut disk, options, snapshot)?;
-        // Remove replaced snapshots last. The record of the newer snapshot is readable, but may not be
-        // durable until `resume` has synced it.
+        // Remove old snapshots only after `resume` has synced the log. Until then, the log record that refers
+        // to the newer snapshot may not be durable, and a crash could make an old snapshot necessary again.
         let is_last = |name: &String| is_snapshot_name(name);
         let (replaced, unfinished): (Vec<_>, Vec<_>) = useless.into_iter().partition(is_last);
         recovery::remove(&mut disk, &unfinished)?;
@@ -304,14 +306,15 @@ impl<D: Disk> Storage<D> {
         Ok(())
     }
 
-    /// Drops the high-water mark of a removed member. The change reaches the disk with the next segment.
+    /// Drops the high-water mark (furthest known progress) of a removed member. The change is stored when the
+    /// next log segment is started.
     pub fn forget(&mut self, member: Member) {
         self.summary.state.peers.remove(&member);
     }
 
-    /// Writes a marker that says how far the log is synced, unless the log already says so. This is cheap
-    /// because the marker is not synced. Call it before acknowledging stored data, so that recovery does not
-    /// mistake damage to that data for a torn write.
+    /// Writes a small marker record that says how far the log is synced, unless the log already contains that
+    /// position. The marker itself is not synced, so this is cheap. Call this before acknowledging stored
+    /// data, so that recovery does not mistake damage to that data for an interrupted write.
     ///
     /// # Errors
     /// The same as for [`Storage::persist`].
@@ -319,8 +322,9 @@ impl<D: Disk> Storage<D> {
         self.write(|wal, disk, _| wal.mark_synced(disk))
     }
 
-    /// Starts to preallocate the next segment, unless a spare is ready or in progress, or the log has barely
-    /// grown since startup. Call this in every turn. An [`StorageEvent`] reports a full disk.
+    /// Starts to preallocate the file for the next log segment, unless one is ready or in progress, or the
+    /// log has barely grown since startup. Call this in every turn of the event loop. A [`StorageEvent`]
+    /// reports a full disk.
     pub fn prepare_segment(&mut self) {
         if self.wal.wants_spare() {
             self.wal.spares().expect_one();
@@ -329,7 +333,7 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// Removes all spares except one, to free space on a nearly full disk.
+    /// Removes all spare (preallocated) segment files except one, to free space on a nearly full disk.
     pub fn give_back(&mut self) {
         let surplus = self.wal.spares().take_surplus();
         if !surplus.is_empty() {
@@ -346,8 +350,8 @@ impl<D: Disk> Storage<D> {
         self.disk.start_workers(wake)
     }
 
-    /// Returns whether a job has completed synchronously. No wake-up announces such a job, so call
-    /// [`Storage::next_event`] before sleeping.
+    /// Returns whether a disk job ran synchronously and its result is waiting. Such a job does not wake the
+    /// event loop, so call [`Storage::next_event`] before sleeping.
     #[must_use]
     pub fn has_news(&self) -> bool {
         !self.done.is_empty()

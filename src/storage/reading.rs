@@ -18,8 +18,8 @@ use crate::wire::entry::SnapshotId;
 const MAX_READS: usize = 64;
 
 /// A snapshot file that is open for reading. It remains readable after a newer snapshot has replaced it.
-/// Sequential reads from offset 0 are verified against the checksums, because the receiver could not repair
-/// any damage.
+/// Sequential reads from offset 0 are verified against the checksums, so that this node detects a damaged
+/// file instead of sending it to a follower or a backup.
 #[derive(Debug)]
 pub struct OpenSnapshot<F> {
     file: Arc<F>,
@@ -92,8 +92,8 @@ impl<D: Disk> Storage<D> {
         Ok(Some(OpenSnapshot { file, id, awaited: None, checked: SnapshotCheck::default() }))
     }
 
-    /// Returns the shared handle to a snapshot file. It stays open until [`Storage::close_replaced`] closes
-    /// it.
+    /// Returns the shared handle to the snapshot file at `index`, opening the file if needed. The file stays
+    /// open until [`Storage::close_replaced`] closes it.
     pub(super) fn snapshot_file(&mut self, index: LogIndex) -> io::Result<Arc<D::File>> {
         if let Some((_, file)) = self.opened.iter().find(|(opened, _)| *opened == index) {
             return Ok(Arc::clone(file));
@@ -104,7 +104,8 @@ impl<D: Disk> Storage<D> {
     }
 
     /// Returns up to `max_bytes` of a snapshot file from `offset`, or an empty chunk at the end of the file.
-    /// Returns `None` while the read is pending; repeat the call after the disk's next wake-up.
+    /// Returns `None` while the background read is pending; repeat the call when a disk worker wakes the
+    /// event loop.
     ///
     /// # Errors
     /// Fails if the file is damaged, or if an earlier disk operation has failed.
@@ -126,7 +127,8 @@ impl<D: Disk> Storage<D> {
                 snapshot.awaited = Some((offset, coming));
                 return Ok(None);
             }
-            // This is the first request for this offset, or the read queue was full last time.
+            // No read is in flight for this offset: either this is the first request, or the previous one was
+            // not started because the read queue was full.
             None | Some((Err(TryRecvError::Disconnected), _)) => {
                 let (to, coming) = mpsc::channel();
                 let (file, index) = (Arc::clone(&snapshot.file), snapshot.id.index);

@@ -18,7 +18,7 @@ use crate::wire::entry::{HardState, JoinRecord, Snapshot};
 
 /// The name of the marker file that exists while a restore is incomplete.
 pub(super) const UNFINISHED_RESTORE: &str = "restore.part";
-/// Names that a directory may contain and still count as empty.
+/// The file names that are ignored when checking that the target directory is empty.
 const NOTHING: [&str; 2] = ["lock", "lost+found"];
 
 /// The reason why a restore failed.
@@ -38,9 +38,8 @@ pub enum RestoreError {
     Full(String),
 }
 
-/// Turns an empty directory into the data directory of `node`, which must be the only member in the
-/// configuration of `snapshot` and have `incarnation` there. `state` yields the chunks of the serialized
-/// state machine.
+/// Turns an empty directory into the data directory of `node`. The configuration in `snapshot` must list
+/// `node`, with `incarnation`, as its only member. `state` yields the chunks of the serialized state machine.
 ///
 /// # Errors
 /// See [`RestoreError`]. A node cannot start from a partially restored directory.
@@ -75,8 +74,8 @@ pub fn restore<D: Disk>(
     Ok(done.map_err(|cause| backup::failed(&disk, "remove", UNFINISHED_RESTORE, cause))?)
 }
 
-/// Creates the marker file in an empty directory. If the marker already exists, removes the files of the
-/// interrupted restore.
+/// Checks that the directory is empty, and creates the file that marks a restore as unfinished. If that file
+/// already exists, removes the data files that the interrupted restore left behind.
 fn clear<D: Disk>(disk: &mut D) -> Result<(), BackupError> {
     let names = disk.list().map_err(|cause| backup::failed(disk, "list", "", cause))?;
     let is_begun = names.iter().any(|name| name == UNFINISHED_RESTORE);

@@ -1,12 +1,13 @@
 //! Reads what is left of a damaged data directory, for `kvstore restore`. Nothing is written.
 //!
-//! Recovery stops at the first damage, because a node must not vote after it has forgotten anything. A restore starts a
-//! new cluster and needs only the data: one intact snapshot (or none), and every entry after it. So this module collects
-//! all records that are still readable, also those after the damage, and replays them on top of each intact snapshot.
+//! Normal recovery fails at the first damage, because a node must not vote after it has lost data. A restore
+//! starts a new cluster and needs only the data: one intact snapshot (or none), and every entry after it.
+//! This module therefore collects all readable records, including those after the damage, and replays them on
+//! top of each intact snapshot.
 //!
-//! A lost record may have appended entries or replaced them. It is harmless only if a later record proves that the
-//! replayed entries are the right ones: it rewrites the log from the snapshot on, or it names a replayed entry by index
-//! and term (Raft's Log Matching Property).
+//! A lost record may have appended entries or replaced them. The loss is harmless only if a later record
+//! proves that the replayed entries are correct, either by rewriting the log from the snapshot on, or by
+//! naming a replayed entry by index and term (Raft's Log Matching Property).
 
 use bytes::Bytes;
 
@@ -22,67 +23,72 @@ use crate::wire::DecodeError;
 use crate::wire::entry::{Entry, SnapshotId};
 use crate::wire::layout::take_whole;
 
-/// The data that [`salvage`] found.
+/// The snapshot and log entries that [`salvage`] could read from a damaged data directory.
 #[derive(Debug)]
 pub struct Salvaged {
     /// The snapshot that the entries follow, or `None` if they start at index 1.
     pub snapshot: Option<RecoveredSnapshot>,
     /// The entries after the snapshot, without a gap.
     pub entries: Vec<Entry>,
-    /// What is missing after the entries, or `None` if the damage cost no data.
+    /// The part of the log after `entries` that was lost, or `None` if no entries were lost.
     pub loss: Option<Loss>,
 }
 
 /// The part of the log that damage has made unusable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loss {
-    /// The damage that ends the usable log.
+    /// The location of the damage at which the usable part of the log ends.
     pub damage: Damage,
     /// The index of the last entry that was salvaged.
     pub last_kept: LogIndex,
-    /// The highest index that the log is known to have reached. Damage at its end may hide further entries.
+    /// The highest index that the log is known to have reached. If the end of the log is damaged, it may have
+    /// had more entries.
     pub last_known: LogIndex,
 }
 
 /// A place where data is unreadable or missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
-    /// The path of the file.
+    /// The path of the damaged file.
     pub path: String,
-    /// The offset in that file, in bytes.
+    /// The byte offset of the damage in the file.
     pub offset: u64,
 }
 
 /// The effect that one record, or its loss, has on the log entries.
 #[derive(Debug)]
 enum Change {
-    /// These entries replace the log from the first one's index on. Never empty.
+    /// The record's entries replace the log from the first entry's index on. The list is never empty.
     Append(Vec<Entry>),
     /// The log ends with the entry of this index and term.
     EndsAt(LogIndex, Term),
-    /// One or more records are lost.
+    /// One or more records are unreadable, so their effect on the log is unknown.
     Unknown,
 }
 
 /// The readable part of the log.
 #[derive(Debug, Default)]
 struct ReadableLog {
-    /// The changes in the order written, each with the place to report if the replay cannot continue there.
+    /// The changes to the log in the order written. Each comes with its file and offset, which are reported
+    /// as the damage if the change cannot be replayed.
     changes: Vec<(Change, Damage)>,
     /// The ids of all snapshots that readable records refer to.
     named: Vec<SnapshotId>,
     /// The number of the last record whose header was readable.
     last_record: u64,
-    /// The end of the records in the last segment that was read.
+    /// The file and offset just past the last readable record, reported as the damage if records are missing
+    /// before the next segment.
     end: Option<Damage>,
-    /// The salt that the segment after that record is expected to have.
+    /// The checksum salt expected for the next segment, derived from the last readable record. Used if that
+    /// segment's header page is damaged.
     next_salt: Option<Salt>,
 }
 
 /// Returns as much of a directory's data as can be read without skipping an entry.
 ///
 /// # Errors
-/// Fails if the operating system cannot read a file, or an intact file has a format that this program does not know.
+/// Fails if the operating system cannot read a file, or if an intact file has a format that this program does
+/// not support.
 pub fn salvage<D: Disk>(disk: &mut D) -> Result<Salvaged, OpenError> {
     let mut remains = ReadableLog::default();
     for number in segment_numbers(disk)? {
@@ -111,7 +117,8 @@ pub fn salvage<D: Disk>(disk: &mut D) -> Result<Salvaged, OpenError> {
             Err(error) => return Err(error),
         }
     }
-    // If a damaged snapshot reaches further than the salvaged entries, it is the cause of the loss.
+    // If a damaged snapshot has a higher index than the last salvaged entry, report that snapshot as the
+    // cause of the data loss.
     let last_kept = best.last_index();
     if let Some((index, damage)) = newest_damaged.filter(|(index, _)| *index > last_kept) {
         let last_known = best.loss.map_or(index, |loss| loss.last_known.max(index));
@@ -131,7 +138,8 @@ impl Salvaged {
         self.entries.last().map_or(self.base().0, |entry| entry.index)
     }
 
-    /// Returns a sort key that prefers more entries, and then no loss.
+    /// Returns a sort key for choosing the best result. The higher last index wins; on a tie, the result
+    /// without data loss wins.
     fn rank(&self) -> (LogIndex, bool) {
         (self.last_index(), self.loss.is_none())
     }
@@ -173,7 +181,8 @@ impl ReadableLog {
         let mut end = PAGE_BYTES;
         for record in &scan.records {
             if record.header.link.number.checked_sub(1) != Some(self.last_record) {
-                // Records that are missing before a segment's first one were at the end of the segment before.
+                // If the gap comes before this segment's first record, report the damage at the end of the
+                // previous segment, where the missing records were.
                 let earlier = self.end.take().filter(|_| record.offset == PAGE_BYTES);
                 self.changes.push((Change::Unknown, earlier.unwrap_or_else(|| at(end))));
             }
@@ -181,7 +190,7 @@ impl ReadableLog {
                 Some(payload) => self
                     .decode(record.header.kind, Bytes::copy_from_slice(&bytes[payload.clone()]))
                     .map_err(|cause| OpenError::not_understood(path.clone(), record.offset as u64, cause))?,
-                // Only batches hold entries.
+                // The payload is damaged. Only batch records hold entries, so other kinds can be skipped.
                 None => (record.header.kind == RecordKind::Batch).then_some(Change::Unknown),
             };
             self.changes.extend(change.map(|change| (change, at(record.offset))));
@@ -197,7 +206,7 @@ impl ReadableLog {
         Ok(())
     }
 
-    /// Decodes an intact record. Returns `None` if it does not affect the entries.
+    /// Decodes an intact record into its effect on the log entries. Returns `None` if it has no such effect.
     fn decode(&mut self, kind: RecordKind, payload: Bytes) -> Result<Option<Change>, DecodeError> {
         Ok(match kind {
             RecordKind::State => {
@@ -230,7 +239,7 @@ impl ReadableLog {
         self.named.iter().any(|named| named.index == id.index) && !self.named.contains(&id)
     }
 
-    /// Replays the log on top of `snapshot`, or from index 1.
+    /// Replays the readable records on top of `snapshot`, or from index 1 if it is `None`.
     fn replay(&self, snapshot: Option<RecoveredSnapshot>) -> Salvaged {
         let mut log = Salvaged { snapshot, entries: Vec::new(), loss: None };
         let (base, base_term) = log.base();
@@ -251,7 +260,9 @@ impl ReadableLog {
                 Change::Append(entries) => {
                     last_known = entries[entries.len() - 1].index;
                     let previous = entries[0].index.prev();
-                    // Two adjacent entries of one term come from one leader, so the logs match up to them.
+                    // The batch continues the replayed log if no record was lost in between, or if the entry
+                    // before it has the same term. One leader then created both entries, so the earlier
+                    // entries are correct too (Log Matching).
                     let follows =
                         log.holds(previous, entries[0].term) || gap.is_none() && previous <= log.last_index();
                     if follows {
@@ -264,7 +275,7 @@ impl ReadableLog {
             gap = if follows { None } else { gap.or(Some(place)) };
         }
         // Entries with a term below the snapshot's are stale. Installing the snapshot discarded them, but the
-        // record of that may be lost or was never written.
+        // log record of that installation may be lost, or may never have been written.
         if log.entries.first().is_some_and(|first| first.term < base_term) {
             log.entries.clear();
         }

@@ -29,7 +29,8 @@ use crate::types::LogIndex;
 use crate::wire::entry::{Snapshot, SnapshotId};
 use crate::wire::layout::to_bytes;
 
-/// Receiving a snapshot pauses once this many bytes are queued for the disk. One chunk may exceed the limit.
+/// A node stops accepting snapshot chunks once this many received bytes are waiting to be written to disk.
+/// The last accepted chunk may exceed the limit.
 const MAX_WAITING_BYTES: usize = 4 << 20;
 
 /// The snapshot that is being created locally or received from the leader.
@@ -40,7 +41,7 @@ pub(super) struct SnapshotInProgress<F> {
     content: Content,
     /// The expected file size, which is an estimate for a local snapshot.
     expected_bytes: u64,
-    /// The disk space used so far, including the part that is being written.
+    /// The disk space that the snapshot file uses so far, including the part that is being written.
     taken_bytes: u64,
     /// Received bytes that have not been passed to a disk job yet.
     waiting: Vec<Bytes>,
@@ -62,7 +63,8 @@ impl<F> SnapshotInProgress<F> {
         Self { content, expected_bytes, taken_bytes: 0, waiting: Vec::new(), draft: Some(draft) }
     }
 
-    /// Verifies and queues the next received bytes. Returns the payloads of the chunks that they complete.
+    /// Verifies the next received bytes and queues them for writing. Returns the chunks of serialized state
+    /// that are now complete.
     fn receive(&mut self, bytes: Bytes) -> Result<Vec<Bytes>, SnapshotFileError> {
         let Content::Partial(id, check) = &mut self.content else {
             panic!("received snapshot bytes while no transfer is in progress")
@@ -76,7 +78,8 @@ impl<F> SnapshotInProgress<F> {
         Ok(payloads)
     }
 
-    /// Moves the queued bytes into the draft, and takes the draft if it has something to write.
+    /// Passes the received bytes to the draft (the unfinished snapshot file). If the draft then has bytes to
+    /// write, removes and returns it for a disk job.
     fn take_draft(&mut self) -> Option<Draft<F>> {
         let draft = self.draft.as_mut()?;
         if !draft.has_more() && !draft.is_named() && !self.waiting.is_empty() {
@@ -97,9 +100,9 @@ impl<D: Disk> Storage<D> {
         self.summary.state.snapshot
     }
 
-    /// Starts to write a snapshot of the local state, abandoning any pending snapshot. All entries that it
-    /// covers must be durable. `state` yields about `expected_bytes` in chunks, and is iterated and dropped
-    /// by the disk worker. An [`StorageEvent`] reports the result.
+    /// Starts to write a snapshot of the local state, abandoning any pending snapshot. All entries that the
+    /// snapshot covers must be durable. `state` yields about `expected_bytes` in chunks, and is iterated and
+    /// dropped by the disk worker. A [`StorageEvent`] reports the result.
     pub fn write_snapshot(
         &mut self,
         snapshot: Snapshot,
@@ -129,9 +132,9 @@ impl<D: Disk> Storage<D> {
         waiting.map(Bytes::len).sum::<usize>() < MAX_WAITING_BYTES
     }
 
-    /// Queues the next bytes of a received snapshot without blocking, and returns the verified state chunks
-    /// that they complete. An [`StorageEvent`] reports when the whole file is durable, or that the disk is
-    /// full.
+    /// Queues the next bytes of a received snapshot without blocking, and returns the verified chunks of
+    /// serialized state that are now complete. A [`StorageEvent`] reports when the whole file is durable, or
+    /// that the disk is full.
     ///
     /// # Errors
     /// Fails, and abandons the snapshot, if the bytes are damaged or do not match the announced snapshot.
@@ -201,7 +204,8 @@ impl<D: Disk> Storage<D> {
 
     /// Abandons the pending snapshot, if any, and removes its file.
     pub fn abandon_snapshot(&mut self) {
-        // If a job owns the draft, it is discarded when that job completes.
+        // If a disk job is writing the file right now, `on_part_written` removes the file when that job
+        // completes.
         if let Some(draft) = self.writing.take().and_then(|writing| writing.draft) {
             self.discard(draft);
         }
@@ -289,7 +293,8 @@ impl<D: Disk> Storage<D> {
     }
 
     /// Returns the additional disk space needed for a snapshot of `snapshot_bytes` and for `segments` more
-    /// segments. Space that spares and the pending snapshot already use, or are about to use, is not counted.
+    /// log segments. Space already taken by preallocated segment files and by the pending snapshot is
+    /// subtracted.
     #[must_use]
     pub fn reserve_bytes(&self, snapshot_bytes: u64, segments: u64) -> u64 {
         let missing_bytes = (segments * self.wal.segment_bytes()).saturating_sub(self.wal.spare_bytes());
@@ -312,14 +317,14 @@ impl<D: Disk> Storage<D> {
             let name = snapshot_name(before.index);
             let work = match self.snapshot_file(before.index) {
                 Ok(file) => {
-                    // two references are `file` and the one in `opened`
+                    // `file` and `self.opened` hold one reference each. Any others belong to readers.
                     let has_readers = Arc::strong_count(&file) > 2;
                     if !has_readers {
                         self.note_freeing(&file);
                     }
                     JobWork::Unlink(name, file)
                 }
-                // without an open handle, the file is freed in one step
+                // The old snapshot cannot be opened to free it gradually, so remove it in one step.
                 Err(_) => JobWork::Clear(vec![Obsolete::File(name)]),
             };
             self.begin(work);
@@ -328,8 +333,8 @@ impl<D: Disk> Storage<D> {
         Ok(())
     }
 
-    /// Releases the segments that the current snapshot covers. Some are recycled as spares, and the rest are
-    /// removed.
+    /// Releases the log segments that the current snapshot covers. Some files are kept for reuse as future
+    /// segments, and the rest are removed.
     pub(super) fn release_log(&mut self) {
         let Some(SnapshotId { index, .. }) = self.summary.state.snapshot else { return };
         let released = self.wal.release(index);

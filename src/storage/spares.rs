@@ -5,93 +5,99 @@
 use super::wal::{create, remove, rename, sync, write};
 use super::{Disk, StorageOptions, WriteError};
 
-/// The file name of a blank spare.
+/// The file name of a blank spare: a zero-filled file that will become a log segment.
 pub(super) const SPARE: &str = "spare.wal";
-/// The temporary file name of a blank spare while it is being written.
+/// The temporary name of a spare (preallocated) segment file while it is being filled with zeroes.
 pub(super) const UNFINISHED_SPARE: &str = "spare.tmp";
-/// The maximum number of spares. Further released segments are removed instead of recycled.
+/// The maximum number of spare (preallocated) segment files. Beyond it, old segments are removed instead of
+/// kept for reuse.
 const MAX_SPARES: usize = 4;
-/// The number of bytes written to a spare between syncs, as long as spares are ready in time. Log syncs,
-/// including those of other nodes on the same disk, may have to wait for such a sync: with 1 MiB, one put in
-/// a hundred took 50% longer while nodes joined.
+/// The default number of bytes written between syncs while a segment file is preallocated. It is small
+/// because log syncs on the same disk may have to wait for such a sync: with 1 MiB, one put in a hundred took
+/// 50% longer while nodes joined.
 const PART_BYTES: u64 = 256 << 10;
-/// The maximum of `Spares::hurry`. At this value, a 16 MiB spare needs four syncs.
+/// The maximum number of times that `PART_BYTES` is doubled. At this value, preallocating a 16 MiB file takes
+/// four syncs.
 const MAX_HURRY: u32 = 4;
 pub(super) static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
-/// Returns the file name that `segment` gets when it is recycled as a spare.
+/// Returns the name that the file of `segment` gets when it is kept for reuse as a future segment.
 pub(super) fn recycled_name(segment: u64) -> String {
     format!("spare-{segment:010}.wal")
 }
 
-/// Returns whether `name` is the name of a recycled segment.
+/// Returns whether `name` is the name of an old segment file that is kept for reuse.
 pub(super) fn is_recycled_name(name: &str) -> bool {
     let number = name.strip_prefix("spare-").and_then(|name| name.strip_suffix(".wal"));
     number.and_then(|number| number.parse().ok()).is_some_and(|number| recycled_name(number) == name)
 }
 
-/// Tracks the spare files of a data directory.
+/// Tracks a data directory's spares: the preallocated files that will become log segments.
 #[derive(Debug, Default)]
 pub(super) struct Spares {
     ready: Vec<String>,
-    /// The number of spares that disk jobs are still preparing.
+    /// The number of spare (preallocated) segment files that disk jobs are still preparing.
     coming: usize,
-    /// New spares are synced every [`PART_BYTES`] shifted left by this value. It increases when a spare is
-    /// not ready in time, which indicates that the syncs are the bottleneck.
+    /// How many times [`PART_BYTES`] is doubled to get the bytes written between syncs. It increases when a
+    /// preallocated file is not ready in time, so that the next one needs fewer syncs and is ready sooner.
     hurry: u32,
 }
 
 impl Spares {
-    /// Returns the number of spares, including those still being prepared.
+    /// Returns the number of spare (preallocated) segment files, including those still being prepared.
     pub(super) fn len(&self) -> usize {
         self.ready.len() + self.coming
     }
 
-    /// Returns whether the number of spares is below the limit.
+    /// Returns whether another spare (preallocated) segment file may be kept without exceeding `MAX_SPARES`.
     pub(super) fn is_below_limit(&self) -> bool {
         self.len() < MAX_SPARES
     }
 
-    /// Records that a job has started to prepare a spare.
+    /// Records that a background job will prepare one more spare (preallocated) segment file.
     pub(super) fn expect_one(&mut self) {
         self.coming += 1;
     }
 
-    /// Returns how many bytes of the next spare to write between syncs.
+    /// Returns how many bytes to write between syncs when preallocating the next segment file.
     pub(super) fn part_bytes(&self) -> u64 {
         PART_BYTES << self.hurry
     }
 
-    /// Records that a job for `expected` spares has completed and produced the files in `made`.
+    /// Records that a job that was to prepare `expected` spare segment files has produced the files in
+    /// `made`.
     pub(super) fn on_made(&mut self, expected: usize, made: Vec<String>) {
         self.coming -= expected;
         self.ready.extend(made);
     }
 
-    /// Adds an existing spare file.
+    /// Adds an existing file to the spare (preallocated) segment files that are ready for use.
     pub(super) fn add(&mut self, name: String) {
         self.ready.push(name);
     }
 
-    /// Adjusts the sync interval when the log moves to a new segment, depending on whether a spare was ready.
+    /// Adjusts the preallocation speed when the log moves to a new segment. If no preallocated file is ready,
+    /// the next one is written with fewer syncs; otherwise the number of syncs moves back towards the
+    /// default.
     pub(super) fn on_roll(&mut self) {
         let is_late = self.ready.is_empty();
         self.hurry = if is_late { MAX_HURRY.min(self.hurry + 2) } else { self.hurry.saturating_sub(1) };
     }
 
-    /// Takes a ready spare, if there is one.
+    /// Removes and returns the name of a spare (preallocated) segment file that is ready, if there is one.
     pub(super) fn take(&mut self) -> Option<String> {
         self.ready.pop()
     }
 
-    /// Takes all ready spares except one, which is kept for the next segment.
+    /// Removes and returns the names of all ready spare (preallocated) files except one, which is kept for
+    /// the next segment.
     pub(super) fn take_surplus(&mut self) -> Vec<String> {
         self.ready.split_off(self.ready.len().min(1))
     }
 }
 
-/// Creates a blank spare and returns its name, or `None` if the disk is full. The whole file is written and
-/// synced, so that later syncs do not have to allocate blocks or update its size.
+/// Preallocates a zero-filled segment file and returns its name, or `None` if the disk is full. The whole
+/// file is written and synced, so that later syncs do not have to allocate blocks or update its size.
 pub(super) fn make<D: Disk>(
     disk: &mut D,
     options: StorageOptions,
@@ -102,7 +108,7 @@ pub(super) fn make<D: Disk>(
             rename(disk, options, UNFINISHED_SPARE, SPARE)?;
             Ok(Some(SPARE.to_owned()))
         }
-        // The partial file holds no log data, and the log may need its space.
+        // The disk is full. Remove the partial file: it holds no log data, and the log may need its space.
         Err(full) if full.is_full => remove(disk, UNFINISHED_SPARE).map(|()| None),
         Err(error) => Err(error),
     }

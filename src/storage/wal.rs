@@ -25,14 +25,14 @@ use super::{StorageOptions, WriteError};
 use crate::types::LogIndex;
 use crate::wire::Writer;
 
-/// The temporary name of a segment that is created synchronously, because no spare is ready or a batch is too
-/// large for one.
+/// The temporary name of a segment that is created synchronously, because no preallocated file is ready or a
+/// batch is too large for one.
 pub(super) const UNFINISHED_SEGMENT: &str = "large.tmp";
-/// The size of a segment that is created when no spare is ready.
+/// The size of a segment that is created synchronously because no preallocated file is ready.
 const SMALL_BYTES: u64 = 1 << 20;
-/// After a start, the first spare is delayed until the log has grown by this many bytes, or the segment has
-/// only this many left. Starts often coincide with elections and membership changes, whose syncs should not
-/// wait for the spare's.
+/// After startup, preallocating the next segment is delayed until the log has grown by this many bytes, or
+/// the active segment has only this many left. Startup often coincides with elections and membership changes,
+/// whose syncs should not have to wait for the preallocation.
 const GROWTH_BYTES: usize = 128 << 10;
 
 /// Returns the file name for a segment number.
@@ -72,14 +72,15 @@ pub(super) struct Active<F> {
     pub(super) tail: Vec<u8>,
 }
 
-/// The facts about a segment that decide when it can be released, and whether it can be recycled.
+/// The metadata of a segment that is still part of the log. It determines when a snapshot makes the segment
+/// obsolete, and whether the file can then be reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RetainedSegment {
     /// The segment number, which determines the file name.
     pub(super) segment: u64,
-    /// The file size. Only segments of the configured size are recycled.
+    /// The file size in bytes. Only files of the configured segment size are reused.
     pub(super) size_bytes: u64,
-    /// The next log index at the time the segment was created.
+    /// The index that the next log entry would get when this segment was created.
     pub(super) first_index: LogIndex,
 }
 
@@ -93,14 +94,14 @@ impl RetainedSegment {
 /// A file that the log no longer depends on.
 #[derive(Debug)]
 pub(super) enum Obsolete {
-    /// A segment to recycle as a spare.
+    /// The number of a segment whose file is kept for reuse as a future segment.
     Segment(u64),
     /// A file to remove.
     File(String),
 }
 
-/// Removes or recycles obsolete files, and returns the names of the new spares. Syncs the directory after
-/// each file, so that a crash cannot leave a gap in the segment numbers.
+/// Removes obsolete files or renames them for reuse, and returns the new names of the renamed files. Syncs
+/// the directory after each file, so that a crash cannot leave a gap in the segment numbers.
 pub(super) fn clear<D: Disk>(
     disk: &mut D,
     options: StorageOptions,
@@ -136,12 +137,14 @@ pub(super) struct Wal<F> {
     chain: RecordChain,
     /// All records up to this number are durable.
     synced: u64,
-    /// The highest record number that a record or marker in the log reports as durable.
+    /// The highest record number that the log on disk itself reports as synced, in a record header or a sync
+    /// marker.
     marked: u64,
-    /// A reusable page for markers. All markers have the same length, so the rest of the page stays zero.
+    /// A reusable one-page buffer for writing sync markers. All markers have the same length, so the rest of
+    /// the page stays zero.
     marker_page: Vec<u8>,
     spares: Spares,
-    /// A spare is requested once the active segment has reached this offset.
+    /// The offset in the active segment at which preallocation of the next segment file starts.
     spare_wanted_from: usize,
     /// All segments, from the oldest to the active one.
     held: VecDeque<RetainedSegment>,
@@ -187,17 +190,18 @@ impl<F> Wal<F> {
         self.options.segment_bytes
     }
 
-    /// Returns the spares, including those still being prepared.
+    /// Returns the tracker of the spare (preallocated) segment files.
     pub(super) fn spares(&mut self) -> &mut Spares {
         &mut self.spares
     }
 
-    /// Returns whether a new spare should be requested now.
+    /// Returns whether it is time to preallocate a file for the next segment.
     pub(super) fn wants_spare(&self) -> bool {
         self.spares.len() == 0 && self.active.offset >= self.spare_wanted_from
     }
 
-    /// Returns the disk space used by spares, including those still being prepared.
+    /// Returns the disk space used by spare (preallocated) segment files, including those still being
+    /// prepared.
     pub(super) fn spare_bytes(&self) -> u64 {
         self.spares.len() as u64 * self.options.segment_bytes
     }
@@ -206,14 +210,14 @@ impl<F> Wal<F> {
     pub(super) fn capacity_bytes(&self, free_bytes: u64) -> u64 {
         let active_bytes =
             self.active.header.size_bytes.saturating_sub((self.active.offset + PAGE_BYTES) as u64);
-        // Without a spare file, the log grows one small segment at a time, so round the free space down to
-        // whole segments.
+        // Without a preallocated file, the log grows one small segment at a time, so round the free space
+        // down to whole small segments.
         let usable_bytes = free_bytes - free_bytes % self.options.segment_bytes.min(SMALL_BYTES);
         usable_bytes.saturating_add(active_bytes + self.spare_bytes())
     }
 
-    /// Releases the oldest segments that hold no live entry above `upto`, and decides which of them to
-    /// recycle. A segment qualifies if its successor started at index `upto + 1` or earlier.
+    /// Releases the oldest segments whose entries are all covered by a snapshot at `upto`, and decides which
+    /// files to reuse. A segment is released if the next segment starts at index `upto + 1` or earlier.
     pub(super) fn release(&mut self, upto: LogIndex) -> Vec<Obsolete> {
         let mut released = Vec::new();
         while self.held.get(1).is_some_and(|next| next.first_index <= upto.next()) {
@@ -283,8 +287,8 @@ impl<F> Wal<F> {
         self.sync_active(disk)
     }
 
-    /// Writes an unsynced marker with the current sync position, unless the log already contains that
-    /// position.
+    /// Writes a marker record that says how far the log is synced, unless the log already contains that
+    /// position. The marker itself is not synced.
     pub(super) fn mark_synced<D: Disk<File = F>>(&mut self, disk: &mut D) -> Result<(), WriteError> {
         if self.marked == self.synced {
             return Ok(());
@@ -337,8 +341,8 @@ struct Opening {
 }
 
 impl Opening {
-    /// Writes the header page, a state record and `record` to a spare, syncs it, and renames it to the
-    /// segment's name. Creates a new file if no spare is ready or the data does not fit.
+    /// Writes the header page, a state record and `record` to a preallocated file, syncs it, and renames it
+    /// to the segment's name. Creates a new file if no preallocated one is ready or the data does not fit.
     fn begin<D: Disk>(
         &self,
         disk: &mut D,

@@ -89,10 +89,11 @@ fn is_split_list(error: &clap::Error) -> bool {
     words.windows(2).any(|pair| pair[0].as_encoded_bytes().ends_with(b",") && pair[1] == **rest)
 }
 
-/// The items in one argument of a list that may be separated by spaces, commas or both.
+/// The list items in one command-line argument. The list `1,2 3` has the two parts `[1, 2]` and `[3]`.
 pub type Part<T> = Vec<T>;
 
-/// Parses one argument of a list with `read`, such as `2,3`, or the `2,` of `2, 3`.
+/// Splits one command-line argument at commas, and parses each item with `read`. Outer commas are ignored,
+/// because the shell splits the list `2, 3` into the arguments `2,` and `3`.
 pub fn part_of_list<T, E>(text: &str, read: impl Fn(&str) -> Result<T, E>) -> Result<Part<T>, E> {
     text.trim_matches(',').split(',').map(|item| read(item.trim())).collect()
 }

@@ -41,7 +41,7 @@ impl<S: AsFd> BlockingStream<S> {
         loop {
             match act(&mut self.0) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    // if a signal interrupts the poll, just retry
+                    // Wait until the stream is ready. If a signal interrupts the poll, the loop retries.
                     _ = poll(&mut [PollFd::new(&self.0, ready)], None);
                 }
                 done => return done,

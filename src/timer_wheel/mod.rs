@@ -40,20 +40,22 @@ use slab::Slab;
 
 use crate::time::Instant;
 
-/// The number of wheels. Each covers one base-64 digit of a tick.
+/// The number of levels in the timer wheel. Each level covers one base-64 digit of a deadline in
+/// milliseconds.
 const LEVELS: usize = 4;
-/// The number of slots per wheel, which is also the number of bits in a word of the occupancy bitmap.
+/// The number of slots per level, which is also the number of bits in that level's occupancy bitmap.
 const SLOTS: usize = 64;
-/// The number of bits of a tick that one level covers.
+/// The number of bits of a deadline (in millisecond ticks) that select a slot within one level.
 const LEVEL_BITS: u32 = SLOTS.ilog2();
-/// The number of bits of a tick that all levels cover together.
+/// The number of bits of a deadline (in millisecond ticks) that all levels cover together.
 const WHEEL_BITS: u32 = LEVEL_BITS * LEVELS as u32;
 
 /// The index of the list of timers whose deadline had already passed when they were set.
 const OVERDUE: usize = LEVELS * SLOTS;
-/// The index of the list of timers whose deadline is beyond the top level.
+/// The index of the list of timers whose deadline is too far away for the highest level of the wheel.
 const FAR: usize = OVERDUE + 1;
-/// The total number of lists. Slot `s` of level `l` is list `l * SLOTS + s`.
+/// The total number of timer lists: one per slot, plus `OVERDUE` and `FAR`. Slot `s` of level `l` is list
+/// `l * SLOTS + s`.
 const LISTS: usize = FAR + 1;
 
 /// Identifies a pending timer. Once the timer fires or is cancelled, the key is stale and never refers to
@@ -77,7 +79,7 @@ pub struct TimerKey {
 /// 4. Bit `s` of `occupied[l]` is set if and only if slot `s` of level `l` holds a timer.
 #[derive(Debug)]
 pub struct TimerWheel<T> {
-    /// The tick of the last advance.
+    /// The wheel's current time in millisecond ticks, as of the last call to `advance`.
     now: u64,
     /// One bitmap per level, with a bit set for each slot that holds a timer.
     occupied: [u64; LEVELS],
@@ -182,7 +184,8 @@ impl<T> TimerWheel<T> {
         if self.heads[OVERDUE].is_some() {
             return Some(Instant::from_millis(self.now));
         }
-        // By invariant 2, the lowest occupied slot of the lowest occupied level expires first.
+        // Lower levels expire before higher levels, and lower slots before higher slots (invariant 2), so the
+        // next timer is in the lowest occupied slot of the lowest occupied level.
         let first = (0..LEVELS).find(|level| self.occupied[*level] != 0);
         if let Some(level) = first {
             let window = shift(level + 1);
@@ -201,7 +204,8 @@ impl<T> TimerWheel<T> {
         let before = self.now;
         self.now = before.max(now.as_millis());
         self.drain(OVERDUE);
-        // Go from the lowest level up, so that timers that cascade down are not drained twice.
+        // Process the lowest level first, so that a timer that moves down to a lower level is not visited
+        // twice.
         for level in 0..LEVELS {
             let mut passed = self.occupied[level] & slots_passed(level, before, self.now);
             while passed != 0 {
@@ -215,8 +219,8 @@ impl<T> TimerWheel<T> {
         self.fire(fired);
     }
 
-    /// Empties a list. Expired timers are added to `due`, and the others move to the list where they now
-    /// belong.
+    /// Empties a timer list. Expired timers are added to `due`, and the others move to the list that matches
+    /// their deadline at the current time.
     fn drain(&mut self, list: usize) {
         let mut next = self.heads[list].take();
         self.mark(list);
@@ -279,7 +283,7 @@ impl<T> TimerWheel<T> {
         self.mark(list);
     }
 
-    /// Updates the occupancy bit of a list that has changed (invariant 4).
+    /// Sets a list's bit in `occupied` if the list holds a timer, and clears the bit otherwise (invariant 4).
     fn mark(&mut self, list: usize) {
         // The overdue list and the far list have no occupancy bit.
         let Some(word) = self.occupied.get_mut(list / SLOTS) else { return };
@@ -306,13 +310,13 @@ fn ticks_until(deadline: Instant) -> u64 {
     deadline.as_nanos().div_ceil(Instant::from_millis(1).as_nanos())
 }
 
-/// Returns the bit offset of `level`'s digit within a tick.
+/// Returns the offset of the 6 bits in a tick count that select a slot on `level`.
 fn shift(level: usize) -> u32 {
     LEVEL_BITS * level as u32
 }
 
-/// Returns a bitmap of the slots of `level` that time entered between the ticks `before` and `now`, or all
-/// slots if the level wrapped around.
+/// Returns a bitmap of the slots of `level` that the wheel reached while advancing from tick `before` to tick
+/// `now`, or all slots if the level wrapped around.
 fn slots_passed(level: usize, before: u64, now: u64) -> u64 {
     let (before, now) = (before >> shift(level), now >> shift(level));
     if before >> LEVEL_BITS != now >> LEVEL_BITS {

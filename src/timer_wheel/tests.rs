@@ -208,8 +208,8 @@ impl When {
     }
 }
 
-/// Generates distances in nanoseconds: often whole ticks, often near a level boundary, and occasionally
-/// beyond the top level.
+/// Generates time offsets in nanoseconds: often whole milliseconds, often near a boundary between levels of
+/// the wheel, and occasionally beyond the range of the highest level.
 fn nanos() -> impl Strategy<Value = u64> {
     let ticks = prop_oneof![
         4 => 0..200_u64,

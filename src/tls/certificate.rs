@@ -11,8 +11,8 @@ use crate::types::identity::{Identity, IdentityError};
 
 /// The prefix of the URI that holds a kvstore identity in a certificate.
 const SCHEME: &str = "kvstore://";
-/// The most intermediate CAs that a peer may present. This limits the cost of path building, which tries
-/// every order of CAs that share a name: 2 CAs need 5 signature checks, 3 need 16, and 5 need 100.
+/// The most intermediate CAs that a peer may present. This limits the cost of verification, which tries every
+/// order of the CAs that share a name: 2 CAs need 5 signature checks, 3 need 16, and 5 need 100.
 const MAX_INTERMEDIATES: usize = 2;
 
 /// The fields of a certificate that kvstore uses after its signature has been verified.
@@ -34,7 +34,7 @@ pub enum CertificateError {
     /// The data is not a valid X.509 certificate.
     #[error("the certificate cannot be read")]
     Unreadable,
-    /// The certificate has no `kvstore://` name, like a web server's certificate, or it has several.
+    /// The certificate has no `kvstore://` name (for example, it is a web server's), or it has several.
     #[error("the certificate has {0} names of the form kvstore://..., but must have exactly one")]
     Names(usize),
     /// The chain has too many intermediate CAs, so it was not verified.
@@ -44,7 +44,7 @@ pub enum CertificateError {
     )]
     Intermediate(usize),
     /// An intermediate CA in the chain was revoked.
-    #[error("{0} in its chain was revoked: get a certificate from another CA")]
+    #[error("{0} in the certificate's chain was revoked: get a certificate from another CA")]
     Revoked(String),
     /// The `kvstore://` name cannot be parsed.
     #[error("the certificate has an invalid identity: {0}")]
@@ -120,7 +120,7 @@ impl CertificateKind {
     /// Returns the kind and the serial number of a certificate.
     pub(super) fn of(der: &[u8]) -> Result<(Self, String), CertificateError> {
         let certificate = parse(der)?;
-        // Version 1 has no extensions, so an old root cannot say that it is a CA.
+        // X.509 version 1 has no extensions, so a root certificate of that version cannot be marked as a CA.
         let may_be_root = certificate.is_ca() || certificate.version() == X509Version::V1;
         let kind = if may_be_root && certificate.subject() == certificate.issuer() {
             Self::Root
@@ -143,7 +143,8 @@ pub fn day(seconds: i64) -> String {
     time.map_or_else(|_| "an out-of-range date".to_owned(), |time| time.to_datetime().date().to_string())
 }
 
-/// Parses exactly one certificate. Trailing bytes are an error, because they could be a second one.
+/// Parses exactly one DER certificate. Trailing bytes are an error, because they could be a second
+/// certificate.
 pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertificateError> {
     match X509Certificate::from_der(der) {
         Ok(([], certificate)) => Ok(certificate),

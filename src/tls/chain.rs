@@ -1,6 +1,7 @@
-//! Certificate chains: which CA issued which certificate, which of them expires first, and how messages name them.
+//! Builds certificate chains, finds the certificate that expires first, and describes certificates for error
+//! messages.
 //!
-//! Nothing here decides whether a peer is accepted. That is the job of `rustls`, in the `verifier` module.
+//! This module does not decide whether a peer is accepted. `rustls` does that, in the `verifier` module.
 
 use std::fmt;
 
@@ -10,15 +11,17 @@ use x509_parser::error::X509Error;
 use super::certificate::{Certificate, CertificateError, CertificateKind, day, parse};
 use crate::types::identity::Principal;
 
-/// The longest subject or issuer name that a message quotes, in characters. An unauthenticated peer chooses these names.
+/// The most characters of a subject or issuer name that an error message quotes. The limit is needed because
+/// an unauthenticated peer can send names of any length.
 const MAX_NAME_CHARS: usize = 120;
 
-/// The certificate of a node, a user or a CA. `Display` names it for a message.
+/// The certificate of a node, a user or a CA. `Display` describes it for error messages, for example as "the
+/// certificate of node 2".
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ChainCertificate {
     pub(super) der: CertificateDer<'static>,
     pub(super) kind: CertificateKind,
-    /// The node or user that it names, if any.
+    /// The node or user that the certificate identifies, or `None` if it has no kvstore identity.
     pub(super) owner: Option<Principal>,
     pub(super) subject: String,
     pub(super) issuer: String,
@@ -44,8 +47,8 @@ impl ChainCertificate {
         })
     }
 
-    /// Returns whether `ca` issued this certificate. Comparing names is not enough, because a new CA often
-    /// reuses the name.
+    /// Returns whether `ca` issued this certificate. Checks the signature as well as the issuer name, because
+    /// a new CA often reuses the name of the old one.
     fn is_issued_by(&self, ca: &Self) -> bool {
         let verify =
             || Some(parse(&self.der).ok()?.verify_signature(Some(parse(&ca.der).ok()?.public_key())));
@@ -53,7 +56,8 @@ impl ChainCertificate {
             && matches!(verify(), Some(Ok(()) | Err(X509Error::SignatureUnsupportedAlgorithm)))
     }
 
-    /// Returns why this certificate is not valid at `now` (seconds since 1970) and what to do, or `None` if it is valid.
+    /// Returns why this certificate is not valid at `now` (seconds since 1970) and how to fix that, or `None`
+    /// if it is valid.
     pub(super) fn validity_error(&self, now: i64) -> Option<String> {
         if now > self.expires {
             return Some(format!("expired on {}; {}", day(self.expires), self.renewal_hint()));
@@ -91,20 +95,21 @@ impl fmt::Display for ChainCertificate {
     }
 }
 
-/// Describes `certificate` for a message. It is either `leaf` or one of the CAs presented with `leaf`.
+/// Describes `certificate` for an error message. `certificate` is either `leaf` or one of the CAs in the
+/// chain of `leaf`.
 pub(super) fn name_in_chain(certificate: &ChainCertificate, leaf: &ChainCertificate) -> String {
     if certificate == leaf { leaf.to_string() } else { format!("{certificate} in the chain of {leaf}") }
 }
 
-/// The local certificate and the CAs above it, as far as the local files contain them.
+/// This node's or user's certificate and the CAs that issued it, as far as the local files contain them.
 ///
 /// Invariant: `path` starts with the local certificate, each later element issued the one before it, and
 /// `1 <= verified <= path.len()`.
 #[derive(Debug)]
 pub(super) struct Chain {
     path: Vec<ChainCertificate>,
-    /// The number of certificates below the first trusted CA. Only their dates are checked: a trusted CA is
-    /// accepted even if expired.
+    /// The number of certificates in `path` before the first trusted CA. Peers check the validity periods of
+    /// only these certificates, because a trusted CA is accepted even if it has expired.
     verified: usize,
     /// The intermediate CAs to present in a handshake, since the peer may trust only the root.
     pub(super) intermediates: Vec<CertificateDer<'static>>,
@@ -117,7 +122,9 @@ impl Chain {
         trusted: &[ChainCertificate],
         untrusted: &[ChainCertificate],
     ) -> Self {
-        // A renewed or cross-signed CA has several certificates. All are presented, and the peer chooses.
+        // Collect every possible issuer, because a renewed or cross-signed CA has several certificates. The
+        // handshake presents all the intermediate ones, so that the peer can find a path to a CA that it
+        // trusts.
         let (mut found, mut next) = (vec![&leaf], 0);
         while let Some(&child) = found.get(next) {
             for ca in untrusted.iter().chain(trusted) {
@@ -157,14 +164,17 @@ impl Chain {
         self.path[..self.verified].iter().map(|certificate| certificate.expires).fold(i64::MAX, i64::min)
     }
 
-    /// Returns why a peer that trusts the same CAs rejects the dates in this chain at `now`, if it does.
+    /// Returns an error message if a certificate below the first trusted CA is expired or not valid yet at
+    /// `now`. Peers that trust the same CAs then reject this chain.
     pub(super) fn validity_error(&self, now: i64) -> Option<String> {
         self.path[..self.verified].iter().find_map(|certificate| self.explain_validity(certificate, now))
     }
 
-    /// Explains a peer's "certificate expired" alert, which names no certificate and also means "not valid yet".
+    /// Returns the likely cause of a peer's "certificate expired" alert. The alert does not say which
+    /// certificate is at fault, and is also sent for one that is not valid yet.
     pub(super) fn explain_expiry_alert(&self, now: i64) -> String {
-        // The peer may trust only the root, so it may have checked an intermediate CA that is trusted here.
+        // Check all intermediate CAs, even locally trusted ones. A peer that trusts only the root checks
+        // their validity periods too.
         let checked = || self.path.iter().filter(|certificate| certificate.kind != CertificateKind::Root);
         checked().find_map(|certificate| self.explain_validity(certificate, now)).unwrap_or_else(|| {
             let first = checked().min_by_key(|certificate| certificate.expires).unwrap_or(self.leaf());

@@ -30,11 +30,12 @@ use crate::types::identity::Principal;
 
 /// The file names in a credential directory. They match those of a Kubernetes TLS secret.
 const PARTS: [&str; 3] = ["tls.key", "tls.crt", CA_FILE];
-/// The only file in a directory whose CAs are trusted.
+/// The file in a credential directory that lists the trusted CAs. CAs in the other files are not trusted.
 const CA_FILE: &str = "ca.crt";
 /// How messages refer to a single PEM file that holds the key, the certificate and the CAs.
 const SINGLE_FILE: &str = "the file";
-/// The maximum size of one file. A bundle of all public CAs is about a quarter of this.
+/// The maximum size of a key, certificate or revocation list file. A bundle of all public CAs is about a
+/// quarter of this size.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// A private key with its certificate and trusted CAs, ready for TLS connections. Clones share the same data.
@@ -45,12 +46,13 @@ pub struct Credential {
     trusted: Arc<RootCertStore>,
     /// The certificates of the CAs in `trusted`, in the same order.
     trusted_cas: Arc<[ChainCertificate]>,
-    /// See [`Credential::trust_summary`].
+    /// The log line that lists the trusted CAs. See [`Credential::trust_summary`].
     trust_summary: Arc<str>,
     revoked: Arc<Revoked>,
     dialling: Arc<ClientConfig>,
     accepting: Arc<ServerConfig>,
-    /// Set by [`Credential::read`]. A node uses [`CredentialFiles`] instead, which keeps disk reads off its event loop.
+    /// The files to reload before each new connection. Only [`Credential::read`] sets this field. A node uses
+    /// [`CredentialFiles`] instead, which keeps disk reads off its event loop.
     source: Option<Arc<Mutex<CredentialSource>>>,
 }
 
@@ -158,7 +160,8 @@ impl Credential {
         }
         let chain = Chain::build(leaf, &trusted, &untrusted);
         check_intermediate(&chain.intermediates, &Revoked::default())?; // peers check their revocation lists
-        // A user's certificate may come from a CA that only the nodes trust.
+        // Verify the chain only for a node. A user's certificate may come from a CA that only the nodes
+        // trust, so it cannot be verified against the user's files.
         if let Principal::Node(_) = certificate.identity.who() {
             check_node_chain(&chain, &trusted)?;
         }
@@ -186,12 +189,12 @@ impl Credential {
         let nodes = verifier::of_nodes(trusted.clone(), rules.clone(), &provider).map_err(unfit)?;
         let clients = verifier::of_clients(trusted.clone(), rules.clone(), &provider).map_err(unfit)?;
         let mut dialling = versions(ClientConfig::builder_with_provider(provider.clone()))
-            .dangerous() // still safe: the custom verifier wraps the standard one of rustls
+            .dangerous() // safe: our verifier wraps the standard `rustls` verifier
             .with_custom_certificate_verifier(nodes)
             .with_client_auth_cert(presented(&chain), key.clone_key())
             .map_err(of_key)?;
-        // Disable session resumption: a ticket would skip the certificate check, works for only one node, and
-        // saves no round trip.
+        // Disable TLS session resumption. A resumed session would skip the certificate check, a ticket is
+        // valid only at the node that issued it, and resuming saves no round trip in TLS 1.3.
         dialling.resumption = rustls::client::Resumption::disabled();
         let mut accepting = versions(ServerConfig::builder_with_provider(provider))
             .with_client_cert_verifier(clients)
@@ -219,7 +222,7 @@ impl Credential {
         &self.certificate
     }
 
-    /// Returns the first certificate to expire among the owner's and the CAs above it.
+    /// Returns the earliest expiry among this credential's certificate and the CAs in its chain.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn expiry(&self) -> Expiry {
@@ -227,8 +230,8 @@ impl Credential {
         Expiry { at: first.expires, ca: (first.kind != CertificateKind::Owner).then(|| first.to_string()) }
     }
 
-    /// Returns the name and expiry time of each trusted CA, unless it is in the owner's chain or a renewed certificate
-    /// for the same name and key is trusted too.
+    /// Returns the name and expiry time of each trusted CA outside this credential's chain. Skips a CA
+    /// certificate if a renewed one, with the same name and key, is also trusted.
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn other_ca_expiries(&self) -> impl Iterator<Item = (String, i64)> {
         let cas = || self.trusted_cas.iter().zip(&self.trusted.roots);
@@ -261,8 +264,8 @@ impl Credential {
         other.trusted.roots.iter().all(|root| self.trusted.roots.contains(root))
     }
 
-    /// Starts TLS as a client. A credential from [`Credential::read`] first reads its files again, and uses the last
-    /// usable contents if they are missing, damaged or expired.
+    /// Starts TLS as a client. A credential from [`Credential::read`] first reloads its files, and keeps
+    /// their last usable contents if they are now missing, damaged or expired.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn dial(&self) -> Tls {
@@ -275,8 +278,8 @@ impl Credential {
         Tls::dial(&credential.dialling, Vec::new()).presenting(credential.local(error.clone()))
     }
 
-    /// Starts TLS on a connection from this node to another node. The hello identifies the caller as a node
-    /// through ALPN.
+    /// Starts TLS on a connection from this node to another node. The TLS `ClientHello` announces through
+    /// ALPN that the caller is a node.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn dial_as_node(&self) -> Tls {
@@ -294,13 +297,14 @@ impl Credential {
         Local { chain: self.chain.clone(), reload_error }
     }
 
-    /// Fails if peers would reject the dates in the chain at `now`, in seconds since 1970.
+    /// Returns an error if peers would reject the chain as expired or not valid yet at `now`, in seconds
+    /// since 1970.
     fn check_time(&self, now: i64) -> Result<(), CredentialError> {
         self.chain.validity_error(now).map_or(Ok(()), |why| Err(CredentialError::Rejected(why)))
     }
 }
 
-/// The files of a client's credential.
+/// The location and contents of a client's credential files, kept so that they can be reloaded.
 ///
 /// Invariant: `credential` was parsed from `texts`, the last usable contents of the files.
 #[derive(Debug)]
@@ -313,12 +317,14 @@ struct CredentialSource {
 }
 
 impl CredentialSource {
-    /// Reads the files again. A damaged certificate file does not delay a new revocation list, or the reverse.
+    /// Reloads the certificate files and the revocation list separately, so that damage to one does not block
+    /// an update of the other.
     fn refresh(&mut self) {
         let pem = FileContents::read_pem(&self.path)
             .and_then(|pem| self.replace(FileContents { pem, revoked: self.texts.revoked.clone() }));
         let list = FileContents::read_list(&self.path).and_then(|list| {
-            // Deleting the list must not make a revoked node trusted again.
+            // Keep the previous revocation list if the file was deleted, so that revoked nodes do not become
+            // trusted again.
             let revoked = list.or_else(|| self.texts.revoked.clone());
             self.replace(FileContents { pem: self.texts.pem.clone(), revoked })
         });
@@ -342,14 +348,15 @@ impl CredentialSource {
     }
 }
 
-/// The contents of a credential's files, sorted by role.
+/// The private key, certificate and CAs parsed from a credential's files.
 #[derive(Default)]
 struct Parts {
     key: Option<PrivateKeyDer<'static>>,
     leaf: Option<ChainCertificate>,
-    /// The CAs in `ca.crt`, or in the single file.
+    /// The trusted CAs: those in `ca.crt`, or all CAs if the credential is a single PEM file.
     trusted: Vec<ChainCertificate>,
-    /// The CAs in `tls.crt` or `tls.key`. They only complete the local chain.
+    /// The CAs found only in `tls.crt` or `tls.key`. They complete the local certificate's chain, but are not
+    /// trusted to identify peers.
     untrusted: Vec<ChainCertificate>,
 }
 
@@ -418,8 +425,11 @@ fn summarize_trust(
     revoked: &[ChainCertificate],
     untrusted: &[ChainCertificate],
 ) -> String {
-    let groups =
-        [("trusted CAs", trusted), ("revoked", revoked), ("not trusted, as not in ca.crt", untrusted)];
+    let groups = [
+        ("trusted CAs", trusted),
+        ("revoked", revoked),
+        ("not trusted because they are not in ca.crt", untrusted),
+    ];
     let groups = groups.iter().filter(|(_, cas)| !cas.is_empty()).map(|(title, cas)| {
         let cas = cas
             .iter()
@@ -437,7 +447,8 @@ fn of_key(error: rustls::Error) -> CredentialError {
     }
 }
 
-/// Fails if nodes that trust the same CAs would reject a node's chain, whatever the time.
+/// Returns an error if peers that trust the same CAs would reject a node's certificate chain for a reason
+/// other than the current time.
 fn check_node_chain(chain: &Chain, trusted: &[ChainCertificate]) -> Result<(), CredentialError> {
     let checked =
         verifier::check_local(chain.accepted_until(), &presented(chain), &root_store(trusted)?, &provider());
@@ -451,7 +462,7 @@ fn check_node_chain(chain: &Chain, trusted: &[ChainCertificate]) -> Result<(), C
     })
 }
 
-/// The name of a file for messages, and its contents.
+/// A file's name, as used in error messages, and its contents.
 type PemFile = (&'static str, Vec<u8>);
 
 /// The raw contents of a credential's files.
@@ -463,7 +474,7 @@ struct FileContents {
     revoked: Option<Vec<u8>>,
 }
 
-/// Omits the contents, which include the private key.
+/// Omits the file contents from debug output, because they include the private key.
 impl fmt::Debug for FileContents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("FileContents").finish_non_exhaustive()
@@ -471,8 +482,8 @@ impl fmt::Debug for FileContents {
 }
 
 impl FileContents {
-    /// Returns whether this revocation list is that of `other` with lines added, and ends with a complete
-    /// line.
+    /// Returns whether this revocation list differs from that of `other`, still contains all of its lines,
+    /// and ends with a newline.
     fn extends_list_of(&self, other: &FileContents) -> bool {
         let [ours, theirs]: [&[u8]; 2] =
             [self, other].map(|texts| texts.revoked.as_ref().map_or(&[][..], AsRef::as_ref));
@@ -512,7 +523,8 @@ impl FileContents {
     }
 }
 
-/// Reads a file of at most `MAX_FILE_BYTES`. A mistyped path could name a large backup or an endless device.
+/// Reads a file, and fails if it exceeds `MAX_FILE_BYTES`. Without a limit, a mistyped path to a large backup
+/// or an endless device could exhaust memory.
 fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     let mut text = Vec::new();
     match File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut text)? as u64 {
@@ -535,8 +547,8 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
 /// alternative takes several times as long to build as the rest of the project. See `docs/decisions.md`.
 #[expect(deprecated)]
 fn ring_provider() -> CryptoProvider {
-    // Omit the default group, P-384: it is ten times slower than these and adds nothing to certificates with
-    // 128-bit security.
+    // Omit P-384 from the default key exchange groups. It is ten times slower than X25519 and P-256, and adds
+    // no security when the certificates provide only 128 bits.
     let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1];
     CryptoProvider { kx_groups, ..ring::default_provider() }
 }

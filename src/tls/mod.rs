@@ -34,7 +34,8 @@ pub use self::revoked::Revoked;
 
 /// The first byte of every TLS connection: the content type of a handshake record.
 pub const FIRST_BYTE: u8 = 0x16;
-/// The DNS name in every node's certificate. Addresses can change, so they are not used to identify nodes.
+/// The DNS name that every node's certificate contains, and that clients verify in place of the host name.
+/// Certificates therefore stay valid when a node's address changes.
 pub const NODE_NAME: &str = "node.kvstore";
 /// The ALPN protocol name that a node sends when it connects to another node.
 const NODE_PROTOCOL: &[u8] = b"kvstore-node";
@@ -98,7 +99,7 @@ fn describe_alert(alert: AlertDescription) -> &'static str {
             "the peer reports that this certificate was revoked: request a new one"
         }
         AlertDescription::CertificateRequired => "the peer requires a certificate: pass one with --tls FILE",
-        AlertDescription::AccessDenied => "the peer belongs to another cluster than this certificate",
+        AlertDescription::AccessDenied => "the peer reports that this certificate belongs to another cluster",
         AlertDescription::BadCertificate | AlertDescription::CertificateUnknown => {
             "the peer does not accept this certificate: see the peer's log for the reason"
         }
@@ -109,8 +110,8 @@ fn describe_alert(alert: AlertDescription) -> &'static str {
     }
 }
 
-/// The local certificate chain, kept to explain a peer's alert. An alert is a single byte and carries no
-/// details.
+/// The local certificate chain, kept to explain why a peer rejected it. The peer's TLS alert is only a
+/// one-byte code and carries no details.
 #[derive(Debug)]
 struct Local {
     chain: Arc<Chain>,
@@ -156,9 +157,9 @@ pub struct Tls {
 }
 
 enum HandshakeState {
-    /// Waiting for the client's hello. Parsing it needs no cryptography.
+    /// The server is waiting for the TLS `ClientHello`, which can be parsed without cryptography.
     Greeting(Acceptor, Arc<ServerConfig>),
-    /// The client's hello has arrived and waits for [`Tls::respond`]. The buffer holds any bytes that
+    /// The TLS `ClientHello` has arrived and waits for [`Tls::respond`]. The buffer holds any bytes that
     /// followed it.
     Greeted(Box<Accepted>, Arc<ServerConfig>, Vec<u8>),
     /// The handshake is in progress or complete.
@@ -203,7 +204,8 @@ impl Tls {
         Self::new(HandshakeState::Greeting(Acceptor::default(), config.clone()))
     }
 
-    /// Decrypts all of `cipher` and appends the plaintext to `plain`. No readable plaintext stays buffered.
+    /// Decrypts the bytes in `cipher` and appends the plaintext to `plain`. All decrypted data is returned by
+    /// this call; none stays buffered.
     ///
     /// # Errors
     /// Any error is fatal to the connection. If [`Tls::has_output`] is true afterwards, an alert remains to
@@ -315,7 +317,8 @@ impl Tls {
         }
     }
 
-    /// Returns whether the peer claimed to be a node in its hello. The claim is not authenticated.
+    /// Returns whether the peer announced through ALPN that it is a node. This is not authenticated, so any
+    /// client can announce it.
     #[must_use]
     pub fn claims_to_be_node(&self) -> bool {
         self.claims_to_be_node
@@ -359,8 +362,8 @@ impl Tls {
         self.records.arrived
     }
 
-    /// Returns the total cost of decrypting the records received, in bytes. Small records count as more than
-    /// their size, because each record has a fixed overhead.
+    /// Returns the estimated CPU cost of decrypting all records so far, as an equivalent number of bytes.
+    /// Small records count as more than their size, because each record has a fixed overhead.
     #[must_use]
     pub fn work(&self) -> usize {
         self.records.work
@@ -399,13 +402,13 @@ impl fmt::Debug for HandshakeState {
 
 impl HandshakeState {
     fn open(mut connection: Connection) -> Self {
-        connection.set_buffer_limit(None); // the buffers are drained within each call
+        connection.set_buffer_limit(None); // no limit needed: each call drains the buffers
         Self::Open(connection)
     }
 }
 
-/// Feeds a whole or partial record to `connection` and appends all available plaintext to `plain`, even if an
-/// error follows it.
+/// Feeds a whole or partial TLS record to `connection` and appends the decrypted data to `plain`. Data
+/// decrypted before an error is appended too.
 fn open(
     connection: &mut Connection,
     mut record: &[u8],

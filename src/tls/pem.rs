@@ -1,8 +1,9 @@
-//! Reads PEM files as other tools write them, and rejects a file rather than skip a part of it.
+//! Reads PEM files in the layouts that common tools produce. An unusable part of a file is an error and is
+//! never skipped.
 //!
-//! The parser in `rustls` finds a marker only at the start of a line and skips unknown blocks. It would silently drop a
-//! certificate that follows a byte order mark, or one that was appended to a file without a final newline. This module
-//! therefore finds the blocks, and `rustls` only decodes them.
+//! The parser in `rustls` finds `-----BEGIN` only at the start of a line and skips unknown blocks. It would
+//! silently drop a certificate that follows a byte order mark, or one that was appended to a file without a
+//! final newline. This module therefore finds the blocks, and `rustls` only decodes them.
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -26,7 +27,8 @@ pub struct PemError {
     reason: String,
 }
 
-/// Decodes UTF-8, or the UTF-16 that PowerShell writes. Removes byte order marks and turns CRLF and CR into LF.
+/// Decodes UTF-8, or the UTF-16 that PowerShell writes. Removes byte order marks and turns CRLF and CR into
+/// LF.
 pub(super) fn decode_text(bytes: &[u8]) -> String {
     let text = match bytes {
         [0xff, 0xfe, ..] if bytes.len().is_multiple_of(2) => {
@@ -38,7 +40,8 @@ pub(super) fn decode_text(bytes: &[u8]) -> String {
     text.replace('\u{feff}', "").replace("\r\n", "\n").replace('\r', "\n")
 }
 
-/// Returns every key and certificate in `bytes`. Lines that start with `#`, and text between blocks, are comments.
+/// Returns every key and certificate in the PEM text `bytes`. Lines that start with `#`, and text between PEM
+/// blocks, are treated as comments.
 pub(super) fn parse(bytes: &[u8]) -> Result<Blocks, PemError> {
     let text = decode_text(bytes);
     let lines = text.lines().map(|line| if line.trim_start().starts_with('#') { "" } else { line });
@@ -59,7 +62,7 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Blocks, PemError> {
     }
 }
 
-/// Rejects a line between blocks that looks like the remains of a key or certificate.
+/// Returns an error if a line outside any PEM block looks like part of a damaged key or certificate.
 fn check_comment(line: &str) -> Result<(), &'static str> {
     if line.contains(|c: char| c.is_ascii_control() && !c.is_ascii_whitespace()) {
         return Err(
@@ -68,7 +71,7 @@ fn check_comment(line: &str) -> Result<(), &'static str> {
         );
     }
     let has_marker = ["--BEG", "--END", "BEGIN CERTIFICATE"].iter().any(|marker| line.contains(marker));
-    // The base64 of every certificate longer than 255 bytes starts with these letters.
+    // The base64 encoding of a certificate longer than 255 bytes starts with `MII`.
     let is_base64 = line.trim_start().starts_with("MII") && line.len() >= 64;
     if has_marker || is_base64 {
         return Err("found part of a PEM block without a valid BEGIN line. Copy the file again");
@@ -100,7 +103,8 @@ impl Blocks {
             "PRIVATE KEY" | "RSA PRIVATE KEY" | "EC PRIVATE KEY" => {
                 self.keys.push(PrivateKeyDer::from_pem_slice(normalized(label).as_bytes()).map_err(damaged)?);
             }
-            // Tools write these next to keys. They have no effect on identity or trust.
+            // Ignore these block types. Tools write them next to keys, and they have no effect on identity or
+            // trust.
             "EC PARAMETERS" | "DH PARAMETERS" | "PUBLIC KEY" | "CERTIFICATE REQUEST" => {}
             "X509 CRL" => return unsupported("Remove it, and list its serial numbers in the file `revoked`"),
             "TRUSTED CERTIFICATE" => {

@@ -8,12 +8,14 @@ use rustls::{Error, PeerMisbehaved};
 const HEADER_BYTES: usize = 5;
 /// The maximum size of a TLS record, including its header.
 pub const MAX_RECORD_BYTES: usize = HEADER_BYTES + (16 << 10) + 256;
-/// The minimum cost of a record, in bytes.
+/// The minimum decryption cost counted for one TLS record, as an equivalent number of bytes.
 const LEAST_WORK: usize = 512;
-/// The extra cost, in bytes, of a record without plaintext, such as a key update.
+/// The extra cost counted for a TLS record without plaintext, such as a key update, as an equivalent number
+/// of bytes.
 const EMPTY_RECORD_WORK: usize = 4 << 10;
-/// The allowance, in bytes, for records without plaintext. Each plaintext byte received restores one byte of
-/// it. A well-behaved peer updates its keys only once in millions of records.
+/// The most bytes of TLS records without plaintext that a peer may send before the connection fails. Each
+/// plaintext byte received allows one more byte. A well-behaved peer sends such a record (a key update) only
+/// once in millions of records.
 const MAX_EMPTY_BYTES: usize = 4 << 10;
 /// The minimum that a record without plaintext counts towards `MAX_EMPTY_BYTES`.
 const MIN_EMPTY_BYTES: usize = 1 << 10;
@@ -25,7 +27,7 @@ pub(super) struct Records {
     header: [u8; HEADER_BYTES],
     /// The number of bytes received of the current record.
     pub(super) arrived: usize,
-    /// The total cost of all complete records, in bytes.
+    /// The estimated cost of decrypting all complete records so far, as an equivalent number of bytes.
     pub(super) work: usize,
     empty_bytes: usize,
 }
@@ -53,8 +55,8 @@ impl Records {
         HEADER_BYTES + usize::from(u16::from_be_bytes([high, low]))
     }
 
-    /// Accounts for the bytes last returned by `next`, after decryption. `said` is the amount of plaintext
-    /// that they produced, or `None` during the handshake.
+    /// Updates the counters after the bytes last returned by `next` have been decrypted. `said` is the number
+    /// of plaintext bytes that they produced, or `None` during the handshake.
     ///
     /// # Errors
     /// Fails if the peer has sent too many records without plaintext.

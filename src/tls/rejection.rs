@@ -9,7 +9,8 @@ use super::certificate::{Certificate, CertificateKind, parse};
 use super::chain::{ChainCertificate, name_in_chain};
 use crate::types::identity::Principal;
 
-/// The number of presented CAs that are examined. The verifier rejects a longer chain for its length alone.
+/// The most CAs of a peer's chain that are searched for the cause of a rejection. A longer chain is rejected
+/// for its length, so no search is needed.
 const MAX_EXAMINED: usize = 3;
 
 /// Explains why `leaf`, presented with `intermediates`, was rejected with `error`.
@@ -40,7 +41,7 @@ pub(super) fn explain_signature(error: &CertificateError, leaf: &CertificateDer<
     }
 }
 
-/// Converts a time of `rustls` to seconds since 1970.
+/// Converts a `rustls` timestamp to seconds since 1970.
 pub(super) fn seconds(time: UnixTime) -> i64 {
     0_i64.saturating_add_unsigned(time.as_secs())
 }
@@ -61,7 +62,8 @@ fn culprit<'a>(error: &CertificateError, chain: &'a [ChainCertificate]) -> Optio
         CertificateError::UnsupportedSignatureAlgorithmContext { signature_algorithm_id: id, .. } => {
             all.find(|one| is_signed_with(one, id))
         }
-        // The untrusted issuer is that of the topmost presented certificate.
+        // Follow the presented chain upwards from the leaf. The last certificate reached is the one whose
+        // issuer is unknown.
         CertificateError::UnknownIssuer => {
             let issuer = |child: &&ChainCertificate| {
                 chain.iter().find(|ca| ca.kind == CertificateKind::Intermediate && ca.subject == child.issuer)
@@ -135,7 +137,7 @@ fn reason(error: &CertificateError, culprit: &ChainCertificate, revoked_cas: &[C
             _ => format!("lacks the DNS name {NODE_NAME}"),
         },
         CertificateError::Revoked => "was revoked: replace it with a new one".to_owned(),
-        // Only the check of the cluster name returns this error.
+        // Only the cluster name check in `PolicyVerifier` returns `ApplicationVerificationFailure`.
         CertificateError::ApplicationVerificationFailure if let Ok(read) = Certificate::read(&culprit.der) => {
             let cluster = read.identity.cluster();
             format!("is for another cluster, {cluster:?}: check that the address and --tls FILE are for the \
@@ -162,7 +164,8 @@ fn reason(error: &CertificateError, culprit: &ChainCertificate, revoked_cas: &[C
     }
 }
 
-/// Returns the text of `error`. `rustls` exposes some errors of its path builder only by name.
+/// Returns the text of `error`, unwrapping `Other`. `rustls` has no variant for some verification errors, so
+/// callers recognize them by this text.
 fn cause(error: &CertificateError) -> String {
     match error {
         CertificateError::Other(OtherError(cause)) => cause.to_string(),

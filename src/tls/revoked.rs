@@ -22,7 +22,8 @@ impl Revoked {
     /// newline.
     pub fn parse(text: &str) -> Result<Self, CredentialError> {
         if !text.ends_with('\n') {
-            // The file was probably truncated by a full disk or an interrupted copy.
+            // A list without a final newline was probably truncated by a full disk or an interrupted
+            // transfer.
             let why = "the file seems truncated, as it does not end with a newline; copy it again, or remove \
                  it if no certificate is revoked";
             return Err(CredentialError::Revoked(why.to_owned()));
@@ -42,7 +43,8 @@ impl Revoked {
         }
     }
 
-    /// Returns the line that revokes `serial`. A `name` that looks like a serial number becomes a comment.
+    /// Returns the revocation list line for `serial`, followed by `name`. If `name` looks like a serial
+    /// number, it is written after `#`, because the line would otherwise be rejected.
     #[must_use]
     pub fn line(serial: &str, name: &str) -> String {
         if hides_serial(name) { format!("{serial} # {name}") } else { format!("{serial} {name}") }
@@ -59,7 +61,8 @@ impl Revoked {
 fn parse_line(line: &str) -> Result<Option<String>, String> {
     let (entry, comment) = line.split_once('#').unwrap_or((line, ""));
     let (first, name) = entry.trim().split_once(char::is_whitespace).unwrap_or((entry.trim(), ""));
-    // Appending to a file without a final newline joins the new entry to the last word.
+    // Detect a `serial=...` line that was appended to a file without a final newline. It then continues the
+    // previous line's comment and would be ignored.
     let is_joined = comment.split_whitespace().any(|word| word.find("serial=").is_some_and(|at| at > 0));
     if is_joined || hides_serial(name) {
         return Err(
@@ -80,9 +83,11 @@ fn is_hex(word: &str) -> bool {
     word.contains(|c| c != ':') && word.chars().all(|c| c.is_ascii_hexdigit() || c == ':')
 }
 
-/// Returns whether the text after a serial number seems to contain another one, which would not be revoked.
+/// Returns whether the text after a line's serial number seems to contain a second serial number. Only the
+/// first one on a line is revoked, so the second would be silently ignored.
 fn hides_serial(text: &str) -> bool {
-    /// The length of the serial numbers that `kvstore certs` issues. Other tools issue longer ones.
+    /// The number of hexadecimal digits in the serial numbers that `kvstore certs` issues. Other tools issue
+    /// longer ones.
     const DIGITS: usize = 16;
     let first = text.split_whitespace().next().unwrap_or_default();
     let first = first.strip_prefix("0x").unwrap_or(first);

@@ -1,5 +1,6 @@
-//! `rustls` verifies the peer's certificate, but its errors do not say which certificate is at fault. The verifiers here
-//! wrap it, add the rules about clusters and revocation, and record an explanation of each rejection.
+//! Verifies the peer's certificate. The verifiers here wrap those of `rustls`, add kvstore's cluster name and
+//! revocation checks, and record an explanation of each rejection, because `rustls` errors do not say which
+//! certificate is at fault.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -22,7 +23,8 @@ use super::{Revoked, node_name, rejection};
 use crate::types::identity::Principal;
 
 thread_local! {
-    /// Explains the last rejection on this thread. It cannot travel in the error, whose variant selects the alert.
+    /// The explanation of the last certificate rejection on this thread. It cannot be stored in the `rustls`
+    /// error, because changing the error's variant would change the TLS alert sent to the peer.
     static REJECTION: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
@@ -92,8 +94,8 @@ fn rejection(error: super::CertificateError) -> CertificateError {
     CertificateError::Other(OtherError(Arc::new(error)))
 }
 
-/// Verifies a node's local chain, both as a client and as a server, as a peer with the `trusted` CAs would.
-/// The check uses the time `at`, in seconds since 1970, because the local clock may be wrong.
+/// Verifies this node's certificate chain, both as a client and as a server, as a peer with the `trusted` CAs
+/// would. The check uses the time `at` (seconds since 1970) instead of the local clock, which may be wrong.
 pub(super) fn check_local(
     at: i64,
     shown: &[CertificateDer<'_>],

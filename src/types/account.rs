@@ -1,34 +1,37 @@
-//! Accounts, which share each limit fairly among the authenticated identities.
+//! Accounts, which share each resource limit fairly among the authenticated identities.
 //!
-//! One rule covers every limit: an identity may hold at most [`HELD_PER_FREE`] times what it leaves free. An
-//! identity that is alone therefore gets 15/16 of a limit, and the largest holder is always the first to be
-//! rejected. The rule needs no configuration and no list of identities. Switches share packet buffers in the
-//! same way (Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches", 1998).
+//! One rule covers every limit: an identity may hold at most [`HELD_PER_FREE`] times the amount that remains
+//! free. A single identity can therefore use 15/16 of a limit, and the largest holder is always the first to
+//! be rejected. The rule needs no configuration and no list of identities. Network switches share packet
+//! buffers in the same way (Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet
+//! Switches", 1998).
 
 use std::collections::BTreeMap;
 
 use super::identity::{Identity, Principal};
 
-/// How many units of a limit an identity may hold for each unit that it leaves free. Sessions are replicated, so this
-/// is part of the log format.
+/// An identity may hold at most this many units of a limited resource for each unit that remains free. Every
+/// node applies this rule to sessions when it applies the log, so changing the value changes the log format.
 const HELD_PER_FREE: u64 = 15;
 
-/// The identity that is charged for a request: a hash of the user name or node id in its certificate.
+/// The identity whose share of the resource limits a request counts against: a hash of the user name or node
+/// id in the client's certificate.
 ///
-/// Permissions are not hashed, so all certificates of one user share an account. Two names with the same hash would
-/// share their limits, and nothing else.
+/// Permissions are not hashed, so all certificates of one user share an account. A hash collision would make
+/// two users share their limits, but not their permissions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Account(pub u64);
 
 impl Account {
-    /// The account shared by all plain-text clients. They have every permission and are indistinguishable, so
-    /// they may use a whole limit.
+    /// The account shared by all plain-text clients. They have every permission and cannot be told apart, so
+    /// fair sharing does not apply and they may use all of a resource.
     pub const ANONYMOUS: Self = Self(0);
 
     /// Returns the account of a client with this certificate, or [`Account::ANONYMOUS`] without one.
     #[must_use]
     pub fn of(identity: Option<&Identity>) -> Self {
-        // FNV-1a: accounts are stored, and the standard library's hashers may change between releases.
+        // Hash with FNV-1a, because accounts are stored on disk and the standard library's hashers may change
+        // between Rust releases.
         const OFFSET_BASIS: u64 = 0xCBF2_9CE4_8422_2325;
         const PRIME: u64 = 0x0100_0000_01B3;
         let name = match identity.map(Identity::who) {
@@ -40,9 +43,10 @@ impl Account {
         Self(hash.max(1))
     }
 
-    /// Returns how much more this account may take of a limit, if it holds `held` and `free` is left.
+    /// Returns how many more units of a limited resource this account may take, if it holds `held` units and
+    /// `free` units are unused.
     ///
-    /// An account that holds nothing may take all that is left, so the last unit of a limit is usable too.
+    /// An account that holds nothing may take all unused units, so that the resource can be used completely.
     #[must_use]
     pub fn allowance(self, held: u64, free: u64) -> u64 {
         if self == Self::ANONYMOUS || held == 0 {
@@ -51,16 +55,19 @@ impl Account {
         free.saturating_mul(HELD_PER_FREE).saturating_sub(held) / (HELD_PER_FREE + 1)
     }
 
-    /// Returns whether this account may take `amount` more, if it holds `held` and `free` is left.
+    /// Returns whether this account may take `amount` more units of a limited resource, if it holds `held`
+    /// units and `free` units are unused.
     ///
-    /// This is for limits that the last request may exceed: an account that may take all that is left may also take more.
+    /// The limit is soft: if the account may take all unused units, its request is allowed even if `amount`
+    /// exceeds `free`.
     #[must_use]
     pub fn may_take(self, amount: usize, held: usize, free: usize) -> bool {
         let allowance = self.allowance(held as u64, free as u64);
         free > 0 && (allowance == free as u64 || amount as u64 <= allowance)
     }
 
-    /// Returns whether this account may take one more of `limit` slots, given the holder of each occupied slot.
+    /// Returns whether this account may take one more of `limit` slots, given the holder of each occupied
+    /// slot.
     #[must_use]
     pub fn may_join(self, holders: impl Iterator<Item = Account>, limit: usize) -> bool {
         let (total, held) =
@@ -69,9 +76,10 @@ impl Account {
     }
 }
 
-/// The use of one limit on one node, in total and by account.
+/// Tracks how much of one limited resource is in use on a node, in total and by account.
 ///
-/// Invariant: `by_account` has no zero, and no entry for [`Account::ANONYMOUS`], whose allowance does not depend on it.
+/// Invariant: `by_account` contains no zero amounts. It omits [`Account::ANONYMOUS`], to which fair sharing
+/// does not apply.
 #[derive(Debug, Default)]
 pub struct Usage {
     total: usize,
@@ -91,7 +99,8 @@ impl Usage {
         self.by_account.get(&account).copied().unwrap_or(0)
     }
 
-    /// Returns whether `account` may take `amount` more of `limit`. See [`Account::may_take`].
+    /// Returns whether `account` may take `amount` more units of a resource whose total is limited to
+    /// `limit`. See [`Account::may_take`].
     #[must_use]
     pub fn allows(&self, account: Account, amount: usize, limit: usize) -> bool {
         account.may_take(amount, self.held_by(account), limit.saturating_sub(self.total))

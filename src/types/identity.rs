@@ -47,8 +47,8 @@ impl fmt::Display for Principal {
     }
 }
 
-/// A permission that a user has or that a request needs. Each variant includes the earlier ones, within its
-/// key prefix.
+/// A permission that a user has or that a request needs. Each variant includes the weaker ones: for example,
+/// `Write` also allows reading the keys with the same prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Permission<'a> {
     /// Allows viewing the cluster's status, but no keys or values.
@@ -88,10 +88,10 @@ pub enum IdentityError {
          %HH"
     )]
     Permission(String),
-    /// The user has this number of permissions, which exceeds the limit.
+    /// The user has too many permissions. Contains their number.
     #[error("{0} permissions are too many: {max} at most", max = Identity::MAX_PERMISSIONS)]
     TooManyPermissions(usize),
-    /// The URI has this length in bytes, which exceeds the limit.
+    /// The identity URI is too long. Contains its length in bytes.
     #[error("cluster, name and permissions are too long together: {0} bytes, {max} at most", max = Identity::MAX_BYTES)]
     TooLong(usize),
 }

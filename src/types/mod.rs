@@ -142,7 +142,8 @@ impl From<LogIndex> for Revision {
 
 impl BootNumber {
     /// Returns the next boot number, increased by a step derived from the random value `drawn`. With a fixed
-    /// step, a clone of a directory would reach the same number as the original and be mistaken for it.
+    /// step, a copied data directory would reach the same boot number as the original, and peers could not
+    /// distinguish the two.
     #[must_use]
     pub fn next(self, drawn: u64) -> BootNumber {
         BootNumber(self.0.saturating_add(1 + (drawn >> 40)))
@@ -192,8 +193,8 @@ impl fmt::Display for ClusterId {
 pub enum ClientId {
     /// An id that the client library generates. Its session is ephemeral and expires when idle.
     Ephemeral {
-        /// The cluster time at which the id was generated. Only a recent id can open a session, so an expired
-        /// session can never be reopened.
+        /// The cluster time at which the id was generated. Only a recently generated id can open a session,
+        /// so an expired session can never be reopened.
         born: ClusterTime,
         /// Random bits that make the id unique among clients.
         nonce: u64,

@@ -46,7 +46,7 @@ fn is_of_interface(host: &str) -> bool {
 }
 
 /// Returns whether `host` is a wildcard address such as `0.0.0.0` or `::`, which other machines cannot
-/// connect to. The system resolver also treats `0` as one.
+/// connect to. `0` counts too, because the system resolver reads it as `0.0.0.0`.
 #[must_use]
 pub fn is_wildcard(host: &str) -> bool {
     bare(host) == "0" || address(host).is_some_and(|address| address.is_unspecified())

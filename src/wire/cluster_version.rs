@@ -24,8 +24,8 @@ use thiserror::Error;
 
 use super::layout::layout;
 
-/// The cluster versions that this build supports, in ascending order. Keep at least those of the last two
-/// releases, so that operators can skip a release.
+/// The cluster versions that this build supports, in ascending order. Keep at least the versions of the last
+/// two releases, so that operators can skip a release when upgrading.
 const VERSIONS: [u32; 1] = [
     // 0.1: the formats of the first release.
     1,
@@ -47,7 +47,7 @@ impl VersionRange {
     /// Checks that a cluster version is within this range.
     ///
     /// # Errors
-    /// Otherwise returns an error that says which release to install.
+    /// Fails if the version is outside the range. The error says which release to install.
     pub fn check(self, cluster_version: u32) -> Result<(), ClusterVersionError> {
         match (self.lowest..=self.highest).contains(&cluster_version) {
             true => Ok(()),

@@ -20,7 +20,7 @@ pub enum DecodeError {
         /// The number of bytes left in the input.
         left: usize,
     },
-    /// This many bytes remain after the end of the value.
+    /// The input has extra bytes after the end of the value. Contains their number.
     #[error("{0} unexpected bytes after the end of the value")]
     Trailing(usize),
     /// An enum tag is unknown to this build.
@@ -32,7 +32,7 @@ pub enum DecodeError {
         tag: u8,
     },
     /// A length prefix exceeds its field's limit.
-    #[error("{what} of {length} bytes, at most {limit} are allowed")]
+    #[error("{what} of {length} bytes exceeds the limit of {limit} bytes")]
     TooLong {
         /// The name of the field, for the error message.
         what: &'static str,

@@ -34,8 +34,9 @@ pub const ENTRY_HEADER_BYTES: usize = 25;
 pub struct HardState {
     /// The latest term that this node has seen (`currentTerm`).
     pub term: Term,
-    /// The candidate that received this node's vote in the current term (`votedFor`). It includes the
-    /// incarnation, so that the vote does not carry over to a new directory with the same id.
+    /// The candidate that received this node's vote in the current term (`votedFor`). It includes the id of
+    /// the candidate's data directory, so that the vote does not carry over to a replacement with the same
+    /// node id.
     pub voted_for: Option<Member>,
 }
 
@@ -85,7 +86,8 @@ layout! {
 pub enum Goal {
     /// The member is to be removed from the cluster.
     Leave,
-    /// The member is to be replaced by this node. If the id is its own, a new data directory replaces it.
+    /// The member is to be replaced by the node with this id. If that is the member's current id, the node
+    /// rejoins with a new data directory.
     ReplacedBy(NodeId),
 }
 
@@ -116,8 +118,8 @@ impl Field<Option<Goal>> for Goal {
 pub struct MemberRecord {
     /// The node id, which is unique within the configuration.
     pub id: NodeId,
-    /// The incarnation of the node's data directory. `None` means that the node is invited, and the first
-    /// directory to connect with this id is accepted.
+    /// The random id of the node's data directory. `None` means that the node was added but has not joined
+    /// yet; the first data directory to connect with this node id is then accepted.
     pub directory: Option<Incarnation>,
     /// The node's advertised `HOST:PORT`, not resolved. Empty until the node has joined.
     pub address: String,
@@ -174,8 +176,8 @@ impl Configuration {
         })
     }
 
-    /// Creates a cluster's initial configuration, in which all members are voters. Returns `None` in the same
-    /// cases as [`Configuration::new`].
+    /// Creates a cluster's initial configuration, in which all members are voters. Returns `None` if `voters`
+    /// is empty, too long or has duplicate ids.
     #[must_use]
     pub fn bootstrap(
         cluster: ClusterId,
@@ -193,13 +195,14 @@ impl Configuration {
         Self::new(cluster, cluster_version, voters.into_iter().map(record).collect())
     }
 
-    /// Returns all nodes, including invited ones, sorted by id.
+    /// Returns the records of all nodes, sorted by id, including nodes that were added but have not joined
+    /// yet.
     #[must_use]
     pub fn records(&self) -> &[MemberRecord] {
         &self.records
     }
 
-    /// Returns the node with this id, even if it is only invited.
+    /// Returns the record of the node with this id, even if that node has not joined yet.
     #[must_use]
     pub fn record(&self, id: NodeId) -> Option<&MemberRecord> {
         self.records.iter().find(|record| record.id == id)
@@ -231,8 +234,8 @@ impl Field for Configuration {
         put(records, out);
     }
 
-    /// Fails if the cluster version is too new for this build, because the remaining fields may have an
-    /// unknown format.
+    /// Decodes a configuration. Fails if its cluster version is too new for this build, because the remaining
+    /// fields may have an unknown format.
     fn take(bytes: &mut Reader, _: &'static str) -> Result<Self, DecodeError> {
         let (cluster, cluster_version) = (take(bytes, "cluster")?, bytes.u32()?);
         if cluster_version > VersionRange::SUPPORTED.highest {
@@ -250,10 +253,11 @@ impl Field for Configuration {
 pub struct JoinRecord {
     /// The id of the cluster that the directory joined.
     pub cluster: ClusterId,
-    /// A log index at which the directory was a member. Its absence from older configurations does not mean
-    /// that it was removed.
+    /// A log index at which this node was a member. A configuration before this index may omit the node,
+    /// which does not mean that the node was removed.
     pub index: LogIndex,
-    /// The index of the configuration that permanently removed the directory, if any.
+    /// The index of the configuration entry that permanently removed this node, or `None` if it was not
+    /// removed.
     pub removed: Option<LogIndex>,
 }
 

@@ -47,9 +47,11 @@ pub enum FrameKind {
     Request = 6,
     /// A [`super::client::Response`] from a node to a client.
     Response = 7,
-    /// A [`super::hello::DialBack`], the only frame that its sender writes on that connection.
+    /// A [`super::hello::DialBack`], which asks a peer to confirm that it opened certain connections. The
+    /// sender writes no other frame on this connection.
     DialBack = 8,
-    /// A [`super::hello::Confirmation`], the response to a dial-back. The sender then closes the connection.
+    /// A [`super::hello::Confirmation`], in which a node confirms the connections that it opened, in response
+    /// to a `DialBack` frame. The sender then closes the connection.
     Confirmation = 9,
 }
 
@@ -67,7 +69,7 @@ impl FrameKind {
 /// A complete frame whose checksum has been verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// Determines how the payload is decoded.
+    /// The type of the frame, which determines how the payload is decoded.
     pub kind: FrameKind,
     /// The payload, not yet decoded.
     pub payload: Bytes,
@@ -80,14 +82,14 @@ pub enum FrameError {
     /// The peer speaks another protocol. Contains the first byte that differs from the magic.
     #[error("not the kvstore protocol: a frame must start with 4B 56, but byte {0:02X} was received")]
     Magic(u8),
-    /// The frame has this unsupported protocol version.
-    #[error("protocol version {0}, this node speaks version {VERSION}")]
+    /// The frame has an unsupported protocol version, which is given here.
+    #[error("the frame has protocol version {0}, but this program supports only version {VERSION}")]
     Version(u8),
-    /// The frame has this unknown kind.
+    /// The frame's kind byte, given here, is unknown.
     #[error("unknown frame kind {0}")]
     Kind(u8),
     /// The payload is longer than the receiver allows on this connection.
-    #[error("frame of {length} bytes, at most {limit} are allowed here")]
+    #[error("frame payload of {length} bytes exceeds this connection's limit of {limit} bytes")]
     TooLarge {
         /// The payload length in the header, in bytes.
         length: u32,
@@ -130,7 +132,7 @@ pub fn encode(kind: FrameKind, out: &mut Writer, write: impl FnOnce(&mut Writer)
 }
 
 /// Computes a frame's checksum. The first 8 header bytes are temporarily moved next to the payload, so that
-/// one CRC call covers both. For typical small frames, two calls take twice as long.
+/// one CRC call covers both. For typical small frames, two CRC calls would take twice as long.
 fn checksum(frame: &mut [u8]) -> u32 {
     let header: [u8; HEADER_BYTES] = *frame.first_chunk().expect("a frame begins with a header");
     frame.copy_within(..8, HEADER_BYTES - 8);

@@ -29,7 +29,8 @@ use crate::types::{BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, No
 pub struct DialNumber(pub u64);
 
 impl DialNumber {
-    /// The value in the hello of the node that accepted the connection.
+    /// The placeholder that the accepting node sends in its hello, because only the node that opens a
+    /// connection assigns it a number.
     pub const NONE: Self = Self(0);
 }
 
@@ -53,23 +54,26 @@ pub struct PeerHello {
     pub node: NodeId,
     /// The random id of the sender's data directory.
     pub incarnation: Incarnation,
-    /// The sender's current boot number.
+    /// The sender's boot number, which increases each time it starts.
     pub boot: BootNumber,
     /// The last index in the sender's durable log. It can decrease, but never below the commit index.
     pub last_index: LogIndex,
-    /// The number with which the sender can confirm this connection in a dial-back. Zero in a response.
+    /// A random number that identifies this connection. The receiver verifies the sender by connecting to its
+    /// known address and asking whether the number is its own (a dial-back). Zero in the accepting node's
+    /// hello.
     pub dial: DialNumber,
     /// The `HOST:PORT` at which clients and peers reach the sender.
     pub advertise: String,
-    /// During bootstrap, the nodes that the sender has met, sorted by id. It includes the sender once all its
-    /// configured peers have responded.
+    /// While a new cluster is forming, the nodes that the sender has exchanged hellos with, sorted by id. The
+    /// sender adds itself once all its configured peers have responded.
     pub met: Vec<Member>,
     /// A log index at which the sender was a member, or zero if it has not joined yet.
     pub joined: LogIndex,
-    /// Whether the sender is a member whose log lists it at another address than `advertise`. It has then
-    /// either moved or been cloned.
+    /// Whether the sender is a member whose log lists it at a different address than `advertise`. If so, the
+    /// node has either moved or was started from a copy of the member's data directory.
     pub has_moved: bool,
-    /// The latest voters that the sender can prove committed. The receiver compares them with its own log.
+    /// The latest set of voters that the sender knows to be committed, if any. The receiver checks that its
+    /// log has the same voters at that index.
     pub committed_voters: Option<VotersAt>,
     /// The range of cluster versions that the sender supports.
     pub versions: VersionRange,
@@ -96,38 +100,40 @@ layout! {
 }
 formats! { part PeerHello }
 
-/// A dial-back, which verifies incoming connections. A node connects to a peer's known address and asks which
-/// of these dial numbers the peer used to connect to it. The request needs no authentication, because the
-/// numbers are unguessable.
+/// A request that verifies who opened incoming connections. Each connection's hello carries a random dial
+/// number. A node connects back to the peer's known address and asks which of these numbers the peer sent.
+/// The request needs no authentication, because the numbers are unguessable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DialBack {
-    /// The id of the node that sends the dial-back.
+    /// The id of the node that asks for the confirmation.
     pub node: NodeId,
     /// The sender's advertised `HOST:PORT`.
     pub advertise: String,
-    /// The dial numbers from the hellos that are being verified.
+    /// The random connection numbers to confirm, taken from the hellos of the unverified incoming
+    /// connections.
     pub dials: Vec<DialNumber>,
 }
 
 impl DialBack {
-    /// The maximum number of dial numbers in one dial-back.
+    /// The maximum number of connections that one `DialBack` request can ask about.
     pub const MAX_DIALS: usize = 256;
 }
 
 layout! { struct DialBack { node, advertise, dials: UpTo<{ DialBack::MAX_DIALS }> } }
 formats! { part DialBack }
 
-/// The response to a dial-back ([`DialBack`]). The connection is closed afterwards.
+/// The response to a [`DialBack`]: it lists which of the connections in question the responding node really
+/// opened. The connection that carries it is closed afterwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Confirmation {
     /// The id of the responding node.
     pub node: NodeId,
     /// The random id of the responding node's data directory.
     pub incarnation: Incarnation,
-    /// The responding node's current boot number.
+    /// The responding node's boot number, which increases each time it starts.
     pub boot: BootNumber,
-    /// The requested dial numbers that belong to open connections of the responding node, except those known
-    /// to lead to a node other than the requester.
+    /// The confirmed connection numbers: those in the request that identify an open outgoing connection of
+    /// the responding node. A connection known to lead to a node other than the requester is not confirmed.
     pub dials: Vec<DialNumber>,
 }
 
@@ -182,33 +188,36 @@ formats! { part ServerHello }
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum RejectReason {
-    /// The receiver sent an invalid or unexpected frame.
+    /// The rejected side sent an invalid or unexpected frame.
     Malformed = 1,
-    /// The receiver sent a frame that exceeds the size limit.
+    /// The rejected side sent a frame that exceeds the size limit.
     FrameTooLarge = 2,
-    /// The receiver belongs to a different cluster.
+    /// The rejected node belongs to a different cluster.
     WrongCluster = 3,
-    /// The receiver's id is already used by the sender or by another node.
+    /// The rejected node's id is already used by the rejecting node or by another node.
     DuplicateId = 4,
-    /// The receiver's boot number is lower than one seen before, so its directory was rolled back.
+    /// The rejected node's boot number is lower than one seen before, so its data directory was rolled back.
     OldBoot = 6,
-    /// The sender has reached its connection limit.
+    /// The rejecting node has reached its connection limit.
     Busy = 7,
     /// The two nodes' peer lists contradict each other.
     Contradiction = 8,
-    /// The receiver's log is shorter than it is known to have been, so its directory was rolled back.
+    /// The rejected node's log is shorter than it is known to have been, so its data directory was rolled
+    /// back.
     StaleDirectory = 9,
-    /// The dial-back failed: the node that the receiver claims to be did not confirm this connection.
+    /// The rejected node's identity could not be verified: the node at its known address did not confirm that
+    /// it opened this connection.
     NotConfirmed = 10,
-    /// The receiver is not in the configuration: it was removed, or never added.
+    /// The rejected node is not in the configuration: it was removed, or never added.
     Removed = 11,
-    /// The receiver connected too early: the change that lets it join is still in flight.
+    /// The rejected node connected too early: the membership change that lets it join is still in progress.
     Early = 12,
-    /// The receiver does not support the current cluster version.
+    /// The rejected node does not support the current cluster version.
     ClusterVersion = 13,
-    /// The receiver presented no certificate, or the wrong one.
+    /// The rejected side presented no certificate, or the wrong one.
     Certificate = 14,
-    /// The sender is loading its data directory, and has processed nothing from this connection.
+    /// The rejecting node is still loading its data directory, and has processed nothing from this
+    /// connection.
     Loading = 15,
 }
 
@@ -240,10 +249,12 @@ pub struct Reject {
     pub reason: RejectReason,
     /// A human-readable line with the cause and a suggested fix.
     pub message: String,
-    /// For [`RejectReason::Removed`]: the index of the configuration that removed the receiver, or zero if the sender
-    /// has no record of a removal. It does not apply to a node that joined after that index.
+    /// For [`RejectReason::Removed`]: the index of the configuration that removed the rejected node, or zero
+    /// if the sender has no record of a removal. A node that joined after that index is not affected by the
+    /// removal.
     pub removed: Option<LogIndex>,
-    /// The sender's hello, if the receiver is to act on this rejection and so must verify its sender.
+    /// The rejecting node's hello. It is included if the rejected node must act on the rejection, so that it
+    /// can first verify who sent it.
     pub sender: Option<Box<PeerHello>>,
 }
 

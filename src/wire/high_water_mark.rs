@@ -10,20 +10,22 @@ use crate::types::{BootNumber, LogIndex};
 /// Invariant: `before` <= `index`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HighWaterMark {
-    /// The highest boot number seen for the node's directory.
+    /// The highest boot number seen for the node. Boot numbers increase each time a node starts.
     pub boot: BootNumber,
-    /// The highest committed index that was durable on the node in a boot **before** `boot`.
+    /// The highest committed index that was durable on the node in any run **before** the one numbered
+    /// `boot`.
     pub before: LogIndex,
-    /// The highest committed index that was durable on the node in any boot, including `boot`.
+    /// The highest committed index that was durable on the node in any run, including the one numbered
+    /// `boot`.
     pub index: LogIndex,
 }
 
 /// The evidence that a data directory was rolled back to an old copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RollbackEvidence {
-    /// The node was seen earlier with this higher boot number.
+    /// The node reports a lower boot number than it did before. Contains the earlier, higher number.
     Boot(BootNumber),
-    /// An earlier boot had stored the log up to this higher index.
+    /// The node's log is shorter than it was in an earlier run. Contains the index that the log had reached.
     Index(LogIndex),
 }
 
@@ -37,9 +39,9 @@ impl HighWaterMark {
         *self != old
     }
 
-    /// Checks a node's reported boot number and last durable index against this mark, and returns the
-    /// evidence of a rollback, if any. Progress within the reported boot is ignored, because the log may have
-    /// grown since the report.
+    /// Checks a node's reported boot number and last durable index against this high-water mark, and returns
+    /// the evidence of a rollback, if any. Only progress from earlier runs of the node counts, because in the
+    /// current run its log may have grown since it sent the report.
     #[must_use]
     pub fn forgotten_by(&self, boot: BootNumber, last_index: LogIndex) -> Option<RollbackEvidence> {
         let floor = self.floor(boot);
@@ -49,7 +51,8 @@ impl HighWaterMark {
         }
     }
 
-    /// Returns the highest index reached by boots before `boot`, which must be at least `self.boot`.
+    /// Returns the highest index that the node reached in runs before the one numbered `boot`, which must be
+    /// at least `self.boot`.
     fn floor(&self, boot: BootNumber) -> LogIndex {
         if self.boot < boot { self.index } else { self.before }
     }

@@ -1,6 +1,7 @@
 //! Code shared by the test suites, the benches and the fuzz targets of kvstore.
 //!
-//! This crate has no tests of its own. They are in `tests/components`, so that a plain `cargo test` runs them.
+//! This crate has no tests of its own. They are in `tests/components`, so that a plain `cargo test` runs
+//! them.
 
 #![expect(missing_docs, reason = "this crate is not published")]
 

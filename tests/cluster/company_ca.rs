@@ -13,8 +13,9 @@ use tempfile::TempDir;
 use testkit::is_installed;
 use testkit::setup::{CALM, ProcessOutput, eventually, program, run};
 
-/// Creates the CAs and one directory per identity. The keys are SEC 1 after `EC PARAMETERS`, PKCS #1 and PKCS #8, and each
-/// certificate follows openssl's description of it. Only `ours` is in the node's `ca.crt`, without a final newline.
+/// Creates the CAs and one directory per identity. The keys are SEC 1 after `EC PARAMETERS`, PKCS #1 and PKCS
+/// #8, and each certificate follows openssl's description of it. Only `ours` is in the node's `ca.crt`,
+/// without a final newline.
 const SCRIPT: &str = r#"
 sec1() { openssl ecparam -name prime256v1 -genkey -out $1; }
 pkcs1() { openssl genrsa -traditional -out $1 2048; }

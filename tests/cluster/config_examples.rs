@@ -1,4 +1,5 @@
-//! Runs the configuration examples in `docs/operations.md` with the real tools. Only addresses and paths are replaced.
+//! Runs the configuration examples in `docs/operations.md` with the real tools. Only addresses and paths are
+//! replaced.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -85,7 +86,8 @@ fn nginx_passes_on_the_events_of_each_node_without_buffering_them() -> Result<()
     Ok(())
 }
 
-/// Starts HAProxy with `proxy`, and waits until its health checks pass on node 1 and get 503 from the other nodes.
+/// Starts HAProxy with `proxy`, and waits until its health checks pass on node 1 and get 503 from the other
+/// nodes.
 fn check_haproxy_finds_the_leader(proxy: &str, directory: &Path) -> Result<()> {
     let port = claim_port()?;
     let socket = directory.join("stats");

@@ -61,8 +61,8 @@ impl Attacker {
         }
     }
 
-    /// Sends a failing compare-and-set under one new id after another until it is rejected as busy. Returns how many
-    /// were applied.
+    /// Sends a failing compare-and-set under one new id after another until it is rejected as busy. Returns
+    /// how many were applied.
     fn flood(&mut self, client: impl Fn(u64) -> ClientId) -> Result<u64> {
         const BATCH: u64 = 256;
         let request = |id| {

@@ -327,7 +327,8 @@ fn view_is_small_self_contained_and_uses_only_existing_state_fields() -> Result<
     let is_part = |sign: char| sign.is_ascii_lowercase() || sign == '_';
     let fields =
         view.split(" state.").skip(1).map(|rest| rest.split(|sign| !is_part(sign)).next().unwrap_or(""));
-    let fields: BTreeSet<&str> = fields.collect();
+    // A comment that ends in " state." names no field.
+    let fields: BTreeSet<&str> = fields.filter(|field| !field.is_empty()).collect();
     ensure!(fields.len() > 5, "{fields:?}");
     for field in fields {
         ensure!(state.get(field).is_some(), "the view reads {field}, which the state lacks: {state}");

@@ -44,8 +44,8 @@ impl Drop for LoadingNode {
     }
 }
 
-/// Kills the leader, node 1, and restarts it as a loading node. The followers are paused meanwhile, so that their redials
-/// reach the new process. Returns once they have elected a leader on that evidence.
+/// Kills the leader, node 1, and restarts it as a loading node. The followers are paused meanwhile, so that
+/// their redials reach the new process. Returns once they have elected a leader on that evidence.
 fn replace_leader_with_loading_node(cluster: &mut Cluster, options: &[&str]) -> Result<LoadingNode> {
     (1..3).try_for_each(|node| stop(cluster, node))?;
     cluster.signal(0, Signal::KILL)?;

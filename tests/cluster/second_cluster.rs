@@ -9,8 +9,8 @@ use kvstore::local_cluster::{Cluster, list_of_others};
 use rustix::process::Signal;
 use testkit::setup::{CALM, ProcessOutput, kv, program, run, stop, with_options};
 
-/// Bootstraps a cluster of the first `initial` nodes, writes `key`, and grows it to `nodes`. The first nodes list only
-/// each other in `--peers`.
+/// Bootstraps a cluster of the first `initial` nodes, writes `key`, and grows it to `nodes`. The first nodes
+/// list only each other in `--peers`.
 fn grown(initial: usize, nodes: usize) -> Result<Cluster> {
     let mut cluster = Cluster::new(program(), nodes, |node, ports| {
         let join = if node < initial { &[][..] } else { &["--join"] };
@@ -39,7 +39,8 @@ fn unmount(cluster: &mut Cluster, node: usize) -> Result<()> {
     Ok(fs::rename(cluster.data(node), cluster.data(node).with_extension("aside"))?)
 }
 
-/// Checks that a node logs this reason to wait instead of bootstrapping. That line comes long after the bootstrap delay.
+/// Checks that a node logs this reason to wait instead of bootstrapping. That line comes long after the
+/// bootstrap delay.
 fn check_waits(cluster: &mut Cluster, node: usize, since: Instant, reason: &str) -> Result<()> {
     let is_outcome = |line: &str| line.contains("no cluster yet") || line.contains("cluster=");
     let line = cluster.wait_for_line(node, since, is_outcome)?;

@@ -48,7 +48,7 @@ fn rolled_back_node_with_a_diverged_log_cannot_remove_the_other_members() -> Res
     let since = Instant::now();
     for node in [1, 2] {
         cluster.start(node)?;
-        cluster.wait_for_line(node, since, |line| line.contains("otherwise stop node 1"))?;
+        cluster.wait_for_line(node, since, |line| line.contains("stop node 1"))?;
     }
     kill(&mut cluster, 0)?;
     ensure!(kv(&cluster, 1, "get key")?.text() == "acknowledged\n");
@@ -56,8 +56,8 @@ fn rolled_back_node_with_a_diverged_log_cannot_remove_the_other_members() -> Res
     Ok(())
 }
 
-/// Reads the first frame of a dial and responds with `reject(hello)`. Returns the hello's node id, or `None` if the
-/// connection was a dial-back or failed.
+/// Reads the first frame of a dial and responds with `reject(hello)`. Returns the hello's node id, or `None`
+/// if the connection was a dial-back or failed.
 fn reject_dial(
     mut stream: TcpStream,
     credential: Option<&Credential>,
@@ -95,8 +95,8 @@ fn send(stream: &mut TcpStream, tls: Option<&mut Tls>, plain: &[u8]) -> Option<(
     stream.write_all(&cipher).ok()
 }
 
-/// Listens at the address of node 3, and sends nodes 1 and 2 each rejection that a node may act on. Each one is
-/// sent until both nodes have dialled three times, which shows that they survived it.
+/// Listens at the address of node 3, and sends nodes 1 and 2 each rejection that a node may act on. Each one
+/// is sent until both nodes have dialled three times, which shows that they survived it.
 fn reject_all_dials(cluster: &Cluster) -> Result<()> {
     let listener = TcpListener::bind(cluster.endpoint(2))?;
     listener.set_nonblocking(true)?;

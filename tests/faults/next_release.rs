@@ -51,8 +51,9 @@ fn build() -> Result<PathBuf> {
         .env("CARGO_BUILD_BUILD_DIR", target)
         .env("CARGO_TARGET_DIR", &work)
         .current_dir(&tree);
-    // Cargo sets these variables for this test. Build scripts such as ring's are run again when they change, so
-    // inheriting them would make this build and the next `cargo test` both recompile the shared dependencies.
+    // Cargo sets these variables for this test. Build scripts such as ring's are run again when they change,
+    // so inheriting them would make this build and the next `cargo test` both recompile the shared
+    // dependencies.
     for (name, _) in std::env::vars_os() {
         let prefixes = ["CARGO_MANIFEST_", "CARGO_PKG_", "OUT_DIR"];
         if prefixes.iter().any(|prefix| name.as_encoded_bytes().starts_with(prefix.as_bytes())) {

@@ -1,8 +1,9 @@
-//! Checks the imports in `src`: layers import only from lower layers, sibling folders do not import each other in a
-//! cycle, and I/O stays in a few modules so that the simulator can replace it.
+//! Checks the imports in `src`: layers import only from lower layers, sibling folders do not import each
+//! other in a cycle, and I/O stays in a few modules so that the simulator can replace it.
 //!
-//! The check reads paths from the text of each file, in `use` declarations and elsewhere. It skips unit tests, and it
-//! does not follow glob imports or `as` renames. `clippy.toml` has the other rules for determinism.
+//! The check reads paths from the text of each file, in `use` declarations and elsewhere. It skips unit
+//! tests, and it does not follow glob imports or `as` renames. `clippy.toml` has the other rules for
+//! determinism.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -146,8 +147,8 @@ fn forbidden(imports: &[Import]) -> BTreeSet<String> {
 
 /// Returns the imports that are part of a cycle between sibling folders.
 ///
-/// A folder may use what its parent's `mod.rs` defines. If the parent only re-exports the name, the import counts as
-/// one from the folder that the name comes from.
+/// A folder may use what its parent's `mod.rs` defines. If the parent only re-exports the name, the import
+/// counts as one from the folder that the name comes from.
 fn cycles(imports: &[Import]) -> BTreeSet<String> {
     let folders: BTreeSet<String> =
         imports.iter().filter_map(|import| Some(module_of(import.file.rsplit_once('/')?.0))).collect();

@@ -83,7 +83,8 @@ fn greetings() -> Vec<(&'static str, Vec<u8>)> {
         leader: Some(NodeId(1)),
         members: vec![member(1, "10.0.0.1:9001"), member(2, "10.0.0.2:9001"), member(3, "")],
     };
-    let message = "frame of 3000000 bytes, at most 2105344 are allowed here".to_owned();
+    let message =
+        "frame payload of 3000000 bytes exceeds this connection's limit of 2105344 bytes".to_owned();
     let rejection = Reject::new(RejectReason::FrameTooLarge, message);
     vec![
         ("client-hello", framed(FrameKind::ClientHello, |_| {})),

@@ -213,7 +213,8 @@ impl SimNode {
         Self { directory: self.directories, installed: self.installed, ..Self::new(self.index, disk) }
     }
 
-    /// Opens and closes the directory until its boot number is at least `boot`. Clears the faults of the disk.
+    /// Opens and closes the directory until its boot number is at least `boot`. Clears the faults of the
+    /// disk.
     pub(crate) fn raise_boot(&self, boot: BootNumber, segment_bytes: u64) {
         self.disk.set_capacity(u64::MAX);
         while self.reopen(segment_bytes).boot < boot {}

@@ -18,9 +18,9 @@ use kvstore::wire::address;
 
 use crate::bench::arguments::{BenchArguments, Op};
 
-/// The environment variable that lists the nodes if no option does.
+/// The environment variable that lists the node addresses if neither `--port` nor `--endpoints` is given.
 const ENDPOINTS_VARIABLE: &str = "KVSTORE_ENDPOINTS";
-/// The environment variable that is used if `--tls` is not given.
+/// The environment variable that names the TLS credential file if `--tls` is not given.
 const TLS_VARIABLE: &str = "KVSTORE_TLS";
 /// The prefix of an ephemeral session's id, which is followed by 32 hexadecimal digits.
 const EPHEMERAL_PREFIX: &str = "library:";
@@ -86,7 +86,8 @@ pub(crate) struct Arguments {
     pub(crate) json: bool,
     #[command(subcommand)]
     pub(crate) command: ClientCommand,
-    /// The nodes from all options, as `HOST:PORT` and without duplicates
+    /// The node addresses from `--port`, `--endpoints` or the environment, as `HOST:PORT` and without
+    /// duplicates
     #[arg(skip)]
     nodes: Vec<String>,
     /// The credential loaded from `--tls` or the environment
@@ -216,8 +217,8 @@ pub(crate) enum SessionCommand {
     },
 }
 
-/// The subcommands of `kv_client member`. A change returns once its goal is committed. The leader then
-/// carries it out step by step, even across failures.
+/// The subcommands of `kv_client member`. A command returns once the requested change is committed to the
+/// log. The leader then carries out the change step by step, even across failures.
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {
     /// List the members and how many of them may fail
@@ -377,7 +378,8 @@ impl Arguments {
         })
     }
 
-    /// Returns whether `last`, the command's last argument, is a `-` that means standard input or output.
+    /// Returns whether the command's last argument, `last`, stands for standard input or output: it is `-`
+    /// and does not follow `--`.
     pub(crate) fn is_stream(&self, last: &OsString) -> bool {
         last == "-" && !self.last_is_literal
     }
@@ -395,7 +397,7 @@ impl Arguments {
         matches!(&self.command, ClientCommand::Backup { file, .. } if self.is_stream(file))
     }
 
-    /// Checks the rules that involve more than one option.
+    /// Returns a usage error if the options conflict with each other or do not apply to the subcommand.
     fn check(self) -> Result<Self, clap::Error> {
         use ErrorKind::{ArgumentConflict, MissingRequiredArgument, WrongNumberOfValues};
         let is_write = matches!(

@@ -15,8 +15,8 @@ use kvstore::wire::entry::{Snapshot, SnapshotId};
 use crate::Failure;
 use crate::partial_file::PartialFile;
 
-/// How many times a backup may start over. Beyond that, the nodes evidently replace their snapshots faster
-/// than one can be downloaded.
+/// How many times a backup download may start over before it fails. More restarts mean that the nodes replace
+/// their snapshots faster than one can be downloaded.
 const MAX_RESTARTS: usize = 20;
 
 /// The destination of a backup.
@@ -51,7 +51,8 @@ pub(crate) fn make(client: &mut Client, target: &Target<'_>) -> Result<Reply<(Sn
             if beginnings > MAX_RESTARTS {
                 return Err(Failure::Overtaken);
             }
-            // Update the progress first, because the write may block on a slow reader.
+            // Update the progress counters before writing the chunk, because the write blocks if the output
+            // is a pipe with a slow reader.
             mebibytes[0].store(reply.value.offset >> 20, Relaxed);
             mebibytes[1].store(reply.value.snapshot.bytes.div_ceil(1 << 20), Relaxed);
             Ok((write(&mut draft, target, &leftover, &reply)?, reply))
@@ -74,8 +75,8 @@ pub(crate) fn make(client: &mut Client, target: &Target<'_>) -> Result<Reply<(Sn
     }
 }
 
-/// Writes a chunk, starting a new draft if the chunk does not continue the current one. Returns whether the
-/// backup is complete.
+/// Writes a chunk to the partial backup `draft`, and returns whether the backup is complete. Starts a new
+/// partial backup if the chunk does not continue the current one.
 fn write(
     draft: &mut Option<PartialBackup>,
     target: &Target<'_>,

@@ -75,8 +75,8 @@ impl Runner<'_> {
                     false => Target::File { path: Path::new(file), may_replace: *force },
                 };
                 match backup::make(&mut self.client, &target) {
-                    // The reader closed the pipe and reports the reason itself. The exit status still shows
-                    // that the backup failed.
+                    // The program that reads the backup closed the pipe, and is expected to print its reason.
+                    // Print nothing here, but exit with a failure status.
                     Err(Failure::Backup(BackupError::File { cause, .. }))
                         if cause.kind() == ErrorKind::BrokenPipe =>
                     {
@@ -100,7 +100,8 @@ impl Runner<'_> {
             }
             ClientCommand::Member(command) => {
                 let change = command.change()?;
-                // Reserve a quarter of the timeout for diagnosing a failure.
+                // Reserve a quarter of the timeout, so that after a failure there is time to find out which
+                // members are unreachable.
                 let limit = self.arguments.options().timeout;
                 self.client.set_timeout(limit - limit / 4);
                 let ended = match &change {
@@ -134,8 +135,9 @@ impl Runner<'_> {
         }
     }
 
-    /// Fails if the endpoints belong to different clusters. For commands that make connections of their own; these report
-    /// all other errors themselves.
+    /// Returns an error if the endpoints belong to different clusters. `bench` and `snapshot` need this check
+    /// because they open separate connections. Other errors are ignored here, since those commands report
+    /// them later.
     fn check_one_cluster(&mut self) -> Result<(), Error> {
         let Options { endpoints, timeout, .. } = self.arguments.options();
         if endpoints.len() == 1 {
@@ -163,8 +165,8 @@ impl Runner<'_> {
         {
             reply.value = format!("{}\n{advice}", reply.value);
         }
-        // Print text now, because the operator may have to act before the change can complete. JSON is one
-        // object at the end.
+        // Print the text result before waiting, because it may name a step that the operator must take for
+        // the change to complete. JSON output is a single object, printed after the wait.
         if !self.arguments.json {
             ignore_broken_pipe(self.output.members_changed(&reply).and_then(|()| self.output.flush()))?;
         }
@@ -234,14 +236,15 @@ impl Runner<'_> {
             let (mut status, mut reported) = (DONE, Vec::new());
             for (endpoint, snapshot) in taken {
                 match snapshot.join().expect("a snapshot request does not panic") {
-                    // Two endpoints lead to the same node.
+                    // Two endpoints lead to the same node, so do not print its snapshot twice.
                     Ok(reply) if reported.contains(&(reply.node, reply.value)) => {}
                     Ok(reply) => {
                         reported.push((reply.node, reply.value));
                         ignore_broken_pipe(self.output.snapshot(&reply).and_then(|()| self.output.flush()))?;
                     }
                     Err(error) => {
-                        // These errors already include the node's address.
+                        // These two kinds of error already include the node's address, so do not prefix it
+                        // again.
                         let names_it = matches!(error, Error::Unreachable(_) | Error::Unauthenticated(_));
                         let failed = self.output.failure(&match names_it || options.endpoints.len() == 1 {
                             true => Failure::Client(error),
@@ -265,7 +268,7 @@ impl Runner<'_> {
             let pairs = u32::try_from(limit).unwrap_or(u32::MAX).min(MAX_SCAN_PAIRS);
             let page = self.client.scan(&prefix, after.as_deref(), pairs)?;
             match self.output.pairs(&page) {
-                // The reader has closed the pipe.
+                // The program that reads the output has closed the pipe, so stop scanning.
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(DONE),
                 printed => printed?,
             }

@@ -10,14 +10,15 @@ use kvstore::wire::entry::{Goal, MemberRole};
 
 use crate::Failure;
 
-/// The interval between polls. Nodes send no notification, because a change can outlive both its leader and
-/// the connection.
+/// The interval between two polls of the member list. Nodes do not notify the client when a membership change
+/// completes, because the change can outlive both the leader and the client's connection.
 const LOOK: Duration = Duration::from_millis(100);
-/// The timeout for one poll, after which the user sees what is delaying it.
+/// The timeout for one poll of the member list. When it expires, the error is printed so that the user sees
+/// why the wait continues.
 const LONGEST_LOOK: Duration = Duration::from_secs(5);
 
-/// Waits until `change`, which was committed at revision `committed`, is complete. A failed poll is not
-/// fatal, because the next one may succeed.
+/// Polls the member list until `change`, which was committed at revision `committed`, is complete. A failed
+/// poll is not fatal, because the next one may succeed.
 pub(crate) fn wait_for(
     client: &mut Client,
     change: &MemberChange,
@@ -49,8 +50,8 @@ pub(crate) fn wait_for(
     }
 }
 
-/// The progress of a membership change. A change that affects several members is only as far as the slowest
-/// of them.
+/// The progress of a membership change. The variants are ordered from best to worst, and a change that
+/// affects several members has the worst status among them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum GoalStatus {
     /// The change is complete.
@@ -61,15 +62,16 @@ enum GoalStatus {
     GivenUp,
 }
 
-/// A committed membership change, and what the polls have shown of it so far.
+/// A committed membership change that `--wait` is waiting for, and what polling the member list has shown so
+/// far.
 struct TrackedChange<'a> {
     change: &'a MemberChange,
-    /// The highest revision that a poll has returned.
+    /// The highest revision at which the member list has been read. A list from a lower revision is stale.
     seen: Revision,
     /// The incarnation (data directory id) that is being replaced, if the member keeps its node id.
     lost: Option<Incarnation>,
-    /// The revision that the member must catch up to: the committed revision when it first met all other
-    /// conditions.
+    /// The revision that the member must catch up to before the change counts as complete. It is fixed at the
+    /// first poll that shows the member in its final role.
     wanted: Option<Revision>,
 }
 
@@ -133,7 +135,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the stage after a poll at revision 100 that shows a member list committed at index 50.
+    /// Returns the status of the change after a poll at revision 100 that shows a member list committed at
+    /// index 50.
     fn look(watched: &mut TrackedChange<'_>, members: &[MemberInfo]) -> GoalStatus {
         look_at(watched, (100, 50), members)
     }

@@ -5,7 +5,8 @@
 //! exit status is part of the interface: 0 success, 1 negative result, 2 usage error, 3 outcome unknown, 4
 //! failed and certainly not applied.
 
-// `println!` panics if the reader has closed the pipe.
+// Warn about `println!` and `eprintln!`, because they panic if the output is a pipe that its reader has
+// closed.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod arguments;
@@ -72,7 +73,7 @@ enum Failure {
          back. Current state: {0}"
     )]
     GoalGivenUp(String),
-    /// Writing to standard output failed, so the caller cannot know the command's result.
+    /// Writing to standard output failed, so the user cannot see whether the command succeeded.
     #[error("cannot write to standard output: {0}")]
     Output(#[from] io::Error),
     /// The value could not be read from standard input.

@@ -53,7 +53,8 @@ pub(crate) fn revocation_advice(change: &MemberChange) -> Option<String> {
     let (when, commands) = match change {
         MemberChange::Remove { ids, .. } => ("Once a node has left", ids.iter().map(revoke).collect()),
         MemberChange::Replace { old, new: Some(_) } => ("Once the old node has left", revoke(old)),
-        // Revoking by name covers every certificate of that id, so it must precede the new one.
+        // The replacement keeps the node id, and revoking by name covers every certificate of that id. So the
+        // old certificate must be revoked before the new one is issued.
         MemberChange::Replace { old, new: None } => {
             ("Before you issue a certificate for the new node", revoke(old))
         }
@@ -72,7 +73,7 @@ pub(crate) fn explained(client: &mut Client, failure: Failure, limit: Duration) 
     }
     let nodes = client.cluster_status().unwrap_or_default();
     let is_well = |node: &&NodeView| node.status.as_ref().is_ok_and(|status| status.cluster.is_ok());
-    // Count only members: the endpoints may include other nodes.
+    // Count only members towards the majority, because the endpoints may include nodes that are not members.
     let known = nodes.iter().filter(is_well).flat_map(|node| &node.status).flat_map(|status| &status.members);
     let members: BTreeSet<NodeId> = known.map(|member| member.id).collect();
     let members = nodes.iter().filter(|node| node.id.is_some_and(|id| members.contains(&id)));

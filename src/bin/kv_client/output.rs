@@ -29,7 +29,8 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// Creates an output that writes to standard output, or to stderr if `is_taken`.
+    /// Creates an output that writes to standard output, or to stderr if `is_taken` says that a backup is
+    /// being written to standard output.
     pub(crate) fn new(json: bool, is_taken: bool) -> Self {
         let out: Box<dyn Write> = if is_taken { Box::new(stderr()) } else { Box::new(stdout()) };
         Self { out: BufWriter::new(out), json }
@@ -40,7 +41,8 @@ impl Output {
         self.out.flush()
     }
 
-    /// Prints a success: `words` as text, or the reply's fields plus `more` as JSON.
+    /// Prints a successful result. Text output is `words`; JSON output is the common fields of `reply` plus
+    /// the fields in `more`.
     fn print_result<T>(&mut self, reply: &Reply<T>, more: Value, words: impl Display) -> io::Result<()> {
         if !self.json {
             return writeln!(self.out, "{words}");
@@ -92,7 +94,8 @@ impl Output {
         }
     }
 
-    /// Prints a failed comparison with the current value, escaped as in a scan.
+    /// Prints the result of a failed compare-and-set, including the key's current value, quoted as in `scan`
+    /// output.
     pub(crate) fn mismatch<T>(
         &mut self,
         current: Option<&[u8]>,
@@ -222,7 +225,8 @@ impl Output {
                 put_bytes(&mut object, "client_id", &client_id_bytes(client));
                 object.insert("seq".into(), json!(sequence.0));
             }
-            // If this write fails, the error has still been printed on stderr.
+            // Ignore a failure to write the JSON object, because the error has already been printed on
+            // stderr.
             let _ = self.object(object).and_then(|()| self.flush());
         }
         status
@@ -233,12 +237,12 @@ impl Output {
     }
 }
 
-/// Formats a key or value for one line of a scan.
+/// Formats a key or value for one line of `scan` output.
 ///
-/// Printable text is unchanged, including its backslashes. Anything else is quoted as `$'...'`, which bash reads back. So
-/// is text that starts with `$'`, so that different bytes never print the same.
+/// Printable text is unchanged, including its backslashes. Anything else is quoted as `$'...'`, which bash
+/// can parse. Text that starts with `$'` is quoted too, so that different bytes never print the same.
 fn scan_field(bytes: &[u8]) -> Cow<'_, str> {
-    // Some tools also split lines at Unicode's line and paragraph separators.
+    // Escape Unicode's line and paragraph separators too, because some tools split lines at them.
     let needs_escape = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
     match str::from_utf8(bytes) {
         Ok(text) if !text.contains(needs_escape) && !text.starts_with("$'") => text.into(),

@@ -21,7 +21,8 @@ impl PartialFile {
         let leftover = Self(Arc::clone(&path));
         thread::Builder::new().name("signals".to_owned()).spawn(move || {
             for signal in signals.forever() {
-                // Hold the lock until the process exits, so that no new file can be created.
+                // Hold the lock until the process exits, so that the main thread cannot create another
+                // unfinished file after the cleanup.
                 let path = path.lock().unwrap_or_else(PoisonError::into_inner);
                 // If the file has already been renamed to its final name, there is nothing to remove.
                 _ = path.as_ref().map(fs::remove_file);
@@ -31,7 +32,8 @@ impl PartialFile {
         Ok(leftover)
     }
 
-    /// Creates a file with `begin` and records its path. Signal handling waits until the path is recorded.
+    /// Creates a file by calling `begin`, and records its path for removal on a signal. A signal that arrives
+    /// meanwhile is handled only after the path is recorded, so the file cannot be left behind.
     pub(crate) fn begin<T, E>(
         &self,
         begin: impl FnOnce() -> Result<T, E>,
@@ -45,8 +47,8 @@ impl PartialFile {
     }
 }
 
-/// Returns the common termination signals that this process does not ignore. For example, `nohup` ignores
-/// SIGHUP.
+/// Returns the common termination signals, except those that this process was started to ignore (such as
+/// SIGHUP under `nohup`).
 fn deadly_signals() -> Vec<i32> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

@@ -23,8 +23,8 @@ const FIELDS: [&str; 9] =
 pub(crate) struct ClusterStatus<'a> {
     nodes: &'a [NodeView],
     clusters: BTreeSet<ClusterId>,
-    /// The leader of the newest term. `None` if it is unknown, or if there are several clusters or rival
-    /// leaders.
+    /// The leader of the newest term. `None` if no node knows it, if the nodes belong to several clusters, or
+    /// if two nodes both act as leader and neither will step down.
     leader: Option<NodeId>,
     term: Term,
 }
@@ -101,7 +101,7 @@ impl<'a> ClusterStatus<'a> {
     fn sentence(&self) -> String {
         let remarks = self.nodes.iter().filter_map(|node| self.remark(node));
         let sentence = [self.headline()].into_iter().chain(remarks).collect::<Vec<_>>().join("; ");
-        sentence.replace(char::is_control, " ") // Part of the text comes from the nodes.
+        sentence.replace(char::is_control, " ") // Nodes supply part of the text, so remove terminal escapes.
     }
 
     fn headline(&self) -> String {
@@ -177,8 +177,8 @@ impl<'a> ClusterStatus<'a> {
         }
     }
 
-    /// Returns the commit index of the leader of `of`'s cluster. If the leader did not respond, returns the
-    /// highest commit index in that cluster.
+    /// Returns the leader's commit index in the cluster that node `of` belongs to. If the leader did not
+    /// respond, returns the highest commit index that any node of that cluster reported.
     fn commit(&self, of: &NodeStatus) -> LogIndex {
         let statuses = || self.statuses().filter(|status| status.cluster == of.cluster);
         let term = statuses().map(|status| status.term).max();
@@ -228,8 +228,8 @@ fn newest_leader<'a>(statuses: impl Iterator<Item = &'a NodeStatus>) -> Option<N
     statuses.max_by_key(|status| (status.term, status.leader))?.leader
 }
 
-/// Returns the addresses of two leaders if neither will step down: they have the same term, or one of them
-/// knows no other member.
+/// Returns the addresses of two nodes that both act as leader, if neither will step down. That happens if
+/// they have the same term, or if one of them knows no other member.
 fn rivals(nodes: &[NodeView]) -> Option<[&str; 2]> {
     let responses = nodes.iter().filter_map(|node| Some((node.address.as_str(), node.status.as_ref().ok()?)));
     let mut leaders = responses.filter(|(_, status)| status.role == RoleName::Leader);
@@ -237,7 +237,8 @@ fn rivals(nodes: &[NodeView]) -> Option<[&str; 2]> {
     (one.term == other.term || one.members.len() == 1 || other.members.len() == 1).then_some([here, there])
 }
 
-/// Formats a node's free disk space, marked "(low)" if it is below the node's reserve.
+/// Formats a node's free disk space, marked "(low)" if it is less than the space that the node keeps in
+/// reserve.
 fn free_space(status: &NodeStatus) -> String {
     if status.disk.free_bytes == u64::MAX {
         return "?".into();

@@ -22,11 +22,12 @@ use kvstore::tls::{Credential, Tls};
 
 use crate::Failure;
 
-/// The timeout for socket operations. A node sends an event at least once per second.
+/// The timeout for socket operations. It does not end a healthy event stream, because a node sends an event
+/// at least once per second.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_HEAD_BYTES: usize = 8 << 10;
-/// The maximum number of node addresses to proxy. Each costs a port and a thread, and any local program can
-/// request one.
+/// The maximum number of node addresses to proxy. A limit is needed because each address costs a port and a
+/// thread, and any local program can ask the proxy for a new address.
 const MAX_ADDRESSES: usize = 64;
 
 /// The state of the proxy, shared by its threads.
@@ -34,7 +35,8 @@ struct ViewProxy {
     credential: Credential,
     /// The endpoints from the command line. They are tried in order when a request names no node.
     nodes: Vec<String>,
-    /// The page's origin. No other origin may read the event streams.
+    /// The HTTP origin at which the proxy serves the live view page. Browsers let no other origin read the
+    /// event streams.
     origin: String,
     /// The local address that serves each node's event stream.
     news: Mutex<HashMap<String, SocketAddr>>,
@@ -168,15 +170,15 @@ fn request(head: &[u8]) -> Option<(String, Option<String>)> {
         let field = request.headers.iter().find(|field| field.name.eq_ignore_ascii_case(name));
         field.and_then(|field| str::from_utf8(field.value).ok())
     };
-    // Prevent DNS rebinding: a malicious site can point its host name at this machine, but the Host header
-    // then has that name.
+    // Require a loopback IP address in the Host header, to prevent DNS rebinding. A malicious site can point
+    // its host name at this machine, but its requests then carry that host name.
     let host: IpAddr = field("host")?.rsplit_once(':')?.0.parse().ok()?;
     if request.method != Some("GET") || !host.is_loopback() {
         return None;
     }
     let (path, query) = request.path?.split_once('?').unwrap_or((request.path?, ""));
-    // Only the proxy's page may choose the node. Otherwise any site could probe the addresses that this
-    // machine can reach.
+    // Only the page that this proxy serves may choose the node address (`?of=`). Otherwise any website could
+    // use the proxy to probe the addresses that this machine can reach.
     let node = query.strip_prefix("of=").map(str::to_owned);
     let is_same_origin = field("sec-fetch-site").is_none_or(|site| site == "same-origin");
     if !["/", "/events"].contains(&path) || node.is_some() && !is_same_origin {
@@ -239,8 +241,8 @@ impl NodeResponse {
         }
     }
 
-    /// Relays the response to the browser. Adds a CORS header for the origin `reader`, which the node does
-    /// not know about.
+    /// Relays the node's response to the browser. Adds a CORS header that lets the origin `reader` (the
+    /// proxy's page) read it, because the node does not know that origin.
     fn pass_on(mut self, reader: &str, browser: &mut TcpStream) -> io::Result<()> {
         let status = self.plain.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
         browser.write_all(&self.plain.split_to(status))?;
@@ -272,7 +274,8 @@ mod tests {
             "GET /events HTTP/1.1\r\nHost: node.kvstore\r\nConnection: close\r\nLast-Event-ID: 7-1\r\n\r\n";
         assert_eq!((text.as_str(), node.as_deref()), (expected, Some("[::1]:9001")));
         assert!(asked("GET /?proxy", here).is_some_and(|(_, node)| node.is_none()));
-        // The redirect leads to another port, so the browser marks the page's request as same-site.
+        // A same-site request must be allowed: the proxy redirects event streams to another port, so the
+        // browser no longer marks them as same-origin.
         assert!(asked("GET /events", &format!("{here}\r\nSec-Fetch-Site: same-site")).is_some());
         for (line, host) in [
             ("POST /events", here),

@@ -18,13 +18,13 @@ use log::{LevelFilter, warn};
 
 /// The maximum number of log lines waiting to be written.
 const QUEUE_LINES: usize = 4096;
-/// How long an exiting process waits for its log to be written. It is longer than a typical pause of the
-/// machine, because the last line explains the exit.
+/// How long an exiting process waits for its log to be written. It outlasts a typical stall of the machine,
+/// so that the last line, which explains the exit, is not lost.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 enum Order {
     Line(Vec<u8>),
-    /// Signal this channel once all earlier lines have been written.
+    /// A request that the log thread signal this channel once all earlier lines have been written.
     Flush(SyncSender<()>),
 }
 
@@ -58,8 +58,8 @@ pub(crate) fn init() -> LogWriter {
     writer
 }
 
-/// Writes `line` and a newline to `stream`, and waits for at most [`FLUSH_TIMEOUT`]. Errors are ignored, because there is
-/// nowhere left to report them.
+/// Writes `line` and a newline to `stream` on a helper thread, and waits at most [`FLUSH_TIMEOUT`] for the
+/// write. Errors are ignored, because there is nowhere left to report them.
 pub(crate) fn write_with_timeout<W: Write + 'static>(stream: fn() -> W, line: &str) {
     let line = format!("{line}\n");
     let write = move || _ = stream().write_all(line.as_bytes());
@@ -71,12 +71,14 @@ pub(crate) fn write_with_timeout<W: Write + 'static>(stream: fn() -> W, line: &s
     });
     match spawned {
         Ok(_) => _ = is_done.recv_timeout(FLUSH_TIMEOUT),
-        // The line may report this very shortage of threads, so it must not be lost.
+        // No thread could be spawned, so write on this thread. The line may be the error that reports the
+        // shortage of threads, so it must not be lost.
         Err(_) => write(),
     }
 }
 
-/// Replaces the default panic hook, which would block on a full pipe while the node keeps its port and its directory lock.
+/// Installs a panic hook that prints with a timeout. The default hook would block if stderr is a full pipe,
+/// and the panicked node would keep its port and its data directory lock.
 fn report_panics(log: LogWriter) {
     panic::set_hook(Box::new(move |panic| {
         let mut report = format!("thread '{}' {panic}", thread::current().name().unwrap_or("<unnamed>"));
@@ -89,10 +91,11 @@ fn report_panics(log: LogWriter) {
     }));
 }
 
-/// Returns the filters to apply, or the first malformed part of `wanted`.
+/// Validates the `RUST_LOG` value `wanted`. Returns the filters to apply, or the first malformed part as the
+/// error.
 ///
-/// env_logger takes a mistyped level for a module name and then logs nothing else. It reports other mistakes directly
-/// on stderr, which blocks if that is a full pipe.
+/// Without this check, env_logger would take a mistyped level for a module name and then log nothing. It
+/// would also report other mistakes directly on stderr, which blocks if stderr is a full pipe.
 fn check(wanted: &str) -> Result<&str, &str> {
     let (directives, pattern) = wanted.split_once('/').unwrap_or((wanted, ""));
     if pattern.contains('/') {

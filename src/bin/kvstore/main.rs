@@ -1,6 +1,7 @@
 //! `kvstore`: one node of a replicated key-value store.
 
-// `println!` panics if the reader has closed the pipe.
+// Warn about `println!` and `eprintln!`, because they panic if the output is a pipe that its reader has
+// closed.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod certs;
@@ -110,7 +111,8 @@ fn run_node(flags: Flags, ends_with: Option<i32>) -> ExitCode {
     if let Some(error) = config.outdated.as_ref().filter(|_| !has_cluster(&config.data_dir)) {
         return wrong_usage(&error.to_string());
     }
-    // This must run before the log thread is spawned.
+    // Prepare the process before spawning the log thread, because growing the file descriptor table is much
+    // slower once the process has several threads.
     let prepared = prepare_process(&config).map_err(anyhow::Error::from);
     let log = log_writer::init();
     let result = prepared.and_then(|()| ends_with.map_or(Ok(()), end_with)).and_then(|()| serve(&config));

@@ -33,8 +33,8 @@ pub(crate) struct RestoreFlags {
     /// reads a backup from standard input.
     #[arg(value_name = "FILE|DIR")]
     file: PathBuf,
-    /// If DIR is damaged, restores the data up to the damage and reports what is lost. Not needed if the damage costs no
-    /// data.
+    /// If DIR is damaged, restores the data up to the damage and reports what is lost. Not needed if the
+    /// damage costs no data.
     #[arg(long)]
     up_to_damage: bool,
     #[command(flatten)]
@@ -44,7 +44,7 @@ pub(crate) struct RestoreFlags {
 /// The snapshot metadata and state machine to restore.
 type RestoredState = (Snapshot, StateMachine);
 
-/// Damage that prevents a restore.
+/// Damage in the source data directory that prevents a restore.
 #[derive(Debug, thiserror::Error)]
 enum DamageError {
     #[error(
@@ -82,7 +82,8 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
     });
     match made {
         Ok(report) => {
-            // The directory exists now. A failure status would make a script repeat the restore, which is then rejected.
+            // The restore has succeeded, so exit with success even if printing fails. Otherwise a script
+            // might repeat the restore, which would fail because the data directory is no longer empty.
             if let Err(error) =
                 ignore_broken_pipe(writeln!(stdout(), "{report}").and_then(|()| stdout().flush()))
             {
@@ -98,8 +99,8 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
     }
 }
 
-/// Reads a stopped node's snapshot and log, including uncommitted entries. Also returns the lines of the report that say
-/// how complete the data is.
+/// Reads a stopped node's snapshot and log, including uncommitted entries. Also returns text for the final
+/// report that says how complete the data is.
 fn read_directory(directory: &Path, up_to_damage: bool) -> anyhow::Result<(RestoredState, String)> {
     let _progress = watch_reading();
     let mut disk = FileDisk::read_only(directory)?;
@@ -171,8 +172,8 @@ fn make((snapshot, state): RestoredState, config: &ServerConfig) -> anyhow::Resu
     Ok(restored?)
 }
 
-/// Fails if `place` contains a subdirectory. A node would ignore it, but it suggests that the user mistyped
-/// the path.
+/// Returns an error if the target data directory `place` contains a subdirectory. A node would ignore the
+/// subdirectory, but it suggests that the user mistyped the path.
 fn reject_directories_in(place: &Path) -> Result<(), BackupError> {
     // If the directory cannot be read, opening it reports the error later.
     let mut found = fs::read_dir(place).into_iter().flatten().flatten();
@@ -199,8 +200,8 @@ fn summary((snapshot, state): &RestoredState, notes: &str, config: &ServerConfig
     )
 }
 
-/// Returns the shell command that starts the node, with the options that `restore` was given. It always
-/// has `--join`, since the cluster now exists.
+/// Returns the shell command that starts the restored node, with the options that `restore` was given. The
+/// command always includes `--join`, because the cluster now exists and must not be bootstrapped again.
 fn start_command(reported: &ArgMatches, data_dir: &Path) -> String {
     let flags = Flags::augment_args(Command::new("kvstore"));
     let is_wanted = |option: &&Arg| {

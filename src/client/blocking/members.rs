@@ -14,7 +14,7 @@ use crate::types::{Incarnation, NodeId};
 use crate::wire::client::{MemberChange, MemberList, RequestBody, ResponseBody};
 use crate::wire::entry::{Goal, MemberRole};
 
-/// The pause before retrying a change that raced with another change or had an unknown outcome.
+/// The pause before retrying a membership change that raced with another change or had an unknown outcome.
 const PAUSE: Duration = Duration::from_millis(5);
 
 impl Client {
@@ -29,9 +29,9 @@ impl Client {
     /// Requests a membership change, and returns a message for the operator about its effect or the next
     /// step.
     ///
-    /// The call returns once the goal of the change is committed. The leader then works towards that goal in
-    /// the background. A goal that is already met is not an error. If you repeat the replacement of a lost
-    /// data directory while the new node is down, the new directory is replaced too.
+    /// The call returns once the request is committed to the log. The leader then carries out the change in
+    /// the background. Requesting a state that the cluster is already in is not an error. If you repeat the
+    /// replacement of a lost data directory while the new node is down, the new directory is replaced too.
     ///
     /// # Errors
     /// [`Error::Members`] if the change was rejected and had no effect. For other errors, see
@@ -63,8 +63,8 @@ impl Client {
             match error {
                 Error::MembersMoved | Error::Unknown { .. } if self.clock.now() < deadline => {
                     last = last.filter(|_| is_open).or(Some(error));
-                    // Usually the previous change is not committed yet. There is no notification for that, so
-                    // poll.
+                    // Usually the previous membership change is not committed yet. The leader sends no
+                    // notification when it commits, so sleep briefly and retry.
                     thread::sleep(PAUSE);
                 }
                 Error::Members(why) if is_open => {
@@ -101,8 +101,8 @@ impl Client {
                     .to_owned(),
             ));
         }
-        // With `force`, the operator accepted a specific set of remaining voters. Stop if that set has
-        // shrunk.
+        // With `force`, the operator accepted the risk for a specific set of remaining voters. Return an
+        // error if one of those voters has started leaving since the first attempt.
         if let MemberChange::Remove { ids, force: true } = change {
             let now = staying(&list.value);
             if let Some(id) = staying(before).iter().find(|id| !ids.contains(id) && !now.contains(id)) {

@@ -139,8 +139,9 @@ impl Client {
         self.timeout = timeout;
     }
 
-    /// Uses `credential` for new connections. Open connections stay open. A credential from [`Credential::read`] reloads
-    /// its files for each new connection, so a renewal in place does not need this call.
+    /// Uses `credential` for new connections. Open connections stay open. A credential from
+    /// [`Credential::read`] reloads its files for each new connection, so this call is not needed after those
+    /// files are overwritten with renewed ones.
     pub fn set_tls(&mut self, credential: Credential) {
         self.connections.tls = Some(credential);
     }
@@ -242,7 +243,8 @@ impl Client {
     ) -> Result<Reply<ScanPage>, Error> {
         check_size("prefix", prefix.as_ref(), MAX_KEY_BYTES)?;
         check_size("`after` key", after.unwrap_or_default(), MAX_KEY_BYTES)?;
-        // Every key sorts after the empty string, which the protocol does not accept as a key.
+        // Treat an empty `after` as `None`: every key sorts after the empty string, and the protocol does not
+        // accept an empty key.
         let after = after.filter(|after| !after.is_empty()).map(Bytes::copy_from_slice);
         let limit = limit.min(MAX_SCAN_PAIRS);
         let body = RequestBody::Scan { prefix: copy(prefix), after, limit, stale: false };
@@ -291,16 +293,16 @@ impl Client {
     }
 }
 
-/// The maximum number of polls for events that arrived between calls. Without a limit, a node that never
-/// stops sending could stall a call.
+/// How many times a call polls for events that arrived since the previous call, before it sends its request.
+/// Without a limit, a node that never stops sending could stall the call.
 const FIRST_LOOKS: usize = 16;
 
 /// The event loop that drives the session.
 impl Client {
     /// Performs the session's actions until the current request finishes.
     fn drive(&mut self) -> Result<Completion, Error> {
-        // First process what arrived since the last call: a late response may be followed by the end of its
-        // connection.
+        // First process the events that arrived since the last call, so that the request is not sent on a
+        // connection that is already closed. Poll repeatedly, because a late response may precede the close.
         for _ in 0..FIRST_LOOKS {
             if !self.wait(Instant::ZERO) {
                 break;
@@ -383,7 +385,8 @@ impl Drop for Client {
         if thread::panicking() {
             return;
         }
-        // Closing a socket with unread data would reset the connection, so read first.
+        // Read pending input first, because closing a socket with unread data resets the connection, which
+        // could lose the request that closes the session.
         self.wait(Instant::ZERO);
         if let Some((link, request)) = self.session.close_request() {
             self.send(link, &request);

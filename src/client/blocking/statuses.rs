@@ -16,7 +16,7 @@ const STATUS_LIMIT: Duration = Duration::from_secs(1);
 /// One node's entry in the result of [`Client::cluster_status`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeView {
-    /// The node's id, or `None` if the address is unreachable and no other node lists it as a member's.
+    /// The node's id, or `None` if the node is unreachable and its address is in no other node's member list.
     pub id: Option<NodeId>,
     /// The address where the node responded, or else the address that was tried. Empty if no address is
     /// known.
@@ -85,11 +85,11 @@ fn status_at(address: String, timeout: Duration, tls: Option<Credential>) -> Res
     client.status().map(|reply| reply.value).map_err(|_| client.session.first_error())
 }
 
-/// Merges the responses into one view per node, sorted by id. A second process with the same id gets a
-/// separate view.
+/// Merges the status responses into one `NodeView` per node, sorted by id. A second process with the same
+/// node id gets a separate `NodeView`.
 fn views(responses: &StatusResults) -> Vec<NodeView> {
-    // The advertised addresses of each member. The key includes the cluster, since the endpoints may belong
-    // to several.
+    // Collect the advertised addresses of each member. The map key includes the cluster id, because the
+    // endpoints may belong to several clusters.
     let mut reported: BTreeMap<(ClusterId, NodeId), BTreeSet<&str>> = BTreeMap::new();
     for status in responses.values().flatten() {
         let Ok(cluster) = status.cluster else { continue };
@@ -103,7 +103,8 @@ fn views(responses: &StatusResults) -> Vec<NodeView> {
         .iter()
         .filter_map(|((cluster, id), reported)| member_view(responses, (*cluster, *id), reported));
     let is_of_member = |address: &str| reported.values().any(|reported| reported.contains(address));
-    // Show every node that is in no cluster, because two of them may share an id by mistake.
+    // List each node that is in no cluster by its address instead of merging by id, because two such nodes
+    // may share an id by mistake.
     let others = responses.iter().filter_map(|(address, response)| match response {
         Ok(status) if status.cluster.is_ok() => None,
         Err(_) if is_of_member(address) => None,
@@ -133,8 +134,8 @@ fn is_same_process(one: &NodeStatus, other: &NodeStatus) -> bool {
     (&one.cluster, one.id) == (&other.cluster, other.id) && !matches!(local, [Some(a), Some(b)] if a != b)
 }
 
-/// Returns the view of one member, given the addresses that the nodes list for it. Returns `None` if a node
-/// that is in no cluster has the member's id, because that node is shown instead.
+/// Builds the `NodeView` of one member, given the addresses that the nodes list for it. Returns `None` if the
+/// member did not respond but a node in no cluster has its id, because that node is shown instead.
 fn member_view(
     responses: &StatusResults,
     (cluster, id): (ClusterId, NodeId),

@@ -61,7 +61,7 @@ pub(super) enum NamedBy {
 /// What the session does after a node rejects one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RetryDecision {
-    /// Retry on another node, or on the same node in the next round.
+    /// Retry on another node, or on the same node once all nodes have been tried.
     RetryNow,
     /// Retry after a pause that lets the node drain its queue.
     RetryLater,
@@ -81,11 +81,13 @@ pub(super) struct Attempt {
     pub(super) to_leader: bool,
     /// The term of the newest known leader when the attempt was sent.
     pub(super) leader_term: Term,
-    /// When the hedge delay expires, and the request is also sent to other nodes.
+    /// When the attempt becomes overdue (its hedge delay expires), so that the request is also sent to other
+    /// nodes.
     pub(super) hedge_at: Instant,
-    /// When the connection is abandoned. Any progress on the connection postpones this.
+    /// When the client closes the connection for lack of a response. Any bytes sent or received on it
+    /// postpone this time.
     pub(super) give_up_at: Instant,
-    /// Whether the hedge delay has expired.
+    /// Whether `hedge_at` has passed without a response, so that other nodes are tried too.
     pub(super) overdue: bool,
 }
 
@@ -126,8 +128,8 @@ impl Attempts {
         Some(attempt)
     }
 
-    /// Removes the attempts on a lost connection, and returns whether there were any. They may still be
-    /// applied.
+    /// Removes the attempts that were in flight on a lost connection, and returns whether there were any. The
+    /// node may have received them, so they may still be applied.
     pub(super) fn on_link_lost(&mut self, link: LinkId) -> bool {
         let before = self.in_flight.len();
         self.in_flight.retain(|attempt| attempt.link != link);
@@ -146,7 +148,8 @@ impl Attempts {
         self.perhaps_logged = false;
     }
 
-    /// Returns whether an attempt is in flight and still within its hedge delay.
+    /// Returns whether an attempt is in flight and not yet overdue, so that it is too early to try other
+    /// nodes.
     pub(super) fn is_within_hedge_delay(&self) -> bool {
         self.in_flight.iter().any(|attempt| !attempt.overdue)
     }
@@ -173,8 +176,8 @@ impl Attempts {
     }
 }
 
-/// Decides what a rejection means for the request, following the table in the module docs. `doubt` is whether
-/// another attempt may be in a log.
+/// Decides whether to retry or fail a request after a node rejected one attempt, following the table in the
+/// module docs. `doubt` is whether another attempt of the request may be in a node's log.
 pub(super) fn meaning_of(
     rejection: &RequestError,
     named_by: NamedBy,
@@ -218,7 +221,7 @@ pub(super) fn meaning_of(
 mod tests {
     use super::*;
 
-    /// Returns a short label for the result of `meaning_of`.
+    /// Returns a short label for the retry decision that `meaning_of` makes.
     fn row(rejection: &RequestError, named_by: NamedBy, doubt: bool, renewed: bool) -> &'static str {
         match meaning_of(rejection, named_by, doubt, renewed, None) {
             RetryDecision::RetryNow => "ask on",
@@ -233,7 +236,8 @@ mod tests {
     fn retry_decisions_match_the_documented_table() {
         use NamedBy::{Caller, Session};
         let message = String::new;
-        // The columns are: generated id without and with doubt, then given id without and with doubt.
+        // The four expected decisions are for: a session-generated write id, the same while another attempt
+        // may be in a log, a caller-supplied id, and the same while another attempt may be in a log.
         let expired = |unused| RequestError::SessionExpired { cluster_time: ClusterTime(1), unused };
         let rows: [(RequestError, [&str; 4]); 14] = [
             (RequestError::NotLeader { term: Term(1), leader: None }, ["ask on"; 4]),

@@ -13,9 +13,9 @@ use crate::wire::client::ResponseBody;
 /// cluster time.
 ///
 /// After a write with an unknown outcome, the client switches to a new id. The old session then keeps that
-/// write's result until it expires, so the write can still be retried. Under the old id, later writes could
-/// not acknowledge any results without discarding that one, and the cluster would keep 256 results for the
-/// life of the client.
+/// write's result until it expires, so the write can still be retried. If the client kept the old id, it
+/// could never again let the cluster discard cached results, because that would discard this write's result
+/// too. The cluster would then keep 256 results for the life of the client.
 ///
 /// Invariants: each sequence number is assigned once, in ascending order from 1. Every write before the
 /// latest one has received its response.
@@ -25,8 +25,8 @@ pub(super) struct EphemeralSession {
     next: Sequence,
     /// The request id and connection of each attempt that is still in flight although its write has finished.
     strays: Vec<(u64, LinkId)>,
-    /// Whether the session must be left to expire. A lost attempt may still arrive, and a closed session
-    /// would have no cached result to recognize it as a duplicate.
+    /// Whether the session must be left to expire instead of being closed. An attempt whose connection was
+    /// lost may still arrive, and without the session's cached results the cluster would apply it again.
     never_close: bool,
 }
 
@@ -73,14 +73,14 @@ impl EphemeralSession {
         self.never_close |= self.strays.len() < before;
     }
 
-    /// Records that an attempt was lost track of. It may arrive at any time, so the session must never be
-    /// closed.
+    /// Records that the client will never learn the result of an attempt. The cluster may still process that
+    /// attempt at any time, so the session must stay open to detect it as a duplicate.
     pub(super) fn on_attempt_lost(&mut self) {
         self.never_close = true;
     }
 
-    /// Switches to a new id after a failed write, if the caller may still retry that write or the session is
-    /// gone.
+    /// Switches to a new client id after a failed write, if the write's outcome is unknown or the cluster has
+    /// discarded the session or its results.
     pub(super) fn on_failed(&mut self, error: &Error) {
         if let Error::SessionExpired | Error::OutcomeForgotten | Error::Unknown { .. } = error {
             *self = Self::new();

@@ -55,8 +55,8 @@ pub enum Error {
     /// The nodes that responded have not bootstrapped or joined a cluster yet.
     #[error("no cluster yet: {0}")]
     NoCluster(String),
-    /// The endpoints belong to different clusters; the text names both. All later calls of this client fail in the same
-    /// way, since it cannot know which cluster is meant.
+    /// The endpoints belong to different clusters; the text names both. All later calls of this client fail
+    /// in the same way, since it cannot know which cluster is meant.
     #[error(
         "the endpoints belong to different clusters: {0}. Correct the endpoints, or stop the node that started \
          without its data or from an old copy (see `kv_client status`)"
@@ -65,8 +65,8 @@ pub enum Error {
     /// No response arrived before the deadline. The request had no effect, so it is safe to retry.
     #[error("no response before the deadline: retry, or increase the timeout")]
     TimedOut,
-    /// The cluster was at one of its limits, and retries did not succeed before the deadline. The text names
-    /// the limit.
+    /// The cluster rejected the request because it had reached a resource limit, and no retry succeeded
+    /// before the deadline. The text names the limit.
     #[error("busy: {0}")]
     Busy(String),
     /// A node's disk is nearly full. Free disk space or delete keys. The client does not retry, because that

@@ -11,14 +11,15 @@ use crate::types::{ClusterId, NodeId, Term};
 use crate::wire::client::UnresponsiveLeader;
 use crate::wire::hello::{MemberAddress, ServerHello};
 
-/// How long an unresponsive node is tried last. Any message from the node ends the demotion early.
+/// How long an unresponsive node stays demoted, which means that it is tried after all other nodes. Any
+/// message from the node ends the demotion early.
 const DEMOTION: Duration = Duration::from_secs(5);
 /// How long a dial may take before other nodes are dialled in parallel.
 pub(super) const DIAL_HEDGE_DELAY: Duration = Duration::from_millis(100);
 /// The timeout for a dial, including its handshake.
 pub(in crate::client) const DIAL_LIMIT: Duration = Duration::from_secs(1);
 
-/// The error text for a leader address that leads to a different node.
+/// The error text for when the leader's advertised address connects to a node with a different id.
 pub(super) const WRONG_NODE: &str = "another node responds at that address";
 /// The error text for a node that has an empty data directory.
 pub(super) const NO_CLUSTER: &str = "in no cluster";
@@ -31,11 +32,14 @@ pub struct LinkId(pub u64);
 /// Which nodes can serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
-    /// Only the leader. Other nodes redirect the client, or hold the request until they know a leader.
+    /// Only the leader can serve the request. Other nodes redirect the client, or hold the request until they
+    /// know a leader.
     Leader,
-    /// Any node, tried in list order.
+    /// Any node can serve the request. Nodes are tried in order of preference, starting with the caller's
+    /// endpoints.
     Any,
-    /// Only the caller's endpoints, because the request is about the node itself.
+    /// Only the endpoints that the caller gave may serve the request, because it asks for a node's local
+    /// state (a status, a stale read or a snapshot).
     Given,
 }
 
@@ -55,22 +59,26 @@ pub(super) struct KnownNode {
     pub(super) given: bool,
     pub(super) id: Option<NodeId>,
     pub(super) link: LinkState,
-    /// Whether the node's latest server hello named a cluster.
+    /// Whether the node's latest server hello contained a cluster id. A node that has not joined a cluster
+    /// sends none.
     named_cluster: bool,
-    /// The caller gave the address, the cluster does not list it, and no dial has shown yet which cluster it is in.
+    /// Whether this endpoint must still be dialled to check that it is in the client's cluster. Set if the
+    /// caller gave the address but the cluster's member list does not contain it.
     needs_check: bool,
     demoted_until: Instant,
-    /// Whether the node has been tried in the current round.
+    /// Whether the node has been tried in the current round (one pass over all nodes).
     asked: bool,
-    /// Whether the node has already been granted an extra try in this round after losing its connection.
+    /// Whether the node has already had the one extra try that it gets, per pass over the nodes, after losing
+    /// its connection.
     second_chance: bool,
     /// Whether an attempt of the current request is waiting for this node's response.
     awaited: bool,
-    /// Why the node could not be used last time. Cleared when a message from it arrives.
+    /// Why the last dial or request to this node failed. Cleared when a message from the node arrives.
     pub(super) last_error: Option<LastError>,
     /// The leader that this node reported most recently.
     follows: Option<NodeId>,
-    /// The leader that this node redirected to, if that leader's address leads back to this node.
+    /// The leader that this node redirected the client to, if the address given for that leader is this
+    /// node's address. A stale DNS name can cause that.
     pub(super) hides: Option<NodeId>,
 }
 
@@ -85,14 +93,17 @@ pub(super) struct KnownNodes {
     /// yet.
     leader: Option<NodeId>,
     leader_term: Term,
-    /// Whether `leader_term` is only a lower bound, because the leader was inferred from a response, which
-    /// has no term.
+    /// Whether `leader_term` is only a lower bound on the leader's term. That is the case if the leader was
+    /// inferred from a successful response, since responses carry no term.
     term_is_least: bool,
-    /// The first cluster that a node named, and that node's address.
+    /// The cluster id in the first server hello that had one, and the address of the node that sent it. The
+    /// client uses only nodes of this cluster.
     cluster: Option<(ClusterId, String)>,
-    /// The first responder and its term, if it led the cluster as its only member.
+    /// The id and term of the first node that reported a cluster, if it was that cluster's leader and only
+    /// member. Such a node may be running from an outdated data directory.
     lone_leader: Option<(NodeId, Term)>,
-    /// The error for all requests, once a checked endpoint has named another cluster.
+    /// The error that every request fails with, once the endpoints have turned out to belong to different
+    /// clusters.
     conflict: Option<Error>,
     next_link: u64,
 }
@@ -113,8 +124,9 @@ impl KnownNodes {
         known
     }
 
-    /// Returns the index of the best node not yet tried in this round. With `skip_dialling`, skips nodes that are
-    /// being dialled, so that a pending dial does not delay the others.
+    /// Returns the index of the preferred node among those not yet tried in this round (pass over all nodes).
+    /// With `skip_dialling`, skips nodes that are being dialled, so that a pending dial does not delay the
+    /// others.
     pub(super) fn next(&self, route: Route, now: Instant, skip_dialling: bool) -> Option<usize> {
         let may_ask = |index: &usize| {
             let node = &self.nodes[*index];
@@ -123,8 +135,8 @@ impl KnownNodes {
         (0..self.nodes.len()).filter(may_ask).min_by_key(|index| self.rank(*index, route, now))
     }
 
-    /// Returns a node's sort key; lower is better. Prefers nodes that are not demoted, then the leader, then
-    /// connected nodes.
+    /// Returns the sort key that decides which node is tried first; lower is better. Prefers nodes that have
+    /// not failed recently. For a leader-only request, it then prefers the leader, and then connected nodes.
     fn rank(&self, index: usize, route: Route, now: Instant) -> (bool, bool, bool, usize) {
         let node = &self.nodes[index];
         let to_leader = route == Route::Leader;
@@ -133,9 +145,9 @@ impl KnownNodes {
         (node.is_demoted(now), !is_leader, needs_dial, index)
     }
 
-    /// Returns the error to fail with if another round cannot help. That is the case if authentication with
-    /// the leader failed, or if no node is connected and authentication with at least one failed. With
-    /// `if_refused`, a refused connection counts like an authentication failure.
+    /// Returns the error to fail the request with if trying the nodes again cannot help. That is the case if
+    /// authentication with the leader failed, or if no node is connected and authentication with at least one
+    /// failed. With `if_refused`, a refused connection counts like an authentication failure.
     pub(super) fn lost(&self, route: Route, if_refused: bool) -> Option<Error> {
         let unauthenticated =
             self.unreachable_leader().filter(|error| matches!(error, Error::Unauthenticated(_)));
@@ -150,12 +162,13 @@ impl KnownNodes {
         are_lost.then(|| self.none_reachable())
     }
 
-    /// Returns whether a new round would have a node to try.
+    /// Returns whether another pass over the nodes would find one to try: a node that can serve the request,
+    /// has no attempt in flight, and is not being dialled.
     pub(super) fn another_round_helps(&self, route: Route, now: Instant) -> bool {
         self.nodes.iter().any(|node| node.takes(route) && !node.awaited && !node.is_stuck(now, true))
     }
 
-    /// Starts a new round, in which every node can be tried again.
+    /// Starts a new round (pass over all nodes), in which every node can be tried again.
     pub(super) fn begin_round(&mut self) {
         for node in &mut self.nodes {
             node.asked = false;
@@ -186,7 +199,8 @@ impl KnownNodes {
         self.leader.is_some() && self.nodes[index].id == self.leader
     }
 
-    /// Returns whether the node advertises an address other than the caller's endpoints.
+    /// Returns whether node `index` is also known under an address that the caller did not give, which it
+    /// advertises as a member.
     pub(super) fn has_other_address(&self, index: usize) -> bool {
         self.nodes.iter().any(|node| !node.given && node.id == self.nodes[index].id)
     }
@@ -205,13 +219,15 @@ impl KnownNodes {
             && !self.nodes.iter().filter(leader).any(responses)
     }
 
-    /// Returns the leader that a request to node `index` should report as unresponsive, if any.
+    /// Returns the leader's id and term if the leader is unresponsive, so that a request to node `index` can
+    /// report that. Returns `None` if node `index` is the leader itself.
     pub(super) fn unresponsive_leader_for(&self, index: usize, now: Instant) -> Option<UnresponsiveLeader> {
         let id = self.leader.filter(|_| self.leader_is_demoted(now) && !self.is_leader(index))?;
         Some(UnresponsiveLeader { id, term: self.leader_term })
     }
 
-    /// Returns a node that is not demoted and is not connected at any of its addresses.
+    /// Returns the index of a node worth connecting to in advance: one that has not failed recently and is
+    /// not connected at any of its addresses.
     pub(super) fn unconnected(&self, now: Instant) -> Option<usize> {
         let is_up = |node: &KnownNode| matches!(node.link, LinkState::Up { .. });
         let is_known =
@@ -278,8 +294,9 @@ impl KnownNodes {
         Some(server_hello.leader.is_some_and(|leader| self.on_leader(server_hello.term, leader)))
     }
 
-    /// Returns whether a node has another leader than a first responder that leads alone, which is then an old copy. An
-    /// earlier term proves nothing: a removed node may still name its last leader.
+    /// Returns whether `hello` names a different leader although the first node that responded leads a
+    /// single-node cluster. That first node must then be running from an outdated data directory. A hello
+    /// with an earlier term proves nothing, because a removed node may still name its last leader.
     fn follows_rival(&self, hello: &ServerHello) -> bool {
         let leaders = self.lone_leader.zip(hello.leader);
         leaders.is_some_and(|((lone, term), leader)| leader != lone && hello.term >= term)
@@ -290,7 +307,8 @@ impl KnownNodes {
         self.nodes.iter().position(|node| node.needs_check && node.link == LinkState::Down)
     }
 
-    /// Returns when the newest dial began that is still checking an endpoint.
+    /// Returns the start time of the newest pending dial that checks which cluster an endpoint is in, or
+    /// `None` if there is no such dial.
     pub(super) fn checking_since(&self) -> Option<Instant> {
         let since = |node: &KnownNode| match node.link {
             LinkState::Dialling { since, .. } if node.needs_check => Some(since),
@@ -299,13 +317,13 @@ impl KnownNodes {
         self.nodes.iter().filter_map(since).max()
     }
 
-    /// Returns [`Error::DifferentClusters`] if a checked endpoint has named another cluster.
+    /// Returns [`Error::DifferentClusters`] if the endpoints have turned out to belong to different clusters.
     pub(super) fn conflict(&self) -> Option<Error> {
         self.conflict.clone()
     }
 
-    /// Returns the connections whose server hello named no cluster. Those nodes may have joined any cluster
-    /// since.
+    /// Returns the connections whose server hello had no cluster id. Those nodes may since have joined a
+    /// different cluster than the client's, so the connections should not be kept.
     pub(super) fn links_without_cluster(&self) -> impl Iterator<Item = LinkId> {
         self.nodes.iter().filter_map(|node| match node.link {
             LinkState::Up { link } if !node.named_cluster => Some(link),
@@ -313,7 +331,8 @@ impl KnownNodes {
         })
     }
 
-    /// Clears a node's demotion and last error, because a message from it has arrived.
+    /// Marks a node as healthy because a message from it has arrived: clears its last error, and stops trying
+    /// it after the other nodes.
     pub(super) fn on_heard(&mut self, index: usize) {
         let node = &mut self.nodes[index];
         node.demoted_until = Instant::ZERO;
@@ -321,7 +340,7 @@ impl KnownNodes {
     }
 
     /// Records a lost connection or a failed dial. A node that disconnects with an attempt in flight gets one
-    /// more try in the same round, because a healthy node may close an idle connection.
+    /// immediate extra try, because even a healthy node may close a connection that it considered idle.
     pub(super) fn on_lost(&mut self, index: usize, now: Instant, why: LastError) {
         let node = &mut self.nodes[index];
         let was_dialled =
@@ -339,13 +358,13 @@ impl KnownNodes {
         node.awaited = false;
     }
 
-    /// Demotes the node on `link`, because it has not responded within the hedge delay.
+    /// Demotes the node on `link` (tries it last for a while), because its response is overdue.
     pub(super) fn on_unresponsive(&mut self, link: LinkId, now: Instant) {
         self.demote(link, now, "no response");
     }
 
-    /// Demotes the node on `link`, because writing to it failed. It stays `awaited` until the loss of the
-    /// link is reported.
+    /// Demotes the node on `link` (tries it last for a while), because writing to it failed. The node stays
+    /// `awaited`, so it gets no new attempt until the loss of the connection is reported.
     pub(super) fn on_broken(&mut self, link: LinkId, now: Instant) {
         self.demote(link, now, "connection broken");
     }
@@ -356,8 +375,9 @@ impl KnownNodes {
         }
     }
 
-    /// Demotes nodes whose dial is slow. Returns the dials that have timed out, and whether any slow dial
-    /// started at or after `began`.
+    /// Demotes (tries last) the nodes whose dial has taken at least `DIAL_HEDGE_DELAY`. Returns the dials
+    /// that have timed out, and whether any slow dial started at or after `began`, the start of the current
+    /// request.
     pub(super) fn note_slow_dials(&mut self, now: Instant, began: Option<Instant>) -> (Vec<LinkId>, bool) {
         let (mut given_up, mut is_slow) = (Vec::new(), false);
         for node in &mut self.nodes {
@@ -366,7 +386,8 @@ impl KnownNodes {
                 // Keep the previous dial's error, which is more informative than a timeout.
                 let why = node.last_error.take().unwrap_or_else(|| "no response".into());
                 node.demote(now, why);
-                // A slow check says nothing about the members, so it is no reason to ask all of them.
+                // Ignore a slow dial that only checks which cluster an endpoint is in. That endpoint is not a
+                // listed member, so its slowness is no reason to send the request to all members.
                 is_slow |= !node.needs_check && began.is_some_and(|began| began <= since);
             }
             if since + DIAL_LIMIT <= now {
@@ -376,7 +397,7 @@ impl KnownNodes {
         (given_up, is_slow)
     }
 
-    /// Returns the earliest time at which a pending dial becomes slow or times out.
+    /// Returns the earliest time at which a pending dial reaches `DIAL_HEDGE_DELAY` or times out.
     pub(super) fn next_dial_due(&self, now: Instant) -> Instant {
         let due = |node: &KnownNode| match node.link {
             LinkState::Dialling { since, .. } if now < since + DIAL_HEDGE_DELAY => {
@@ -388,7 +409,8 @@ impl KnownNodes {
         self.nodes.iter().filter_map(due).min().unwrap_or(Instant::MAX)
     }
 
-    /// Returns whether a dial is in progress that is not yet considered slow.
+    /// Returns whether a node that can serve the request is being dialled, and the dial began less than
+    /// `DIAL_HEDGE_DELAY` ago.
     pub(super) fn has_recent_dial(&self, route: Route, now: Instant) -> bool {
         let is_dialling = |node: &&KnownNode| matches!(node.link, LinkState::Dialling { .. });
         let mut dialling = self.nodes.iter().filter(is_dialling);
@@ -418,8 +440,8 @@ impl KnownNodes {
     /// term.
     ///
     /// A redirect to the node itself is ignored. Only a redirect with a newer term is followed immediately.
-    /// Otherwise the named node waits for its place in the round, so two nodes that point at each other
-    /// cannot cause a busy loop.
+    /// Otherwise the named node is still tried only once per pass over the nodes, so two nodes that point at
+    /// each other cannot cause a busy loop.
     pub(super) fn on_not_leader(&mut self, from: usize, term: Term, leader: Option<MemberAddress>) -> bool {
         if self.is_leader(from) {
             self.leader = None;
@@ -438,7 +460,7 @@ impl KnownNodes {
         self.nodes[from].follows = None;
     }
 
-    /// Records that node `from` is in no cluster, and demotes it.
+    /// Records that node `from` is in no cluster, and demotes it so that other nodes are tried first.
     pub(super) fn on_no_cluster(&mut self, from: usize, now: Instant) {
         self.nodes[from].follows = None;
         self.nodes[from].demote(now, NO_CLUSTER);
@@ -479,7 +501,9 @@ impl KnownNodes {
         let is_news = term > self.leader_term && !was_seen_to_lead;
         (self.leader, self.leader_term, self.term_is_least) = (Some(leader), term, false);
         if is_news {
-            // A node with an attempt still in flight stays demoted, whatever other nodes report about it.
+            // Try the new leader first, even if it failed recently. The exception is a node that has not
+            // responded to an attempt in flight: it is still tried last, whatever other nodes report about
+            // it.
             let is_it = |node: &&mut KnownNode| node.id == Some(leader) && !node.awaited;
             for node in self.nodes.iter_mut().filter(is_it) {
                 node.asked = false;
@@ -517,8 +541,9 @@ impl KnownNodes {
         none_reachable(troubles)
     }
 
-    /// Adopts a node's member list. Drops learned addresses that are no longer listed, unless they are in
-    /// use. An empty address means only that the reporting node does not know it.
+    /// Updates the known addresses from a node's member list. Drops addresses that are no longer listed,
+    /// unless the caller gave them or they are connected or being dialled. A member with an empty address
+    /// keeps its known addresses, because the reporting node may simply not know them.
     fn learn(&mut self, members: &[MemberAddress]) {
         members.iter().for_each(|member| self.add_member(member));
         if !members.is_empty() {
@@ -562,8 +587,8 @@ impl KnownNodes {
 }
 
 impl KnownNode {
-    /// Returns whether a dial is in progress and has become slow. With `skip_dialling`, any dial in progress
-    /// counts.
+    /// Returns whether a dial to this node has been pending for at least `DIAL_HEDGE_DELAY`. With
+    /// `skip_dialling`, any pending dial counts.
     fn is_stuck(&self, now: Instant, skip_dialling: bool) -> bool {
         match self.link {
             LinkState::Dialling { since, .. } => skip_dialling || since + DIAL_HEDGE_DELAY <= now,
@@ -571,7 +596,8 @@ impl KnownNode {
         }
     }
 
-    /// Returns whether `member`'s address led to this node instead of the member, as a stale DNS name can.
+    /// Returns whether dialling `member`'s address reached this node instead of that member, which a stale
+    /// DNS name can cause.
     fn has_address_of(&self, member: &MemberAddress) -> bool {
         self.address == member.address && self.id != Some(member.id)
     }

@@ -13,7 +13,8 @@ pub struct LastError {
     pub(in crate::client) why: String,
     /// Whether authentication failed on either side. Redialling cannot fix that; an operator has to.
     pub(super) is_unauthenticated: bool,
-    /// The connection was refused, the node is still loading, or the name does not resolve. A status request does not retry.
+    /// Whether the connection was refused, the node is still loading its data, or the host name does not
+    /// resolve. A status request fails immediately after such an error instead of retrying.
     pub(super) is_refused: bool,
 }
 

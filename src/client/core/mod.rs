@@ -1,8 +1,8 @@
 //! The sans-IO client. It has no sockets, threads or clock, so the simulator can run it unchanged.
 //!
-//! [`session`] is the state machine that decides where to send each request and when to retry. It keeps its view of
-//! the cluster in `known_nodes`, takes sequence numbers from `ephemeral_session`, and uses `attempts` to decide
-//! whether a failed write may have been applied.
+//! [`session`] is the state machine that decides where to send each request and when to retry. It keeps its
+//! view of the cluster in `known_nodes`, takes sequence numbers from `ephemeral_session`, and uses `attempts`
+//! to decide whether a failed write may have been applied.
 
 mod attempts;
 mod ephemeral_session;

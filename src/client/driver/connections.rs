@@ -28,7 +28,8 @@ const LONGEST_WAIT: Duration = Duration::from_secs(3_600);
 /// The time limit for one address of a host name, when more addresses remain to be tried.
 const ADDRESS_LIMIT: Duration = Duration::from_millis(250);
 
-/// Shared by all clients in the process, because a lookup can outlive the client that started it.
+/// The host name lookups in progress. All clients in the process share them, because a lookup can outlive the
+/// client that started it.
 static LOOKUPS: Lookups = Lookups::new();
 
 /// An event on a connection.
@@ -57,9 +58,11 @@ pub(in crate::client) struct NodeConnections {
     connections: BTreeMap<LinkId, Option<NodeConnection<TcpSocket>>>,
     dials: Receiver<Dialled>,
     reports: Sender<Dialled>,
-    /// The read end of the waker. It becomes readable when a dial finishes.
+    /// The read end of the socket pair that wakes the polling thread. It becomes readable when a dial
+    /// finishes.
     wake_receiver: UnixStream,
-    /// The write end of the waker, which dial threads write to.
+    /// The write end of the socket pair that wakes the polling thread. A dial thread writes one byte to it
+    /// when it finishes.
     wake_sender: UnixStream,
     buffer: Vec<u8>,
     /// The key and certificate for new connections, or `None` for plain TCP.
@@ -87,8 +90,8 @@ impl NodeConnections {
     pub(in crate::client) fn dial(&mut self, link: LinkId, address: String) -> io::Result<()> {
         let (mut wake_sender, reports) = (self.wake_sender.try_clone()?, self.reports.clone());
         dial(address, self.tls.clone(), move |result| {
-            // Both errors are harmless: either the client was dropped, or the waker is full and a wake-up is
-            // already pending.
+            // Both errors can be ignored: either the client was dropped, or the waker's socket is full and a
+            // wake-up is already pending.
             let _ = reports.send((link, result));
             let _ = wake_sender.write(&[1]);
         })?;
@@ -167,8 +170,8 @@ fn take_in(
     }
     let read = connection.stream.read(buffer);
     if connection.stream.has_output() {
-        // The read may have produced TLS handshake output, or released requests that waited for the
-        // handshake.
+        // Flush again: the read may have produced TLS handshake output, or completed the handshake that
+        // queued requests were waiting for.
         report(ConnectionEvent::Flushed(connection.flush()));
     }
     let over = loop {
@@ -223,8 +226,9 @@ fn connect_to_one_of(
 
 /// Connects, sends the client hello, and waits until the node sends something back.
 ///
-/// The wait is needed because the kernel accepts connections even for a stopped process. The hello is sent
-/// here because nodes do not wait long for it, and the client's thread may be between two calls.
+/// The wait is needed because the kernel accepts connections even for a stopped process. The dial thread
+/// sends the hello because nodes do not wait long for it, and the client's thread does no I/O between two
+/// calls.
 fn connect_to(
     address: &SocketAddr,
     limit: Duration,

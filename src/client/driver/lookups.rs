@@ -1,7 +1,7 @@
-//! Name lookups that concurrent dials share.
+//! Host name lookups that concurrent dials share.
 //!
-//! A lookup cannot be cancelled, and an unresponsive name server blocks it for far longer than a dial is awaited. If every
-//! redial started its own lookup, the blocked threads would pile up.
+//! A lookup cannot be cancelled, and an unresponsive name server blocks it for far longer than the dial
+//! timeout. If every redial started a separate lookup, the blocked threads would pile up.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -16,7 +16,8 @@ use crate::time::Duration;
 #[derive(Debug)]
 pub(super) struct Lookups(Mutex<BTreeMap<String, Arc<Lookup>>>);
 
-/// The error is kept as its kind and text, because `io::Error` cannot be cloned.
+/// The result of a lookup, in a form that every waiting thread can clone. The error is kept as its kind and
+/// text, because `io::Error` cannot be cloned.
 type SharedResult = Result<Vec<SocketAddr>, (ErrorKind, String)>;
 
 #[derive(Debug, Default)]
@@ -30,8 +31,8 @@ impl Lookups {
         Self(Mutex::new(BTreeMap::new()))
     }
 
-    /// Resolves `name` with `resolver`. If another thread is already resolving it, waits up to `timeout` for that
-    /// thread's result instead.
+    /// Resolves `name` with `resolver`. If another thread is already resolving it, waits up to `timeout` for
+    /// that thread's result instead.
     pub(super) fn resolve(
         &self,
         name: &str,

@@ -1,7 +1,7 @@
-//! The client's sockets.
+//! The client's socket I/O.
 //!
-//! [`connection`] encodes requests and decodes responses on one stream. `connections` dials nodes and waits for their
-//! sockets, and `lookups` resolves host names.
+//! [`connection`] encodes requests and decodes responses on one stream. `connections` dials nodes and polls
+//! their sockets, and `lookups` resolves host names.
 
 pub mod connection;
 mod connections;

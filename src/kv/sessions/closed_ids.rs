@@ -1,15 +1,16 @@
 //! Remembers the ids of ephemeral sessions that have been closed.
 //!
-//! A recently created id is allowed to open a session, so a closed id must be remembered until it is too old
-//! to do so. Each takes 32 bytes and is kept longer if the quota allows. If an id is newer than every
-//! forgotten id, the node knows for certain whether it ever had a session.
+//! Any recently created id may open a session, so a late retry could reopen a closed session and be applied
+//! twice. To prevent that, a closed id is remembered (in 32 bytes) until it is too old to open a session, and
+//! longer if the quota allows. If an id is newer than every forgotten id, the node knows for certain whether
+//! that id ever had a session.
 
 use super::ledger::Holder;
 use crate::kv::store::{Hash64, Keyed, Leaves, Tree};
 use crate::types::{ClientId, ClusterTime};
 use crate::wire::layout::layout;
 
-/// Domain separators for the hashes in this module.
+/// Hash seeds (domains) that keep the hashes in this module distinct from those of other kinds of object.
 const CLOSED_DOMAIN: u64 = 6;
 const FORGOTTEN_DOMAIN: u64 = 7;
 
@@ -20,7 +21,7 @@ pub(crate) struct EphemeralId {
     pub(crate) nonce: u64,
 }
 
-/// The id of a closed session, and the identity that is charged for remembering it.
+/// The id of a closed session, and the client identity whose share of the session quota the id still uses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClosedId {
     pub(crate) id: EphemeralId,
@@ -39,7 +40,8 @@ pub(crate) struct ClosedIds {
 }
 
 impl ClosedIds {
-    /// Creates an empty set in which no id created after `forgotten` has been forgotten.
+    /// Creates an empty set. `forgotten` is the latest creation time of any id that had a session and is no
+    /// longer remembered.
     pub(crate) fn new(forgotten: ClusterTime) -> Self {
         Self { closed: Tree::default(), digest: 0, forgotten }
     }
@@ -58,12 +60,13 @@ impl ClosedIds {
         is_new
     }
 
-    /// Returns the closed id with the earliest creation time.
+    /// Returns the oldest remembered id of a closed session, by creation time.
     pub(crate) fn oldest(&self) -> Option<EphemeralId> {
         self.closed.iter().next().map(|closed| closed.id)
     }
 
-    /// Forgets an id that had a session. Returns its holder if it was remembered as closed.
+    /// Forgets an id that had a session. If the id was remembered as closed, returns the identity that was
+    /// charged for it.
     pub(crate) fn forget(&mut self, id: EphemeralId) -> Option<Holder> {
         self.forgotten = self.forgotten.max(id.born);
         let closed = self.closed.remove(&id)?;
@@ -76,27 +79,28 @@ impl ClosedIds {
         self.closed.get(&id).is_some()
     }
 
-    /// Returns whether `id`, which must have no open session, is certain never to have had one.
+    /// Returns whether `id` certainly never had a session. The caller must have checked that it has no open
+    /// session now.
     pub(crate) fn is_unused(&self, id: EphemeralId) -> bool {
         self.forgotten < id.born && !self.is_closed(id)
     }
 
-    /// Returns the latest creation time of any forgotten id.
+    /// Returns the latest creation time of any id that had a session and is no longer remembered.
     pub(crate) fn forgotten(&self) -> ClusterTime {
         self.forgotten
     }
 
-    /// Returns a hash that depends only on the contents.
+    /// Returns a hash of the closed ids and the `forgotten` time. It does not depend on insertion order.
     pub(crate) fn digest(&self) -> u64 {
         self.digest.wrapping_add(Hash64::new(FORGOTTEN_DOMAIN).number(self.forgotten.0).finish())
     }
 
-    /// Consumes the set and returns its ids leaf by leaf.
+    /// Consumes the set and returns its ids in order, one tree leaf at a time.
     pub(crate) fn into_leaves(self) -> Leaves<Vec<ClosedId>> {
         self.closed.into_leaves()
     }
 
-    /// Returns the holder of each closed id.
+    /// Returns the identity that is charged for each closed id.
     #[cfg(test)]
     pub(crate) fn holders(&self) -> impl Iterator<Item = Holder> {
         self.closed.iter().map(|closed| closed.holder)

@@ -6,37 +6,39 @@ use crate::kv::store::{Hash64, Keyed, Tree};
 use crate::types::account::Account;
 use crate::wire::layout::layout;
 
-/// The identity that is charged for a session: the sender of its last applied write.
+/// The client identity whose share of the quota a session uses: the sender of the session's last applied
+/// write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Holder {
     pub(crate) account: Account,
-    /// Whether the session id's creation time is later than that write. If so, the session cannot be evicted
-    /// one grace period after the write.
+    /// Whether the session's id claims a creation time later than the session's last write. Such a session
+    /// stays protected from eviction for longer than the usual grace period.
     pub(crate) is_postdated: bool,
 }
 
 layout! { struct Holder { account, is_postdated } }
 
 impl Holder {
-    /// Adds the holder to a hash.
+    /// Feeds this holder's account and `is_postdated` flag into `hash`.
     pub(crate) fn hash(self, hash: Hash64) -> Hash64 {
         hash.number(self.account.0).number(u64::from(self.is_postdated))
     }
 }
 
-/// One of the two things that a [`Quota`](crate::kv::Quota) limits.
+/// What a [`Quota`](crate::kv::Quota) limits: the number of sessions, or the bytes of their recorded results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Resource {
     Sessions,
     KeptBytes,
 }
 
-/// The resources that one account uses, indexed by [`Resource`].
+/// The sessions and result bytes that one account uses. Each array is indexed by [`Resource`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Holding {
     account: Account,
     pub(crate) all: [u64; 2],
-    /// The part of `all` that belongs to ids with a creation time in the future.
+    /// The part of the account's usage (`all`) that comes from session ids with a creation time in the
+    /// future.
     pub(crate) postdated: [u64; 2],
 }
 
@@ -48,9 +50,9 @@ impl Keyed for Holding {
     }
 }
 
-/// The holdings of all accounts in one session table.
+/// The number of sessions and result bytes that each account uses in one session table.
 ///
-/// Invariant: every account in it holds at least one session, open or closed.
+/// Invariant: every listed account has at least one open session or one remembered closed id.
 #[derive(Clone, Default)]
 pub(crate) struct Ledger(Tree<Vec<Holding>>);
 
@@ -60,7 +62,7 @@ impl Ledger {
         self.0.get(&account).copied().unwrap_or(Holding { account, ..Holding::default() })
     }
 
-    /// Charges one session with `kept_bytes` of results to `holder`.
+    /// Adds one session, with `kept_bytes` of recorded results, to the usage of `holder`.
     pub(crate) fn add(&mut self, holder: Holder, kept_bytes: u64) {
         if self.0.get(&holder.account).is_none() {
             self.0.insert(self.holding(holder.account));
@@ -68,7 +70,7 @@ impl Ledger {
         self.change(holder, [0, 0], [1, kept_bytes]);
     }
 
-    /// Releases one session with `kept_bytes` of results.
+    /// Subtracts one session, with `kept_bytes` of recorded results, from the usage of `holder`.
     pub(crate) fn remove(&mut self, holder: Holder, kept_bytes: u64) {
         self.change(holder, [1, kept_bytes], [0, 0]);
         if self.holding(holder.account).all == [0, 0] {
@@ -76,7 +78,8 @@ impl Ledger {
         }
     }
 
-    /// Accounts for a session whose holder or kept bytes may have changed. Most writes change neither.
+    /// Updates the ledger after a write to a session. `before` and `after` are the session's holder and the
+    /// size of its results; most writes change neither.
     pub(crate) fn replace(&mut self, before: (Holder, u64), after: (Holder, u64)) {
         if before.0 != after.0 {
             self.add(after.0, after.1);
@@ -97,7 +100,7 @@ impl Ledger {
         changed.expect("every session's holder is in the ledger");
     }
 
-    /// Returns all holdings, ordered by account.
+    /// Returns the usage of every account, ordered by account.
     #[cfg(test)]
     pub(crate) fn holdings(&self) -> Vec<Holding> {
         self.0.iter().copied().collect()

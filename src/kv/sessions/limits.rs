@@ -11,10 +11,10 @@ use crate::types::{ClientId, ClusterTime};
 pub struct SessionLimits {
     /// How long an ephemeral session lives after its last write, in cluster time, unless it is evicted.
     pub lifetime: Duration,
-    /// How long after its creation an ephemeral id may open a session, and how long after its last write a
-    /// session is protected from eviction. Must not exceed `lifetime`.
+    /// The grace period. An ephemeral id may open a session for this long after the id was created, and a
+    /// session cannot be evicted for this long after its last write. It must not exceed `lifetime`.
     pub grace: Duration,
-    /// The maximum number of results that one session keeps. Must be at least 1.
+    /// The maximum number of write results that one session keeps for retries. It must be at least 1.
     pub window: usize,
     /// The quota shared by all ephemeral sessions.
     pub ephemeral: Quota,
@@ -28,17 +28,17 @@ pub struct SessionLimits {
 pub struct Quota {
     /// The maximum number of sessions, including closed ones that are still remembered.
     pub sessions: usize,
-    /// The maximum total size of recorded results. Each counts as 64 bytes, plus the value in a
-    /// compare-and-set mismatch.
+    /// The maximum total size of the write results kept for retries. Each result counts as 64 bytes, plus the
+    /// value that a failed compare-and-set returns.
     pub kept_bytes: u64,
 }
 
 impl SessionLimits {
-    /// The limits of the current format version.
+    /// The session limits of the current format version.
     ///
-    /// The ephemeral quota holds one grace period of 17,000 new clients per second. That takes 140 MiB of
-    /// memory if each wrote once, or 32 MiB if each closed its session. The named quota is small enough for
-    /// the list of all named sessions to fit in one response.
+    /// The ephemeral quota allows 17,000 new clients per second, since a session cannot be evicted for 30 s.
+    /// A full table takes 140 MiB of memory if each client wrote once, or 32 MiB if each closed its session.
+    /// The named quota is small enough for the list of all named sessions to fit in one response.
     pub const STANDARD: SessionLimits = SessionLimits {
         lifetime: Duration::from_secs(600),
         grace: Duration::from_secs(30),
@@ -47,8 +47,9 @@ impl SessionLimits {
         named: Quota { sessions: 1 << 14, kept_bytes: 64 << 20 },
     };
 
-    /// Rounds a session's last activity up to the next thousandth of the lifetime. The lifetime is counted
-    /// from the result, so a busy session's deadline moves only occasionally instead of on every write.
+    /// Returns the time from which a session's lifetime is counted: its last activity (`alive`), rounded up
+    /// to a multiple of a thousandth of the lifetime. Rounding avoids moving a busy session's deadline on
+    /// every write.
     pub(super) fn counted_from(&self, alive: ClusterTime) -> ClusterTime {
         let step_ms = u64::try_from(self.lifetime.as_millis() / 1000).unwrap_or(u64::MAX).max(1);
         ClusterTime(alive.0.checked_next_multiple_of(step_ms).unwrap_or(u64::MAX))

@@ -61,29 +61,30 @@ use ledger::{Holder, Holding, Ledger, Resource};
 use session::{Totals, WriteStatus, kept_bytes};
 
 /// The maximum number of sessions that one `ExpireSessions` entry removes, which keeps each turn of the event
-/// loop short. If more are overdue, the next entry is due immediately. This is part of the format, like
-/// [`SessionLimits`].
+/// loop short. If more have expired, the leader proposes another entry immediately. Like [`SessionLimits`],
+/// this value must be the same on all nodes.
 pub(super) const MAX_EXPIRED_PER_ENTRY: usize = 1000;
 
 /// The maximum number of idle sessions that one write evicts, which keeps each turn of the event loop short.
-/// The largest result needs the space of 17 small ones.
+/// It is enough for any write: the largest result needs the space of only 17 minimal results.
 const MAX_ENDED_PER_WRITE: usize = 32;
 
-/// An id counts as postdated if its creation time is more than `grace / CLOCK_SLACK_DIVISOR` (1 s) after its
-/// write. An honest client's clock may run slightly ahead of the leader's.
+/// An id counts as postdated (created in the future) only if its creation time is more than `grace /
+/// CLOCK_SLACK_DIVISOR` (1 s) after the write's timestamp. The slack allows for a client clock that runs
+/// slightly ahead of the leader's.
 const CLOCK_SLACK_DIVISOR: u32 = 30;
 
-/// A write that is being recorded.
+/// A write that is being checked against its session, with the identity that is charged for it.
 #[derive(Clone, Copy)]
 struct PendingWrite<'a> {
     write: &'a Write,
     timestamp: ClusterTime,
     holder: Holder,
-    /// The holder's resource usage before anything was evicted for this write.
+    /// The resources that the writer's account used before any session was evicted for this write.
     held_before: Holding,
 }
 
-/// How much of a resource a write may take, and which limit decides that.
+/// How many sessions or result bytes a write may still use, and which limit determines that amount.
 #[derive(Clone, Copy)]
 struct Headroom {
     amount: u64,
@@ -106,8 +107,8 @@ impl SessionLimits {
         }
     }
 
-    /// Processes a write's acknowledgement, checks the write against its session, and stores `recorded` if
-    /// the write is new. The session's results may grow by at most `headroom` bytes.
+    /// Discards the results that the write acknowledges, checks whether the write is a duplicate, and stores
+    /// `recorded` as its result if it is new. The session's results may grow by at most `headroom` bytes.
     fn check_and_record(
         &self,
         session: &mut SessionState,
@@ -164,7 +165,7 @@ impl SessionLimits {
     }
 }
 
-/// A session's decision about a write.
+/// The result of checking a write against its session: a duplicate, rejected, or new.
 pub(super) enum SessionCheck {
     /// The write was already applied, with this result.
     Recorded(Recorded),
@@ -190,9 +191,10 @@ pub(super) struct Sessions {
     ended: ClosedIds,
 }
 
-/// The sessions of one kind.
+/// The sessions of one kind: ephemeral or named.
 ///
-/// Invariants: `totals` is the sum over `sessions`; `ledger` counts `sessions` and the closed ids of their kind.
+/// Invariants: `totals` is the sum over `sessions`. `ledger` counts `sessions` and, in the ephemeral table,
+/// the remembered ids of closed sessions.
 #[derive(Clone, Default)]
 struct Table {
     sessions: Tree<Vec<Arc<SessionState>>>,
@@ -200,8 +202,8 @@ struct Table {
     ledger: Ledger,
 }
 
-/// An ephemeral session's last activity, rounded up by [`SessionLimits::counted_from`]. Orders sessions for
-/// expiry and eviction.
+/// An ephemeral session's position in the order of expiry and eviction: the time of its last activity,
+/// rounded up by [`SessionLimits::counted_from`].
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Deadline {
     alive: ClusterTime,
@@ -215,7 +217,8 @@ pub(super) enum SessionLeaves {
 }
 
 impl Sessions {
-    /// Creates an empty table in which no id created after `forgotten` has been forgotten.
+    /// Creates an empty session table. `forgotten` is the latest creation time of any id that had a session
+    /// and is no longer remembered.
     ///
     /// # Panics
     /// If the window is 0 or the grace period exceeds the lifetime. Such limits could miss a duplicate write.
@@ -292,7 +295,7 @@ impl Sessions {
             .then_some(RequestError::SessionExpired { cluster_time: timestamp, unused })
     }
 
-    /// Returns how much of a resource a write may take now.
+    /// Returns how many more sessions or result bytes this write may use without evicting anything.
     fn headroom(&self, claim: &PendingWrite<'_>, resource: Resource) -> Headroom {
         let (client, Holder { account, is_postdated }) = (&claim.write.client, claim.holder);
         let (table, limit) = (self.table(client), self.limits.limit(client, resource));
@@ -304,8 +307,9 @@ impl Sessions {
             }
         });
         let (holding, at) = (table.ledger.holding(account), resource as usize);
-        // An identity may always reuse what was just evicted from its own sessions. Otherwise other
-        // identities' growth could lock it out even though it holds only idle sessions.
+        // An identity may always reuse the capacity that this write just freed by evicting that identity's
+        // sessions. Otherwise, as other identities fill the table and its share shrinks, it could not even
+        // replace its idle sessions.
         let evicted = claim.held_before.all[at] - holding.all[at];
         let allowance = account.allowance(holding.all[at], free).max(evicted);
         let postdated = limit.div_ceil(2).saturating_sub(holding.postdated[at]);
@@ -318,8 +322,9 @@ impl Sessions {
         }
     }
 
-    /// Evicts sessions that are past the grace period until the write can take `needed` of `resource`.
-    /// Returns the amount that it can take, which may still be less.
+    /// Evicts sessions that have been idle for longer than the grace period, until `needed` units of
+    /// `resource` are available to the write. Returns the available amount, which may still be less than
+    /// `needed`.
     fn evict_for(&mut self, claim: &PendingWrite<'_>, resource: Resource, needed: u64) -> Headroom {
         let mut headroom = self.headroom(claim, resource);
         for _ in 0..MAX_ENDED_PER_WRITE {
@@ -331,8 +336,8 @@ impl Sessions {
         headroom
     }
 
-    /// Evicts a closed id if that frees `resource`, or else an idle session. Returns whether anything was
-    /// evicted.
+    /// Frees some of `resource` by forgetting the id of a closed session if that helps, or else by evicting
+    /// an idle session. Returns whether anything was freed.
     fn evict_one(
         &mut self,
         &PendingWrite { write, timestamp, .. }: &PendingWrite<'_>,
@@ -376,7 +381,8 @@ impl Sessions {
         }
     }
 
-    /// Updates an ephemeral session's deadline after its last activity changed from `before` to `after`.
+    /// Updates an ephemeral session's expiry deadline after the time of its last activity changed from
+    /// `before` to `after`.
     fn move_deadline(&mut self, client: &ClientId, before: ClusterTime, after: ClusterTime) {
         let (before, after) = (self.limits.counted_from(before), self.limits.counted_from(after));
         if before != after && matches!(client, ClientId::Ephemeral { .. }) {
@@ -409,8 +415,8 @@ impl Sessions {
 
     /// Closes a session at a client's request.
     ///
-    /// A retry of its last write may still be in flight, so an ephemeral id is remembered as closed, unless
-    /// it is already older than the lifetime.
+    /// A retry of the session's last write may still be in flight and must not reopen the session. So an
+    /// ephemeral id is remembered as closed, unless it is older than the lifetime and so too old to open one.
     pub(super) fn close(&mut self, client: &ClientId, timestamp: ClusterTime) {
         let Some(session) = self.table_mut(client).remove(client) else { return };
         let Some(id) = EphemeralId::of(client) else { return };
@@ -490,14 +496,15 @@ impl Sessions {
         resources.collect()
     }
 
-    /// Returns a hash that depends only on the sessions' contents.
+    /// Returns a hash of all sessions and closed ids. It does not depend on the order in which they were
+    /// added.
     pub(super) fn digest(&self) -> u64 {
         let digests = [self.ephemeral.totals.digest, self.named.totals.digest, self.ended.digest()];
         digests.into_iter().fold(0, u64::wrapping_add)
     }
 
-    /// Consumes the table and returns the leaves of the ephemeral sessions, the named sessions and the closed
-    /// ids.
+    /// Consumes the table and returns iterators over the leaves of its three trees: ephemeral sessions, named
+    /// sessions and closed ids.
     pub(super) fn into_leaves(self) -> [SessionLeaves; 3] {
         let Self { ephemeral, named, ended, .. } = self;
         [
@@ -516,7 +523,7 @@ impl Sessions {
         is_new
     }
 
-    /// Remembers the id of a closed session. Returns false if it is remembered already.
+    /// Remembers the id of a closed session. Returns `false` if the id was already remembered.
     pub(super) fn add_closed(&mut self, closed: ClosedId) -> bool {
         let is_new = self.ended.on_closed(closed);
         if is_new {
@@ -582,7 +589,7 @@ impl Table {
     }
 
     /// Modifies the session of `client`, if it exists. All modifications go through this method, which keeps
-    /// the totals and the ledger up to date.
+    /// the table's totals and the per-account usage (`ledger`) up to date.
     fn change<R>(&mut self, client: &ClientId, change: impl FnOnce(&mut SessionState) -> R) -> Option<R> {
         self.sessions.update(client, |session| {
             let session = Arc::make_mut(session);

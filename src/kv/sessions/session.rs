@@ -12,11 +12,11 @@ use crate::wire::client::{Operation, Outcome, SessionInfo, Write};
 use crate::wire::layout::{layout, put, take};
 use crate::wire::{DecodeError, Reader, Writer};
 
-/// The bytes charged for one recorded result, excluding the value in a mismatch. This equals its size in
-/// memory.
+/// The bytes that one recorded result counts towards the quota, excluding any value returned by a failed
+/// compare-and-set. This equals the size of a `WriteRecord` in memory.
 pub(crate) const RECORD_BYTES: u64 = 64;
 
-/// Domain separators for the hashes of sessions, results and operations.
+/// Hash seeds (domains) that keep the hashes of sessions, results and operations distinct.
 const SESSION_DOMAIN: u64 = 2;
 const RECORD_DOMAIN: u64 = 3;
 const FINGERPRINT_DOMAIN: u64 = 4;
@@ -38,7 +38,8 @@ pub(crate) enum WriteStatus<'a> {
     Recorded(&'a Recorded),
     /// A different write with the same sequence number was applied.
     Reused,
-    /// The sequence number is below the session's floor, so its result is no longer known.
+    /// The session has discarded the results for sequence numbers this low, so the write's outcome is
+    /// unknown.
     Forgotten,
 }
 
@@ -71,7 +72,7 @@ pub(crate) struct SessionState {
     records_totals: Totals,
 }
 
-/// The sequence number, fingerprint and result of an applied write.
+/// An applied write's sequence number, fingerprint (a hash of its operation) and result.
 #[derive(Clone)]
 struct WriteRecord {
     sequence: Sequence,
@@ -92,7 +93,8 @@ impl SessionState {
             last_sequence: Sequence(0),
             last_revision: Revision(0),
             last_timestamp: timestamp,
-            // Most sessions come from CLI commands that write once, so avoid the default capacity of four.
+            // Most sessions come from CLI commands that write once, so allocate one record instead of the
+            // default four.
             records: VecDeque::with_capacity(1),
             records_totals: Totals::default(),
         }
@@ -103,12 +105,12 @@ impl SessionState {
         &self.client
     }
 
-    /// Returns the identity that is charged for the session.
+    /// Returns the client identity whose share of the quota this session uses.
     pub(crate) fn holder(&self) -> Holder {
         self.holder
     }
 
-    /// Charges the session to `holder` from now on.
+    /// Counts the session towards the quota share of `holder` from now on.
     pub(crate) fn set_holder(&mut self, holder: Holder) {
         self.holder = holder;
     }
@@ -133,7 +135,7 @@ impl SessionState {
             floor: take(bytes, "floor")?,
             last_sequence: take(bytes, "sequence")?,
             last_revision: take(bytes, "revision")?,
-            last_timestamp: take(bytes, "stamp")?,
+            last_timestamp: take(bytes, "timestamp")?,
             records: bytes.list(|bytes| Ok(take::<WriteRecord>(bytes, "record")?.with_owned_bytes()))?.into(),
             records_totals: Totals::default(),
         };
@@ -150,7 +152,8 @@ impl SessionState {
         }
     }
 
-    /// Looks up `write` by sequence number, and compares its fingerprint with the recorded one.
+    /// Looks up `write` by sequence number, and compares operation hashes to distinguish a retry from a
+    /// reused number.
     pub(crate) fn known(&self, write: &Write) -> WriteStatus<'_> {
         if write.sequence < self.floor {
             return WriteStatus::Forgotten;
@@ -164,25 +167,26 @@ impl SessionState {
         }
     }
 
-    /// Forgets the results below `acknowledged`, which the client has received. Writes below that number are
-    /// rejected from now on.
+    /// Discards the results with sequence numbers below `acknowledged`, because the client has received them.
+    /// Writes below that number are rejected from now on.
     pub(crate) fn acknowledge(&mut self, acknowledged: Sequence) {
         self.floor = self.floor.max(acknowledged);
         while self.records.front().is_some_and(|record| record.sequence < self.floor) {
             self.forget_lowest();
         }
-        // Spare capacity is not charged to any limit, so release it when a full window shrinks.
+        // Unused capacity in `records` counts towards no quota, so release it once most results are
+        // discarded.
         let needed = self.records.len() + 1;
         if self.records.capacity() > 4 * needed {
             self.records.shrink_to(2 * needed);
         }
     }
 
-    /// Records the result of a [`WriteStatus::New`] write, and forgets the lowest result if there are more
-    /// than `window`.
+    /// Records the result of a [`WriteStatus::New`] write. If the session then has more than `window`
+    /// results, discards the one with the lowest sequence number.
     ///
-    /// The lowest may be this write itself, if the window is full of higher numbers. The client still gets
-    /// the result, but a retry is rejected as forgotten.
+    /// The discarded result may be that of this write, if all the others have higher numbers. The client
+    /// still gets the result, but a retry is rejected as forgotten.
     pub(crate) fn record(
         &mut self,
         write: &Write,
@@ -208,7 +212,8 @@ impl SessionState {
         self.records_totals.kept_bytes
     }
 
-    /// Returns the bytes that recording one more result would free, which is 0 unless the window is full.
+    /// Returns the bytes that recording one more result would free. A session that already has `window`
+    /// results discards its lowest one; otherwise nothing is freed.
     pub(crate) fn freed_by_next(&self, window: usize) -> u64 {
         let lowest = self.records.front().filter(|_| self.records.len() == window);
         lowest.map_or(0, |record| kept_bytes(&record.recorded.outcome))
@@ -225,14 +230,15 @@ impl SessionState {
         })
     }
 
-    /// Returns this session's contribution to its table's totals.
+    /// Returns this session's result bytes and hash, which the session table sums over all sessions.
     pub(crate) fn totals(&self) -> Totals {
         let hash = hash_client(self.holder.hash(Hash64::new(SESSION_DOMAIN)), &self.client)
             .number(self.floor.0)
             .number(self.last_sequence.0)
             .number(self.last_revision.0)
             .number(self.last_timestamp.0)
-            // A record's hash does not include the client, so this ties the records to this session.
+            // A record's hash does not include the client id. Hashing the records' digest here ensures that
+            // moving a record to another session changes the total.
             .number(self.records_totals.digest);
         Totals { kept_bytes: self.records_totals.kept_bytes, digest: hash.finish() }
     }
@@ -262,7 +268,8 @@ impl SessionState {
 }
 
 impl WriteRecord {
-    /// Copies the mismatch value into its own allocation. A slice would keep the whole snapshot buffer alive.
+    /// Copies the value returned by a failed compare-and-set into a separate allocation. As a slice, it would
+    /// keep the whole snapshot buffer alive.
     fn with_owned_bytes(mut self) -> Self {
         if let Outcome::Mismatch { current: Some(value), .. } = &mut self.recorded.outcome {
             *value = Bytes::copy_from_slice(value);
@@ -308,7 +315,7 @@ impl Totals {
     }
 }
 
-/// Returns the bytes charged for recording `outcome`.
+/// Returns the bytes that a recorded `outcome` counts towards the session quota.
 pub(crate) fn kept_bytes(outcome: &Outcome) -> u64 {
     match outcome {
         Outcome::Mismatch { current: Some(value), .. } => RECORD_BYTES + value.len() as u64,

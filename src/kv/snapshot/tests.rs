@@ -163,7 +163,7 @@ fn id_whose_session_expired_is_not_reported_as_unused_after_a_snapshot() {
     assert_eq!([is_unused(3), is_unused(4)], [false, true]);
 }
 
-/// The estimate must not be too low, because a node uses it to reserve disk space.
+/// The snapshot size estimate must not be too low, because a node uses it to reserve disk space.
 #[test]
 fn snapshot_size_estimate_is_a_close_upper_bound() {
     let state = example(700);

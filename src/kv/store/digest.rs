@@ -20,7 +20,8 @@ const MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
 pub(crate) struct Hash64(u64);
 
 impl Hash64 {
-    /// Starts a hash. Each kind of hashed object uses a different `domain`.
+    /// Starts a hash with the seed `domain`. Each kind of object has a different seed, so that objects of
+    /// different kinds hash differently even if their fields are equal.
     pub(crate) fn new(domain: u64) -> Self {
         Self(MULTIPLIER).number(domain)
     }
@@ -41,15 +42,15 @@ impl Hash64 {
         if rest.is_empty() {
             return hash;
         }
-        // Pad the remaining bytes to a word with zeros. A variable-length copy would compile to a `memcpy`
-        // call.
+        // Pad the remaining bytes to a word with zeros. Use shifts, because a variable-length copy would
+        // compile to a slower `memcpy` call.
         hash.number(match bytes.last_chunk() {
             Some(last) => u64::from_le_bytes(*last) >> (64 - 8 * rest.len()),
             None => rest.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte)),
         })
     }
 
-    /// Hashes 0 for `None`, or 1 followed by the bytes.
+    /// Hashes an optional byte string: 0 for `None`, or 1 followed by the bytes for `Some`.
     #[must_use]
     pub(crate) fn option(self, bytes: Option<&[u8]>) -> Self {
         match bytes {

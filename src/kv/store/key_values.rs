@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 
 use super::tree::Leaf;
 
-/// A leaf larger than this is split on its next change, unless it holds a single pair.
+/// A leaf with more bytes than this is split on its next change, unless it holds a single key-value pair.
 const MAX_BYTES: usize = 8 << 10;
 /// A leaf that shrinks below this size is merged with a neighbour, if both fit in one leaf.
 const MIN_BYTES: usize = MAX_BYTES / 4;
@@ -112,8 +112,8 @@ impl KeyValues {
         self.start(at)..self.ends[at] as usize
     }
 
-    /// Resizes the slot of the pair at position `at` to `bytes`, shifts the later pairs, and returns the
-    /// slot.
+    /// Makes the pair at position `at` occupy `bytes` bytes of the buffer, shifting the later pairs. Returns
+    /// that part of the buffer for the caller to fill.
     fn resize(&mut self, at: usize, bytes: usize) -> &mut [u8] {
         let Range { start, end } = self.place(at);
         let new_end = start + bytes;

@@ -16,7 +16,7 @@ use crate::wire::client::{MAX_SCAN_BYTES, MAX_SCAN_PAIRS};
 use key_values::KeyValue;
 use tree::SharedLeaf;
 
-/// Domain separator for the hashes of key-value pairs.
+/// The hash seed (domain) that keeps the hashes of key-value pairs distinct from those of other objects.
 const PAIR_DOMAIN: u64 = 1;
 
 /// One page of a scan.
@@ -28,11 +28,12 @@ pub struct StorePage {
     pub more: bool,
 }
 
-/// Values of at least this size are shared with responses instead of copied, so concurrent reads do not
-/// multiply their memory use. Such a value fills most of its leaf, so keeping the leaf alive wastes little.
+/// Values of at least this many bytes are shared with responses instead of copied, so that concurrent reads
+/// do not multiply memory use. Sharing keeps the value's whole tree leaf alive, but that wastes little,
+/// because such a value fills most of its leaf.
 const SHARED_BYTES: usize = 4 << 10;
 
-/// A reference to a value that keeps the value's leaf alive.
+/// A reference to a stored value. It keeps the tree leaf that contains the value alive.
 struct SharedValue {
     pairs: SharedLeaf<KeyValues>,
     at: usize,
@@ -59,7 +60,7 @@ struct Sums {
     digest: u64,
     /// The total size of all keys and values.
     bytes: u64,
-    /// The total size of all pairs that were ever added or removed.
+    /// The total size of all pairs that were ever added or removed, which measures the work done by writes.
     changed_bytes: u64,
 }
 
@@ -97,8 +98,8 @@ impl Store {
         self.sums.bytes
     }
 
-    /// Returns the total bytes of all pairs that were ever added or removed. Each was hashed, so this
-    /// measures work done.
+    /// Returns the total bytes of all pairs that were ever added or removed. Every such pair had to be
+    /// hashed, so the total measures the work done by writes.
     pub(super) fn changed_bytes(&self) -> u64 {
         self.sums.changed_bytes
     }

@@ -23,11 +23,11 @@ use std::slice;
 use std::sync::Arc;
 use std::vec;
 
-/// The maximum number of children in a branch, or items in a vector leaf. A node can be copied in
-/// microseconds, and four levels hold ten million items.
+/// The maximum number of children in a branch, or items in a `Vec` leaf. At this width, a node can be copied
+/// in microseconds, and a tree of depth four holds ten million items.
 const MAX_WIDTH: usize = 64;
 
-/// A node that shrinks below this width is merged with a neighbour, if both fit in one node.
+/// A node with fewer children or items than this is merged with a neighbour, if both fit in one node.
 const MIN_WIDTH: usize = 16;
 
 /// The contents of a leaf node: items in strictly ascending key order.
@@ -43,7 +43,8 @@ pub(crate) trait Leaf: Clone + Default {
     /// Returns the key of the item at position `at`. A key must not change while its item is in a tree.
     fn key(&self, at: usize) -> &Self::Key;
 
-    /// Returns an owned copy of the first key. It must not keep the leaf's memory alive.
+    /// Returns an owned copy of the leaf's first key, for use in a branch. The key must not share the leaf's
+    /// memory, which would keep that memory alive.
     fn separator(&self) -> Self::Separator;
 
     /// Splits off and returns the upper part of the leaf if the leaf is too large.
@@ -218,7 +219,8 @@ impl<L: Leaf> Tree<L> {
         let result = act(leaf, at);
         let after = leaf.len();
         self.len = self.len - before + after;
-        // Most changes affect only the leaf, so a split or removal descends from the root a second time.
+        // Most changes affect only the leaf, so the path to it is not recorded. A split or removal descends
+        // from the root a second time to rebalance the tree.
         if let Some(right) = leaf.split(at.unwrap_or_else(|at| at)) {
             self.add_leaf(key, right);
         } else if after < before {

@@ -42,7 +42,8 @@ fn lifetime_of_a_future_id_counts_from_its_creation_time() {
 fn id_too_far_in_the_future_is_rejected_with_the_cluster_time() {
     let mut applier = Applier::new();
     for born_ms in [5001 + LIFETIME_MS, u64::MAX] {
-        // The id is not reported as unused, because a long-delayed attempt could still be applied.
+        // The id is not reported as unused: cluster time may catch up with it, and a delayed attempt could
+        // then still be applied.
         assert_eq!(applier.at(5000).put(&ephemeral(born_ms, 1), 1), expired(5000, false));
     }
     assert_eq!(applier.machine.session_count(), 0);
@@ -87,7 +88,8 @@ fn write_committed_after_the_eviction_of_its_session_is_not_applied_again() {
 
 #[test]
 fn id_cannot_reopen_its_session_right_after_expiry() {
-    // Use a lifetime whose deadlines are rounded (to 10 ms), as the standard lifetime's are (to 600 ms).
+    // With a 10 s lifetime, expiry deadlines are rounded up to 10 ms. This exercises the rounding that the
+    // standard lifetime has (600 ms).
     let limits = SessionLimits { lifetime: Duration::from_secs(10), grace: Duration::from_secs(10), ..SMALL };
     for born in 0..25 {
         let mut applier = Applier { machine: StateMachine::new(limits), now_ms: born };
@@ -205,7 +207,7 @@ fn session_list_shows_named_sessions_sorted_by_name() {
     assert_eq!((last, revision, infos[1].kept_results), (Sequence(9), Revision(4), 2));
 }
 
-// Quotas.
+// Tests of the session quotas.
 
 #[test]
 fn new_session_at_the_limit_is_busy_until_another_can_be_evicted() {

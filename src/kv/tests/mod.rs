@@ -126,7 +126,7 @@ fn expired(now_ms: u64, unused: bool) -> Applied {
     Applied::Rejected(RequestError::SessionExpired { cluster_time: ClusterTime(now_ms), unused })
 }
 
-// Retries of a write.
+// Tests of retried writes.
 
 #[test]
 fn retried_write_is_applied_once_and_gets_the_same_result() {
@@ -235,7 +235,7 @@ fn recorded_returns_results_but_never_rejections() {
     assert_eq!(applier.machine.recorded(&put(&client, 2)), None, "closed");
 }
 
-// The window of recorded results.
+// Tests of the window: the limited number of results that a session keeps for retries.
 
 #[test]
 fn numbers_within_the_window_are_applied_in_any_order() {
@@ -344,7 +344,7 @@ fn invalid_write_is_rejected_without_consulting_the_state() {
     assert_eq!(applier.machine.session_count(), 0);
 }
 
-// Order, time and determinism.
+// Tests of entry order, timestamps and determinism.
 
 #[test]
 fn entry_without_a_command_moves_revision_and_time() {
@@ -428,8 +428,9 @@ fn clone_does_not_see_later_data_or_session_changes() {
     assert_eq!(applied, cached(1));
 }
 
-/// Generates a delay and a command, using few clients and sequence numbers so that they repeat. An ephemeral
-/// id holds an age in place of its creation time, which `dated` converts.
+/// Generates a delay and a command, using few clients and sequence numbers so that they repeat. Each
+/// ephemeral id holds an age in its creation time field; `dated` later converts the age to a real creation
+/// time.
 fn step() -> impl Strategy<Value = (u64, Command)> {
     let client = prop_oneof![
         2 => (0..10_u64, 0..2_u64).prop_map(|(age, nonce)| ephemeral(age, nonce)),

@@ -8,8 +8,8 @@ use super::{Readiness, Socket};
 use crate::tls::{Tls, TlsError};
 use crate::wire::Writer;
 
-/// The largest output buffer that is kept for reuse once it is empty. It is small because there can be
-/// thousands of streams.
+/// The largest capacity, in bytes, of an empty output buffer that is kept for reuse. The limit is small
+/// because there can be thousands of streams.
 const KEPT_BYTES: usize = 1 << 10;
 
 /// The maximum number of plaintext bytes to encrypt before each write.
@@ -31,7 +31,7 @@ pub struct Stream<S> {
     write_closed: bool,
     /// The received bytes. The caller consumes them from the front, and then calls [`Stream::compact`].
     pub input: BytesMut,
-    /// The largest length of `input` since it was last compacted.
+    /// The largest length of `input` since it was last compacted, which estimates the size of its allocation.
     held: usize,
     output: OutputBuffer,
     written: u64,
@@ -44,7 +44,7 @@ struct TlsLayer {
     tls: Tls,
     /// Encrypted records that have not been written to the socket yet.
     records: OutputBuffer,
-    /// The number of plaintext bytes in `records`.
+    /// The number of plaintext bytes that were encrypted to produce `records`.
     sealed: usize,
 }
 
@@ -81,7 +81,8 @@ impl<S: Socket> Stream<S> {
         self.append_input(&cipher)
     }
 
-    /// Responds to the peer's TLS `ClientHello`, if the handshake is waiting for that step.
+    /// Responds to the peer's TLS `ClientHello`. Does nothing unless the handshake is waiting for that
+    /// response.
     ///
     /// # Errors
     /// Returns `InvalidData` if the handshake fails.
@@ -104,7 +105,7 @@ impl<S: Socket> Stream<S> {
             && let Some(secured) = &mut self.secured
         {
             secured.tls.end();
-            let _ = self.flush(); // best effort: otherwise the peer only sees the TCP close
+            let _ = self.flush(); // If this fails, the peer still sees the TCP close.
         }
         self.socket
     }
@@ -171,8 +172,8 @@ impl<S: Socket> Stream<S> {
             }
             Ok(0) => Err(end()),
             Ok(count) => {
-                // A short read proves that the socket is empty, unless the end of the stream is still to be
-                // read.
+                // A read that does not fill the buffer has drained the socket. If the peer has closed, stay
+                // readable anyway, because no further event would report the end of the stream.
                 self.readable = count == buffer.len() || self.read_closed;
                 self.append_input(&buffer[..count])?;
                 Ok(count)
@@ -206,7 +207,7 @@ impl<S: Socket> Stream<S> {
         // Stay readable, so that the next read reports the end of the TLS session.
         self.readable |= self.tls().is_some_and(Tls::has_ended);
         result.map_err(|error| {
-            let _ = self.flush(); // send the TLS alert, so that the peer learns the reason
+            let _ = self.flush(); // Send the TLS alert to report the error to the peer.
             io::Error::new(ErrorKind::InvalidData, error)
         })
     }
@@ -216,9 +217,9 @@ impl<S: Socket> Stream<S> {
         self.input.len() + self.tls().map_or(0, Tls::arriving)
     }
 
-    /// Moves the rest of `input` to a new allocation once at least half of it has been consumed. Otherwise a
-    /// few remaining bytes would keep a large buffer allocated. An empty input keeps no memory, and the
-    /// amortized cost is at most one copy per byte.
+    /// Moves the unconsumed bytes of `input` to a new allocation once at least half of the buffer has been
+    /// consumed. Otherwise a few remaining bytes would keep a large buffer allocated. An empty input keeps no
+    /// memory, and the amortized cost is at most one copy per byte.
     pub fn compact(&mut self) {
         if self.held > 0 && self.input.len() <= self.held / 2 {
             self.input = BytesMut::from(&self.input[..]);
@@ -323,10 +324,10 @@ fn end() -> io::Error {
     io::Error::new(ErrorKind::UnexpectedEof, "connection closed")
 }
 
-/// A contiguous buffer of bytes that are waiting to be written.
+/// A contiguous buffer of bytes that are waiting to be written to the socket.
 ///
-/// Invariant: the written prefix is never longer than the unwritten rest. Memory limits count only the rest,
-/// so a longer prefix would escape them.
+/// Invariant: the buffer never holds more written bytes than unwritten bytes. Memory limits count only
+/// unwritten bytes, so written bytes could otherwise use unlimited memory.
 #[derive(Debug, Default)]
 struct OutputBuffer {
     bytes: Writer,
@@ -343,7 +344,8 @@ impl OutputBuffer {
         &self.bytes.as_slice()[self.written..]
     }
 
-    /// Marks `count` more bytes as written, and drops the written prefix once it is longer than the rest.
+    /// Marks `count` more bytes as written, and frees the written bytes once they outnumber the unwritten
+    /// ones.
     fn advance(&mut self, count: usize) {
         self.written += count;
         if self.written <= self.len() {

@@ -20,10 +20,12 @@ pub(super) struct Checks {
     committed: Vec<Entry>,
     /// Every granted vote that was sent, by voter and term.
     votes: BTreeMap<(NodeId, Term), NodeId>,
-    /// Pending reads, each with its node and the minimum index that it must see.
+    /// Pending reads by batch number, each with its node and the lowest read index that would be
+    /// linearizable.
     reads: BTreeMap<u64, (NodeId, LogIndex)>,
     last_batch: u64,
-    /// Set once a test has forged a message. This disables the checks that assume that all nodes are correct.
+    /// Set once a test has forged a message. It disables the checks that assume that every node follows the
+    /// protocol.
     pub(super) is_forged: bool,
     pub(super) reads_completed: u64,
     pub(super) elections: u64,
@@ -150,8 +152,8 @@ impl Checks {
             let is_stored = is_on_majority(log.voters()) || is_on_majority(&then);
             assert!(is_stored, "n{id} committed index {} before a majority stored it", last.index);
         }
-        // Compare only the latest entries. Earlier ones were compared when this node committed them, and
-        // cannot change.
+        // Compare only the last few committed entries. Earlier ones were compared when this node committed
+        // them, and cannot change.
         let local = log.committed().0;
         for index in (local.saturating_sub(8).max(1)..=local).rev() {
             let first = &self.committed[usize::try_from(index - 1).unwrap()];

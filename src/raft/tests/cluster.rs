@@ -15,8 +15,8 @@ use crate::wire::codec::Writer;
 use crate::wire::entry::{Configuration, Entry, HardState, Member, MemberRecord, MemberRole, Payload};
 use crate::wire::peer::Message;
 
-/// Returns the member for a test node. A test node stands for one data directory: node 13 is the second
-/// directory of member 3.
+/// Returns the member identity of a test node. The last digit of the node's number is the member id, and the
+/// whole number identifies the data directory: node 13 is member 3 with its second data directory.
 pub(super) fn member(node: NodeId) -> Member {
     Member { id: NodeId(node.0 % 10), incarnation: Incarnation(node.0) }
 }
@@ -83,7 +83,8 @@ pub(super) struct Node {
     pub(super) disk: Disk,
     pub(super) applied: Vec<Entry>,
     writing: Option<Ready>,
-    /// The number of times that the node has started. Evidence of a death refers to one such boot.
+    /// The number of times that the node has started. It identifies which of the node's processes is reported
+    /// dead.
     pub(super) boots: u64,
 }
 
@@ -108,10 +109,10 @@ pub(super) struct Cluster {
     pub(super) stopped: BTreeSet<NodeId>,
     pub(super) checks: Checks,
     pub(super) events: Vec<(NodeId, RaftEvent)>,
-    /// Adjusts the default settings of each node.
+    /// A function that adjusts each node's default Raft settings when the node starts.
     tune: fn(&mut Config),
     configuration: Configuration,
-    /// The report lines so far, or `None` if reporting is off.
+    /// The lines that describe what the cluster has done so far, or `None` if the test does not record them.
     report: Option<Vec<String>>,
 }
 
@@ -310,7 +311,8 @@ impl Cluster {
 
     pub(super) fn tick(&mut self, id: NodeId) {
         self.call(id, Raft::tick);
-        // An event loop that sleeps until the next deadline must not spin.
+        // After a tick, the next deadline must be in the future unless there is work to do. Otherwise an
+        // event loop that sleeps until that deadline would spin.
         let (raft, now) = (self.raft(id), self.now);
         let is_calm = raft.next_deadline() > now || raft.has_ready(now);
         assert!(is_calm, "node {id} requests another tick immediately but has no work");
@@ -341,8 +343,8 @@ impl Cluster {
         self.call(id, |raft, now| raft.transfer_leadership(now, member(to)))
     }
 
-    /// Runs the first half of the end of a turn: sends the messages that need no write, applies committed
-    /// entries, and starts the write.
+    /// Calls `Raft::ready` on a node: sends the messages that need no disk write, applies committed entries,
+    /// and starts the write. `advance` completes it.
     pub(super) fn ready(&mut self, id: NodeId) {
         let mut ready = self.call(id, |raft, now| raft.ready(now));
         self.send(id, std::mem::take(&mut ready.messages));
@@ -353,8 +355,7 @@ impl Cluster {
         self.node_mut(id).writing = Some(ready);
     }
 
-    /// Runs the second half of the end of a turn: completes the write and sends the messages that waited for
-    /// it.
+    /// Completes the disk write that `ready` started on a node, and sends the messages that waited for it.
     pub(super) fn advance(&mut self, id: NodeId) {
         let node = self.node_mut(id);
         let ready = node.writing.take().unwrap_or_else(|| panic!("node {id} has no write in progress"));
@@ -413,7 +414,8 @@ impl Cluster {
         !self.is_writing(id) && self.raft(id).has_ready(self.now)
     }
 
-    /// Completes turns and delivers messages until the cluster is idle. No time passes.
+    /// Completes every node's disk writes and delivers messages until the cluster is idle. No simulated time
+    /// passes.
     pub(super) fn run(&mut self) {
         for _ in 0..10_000 {
             let mut is_quiet = true;

@@ -49,7 +49,8 @@
 //! | 10.2.1 writing to the leader's disk in parallel | `replicate_leader_counts_itself_only_after_its_disk_write`, `replicate_majority_without_the_leaders_disk_commits` |
 //!
 //! This implementation's failover rules, and known pitfalls from other implementations. Tests that are not
-//! scripts are in `src/server/`, `tests/cluster/`, `tests/faults/`, `tests/components/` or `tests/simulation/`.
+//! scripts are in `src/server/`, `tests/cluster/`, `tests/faults/`, `tests/components/` or
+//! `tests/simulation/`.
 //!
 //! | rule or pitfall | script or test |
 //! |---|---|

@@ -115,16 +115,17 @@ fn election_with_slow_disks_is_won_in_few_terms() {
     }
 }
 
-/// The leader dies on a fault-free network, and its peers' redials are refused within milliseconds. With five
-/// nodes, a second candidate may start if the first one's disk write takes longer than the stagger delay. The
-/// first still wins.
+/// The leader dies on a fault-free network, and its peers detect the death within milliseconds because
+/// reconnecting is refused. With five nodes, a second candidate may start if the first candidate's disk write
+/// takes longer than the delay between their pre-votes. The first candidate still wins.
 #[test]
 fn failover_with_evidence_is_fast_and_rarely_needs_three_elections() {
     failovers(3000..3100, true, 60, 250, 2);
 }
 
 /// The leader dies, and its peers notice only by timeout. Two survivors may split the vote, because their
-/// timeouts lie within 100 ms and an election takes several. That rarely happens twice.
+/// timeouts differ by at most 100 ms and an election takes several milliseconds. The vote is rarely split
+/// twice in a row.
 #[test]
 fn failover_by_timeout_rarely_needs_three_elections() {
     failovers(4000..4100, false, 260, 450, 2);

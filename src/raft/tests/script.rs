@@ -245,7 +245,7 @@ fn time(cluster: &mut Cluster, command: &str, words: &Arguments) {
             cluster.now = cluster.now.max(cluster.raft(id).next_deadline());
             cluster.tick(id);
             if command == "leader" {
-                // Run until the followers know that the leader's first entry is committed.
+                // Run for 10 ms, until the followers know that the leader's first entry is committed.
                 cluster.elapse(Duration::from_millis(10));
                 assert_eq!(cluster.leader(), Some(id), "node {id} should be the leader");
             }

@@ -63,7 +63,8 @@ enum SimEvent {
         id: NodeId,
         peer: NodeId,
     },
-    /// Node `id` gets evidence that boot number `boot` of `peer` has died.
+    /// Node `id` learns that a process of `peer` has died. `boot` identifies the process by counting `peer`'s
+    /// starts.
     PeerIsDead {
         id: NodeId,
         peer: NodeId,
@@ -246,7 +247,7 @@ impl Simulation {
             self.waiting.get_mut(&id).unwrap().push_back(input);
         } else {
             self.take(id, input);
-            // Sometimes delay the end of the turn, so that one turn handles several messages.
+            // Sometimes delay processing the node's output, so that it handles several messages in one batch.
             if self.percent(20) {
                 let boot = self.cluster.node(id).boots;
                 self.schedule(0, SimEvent::TurnEnds { id, boot });
@@ -345,7 +346,8 @@ impl Simulation {
     pub(super) fn crash(&mut self, id: NodeId) {
         let with_hard_state = self.percent(50);
         let entries = self.cluster.entries_being_written(id) as u64;
-        // The hard state is written first, so no entries survive without it.
+        // The term and vote are written before the entries, so entries survive the crash only if the term and
+        // vote do.
         let count = if with_hard_state { self.up_to(entries) } else { 0 };
         self.cluster.crash_keeping(id, with_hard_state, usize::try_from(count).unwrap());
         self.waiting.get_mut(&id).unwrap().clear();
@@ -364,8 +366,8 @@ impl Simulation {
         self.schedule(downtime, SimEvent::Restarts(id));
     }
 
-    /// Kills a node permanently. With `with_evidence`, its peers see the link drop immediately and their
-    /// redial refused soon after. Otherwise they are not notified.
+    /// Kills a node permanently. If `with_evidence` is set, its peers lose their connections to it
+    /// immediately and learn soon afterwards that it is dead. Otherwise they are not notified.
     pub(super) fn kill(&mut self, id: NodeId, with_evidence: bool) {
         let boot = self.cluster.node(id).boots;
         self.cluster.crash(id);
@@ -387,7 +389,8 @@ impl Simulation {
         for peer in self.cluster.running().into_iter().filter(|peer| *peer != id) {
             let at = 1 + self.up_to(10);
             self.schedule(at, SimEvent::LinkComesUp { id, peer });
-            // The peers see a higher boot number in the handshake, which proves that the old process died.
+            // The peers learn from the handshake that the node has restarted, which proves that its old
+            // process died.
             self.schedule(at, SimEvent::LinkGoesDown { id: peer, peer: id });
             self.schedule(at + 1, SimEvent::PeerIsDead { id: peer, peer: id, boot: boot - 1 });
             self.schedule(at + 2, SimEvent::LinkComesUp { id: peer, peer: id });
@@ -434,7 +437,8 @@ impl Simulation {
         self.end_turn(id);
     }
 
-    /// Stops all faults, except that the directions in `lasting` stay cut.
+    /// Stops all faults, except that messages between the (sender, receiver) pairs in `lasting` are still
+    /// dropped.
     pub(super) fn calm_down(&mut self, lasting: &[(NodeId, NodeId)]) {
         self.conditions.lost = 0;
         self.conditions.doubled = 0;

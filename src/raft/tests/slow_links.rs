@@ -10,8 +10,8 @@ use crate::types::NodeId;
 use crate::wire::codec::Writer;
 use crate::wire::peer::Message;
 
-/// The time that a link needs to transmit one full AppendEntries. It corresponds to 1 MiB at 100 Mbit/s; the
-/// test scales down both size and bandwidth to run faster.
+/// The time that a simulated link needs to transmit one full AppendEntries. It corresponds to 1 MiB at 100
+/// Mbit/s; the test scales down both size and bandwidth to run faster.
 const PER_APPEND: Duration = Duration::from_millis(80);
 const APPEND_BYTES: u32 = 4 << 10;
 

@@ -1,4 +1,4 @@
-//! Tests how Raft tracks snapshots. The replica handles the snapshot data, which is tested there.
+//! Tests how Raft tracks snapshots. The snapshot data is handled and tested in the `replica` module.
 
 use bytes::Bytes;
 

@@ -1,5 +1,5 @@
-//! Translates an operator's `member` command into a goal in the configuration, or into an error that says
-//! what to do instead.
+//! Translates an operator's `member` command into a goal, or into an error that says what to do instead. A
+//! goal is a note in the configuration that a node should join, leave or be replaced.
 
 use std::collections::BTreeMap;
 
@@ -17,14 +17,15 @@ use crate::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
 pub(super) enum ChangePlan {
     /// The configuration already satisfies the command.
     Nothing,
-    /// The leader should propose this configuration, which contains the new goal.
+    /// The leader should propose this configuration, which records the requested change as a goal to work
+    /// towards.
     Change(Configuration),
 }
 
-/// Returns the configuration that records `change` as a goal.
+/// Returns the configuration that records `change` as a goal, which the leader then carries out step by step.
 ///
 /// # Errors
-/// A message for the operator that says why the change was rejected and what to do instead.
+/// Returns a message for the operator that says why the change was rejected and what to do instead.
 pub(super) fn plan(
     now: &Configuration,
     facts: &ClusterFacts,
@@ -102,10 +103,10 @@ pub(super) fn plan(
     next.map(ChangePlan::Change).ok_or_else(|| "the change would produce an invalid configuration".to_owned())
 }
 
-/// Returns whether `change` repeats a replacement that has finished.
+/// Returns whether `change` repeats a `member replace` command that has already completed.
 ///
-/// The current configuration looks the same after a finished replacement as it does for a mistyped id, so this consults
-/// the earlier configurations in `log`.
+/// The current configuration cannot distinguish a node that was replaced from a mistyped id, so this function
+/// consults the earlier configurations in `log`.
 pub(super) fn is_finished_replacement(log: &Log, facts: &ClusterFacts, change: &MemberChange) -> bool {
     let (MemberChange::Replace { old, new }, Some(now)) = (change, log.configuration()) else { return false };
     let Some(successor) = now.record(new.unwrap_or(*old)).filter(|record| record.goal.is_none()) else {
@@ -113,8 +114,8 @@ pub(super) fn is_finished_replacement(log: &Log, facts: &ClusterFacts, change: &
     };
     let mut history = log.configuration_history().filter_map(|configuration| configuration.record(*old));
     if successor.id == *old {
-        // Every healthy member responds, so also require evidence that this id used to have a different data
-        // directory.
+        // The node was replaced under the same id. Being responsive does not prove that, since any healthy
+        // member is, so also require that the id used to have a different data directory.
         let had_other_directory =
             history.any(|record| record.directory.is_some() && record.directory != successor.directory);
         had_other_directory && facts.is_responsive(successor.member())
@@ -166,8 +167,8 @@ fn replace(
              {other}"
         ));
     }
-    // Do not cancel a removal implicitly: another operator may just have requested it and received a
-    // confirmation.
+    // Reject the replacement if either node is being removed. Accepting it would cancel a removal that
+    // another operator may just have been promised.
     let mut both = [old, new].into_iter().filter_map(|id| now.record(id));
     if let Some(MemberRecord { id, role, .. }) = both.find(|record| record.goal == Some(Goal::Leave)) {
         let keep = if *role == MemberRole::Reader { "promote" } else { "add" };
@@ -202,7 +203,7 @@ fn replace(
     }
     let is_reader = record.role == MemberRole::Reader;
     let next = with_records(now, |records| {
-        // If the old node was itself replacing a member, the new node replaces that member too.
+        // If the old node was itself replacing another member, the new node takes over that replacement too.
         let goes =
             |record: &&mut MemberRecord| record.id == old || record.goal == Some(Goal::ReplacedBy(old));
         records.iter_mut().filter(goes).for_each(|record| record.goal = goal);
@@ -243,7 +244,8 @@ fn remove(
         for record in records {
             match record.goal {
                 _ if leaving.contains(&record.id) => record.goal = Some(Goal::Leave),
-                // Removing a successor cancels the replacement, even if the successor is already a voter.
+                // Removing the new node of a replacement cancels the replacement, even if that node is
+                // already a voter.
                 Some(Goal::ReplacedBy(new)) if leaving.contains(&new) => record.goal = None,
                 _ => {}
             }
@@ -271,8 +273,8 @@ fn check_removal(
     let comes = |record: &&mut MemberRecord| {
         record.role == MemberRole::Joining && facts.is_responsive(record.member())
     };
-    // A joining node may still fail, so count it only if no voter would be left. The last voter then waits
-    // for it.
+    // Compute the voters that remain after the removal. A joining node may still fail, so count it only if no
+    // voter would be left otherwise. The last voter then stays until that node is promoted.
     let left = with_records(next, |records| records.retain(stays)).or_else(|| {
         with_records(next, |records| {
             records.retain(stays);

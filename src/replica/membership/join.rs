@@ -26,25 +26,28 @@ const MAX_REMOVED: usize = 256;
 pub(super) struct JoinState {
     /// The cluster that this data directory belongs to, as stored on disk.
     join_record: Option<JoinRecord>,
-    /// The last join confirmation: the cluster, its configuration, and the member that sent it. A node that
-    /// was offline for a long time also receives one. The configuration is needed until the local log catches
-    /// up, because an older snapshot may list no current member.
+    /// The last confirmation that this node belongs to a cluster: the join record, the cluster's
+    /// configuration, and the member that sent it. A node that was offline for a long time also receives one.
+    /// The configuration supplies the current members until the local log catches up, because an old local
+    /// snapshot may list none of them.
     joined: Option<(JoinRecord, Configuration, Member)>,
-    /// The members whose removal this process has applied, with its index. A restart rebuilds this from the entries
-    /// after the snapshot.
+    /// The members whose removal this process has applied, each with the log index of the removal. A restart
+    /// rebuilds the map from the entries after the snapshot.
     removed: BTreeMap<Member, LogIndex>,
-    /// Incremented whenever a field above changes, so that callers can detect changes cheaply.
+    /// A counter that is incremented whenever this struct changes, so that callers can detect changes
+    /// cheaply.
     version: u64,
 }
 
-/// The effect on this node of a configuration that does not contain it.
+/// What happens to this node when it learns of a configuration that does not contain it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Removal {
-    /// No effect: this node is not in a cluster, or it joined after that configuration.
+    /// Nothing happens: this node is not in a cluster, or it joined after the configuration that omits it.
     Ignored,
-    /// This node had not stored any of the cluster's state. It may join again, or join another cluster.
+    /// This node was removed before it stored any of the cluster's state. It may join again, or join another
+    /// cluster.
     JoinCancelled,
-    /// The removal is durable. The process must exit.
+    /// This node's removal is recorded on disk, and the process must exit.
     Permanent,
 }
 
@@ -58,12 +61,13 @@ impl JoinState {
         self.join_record.or(self.unstored())
     }
 
-    /// Returns the join record if it still has to be stored, which happens together with the first entries.
+    /// Returns the join record (which cluster this node belongs to) if it is not on disk yet. It is stored
+    /// together with the node's first log entries.
     pub(super) fn unstored(&self) -> Option<JoinRecord> {
         self.joined.as_ref().filter(|_| self.join_record.is_none()).map(|(join_record, ..)| *join_record)
     }
 
-    /// Marks the join record as stored on disk.
+    /// Notes that the join record, which names this node's cluster, has been written to disk.
     pub(super) fn on_stored(&mut self) {
         if let Some(join_record) = self.unstored() {
             self.join_record = Some(join_record);
@@ -82,9 +86,9 @@ impl JoinState {
         self.joined = Some((join_record, configuration, by));
     }
 
-    /// Handles a member's confirmation that this node belongs to its cluster. If the local log does not reach
-    /// the enclosed configuration yet, keeps that configuration to learn the current members and their
-    /// addresses.
+    /// Handles a member's confirmation that this node belongs to its cluster. If the local log does not
+    /// contain the confirmation's configuration yet, keeps that configuration to learn the current members
+    /// and their addresses.
     pub(super) fn on_join_accept(
         &mut self,
         from: Member,
@@ -97,8 +101,8 @@ impl JoinState {
         let (stored, known) = (self.join_record, &self.joined);
         let is_of_another = match (stored, known) {
             (Some(stored), _) => stored.cluster != cluster,
-            // Nothing is stored yet, so switch clusters if the node that accepted this one has disconnected
-            // or bootstrapped again.
+            // This node has stored nothing yet, so it may still switch clusters. It does so if the member
+            // that accepted it has disconnected or now announces a different cluster.
             (None, Some((known, _, by))) => known.cluster != cluster && *by != from && members.is_linked(*by),
             (None, None) => false,
         };
@@ -128,8 +132,8 @@ impl JoinState {
         raft.configuration().or(joined)
     }
 
-    /// Returns the configurations whose members this node keeps links to: the last committed one and all
-    /// later ones. Includes the configuration received when joining, until the log reaches it.
+    /// Returns the configurations whose members this node stays connected to: the last committed one and all
+    /// later ones. The configuration received when joining is included until the log catches up with it.
     pub(super) fn configurations(&self, raft: &Raft) -> Vec<Configuration> {
         let log = raft.log();
         let joined = self.joined.as_ref();

@@ -16,7 +16,8 @@ const MAX_ASKED: usize = 1024;
 #[derive(Debug, Default)]
 pub(crate) struct LeadershipTransfers {
     asked: Vec<TransferRequest>,
-    /// The target of Raft's transfer when it was last checked, used to detect that a transfer has ended.
+    /// The target of the leadership transfer that was in progress at the last check. It is used to detect
+    /// that the transfer has ended.
     in_flight: Option<Member>,
     /// The deadline for exiting, if this node is shutting down.
     exit_at: Option<Instant>,
@@ -68,7 +69,8 @@ impl LeadershipTransfers {
     pub(crate) fn may_exit(&self, now: Instant, is_idle: bool, raft: &Raft) -> bool {
         let Some(exit_at) = self.exit_at else { return false };
         let may_leave = if raft.is_leader() {
-            // The only voter has no successor to wait for.
+            // A leader waits until it has transferred leadership, unless it is the only voter and so has no
+            // successor.
             raft.log().voters().len() == 1
         } else {
             is_idle
@@ -110,11 +112,11 @@ impl LeadershipTransfers {
         Ok(())
     }
 
-    /// Responds to the transfer requests whose outcome is known.
+    /// Responds to the leadership transfer requests whose outcome is known.
     ///
     /// A transfer has definitely failed only if this node is still the leader in the same term and never
-    /// confirmed the transfer to the target. Otherwise the target may still become leader, or may already
-    /// have been, so the client gets `LeadershipLost`.
+    /// confirmed the transfer to the target. In any other unsuccessful case, the target may still become
+    /// leader or may have led briefly, so the client gets `LeadershipLost`.
     pub(crate) fn respond_to_transfers(&mut self, raft: &Raft, responder: &mut Responder<'_>) {
         let leader = raft.leader();
         let in_flight = raft.transferring_to();

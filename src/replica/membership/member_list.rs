@@ -150,7 +150,7 @@ fn describe_lag(
 pub(super) fn held_up(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -> Option<String> {
     let (id, unresponsive) = (record.id, held_up_by(now, facts, record)?);
     let why = format!("node {id} becomes a voter once node {unresponsive} is back or replaced");
-    // Suggest the command only if it would be accepted. Either node may already be part of another
+    // Suggest `member replace` only if the leader would accept it. Either node may already be part of another
     // replacement.
     let replace = MemberChange::Replace { old: unresponsive, new: Some(id) };
     let would_help = plan(now, facts, &replace).is_ok();
@@ -218,8 +218,8 @@ pub(super) fn describe_no_change(now: &Configuration, facts: &ClusterFacts, chan
     ["nothing to change".to_owned()].into_iter().chain(more).collect::<Vec<_>>().join(". ")
 }
 
-/// Returns the command line for starting the node that `change` waits for, if there is one. The node sends
-/// its join request to the listed peers, and learns the other members from them.
+/// Returns the command line that starts the node that `change` adds, or `None` if no node has to be started.
+/// The new node sends its join request to the listed peers, and learns the other members from them.
 fn start_line(
     now: &Configuration,
     facts: &ClusterFacts,
@@ -263,7 +263,8 @@ fn may_fail(now: &Configuration, facts: &ClusterFacts) -> String {
     format!("{voters} {more}: {} may fail", few(facts.may_fail(now)))
 }
 
-/// Names the unresponsive voters and says how to recover them.
+/// Returns a message that lists the unresponsive voters and says how to recover them, or `None` if all
+/// respond.
 fn unresponsive_voters(now: &Configuration, facts: &ClusterFacts) -> Option<String> {
     let is_unresponsive =
         |record: &&MemberRecord| record.role == MemberRole::Voter && !facts.is_responsive(record.member());
@@ -291,8 +292,8 @@ fn unresponsive_voters(now: &Configuration, facts: &ClusterFacts) -> Option<Stri
     Some(format!("node {id} is unresponsive{hint}"))
 }
 
-/// Names the non-voters that have yet to join, or to rejoin with a new data directory. Voters are reported as
-/// unresponsive instead.
+/// Returns a message that lists the non-voters that have yet to join, or to rejoin with a new data directory.
+/// Voters are listed by `unresponsive_voters` instead.
 fn awaited(now: &Configuration) -> Option<String> {
     let may_come = |record: &&MemberRecord| record.is_awaited() && record.goal != Some(Goal::Leave);
     let awaited = now.records().iter().filter(|record| record.role != MemberRole::Voter).filter(may_come);
@@ -301,8 +302,8 @@ fn awaited(now: &Configuration) -> Option<String> {
     (!ids.is_empty()).then(|| format!("{} {is} expected to join", nodes_in_words(&ids)))
 }
 
-/// Names a non-voter that has joined but is unresponsive. If it was never reachable, its address is probably
-/// wrong.
+/// Returns a message about the first non-voter that has joined but is unresponsive. The message includes the
+/// node's address, which is probably wrong if the node was never reachable.
 fn unresponsive_learner(now: &Configuration, facts: &ClusterFacts) -> Option<String> {
     let is_unresponsive = |record: &&MemberRecord| {
         record.role != MemberRole::Voter
@@ -319,8 +320,8 @@ fn unresponsive_learner(now: &Configuration, facts: &ClusterFacts) -> Option<Str
     ))
 }
 
-/// Returns a member's address for use in a message. An empty address means that another member has the same
-/// one, so the text asks for a unique address.
+/// Returns a member's address for use in a message. The recorded address is empty if another member has the
+/// same one; the returned text then asks for a unique address instead.
 fn place_of(record: &MemberRecord) -> &str {
     if record.address.is_empty() { "a unique --advertise address" } else { &record.address }
 }

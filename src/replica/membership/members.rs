@@ -1,4 +1,5 @@
-//! Tracks each member's address, links and high-water mark (the furthest progress it is known to have made).
+//! Tracks each member's address, its links (connections to other members), and its high-water mark: the
+//! highest boot number and log index that it is known to have reached.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,35 +11,39 @@ use crate::wire::entry::{HighWaterMark, Member, MemberRecord};
 use crate::wire::hello::MemberAddress;
 use crate::wire::peer::PeerStatus;
 
-/// Information about the members that was learned from peer links. Only the configuration defines membership.
+/// What this node has learned about the members over its peer connections. This does not determine who is a
+/// member; only the configuration does.
 #[derive(Debug)]
 pub(super) struct Members {
-    /// The addresses of this node and of connected members. An address is empty if the member was not reached
-    /// at the address it advertises.
+    /// The addresses of this node and of connected members. A member's address is empty unless this node has
+    /// reached the member at the address that it advertises.
     addresses: BTreeMap<Member, String>,
     seen: BTreeMap<Member, MemberSighting>,
-    /// Each member's links and program version, from its last status message.
+    /// For each member, the peers that it is connected to and its program version, from its last status
+    /// message.
     notices: BTreeMap<Member, (Vec<Member>, String)>,
     /// For each connected member, when it connected and which cluster versions it supports.
     linked: BTreeMap<Member, (Instant, VersionRange)>,
-    /// Incremented whenever a member reports a different set of links.
+    /// A counter that is incremented whenever a member reports a different set of peer connections.
     links_version: u64,
-    /// Incremented whenever a member's high-water mark rises.
+    /// A counter that is incremented whenever a member's high-water mark (its known progress) rises.
     progress_version: u64,
 }
 
-/// A member's high-water mark, and which components still have to learn of it.
+/// A member's high-water mark (its furthest known progress), and whether that mark still has to be stored or
+/// passed to the link layer.
 #[derive(Debug, Default)]
 struct MemberSighting {
     high_water_mark: HighWaterMark,
-    /// Whether the mark has risen since it was last passed to storage.
+    /// Whether the member's high-water mark has risen since it was last passed to storage.
     is_unstored: bool,
-    /// Whether the mark has risen since it was last passed to the link layer.
+    /// Whether the member's high-water mark has risen since it was last passed to the link layer.
     is_unpublished: bool,
 }
 
 impl Members {
-    /// Starts from the high-water marks that storage has recovered.
+    /// Creates the member table from the high-water marks (each peer's furthest known progress) that storage
+    /// has recovered.
     pub(super) fn new(
         local: Member,
         local_address: String,
@@ -53,7 +58,8 @@ impl Members {
         Self { addresses, seen, notices: reported, linked, links_version: 0, progress_version: 0 }
     }
 
-    /// Records a new link to `peer`, and raises its high-water mark to the boot number `boot`.
+    /// Records a new link to `peer`, and notes in the peer's high-water mark that it has reached boot number
+    /// `boot`.
     pub(super) fn on_link_up(
         &mut self,
         now: Instant,
@@ -63,7 +69,8 @@ impl Members {
         versions: VersionRange,
     ) {
         self.addresses.insert(peer, address.to_owned());
-        // A link can replace another link to the same process, so keep the original connection time.
+        // The new link may replace an existing link to the same process, so keep the original connection
+        // time.
         self.linked.entry(peer).or_insert((now, versions));
         self.on_high_water_mark(peer, HighWaterMark { boot, ..HighWaterMark::default() });
     }
@@ -74,14 +81,14 @@ impl Members {
         self.addresses.remove(&peer);
     }
 
-    /// Forgets a removed member. Its address is kept until its link closes, because a later entry may have
-    /// added it again.
+    /// Forgets a removed member. Its address is kept until its connection closes, because a later log entry
+    /// may have added the member again.
     pub(super) fn forget(&mut self, member: Member) {
         self.seen.remove(&member);
         self.notices.remove(&member);
     }
 
-    /// Records the links and the program version that a member reports.
+    /// Records the peer connections and the program version that `member` reports in its status message.
     pub(super) fn on_status(&mut self, member: Member, status: &PeerStatus) {
         let before = self.notices.insert(member, (status.links.clone(), status.version.clone()));
         self.links_version += u64::from(before.is_none_or(|(links, _)| links != status.links));
@@ -95,17 +102,17 @@ impl Members {
         self.progress_version
     }
 
-    /// Returns all nodes to which the members in `by` report having a link.
+    /// Returns every node to which at least one member in `by` reports having a connection.
     pub(super) fn vouched(&self, by: &[Member]) -> BTreeSet<Member> {
         by.iter().flat_map(|member| self.links_of(*member)).collect()
     }
 
-    /// Returns the members to which this node has a link.
+    /// Returns the members with which this node has an established link (peer connection).
     pub(super) fn linked(&self) -> Vec<Member> {
         self.linked.keys().copied().collect()
     }
 
-    /// Returns whether this node currently has a link to `member`.
+    /// Returns whether this node currently has an established link (peer connection) to `member`.
     pub(super) fn is_linked(&self, member: Member) -> bool {
         self.linked.contains_key(&member)
     }
@@ -115,7 +122,7 @@ impl Members {
         self.linked.get(&member).copied()
     }
 
-    /// Returns the links that `member` last reported.
+    /// Returns the peers that `member` last reported being connected to.
     pub(super) fn links_of(&self, member: Member) -> Vec<Member> {
         self.notices.get(&member).map(|(links, _)| links.clone()).unwrap_or_default()
     }
@@ -125,13 +132,13 @@ impl Members {
         self.notices.get(&member).map(|(_, version)| version.clone()).unwrap_or_default()
     }
 
-    /// Returns a connected member's address, if it was reached at the address it advertises. For this node,
-    /// returns the advertised address.
+    /// Returns a connected member's advertised address, provided that this node has reached the member there.
+    /// If `member` is this node, returns its advertised address unchecked.
     pub(super) fn found_address(&self, member: Member) -> Option<&String> {
         self.addresses.get(&member).filter(|address| !address.is_empty())
     }
 
-    /// Raises the high-water mark of `member`. The mark never decreases.
+    /// Raises the high-water mark (furthest known progress) of `member`. A lower value is ignored.
     pub(super) fn on_high_water_mark(&mut self, member: Member, high_water_mark: HighWaterMark) {
         let seen = self.seen.entry(member).or_default();
         if seen.high_water_mark.raise_to(high_water_mark) {
@@ -140,7 +147,8 @@ impl Members {
         }
     }
 
-    /// Raises a member's high-water mark after its latest known boot acknowledged the log up to `index`.
+    /// Raises a member's high-water mark after the member acknowledged the log up to `index`. The
+    /// acknowledgement is attributed to its latest known boot number.
     pub(super) fn on_acknowledged(&mut self, member: Member, index: LogIndex) {
         // Ignore a late acknowledgement from a removed member.
         if let Some(boot) = self.seen.get(&member).map(|seen| seen.high_water_mark.boot) {
@@ -148,17 +156,19 @@ impl Members {
         }
     }
 
-    /// Returns the high-water mark of each other member, ordered by id.
+    /// Returns the high-water mark (furthest known progress) of each other member, ordered by id.
     pub(super) fn high_water_mark(&self) -> impl Iterator<Item = (Member, HighWaterMark)> {
         self.seen.iter().map(|(id, seen)| (*id, seen.high_water_mark))
     }
 
-    /// Takes the high-water marks that must be stored with the next log write.
+    /// Returns the members' high-water marks that have risen since the last call. The caller must store them
+    /// with the next log write.
     pub(super) fn take_unstored(&mut self) -> Vec<(Member, HighWaterMark)> {
         self.take_news(|seen| &mut seen.is_unstored)
     }
 
-    /// Takes the updated high-water marks that the link layer must check new links against.
+    /// Returns the members' high-water marks that have risen since the last call. The link layer uses them to
+    /// reject a peer that reconnects with outdated data.
     pub(super) fn take_unpublished(&mut self) -> Vec<(Member, HighWaterMark)> {
         self.take_news(|seen| &mut seen.is_unpublished)
     }
@@ -174,8 +184,8 @@ impl Members {
         news.collect()
     }
 
-    /// Returns the address to give to clients for a member: the verified one if known, or else the one in the
-    /// configuration.
+    /// Returns the address to give to clients for a member: the address at which this node has reached it, or
+    /// else the one in the configuration.
     pub(super) fn address(&self, record: &MemberRecord) -> MemberAddress {
         let found = record.member().and_then(|member| self.found_address(member));
         MemberAddress { id: record.id, address: found.unwrap_or(&record.address).clone() }

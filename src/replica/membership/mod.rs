@@ -42,7 +42,8 @@ use members::Members;
 use peer_status::Announcements;
 use reconfiguration::Reconfiguration;
 
-/// How this process presents itself to the other members.
+/// This process's identity, address, boot number and supported cluster versions, as announced to the other
+/// members.
 #[derive(Debug)]
 pub(super) struct LocalNode {
     pub(super) member: Member,
@@ -58,13 +59,14 @@ pub(super) struct Membership {
     members: Members,
     announcements: Announcements,
     reconfiguration: Reconfiguration,
-    /// The response to `member list`, cached for the current turn.
+    /// The response to `member list`, cached for the current turn of the event loop.
     listed: Option<MemberList>,
 }
 
 // Joining and leaving a cluster.
 impl Membership {
-    /// Starts from the join record and the peers' high-water marks that storage has recovered.
+    /// Creates the membership state from what storage has recovered: this node's cluster (`join_record`) and
+    /// each peer's furthest known progress (`peers`).
     pub(super) fn new(
         now: Instant,
         local: LocalNode,
@@ -98,7 +100,8 @@ impl Membership {
         self.join.join_record()
     }
 
-    /// Returns whether this node handles messages from `peer`. Before it belongs to a cluster, it handles none.
+    /// Returns whether this node handles messages from `peer`. A node that is not in a cluster ignores all
+    /// peers.
     pub(super) fn accepts_messages_from(&self, peer: Member, raft: &Raft) -> bool {
         self.join_record().is_some() && self.join.is_heard(peer, raft)
     }
@@ -112,7 +115,8 @@ impl Membership {
         self.join.on_removed(index, storage)
     }
 
-    /// Returns the join record if it still has to be stored, which happens together with the first entries.
+    /// Returns the join record (which cluster this node belongs to) if it is not on disk yet. It is stored
+    /// together with the node's first log entries.
     pub(super) fn unstored_join_record(&self) -> Option<JoinRecord> {
         self.join.unstored()
     }
@@ -121,8 +125,8 @@ impl Membership {
         self.join.on_stored();
     }
 
-    /// Stores which cluster this node belongs to. This is needed when its first state arrives as a snapshot
-    /// instead of as log entries.
+    /// Writes to disk which cluster this node belongs to. That record is normally stored with the first log
+    /// entries, so this call is needed when the node's first data arrives as a snapshot.
     pub(super) fn store_join_record(&mut self, storage: &mut Storage<impl Disk>) -> Result<(), WriteError> {
         let join_record = self.join.unstored();
         storage.persist(&Batch { join_record, ..Batch::default() })?;
@@ -131,7 +135,7 @@ impl Membership {
     }
 }
 
-// The other members.
+// Tracking the connections, status and progress of the other members.
 impl Membership {
     pub(super) fn on_link_up(
         &mut self,
@@ -150,8 +154,8 @@ impl Membership {
         self.announcements.on_link_down(peer);
     }
 
-    /// Handles a peer's status message: records its links, its free disk space, and the high-water marks that
-    /// it reports.
+    /// Handles a peer's status message: records the peer's connections, its free disk space, and the members'
+    /// progress (high-water marks) that it reports.
     pub(super) fn on_peer_status(
         &mut self,
         from: Member,
@@ -161,7 +165,8 @@ impl Membership {
     ) {
         let Some(configuration) = raft.configuration() else { return };
         let is_known = configuration.member(from.id) == Some(from);
-        // Also accept any connected peer, because a log that is far behind may list no current member.
+        // Also accept the status of any connected peer: if this node's log is far behind, its configuration
+        // may list none of the current members.
         if is_known || self.members.is_linked(from) {
             self.members.on_status(from, status);
             space.on_peer_report(from, status.disk_space);
@@ -176,7 +181,8 @@ impl Membership {
         }
     }
 
-    /// Raises the followers' high-water marks from the acknowledgements that this leader has received.
+    /// Raises each follower's high-water mark (furthest known progress) to the index that it has acknowledged
+    /// to this leader.
     pub(super) fn note_acknowledged(&mut self, raft: &Raft) {
         for (id, index) in raft.acknowledged() {
             self.members.on_acknowledged(id, index);
@@ -196,17 +202,19 @@ impl Membership {
         }
     }
 
-    /// Returns when the next status is due, or `None` while this node knows no members.
+    /// Returns when this node must next send its status to its peers, or `None` while it knows no members.
     pub(super) fn status_deadline(&self, space: DiskSpace, raft: &Raft) -> Option<Instant> {
         self.join.known_members(raft).map(|_| self.announcements.deadline(space, raft, &self.members))
     }
 
-    /// Returns this node's high-water mark.
+    /// Returns this node's high-water mark: its boot number, and the last index that is both committed and on
+    /// its disk.
     pub(super) fn high_water_mark(&self, raft: &Raft) -> HighWaterMark {
         self.announcements.high_water_mark(raft)
     }
 
-    /// Returns the high-water mark of another member.
+    /// Returns the high-water mark of `member`: the highest boot number and log index that it is known to
+    /// have reached.
     pub(super) fn seen(&self, member: Member) -> HighWaterMark {
         self.members
             .high_water_mark()
@@ -215,23 +223,25 @@ impl Membership {
             .unwrap_or_default()
     }
 
-    /// Takes the high-water marks that have risen since they were last stored.
+    /// Returns the members' high-water marks (furthest known progress) that have risen since the last call,
+    /// for the caller to store.
     pub(super) fn take_unstored_progress(&mut self) -> Vec<(Member, HighWaterMark)> {
         self.members.take_unstored()
     }
 
-    /// Takes the high-water marks that have risen since they were last passed to the links.
+    /// Returns the members' high-water marks that have risen since the last call. The link layer uses them to
+    /// reject a peer that reconnects with outdated data.
     pub(super) fn take_unpublished_progress(&mut self) -> Vec<(Member, HighWaterMark)> {
         self.members.take_unpublished()
     }
 
-    /// Returns the configurations whose members this node keeps links to.
+    /// Returns the configurations whose members this node must stay connected to.
     pub(super) fn configurations(&self, raft: &Raft) -> Vec<Configuration> {
         self.join.configurations(raft)
     }
 
-    /// Returns the nodes to which other members report having a link. Only reports from current members and
-    /// connected peers count.
+    /// Returns the nodes to which other members report having a connection. Only reports from current members
+    /// and connected peers count.
     pub(super) fn vouched(&self, raft: &Raft) -> BTreeSet<Member> {
         let members = raft.configuration().into_iter().flat_map(Configuration::members);
         let members: Vec<Member> = members.chain(self.members.linked()).collect();
@@ -242,8 +252,8 @@ impl Membership {
         self.join.removed_members()
     }
 
-    /// Returns a number that increases whenever the configurations, the reported links or the removed members
-    /// may have changed.
+    /// Returns a number that increases whenever the configurations, the peers' reported connections or the
+    /// removed members may have changed.
     pub(super) fn version(&self, raft: &Raft) -> u64 {
         raft.log().configuration_version() + self.join.version() + self.members.links_version()
     }
@@ -300,12 +310,12 @@ impl Membership {
         self.reconfiguration.on_join_request(now, join_request);
     }
 
-    /// Passes the join requests that a follower has received on to the leader.
+    /// Forwards the join requests that this node has received to the leader, if another node is the leader.
     pub(super) fn forward_join_requests(&mut self, raft: &Raft, transport: &mut impl Transport) {
         self.reconfiguration.forward_join_requests(raft, transport);
     }
 
-    /// Takes the next step towards the goals of the configuration, if this node is the leader and a step is due.
+    /// Takes the next step of any pending membership change, if this node is the leader and a step is due.
     pub(super) fn step(&mut self, now: Instant, raft: &mut Raft, space: &Space) {
         self.reconfiguration.step(now, raft, &self.members, space);
     }
@@ -328,7 +338,8 @@ impl Membership {
         }
     }
 
-    /// Returns the response to `member list`. It is built once per turn, however many clients ask.
+    /// Returns the response to `member list`. It is built at most once per turn of the event loop, however
+    /// many clients ask.
     pub(super) fn list(
         &mut self,
         now: Instant,
@@ -343,7 +354,7 @@ impl Membership {
         self.listed.clone()
     }
 
-    /// Discards this turn's member list.
+    /// Discards the cached `member list` response at the end of a turn of the event loop.
     pub(super) fn end_turn(&mut self) {
         self.listed = None;
     }

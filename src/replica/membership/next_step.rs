@@ -19,7 +19,8 @@ use crate::wire::peer::JoinRequest;
 #[derive(Clone, Debug)]
 pub(super) struct ClusterFacts {
     pub(super) local: Member,
-    /// This node's address, if a peer has confirmed it or no peer is responsive.
+    /// This node's advertised address. It is `None` while some peer is responsive but none has confirmed that
+    /// it reaches this node there.
     pub(super) local_address: Option<String>,
     pub(super) members: BTreeMap<Member, MemberFacts>,
     /// The pending join requests.
@@ -33,21 +34,21 @@ pub(super) struct ClusterFacts {
 pub(super) struct MemberFacts {
     /// Whether the member is connected and was heard from within the minimum election timeout.
     pub(super) is_responsive: bool,
-    /// Whether the member has the latest configuration and is at most one second behind the log. This proves
-    /// that it was alive after the operator's command, whereas a voter that just froze still counts as
-    /// responsive.
+    /// Whether the member has the latest configuration and is at most one second behind the leader's log.
+    /// This proves that the member was alive after the operator's command. `is_responsive` does not, because
+    /// it stays true briefly after a member freezes.
     pub(super) is_current: bool,
     /// Whether the member keeps up with commits and has enough disk space.
     pub(super) is_ready: bool,
-    /// The nodes to which the member reports having a link.
+    /// The nodes to which the member reports having a connection.
     pub(super) links: Vec<Member>,
-    /// The member's address, if it was reached at the address it advertises.
+    /// The member's advertised address, or `None` unless the leader has reached the member there.
     pub(super) address: Option<String>,
     /// The member's supported cluster versions and connection time, or `None` while it is disconnected.
     pub(super) program: Option<Program>,
 }
 
-/// The leader's next action towards a membership goal.
+/// The leader's next action in carrying out a pending membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MembershipStep {
     /// Propose this configuration.
@@ -85,7 +86,7 @@ impl ClusterFacts {
         count(answering) - count(all / 2 + 1)
     }
 
-    /// Returns the responsive voters that have no link to `member`.
+    /// Returns the responsive voters that do not report a connection to `member`.
     pub(super) fn cut_off(&self, configuration: &Configuration, member: Member) -> Vec<Member> {
         let has_link = |voter: &Member| {
             *voter == self.local || self.members.get(voter).is_some_and(|fact| fact.links.contains(&member))
@@ -99,8 +100,8 @@ fn count(members: usize) -> i64 {
     i64::try_from(members).expect("the number of members fits in an i64")
 }
 
-/// Returns a copy of `now` with `change` applied to its members, or `None` if the result is not a valid
-/// configuration.
+/// Returns the configuration `now` with `change` applied to its members, or `None` if the result is not a
+/// valid configuration.
 pub(super) fn with_records(
     now: &Configuration,
     change: impl FnOnce(&mut Vec<MemberRecord>),
@@ -122,7 +123,8 @@ pub(super) fn with_record(
     })
 }
 
-/// Returns a copy of `now` without member `id`, and without the replacement goals that refer to it.
+/// Returns the configuration `now` without member `id`. Any replacement in which `id` is the new node is
+/// cancelled.
 fn without(now: &Configuration, id: NodeId) -> Option<Configuration> {
     with_records(now, |records| {
         records.retain(|record| record.id != id);
@@ -131,7 +133,8 @@ fn without(now: &Configuration, id: NodeId) -> Option<Configuration> {
     })
 }
 
-/// Returns the highest-priority step that is safe to take now. A blocked step does not delay the others.
+/// Returns the highest-priority membership step that is safe to take now. An unsafe step is skipped, so it
+/// does not delay steps of lower priority.
 pub(super) fn next_step(now: &Configuration, facts: &ClusterFacts) -> Option<MembershipStep> {
     let mut steps = unresponsive_leavers(now, facts)
         .chain(votes_are_given(now, facts))
@@ -172,7 +175,7 @@ pub(super) fn is_voter(now: &Configuration, id: NodeId) -> bool {
 }
 
 /// Yields the promotion of each joining member that has caught up and that all responsive voters can reach.
-/// While a voter is unresponsive, a member is promoted only if that lets more voters fail.
+/// While a voter is unresponsive, a member is promoted only if the cluster could then survive more failures.
 fn votes_are_given(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = MembershipStep> {
     now.records().iter().filter_map(|record| {
         let is_due =
@@ -187,8 +190,9 @@ fn votes_are_given(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<I
     })
 }
 
-/// Returns an unresponsive voter that blocks this ready member's promotion. The promotion is blocked if it
-/// would not increase the number of voters that may fail.
+/// Returns an unresponsive voter that blocks the promotion of the caught-up member `record`. While a voter is
+/// unresponsive, a promotion is blocked unless it increases the number of failures that the cluster can
+/// survive.
 pub(super) fn held_up_by(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -> Option<NodeId> {
     let unresponsive = now.voters().find(|voter| !facts.is_responsive(Some(*voter)))?;
     let next = with_record(now, record.id, |record| record.role = MemberRole::Voter)?;
@@ -221,8 +225,8 @@ fn leader_leaves(now: &Configuration, facts: &ClusterFacts) -> Option<Membership
         .map(MembershipStep::Change)
 }
 
-/// Returns whether a responsive member can be removed now. A voter stays until joining nodes, or its
-/// successor, have become voters.
+/// Returns whether a responsive member is due to be removed now. A leaving voter stays until the joining
+/// nodes have become voters, and a replaced voter stays until its replacement has become one.
 fn may_leave(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -> bool {
     let is_joining = |record: &MemberRecord| {
         record.role == MemberRole::Joining
@@ -240,8 +244,9 @@ fn may_leave(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -
     }
 }
 
-/// Yields the steps that assign an invited or replaced id to the first data directory that asks to join with
-/// it. Cancels a replacement if the supposedly lost directory responds again.
+/// Yields a step for each join request whose node id is invited or being replaced. The step binds that id to
+/// the requester's data directory. If a supposedly lost directory responds again, the step cancels its
+/// replacement instead.
 fn newcomers_are_filled_in(
     now: &Configuration,
     facts: &ClusterFacts,
@@ -253,7 +258,8 @@ fn newcomers_are_filled_in(
         }
         let JoinRequest { member, address } = facts.join_requests.get(&record.id)?;
         let takes_it = (record.directory.is_none() || is_lost) && record.member() != Some(*member);
-        // If another member has this address, leave it empty until the new node has been reached there.
+        // If another member has the new node's address, record an empty address until the new node has been
+        // reached there.
         let is_free = now.records().iter().all(|other| other.id == record.id || other.address != *address);
         let come = with_record(now, record.id, |record| {
             record.directory = Some(member.incarnation);
@@ -280,8 +286,8 @@ fn addresses_are_noted(now: &Configuration, facts: &ClusterFacts) -> Option<Memb
     (next != *now).then_some(MembershipStep::Change(next))
 }
 
-/// Returns a copy of `now` with the addresses in `found`. Clears the address of any other member that had one
-/// of them.
+/// Returns the configuration `now` with the member addresses in `found`. If another member had one of those
+/// addresses, its address is cleared.
 pub(super) fn with_addresses(now: &Configuration, found: &BTreeMap<NodeId, String>) -> Option<Configuration> {
     with_records(now, |records| {
         for record in records {

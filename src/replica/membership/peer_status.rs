@@ -27,12 +27,13 @@ const REPEATED_AFTER_HEARTBEATS: u32 = 10;
 /// Decides when to send this node's status, and to which peers.
 #[derive(Debug)]
 pub(super) struct Announcements {
-    /// The boot number of this process.
+    /// The boot number of this process, which increases each time the node starts.
     boot: BootNumber,
-    /// This node's high-water mark and disk space in the last broadcast.
+    /// This node's high-water mark (boot number and log progress) and disk space, as last sent to all
+    /// members.
     last_sent: Option<(HighWaterMark, DiskSpace)>,
     sent_at: Instant,
-    /// The value of [`Members::progress_version`] at the last broadcast.
+    /// The value of [`Members::progress_version`] when the status was last sent to all members.
     sent_progress_version: u64,
     /// Newly connected peers, which receive the status immediately.
     newcomers: BTreeSet<Member>,
@@ -65,8 +66,8 @@ impl Announcements {
         HighWaterMark { boot: self.boot, index, ..HighWaterMark::default() }
     }
 
-    /// Returns when the next broadcast is due: one heartbeat after the last if the status has changed, and
-    /// otherwise after [`REPEATED_AFTER_HEARTBEATS`].
+    /// Returns when the status must next be sent to all members: one heartbeat interval after the last
+    /// broadcast if the status has changed, and otherwise after [`REPEATED_AFTER_HEARTBEATS`] intervals.
     pub(super) fn deadline(&self, space: DiskSpace, raft: &Raft, members: &Members) -> Instant {
         let Some((sent_mark, sent_space)) = self.last_sent else { return Instant::ZERO };
         let has_update = members.progress_version() != self.sent_progress_version
@@ -76,8 +77,8 @@ impl Announcements {
         self.sent_at + raft.config().heartbeat * heartbeats
     }
 
-    /// Sends this node's status to all members of `configuration` if the deadline has passed, and otherwise only to
-    /// newly linked peers.
+    /// Sends this node's status to all members of `configuration` if the deadline has passed, and otherwise
+    /// only to newly connected peers.
     pub(super) fn send(
         &mut self,
         now: Instant,
@@ -115,21 +116,23 @@ impl Announcements {
         let others = members.high_water_mark().filter(|(member, _)| is_member(member));
         let mut high_water_mark: Vec<(Member, HighWaterMark)> = others.chain([local]).collect();
         high_water_mark.sort_unstable_by_key(|(member, _)| *member);
-        // Report only links to members of this node's configuration, because the receiver trusts this list.
+        // Report only connections to members of this node's configuration, because the receiver trusts the
+        // nodes in this list.
         let links = members.linked().into_iter().filter(is_member).collect();
         let version = env!("CARGO_PKG_VERSION").to_owned();
         PeerStatus { disk_space: space, high_water_mark, links, version }
     }
 }
 
-/// Returns whether peers need to learn of this change in disk space. The amount matters only while space is low.
+/// Returns whether peers need to learn of a change in disk space: either the `SpaceLevel` changed, or space
+/// is low and the number of free MiB changed.
 fn is_worth_reporting(before: DiskSpace, now: DiskSpace) -> bool {
     let has_other_mebibytes = before.free_bytes >> 20 != now.free_bytes >> 20;
     before.level != now.level || now.level != SpaceLevel::Enough && has_other_mebibytes
 }
 
-/// Sends the leader the address at which this node reached it, if that differs from the configuration. The
-/// leader cannot verify its address itself.
+/// Sends the leader the address at which this node reached it, if that differs from the leader's address in
+/// the configuration. The leader needs this confirmation, because it cannot test whether others can reach it.
 fn report_address_to_leader(raft: &Raft, members: &Members, transport: &mut impl Transport) {
     let Some(leader) = raft.leader().filter(|leader| *leader != raft.member()) else { return };
     let noted = raft.configuration().and_then(|configuration| configuration.record(leader.id));

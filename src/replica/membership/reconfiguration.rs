@@ -1,8 +1,8 @@
-//! The leader's side of a membership change: it writes an operator's goal to the log, and then moves the
-//! configuration towards that goal one step at a time.
+//! The leader's side of a membership change: it records the operator's request in the log as a goal, and then
+//! moves the configuration towards that goal one step at a time.
 //!
-//! The decisions are pure functions in [`goals`](super::goals) and [`next_step`](super::next_step). This file collects
-//! their inputs and carries out their results.
+//! The decisions are pure functions in [`goals`](super::goals) and [`next_step`](super::next_step). This file
+//! collects their inputs and carries out their results.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,7 +21,7 @@ use crate::wire::cluster_version::{Release, VersionRange, after};
 use crate::wire::entry::{Goal, Member, MemberRecord};
 use crate::wire::peer::{JoinRequest, Message, SpaceLevel};
 
-/// A member counts as up to date if it has every entry older than this.
+/// A member counts as up to date if it has every log entry that the leader appended more than this long ago.
 const CURRENT: Duration = Duration::from_secs(1);
 /// A join request is dropped if it is not repeated within this time.
 const JOIN_REQUEST_TTL: Duration = Duration::from_secs(2);
@@ -44,7 +44,8 @@ pub(super) struct Reconfiguration {
     leads_since: Option<Instant>,
     /// When to check for the next membership step.
     look_at: Instant,
-    /// Samples of the last log index over the past second, used to decide which members are up to date.
+    /// Samples of the leader's last log index over the past second, used to decide which members are up to
+    /// date.
     lengths: VecDeque<(Instant, LogIndex)>,
     /// The earliest time for the next leadership transfer attempt, and the delay to use after it.
     leadership_transfer: Option<(Instant, Duration)>,
@@ -67,7 +68,8 @@ impl Reconfiguration {
         }
     }
 
-    /// Proposes the configuration that contains a client's goal, and returns the index of that entry.
+    /// Proposes a configuration that records the client's requested `change`, and returns the index of that
+    /// log entry.
     pub(super) fn begin_change(
         &mut self,
         now: Instant,
@@ -82,16 +84,16 @@ impl Reconfiguration {
             false => plan(configuration, facts, change).map_err(RequestError::Members)?,
         };
         let (next, reported) = match planned {
-            // Commit even an unchanged configuration: a newer leader may have changed it without this node's
-            // knowledge.
+            // Propose the configuration even though it is unchanged. Committing it proves that no newer
+            // leader has changed the members without this node's knowledge.
             ChangePlan::Nothing => (configuration.clone(), describe_no_change(configuration, facts, change)),
             ChangePlan::Change(next) => {
                 let reported = describe_next_steps(configuration, facts, &next, change);
                 (next, reported)
             }
         };
-        // Drop earlier join requests for the affected ids, because they may come from a removed data
-        // directory.
+        // Drop the pending join requests of the node ids that this change affects, because they may come from
+        // a removed data directory.
         let unchanged: Vec<MemberRecord> = next
             .records()
             .iter()
@@ -118,7 +120,8 @@ impl Reconfiguration {
         self.awaited.retain(|(waiter, _)| waiter.client != client);
     }
 
-    /// Queues a join request from an invited node. It is handled, or forwarded to the leader, in this turn.
+    /// Queues a join request from a node that a `member` command has invited. The request is handled, or
+    /// forwarded to the leader, in this turn of the event loop.
     pub(super) fn on_join_request(&mut self, now: Instant, join_request: JoinRequest) {
         self.look_at = now;
         self.join_requests.insert(join_request.member.id, (join_request, now));
@@ -132,8 +135,8 @@ impl Reconfiguration {
         }
     }
 
-    /// Takes the next step towards the membership goals, if this node is the leader. Checks once per
-    /// heartbeat, and immediately after each step.
+    /// Takes the next step of any pending membership change, if this node is the leader. Checks for a step
+    /// once per heartbeat interval, and immediately after each step.
     pub(super) fn step(&mut self, now: Instant, raft: &mut Raft, members: &Members, space: &Space) {
         if !raft.is_leader() {
             (self.leads_since, self.leadership_transfer) = (None, None);
@@ -173,15 +176,16 @@ impl Reconfiguration {
         }
     }
 
-    /// Transfers leadership because this node is being removed. The next leader finds the goal in its log and
-    /// completes the removal.
+    /// Transfers leadership because this node is being removed. The next leader finds the pending removal in
+    /// its log and completes it.
     fn transfer_before_leaving(&mut self, now: Instant, raft: &mut Raft, members: &Members) {
         let (not_before, pause) = self.leadership_transfer.unwrap_or((now, TRANSFER_PAUSE));
         if now < not_before || raft.transferring_to().is_some() {
             return;
         }
         let configuration = raft.configuration();
-        // A member that is being replaced may still lead, since its successor may take a long time to join.
+        // Do not transfer to a member that is leaving. A member that is being replaced is acceptable, because
+        // its replacement may take a long time to join.
         let may_lead = |member: Member| {
             let record = configuration.and_then(|all| all.record(member.id));
             record.is_some_and(|record| record.goal != Some(Goal::Leave))

@@ -22,7 +22,8 @@ pub(super) struct Program {
 pub(super) struct Upgrade {
     /// The leader's supported versions and uptime.
     pub(super) local: Program,
-    /// The next cluster version, if the leader's release knows one.
+    /// The cluster version after the current one, or `None` if the leader's release supports no later
+    /// version.
     pub(super) next: Option<u32>,
     /// How long every member must have run a release that supports the next version.
     pub(super) after: Duration,

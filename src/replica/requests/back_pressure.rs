@@ -1,5 +1,5 @@
-//! Back-pressure for a full uncommitted log: stop reading from clients, and after 150 ms without a commit,
-//! reply `Busy`.
+//! Back-pressure for when the leader's uncommitted entries reach their size limit. The server first stops
+//! reading from clients. After 150 ms without a commit, it reads again and replies `Busy`.
 
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
@@ -8,10 +8,10 @@ use crate::types::LogIndex;
 /// client timeouts and well above the sync time of a healthy disk.
 const LOG_FULL_TIMEOUT: Duration = Duration::from_millis(150);
 
-/// Tracks how long the leader's uncommitted log has been full without progress.
+/// Tracks how long the leader's uncommitted entries have been at their size limit without any commit.
 #[derive(Debug, Default)]
 pub(super) struct BackPressure {
-    /// When the uncommitted log became full, and the commit index at that time.
+    /// When the uncommitted entries reached their size limit, and the commit index at that time.
     full_since: Option<(Instant, LogIndex)>,
 }
 
@@ -21,7 +21,8 @@ impl BackPressure {
         self.full_since.is_none_or(|(since, _)| now.since(since) >= LOG_FULL_TIMEOUT)
     }
 
-    /// Records the state of the log at the end of a turn. A new commit index restarts the wait.
+    /// Records whether the uncommitted log is full at the end of an event loop turn. If the commit index has
+    /// advanced, `LOG_FULL_TIMEOUT` starts counting again.
     pub(super) fn update(&mut self, now: Instant, is_full: bool, committed: LogIndex) {
         let stands_still = self.full_since.filter(|(_, then)| *then == committed);
         self.full_since = is_full.then(|| stands_still.unwrap_or((now, committed)));

@@ -36,7 +36,8 @@ use writes::{Waiters, Writes};
 /// The waiting requests of all clients.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    /// The accounts of the connections that have a certificate.
+    /// The account (client identity) of each connection that presented a certificate. Other connections are
+    /// anonymous.
     accounts: BTreeMap<ClientConnection, Account>,
     parking: Parking,
     reads: Reads,
@@ -48,20 +49,22 @@ pub(super) struct Requests {
 
 // Connections and limits.
 impl Requests {
-    /// Charges the requests of a new connection to `account`.
+    /// Records that the requests of a new connection count towards the limits of `account`.
     pub(super) fn on_client_hello(&mut self, client: ClientConnection, account: Account) {
         if account != Account::ANONYMOUS {
             self.accounts.insert(client, account);
         }
     }
 
-    /// Attaches its connection's account and a parking deadline to a new request.
+    /// Wraps a new request with its connection's account and the deadline until which it may wait for a
+    /// leader.
     pub(super) fn accept(&self, now: Instant, client: ClientConnection, request: Request) -> PendingRequest {
         let account = self.accounts.get(&client).copied().unwrap_or(Account::ANONYMOUS);
         PendingRequest::new(now, client, account, request)
     }
 
-    /// Drops the reads and parked requests of a closed connection. Its writes are in the log, and stay.
+    /// Drops a closed connection's reads and its requests that were waiting for a leader. Its writes are
+    /// already in the log, so they are kept.
     pub(super) fn on_client_gone(&mut self, client: ClientConnection, timers: &mut Timers) {
         self.accounts.remove(&client);
         self.reads.on_client_gone(client);
@@ -107,12 +110,13 @@ impl Requests {
     /// Records whether the uncommitted log is full at the end of a turn.
     pub(super) fn update_back_pressure(&mut self, now: Instant, raft: &Raft) {
         let free_bytes = free_uncommitted_bytes(raft);
-        // An identity reaches its share of the log before the log is full, and needs the same back-pressure.
+        // A client identity uses up its share of the uncommitted log before the whole log is full. Treat that
+        // as a full log too, so that reading pauses instead of its writes being rejected.
         let is_full = free_bytes == 0 || self.writes.is_still_throttled(free_bytes);
         self.back_pressure.update(now, is_full && raft.is_leader(), raft.log().committed());
     }
 
-    /// Returns the name, current use and maximum of each limit.
+    /// Returns the name, current usage and maximum of each limit on waiting requests.
     pub(super) fn limits(&self) -> [(&'static str, usize, usize); 5] {
         [
             ("waiting_writes", self.writes.waiters(), Writes::MAX_WAITERS),
@@ -124,7 +128,7 @@ impl Requests {
     }
 }
 
-// Parked requests.
+// Parked requests, which wait until a leader is known.
 impl Requests {
     /// Parks a request until a leader is known. Rejects it if too many are parked or its deadline has passed.
     pub(super) fn park(
@@ -144,12 +148,13 @@ impl Requests {
         Ok(())
     }
 
-    /// Takes the parked request whose timer fired, unless it has left already.
+    /// Removes and returns the parked (waiting for a leader) request whose timer fired. Returns `None` if the
+    /// request is no longer parked.
     pub(super) fn take_timed_out(&mut self, slot: usize, timer: TimerKey) -> Option<PendingRequest> {
         self.parking.take(slot, timer)
     }
 
-    /// Takes all parked requests and cancels their timers.
+    /// Removes and returns all requests that are waiting for a leader, and cancels their timers.
     pub(super) fn take_parked(&mut self, timers: &mut Timers) -> Vec<PendingRequest> {
         let (arrivals, keys): (Vec<_>, Vec<_>) = self.parking.take_all().into_iter().unzip();
         keys.into_iter().for_each(|key| timers.cancel_parked(key));
@@ -159,14 +164,15 @@ impl Requests {
 
 // Reads.
 impl Requests {
-    /// Queues a linearizable read for this turn's batch.
+    /// Queues a linearizable read. All reads queued in one turn of the event loop share one read index.
     pub(super) fn push_read(&mut self, read: PendingRequest) -> Result<(), RequestError> {
         self.check_read_limit(&read)?;
         self.reads.push(read);
         Ok(())
     }
 
-    /// Queues a read that the state at `applied`, or any later state, can serve.
+    /// Queues a stale read, which needs no confirmation from the leader. It can be served once the log is
+    /// applied up to `applied`.
     pub(super) fn push_stale_read(
         &mut self,
         read: PendingRequest,
@@ -186,24 +192,26 @@ impl Requests {
         self.reads.forget_gone();
     }
 
-    /// Asks Raft for one read index that covers all reads of this turn.
+    /// Asks Raft for one read index that covers all reads queued in this turn of the event loop.
     pub(super) fn request_read_index(&mut self, raft: &mut Raft) {
         if let Some(batch) = self.reads.begin_batch() {
             raft.read_index(batch);
         }
     }
 
-    /// Records the read index of a batch. If the batch got none, returns its reads so that they can be served again.
+    /// Records the read index that Raft confirmed for a batch of reads. If Raft could not confirm one,
+    /// returns the batch's reads so that they can be routed again.
     pub(super) fn on_read_state(&mut self, state: ReadState) -> Vec<PendingRequest> {
         self.reads.on_read_state(state)
     }
 
-    /// Takes the next read that the state at `applied` can serve. Scans come last.
+    /// Removes and returns the next read whose read index is at most `applied`. Scans are returned only after
+    /// all other such reads.
     pub(super) fn next_read(&mut self, applied: LogIndex) -> Option<PendingRequest> {
         self.reads.next_answerable(applied)
     }
 
-    /// Takes the next scan that the state at `applied` can serve.
+    /// Removes and returns the next scan whose read index is at most `applied`.
     pub(super) fn next_scan(&mut self, applied: LogIndex) -> Option<PendingRequest> {
         self.reads.next_scan(applied)
     }
@@ -286,19 +294,20 @@ impl Requests {
         self.writes.on_applied(index, term)
     }
 
-    /// Takes the clients whose entries, up to the applied `index`, another leader has overwritten.
+    /// Removes and returns the clients that still wait for an entry at or below the applied `index`. Another
+    /// leader has overwritten their entries.
     pub(super) fn take_overwritten(&mut self, index: LogIndex) -> Vec<Waiter> {
         self.writes.take_overwritten(index)
     }
 
-    /// Takes the clients whose entries a new leader has truncated. Their indexes may stay unused for a long time, so
-    /// [`Self::take_overwritten`] would find them too late.
+    /// Removes and returns the clients whose entries a new leader has truncated. It may be long before other
+    /// entries are applied at those indexes, so [`Self::take_overwritten`] would find these clients too late.
     pub(super) fn take_truncated(&mut self, log: &Log) -> Vec<Waiter> {
         self.writes.take_lost(log)
     }
 }
 
-/// Returns the free capacity of the uncommitted log, in bytes.
+/// Returns how many more bytes of uncommitted entries Raft accepts before reaching its limit.
 fn free_uncommitted_bytes(raft: &Raft) -> usize {
     raft.config().max_uncommitted_bytes.saturating_sub(raft.log().uncommitted_bytes())
 }

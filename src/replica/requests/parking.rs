@@ -23,10 +23,11 @@ pub(super) struct Parking {
 }
 
 impl Parking {
-    /// The maximum number of parked requests. Further requests are rejected as busy.
+    /// The maximum number of requests that can be parked (waiting for a leader). Further requests are
+    /// rejected as busy.
     pub(super) const MAX_PARKED: usize = 4096;
-    /// The limit on the total size of keys and values in parked requests. Further requests are rejected as
-    /// busy.
+    /// The limit on the total bytes of keys and values in requests that are waiting for a leader. Further
+    /// requests are rejected as busy.
     pub(super) const MAX_BYTES: usize = 32 << 20;
 
     pub(super) fn len(&self) -> usize {
@@ -38,7 +39,8 @@ impl Parking {
         self.backlog.bytes().total()
     }
 
-    /// Returns whether the limits, and its identity's share of them, allow this request to wait.
+    /// Returns whether `pending` can be parked without exceeding the limits, or its client identity's share
+    /// of them.
     pub(super) fn allows(&self, pending: &PendingRequest) -> bool {
         self.backlog.allows(pending.waiter(), Self::MAX_PARKED, Self::MAX_BYTES)
     }
@@ -56,8 +58,8 @@ impl Parking {
         self.parked.insert((pending, timer));
     }
 
-    /// Takes the request whose timer fired. Returns `None` if that request is gone, even if its slot has been
-    /// reused.
+    /// Removes and returns the request in `slot` whose `timer` fired. Returns `None` if that request was
+    /// already removed, even if another request now occupies the slot.
     pub(super) fn take(&mut self, slot: usize, timer: TimerKey) -> Option<PendingRequest> {
         let is_same = self.parked.get(slot).is_some_and(|(_, key)| *key == timer);
         is_same.then(|| self.remove(slot).0)

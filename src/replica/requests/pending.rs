@@ -1,4 +1,4 @@
-//! A request that has no response yet, and the accounting of such requests.
+//! A request that has no response yet, and the counters that limit how many such requests can wait.
 
 use crate::replica::transport::{ClientConnection, Waiter};
 use crate::time::{Duration, Instant};
@@ -9,21 +9,22 @@ use crate::wire::client::Request;
 /// node.
 const PARKING_TIME: Duration = Duration::from_millis(150);
 
-/// A pending request, with its sender and its parking deadline.
+/// A request that has no response yet, with its sender and the deadline until which it may wait for a leader.
 #[derive(Debug)]
 pub(crate) struct PendingRequest {
     pub(super) client: ClientConnection,
     pub(super) account: Account,
     pub(crate) request: Request,
-    /// The parking deadline. It is set on arrival, so parking the request again does not extend it.
+    /// The time until which the request may wait for a leader. It is set on arrival, so waiting a second time
+    /// does not extend it.
     pub(super) leave_at: Instant,
 }
 
 impl PendingRequest {
     pub(super) fn new(now: Instant, client: ClientConnection, account: Account, request: Request) -> Self {
         let time_left = Duration::from_millis(u64::from(request.time_left_ms));
-        // Leave a quarter of the client's time for the response. If the client timed out first, a definite
-        // rejection would become an unknown outcome.
+        // Wait for at most three quarters of the client's remaining timeout, so that a rejection arrives in
+        // time. A client that times out cannot know that its request had no effect.
         let may_wait = time_left - time_left / 4;
         Self { client, account, leave_at: now + may_wait.min(PARKING_TIME), request }
     }
@@ -51,7 +52,8 @@ impl Backlog {
         &self.bytes
     }
 
-    /// Returns whether the request's identity may add it, under these limits.
+    /// Returns whether `waiter` can be added without exceeding its account's share of `max_requests` or
+    /// `max_bytes`.
     pub(super) fn allows(&self, waiter: Waiter, max_requests: usize, max_bytes: usize) -> bool {
         self.requests.allows(waiter.account, 1, max_requests)
             && self.bytes.allows(waiter.account, waiter.bytes, max_bytes)

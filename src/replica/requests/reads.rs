@@ -23,9 +23,10 @@ use crate::wire::client::RequestBody;
 pub(super) struct Reads {
     turn: Vec<PendingRequest>,
     asked: BTreeMap<u64, Vec<PendingRequest>>,
-    /// Reads by read index. Element 1 holds the scans, and element 0 all other reads.
+    /// The reads that have a read index, keyed by that index. Element 1 of the array holds scans, and element
+    /// 0 all other reads.
     confirmed: [BTreeMap<LogIndex, VecDeque<PendingRequest>>; 2],
-    /// The connections that closed in this turn.
+    /// The connections that closed in this turn of the event loop, whose reads still have to be dropped.
     gone: BTreeSet<ClientConnection>,
     last_batch: u64,
     backlog: Backlog,
@@ -47,7 +48,8 @@ impl Reads {
         self.backlog.bytes().total()
     }
 
-    /// Returns whether the limits, and its identity's share of them, allow this read to wait.
+    /// Returns whether `read` can be queued without exceeding the limits, or its client identity's share of
+    /// them.
     pub(super) fn allows(&self, read: &PendingRequest) -> bool {
         self.backlog.allows(read.waiter(), Self::MAX_READS, Self::MAX_BYTES)
     }
@@ -57,7 +59,8 @@ impl Reads {
         self.turn.push(read);
     }
 
-    /// Queues a read that the state at `applied`, or any later state, can serve.
+    /// Queues a stale read, which needs no confirmation from the leader. It can be served once the log is
+    /// applied up to `applied`.
     pub(super) fn push_stale(&mut self, applied: LogIndex, mut read: PendingRequest) {
         self.count_in(&mut read);
         self.confirm(applied, read);
@@ -73,7 +76,8 @@ impl Reads {
         !self.turn.is_empty()
     }
 
-    /// Groups this turn's reads into a batch and returns its number, or `None` if there are no reads.
+    /// Groups the newly queued reads into a batch that will share one read index. Returns the batch's number,
+    /// or `None` if there are no new reads.
     pub(super) fn begin_batch(&mut self) -> Option<u64> {
         if self.turn.is_empty() {
             return None;
@@ -83,8 +87,8 @@ impl Reads {
         Some(self.last_batch)
     }
 
-    /// Records the read index of a batch. If the batch got none, returns its reads so that they can be routed
-    /// again.
+    /// Records the read index that Raft confirmed for a batch of reads. If Raft could not confirm one,
+    /// returns the batch's reads so that they can be routed again.
     pub(super) fn on_read_state(&mut self, state: ReadState) -> Vec<PendingRequest> {
         let batch = self.asked.remove(&state.batch).unwrap_or_default();
         match state.read_index {
@@ -129,18 +133,19 @@ impl Reads {
         }
     }
 
-    /// Returns whether the state at `applied` can serve any pending read.
+    /// Returns whether any pending read has a read index of at most `applied`, and so can be served.
     pub(super) fn has_answerable(&self, applied: LogIndex) -> bool {
         let mut first = self.confirmed.iter().filter_map(BTreeMap::first_key_value);
         first.any(|(index, _)| *index <= applied)
     }
 
-    /// Takes the next read that the state at `applied` can serve. Scans come last.
+    /// Removes and returns the next read whose read index is at most `applied`. Scans are returned only after
+    /// all other such reads.
     pub(super) fn next_answerable(&mut self, applied: LogIndex) -> Option<PendingRequest> {
         (0..self.confirmed.len()).find_map(|kind| self.next_of(kind, applied))
     }
 
-    /// Takes the next scan that the state at `applied` can serve.
+    /// Removes and returns the next scan whose read index is at most `applied`.
     pub(super) fn next_scan(&mut self, applied: LogIndex) -> Option<PendingRequest> {
         self.next_of(1, applied)
     }

@@ -44,30 +44,33 @@ impl AwaitedEntry {
 pub(super) struct Writes {
     awaited: VecDeque<AwaitedEntry>,
     backlog: Backlog,
-    /// The last write that was rejected because its identity held its share of the uncommitted log.
+    /// The last write that was rejected because its client identity had used up its share of the uncommitted
+    /// log.
     throttled: Option<Waiter>,
-    /// The log index of each unapplied write, keyed by `hint`.
+    /// The log index of each unapplied write, keyed by the number that `Self::hint` derives from the write.
     in_flight: BTreeMap<u64, LogIndex>,
 }
 
 impl Writes {
     /// The maximum number of waiting writes. Further writes are rejected as busy.
     pub(super) const MAX_WAITERS: usize = 1 << 16;
-    /// The maximum number of entries that a new leader indexes before its first heartbeat, which takes a few
-    /// milliseconds. After a restart of the whole cluster, millions of entries may be unapplied.
+    /// The maximum number of log entries that a new leader scans for unapplied writes. The scan delays its
+    /// first heartbeat, by a few milliseconds at this limit. Without a limit, it could cover millions of
+    /// entries after the whole cluster restarts.
     const MAX_LOOKED_THROUGH: u64 = 1 << 12;
 
     pub(super) fn waiters(&self) -> usize {
         self.backlog.requests().total()
     }
 
-    /// Returns whether the limit, and its identity's share of it, allow one more write to wait.
+    /// Returns whether one more write from `account` can wait without exceeding `MAX_WAITERS`, or that
+    /// account's share of it.
     pub(super) fn allows(&self, account: Account) -> bool {
         self.backlog.requests().allows(account, 1, Self::MAX_WAITERS)
     }
 
-    /// Returns whether a write exceeds its identity's share of the uncommitted log, which has `free_bytes` left.
-    /// Raft enforces the limit itself.
+    /// Returns whether a write exceeds its client identity's share of the uncommitted log, which has
+    /// `free_bytes` left. Only the share is checked here, because Raft enforces the limit on the total size.
     pub(super) fn throttle(&mut self, waiter: Waiter, free_bytes: usize) -> bool {
         let held = self.backlog.bytes().held_by(waiter.account);
         let is_throttled = held > 0 && !waiter.account.may_take(waiter.bytes, held, free_bytes);
@@ -77,7 +80,8 @@ impl Writes {
         is_throttled
     }
 
-    /// Returns whether the most recently throttled write would still be throttled.
+    /// Returns whether the last write that was rejected for exceeding its share of the uncommitted log would
+    /// still be rejected.
     pub(super) fn is_still_throttled(&mut self, free_bytes: usize) -> bool {
         self.throttled.take().is_some_and(|waiter| self.throttle(waiter, free_bytes))
     }
@@ -107,7 +111,8 @@ impl Writes {
         }
     }
 
-    /// Indexes a write that was appended to the log, so that its retries can find it.
+    /// Adds a write that was appended at `index` to the `in_flight` table, so that a retry can wait for the
+    /// same entry.
     pub(super) fn on_proposed(&mut self, index: LogIndex, command: &Command) {
         if let Some(write) = command.as_write()
             && let Some(hint) = Self::hint(write)
@@ -140,8 +145,8 @@ impl Writes {
         self.awaited.binary_search_by_key(&(index, term), AwaitedEntry::entry)
     }
 
-    /// Takes the clients that still wait for entries up to the applied `index`. Another leader has
-    /// overwritten their entries.
+    /// Removes and returns the clients that still wait for an entry at or below the applied `index`. Another
+    /// leader has overwritten their entries.
     pub(super) fn take_overwritten(&mut self, index: LogIndex) -> Vec<Waiter> {
         let mut waiters = Vec::new();
         while let Some(first) = self.awaited.pop_front_if(|first| first.index <= index) {
@@ -161,15 +166,15 @@ impl Writes {
         waiters
     }
 
-    /// Removes an applied write from the in-flight index.
+    /// Removes a write from the table of unapplied writes (`in_flight`), because it is being applied.
     pub(super) fn on_recorded(&mut self, write: &Write) {
         if let Some(hint) = Self::hint(write) {
             self.in_flight.remove(&hint);
         }
     }
 
-    /// Rebuilds the in-flight index after this node is elected. Clients retry only their latest writes, so
-    /// indexing the end of the log is enough.
+    /// Rebuilds the table of unapplied writes (`in_flight`) after this node is elected. Clients retry only
+    /// their latest writes, so scanning the end of the log is enough.
     pub(super) fn on_elected(&mut self, log: &Log) {
         self.in_flight.clear();
         let last = log.last_index().0.saturating_sub(Self::MAX_LOOKED_THROUGH);
@@ -180,8 +185,8 @@ impl Writes {
         }
     }
 
-    /// Clears the in-flight index after this node loses leadership. Clients keep waiting, because their
-    /// entries may still be committed.
+    /// Clears the table of unapplied writes (`in_flight`) after this node loses leadership. Clients keep
+    /// waiting, because their entries may still be committed.
     pub(super) fn forget_in_flight(&mut self) {
         self.in_flight.clear();
     }

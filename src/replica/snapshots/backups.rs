@@ -64,8 +64,8 @@ impl<F> Backups<F> {
     const MAX_WAITERS: usize = 64;
     /// The maximum number of concurrent backups. Further backups are rejected as busy.
     pub(super) const MAX_BACKUPS: usize = 4;
-    /// A backup that is idle for this long loses its slot. It can resume later if a slot is free and its
-    /// snapshot is still the current one.
+    /// A backup that requests no chunk for this long is closed and no longer counts towards `MAX_BACKUPS`.
+    /// The client can resume it later if that limit allows and its snapshot is still the current one.
     const MAX_PAUSE: Duration = Duration::from_secs(30);
 
     pub(super) fn new(chunk_bytes: usize) -> Self {
@@ -85,7 +85,8 @@ impl<F> Backups<F> {
         self.open.values().map(|reading| reading.account).chain(waiters.map(|waiter| waiter.account))
     }
 
-    /// Returns a `Busy` error if this client already has a request pending, or if no backup slot is free.
+    /// Returns a `Busy` error if this client already has a backup request pending, or if too many backups are
+    /// running.
     fn rejection(&self, Waiter { client, account, .. }: Waiter) -> Option<RequestError> {
         let waits = self.asked.iter().any(|asked| asked.waiter.client == client)
             || self.demands.iter().any(|demand| demand.for_backup && demand.waiter.client == client);
@@ -149,7 +150,8 @@ impl<F> Backups<F> {
         self.open.get(&client).is_some_and(|reading| reading.snapshot.id() == snapshot)
     }
 
-    /// Queues a request for the chunk at `offset`. The snapshot must be [available](Self::has).
+    /// Queues a request for the chunk of `snapshot` at `offset`. The caller must first check with
+    /// [`Self::has`] that the client can still read that snapshot.
     pub(super) fn request_chunk(
         &mut self,
         now: Instant,

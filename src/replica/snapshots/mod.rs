@@ -30,9 +30,10 @@ use backups::Backups;
 use receiving::ReceivedSnapshot;
 use sending::Sender;
 
-/// The maximum number of entries that one turn removes from the in-memory log.
+/// The maximum number of entries that one turn of the event loop removes from the in-memory log.
 const COMPACT_ENTRIES: usize = 4096;
-/// The estimated on-disk overhead of a log entry, assuming that it is written in a separate record.
+/// The estimated bytes of framing that a log entry needs on disk, assuming that it is not batched with other
+/// entries.
 const RECORD_OVERHEAD_BYTES: u64 = 64;
 
 /// Settings for when snapshots are taken, their chunk size, and how much of the log stays in memory.
@@ -51,8 +52,8 @@ pub struct SnapshotOptions {
 impl SnapshotOptions {
     /// Returns options that take a snapshot once the log reaches `floor_bytes`.
     ///
-    /// An eighth of `floor_bytes` (at most 8 MiB) of older entries stays in memory. While a follower needs
-    /// them, that grows to twice `floor_bytes` (at most 128 MiB).
+    /// The node keeps an eighth of `floor_bytes` (at most 8 MiB) of older entries in memory. While a lagging
+    /// follower needs more, it keeps up to twice `floor_bytes` (at most 128 MiB).
     #[must_use]
     pub fn for_log(floor_bytes: u64) -> Self {
         let at_most = |bytes: u64, most: usize| usize::try_from(bytes).map_or(most, |bytes| bytes.min(most));
@@ -83,14 +84,15 @@ pub(super) struct Snapshots<D: Disk> {
     log_bytes: u64,
     /// The earliest time to retry after a snapshot did not fit on disk. Cleared when a snapshot succeeds.
     no_space_until: Option<Instant>,
-    /// The size of a snapshot from the leader that did not fit, and when this record expires. The leader
-    /// renews it by offering the snapshot again.
+    /// The size of a snapshot from the leader that did not fit on disk, and when to forget that size. The
+    /// time is extended whenever the leader offers the snapshot again.
     offered: Option<(u64, Instant)>,
     /// The size of the last snapshot.
     last_bytes: u64,
-    /// When this turn's snapshot or compaction work started, if there is any.
+    /// When snapshot or compaction work started in this turn of the event loop, or `None` if there was none.
     busy_since: Option<Instant>,
-    /// The longest time that snapshot work has delayed a turn since the last `snapshot saved` log line.
+    /// The longest time that snapshot work has delayed a turn of the event loop since the last `snapshot
+    /// saved` log line.
     longest_turn: Duration,
     sender: Sender<D::File>,
     backups: Backups<D::File>,
@@ -102,7 +104,8 @@ enum SnapshotWork {
     /// A snapshot of the local state is being written.
     Writing {
         index: LogIndex,
-        /// The size of the log that the snapshot covers. It is added back if the snapshot is cancelled.
+        /// The bytes of log that this snapshot covers. If the snapshot is cancelled, they count towards
+        /// triggering the next one.
         log_bytes: u64,
     },
     Receiving {
@@ -110,13 +113,13 @@ enum SnapshotWork {
         offset: u64,
         reader: SnapshotReader,
     },
-    /// All chunks have arrived, but they are not all on disk yet.
+    /// All chunks of the leader's snapshot have arrived, but they are not all on disk yet.
     Received(ReceivedSnapshot),
 }
 
-// Taking snapshots, and the work of each turn.
+// Taking snapshots, and the snapshot work done in each turn of the event loop.
 impl<D: Disk> Snapshots<D> {
-    /// Starts with `last`, the snapshot that storage has recovered.
+    /// Creates the snapshot state. `last` is the snapshot that storage recovered at startup, if any.
     pub(super) fn new(options: SnapshotOptions, limits: SessionLimits, last: Option<SnapshotId>) -> Self {
         let slice_bytes = options.slice_bytes;
         assert!(
@@ -182,8 +185,8 @@ impl<D: Disk> Snapshots<D> {
         self.no_space_until.filter(|until| now < *until)
     }
 
-    /// Advances sending, receiving, compaction and backups by a small amount each, so that the turn stays
-    /// short.
+    /// Does a limited amount of snapshot sending, snapshot receiving, log compaction and backup work, so that
+    /// this turn of the event loop stays short.
     pub(super) fn step(
         &mut self,
         now: Instant,
@@ -205,7 +208,7 @@ impl<D: Disk> Snapshots<D> {
         if let SnapshotWork::Receiving { id, .. } = &self.work
             && !raft.needs_snapshot(id)
         {
-            self.stop(storage); // the log has caught up without the snapshot
+            self.stop(storage); // The log has caught up without the snapshot.
         }
         self.sender.send_chunks(now, raft, storage, transport)?;
         raft.compact(now, COMPACT_ENTRIES, self.log_limits());
@@ -221,12 +224,13 @@ impl<D: Disk> Snapshots<D> {
         Ok(())
     }
 
-    /// Returns how much of the log stays in memory for a lagging follower. The limit is raised to twice the
-    /// size of the last snapshot.
+    /// Returns how much of the log stays in memory for a lagging follower. The configured maximum is raised
+    /// to at least twice the size of the last snapshot.
     ///
-    /// The log grows by half a snapshot before the next one is due. A follower that can keep up with writes
-    /// downloads a snapshot before the log grows by that snapshot's size. So the entries that follow the
-    /// snapshot are still available to it.
+    /// This keeps the entries after a snapshot available until a follower has downloaded that snapshot.
+    /// Before the download starts, the log has grown by about half the snapshot's size at most, or a new
+    /// snapshot would be due. During the download, it grows by less than the snapshot's size if the follower
+    /// can keep up.
     fn log_limits(&self) -> LogLimits {
         let LogLimits { trailing_bytes, max_bytes } = self.options.log_limits;
         let wanted_bytes = usize::try_from(2 * self.last_bytes).unwrap_or(usize::MAX);
@@ -301,17 +305,18 @@ impl<D: Disk> Snapshots<D> {
         storage.abandon_snapshot();
     }
 
-    /// Resets the timing of snapshot work for a new turn.
+    /// Resets the timing of snapshot work at the start of an event loop turn.
     pub(super) fn begin_turn(&mut self) {
         self.busy_since = None;
     }
 
-    /// Starts timing this turn's snapshot work now, unless it is being timed already.
+    /// Starts timing the snapshot work in this turn of the event loop, unless timing has already started.
     pub(super) fn mark_busy(&mut self, clock: impl FnOnce() -> Instant) {
         self.busy_since.get_or_insert_with(clock);
     }
 
-    /// Stops timing, and keeps the longest duration for the next `snapshot saved` log line.
+    /// Stops timing this turn's snapshot work, and keeps the longest duration for the next `snapshot saved`
+    /// log line.
     pub(super) fn end_turn(&mut self, now: Instant) {
         if let Some(since) = self.busy_since.take() {
             self.longest_turn = self.longest_turn.max(now.since(since));
@@ -334,7 +339,8 @@ impl<D: Disk> Snapshots<D> {
         self.on_no_space(now, subject, raft, responder);
     }
 
-    /// Allows the next snapshot immediately, because the disk became low on space or recovered.
+    /// Ends the pause after a snapshot that did not fit on disk. Called when the disk becomes low on space or
+    /// recovers, since a retry may then be needed or succeed.
     pub(super) fn on_space_changed(&mut self) {
         self.no_space_until = None;
     }

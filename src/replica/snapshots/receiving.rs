@@ -22,8 +22,8 @@ use crate::wire::peer::{InstallResult, InstallSnapshot};
 /// How long an unusable snapshot is ignored. The leader keeps offering it, but retrying is pointless until
 /// the leader takes a new snapshot or this node is upgraded.
 const PAUSE: Duration = Duration::from_secs(30);
-/// How long to remember the size of a snapshot that did not fit. The leader repeats its offer more often than
-/// this.
+/// How long to remember the size of a leader's snapshot that did not fit on disk. The leader offers the
+/// snapshot again within this time for as long as this node needs it.
 const OFFER_TTL: Duration = Duration::from_secs(10);
 
 /// The maximum number of queued chunks, equal to the number that a leader keeps in flight. Further chunks are
@@ -38,7 +38,8 @@ pub(crate) struct ReceivedSnapshot {
 }
 
 impl<D: Disk> Snapshots<D> {
-    /// Returns the size of a snapshot that the leader recently offered and that did not fit, or 0.
+    /// Returns the size in bytes of a snapshot that the leader recently offered and that did not fit on disk,
+    /// or 0 if there is none.
     pub(crate) fn offered_bytes(&self, now: Instant) -> u64 {
         self.offered.filter(|(_, until)| now < *until).map_or(0, |(bytes, _)| bytes)
     }
@@ -63,15 +64,16 @@ impl<D: Disk> Snapshots<D> {
     ) {
         let InstallSnapshot { snapshot: id, offset, chunk, .. } = message;
         if !raft.needs_snapshot(&id) {
-            return; // the leader finds out when it next asks for progress
+            return; // The leader's next probe shows that the snapshot is no longer needed.
         }
         if matches!(&self.work, SnapshotWork::Received(received) if received.id == id) {
-            // Only acknowledge the bytes. `Installed` is sent once the whole snapshot is on disk.
+            // The snapshot has arrived but is still being written, so acknowledge only the bytes. `Installed`
+            // is sent once the whole snapshot is on disk.
             let received = InstallResult::Received { chunk: offset, offset: id.bytes };
             return raft.respond_to_chunk(from, id, received);
         }
         if !self.is_receiving(&id) && self.would_reject(now, &id) {
-            return; // without a response, the leader does not retain log entries for this node
+            return; // Do not respond, or the leader would retain log entries for this node.
         }
         if offset == 0 && !self.is_receiving(&id) && !self.begin_receiving(now, id, raft, storage, responder)
         {
@@ -143,8 +145,8 @@ impl<D: Disk> Snapshots<D> {
         let offset = *offset;
         let payloads = match storage.write_received(chunk) {
             Ok(payloads) => payloads,
-            // Allow an immediate retry: if the leader's file is damaged, it detects that when it resends from
-            // the start.
+            // The bytes are damaged, so allow an immediate retry. If the damage is in the leader's file, the
+            // leader detects it when it resends the file from the start.
             Err(error @ (SnapshotFileError::Damaged { .. } | SnapshotFileError::NotASnapshot)) => {
                 return self.abandon_received(from, &error, storage);
             }
@@ -195,7 +197,8 @@ impl<D: Disk> Snapshots<D> {
         self.abandon_received(from, why, storage);
     }
 
-    /// Takes the received snapshot once all of it is on disk. Discards it if the log has caught up in the meantime.
+    /// Takes the received snapshot once all of it is on disk. Discards it and returns `None` if the log has
+    /// caught up in the meantime.
     pub(crate) fn take_received(
         &mut self,
         raft: &Raft,

@@ -28,8 +28,8 @@ struct OutgoingSnapshot<F> {
     received: u64,
     /// The number of bytes that have been sent.
     sent: u64,
-    /// Whether the follower accepted the last chunk that it responded to. If so, several chunks may be in
-    /// flight.
+    /// Whether the follower's latest response accepted a chunk. If so, several chunks may be in flight;
+    /// otherwise only one is sent at a time.
     is_flowing: bool,
     /// When to probe the follower with an empty chunk if it has not responded.
     ask_at: Instant,
@@ -40,7 +40,8 @@ impl<F> OutgoingSnapshot<F> {
         usize::try_from(self.sent - self.received).unwrap_or(usize::MAX)
     }
 
-    /// Returns whether there is another chunk to send and the window allows it.
+    /// Returns whether there is another chunk to send, and the limit on unacknowledged bytes (`window_bytes`)
+    /// allows it.
     fn may_send(&self, chunk_bytes: usize, window_bytes: usize) -> bool {
         let in_flight = self.in_flight();
         let has_capacity = self.is_flowing && in_flight.saturating_add(chunk_bytes) <= window_bytes;
@@ -57,7 +58,8 @@ impl<F> OutgoingSnapshot<F> {
         } else if chunk <= self.sent {
             (self.received, self.sent) = (offset, offset);
         }
-        // Otherwise the rejected chunk was sent before the last rewind, so ignore the response.
+        // If neither branch ran, the rejected chunk was sent before `sent` was last moved back, so the
+        // response is outdated.
     }
 }
 
@@ -72,15 +74,16 @@ impl<F> Sender<F> {
         Self { chunk_bytes, transfers: BTreeMap::new() }
     }
 
-    /// Probes `peer` immediately after it reconnects, because chunks in flight may have been lost.
+    /// Schedules an empty chunk that asks `peer` for its snapshot progress after it reconnects, because
+    /// chunks in flight may have been lost.
     pub(super) fn on_link_up(&mut self, now: Instant, peer: Member) {
         if let Some(transfer) = self.transfers.get_mut(&peer) {
             transfer.ask_at = now;
         }
     }
 
-    /// Returns the followers that need a snapshot, with each window also limited to the maximum number of
-    /// chunks in flight.
+    /// Returns the followers that need a snapshot. Each follower's limit on unacknowledged bytes is reduced,
+    /// if necessary, so that at most `window_messages` chunks are in flight.
     fn receivers(&self, raft: &Raft) -> impl Iterator<Item = SnapshotReceiver> {
         let most_bytes = raft.config().window_messages.saturating_mul(self.chunk_bytes);
         raft.snapshot_receivers().map(move |receiver| SnapshotReceiver {
@@ -106,7 +109,8 @@ impl<F> Sender<F> {
         !transfers.is_empty() && self.receivers(raft).any(may_send)
     }
 
-    /// Sends at most one chunk to each follower that needs a snapshot, if its window allows it.
+    /// Sends at most one chunk to each follower that needs a snapshot and does not have too many
+    /// unacknowledged bytes.
     pub(super) fn send_chunks(
         &mut self,
         now: Instant,
@@ -161,7 +165,8 @@ impl<F> Sender<F> {
         };
         let offset = transfer.sent;
         let read = storage.read_snapshot(&mut transfer.snapshot, offset, max_bytes)?;
-        // The background read wakes the event loop when it finishes.
+        // The chunk may still be loading from disk. The background read wakes the event loop when it
+        // finishes.
         let Some(chunk) = read else { return Ok(()) };
         transfer.sent += chunk.len() as u64;
         transfer.ask_at = now + raft.config().election_max;

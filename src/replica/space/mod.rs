@@ -1,13 +1,14 @@
 //! Keeps a disk from filling up, because a node that cannot write its log exits.
 //!
-//! Each node keeps a **reserve** of free space: enough for its next snapshot, for two log segments, and for the largest
-//! possible write. A node is **low on space** exactly while it has less free space than its reserve. That one condition
-//! drives everything: the node logs a warning, reports it to its peers and in `status`, and transfers leadership if a
-//! majority is not low. A leader rejects writes that need the disk of a low node. The size of a write plays no part,
-//! since the reserve covers any single write.
+//! Each node keeps a **reserve** of free space: enough for its next snapshot, two log segments, and the
+//! largest possible write. A node is **low on space** while it has less free space than its reserve. It then
+//! logs a warning, reports the condition to its peers and in `status`, and, if it is the leader, transfers
+//! leadership provided that a majority of the voters has enough space. A leader rejects writes that cannot
+//! commit without a node that is low on space, whatever their size.
 //!
-//! Deletes make the next snapshot smaller, so they are accepted until the log itself is about to run out of space.
-//! Reads, elections, no-ops and expiry always continue. A node recovers by itself once it has enough free space again.
+//! Deletes make the next snapshot smaller, so they are accepted until the log itself is about to run out of
+//! space. Reads, elections, no-ops and session expiry always continue. A node recovers by itself once it has
+//! enough free space again.
 
 mod peer_disks;
 
@@ -24,12 +25,14 @@ use peer_disks::PeerDisks;
 
 /// The minimum interval between measurements of free disk space.
 const PERIOD: Duration = Duration::from_millis(100);
-/// The interval between a low-space leader's attempts to transfer leadership, in maximum election timeouts.
-/// One attempt takes at most one timeout.
+/// How long a leader that is low on disk space waits between attempts to transfer leadership, as a multiple
+/// of the maximum election timeout. One attempt takes at most one such timeout.
 const TRANSFER_TIMEOUTS: u32 = 2;
-/// The number of log segments that the reserve includes, in addition to a snapshot.
+/// The number of log segments for which a node keeps disk space free, in addition to the space for a
+/// snapshot.
 const RESERVED_SEGMENTS: u64 = 2;
-/// Log capacity that deletes must leave for elections and expiry, unless segments are smaller than this.
+/// The bytes of log space that are kept for election and session expiry entries: once less is left, even
+/// deletes are rejected. If a log segment is smaller than this, the segment size is used instead.
 const LOG_MARGIN_BYTES: u64 = 4 << 20;
 /// An estimate of the log space that a write takes besides its key and values.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
@@ -44,15 +47,16 @@ pub(super) struct Space {
     disk_space: DiskSpace,
     peers: PeerDisks,
     looked_at: Option<Instant>,
-    /// The bytes that this leader accepted in the current and the previous measurement period. The peers'
-    /// reports may not reflect them yet.
+    /// The bytes of writes that this leader accepted in the current and the previous measurement period. The
+    /// peers' disk space reports may not reflect these writes yet.
     taken_bytes: [usize; 2],
     /// The time and target of the last leadership transfer attempt. Cleared when this node stops being the
     /// leader.
     last_transfer: Option<(Instant, Member)>,
-    /// The earliest time to retry creating a spare log segment after one did not fit.
+    /// The earliest time to retry creating a spare (preallocated) log segment after one did not fit on disk.
     no_segment_until: Option<Instant>,
-    /// Whether a spare log segment would take space that the next snapshot needs, or would not fit at all.
+    /// Whether a spare (preallocated) log segment would take space that the next snapshot needs, or would not
+    /// fit at all.
     is_too_full_for_spare: bool,
 }
 
@@ -65,7 +69,8 @@ impl Space {
         self.disk_space
     }
 
-    /// Returns what `peer` last reported. A peer that has not reported counts as having enough space.
+    /// Returns the disk space that `peer` last reported. A peer that has not reported counts as having enough
+    /// space.
     pub(super) fn peer_space(&self, peer: Member) -> DiskSpace {
         self.peers.disk_space(peer)
     }
@@ -93,10 +98,10 @@ impl Space {
         self.taken_bytes[0] += bytes + ENTRY_OVERHEAD_BYTES;
     }
 
-    /// Measures the disk, at most once per [`PERIOD`], and transfers leadership if this leader is low on space.
-    /// Returns whether the node became low on space or recovered.
+    /// Measures the free disk space, at most once per [`PERIOD`], and transfers leadership if this leader is
+    /// low on space. Returns whether the node became low on space or recovered.
     ///
-    /// `offered_bytes` is the size of a snapshot from the leader that did not fit, or 0.
+    /// `offered_bytes` is the size of a snapshot from the leader that did not fit on disk, or 0.
     pub(super) fn measure(
         &mut self,
         now: Instant,
@@ -128,20 +133,22 @@ impl Space {
         snapshot_bytes: u64,
         storage: &mut Storage<impl Disk>,
     ) -> DiskSpace {
-        // The next snapshot can use the space that is still being freed. Ignoring it would make a nearly full
-        // disk look full after every snapshot.
+        // Count the space of files that are still being deleted as available for the next snapshot. Otherwise
+        // a nearly full disk would look full after every snapshot.
         let freeing_bytes = storage.freeing_bytes();
         let Some(free_bytes) = storage.free_bytes() else { return DiskSpace::default() };
         let snapshot_bytes = snapshot_bytes.saturating_sub(freeing_bytes);
         self.is_too_full_for_spare = free_bytes < storage.reserve_bytes(snapshot_bytes, 1);
         let needed_bytes = storage.reserve_bytes(snapshot_bytes, RESERVED_SEGMENTS);
-        // One of the reserved segments is for writes in flight. It may be smaller than a single write.
+        // One of the reserved segments is for writes accepted between two measurements. A single write can be
+        // larger than a segment, so add the difference to the reserve.
         let headroom_bytes = self.burst_bytes(SpaceLevel::Enough) - self.segment_bytes;
         let reserve_bytes = needed_bytes.saturating_add(headroom_bytes);
         if before == SpaceLevel::Enough && free_bytes >= reserve_bytes {
             return DiskSpace { free_bytes, reserve_bytes, level: SpaceLevel::Enough };
         }
-        // The reserve is larger while the node is low, so that a disk at the threshold does not flap.
+        // A node that is low on space needs more than the normal reserve to recover, so that a disk near the
+        // threshold does not flip between the two states.
         let raised_bytes = reserve_bytes.saturating_add(needed_bytes / 8);
         let (reserve_bytes, level) = if free_bytes >= raised_bytes {
             (reserve_bytes, SpaceLevel::Enough)
@@ -157,7 +164,8 @@ impl Space {
         self.segment_bytes.min(LOG_MARGIN_BYTES)
     }
 
-    /// Returns how many bytes of a disk's reserve writes may use before the disk is measured again.
+    /// Returns how many bytes of a disk's reserved free space may be used by writes before the disk is
+    /// measured again.
     fn burst_bytes(&self, level: SpaceLevel) -> u64 {
         match level {
             SpaceLevel::Enough => self.segment_bytes.max(MAX_CLIENT_FRAME_BYTES.into()),
@@ -166,20 +174,20 @@ impl Space {
         }
     }
 
-    /// Pauses the creation of spare log segments after one did not fit on disk.
+    /// Pauses the creation of spare (preallocated) log segments after one did not fit on disk.
     pub(super) fn on_no_space_for_segment(&mut self, now: Instant, id: NodeId) {
         self.no_segment_until = Some(now + timeout(id));
     }
 
-    /// Asks storage to prepare a spare log segment when that is allowed. If space is low, also deletes any
-    /// spare segments beyond the first.
+    /// Asks storage to preallocate a spare log segment, if there is a leader and enough disk space. If space
+    /// is low, also deletes any spare segments beyond the first.
     pub(super) fn prepare_segment(&self, now: Instant, raft: &Raft, storage: &mut Storage<impl Disk>) {
         let is_early = self.no_segment_until.is_some_and(|until| now < until);
         if self.disk_space.level != SpaceLevel::Enough {
             storage.give_back();
         }
-        // During an election, keep the disk idle so that votes sync quickly. On a nearly full disk, leave the
-        // space to the log.
+        // Do not preallocate a segment during an election, because the disk must sync votes quickly. Also
+        // skip it on a nearly full disk, where the log needs the space.
         if raft.leader().is_some() && !self.is_too_full_for_spare && !is_early {
             storage.prepare_segment();
         }
@@ -216,8 +224,8 @@ impl Space {
                 "node {id} has {free} of disk left, less than its reserve of {reserve}: {advice}"
             )));
         }
-        // Limit bursts, so that a disk cannot fill up between two measurements. The limit resets within two
-        // periods, so clients can retry.
+        // Limit bursts of writes, so that a disk cannot fill up between two measurements. The byte count
+        // resets within two measurement periods, so a rejected client can retry soon.
         let bytes = (operation.payload_bytes() + self.taken_bytes.iter().sum::<usize>()) as u64;
         let overrun = self.blocking_disk(raft, |space| {
             let surplus_bytes = space.free_bytes.saturating_sub(space.reserve_bytes);
@@ -229,8 +237,9 @@ impl Space {
         )))
     }
 
-    /// Returns the fullest disk that blocks a write. A write is blocked if the leader's disk fails the given
-    /// check, or if no majority of the voters' disks passes it.
+    /// Returns the member with the fullest disk among those that block a write, or `None` if the write may
+    /// proceed. A write is blocked if the leader's disk fails `has_space`, or if no majority of the voters'
+    /// disks passes it.
     fn blocking_disk(
         &self,
         raft: &Raft,
@@ -243,7 +252,8 @@ impl Space {
         if !is_local && !is_majority {
             return None;
         }
-        // A learner's disk blocks nothing, and a full follower is not the cause if only the leader's disk blocks.
+        // Consider only disks that cause the rejection: never a non-voter's, and a follower's only if a
+        // majority lacks space.
         let voters = raft.log().voters();
         let others = self.peers.rooms().filter(|(member, _)| is_majority && voters.contains(*member));
         let rooms = [(raft.member(), self.disk_space)].into_iter().chain(others);
@@ -281,8 +291,8 @@ impl Space {
         }
     }
 
-    /// Returns how many voters' disks pass the given check and how many fail it, including this node's.
-    /// Voters that have been disconnected for a while are not counted.
+    /// Returns how many voters' disks pass `has_space` and how many fail it, including this node's. Voters
+    /// that have been disconnected for longer than the maximum election timeout are not counted.
     fn count_by_space(&self, raft: &Raft, has_space: impl Fn(DiskSpace) -> bool) -> (usize, usize) {
         let voters = raft.log().voters();
         let others = self.peers.rooms().filter(|(member, _)| voters.contains(*member));
@@ -313,8 +323,8 @@ fn announce_space(space: DiskSpace, state: &StateMachine) {
     }
 }
 
-/// Returns advice on how to recover from low disk space. Suggests deleting keys only if deletes are accepted
-/// and can lower the reserve enough.
+/// Returns advice on how to recover from low disk space. Suggests deleting keys only if deletes are still
+/// accepted and could shrink the next snapshot by the missing amount.
 fn advice(space: DiskSpace, state: &StateMachine) -> String {
     let missing_bytes = space.reserve_bytes.saturating_sub(space.free_bytes);
     let deleting_helps = space.level == SpaceLevel::Low && state.data_bytes() >= missing_bytes;

@@ -6,11 +6,11 @@ use crate::time::{Duration, Instant};
 use crate::wire::entry::Member;
 use crate::wire::peer::DiskSpace;
 
-/// The last report of each peer that is linked, or was linked recently.
+/// The last disk space report of each peer that is connected, or was connected recently.
 #[derive(Debug, Default)]
 pub(super) struct PeerDisks {
-    /// The disk space of each peer, assumed sufficient until it reports. A report is kept briefly after a
-    /// disconnect, because a flapping link says nothing about the disk.
+    /// The disk space of each peer, assumed sufficient until the peer reports. A report is kept briefly after
+    /// a disconnect, because the disk is unlikely to have changed if the peer reconnects soon.
     rooms: BTreeMap<Member, DiskSpace>,
     /// The peers that are currently disconnected, and since when.
     unlinked: BTreeMap<Member, Instant>,
@@ -37,7 +37,8 @@ impl PeerDisks {
         }
     }
 
-    /// Returns what `member` last reported. A member that has not reported counts as having enough space.
+    /// Returns the disk space that `member` last reported. A member that has not reported counts as having
+    /// enough space.
     pub(super) fn disk_space(&self, member: Member) -> DiskSpace {
         self.rooms.get(&member).copied().unwrap_or_default()
     }

@@ -9,8 +9,8 @@ use crate::wire::client::Command;
 /// Paces the leader's `ExpireSessions` proposals.
 #[derive(Debug)]
 pub(crate) struct SessionExpiry {
-    /// The earliest time for the next proposal. This gives the previous one time to be applied, and is reset
-    /// once it is.
+    /// The earliest time for the next `ExpireSessions` proposal. The delay gives the previous proposal time
+    /// to be applied, and ends early once it has been.
     not_before: Instant,
 }
 
@@ -19,7 +19,8 @@ impl SessionExpiry {
         Self { not_before: now }
     }
 
-    /// Returns when the next proposal is due, or `None` while the cluster clock is stopped.
+    /// Returns when the next `ExpireSessions` proposal is due, or `None` while the cluster clock is stopped
+    /// because this node is not the leader.
     pub(crate) fn deadline(&self, clock: &ClusterClock, state: &StateMachine) -> Option<Instant> {
         clock.moment_of(state.next_expiry()).map(|deadline| deadline.max(self.not_before))
     }
@@ -40,8 +41,8 @@ impl SessionExpiry {
         }
     }
 
-    /// Allows the next proposal immediately, because the entry that was just applied may have left overdue
-    /// sessions.
+    /// Allows the next `ExpireSessions` proposal immediately. One entry removes a limited number of sessions,
+    /// so more may be waiting to expire.
     pub(crate) fn on_applied(&mut self) {
         self.not_before = Instant::ZERO;
     }

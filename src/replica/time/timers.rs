@@ -8,7 +8,7 @@ use crate::timer_wheel::{TimerKey, TimerWheel};
 pub(crate) enum ReplicaTimer {
     /// Raft's next deadline: an election, a heartbeat or a quorum check.
     Raft,
-    /// The deadline of the request that is parked in `slot`.
+    /// The request in parking slot `slot` has waited too long for a leader.
     Parked { slot: usize },
     /// The leader is due to propose a session expiry.
     Expiry,
@@ -18,8 +18,8 @@ pub(crate) enum ReplicaTimer {
     Snapshot,
 }
 
-/// The replica's timer wheel. Each parked request has a timer; every other kind of [`ReplicaTimer`]
-/// exists at most once.
+/// The replica's timer wheel. Each request that waits for a leader has a timer; every other kind of
+/// [`ReplicaTimer`] exists at most once.
 pub(crate) struct Timers {
     wheel: TimerWheel<ReplicaTimer>,
     raft: Armed,
@@ -56,7 +56,7 @@ impl Timers {
         fired
     }
 
-    /// Starts the timer of the request that is parked in `slot`.
+    /// Starts the timer that limits how long the request in parking slot `slot` waits for a leader.
     pub(crate) fn start_parked(&mut self, deadline: Instant, slot: usize) -> TimerKey {
         self.wheel.insert(deadline, ReplicaTimer::Parked { slot })
     }
@@ -77,7 +77,8 @@ impl Timers {
     }
 }
 
-/// When each [`ReplicaTimer`] of the same name must fire next, if at all.
+/// The next deadline for each kind of [`ReplicaTimer`] except `Parked`. `None` means that the timer is not
+/// needed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadlines {
     pub(crate) raft: Option<Instant>,

@@ -22,7 +22,8 @@ pub trait Transport {
     fn reply(&mut self, client: ClientConnection, response: &Response);
     /// Writes as much queued data as the sockets accept without blocking.
     fn flush(&mut self);
-    /// Reports the current time after a disk sync, which may be well after the start of the turn.
+    /// Passes the current time to the transport after a disk sync. A sync can be slow, so the time read at
+    /// the start of the event loop turn may be well out of date.
     fn on_synced(&mut self, _now: Instant) {}
     /// Returns the usage of the transport's limits, for `status`. The default is an empty list.
     fn resources(&self) -> Vec<ResourceUsage> {

@@ -5,7 +5,8 @@ use crate::types::Revision;
 use crate::types::account::Account;
 use crate::wire::client::{RequestError, Response, ResponseBody};
 
-/// Identifies a request that is waiting for its response, and the account that is charged for it.
+/// Identifies a request that is waiting for its response, and the account (client identity) whose limits it
+/// counts towards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Waiter {
     pub(crate) client: ClientConnection,
@@ -15,7 +16,8 @@ pub(crate) struct Waiter {
     pub(crate) bytes: usize,
 }
 
-/// The responses of the current turn. They are queued so that only `process_ready` decides when they are sent.
+/// The responses produced in the current turn of the event loop. They are queued so that only `process_ready`
+/// decides when they are sent.
 #[derive(Debug, Default)]
 pub(crate) struct Responses {
     queue: Vec<(ClientConnection, Response)>,

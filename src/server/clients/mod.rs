@@ -43,22 +43,23 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// When a client has more unsent output than this, the node stops reading from it until the output drops to
 /// half.
 pub(super) const SOFT_OUTPUT_BYTES: usize = 1 << 20;
-/// The most requests that one client may have in flight. At the limit, the node stops reading from it until
-/// half are answered.
+/// The most requests that one client may have in flight. At the limit, the node stops reading from the client
+/// until fewer than half that many are in flight.
 const MAX_UNANSWERED: usize = 1024;
-/// The limit on unsent output across all clients. When it is exceeded, the node picks the identity with the
-/// most unsent output and closes that identity's connection with the largest backlog.
+/// The limit on unsent output across all clients. When it is exceeded, the node finds the account
+/// (certificate owner) with the most unsent output and closes that account's connection with the most.
 const ALL_OUTPUT_BYTES: usize = 256 << 20;
 /// The most input buffered for one client: an incomplete frame plus an incomplete TLS record.
 const CLIENT_INPUT_BYTES: usize = MAX_CLIENT_FRAME_BYTES as usize + HEADER_BYTES + MAX_RECORD_BYTES;
-/// The limit on incomplete frames across all clients. When it is exceeded, the node picks the identity with
-/// the most buffered input and closes its connection with the oldest incomplete frame. Healthy clients finish
-/// a frame within milliseconds.
+/// The limit on the bytes of incomplete frames across all clients. When it is exceeded, the node finds the
+/// account (certificate owner) with the most buffered input and closes its connection with the oldest
+/// incomplete frame. Healthy clients finish a frame within milliseconds.
 pub(super) const ALL_INPUT_BYTES: usize = 256 << 20;
-/// The most memory that one client's withheld responses may keep alive. Beyond it, reads are rejected with
-/// `Busy`.
+/// The most memory that one client's withheld responses (queued because its output buffer is full) may keep
+/// alive. Beyond this limit, the client's reads are rejected with `Busy`.
 pub(super) const WITHHELD_BYTES: usize = 64 << 20;
-/// The most memory that the withheld responses of all clients may keep alive.
+/// The most memory that withheld responses (queued because an output buffer is full) may keep alive across
+/// all clients.
 pub(super) const ALL_WITHHELD_BYTES: usize = 256 << 20;
 /// A flush stops writing to clients after this many bytes. The remaining clients wait for the next flush, so
 /// that they do not delay messages to other nodes.
@@ -66,10 +67,10 @@ const FLUSH_BYTES: u64 = 4 << 20;
 /// The minimum that one socket write counts towards `FLUSH_BYTES`, because many small writes also take time.
 const LEAST_WRITE_BYTES: u64 = 4 << 10;
 
-/// Sorts before every other connection id.
+/// The smallest possible connection id, used as the start of a range query.
 const FIRST_ID: ConnectionId = ConnectionId { generation: 0, slot: 0 };
 
-/// The state of a client that has sent its hello.
+/// The state of a client connection that has completed the protocol handshake.
 #[derive(Debug)]
 struct ClientState {
     /// The identity in the client's certificate, or `None` on a plain-text connection.
@@ -77,17 +78,18 @@ struct ClientState {
     account: Account,
     /// When the client sent its last request.
     last_request_at: Instant,
-    /// The number of requests in flight, including those whose response is withheld.
+    /// The number of requests received whose response has not been encoded into the output buffer yet.
     unanswered: usize,
     /// Responses that are not encoded yet because the output buffer is full. They share their values with the
     /// store.
     withheld: VecDeque<Response>,
     /// The bytes that the responses in `withheld` keep alive.
     withheld_bytes: usize,
-    /// The bytes received of an incomplete frame. `input_since` is when that frame began.
+    /// The number of bytes received so far of an incomplete frame. `input_since` is when the first of them
+    /// arrived.
     input_bytes: usize,
     input_since: Instant,
-    /// The size of the client's unsent output when it was last counted.
+    /// The bytes of this client's unsent output that are currently counted towards `ALL_OUTPUT_BYTES`.
     output_bytes: usize,
 }
 
@@ -118,7 +120,8 @@ impl ClientState {
     }
 }
 
-/// How many clients have each number of requests in flight, so that the maximum is known without visiting every client.
+/// Counts clients by their number of requests in flight, so that the highest number can be found without
+/// visiting every client.
 #[derive(Debug)]
 struct InFlightHistogram {
     clients_by_count: Box<[u32]>,
@@ -152,17 +155,19 @@ impl InFlightHistogram {
 #[derive(Debug)]
 pub(super) struct Clients {
     clients: ConnectionMap<ClientState>,
-    /// The bytes of incomplete frames, by connection and account.
+    /// The bytes buffered for incomplete frames, per connection and per account (certificate owner).
     input: AccountShares,
     /// The connections with an incomplete frame, ordered by account and then by when the frame began.
     slowest: BTreeSet<(Account, Instant, ConnectionId)>,
-    /// The bytes that withheld responses keep alive, by connection and account.
+    /// The memory held by responses that wait for space in an output buffer, per connection and per account.
     withheld: AccountShares,
-    /// The unsent bytes of clients whose last write was partial or postponed, by connection and account.
+    /// The unsent bytes of clients whose last socket write was partial or postponed, per connection and per
+    /// account.
     output: AccountShares,
     in_flight: InFlightHistogram,
-    /// Clients whose output waits for the next flush, so that no client takes too much of one turn. Either
-    /// the last flush used up `FLUSH_BYTES`, or it has just encoded their withheld responses.
+    /// Clients whose output waits for the next flush, so that no client takes too much of one event loop
+    /// turn. A client is added when a flush has used up `FLUSH_BYTES`, or has just encoded more of that
+    /// client's queued responses.
     postponed: VecDeque<ConnectionId>,
     counts: RequestCounts,
 }
@@ -196,7 +201,8 @@ impl Clients {
         self.clients.get(id).map_or(0, |client| client.available(unsent))
     }
 
-    /// Returns when a client times out, because it has stalled or is idle.
+    /// Returns when a client will time out, either because its connection makes no progress or because it is
+    /// idle.
     pub(super) fn due<S: Socket>(&self, connections: &Connections<S>, id: ConnectionId) -> Option<Instant> {
         let idle_at = self.clients.get(id)?.idle_at(connections.now());
         connections.get(id)?.stalls_at().into_iter().chain([idle_at]).min()
@@ -212,7 +218,7 @@ impl Clients {
         payload: Bytes,
     ) -> Result<(), Reject> {
         let identity = connections.identify(id)?;
-        decode_all("introduction", payload, ClientHello::decode)?;
+        decode_all("client hello", payload, ClientHello::decode)?;
         let client = ClientState::new(identity, connections.now());
         let account = client.account;
         connections.recognise_client(id, account)?;
@@ -234,7 +240,8 @@ impl Clients {
         payload: Bytes,
     ) -> Result<(), Reject> {
         let Some(client) = self.clients.get_mut(id) else { return Ok(()) };
-        // The connections of a removed node are closed over several turns.
+        // Check the certificate on every request: closing a removed node's connections takes several event
+        // loop turns, and its requests must not be served meanwhile.
         connections.encryption().check_client(client.identity.as_ref())?;
         client.last_request_at = connections.now();
         self.in_flight.set(client, client.unanswered + 1);
@@ -306,8 +313,8 @@ impl Clients {
         }
     }
 
-    /// Queues a response for a client, or withholds it if the client has not read enough of its earlier
-    /// responses.
+    /// Encodes a response into a client's output buffer. If the buffer is full, withholds the response: it is
+    /// queued unencoded until the client has read more.
     pub(super) fn respond<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -351,8 +358,8 @@ impl Clients {
     /// first.
     pub(super) fn flush<S: Socket>(&mut self, connections: &mut Connections<S>) {
         let mut left_bytes = FLUSH_BYTES;
-        // Visit only the clients queued now. A client that this loop postpones again waits for the next
-        // flush.
+        // Visit only the clients that are already in `postponed`. A client that this loop postpones again
+        // waits for the next flush.
         for _ in 0..self.postponed.len() {
             if left_bytes > 0
                 && let Some(id) = self.postponed.pop_front()
@@ -378,15 +385,15 @@ impl Clients {
         }
     }
 
-    /// Writes a client's output, then uses the freed buffer space to encode withheld responses or resume
-    /// reading. Returns the bytes to count towards `FLUSH_BYTES`.
+    /// Writes a client's output to its socket, then uses the freed buffer space to encode queued responses or
+    /// resume reading. Returns the bytes to count towards `FLUSH_BYTES`.
     fn write<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) -> u64 {
         let written = connections.flush(id).max(LEAST_WRITE_BYTES);
         let Some((ConnectionSlot { stream, .. }, client)) =
             connections.get_mut(id).zip(self.clients.get_mut(id))
         else {
-            // Not a client, so this is an HTTP connection. Its next request is read once the response has
-            // been sent.
+            // A connection without client state is an HTTP connection. Schedule it for reading, because its
+            // next request is read only after the response has been sent.
             connections.enlist(id);
             return written;
         };
@@ -404,7 +411,7 @@ impl Clients {
             self.in_flight.set(client, client.unanswered.saturating_sub(1));
         }
         if client.withheld.is_empty() {
-            client.withheld.shrink_to_fit(); // no limit counts spare capacity
+            client.withheld.shrink_to_fit(); // free the capacity, which no memory limit counts
         }
         if client.withheld.len() < before {
             self.postpone(connections, id);
@@ -424,13 +431,14 @@ impl Clients {
         self.postponed.push_back(id);
     }
 
-    /// Closes a client's connection and stops counting its memory immediately.
+    /// Closes a client's connection, and immediately subtracts its memory from the totals of all clients.
     fn give_up<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId, why: &'static str) {
         self.forget(id);
         connections.fail(id, CloseCause::Local(why));
     }
 
-    /// Drops a client's withheld responses and removes its usage from all shared counters.
+    /// Drops a client's queued responses, and subtracts its memory and requests from the totals of all
+    /// clients.
     fn forget(&mut self, id: ConnectionId) {
         let Some(client) = self.clients.get_mut(id) else { return };
         self.slowest.remove(&(client.account, client.input_since, id));
@@ -465,10 +473,11 @@ fn is_read_response(response: &Response) -> bool {
     )
 }
 
-/// Returns how many bytes `response` keeps alive while it is withheld.
+/// Returns how many bytes of memory `response` keeps alive while it waits for space in the output buffer.
 fn held_bytes(response: &Response) -> usize {
     match &response.body {
-        // These may quote a key. Other errors are short, and `MAX_UNANSWERED` limits their number.
+        // These three error messages may quote a long key, so their length counts. Other errors count as 0:
+        // they are short, and `MAX_UNANSWERED` limits their number.
         ResponseBody::Error(
             RequestError::Forbidden(message)
             | RequestError::Malformed(message)
@@ -487,13 +496,15 @@ fn held_bytes(response: &Response) -> usize {
     }
 }
 
-/// Returns the `Busy` error that replaces a read's response when too much is withheld.
+/// Returns the `Busy` error that replaces a read's response when unread responses already use too much
+/// memory.
 fn busy(response: &Response) -> Response {
     let hint = "too many unread responses: read them, then retry".to_owned();
     Response { body: ResponseBody::Error(RequestError::Busy(hint)), ..*response }
 }
 
-/// Lets tests reach the shared limits without hundreds of megabytes of traffic.
+/// Test access to the memory counters, so that tests can reach the limits without sending hundreds of
+/// megabytes.
 #[cfg(test)]
 impl Clients {
     pub(super) fn input_pool(&mut self) -> &mut AccountShares {

@@ -14,9 +14,9 @@ fn needs<'a>(identity: &'a Identity, body: &'a RequestBody) -> Permission<'a> {
             Operation::Put { key, .. } | Operation::Delete { key } | Operation::CompareAndSet { key, .. } => {
                 Permission::Write(key.as_ref().into())
             }
-            // A client that has written closes its ephemeral session when it exits. That adds a log entry, so
-            // it requires some write permission. Closing a named session requires `admin`, because knowing a
-            // name does not prove ownership.
+            // Every client that writes must be able to close its ephemeral session on exit, so any write
+            // permission is enough for that. Closing any other session requires `admin`, because knowing a
+            // session's name does not prove ownership.
             Operation::CloseSession { client: closed @ ClientId::Ephemeral { .. } } if closed == client => {
                 any_write(identity)
             }
@@ -34,7 +34,7 @@ fn needs<'a>(identity: &'a Identity, body: &'a RequestBody) -> Permission<'a> {
 }
 
 /// Returns one of the write permissions of `identity`. If it has none, returns the permission to write every
-/// key.
+/// key, so that a user without any write permission fails the check.
 fn any_write(identity: &Identity) -> Permission<'_> {
     let permissions =
         if let Principal::User { permissions, .. } = identity.who() { &permissions[..] } else { &[] };
@@ -58,7 +58,7 @@ pub(super) fn check(identity: Option<&Identity>, body: &RequestBody) -> Result<(
         )));
     }
     // A client that uses a session name can read that session's cached results and use up its sequence
-    // numbers. The name therefore requires the same permission as a key with that name.
+    // numbers. Using a name therefore requires the permission to write a key of that name.
     let RequestBody::Write(Write { client: ClientId::Named(name), .. }) = body else { return Ok(()) };
     let needed = Permission::Write(name.as_bytes().into());
     if !identity.may(&needed) {
@@ -83,8 +83,8 @@ mod tests {
         RequestBody::Write(Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation })
     }
 
-    /// Returns every kind of request with the lowest permission that allows it: 0 is none, 1 `read:app/`, 2
-    /// `write:app/`, 3 `admin`.
+    /// Returns every kind of request, paired with the lowest permission that allows it: 0 for no permission,
+    /// 1 for `read:app/`, 2 for `write:app/` and 3 for `admin`.
     fn requests() -> Vec<(usize, RequestBody)> {
         let local = ClientId::Ephemeral { born: ClusterTime(1), nonce: 2 };
         let other = ClientId::Ephemeral { born: ClusterTime(1), nonce: 3 };

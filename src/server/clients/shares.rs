@@ -1,4 +1,4 @@
-//! Tracks how much of a shared memory limit each connection and each account uses.
+//! Tracks how much of a shared memory limit each connection and each account (certificate owner) uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,8 +23,7 @@ impl<Id> Default for Shares<Id> {
 }
 
 impl<Id: Copy + Ord> Shares<Id> {
-    /// Changes the share of `id` to `now`. The caller stores `share`, which holds the old value and is
-    /// updated here.
+    /// Changes the usage of `id` from `*share` to `now`, and stores the new value in `*share`.
     fn update(&mut self, id: Id, share: &mut usize, now: usize) {
         if *share == now {
             return;
@@ -44,14 +43,14 @@ impl<Id: Copy + Ord> Shares<Id> {
         self.sum
     }
 
-    /// Returns the largest share and its holder.
+    /// Returns the largest share and the id that holds it, or `None` if all shares are 0.
     fn largest(&self) -> Option<(usize, Id)> {
         self.by_size.last().copied()
     }
 }
 
-/// [`Shares`] of connections that are also summed by account, so that eviction can target the identity that
-/// uses the most.
+/// The usage of one resource per connection, also summed per account (certificate owner), so that the node
+/// can close a connection of the account that uses the most.
 ///
 /// Invariant: `by_account` and `accounts` contain exactly the accounts with a nonzero share.
 #[derive(Debug, Default)]
@@ -62,7 +61,8 @@ pub(crate) struct AccountShares {
 }
 
 impl AccountShares {
-    /// Changes the `share` of a connection of `account` to `now`.
+    /// Changes the usage of connection `id`, which belongs to `account`, from `*share` to `now`. Stores the
+    /// new value in `*share`.
     pub(crate) fn update(&mut self, account: Account, id: ConnectionId, share: &mut usize, now: usize) {
         if *share == now {
             return;

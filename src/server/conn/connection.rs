@@ -21,12 +21,14 @@ const MAX_FRAME_HEARTBEATS: u32 = 32;
 pub(crate) enum ConnectionKind {
     /// An accepted connection that has not identified itself yet.
     Unknown,
-    /// An outgoing connection to this address book entry, waiting for the remote node's hello.
+    /// An outgoing connection that waits for the remote node's hello. Holds the index of the dialled address
+    /// in the address book.
     Dialled(usize),
-    /// A dial-back to this address book entry, which verifies incoming connections that claim to be that
-    /// node.
+    /// A dial-back: an outgoing connection that asks a node whether it really opened the incoming connections
+    /// that name it. Holds the index of the node's address in the address book.
     DialBack(usize),
-    /// An accepted connection that claims to be a node. It is not read until a dial-back confirms the claim.
+    /// An accepted connection that claims to be a node. It is not read until that node, contacted at its
+    /// known address, confirms that it opened the connection.
     Claimant,
     /// A node that has completed the handshake.
     Peer,
@@ -69,8 +71,7 @@ pub(crate) struct ConnectionSlot<S> {
     pub(super) output_since: Option<Instant>,
     pub(super) timer: Option<(Instant, TimerKey)>,
     pub(super) is_ready: bool,
-    /// Whether the connection is already queued for a flush, by `Connections` or by the module that serves
-    /// it.
+    /// Whether the connection is already queued for a flush, so that it is not queued twice.
     pub(super) is_dirty: bool,
 }
 
@@ -112,7 +113,8 @@ impl<S: Socket> ConnectionSlot<S> {
         self.due_within = Some(interval);
     }
 
-    /// Keeps the connection out of the flush lists until its next flush, because the caller has queued that flush itself.
+    /// Marks the connection as queued for a flush, so that `Connections` does not queue it too. The caller
+    /// must flush the connection later.
     pub(crate) fn defer_flush(&mut self) {
         self.is_dirty = true;
     }
@@ -130,16 +132,17 @@ impl<S: Socket> ConnectionSlot<S> {
         Some(since + PROGRESS_TIMEOUT)
     }
 
-    /// Returns whether the remote end has sent nothing within its expected interval or, if it has none,
-    /// within the given timeout.
+    /// Returns whether the remote end has been sending nothing for too long. The limit is the interval set by
+    /// `expect_input_every`, or `timeout` if none is set.
     pub(crate) fn is_unresponsive(&self, now: Instant, timeout: Duration) -> bool {
         now.since(self.heard_at) > self.due_within.unwrap_or(timeout)
     }
 
-    /// Returns whether the incomplete frame in the input buffer is worth waiting for: bytes arrived within
-    /// the last heartbeat interval, and the frame began less than `MAX_FRAME_HEARTBEATS` intervals ago. That
-    /// allows 1 MiB at 10 Mbit/s, but keeps a leader that trickles bytes from delaying an election
-    /// indefinitely.
+    /// Returns whether a partly received frame is worth waiting for before starting an election.
+    ///
+    /// It is if bytes arrived within the last heartbeat interval, and the frame began less than
+    /// `MAX_FRAME_HEARTBEATS` intervals ago. That time is enough for 1 MiB at 10 Mbit/s, but a leader that
+    /// trickles bytes cannot delay an election indefinitely.
     pub(crate) fn may_end_soon(&self, now: Instant, heartbeat: Duration) -> bool {
         let is_young = |since| now.since(since) < heartbeat * MAX_FRAME_HEARTBEATS;
         self.input_since.is_some_and(is_young) && now.since(self.heard_at) < heartbeat

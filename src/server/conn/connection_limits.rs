@@ -21,13 +21,14 @@ use crate::wire::hello::DialBack;
 /// File descriptors reserved for everything except connections: log files, the poll, signals, the listener,
 /// the standard streams and a few spares.
 const RESERVED_DESCRIPTORS: u64 = 32;
-/// File descriptors per peer: a link in each direction, a stale link from its previous boot, and a dial-back
-/// in each direction.
+/// File descriptors reserved per peer: one connection in each direction, one left over from before the peer's
+/// restart, and one dial-back (verification) connection in each direction.
 const DESCRIPTORS_PER_PEER: u64 = 5;
-/// The limits reserve space for one peer per this many file descriptors, so that the cluster can grow without
-/// a restart.
+/// One peer is budgeted for per this many file descriptors, even if fewer peers exist yet, so that the
+/// cluster can grow without a restart.
 const DESCRIPTORS_PER_JOINING: u64 = 64;
-/// The minimum number of file descriptors for non-peer connections, enough for at least one of each kind.
+/// The minimum number of file descriptors for connections other than those to peers. It is enough for every
+/// connection limit to be at least 1.
 const LEAST_CONNECTIONS: u64 = 8;
 /// The maximum number of client connections, however many file descriptors are available.
 const MAX_CLIENTS: u64 = 65_536;
@@ -46,8 +47,8 @@ const ACCEPTS_PER_TURN: usize = 64;
 
 /// A client connection is closed if it has more than this many bytes of unsent output.
 const CLIENT_OUTPUT_BYTES: usize = 8 << 20;
-/// A link to a node is closed if it has more than this many bytes of unsent output. Raft resends what is
-/// lost.
+/// A connection to another node is closed if it has more than this many bytes of unsent output. Raft resends
+/// the messages that are lost.
 const PEER_OUTPUT_BYTES: usize = 16 << 20;
 
 /// Limits on the number of connections and on the unsent output of each.
@@ -109,7 +110,8 @@ impl Limits {
 pub(super) struct ConnectionLimits {
     limits: Limits,
     clients: Usage,
-    /// Unidentified connections, grouped by TLS progress: no hello yet, a hello, a node's hello.
+    /// Unidentified connections in three groups: those that have sent no TLS hello yet, those that have sent
+    /// one, and those whose TLS hello claims to come from a node.
     unknown: [BTreeSet<ConnectionId>; 3],
     claims: BTreeSet<ConnectionId>,
     /// HTTP connections, least recently used first. There are few, so a `Vec` is enough.
@@ -161,8 +163,8 @@ impl ConnectionLimits {
         self.unknown.iter().map(BTreeSet::len).sum()
     }
 
-    /// Counts a connection that claims to be a node. If that exceeds the limit, returns the oldest claim,
-    /// which the caller must close.
+    /// Counts an unverified connection that claims to be a node. If that exceeds the limit, returns the
+    /// oldest such connection, which the caller must close.
     pub(super) fn on_claim(&mut self, connection: ConnectionId) -> Option<ConnectionId> {
         self.forget(connection);
         self.claims.insert(connection);
@@ -177,7 +179,8 @@ impl ConnectionLimits {
         (self.http.len() > self.limits.http).then(|| self.http.remove(0))
     }
 
-    /// Counts an HTTP connection as a viewer from now on.
+    /// Counts an HTTP connection as a viewer (a receiver of the event stream), to which a separate limit
+    /// applies.
     pub(super) fn on_viewer(&mut self, connection: ConnectionId) {
         self.forget(connection);
         self.viewers.push(connection);

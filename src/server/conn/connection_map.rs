@@ -2,10 +2,11 @@
 
 use crate::net::ConnectionId;
 
-/// A map keyed by connection. A lookup is one array access, because every request needs several.
+/// A map keyed by connection ID. It is backed by an array for speed, because every request needs several
+/// lookups.
 ///
-/// An entry lives until it is removed or another connection with the same slot is inserted. The map is therefore never
-/// larger than the highest number of connections that were open at one time.
+/// An entry lives until it is removed or another connection with the same slot is inserted. The map is
+/// therefore never larger than the highest number of connections that were open at one time.
 #[derive(Debug)]
 pub(crate) struct ConnectionMap<T> {
     slots: Vec<Option<(ConnectionId, T)>>,

@@ -13,11 +13,11 @@ use crate::tls::Tls;
 
 /// The maximum number of TLS handshake steps per turn. They take about 3 ms on a slow machine.
 pub(crate) const STEPS_PER_TURN: usize = 8;
-/// Additional handshake steps per turn for connections that claim to be nodes. False claims can delay only
-/// the dials of other nodes.
+/// TLS handshake steps per turn that are reserved for connections that claim to be nodes. An attacker who
+/// falsely claims to be a node can delay only this queue, not the handshakes of clients.
 pub(crate) const NODE_STEPS_PER_TURN: usize = 2;
-/// How long a handshake may wait for a step. After that it is closed, since the remote end has probably given
-/// up.
+/// How long a connection may wait in the queue for a TLS handshake step. After that it is closed, since the
+/// remote end has probably given up.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// No connections are accepted while this many handshakes are waiting.
 const MAX_WAITING: usize = 64;
@@ -74,10 +74,11 @@ impl Handshakes {
         }
     }
 
-    /// Takes the newest connection in `queue` that is worth a handshake step.
+    /// Takes the newest connection in `queue` whose TLS handshake should continue.
     ///
-    /// A connection that closed right after its TLS hello is dropped. One that closed after finishing its
-    /// side of the handshake is kept, because a request may have arrived with it.
+    /// A connection that the remote end closed right after its TLS hello is dropped. One that was closed
+    /// after the remote end finished its side of the handshake is kept, because a request may have arrived
+    /// with it.
     pub(crate) fn next<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -106,7 +107,8 @@ pub(crate) fn is_costly<S: Socket>(connections: &Connections<S>, id: ConnectionI
     connection.and_then(|connection| connection.stream.tls()).is_some_and(Tls::is_costly)
 }
 
-/// Closes a connection during its TLS handshake. No module serves it yet, so none has to be notified.
+/// Closes a connection during its TLS handshake. The connection is not identified yet, so no other module has
+/// to be notified.
 fn give_up<S: Socket>(connections: &mut Connections<S>, id: ConnectionId, why: &'static str) {
     connections.count_handshake(HandshakeEnd::GivenUp);
     connections.close(id, &CloseCause::Local(why));

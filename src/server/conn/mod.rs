@@ -1,10 +1,11 @@
-//! Connections, whatever protocol they speak.
+//! Protocol-independent connection handling.
 //!
-//! `Connections` owns every socket of a node, the queues of those with input or output, the timers, and the [`Limits`] on how
-//! many may be open. `Handshakes` spreads the cost of TLS handshakes over several turns.
+//! `Connections` owns every socket of a node, the queues of sockets with input or output, the timers, and the
+//! [`Limits`] on open connections. `Handshakes` spreads the cost of TLS handshakes over several turns.
 //!
-//! An accepted connection is `ConnectionKind::Unknown` until its first bytes show what it is. From then on `clients`, `peers` or `http`
-//! serves it. They borrow `Connections` for each call and keep their own state; this module does not know them.
+//! An accepted connection is `ConnectionKind::Unknown` until its first bytes identify it. From then on, the
+//! `clients`, `peers` or `http` module serves it. Those modules borrow `Connections` for each call and keep
+//! their state separately, so this module does not depend on them.
 
 mod connection;
 mod connection_limits;

@@ -16,29 +16,32 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an idle connection stays open. This is longer than a typical scrape interval, so Prometheus can
 /// reuse its connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The most unsent output for one viewer. At this limit, the viewer gets no new events until it reads.
+/// The most unsent output for one viewer (a browser that receives `/events`). At this limit, the viewer gets
+/// no new events until it reads.
 pub(crate) const VIEWER_OUTPUT_BYTES: usize = 64 << 10;
-/// The event that notifies a viewer that election steps were dropped before it received them.
+/// The server-sent event that notifies a browser that it has missed election steps, which the node no longer
+/// keeps.
 const GAP: &str = "event: gap\ndata: {}\n\n";
-/// The most bytes read from a viewer in one call. Input from viewers is discarded.
+/// The most bytes read in one call from an event stream connection. Such input is discarded.
 const DISCARD_BYTES: usize = 1 << 10;
 
 /// The state of one HTTP connection.
 #[derive(Debug)]
 struct HttpConnection {
     listener: ListenerKind,
-    /// The options for the pending response, or `None` if no request is waiting for one.
+    /// How to encode the response to the current request, or `None` if no request is waiting for a response.
     pending_response: Option<ResponseOptions>,
     /// What to do with the connection once the latest response has been sent.
     then: AfterResponse,
-    /// When the latest response was queued, or when the connection began if there was none.
+    /// When the latest response was queued or, before the first response, when the connection began.
     responded_at: Instant,
-    /// The number of the next election step to send, or `None` if the connection is not a viewer.
+    /// The number of the next election step to send, or `None` if the connection is not an `/events` stream.
     next_step: Option<u64>,
 }
 
 impl HttpConnection {
-    /// Returns when the connection times out, or `now` if its TLS handshake is incomplete.
+    /// Returns when the connection times out. Called when its timer fires, so an incomplete TLS handshake
+    /// counts as overdue and yields `now`.
     fn due<S: Socket>(&self, connection: &ConnectionSlot<S>, now: Instant) -> Option<Instant> {
         // On the `--http` listener, a connection counts as HTTP even before its TLS handshake completes.
         if connection.stream.tls().is_some_and(|tls| !tls.may_seal()) {
@@ -52,7 +55,8 @@ impl HttpConnection {
 
 /// The state of all HTTP connections.
 ///
-/// An entry is valid only while its connection is a [`ConnectionKind::Http`]. Entries are not removed, because they own no resources.
+/// An entry is valid only while its connection is a [`ConnectionKind::Http`]. Stale
+/// entries are not removed, because they own no resources.
 #[derive(Debug, Default)]
 pub(crate) struct HttpConnections {
     states: ConnectionMap<HttpConnection>,
@@ -100,8 +104,8 @@ impl HttpConnections {
             return read_viewer(connections, id).map(|()| None);
         }
         if http.pending_response.is_some() || stream.unsent() > 0 {
-            // Reading resumes once the response is sent. If the peer can no longer receive it, close the
-            // connection.
+            // The next request is read only after the previous response has been sent. If the client can no
+            // longer receive that response, close the connection.
             let never = stream.is_write_closed();
             return if never {
                 Err(CloseCause::Local("the client can no longer receive responses"))
@@ -162,7 +166,8 @@ impl HttpConnections {
                 return Ok(Some(request.page));
             }
             connection.set_has_more(false);
-            // Limit the bytes read, because a peer can send TLS records without any plaintext indefinitely.
+            // Limit the bytes read per call. Otherwise a peer could keep this loop running forever by sending
+            // TLS records that contain no plaintext.
             if !connection.stream.is_readable() || read_bytes >= MAX_HEAD_BYTES {
                 break;
             }
@@ -174,8 +179,8 @@ impl HttpConnections {
         Ok(None)
     }
 
-    /// Queues the response to a connection's pending request. An event stream response turns the connection
-    /// into a viewer.
+    /// Queues the response to a connection's pending request. If the response starts an event stream,
+    /// registers the connection as a viewer, which receives live updates.
     pub(crate) fn respond<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -200,10 +205,10 @@ impl HttpConnections {
         connections.note_output(id);
     }
 
-    /// Sends new election steps to all viewers, and the node's `state` if given.
+    /// Sends new election steps, and the node's `state` if given, to all viewers (`/events` connections).
     ///
-    /// A viewer with a full buffer skips the state, because the next state replaces it. It receives the steps
-    /// later, unless `steps` has dropped them by then.
+    /// A viewer with a full buffer skips the state, because the next state replaces it. It receives the
+    /// steps later, unless `steps` has dropped them by then.
     pub(crate) fn update_viewers<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -267,7 +272,8 @@ pub(crate) fn reject_plain_text<S: Socket>(connections: &mut Connections<S>, id:
     connections.dismiss(id);
 }
 
-/// Reads and discards a viewer's input. Reading is still needed to detect that the viewer has disconnected.
+/// Reads and discards the input of an `/events` connection. Reading is needed to detect that the browser has
+/// disconnected.
 fn read_viewer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) -> Result<(), CloseCause> {
     connections.read(id, DISCARD_BYTES)?;
     if let Some(connection) = connections.get_mut(id) {

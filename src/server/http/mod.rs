@@ -1,7 +1,8 @@
 //! The HTTP endpoints: probes, metrics, status and the live view.
 //!
-//! `protocol` parses requests and encodes responses. `HttpConnections` owns the state of each HTTP connection. `Pages` renders
-//! the response to a [`HttpRoute`], and `overview` the state that `view.html` displays.
+//! `protocol` parses requests and encodes responses. `HttpConnections` owns the state of each HTTP
+//! connection. `Pages` builds the response for an [`HttpRoute`], and `overview` builds the node state that
+//! `view.html` displays.
 
 mod connections;
 mod overview;

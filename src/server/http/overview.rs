@@ -1,4 +1,4 @@
-//! The summary of a node's state that is sent periodically to the live view.
+//! Builds the summary of a node's state that is sent periodically to the live view in the browser.
 
 use serde_json::{Value, json};
 
@@ -12,7 +12,7 @@ use crate::wire::hello::MemberAddress;
 
 /// The number of most recent log entries whose terms are sent to the view.
 const LAST_ENTRIES: u64 = 24;
-/// The number of resource limits sent to the view, starting with the fullest.
+/// The number of resource limits that the live view shows. Those closest to being reached are chosen.
 const FULLEST_RESOURCES: usize = 5;
 /// The election timer is shown only if the heartbeat interval is at least this long. Otherwise it resets too
 /// fast to see.

@@ -13,29 +13,29 @@ use crate::wire::client::RoleName;
 use crate::wire::hello::MemberAddress;
 use crate::wire::peer::Message;
 
-/// The live view. It is a single file that contacts only cluster members and never interprets their data as
-/// HTML.
+/// The HTML page of the live cluster view. It contacts only cluster members and never interprets their data
+/// as HTML.
 const VIEW: &str = include_str!("view.html");
 /// How long the rendered metrics are cached. This keeps frequent scrapes cheap.
 const METRICS_PERIOD: Duration = Duration::from_millis(100);
 
-/// How often the node checks whether the state shown to viewers has changed.
+/// How often the node checks whether its state, as shown in the live view, has changed.
 const STATE_CHECK_PERIOD: Duration = Duration::from_millis(100);
-/// How often viewers receive the node's state even if it has not changed.
+/// How often the node sends its state to the live view even if the state has not changed.
 const VIEWER_UPDATE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The state that the HTTP pages keep between requests.
 #[derive(Debug, Default)]
 pub(crate) struct Pages {
-    /// The leader's commit index in the first `AppendEntries` that this process received. The node is not
-    /// ready before applying it.
+    /// The leader's commit index in the first `AppendEntries` that this process received. `/readyz` fails
+    /// until the node has applied the log up to this index.
     first_leader_commit: Option<LogIndex>,
     metrics: Option<(Instant, Bytes)>,
     /// The snapshot index at the last call of `has_new_snapshot`.
     snapshot: LogIndex,
-    /// When a state was last sent to viewers, and that state.
+    /// The node state last sent to the live view, and when it was sent.
     last_sent: Option<(Instant, serde_json::Value)>,
-    /// When to check next whether the state has changed.
+    /// When to check next whether the node state shown in the live view has changed.
     next_look: Instant,
 }
 
@@ -49,7 +49,8 @@ impl Pages {
         }
     }
 
-    /// Returns the response for `page`. `may_watch` returns whether the viewer limit allows one more viewer.
+    /// Returns the response for `page`. `may_watch` returns whether the node can accept one more `/events`
+    /// stream.
     pub(crate) fn show<D: Disk>(
         &mut self,
         now: Instant,
@@ -97,8 +98,8 @@ impl Pages {
         }
     }
 
-    /// Returns the state to send to viewers, if an update is due: at most every 100 ms when it changes, and
-    /// otherwise once a second.
+    /// Returns the node's state as JSON if the live view is due an update: at most every 100 ms while the
+    /// state changes, and otherwise once a second.
     pub(crate) fn news<D: Disk>(&mut self, now: Instant, node: &NodeRef<'_, D>) -> Option<String> {
         if now < self.next_look {
             return None;
@@ -115,8 +116,8 @@ impl Pages {
             return None;
         }
         let (_, state) = self.last_sent.insert((now, state));
-        // The view uses `at_us` to estimate the clock offset. It is outside `state`, so that it does not
-        // count as a change.
+        // The browser uses the timestamp `at_us` to estimate this node's clock offset. The timestamp is kept
+        // outside `state`, because `state` would otherwise differ at every check.
         Some(format!(
             "{{\"at_us\":{},\"state\":{state}}}",
             node.network.steps().micros_at(node.network.now())
@@ -147,7 +148,8 @@ impl Pages {
             () if replica.join_record().is_none() => Some("not bootstrapped"),
             () if replica.leader().is_none() => Some("no leader"),
             () if !has_caught_up => Some("catching up"),
-            // Uncommitted configurations count too: stopping another node could still undo the promotion.
+            // Check uncommitted configurations too. Until this node's promotion to voter is committed,
+            // stopping another node could undo it, so this node must not report that it is ready.
             () if log.configurations().any(|configuration| is_joining(configuration, local)) => {
                 Some("joining")
             }

@@ -16,7 +16,7 @@ use crate::wire::Writer;
 pub(crate) const MAX_HEAD_BYTES: usize = 8 << 10;
 /// The maximum number of headers in a request.
 const MAX_FIELDS: usize = 32;
-/// Starts an event stream. It makes the browser reconnect 500 ms after the stream breaks.
+/// The first bytes of an event stream. They make the browser reconnect 500 ms after the stream breaks.
 const RECONNECT: &[u8] = b"retry: 500\n\n";
 
 /// The page that an HTTP request asks for.
@@ -43,8 +43,8 @@ pub enum HttpRoute {
 pub struct Viewer {
     /// The `Origin` header, which a browser sends if the page was served from another address.
     pub origin: Option<String>,
-    /// The boot number and step number of the last election step that the viewer received, from
-    /// `Last-Event-ID`.
+    /// The last election step that the browser received, from `Last-Event-ID`: the number that identifies the
+    /// node's process start, and the number of the step.
     pub seen: Option<(BootNumber, u64)>,
 }
 
@@ -66,7 +66,7 @@ pub struct ResponseOptions {
     pub then: AfterResponse,
 }
 
-/// The options for the final response on a connection whose input is invalid.
+/// The options for responding to invalid input: send the error with its body, then close the connection.
 pub(crate) const LAST: ResponseOptions = ResponseOptions { is_head: false, then: AfterResponse::Reject };
 
 /// What happens to a connection after a response has been sent.
@@ -101,7 +101,7 @@ pub struct HttpResponse {
     status: &'static str,
     content_type: &'static str,
     body: Body,
-    /// The origin that may read this response through CORS, for a cross-origin request.
+    /// The origin to send in `Access-Control-Allow-Origin`, or `None` to omit that header.
     reader: Option<String>,
 }
 
@@ -155,8 +155,8 @@ impl HttpResponse {
         let is_last = options.then != AfterResponse::KeepAlive || is_stream;
         let connection = if is_last { "Connection: close\r\n" } else { "" };
         let reader = reader.as_ref().map(|reader| {
-            // A page served over plain HTTP can be forged, so it must not read data with the user's client
-            // certificate.
+            // Allow credentials only for an HTTPS origin. An attacker can forge a page served over plain
+            // HTTP, and could then read this response using the browser's client certificate.
             let is_safe = reader.starts_with("https://");
             let credentials = if is_safe { "Access-Control-Allow-Credentials: true\r\n" } else { "" };
             format!("Access-Control-Allow-Origin: {reader}\r\n{credentials}")

@@ -49,7 +49,8 @@ use crate::wire::{MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_PEER_FRAME_BYTES}
 const HELLO_BUDGET: ReadBudget = ReadBudget { bytes: MAX_HELLO_BYTES as usize + HEADER_BYTES, frames: 1 };
 const CLIENT_BUDGET: ReadBudget = ReadBudget { bytes: 64 << 10, frames: 128 };
 const PEER_BUDGET: ReadBudget = ReadBudget { bytes: 1 << 20, frames: usize::MAX };
-/// The number of bytes read per turn from all unidentified connections together. The last read may exceed it.
+/// The maximum number of bytes read per turn from all unidentified connections together. The last read of a
+/// turn may overshoot this limit.
 const UNAUTHENTICATED_BYTES: usize = 1 << 20;
 
 /// A limit on how much is read in one turn, so that one connection cannot starve the others.
@@ -127,8 +128,7 @@ impl<S: Socket> MessageBus<S> {
         bus
     }
 
-    /// Makes the bus record election steps in `steps`, which carries the boot number and the wall-clock
-    /// origin.
+    /// Makes the bus record election events, which the event stream shows, in `steps`.
     pub(super) fn with_steps(self, steps: ElectionSteps) -> Self {
         Self { steps, ..self }
     }
@@ -157,8 +157,8 @@ impl<S: Socket> MessageBus<S> {
         self.settle();
     }
 
-    /// Passes the replica's state to the link rules: its last durable index, its commit index, whether it
-    /// knows a leader, and the high-water marks of other members that have changed since the last call.
+    /// Passes on the replica's state, which decides which nodes may connect. `high_water_mark` lists the
+    /// members whose highest observed boot number or log index has changed since the last call.
     pub fn set_peer_status(
         &mut self,
         last_index: LogIndex,
@@ -250,8 +250,8 @@ impl<S: Socket> MessageBus<S> {
         self.settle();
     }
 
-    /// Runs TLS handshake steps for at most as long as the turn that began at `now` has taken so far, but
-    /// runs at least one step. `clock` returns the current time.
+    /// Runs queued TLS handshake steps. They get as much time as the rest of this turn has taken, but at
+    /// least one step runs. `now` is when the turn began, and `clock` returns the current time.
     pub fn shake_hands(&mut self, now: Instant, mut clock: impl FnMut() -> Instant) {
         self.connections.set_now(now);
         self.unauthenticated_bytes = 0;
@@ -303,12 +303,13 @@ impl<S: Socket> MessageBus<S> {
             .queue(ConnectionId::from_u64(client.0), FrameKind::ServerHello, |out| server_hello.encode(out));
     }
 
-    /// Returns whether the link to `node` has input that has not become a message yet.
+    /// Returns whether the connection to `node` has unread input, or a frame that is still arriving.
     pub(super) fn has_unread(&self, node: Member) -> bool {
         self.links.has_unread(&self.connections, node)
     }
 
-    /// Returns whether this node still has to rule out that it is a clone of a running node.
+    /// Returns whether this node still has to rule out that its data directory was cloned from a running
+    /// node.
     pub(super) fn may_be_clone(&mut self, now: Instant) -> bool {
         self.links.may_be_clone(now)
     }
@@ -318,7 +319,8 @@ impl<S: Socket> MessageBus<S> {
         self.http.respond(&mut self.connections, id, response);
     }
 
-    /// Returns whether the limit on viewers allows this HTTP connection to become one.
+    /// Returns whether this HTTP connection may subscribe to the event stream without exceeding the limit on
+    /// viewers.
     pub(super) fn may_watch(&self, id: ConnectionId) -> bool {
         self.connections.may_watch(id)
     }
@@ -327,7 +329,8 @@ impl<S: Socket> MessageBus<S> {
         !self.connections.viewers().is_empty()
     }
 
-    /// Sends new election steps to all viewers, and `state` if it is given.
+    /// Sends new election events to every HTTP client of the event stream, along with the node's `state` if
+    /// it is given.
     pub(super) fn update_viewers(&mut self, state: Option<&str>) {
         self.http.update_viewers(&mut self.connections, &self.steps, state);
     }
@@ -401,7 +404,7 @@ impl<S: Socket> MessageBus<S> {
         } else if stream.is_write_closed() {
             Err(CloseCause::Local("the client can no longer receive responses"))
         } else {
-            Ok(()) // reading resumes once the client's responses have been sent
+            Ok(()) // Reading resumes once the client's responses have been sent.
         };
         if let Err(cause) = result {
             self.end(id, cause);
@@ -492,8 +495,8 @@ impl<S: Socket> MessageBus<S> {
             (ConnectionKind::Dialled(entry), FrameKind::PeerHello) => {
                 links.on_hello(connections, id, Some(entry), payload)?
             }
-            // Like "connection refused", a node that is still loading proves that the previous process at
-            // this address has exited.
+            // A node that is still loading its data directory is a new process, so the previous process at
+            // this address has exited. Report that as "connection refused", which proves the same.
             (ConnectionKind::Dialled(_) | ConnectionKind::DialBack(_), FrameKind::Reject)
                 if is_loading(&payload) =>
             {
@@ -510,7 +513,8 @@ impl<S: Socket> MessageBus<S> {
             (ConnectionKind::DialBack(entry), FrameKind::Confirmation) => {
                 links.on_confirmation(connections, id, entry, payload)?
             }
-            // The regular dial to the same address is also rejected, and logs the reason.
+            // The dial-back's rejection is not logged, because the regular dial to the same address is
+            // rejected too and logs the reason.
             (ConnectionKind::DialBack(_), FrameKind::Reject) => self.end(id, CloseCause::Rejected),
             (ConnectionKind::Closing, _) => {}
             (_, kind) => return Err(malformed(format!("unexpected {kind:?} frame on this connection"))),
@@ -590,7 +594,7 @@ impl<S: Socket> Transport for MessageBus<S> {
         self.connections.set_now(now);
     }
 
-    /// Writes output to all nodes first, then to clients up to the limit for one flush.
+    /// Writes queued output to all nodes first, and then to as many clients as one flush allows.
     fn flush(&mut self) {
         loop {
             let nodes = self.connections.take_dirty(Priority::First);

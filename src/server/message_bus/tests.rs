@@ -85,7 +85,7 @@ impl World {
         })
     }
 
-    /// Returns a bootstrapped cluster of nodes 1 to `count`, all linked to each other.
+    /// Returns a bootstrapped cluster of nodes 1 to `count`, all connected to each other.
     fn bootstrapped(count: u64) -> Self {
         Self::new().bootstrap(count)
     }

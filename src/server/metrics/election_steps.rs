@@ -27,13 +27,14 @@ pub(crate) enum Direction {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StepKind {
     LinkLost,
-    /// The peer's process is known to be dead, because a reconnect was refused or reached a newer process.
+    /// The peer's process is known to be dead: reconnecting to its address was refused or reached a newer
+    /// process.
     KnownDead,
     PreVoteRequest(Direction),
-    /// The flag is whether the pre-vote was granted.
+    /// A response to a pre-vote request. The `bool` is true if the pre-vote was granted.
     PreVoteResponse(Direction, bool),
     VoteRequest(Direction),
-    /// The flag is whether the vote was granted.
+    /// A response to a vote request. The `bool` is true if the vote was granted.
     VoteResponse(Direction, bool),
     /// This node started an election for the given cause.
     ElectionStarted(Cause),
@@ -42,7 +43,7 @@ pub(crate) enum StepKind {
     FirstCommit,
     NewLeader,
     SteppingDown,
-    /// The log now starts after a newer snapshot.
+    /// This node has a new snapshot, which replaces the start of its log.
     Snapshot,
 }
 
@@ -84,7 +85,7 @@ struct ElectionStep {
     what: StepKind,
     member: Option<NodeId>,
     term: Term,
-    /// The step encoded as a server-sent event. It is built when the first viewer needs it.
+    /// The step encoded as a server-sent event. It is built the first time that it is sent to a browser.
     event: OnceCell<Box<str>>,
 }
 
@@ -143,8 +144,8 @@ impl ElectionSteps {
         u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Returns the number of the first step to send to a viewer whose last received step is `seen`. Returns 0
-    /// if `seen` is `None` or is not a step of this process.
+    /// Returns the number of the first step to send to a browser whose last received step is `seen`. Returns
+    /// 0, so that all steps are sent, if `seen` is `None` or was not recorded by this process.
     pub(crate) fn after(&self, seen: Option<(BootNumber, u64)>) -> u64 {
         let seen = seen.filter(|(boot, number)| *boot == self.boot && *number < self.next);
         seen.map_or(0, |(_, number)| number + 1)

@@ -97,7 +97,8 @@ pub(crate) struct RoundTrips {
 /// The heartbeat round-trip measurement for one follower.
 #[derive(Debug, Default)]
 struct RoundTrip {
-    /// The heartbeat round being timed, and when it was sent. Only one round is timed at a time.
+    /// The sequence number (round) of the heartbeat being timed, and when it was sent. Only one heartbeat is
+    /// timed at a time.
     asked: Option<(u64, Instant)>,
     /// The round-trip time, smoothed as in TCP: each new sample has a weight of 1/8.
     took: Option<Duration>,
@@ -112,7 +113,8 @@ impl RoundTrips {
         }
     }
 
-    /// Updates the round-trip time to `from` if `response` acknowledges the round being timed.
+    /// Updates the round-trip time to `from` if `response` acknowledges the heartbeat being timed or a later
+    /// one.
     pub(crate) fn on_heartbeat_answered(&mut self, now: Instant, from: NodeId, response: &HeartbeatResponse) {
         let Some(trip) = self.by_member.get_mut(&from) else { return };
         if let Some((_, then)) = trip.asked.take_if(|(round, _)| response.round >= *round) {

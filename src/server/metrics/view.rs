@@ -8,12 +8,13 @@ use crate::time::Instant;
 use crate::wire::client::NodeStatus;
 use crate::wire::entry::{Configuration, Goal, Member, MemberRole};
 
-/// The measurements that the message bus provides. This is a trait to avoid an import cycle, as the bus
-/// depends on this module.
+/// The network measurements that the message bus provides. The bus depends on this module, so using it
+/// through a trait avoids an import cycle.
 pub(crate) trait NetworkMetrics: Transport {
-    /// Returns the latest time that the bus has seen. After a disk sync, this is later than the start of the turn.
+    /// Returns the message bus's latest clock reading. After a disk sync, this is later than the start of the
+    /// event loop turn.
     fn now(&self) -> Instant;
-    /// Returns whether there is a link to `member` and the member is responsive.
+    /// Returns whether this node has an established connection to `member` and has heard from it recently.
     fn hears(&self, member: Member) -> bool;
     fn request_counts(&self) -> &RequestCounts;
     fn handshake_counts(&self) -> &HandshakeCounts;
@@ -43,11 +44,11 @@ impl<D: Disk> NodeRef<'_, D> {
     }
 }
 
-/// Returns whether `member` is still joining `configuration`.
+/// Returns whether `member` is still joining the cluster, according to `configuration`.
 ///
-/// A read-only member does not wait for promotion, because it never votes. A replacement node is joining
-/// until the node that it replaces has been removed, because the old node counts towards the majority until
-/// then.
+/// A new voter is joining until it is promoted. A read-only member never votes, so it needs no promotion.
+/// A replacement node is joining until the node that it replaces has been removed, because the old node
+/// counts towards the majority until then.
 pub(crate) fn is_joining(configuration: &Configuration, member: Member) -> bool {
     let local = configuration.record(member.id).filter(|local| local.member() == Some(member));
     let mut others = configuration.records().iter().filter(|other| other.id != member.id);

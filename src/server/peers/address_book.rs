@@ -38,23 +38,25 @@ use crate::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject, 
 /// The maximum size to which the address book grows. It holds `--peers`, the members' addresses, and
 /// addresses that moved nodes advertise.
 const MAX_ENTRIES: usize = 4 * MAX_MEMBERS;
-/// The maximum number of entries for addresses that are known only from a node's hello.
+/// The maximum number of address book entries for addresses that a node advertised in its hello, but that are
+/// neither in `--peers` nor in the log.
 const MAX_CLAIMED: usize = 16;
 
 /// Where a member may be trusted in addition to its address in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum AlternateAddresses {
-    /// Only at its address in the log.
+    /// The member is trusted only at its address in the log.
     No,
-    /// Also at the addresses in `--peers`.
+    /// The member is also trusted at the addresses in `--peers`.
     Listed,
-    /// Also at the addresses in `--peers` and at the address that it advertises.
+    /// The member is also trusted at the addresses in `--peers` and at the address that it advertises.
     Anywhere,
 }
 
 /// Every address at which this node looks for other nodes: from `--peers`, from the log, or from a hello.
 ///
-/// An *entry* is an index into the book. Timers and connections refer to it, so entries are reused but never removed.
+/// An *entry* is one address, identified by its index in the book. Timers and connections store that index,
+/// so entries are reused but never removed.
 #[derive(Debug)]
 pub(super) struct AddressBook {
     diallers: Vec<Dialler>,
@@ -94,7 +96,7 @@ impl AddressBook {
         self.diallers.iter()
     }
 
-    /// Returns the entry for a `HOST:PORT`.
+    /// Returns the index of the entry for a `HOST:PORT`, or `None` if the address book does not contain it.
     pub(super) fn find(&self, address: &str) -> Option<usize> {
         self.iter().position(|dialler| dialler.address() == address)
     }
@@ -104,7 +106,8 @@ impl AddressBook {
         self.iter().any(|dialler| dialler.is_listed() && dialler.address() == address)
     }
 
-    /// Returns the entry for `address`. A new entry is treated as if `--peers` listed it.
+    /// Returns the index of the entry for `address`, adding one if needed. A new entry is treated as if
+    /// `--peers` listed it.
     pub(super) fn find_or_list(&mut self, address: &str) -> usize {
         self.find(address).unwrap_or_else(|| {
             self.diallers.push(Dialler::new(PeerEntry { node: None, address: address.to_owned() }));
@@ -122,8 +125,8 @@ impl AddressBook {
         })
     }
 
-    /// Ensures that every member's address in the log has an entry, and dials the new entries. Returns the
-    /// existing entries that have gained a member and are waiting to be dialled.
+    /// Adds and dials an entry for each member address in the log that the address book lacks. Returns the
+    /// existing entries at which the log newly records a member and that are waiting for their next dial.
     pub(super) fn place_members(
         &mut self,
         now: Instant,
@@ -155,8 +158,8 @@ impl AddressBook {
         expected
     }
 
-    /// Adds an entry that is not in `--peers`. Reuses an unused entry if there is one, and otherwise appends
-    /// if `may_grow`.
+    /// Adds an entry that is not in `--peers`, reusing an unused entry if possible. Returns its index, or
+    /// `None` if the address book would have to grow but is full or `may_grow` is false.
     fn add_entry(&mut self, dialler: Dialler, may_grow: bool) -> Option<usize> {
         if let Some(unused) = self.diallers.iter().position(Dialler::is_unused) {
             self.diallers[unused] = dialler;
@@ -178,8 +181,8 @@ impl AddressBook {
         }
     }
 
-    /// Dials `entry` if it has a known socket address. If it is a host name, also starts a DNS lookup in
-    /// parallel.
+    /// Dials `entry` if it has a known socket address. If the entry is a host name, also starts a DNS lookup
+    /// in parallel.
     pub(super) fn dial(&mut self, now: Instant, entry: usize, effects: &mut Vec<Effect>) {
         self.look_up(now, entry, effects);
         let addresses = self[entry].addresses();
@@ -190,7 +193,8 @@ impl AddressBook {
         }
     }
 
-    /// Starts or schedules a dial-back at `entry`, unless one is in flight. The next one may start after `pause`.
+    /// Starts or schedules a dial-back to `entry`, unless one is pending. `pause` is the minimum time until
+    /// the following dial-back.
     pub(super) fn dial_back(
         &mut self,
         now: Instant,
@@ -210,12 +214,14 @@ impl AddressBook {
         self.iter().filter_map(Dialler::dial).find(|dial| dial.connection == connection)
     }
 
-    /// Forgets the dial that opened `connection`, so that this node no longer confirms it to a dial-back.
+    /// Forgets the dial that opened `connection`, so that this node no longer confirms that dial when another
+    /// node asks about it.
     pub(super) fn end_dial(&mut self, connection: ConnectionId) {
         self.diallers.iter_mut().for_each(|dialler| dialler.end_dial(connection));
     }
 
-    /// Records that the dial with this number has arrived at this node's listener.
+    /// Records that the outgoing connection with this dial number has arrived at this node's listener, which
+    /// means that this node has dialled itself.
     pub(super) fn on_loopback(&mut self, number: DialNumber) {
         self.diallers.iter_mut().for_each(|dialler| dialler.on_loopback(number));
     }
@@ -229,24 +235,24 @@ impl AddressBook {
         }
     }
 
-    /// Updates a node's bootstrap report from a newer hello on any connection. After a restart, the node may
-    /// have met fewer nodes than it reported before.
+    /// Updates what a node has reported about its bootstrap progress, using a newer hello from any
+    /// connection. After a restart, the node may have reached fewer nodes than it reported before.
     pub(super) fn learn_again(&mut self, hello: &PeerHello) {
         self.diallers.iter_mut().for_each(|dialler| dialler.update_report(hello));
     }
 
-    /// Returns the bootstrap reports of the nodes that this node has dialled.
+    /// Returns what each node that this node has dialled reported about its bootstrap progress.
     pub(super) fn reports(&self) -> impl Iterator<Item = &PeerReport> {
         self.iter().filter_map(Dialler::report)
     }
 
-    /// Discards the bootstrap state of every entry.
+    /// Discards the bootstrap state of every entry, now that this node has joined a cluster.
     pub(super) fn on_joined(&mut self) {
         self.diallers.iter_mut().for_each(Dialler::on_bootstrapped);
     }
 
-    /// Records that the link to `member` goes through `entry`, and not through other entries at which it was
-    /// seen.
+    /// Records that the link to `member` goes through `entry`. Other entries at which the member was seen are
+    /// marked, because a refused connection there does not prove that the member has exited.
     pub(super) fn note_link_entry(&mut self, entry: usize, member: Member) {
         for (other, dialler) in self.diallers.iter_mut().enumerate() {
             if other != entry && dialler.node() == Some(member) {
@@ -255,7 +261,8 @@ impl AddressBook {
         }
     }
 
-    /// Redials `node` after its link was lost. `settled` is whether the link outlived the shortest redial pause.
+    /// Redials `node` after its link was lost. `settled` is whether the link lasted at least the shortest
+    /// redial pause, in which case the backoff is reset.
     pub(super) fn on_link_lost(
         &mut self,
         now: Instant,
@@ -268,15 +275,16 @@ impl AddressBook {
             let dialler = &mut self.diallers[entry];
             if dialler.node() != Some(node) {
                 if dialler.is_waiting_fallback() {
-                    // This entry was dialled only rarely while all members were linked, so shorten its pause.
+                    // The lost member may have moved to this `--peers` address. The address was dialled only
+                    // rarely while all members were connected, so dial it sooner.
                     effects.push(Effect::DialAfter(entry, MAX_PAUSE));
                 }
                 continue;
             }
             let is_wanted = dialler.on_link_lost(settled);
             if is_wanted || dialler.is_waiting() {
-                // Advance the backoff even if the pause is unused, so that a second loss soon after this one
-                // is not redialled immediately.
+                // Advance the backoff even when dialling immediately, so that a link that is soon lost again
+                // is redialled only after a pause.
                 let pause = dialler.next_pause(self.heartbeat, random);
                 match is_wanted {
                     true => self.dial(now, entry, effects),
@@ -286,7 +294,8 @@ impl AddressBook {
         }
     }
 
-    /// Schedules a redial of `node` after this node has rejected it: a later log entry may make it a member again.
+    /// Schedules a redial of `node` after this node has rejected it, because a later log entry may make it a
+    /// member again.
     pub(super) fn on_link_dropped(&mut self, node: Member, random: &mut StdRng, effects: &mut Vec<Effect>) {
         for (entry, dialler) in self.diallers.iter_mut().enumerate() {
             if dialler.node() == Some(node) && dialler.end_rest() {
@@ -295,8 +304,8 @@ impl AddressBook {
         }
     }
 
-    /// Builds the response to another node's dial-back. It confirms each listed dial that this node made and
-    /// may have intended for that node.
+    /// Builds the response to a dial-back, in which another node asks which of the listed dials came from
+    /// this node. A dial is confirmed only if this node made it and may have intended it for the asking node.
     pub(super) fn confirmation(&mut self, view: &ClusterView, dial_back: &DialBack) -> Confirmation {
         let is_listed = self.is_listed(&dial_back.advertise);
         self.diallers.iter_mut().for_each(|dialler| dialler.note_misled_dial(dial_back, is_listed));
@@ -323,8 +332,8 @@ impl AddressBook {
         all.min().unwrap_or(AlternateAddresses::Anywhere)
     }
 
-    /// Rejects a member that responded to a dial of `entry` while it may still be at a different address in
-    /// the log.
+    /// Rejects a member that responded at `entry` if the log has a different address for it and the member
+    /// may still be running there. The responder could be a clone of that member.
     pub(super) fn check_place(
         &mut self,
         view: &ClusterView,
@@ -337,12 +346,13 @@ impl AddressBook {
             return Ok(());
         }
         self[entry].on_member_at_other_address(member);
-        // The remote node already treats this connection as a link, so it needs an explicit rejection.
+        // The remote node already considers this connection established, so it needs an explicit rejection.
         let message = format!("node {id} has a different address in the log, which is checked first");
         Err(Reject::new(RejectReason::Early, message))
     }
 
-    /// Returns whether dial-backs made since `since` show that node `id` has left every address that the log has for it.
+    /// Returns whether node `id` was found to have left every address that the log has for it. Only
+    /// dial-backs made since `since` count.
     pub(super) fn has_left(&self, view: &ClusterView, id: NodeId, since: Instant) -> bool {
         self.noted_for(id).all(|dialler| {
             let seen = dialler.dial_back_queue().found_since(since);
@@ -371,7 +381,7 @@ impl AddressBook {
         dialler.expected().or(found.map(|found| found.id)).is_none_or(|known| known == node) && !is_elsewhere
     }
 
-    /// Returns whether `address` was checked and `member` was not found there.
+    /// Returns whether the latest attempt to reach `address` failed or reached a node other than `member`.
     pub(super) fn is_missing_at(&self, address: &str, member: Member) -> bool {
         self.find(address).is_some_and(|entry| {
             ![ProbeResult::Unknown, ProbeResult::Node(member)].contains(&self[entry].seen())

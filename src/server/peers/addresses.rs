@@ -18,14 +18,14 @@ const MAX_ADDRESSES: usize = 16;
 /// The result of the latest dial or dial-back to an address book entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum ProbeResult {
-    /// There is no result yet.
+    /// No dial or dial-back has produced a result yet.
     #[default]
     Unknown,
-    /// This node responded. It is not necessarily a member.
+    /// The given node responded. It is not necessarily a member of the cluster.
     Node(Member),
     /// The connection was refused, so no node listens there.
     ConnectionRefused,
-    /// There was no response.
+    /// The address did not respond, for example because the connection timed out.
     NoResponse,
 }
 
@@ -36,9 +36,9 @@ pub(super) struct Addresses {
     known: Vec<SocketAddr>,
     /// The address at which the node last responded, if it is still in `known`.
     answered: Option<SocketAddr>,
-    /// The address at which a dial last ended in a rejection. A node listens there, so it is tried early.
-    /// Otherwise two nodes whose names resolve to unresponsive addresses first would always time out
-    /// verifying each other's dials.
+    /// The address at which a dial last ended in a rejection. A node listens there, so it is tried before
+    /// untested addresses. Otherwise, if two nodes' names each list unresponsive addresses first, the nodes
+    /// would always time out while verifying each other.
     rejected: Option<SocketAddr>,
     /// The DNS lookup state, or `None` if the entry is an IP address.
     look_up: Option<LookUp>,
@@ -128,7 +128,8 @@ impl Addresses {
         self.answered
     }
 
-    /// Returns the most promising address that is not in `tried`.
+    /// Returns the next address to try that is not in `tried`: first the one that last responded, then the
+    /// one that last ended in a rejection, then the rest in the resolver's order.
     pub(super) fn next(&self, tried: &[SocketAddr]) -> Option<SocketAddr> {
         let preferred = [self.answered, self.rejected].into_iter().flatten();
         let preferred = preferred.filter(|address| self.known.contains(address));

@@ -23,8 +23,8 @@ use crate::types::{ClusterId, NodeId, in_words};
 use crate::wire::cluster_version::VersionRange;
 use crate::wire::entry::Member;
 
-/// The bootstrap state that a node in `--peers` reported when this node dialled it. It is valid only while
-/// the link lasts.
+/// The bootstrap state that a node in `--peers` reported when this node dialled it. The report is discarded
+/// when the connection to that node is lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PeerReport {
     /// The node that responded.
@@ -33,7 +33,7 @@ pub(super) struct PeerReport {
     pub address: String,
     /// The node's cluster, if it has one.
     pub cluster: Option<ClusterId>,
-    /// The nodes that it has met. Includes the node itself once it agrees to a bootstrap.
+    /// The nodes that the reporting node has reached. It includes itself only once it agrees to a bootstrap.
     pub met: Vec<Member>,
     /// The cluster versions that the node supports.
     pub versions: VersionRange,
@@ -53,9 +53,10 @@ pub(super) struct BootstrapNode<'a> {
 pub(super) struct PeerListEntry<'a> {
     /// The `HOST:PORT` as written in `--peers`.
     pub address: &'a str,
-    /// The report of the node at this address, or `None` while there is no link to it.
+    /// The bootstrap state reported by the node at this address, or `None` while that node is not connected.
     pub report: Option<&'a PeerReport>,
-    /// Why there is no report, if more is known than that the address does not respond.
+    /// Why connecting to this address failed, such as a rejection or a DNS error. `None` if no specific cause
+    /// is known.
     pub last_error: Option<&'a DialError>,
 }
 
@@ -80,9 +81,10 @@ pub(super) enum Decision {
 /// Why a node takes no part in a bootstrap, whatever its peers report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Veto {
-    /// The node has just started, and an existing cluster may still dial it within this many redial pauses.
+    /// The node has just started, and waits in case an existing cluster dials it. Holds the remaining wait,
+    /// as a number of redial pauses.
     Delay(u32),
-    /// The given node, a member of the given cluster, has dialled this node.
+    /// The given node has dialled this node as a member of the given cluster, so a cluster already exists.
     Dialled(NodeId, ClusterId),
     /// The node was started with `--join`.
     Join,
@@ -121,12 +123,12 @@ pub enum WaitReason {
     Alone(Vec<String>),
     /// A node in `--peers` already has a cluster, which may invite this node.
     InCluster(NodeId, String, ClusterId),
-    /// A node in `--peers` reports a different set of nodes: it has not met all of them yet, or its `--peers`
-    /// differs.
+    /// A node in `--peers` has reached a different set of nodes than this node has. Either it has not reached
+    /// all of them yet, or its `--peers` differs.
     OtherSet(NodeId, String, Vec<NodeId>),
     /// This node has been accepted into a cluster, but has not received any log entry yet.
     Joined,
-    /// This node has vetoed the bootstrap.
+    /// This node takes no part in a bootstrap, for the given reason.
     Veto(Veto),
     /// All nodes agree, and this node waits for the node with the lowest ID to bootstrap.
     Bootstrapper(NodeId),

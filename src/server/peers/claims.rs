@@ -31,7 +31,8 @@ struct Claim {
     since: Instant,
 }
 
-/// The incoming connections that wait for a dial-back.
+/// The unverified incoming connections. Each waits for a dial-back, which asks the node that it names whether
+/// that node opened it.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
     claims: BTreeMap<ConnectionId, Claim>,
@@ -47,7 +48,8 @@ impl Claims {
         self.claims.values().map(|claim| &claim.hello)
     }
 
-    /// Adds a claim and returns the entries at which to dial back. Fails if the claim cannot be verified at any.
+    /// Records an unverified incoming connection, and returns the address book entries at which to verify it.
+    /// Returns a rejection if its dial number is missing or reused, or if there is no such entry.
     pub(super) fn insert(
         &mut self,
         view: &ClusterView,
@@ -89,7 +91,7 @@ impl Claims {
         self.claims.remove(&connection).map(|claim| claim.hello)
     }
 
-    /// Returns the dial numbers of the claims that a dial-back to `entry` could confirm.
+    /// Returns the dial numbers of the unverified connections that a dial-back to `entry` could confirm.
     pub(super) fn claimed_at(
         &self,
         view: &ClusterView,
@@ -102,10 +104,12 @@ impl Claims {
         claims.map(|hello| hello.dial)
     }
 
-    /// Returns the claims that a response from `member` at `entry` decides, given the dials that it was `asked` about.
+    /// Returns the unverified connections that can be accepted or rejected now that `member` has responded to
+    /// a dial-back at `entry`. `asked` lists the dial numbers that the dial-back asked about.
     ///
-    /// A clone would confirm its own dials. So a response from an unexpected address counts only if the member was found
-    /// to have left its address in the log after the claim arrived.
+    /// A clone of the member would also confirm the dials that it made. So a response from an address that is
+    /// neither the member's address in the log nor in `--peers` counts only if a check made after the
+    /// connection arrived shows that the member has left its address in the log.
     pub(super) fn decided_by(
         &self,
         view: &ClusterView,
@@ -125,8 +129,8 @@ impl Claims {
         self.claims.iter().filter(|(_, claim)| is_decided(claim)).map(|(connection, _)| *connection).collect()
     }
 
-    /// Returns whether claims to be `node` should be checked at `entry`. That is the node's known address or,
-    /// if it has none, any address at which it could be.
+    /// Returns whether connections that claim to be `node` should be verified at `entry`. This is true for
+    /// the node's known address or, if it has none or has left it, for any address at which it could be.
     fn may_respond(
         &self,
         view: &ClusterView,
@@ -152,8 +156,8 @@ impl Claims {
         }
         let is_at =
             |dialler: &Dialler| dialler.expected().or(dialler.node().map(|member| member.id)) == Some(node);
-        // A node that was seen at two entries does not rule either out, because one of the names may point
-        // elsewhere by now.
+        // An entry is ruled out if another connected node was seen there and nowhere else. If that node was
+        // seen at two entries, one of the two names may point to a different node by now.
         let is_there = |other: Member| book.iter().filter(|d| d.node() == Some(other)).count() == 1;
         let is_another = dialler.node().is_some_and(|other| links.is_linked(other) && is_there(other));
         let may_be_at = dialler.expected().is_none() && !dialler.is_local() && !is_another;
@@ -161,8 +165,8 @@ impl Claims {
         is_at(dialler) || may_be_at && !is_elsewhere
     }
 
-    /// Returns the rejection for a claim that was not confirmed in time, or `None` if the connection is not a
-    /// claim.
+    /// Returns the rejection for an incoming connection that was not verified in time, or `None` if the
+    /// connection is not awaiting verification.
     #[must_use]
     pub(super) fn rejection_of_overdue(
         &self,
@@ -210,7 +214,8 @@ impl Claims {
     }
 }
 
-/// Returns the rejection for a claim that the node at `dialler`'s address has denied.
+/// Returns the rejection for an incoming connection that the node at `dialler`'s address says it did not
+/// open.
 pub(super) fn denial(view: &ClusterView, dialler: &Dialler, hello: &PeerHello) -> Reject {
     let (id, local, at) = (hello.node, view.local_id(), dialler.address());
     let advertise = &hello.advertise;
@@ -236,7 +241,8 @@ fn rejection_before_join(view: &ClusterView) -> Reject {
     Reject::new(RejectReason::Early, format!("node {} has not joined the cluster yet", view.local_id()))
 }
 
-/// Builds the rejection for an unverified claim. Both ends log the message, so it names both nodes.
+/// Builds the rejection for a connection that could not be verified. Both nodes log the message, so it names
+/// both.
 fn not_confirmed(view: &ClusterView, claimed: NodeId, why: &str) -> Reject {
     let local = view.local_id();
     let message = format!("node {local} cannot verify a connection from node {claimed}: {why}");

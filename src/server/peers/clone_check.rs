@@ -1,7 +1,8 @@
 //! Detects that this node runs on a clone of another node's data directory.
 //!
-//! Other nodes detect most clones, but the only voter can lead without them. So it checks for itself: it does not lead
-//! until it knows that no node with its identity runs at an address in `--peers`, or at its previous address in the log.
+//! Other nodes detect most clones, but a cluster's only voter can become leader without contacting them.
+//! Before it leads, the only voter therefore checks that no node with its identity is running at an address
+//! in `--peers` or at its previous address in the log.
 
 use super::address_book::AddressBook;
 use super::addresses::ProbeResult;
@@ -9,22 +10,23 @@ use super::cluster_view::ClusterView;
 use super::dialler::Dialler;
 use crate::time::{Duration, Instant};
 
-/// How long a sole voter waits for a response from its previous address and from `--peers` before it may
-/// lead.
+/// How long a cluster's only voter waits before it may lead, if its previous address or an address in
+/// `--peers` does not respond. A node with the same identity could be running there.
 const CLONE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether this node runs on a cloned data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CloneSuspicion {
-    /// There is no sign that this node is a clone.
+    /// There is no sign that this node's data directory is a clone.
     None,
-    /// This node may be a clone, and keeps checking until this deadline at the latest.
+    /// This node's data directory may be a clone. The check continues until this deadline at the latest.
     Until(Instant),
     /// A member has rejected this node because its data directory is an outdated clone.
     Confirmed,
 }
 
-/// The state of the check for whether this node is a clone. While it may be one, it must not lead.
+/// Checks whether this node runs on a clone of another node's data directory. The node must not become leader
+/// until that is ruled out.
 #[derive(Debug)]
 pub(super) struct CloneCheck {
     doubt: CloneSuspicion,
@@ -35,7 +37,8 @@ impl CloneCheck {
         Self { doubt: CloneSuspicion::None }
     }
 
-    /// Starts the check if this node is the only voter. If the node has moved, adds its previous address to `book`.
+    /// Starts the clone check if this node is the only voter. If the node has moved, adds its previous
+    /// address to `book`, so that the original is found if it is still running there.
     pub(super) fn start(&mut self, now: Instant, view: &ClusterView, book: &mut AddressBook) {
         let (node, advertise) = (view.local_id(), view.local_address());
         let Some(record) = view.membership().record(node).filter(|_| view.is_only_voter()) else { return };
@@ -50,8 +53,8 @@ impl CloneCheck {
         self.doubt = CloneSuspicion::Until(now + CLONE_CHECK_TIMEOUT);
     }
 
-    /// Returns whether this node may be a clone. Ends the check once it has timed out or every address in
-    /// `--peers` has a definite result.
+    /// Returns whether this node may run on a cloned data directory. Stops the check once it has timed out,
+    /// or every address in `--peers` has responded or refused the connection.
     pub(super) fn may_be_clone(&mut self, now: Instant, book: &AddressBook) -> bool {
         let is_open = |dialler: &Dialler| {
             dialler.is_listed() && matches!(dialler.seen(), ProbeResult::Unknown | ProbeResult::NoResponse)
@@ -62,12 +65,12 @@ impl CloneCheck {
         self.doubt != CloneSuspicion::None
     }
 
-    /// Returns whether the check is still running.
+    /// Returns whether this node is still checking that its data directory is not a clone.
     pub(super) fn is_in_doubt(&self) -> bool {
         matches!(self.doubt, CloneSuspicion::Until(_))
     }
 
-    /// Returns whether a member has rejected this node as an old clone.
+    /// Returns whether a member has rejected this node because its data directory is an outdated clone.
     pub(super) fn is_confirmed(&self) -> bool {
         self.doubt == CloneSuspicion::Confirmed
     }
@@ -76,9 +79,11 @@ impl CloneCheck {
         self.doubt = CloneSuspicion::Confirmed;
     }
 
-    /// Extends the check when a node that is not in the local log rejects this node as outdated. A clone made
-    /// before the cluster grew cannot verify that node, so it only delays its first election until [`CLONE_CHECK_TIMEOUT`]
-    /// after the last such rejection.
+    /// Extends the clone check after an unverified node has rejected this node's data directory as outdated.
+    ///
+    /// A clone made before the cluster grew does not know the newer members, so it cannot verify their
+    /// rejections.
+    /// Instead of exiting, it delays its first election until [`CLONE_CHECK_TIMEOUT`] after the last one.
     pub(super) fn extend_doubt(&mut self, now: Instant, dialler: &mut Dialler) {
         if self.is_in_doubt() && dialler.is_listed() {
             dialler.replace_seen(ProbeResult::Unknown);
@@ -86,8 +91,8 @@ impl CloneCheck {
         }
     }
 
-    /// Handles a dial that reached a node with this node's identity. Returns the message to exit with if the
-    /// check is running and that node is another process.
+    /// Handles a dial that reached a node with this node's identity. If that node is another process and the
+    /// clone check is still running, returns the error message with which this node must exit.
     pub(super) fn twin_error(&self, view: &ClusterView, dialler: &Dialler) -> Option<String> {
         let is_other = dialler.dial().is_some_and(|dial| !dial.leads_here);
         let (node, address) = (view.local_id(), dialler.address());

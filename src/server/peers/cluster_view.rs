@@ -25,7 +25,8 @@ pub struct LocalIdentity {
     pub versions: VersionRange,
 }
 
-/// The facts that the replica reports about this node and its cluster. Every trust decision is based on them.
+/// This node's identity and what its replica knows about the cluster. Every decision on whether to trust
+/// another node is based on this view.
 #[derive(Debug)]
 pub(super) struct ClusterView {
     identity: LocalIdentity,
@@ -99,7 +100,7 @@ impl ClusterView {
     /// Replaces the membership and returns the previous one.
     pub(super) fn replace_membership(&mut self, membership: MembershipView) -> MembershipView {
         let previous = std::mem::replace(&mut self.membership, membership);
-        // A high-water mark is kept only while its node is a member.
+        // Forget the highest observed boot number and log index of nodes that are no longer members.
         for member in previous.members().filter(|member| !self.membership.has(*member)) {
             self.high_water_mark.remove(&member);
         }
@@ -122,7 +123,8 @@ impl ClusterView {
         self.high_water_mark.entry(member).or_default().raise_to(high_water_mark);
     }
 
-    /// Builds this node's hello.
+    /// Builds the hello with which this node introduces itself to another node. `met` is the set of nodes
+    /// that it has reached before a bootstrap.
     pub(super) fn hello(&self, dial: DialNumber, met: BTreeSet<Member>) -> PeerHello {
         let join_record = self.membership.join_record;
         let noted = self.membership.record(self.identity.node).map(|record| &record.address);
@@ -167,7 +169,8 @@ impl ClusterView {
         Err(Reject::new(reason, message))
     }
 
-    /// Rejects a node of this cluster whose committed voters contradict the local log.
+    /// Rejects a node of this cluster whose log has diverged from the local log, as shown by the committed
+    /// set of voters in its hello.
     pub(super) fn check_history(&self, hello: &PeerHello) -> Result<(), Reject> {
         let local = self.local_member();
         let cluster = self.membership.join_record.map(|join_record| join_record.cluster);
@@ -192,8 +195,8 @@ impl ClusterView {
 
     /// Rejects a node that does not support this cluster's version.
     pub(super) fn check_cluster_version(&self, hello: &PeerHello) -> Result<(), Reject> {
-        // Check every configuration, committed or not. If neither node has a cluster, check the version at
-        // which they would bootstrap one.
+        // Check the cluster version of every configuration, committed or not. If neither node has a cluster,
+        // check the version at which they would bootstrap one.
         let bootstrap = self.identity.versions.highest.min(hello.versions.highest);
         let versions = self.membership.configurations.iter().map(|all| all.cluster_version);
         let mut versions =

@@ -1,4 +1,5 @@
-//! The dial-backs to one address: when the next one may start, and what the last one found.
+//! Schedules the dial-backs to one address and keeps the latest result. A dial-back is a connection that asks
+//! a node whether it opened the incoming connections that name it.
 
 use std::net::SocketAddr;
 
@@ -14,28 +15,33 @@ enum DialBackState {
     Idle,
     /// A timer is running until the next dial-back may start.
     Waiting,
-    /// A dial-back is in flight, and asks about these dials.
+    /// A dial-back is in flight, and asks the remote node whether it made the dials with these numbers.
     Asking(Vec<DialNumber>),
     /// The response has arrived, and the connection is about to close.
     Answered,
 }
 
 /// The dial-back state of one address book entry. At most one dial-back is in flight, and only a few start
-/// per heartbeat interval. A longer backoff would let forged claims delay the real node.
+/// per heartbeat interval. The pause does not grow, because forged hellos could then delay the verification
+/// of the real node.
 #[derive(Debug, Default)]
 pub(super) struct DialBackQueue {
     state: DialBackState,
     not_before: Instant,
-    /// The addresses tried since the current claims arrived. The first usually decides: while the node
-    /// responds at its usual address, a process at another address of the same name cannot impersonate it.
+    /// The socket addresses tried for the connections that now await verification. The next address is tried
+    /// only if needed, so a process at another address of the same host name cannot impersonate a node that
+    /// responds at its usual address.
     tried: Vec<SocketAddr>,
-    /// Whether the last address did not respond and the name has untried addresses.
+    /// Whether the last address tried did not respond, and the host name has addresses that were not tried
+    /// yet.
     has_more_to_try: bool,
-    /// The result of the current dial-back describes the state at this time or later.
+    /// When the addresses used by the current dial-back were last known to be up to date. Its result is at
+    /// least this recent.
     as_of: Instant,
-    /// The result of the last dial-back, with its `as_of` time.
+    /// The result of the last dial-back, and the time as of which that result is valid.
     found: (ProbeResult, Instant),
-    /// An invited node that advertises this address, until a dial-back shows whether it is there.
+    /// A node that is invited to join and advertises this address. It is cleared once a dial-back shows
+    /// whether the node is reachable there.
     invited: Option<Member>,
 }
 
@@ -68,22 +74,23 @@ impl DialBackQueue {
         self.invited = invited;
     }
 
-    /// Returns whether `member`, which has just responded, is the invited node. If it is not, the invited
-    /// node is still sought at the name's remaining addresses.
+    /// Returns whether `member`, which has just responded to a dial-back, is the node invited to join. If
+    /// not, the search for the invited node continues at the host name's remaining addresses.
     pub(super) fn take_invited(&mut self, member: Member, addresses: &Addresses) -> bool {
         let is_last = addresses.next(&self.tried).is_none();
         self.invited.take_if(|invited| *invited == member || is_last) == Some(member)
     }
 
-    /// Requests a dial-back. Returns the delay before it may start, which is zero if it starts now, or `None` if a
-    /// dial-back or a name lookup is already pending. The next dial-back may start after `pause`.
+    /// Requests a dial-back. Returns the delay before it may start (zero to start now), or `None` if a
+    /// dial-back or a DNS lookup is already pending. `pause` is the minimum time until the following
+    /// dial-back.
     pub(super) fn begin(&mut self, now: Instant, pause: Duration, addresses: &Addresses) -> Option<Duration> {
         if self.is_busy() {
             return None;
         }
         if !addresses.is_known() {
-            // A pending DNS lookup triggers another attempt when it finishes. Without one, a timer must do
-            // that.
+            // No socket address is known yet. If a DNS lookup is in flight, its result triggers another
+            // attempt. Otherwise, retry on a timer.
             if addresses.is_looked_up() {
                 return None;
             }
@@ -103,7 +110,8 @@ impl DialBackQueue {
         Some(Duration::ZERO)
     }
 
-    /// Ends the delay that [`Self::begin`] returned. Returns whether a dial-back was waiting for it.
+    /// Handles the expiry of the delay that [`Self::begin`] returned. Returns whether a dial-back was waiting
+    /// and should now be requested again.
     pub(super) fn on_timer(&mut self) -> bool {
         let was_waiting = matches!(self.state, DialBackState::Waiting);
         if was_waiting {
@@ -128,7 +136,8 @@ impl DialBackQueue {
         self.state = DialBackState::Asking(dials);
     }
 
-    /// Records that `member` has responded. Returns the dials that it was asked about, or `None` if no response was due.
+    /// Records that `member` has responded to the dial-back. Returns the dial numbers that it was asked
+    /// about, or `None` if no dial-back was awaiting a response.
     pub(super) fn on_response(&mut self, member: Member) -> Option<Vec<DialNumber>> {
         let DialBackState::Asking(asked) = std::mem::replace(&mut self.state, DialBackState::Answered) else {
             return None;
@@ -137,8 +146,8 @@ impl DialBackQueue {
         Some(asked)
     }
 
-    /// Ends the dial-back. If it got no response and no other address is left to try, returns whether the
-    /// entry refused the connection or was unresponsive.
+    /// Finishes the current dial-back. If no address responded and none is left to try, returns
+    /// `ConnectionRefused` or `NoResponse`. Otherwise returns `None`.
     pub(super) fn on_ended(&mut self, is_refused: bool, addresses: &Addresses) -> Option<ProbeResult> {
         let is_unanswered = matches!(std::mem::take(&mut self.state), DialBackState::Asking(_));
         self.has_more_to_try = is_unanswered && addresses.next(&self.tried).is_some();
@@ -151,7 +160,8 @@ impl DialBackQueue {
         Some(seen)
     }
 
-    /// Makes the next dial-back start at the first address again, unless one is pending.
+    /// Makes the next dial-back start at the host name's first address again. Does nothing while a dial-back
+    /// is in flight or scheduled.
     pub(super) fn rewind(&mut self) {
         if !self.is_busy() {
             self.tried.clear();

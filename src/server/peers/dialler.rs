@@ -28,8 +28,9 @@ use crate::wire::hello::{DialBack, DialNumber, PeerHello};
 
 /// The timeout for a TCP connect. The operating system's default is minutes.
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_millis(300);
-/// The longest pause between dials, regardless of the heartbeat interval. An empty node waits a multiple of
-/// it before it bootstraps, so a longer pause would delay the first leader of every new cluster.
+/// The longest pause between dials, regardless of the heartbeat interval. A node with an empty data directory
+/// waits a multiple of this pause before it bootstraps, so a longer pause would delay the first leader of
+/// every new cluster.
 pub(super) const MAX_PAUSE: Duration = Duration::from_millis(80);
 /// How many times an inconclusive redial (accepted, then closed) is repeated without a pause.
 const IMMEDIATE_REDIALS: u32 = 5;
@@ -57,7 +58,7 @@ pub enum DialFailure {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DialState {
-    /// No dial is needed, because the node at this entry is linked.
+    /// No dial is needed, because the node at this address is already connected.
     Resting,
     /// A timer is running until the next dial.
     Waiting,
@@ -74,15 +75,17 @@ pub(super) struct Dial {
     pub connection: ConnectionId,
     /// The socket address that was dialled.
     pub address: SocketAddr,
-    /// The random number sent in the hello, by which this node recognises the dial when it is dialled back.
+    /// The random number sent in the hello. The remote node quotes it when it dials back to ask whether this
+    /// node opened the connection.
     pub number: DialNumber,
-    /// Whether this node joined a cluster after the dial began, so that its first hello may be outdated.
+    /// Whether this node joined a cluster after the dial began. If so, its first hello may name no cluster,
+    /// and a second hello must be sent.
     pub is_outdated: bool,
-    /// Whether the dial arrived at this node's listener.
+    /// Whether the dial arrived at this node's listener, which means that this node has dialled itself.
     pub leads_here: bool,
 }
 
-/// The state of one address book entry.
+/// One address book entry: an address, the node found there, and the state of the dials to it.
 #[derive(Debug)]
 pub(super) struct Dialler {
     /// The entry's address, and the node that is expected there.
@@ -102,20 +105,23 @@ pub(super) struct Dialler {
     is_linked_elsewhere: bool,
     /// The result of the latest dial or dial-back.
     seen: ProbeResult,
-    /// The remote node's bootstrap report, kept while it is linked and this node has no cluster.
+    /// The bootstrap state that the remote node reported. It is kept only while that node is connected and
+    /// this node has no cluster.
     report: Option<PeerReport>,
-    /// Why there is no link, if more is known than that the address does not respond.
+    /// Why connecting to this address failed, such as a rejection or a DNS error. `None` if no specific cause
+    /// is known.
     last_error: Option<DialError>,
 
     state: DialState,
-    /// The current dial, which is kept after it becomes a link.
+    /// The current outgoing connection to this address. It is kept after the handshake, for as long as the
+    /// connection is open.
     dial: Option<Dial>,
     /// The addresses that were dialled since the last pause.
     tried: Vec<SocketAddr>,
     failures: u32,
     undecided: Option<Undecided>,
 
-    /// The dial-backs to this address.
+    /// The state of the dial-backs to this address, which verify incoming connections.
     dial_back_queue: DialBackQueue,
 }
 
@@ -124,9 +130,10 @@ pub(super) struct Dialler {
 pub(super) enum DialError {
     /// One side rejected the other. Holds the log line and the socket address that was dialled.
     Rejected(String, Option<SocketAddr>),
-    /// The entry leads to this node, whose advertised address is a different entry.
+    /// The given node responded, but it advertises the given address, which is another entry in `--peers`.
+    /// The node is therefore listed twice.
     Twice(NodeId, String),
-    /// This node responded, but `--peers` assigns the address to a different ID.
+    /// The given node responded, but `--peers` assigns the address to a different ID.
     Other(NodeId),
     /// The host name has never been resolved. Holds the resolver's error.
     NoAddress(String),
@@ -136,11 +143,12 @@ pub(super) enum DialError {
 #[derive(Clone, Copy, Debug)]
 struct Undecided {
     attempts: u32,
-    /// When the fast retries stop. Set once the immediate retries are used up.
+    /// When the retries every `UNDECIDED_PAUSE` give way to the normal backoff. `None` until the immediate
+    /// retries are used up.
     until: Option<Instant>,
 }
 
-// The entry's address and its source.
+// The entry's address, and whether it comes from `--peers`, the log or a hello.
 impl Dialler {
     /// Creates an entry from `--peers`. It starts in the waiting state, so the caller must dial it or set its
     /// timer.
@@ -210,7 +218,8 @@ impl Dialler {
         !self.is_of_cluster() && !is_busy
     }
 
-    /// Sets the members that the log has at this address. Once this node is a member, they override the id in `--peers`.
+    /// Sets the members that the log records at this address. If this node is a member (`is_member`), the log
+    /// overrides the ID that `--peers` gives for the address.
     pub(super) fn set_noted(&mut self, noted: Vec<NodeId>, is_member: bool) {
         self.noted = noted;
         if is_member && self.is_of_cluster() {
@@ -222,7 +231,8 @@ impl Dialler {
         &self.addresses
     }
 
-    /// Returns whether the entry's name must be looked up now.
+    /// Marks a DNS lookup of the entry's host name as started if one is due. Returns whether the caller must
+    /// perform it.
     pub(super) fn begin_look_up(&mut self, now: Instant) -> bool {
         self.addresses.begin_look_up(now)
     }
@@ -276,8 +286,8 @@ impl Dialler {
         self.is_linked_elsewhere = true;
     }
 
-    /// Records that a member responded here although the log has another address for it, which takes
-    /// priority. The dial is about to be rejected.
+    /// Records that a member responded at this address, although the log has another address for it. The
+    /// address in the log takes priority, so the caller rejects this connection.
     pub(super) fn on_member_at_other_address(&mut self, node: Member) {
         self.node = Some(node);
         self.is_linked_elsewhere = true;
@@ -286,9 +296,11 @@ impl Dialler {
         }
     }
 
-    /// Records that `node` responded to a dial-back at `address`. A different node seen earlier at the same
-    /// address stays recorded, so that its claims are still checked here, unless `is_new` says that `node`
-    /// now advertises this address.
+    /// Records that `node` responded to a dial-back at `address`.
+    ///
+    /// If a different node was seen at that address earlier, it stays recorded, so that connections in its
+    /// name are still verified here. The exception is `is_new`, which means that `node` now advertises this
+    /// address.
     pub(super) fn on_confirmation(&mut self, node: Member, address: SocketAddr, is_new: bool) {
         let is_successor = self.node.is_some_and(|before| before.id == node.id);
         if is_new || self.node.is_none() || is_successor || self.addresses.answered() != Some(address) {
@@ -316,7 +328,7 @@ impl Dialler {
         self.report = Some(PeerReport { member: hello.member(), address: advertise, cluster, met, versions });
     }
 
-    /// Updates the report if `hello` comes from the node that made it.
+    /// Updates the stored bootstrap report from `hello`, if both come from the same node.
     pub(super) fn update_report(&mut self, hello: &PeerHello) {
         if let Some(report) = self.report.as_mut().filter(|report| report.member == hello.member()) {
             report.cluster = hello.cluster;
@@ -325,8 +337,8 @@ impl Dialler {
         }
     }
 
-    /// Discards the bootstrap report now that this node has a cluster. Marks the current dial as outdated,
-    /// because its hello may have said that there is none.
+    /// Discards the remote node's bootstrap report now that this node has a cluster. Marks the current dial
+    /// as outdated, because the hello sent on it may name no cluster.
     pub(super) fn on_bootstrapped(&mut self) {
         self.report = None;
         if let Some(dial) = &mut self.dial {
@@ -338,8 +350,8 @@ impl Dialler {
         self.last_error.as_ref()
     }
 
-    /// Records the log line for a rejection that is about to end the dial, unless a more specific cause is
-    /// already known.
+    /// Stores `line` as the reason why the current dial was rejected. A known ID mismatch in `--peers` is
+    /// more specific, so it is not overwritten.
     pub(super) fn on_rejected(&mut self, line: String) {
         if let Some(dial) = self.dial {
             self.addresses.on_rejected(dial.address);
@@ -349,9 +361,9 @@ impl Dialler {
         }
     }
 
-    /// Records a mistake in `--peers` if a dial-back shows that this entry's dial reached the wrong node, or
-    /// a node whose advertised address is another entry (`is_sender_listed`). The rejection that follows does
-    /// not reveal that cause.
+    /// Records a mistake in `--peers` that an incoming dial-back reveals: this entry's dial reached a node
+    /// with the wrong ID, or a node that another entry already lists (`is_sender_listed`). The dial is then
+    /// rejected, but the rejection does not name the mistake.
     pub(super) fn note_misled_dial(&mut self, dial_back: &DialBack, is_sender_listed: bool) {
         if !self.dial.is_some_and(|dial| dial_back.dials.contains(&dial.number)) {
             return;
@@ -404,7 +416,7 @@ impl Dialler {
         self.state = DialState::Dialling;
     }
 
-    /// Records that this entry's dial has arrived at this node's listener, if it has this number.
+    /// Records that this node has dialled itself, if `number` is the number of this entry's current dial.
     pub(super) fn on_loopback(&mut self, number: DialNumber) {
         if let Some(dial) = self.dial.as_mut().filter(|dial| dial.number == number) {
             dial.leads_here = true;
@@ -438,8 +450,8 @@ impl Dialler {
         heartbeat: Duration,
         jitter: &mut StdRng,
     ) -> Duration {
-        // Keep a rejection from another address of the same name, since it is more informative than a timeout
-        // at this one.
+        // Clear an outdated error, but keep a rejection from another socket address of the same host name.
+        // That rejection is more informative than a timeout at this address.
         let address = self.dial.take().map(|dial| dial.address);
         let is_over = |last_error: &DialError| match last_error {
             DialError::Rejected(_, at) => *at == address,
@@ -455,7 +467,7 @@ impl Dialler {
         match failure {
             DialFailure::ClosedEarly => {
                 if let Some(pause) = self.undecided_pause(now, heartbeat) {
-                    self.tried.pop(); // retry the same address
+                    self.tried.pop(); // Retry the same address.
                     return pause;
                 }
             }
@@ -474,7 +486,7 @@ impl Dialler {
         self.dial.take_if(|dial| dial.connection == connection);
     }
 
-    /// Stops dialling, because the node at this entry is linked through an incoming or outgoing connection.
+    /// Stops dialling, because the node at this address is already connected, whichever side dialled.
     pub(super) fn rest(&mut self) {
         if matches!(self.state, DialState::Waiting | DialState::Dialling) {
             self.state = DialState::Resting;
@@ -506,8 +518,8 @@ impl Dialler {
             return false;
         }
         self.state = DialState::Waiting;
-        // Do not redial a member's secondary address immediately: that dial could displace the link to its
-        // address in the log, and then be rejected.
+        // If the member was connected through another address, do not redial this one immediately. The new
+        // connection could displace the one to the member's address in the log, and then be rejected.
         self.failures == 0 && (!self.is_linked_elsewhere || self.has_logged_member())
     }
 
@@ -544,22 +556,25 @@ impl Dialler {
         &mut self.dial_back_queue
     }
 
-    /// See [`DialBackQueue::begin`].
+    /// Requests a dial-back to this entry, and returns the delay before it may start. See
+    /// [`DialBackQueue::begin`].
     pub(super) fn begin_dial_back(&mut self, now: Instant, pause: Duration) -> Option<Duration> {
         self.dial_back_queue.begin(now, pause, &self.addresses)
     }
 
-    /// See [`DialBackQueue::next_address`].
+    /// Picks the socket address for the next dial-back. See [`DialBackQueue::next_address`].
     pub(super) fn next_dial_back_address(&mut self) -> SocketAddr {
         self.dial_back_queue.next_address(&self.addresses)
     }
 
-    /// See [`DialBackQueue::take_invited`].
+    /// Returns whether `member` is the invited node that is expected at this address. See
+    /// [`DialBackQueue::take_invited`].
     pub(super) fn take_invited(&mut self, member: Member) -> bool {
         self.dial_back_queue.take_invited(member, &self.addresses)
     }
 
-    /// See [`DialBackQueue::on_ended`].
+    /// Finishes the current dial-back, and returns how it failed if no address responded. See
+    /// [`DialBackQueue::on_ended`].
     pub(super) fn on_dial_back_ended(&mut self, is_refused: bool) -> Option<ProbeResult> {
         self.dial_back_queue.on_ended(is_refused, &self.addresses)
     }

@@ -1,4 +1,5 @@
-//! How [`Peers`] handles outgoing connections: dials, which create links, and dial-backs, which verify claims.
+//! How [`Peers`] handles outgoing connections: dials, which connect to other nodes, and dial-backs, which
+//! verify that an incoming connection comes from the node that it names.
 
 use std::net::SocketAddr;
 
@@ -15,13 +16,13 @@ use crate::wire::entry::Member;
 use crate::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject};
 use crate::wire::peer::JoinRequest;
 
-/// How often to reconsider an entry that needs no dial, such as an extra address in `--peers` while all
-/// members are linked.
+/// How often to check whether an address that needs no dial now needs one. An example is an extra address in
+/// `--peers` while all members are connected.
 const IDLE_PAUSE: Duration = Duration::from_secs(10);
 /// How often to resolve a host name that points to this node, since it may later point to another node.
 pub(super) const LOCAL_NAME_LOOKUP_PERIOD: Duration = Duration::from_secs(10);
 
-// Dials, which create links.
+// Dials, which open connections to other nodes.
 impl Peers {
     /// Handles the redial timer of `entry`, and dials it if that is still needed.
     pub fn on_dial_timer(&mut self, now: Instant, entry: usize) {
@@ -50,7 +51,8 @@ impl Peers {
             let has_new = dialler.on_looked_up(found.clone());
             let (is_waiting, is_known) = (dialler.is_waiting(), dialler.addresses().is_known());
             if !is_known && !dialler.addresses().is_looked_up() {
-                // if the invited node is still running, it sends another hello
+                // The name does not resolve, so stop looking for an invited node there. If that node is still
+                // running, its next hello restarts the search.
                 dialler.dial_back_queue_mut().set_invited(None);
                 self.on_seen(now, entry, ProbeResult::NoResponse);
             }
@@ -76,8 +78,8 @@ impl Peers {
 
     /// Handles a failed dial of `entry` and schedules the next one.
     ///
-    /// The failure is ignored if a newer dial has started. A link was then established and lost in between,
-    /// and the older dial proves nothing about the process behind that link.
+    /// The failure is ignored if a newer dial has started. In that case the node connected and disconnected
+    /// in the meantime, so the older failure does not prove that its process has exited.
     pub fn on_dial_failed(
         &mut self,
         now: Instant,
@@ -102,8 +104,8 @@ impl Peers {
         if !dialler.is_local() {
             self.effects.push(Effect::DialAfter(entry, pause));
         }
-        // Draw no conclusion while another address may still respond. A rejection may come from the member
-        // itself, so check its sender.
+        // Record the result only once no retry is due immediately, since another address of the entry may
+        // still respond. A rejection may come from the member or from another node, so find out which.
         match failure {
             _ if pause == Duration::ZERO => {}
             DialFailure::ConnectionRefused => self.on_seen(now, entry, ProbeResult::ConnectionRefused),
@@ -114,9 +116,9 @@ impl Peers {
         }
     }
 
-    /// Returns whether `entry` should be dialled. Without a cluster, every entry is. A member dials the
-    /// addresses in the log, and those in `--peers` only during the clone check or while a missing member may
-    /// have moved.
+    /// Returns whether `entry` should be dialled. A node without a cluster dials every entry. A member dials
+    /// the addresses in the log. It dials those in `--peers` only while it checks whether it is a clone, or
+    /// while a disconnected member may have moved.
     fn is_worth_a_dial(&self, entry: usize) -> bool {
         let dialler = &self.book[entry];
         let is_sought = |member: Member| {
@@ -128,7 +130,7 @@ impl Peers {
         !self.is_member() || dialler.has_logged_member() || dialler.is_listed() && needs_list
     }
 
-    /// Returns whether the log records a member at `entry` that has no link.
+    /// Returns whether the log records a member at `entry`'s address that is not connected to this node.
     fn has_unlinked_member_at(&self, entry: usize) -> bool {
         self.links.lacks_any(self.book[entry].noted())
     }
@@ -168,8 +170,9 @@ impl Peers {
 
 // Deciding when to dial back.
 impl Peers {
-    /// Dials back `entry` if a claim or an invited node needs verifying there, if a linked member now
-    /// advertises that address, or if a missing member may be at another address of the same name.
+    /// Starts a dial-back to `entry` if one is needed: an incoming connection or an invited node must be
+    /// verified there, a connected member now advertises that address, or a disconnected member may be at
+    /// another address of the same host name.
     pub(super) fn request_dial_back(&mut self, now: Instant, entry: usize) {
         let (dialler, membership) = (&self.book[entry], self.view.membership());
         let is_invited = dialler.dial_back_queue().invited().is_some_and(|member| membership.awaits(member));
@@ -194,7 +197,7 @@ impl Peers {
         }
     }
 
-    /// Dials back each linked member that advertises a new address, at that address.
+    /// Verifies each new address that a connected member advertises, by dialling back to that address.
     pub(super) fn check_new_addresses(&mut self, now: Instant) {
         let moved: Vec<PeerHello> = self.links.with_new_address(self.view.membership()).cloned().collect();
         for hello in moved {
@@ -204,9 +207,9 @@ impl Peers {
         }
     }
 
-    /// Dials back an invited node that has sent a hello. Its join request is passed on only once it responds
-    /// at its advertised address, so that an unreachable node cannot use up the invitation or replace a data
-    /// directory that may return.
+    /// Dials back a node that is invited to join and has sent a hello. Its join request is passed on only
+    /// once it responds at its advertised address. Otherwise an unreachable node could use up the invitation,
+    /// or replace a member whose data directory may still come back.
     pub(super) fn note_join_request(&mut self, now: Instant, hello: &PeerHello) {
         let member = hello.member();
         let may_come =
@@ -254,7 +257,8 @@ impl Peers {
         self.book.confirmation(&self.view, dial_back)
     }
 
-    /// Handles the response to a dial-back to `entry`, and accepts or rejects the claims that it covers.
+    /// Handles the response to a dial-back to `entry`, and accepts or rejects the incoming connections that
+    /// the dial-back asked about.
     pub fn on_confirmation(&mut self, now: Instant, entry: usize, response: &Confirmation) {
         let member = Member { id: response.node, incarnation: response.incarnation };
         let dial_back_queue = self.book[entry].dial_back_queue_mut();
@@ -278,7 +282,8 @@ impl Peers {
         }
     }
 
-    /// Accepts, closes or rejects a claim according to the response of the node that it names.
+    /// Accepts, closes or rejects an unverified incoming connection, according to the dial-back `response`
+    /// from the node that the connection names.
     fn decide_claim(
         &mut self,
         now: Instant,
@@ -286,13 +291,14 @@ impl Peers {
         connection: ConnectionId,
         response: &Confirmation,
     ) {
-        let hello = self.claims.remove(connection).expect("listed");
+        let hello = self.claims.remove(connection).expect("the connection is awaiting verification");
         let has_restarted = hello.boot < response.boot;
         let is_duplicate = self.links.hello_of(hello.member()).is_some_and(|link| link.boot == hello.boot);
         if hello.boot == response.boot && response.dials.contains(&hello.dial) {
             self.on_confirmed(now, entry, connection, hello);
         } else if has_restarted || is_duplicate {
-            // The node may have made this dial and dropped it since, so there is no error to report.
+            // The node has restarted or is already connected, so it may have opened this connection and
+            // abandoned it since. That is not an error, so close it without a rejection.
             self.effects.push(Effect::Close(connection));
         } else {
             let rejection = claims::denial(&self.view, &self.book[entry], &hello);
@@ -309,8 +315,8 @@ impl Peers {
         self.request_dial_back(now, entry);
     }
 
-    /// Returns the rejection for a claim that was not confirmed in time, or `None` if the connection is not a
-    /// claim.
+    /// Returns the rejection for an incoming connection that was not verified in time, or `None` if the
+    /// connection is not awaiting verification.
     #[must_use]
     pub fn rejection_of_overdue(&self, claim: ConnectionId) -> Option<Reject> {
         self.claims.rejection_of_overdue(&self.view, &self.book, &self.links, claim)

@@ -13,15 +13,18 @@ use crate::types::{ClusterId, LogIndex};
 use crate::wire::entry::{Configuration, Member};
 use crate::wire::hello::PeerHello;
 
-/// The bootstrap delay, as a multiple of the longest redial pause. A live cluster dials a missing member
-/// within one pause; the rest allows for the handshake and a busy machine. Pauses are counted one by one, so
-/// that a stall of this process cannot use up the delay while a dial waits unread.
+/// How long a new node waits before it may bootstrap, as a multiple of the longest redial pause.
+///
+/// An existing cluster dials a missing member within one pause, and the other pauses allow for the handshake
+/// and a busy machine. The pauses are counted one by one instead of setting a deadline, so that a stall of
+/// this process cannot use up the delay while the cluster's hello waits unread.
 pub(super) const BOOTSTRAP_DELAY_PAUSES: u32 = 3;
 
-/// This node's progress towards a bootstrap. It applies the rules in [`bootstrap`] to the reports in the address book.
+/// This node's progress towards bootstrapping a cluster. It applies the rules in [`bootstrap`] to what the
+/// nodes in `--peers` have reported.
 #[derive(Debug)]
 pub(super) struct Discovery {
-    /// The set of nodes met, as last announced in a hello.
+    /// The set of nodes that this node had reached when it last announced that set in a hello.
     announced: BTreeSet<Member>,
     /// Whether this node has started a bootstrap. It starts at most one.
     has_bootstrapped: bool,
@@ -41,20 +44,23 @@ impl Discovery {
         self.veto = Some(Veto::Join);
     }
 
-    /// Counts one pause of the bootstrap delay. Returns whether the delay was still running.
+    /// Shortens the remaining wait before a bootstrap by one redial pause. Returns `false` if this node was
+    /// not waiting for that delay.
     pub(super) fn advance_delay(&mut self) -> bool {
         let Some(Veto::Delay(pauses)) = self.veto else { return false };
         self.veto = (pauses > 1).then(|| Veto::Delay(pauses - 1));
         true
     }
 
-    /// Vetoes a bootstrap if the hello of an incoming connection comes from a member of a cluster. Returns
-    /// whether the veto is new.
+    /// Forbids a bootstrap if the hello of an incoming connection comes from a member of an existing cluster.
+    /// Returns whether this call changed the veto.
     ///
-    /// The hello cannot be verified, since an empty node may know no member's address. So the veto is kept in
-    /// memory only, and the node can still join: a forged hello costs a restart at most.
+    /// The hello cannot be verified, since a node with an empty data directory may know no member's address.
+    /// The veto is therefore kept in memory only, and the node can still join a cluster. After a forged
+    /// hello, the operator at worst has to restart the node.
     pub(super) fn veto_if_dialled_by_cluster(&mut self, view: &ClusterView, hello: &PeerHello) -> bool {
-        // A node whose first entry is not durable yet may lose it, and must then be able to bootstrap again.
+        // Ignore a sender with no durable log entry. It may still lose its cluster in a crash, and the nodes
+        // must then be able to bootstrap again.
         let Some(cluster) = hello.cluster.filter(|_| hello.last_index > LogIndex::ZERO) else { return false };
         let is_new = !view.is_member() && matches!(self.veto, None | Some(Veto::Delay(_)));
         if is_new {
@@ -77,7 +83,8 @@ impl Discovery {
         met
     }
 
-    /// Returns whether the result of [`Self::met`] has changed since the last call, so that other nodes need a new hello.
+    /// Returns whether the set of nodes reached ([`Self::met`]) has changed since the last call. If so, the
+    /// other nodes need a new hello.
     pub(super) fn take_announcement(&mut self, view: &ClusterView, book: &AddressBook) -> bool {
         if view.is_member() {
             return false;
@@ -103,7 +110,7 @@ impl Discovery {
         let voters = members.into_iter().map(|member| (member, advertised_by(view, book, member)));
         let configuration =
             Configuration::bootstrap(ClusterId(random.random()), common_cluster_version(view, book), voters);
-        Some(configuration.expect("a list is bounded, its ids differ"))
+        Some(configuration.expect("the length of --peers is limited, and the ids of its nodes differ"))
     }
 
     /// Returns why this node has no cluster yet, or `None` if it has one or is about to bootstrap one.
@@ -123,13 +130,13 @@ impl Discovery {
     fn decision(&self, view: &ClusterView, book: &AddressBook) -> Decision {
         let local = BootstrapNode { member: view.local_member(), address: view.local_address() };
         match (bootstrap::decide(local, &entries(book)), self.veto) {
-            // A name that points to this node by mistake, perhaps temporarily, must not start a single-node
-            // cluster. With more nodes, their differing reports reveal the mistake.
+            // A host name in `--peers` may point to this node by mistake, perhaps temporarily, and that must
+            // not start a single-node cluster. With more nodes, their differing reports reveal the mistake.
             (Decision::Bootstrap(members), _) if members.len() == 1 && !aliases(view, book).is_empty() => {
                 Decision::Wait(WaitReason::Alone(aliases(view, book)))
             }
-            // A veto blocks the bootstrap and replaces these two reasons to wait. The other reasons are kept,
-            // because they are more specific and tell the operator what to fix.
+            // A veto blocks the bootstrap, and is reported instead of `Bootstrapper` and `OtherSet`. The
+            // other reasons to wait are kept, because they show the operator what to fix.
             (
                 Decision::Bootstrap(_)
                 | Decision::Wait(WaitReason::Bootstrapper(_) | WaitReason::OtherSet(..)),

@@ -1,4 +1,5 @@
-//! How [`Peers`] handles a connection's life: its hellos, its rejection and its end.
+//! How [`Peers`] handles the hellos on a connection to another node, and the rejection or closing of that
+//! connection.
 
 use super::addresses::ProbeResult;
 use super::dialler::min_pause;
@@ -69,7 +70,8 @@ impl Peers {
         Ok(())
     }
 
-    /// Handles the first hello on a connection that another node dialled. It is only a claim until a dial-back confirms it.
+    /// Handles the first hello on an incoming connection. The connection is not trusted until the node that
+    /// it names confirms it in a dial-back.
     fn on_incoming_hello(
         &mut self,
         now: Instant,
@@ -83,7 +85,7 @@ impl Peers {
         Ok(())
     }
 
-    /// Completes the handshake of a claim that a dial-back at `entry` has confirmed.
+    /// Completes the handshake of an incoming connection that a dial-back to `entry` has confirmed.
     pub(super) fn on_confirmed(
         &mut self,
         now: Instant,
@@ -92,8 +94,8 @@ impl Peers {
         hello: PeerHello,
     ) {
         self.effects.push(Effect::Accept(connection));
-        // Check again, because the membership or the node's high-water mark may have changed since the claim
-        // arrived.
+        // Check the hello again, because the membership or what is known about the node's progress may have
+        // changed while the connection awaited verification.
         if let Err(rejection) = self.may_link(None, &hello) {
             self.effects.push(Effect::Reject(connection, rejection));
             return;
@@ -121,8 +123,9 @@ impl Peers {
     /// Handles a hello that carries this node's identity, which usually means that this node has dialled
     /// itself.
     ///
-    /// A node's response never contains a dial number, so one that does comes from an echo service. It is
-    /// rejected: mistaking it for this node would bootstrap the cluster without the node that was meant.
+    /// A hello sent in response to a dial never contains a dial number, so a response with one comes from an
+    /// echo service and is rejected. Mistaking that service for this node would bootstrap the cluster without
+    /// the node that the address was meant for.
     pub(super) fn on_hello_from_self(
         &mut self,
         now: Instant,
@@ -131,8 +134,8 @@ impl Peers {
         dial: DialNumber,
     ) -> Result<(), Reject> {
         let Some(entry) = entry else {
-            // Respond, so that the dialling end learns that it has reached itself. Then close, because the
-            // sender could also be replaying this node's hello endlessly.
+            // Respond, so that the dialling end learns that it has reached itself. Then close the connection,
+            // because the sender could also be an attacker that replays this node's hello endlessly.
             self.book.on_loopback(dial);
             self.effects.extend([Effect::Hello(connection), Effect::Close(connection)]);
             return Ok(());
@@ -140,7 +143,7 @@ impl Peers {
         if dial != DialNumber::NONE {
             let address = self.address(entry);
             let message =
-                format!("{address} is not a kvstore node, it only echoes its input; correct --peers");
+                format!("{address} is not a kvstore node: it only echoes its input; correct --peers");
             return Err(Reject::new(RejectReason::Contradiction, message));
         }
         self.effects.extend(self.clone_check.twin_error(&self.view, &self.book[entry]).map(Effect::Exit));
@@ -160,7 +163,8 @@ impl Peers {
         link_rules::may_link(&self.view, &self.book, &self.clone_check, hello, entry)
     }
 
-    /// Adds a verified connection to the link table, and runs everything that a new link can trigger.
+    /// Adds a verified connection to the link table and chooses the node's link. Then sends any configuration
+    /// or hello that is now due, and bootstraps a cluster if that has become possible.
     fn accept(&mut self, now: Instant, connection: ConnectionId, handshaken: EstablishedConnection) {
         let node = handshaken.member();
         self.links.insert(connection, handshaken);
@@ -184,7 +188,8 @@ impl Peers {
         self.claims.remove(connection);
         self.book.end_dial(connection);
         let Some((node, since)) = self.links.on_closed(connection, &mut self.effects) else { return };
-        // Redial a short-lived link only after a pause, so that two nodes that keep closing it do not spin.
+        // A link that was short-lived does not reset the backoff, so that two nodes that keep closing it do
+        // not reconnect in a busy loop.
         let settled = now.since(since) >= min_pause(self.heartbeat());
         self.book.on_link_lost(now, node, settled, &mut self.random, &mut self.effects);
         self.announce();
@@ -199,7 +204,8 @@ impl Peers {
         self.effects.push(Effect::Reject(connection, rejection));
     }
 
-    /// Adds this node's hello to a rejection that the receiver acts on only after verifying its sender.
+    /// Attaches this node's hello to a rejection that reports a removal or an outdated data directory. The
+    /// receiver acts on those only after verifying the sender.
     #[must_use]
     pub fn with_sender(&self, connection: ConnectionId, rejection: Reject) -> Reject {
         let sender = rejections::needs_sender(&rejection).then(|| Box::new(self.hello(connection)));
@@ -233,7 +239,9 @@ impl Peers {
         rejections::removal(&self.view, rejection).filter(|_| is_verified)
     }
 
-    /// Makes the only voter exit if a verified current member, dialled at `entry`, has committed voters that its log lacks.
+    /// Makes this node exit if its log lists it as the only voter, but the hello of a current member,
+    /// dialled at `entry`, shows different committed voters. That proves that the local data directory is
+    /// outdated.
     fn exit_if_proven_stale(&mut self, entry: usize, hello: &PeerHello) {
         if let Err(rejection) = self.view.check_history(hello)
             && self.view.is_only_voter()

@@ -1,4 +1,5 @@
-//! The rules for which nodes may be linked, and the rejection sent to the others.
+//! The rules for which nodes may connect to this node as peers, and the rejections sent to those that may
+//! not.
 
 use super::address_book::AddressBook;
 use super::clone_check::CloneCheck;
@@ -7,8 +8,8 @@ use crate::types::LogIndex;
 use crate::wire::entry::Member;
 use crate::wire::hello::{PeerHello, Reject, RejectReason};
 
-/// Checks that the sender of `hello` may be linked. `entry` is the address book entry that this node dialled,
-/// if any.
+/// Checks that the sender of `hello` may connect as a peer. `entry` is the address book entry that this node
+/// dialled, if any.
 pub(super) fn may_link(
     view: &ClusterView,
     book: &AddressBook,
@@ -25,8 +26,9 @@ pub(super) fn may_link(
         return Err(rejection_as_stale(view));
     }
     belongs(view, book, hello, entry)?;
-    // `--peers` may still list a removed node, which can claim to have joined recently. Trusting such a claim
-    // is worth the risk only if there is no leader to bring the local log up to date.
+    // `--peers` may still list a removed node, which can falsely claim to have joined recently. So accept an
+    // unknown node only if there is no leader, since a leader would bring the local log up to date and reveal
+    // the real members.
     let (member, membership) = (hello.member(), view.membership());
     let is_known = membership.has(member) || membership.vouched.contains(&member);
     if view.is_member() && view.has_leader() && !is_known {
@@ -68,22 +70,23 @@ fn is_member_of_cluster(
         );
         return Err(Reject::new(RejectReason::WrongCluster, message));
     }
-    // Check this first: a node whose log has diverged must neither replicate to this member nor report its
-    // removal.
+    // Check for diverged logs first: a node whose log has diverged must neither replicate entries to the
+    // other node nor report that the other node was removed.
     view.check_history(hello)?;
     match hello.cluster {
         // A node with an empty log is accepted only once its membership is committed.
         None if view.membership().has_permanently(member) => Ok(()),
         Some(_) if view.membership().has(member) => Ok(()),
-        // No node can join without the sole voter, so this node's data directory appears to be outdated. Only
-        // warn, because the hello could be forged.
+        // The remote node claims a join that the local log lacks, yet no node can join without this node, the
+        // only voter. So the local data directory appears to be outdated. Reject the node but keep running,
+        // because the hello could be forged.
         Some(_) if hello.joined > view.membership().since && is_sure_only_voter(view) => {
             Err(rejection_of_forgotten(view, member))
         }
-        // The node joined after the local commit index, so the local log cannot judge it, and all members
-        // that this node knows may have left. Trust it if it was dialled through `--peers`, or if a member
-        // vouches for it. Vouching would also cover a clone, so it counts only if the node is at the address
-        // in its own log.
+        // The node joined after the local commit index, so the local log cannot confirm its membership, and
+        // all members that this node knows may have left. Trust the node if it was dialled through `--peers`,
+        // or if another member reports a link to it. Such a report would also cover a clone of the node, so
+        // it counts only if the node has not moved from the address in its log.
         Some(_) if hello.joined > view.membership().committed => {
             let is_listed = entry.is_some_and(|entry| book[entry].is_listed());
             match is_listed || view.membership().vouched.contains(&member) && !hello.has_moved {
@@ -179,7 +182,8 @@ fn rejection_of_newcomer(view: &ClusterView, book: &AddressBook, member: Member,
              --host and --advertise that all members can reach",
             view.local_id()
         );
-        // Treat this as transient, because the address may have been checked before the node started.
+        // Use the transient reason `Early`, because the address may have been checked before the invited node
+        // started.
         return Reject::new(RejectReason::Early, message);
     }
     if view.membership().awaits(member) || view.membership().has(member) {
@@ -194,7 +198,8 @@ fn rejection_of_newcomer(view: &ClusterView, book: &AddressBook, member: Member,
         ),
         None => format!("node {id} is not invited into this cluster; to invite it, run {command} add {id}"),
     };
-    // The node may have been accepted and then removed before it received its first log entry.
+    // Include the index of any removal, because the node may have been accepted and then removed before it
+    // received its first log entry.
     Reject::of_removal(view.membership().removal_index(member), message)
 }
 

@@ -1,4 +1,5 @@
-//! The verified connections to other nodes, and the choice of one link per member.
+//! The verified connections to other nodes, and the choice of each member's link: the one connection that
+//! carries its messages.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -62,8 +63,8 @@ impl EstablishedConnection {
 pub(super) struct LinkTable {
     handshaken: BTreeMap<ConnectionId, EstablishedConnection>,
     links: BTreeMap<Member, ConnectionId>,
-    /// Members whose link was lost, each with its last boot number, until the member reconnects or is known
-    /// to have exited.
+    /// Members whose link was lost, each with its last boot number. A member stays in this map until it
+    /// reconnects or is known to have exited.
     suspects: BTreeMap<Member, BootNumber>,
 }
 
@@ -77,7 +78,7 @@ impl LinkTable {
         self.handshaken.keys().copied()
     }
 
-    /// Returns the latest hello on every connection, whether it is a link or not.
+    /// Returns the latest hello of every verified connection, whether or not it was chosen as a link.
     pub(super) fn hellos(&self) -> impl Iterator<Item = &PeerHello> {
         self.handshaken.values().map(|handshaken| &handshaken.hello)
     }
@@ -110,8 +111,8 @@ impl LinkTable {
         (self.link(node) == Some(connection)).then_some(node)
     }
 
-    /// Returns the hellos of linked members whose advertised address differs from the log and is not verified
-    /// yet.
+    /// Returns the hellos of connected members that advertise an unverified address other than the one in the
+    /// log.
     pub(super) fn with_new_address(&self, membership: &MembershipView) -> impl Iterator<Item = &PeerHello> {
         let links = self.links.values().map(|link| &self.handshaken[link]);
         let unchecked = links.filter(|link| !link.is_address_verified).map(|link| &link.hello);
@@ -183,8 +184,8 @@ impl LinkTable {
             return;
         };
         let previous = self.links.insert(node, best);
-        // The advertised address counts as verified if any connection from this boot verified it, even one
-        // that is now closed as a duplicate.
+        // The advertised address counts as verified if any connection from the same run of the remote process
+        // verified it, even one that is about to be closed as a duplicate.
         let boot = self.handshaken[&best].hello.boot;
         let is_found = |other: &EstablishedConnection| other.hello.boot == boot && other.is_address_verified;
         let is_found = all.iter().any(|connection| is_found(&self.handshaken[connection]));
@@ -201,15 +202,16 @@ impl LinkTable {
         }
     }
 
-    /// Returns whether a connection may become a link. In a cluster, the remote node must belong to it.
-    /// Before that, this node must have dialled it or received a configuration that lists it.
+    /// Returns whether a connection may become a link. If this node is in a cluster, the remote node must
+    /// belong to that cluster. Otherwise, this node must have dialled the remote node or received a
+    /// configuration that lists it.
     fn is_trusted(&self, view: &ClusterView, book: &AddressBook, handshaken: &EstablishedConnection) -> bool {
         if view.is_member() {
             return handshaken.belongs(view, book).is_ok();
         }
         let member = handshaken.member();
-        // A node stays trusted while it is linked, so that a connection from its next boot can replace the
-        // stale link.
+        // A node stays trusted while it has a link, so that after the node restarts, its new connection can
+        // replace the stale link.
         book.reports().any(|report| report.member == member)
             || view.membership().has(member)
             || self.is_linked(member)
@@ -250,7 +252,8 @@ impl LinkTable {
         effects.push(Effect::Up(node, hello.boot, address, hello.versions));
     }
 
-    /// Records that this boot of `member` has responded to a dial-back at `address`, which may be its new address.
+    /// Records that `member` has responded to a dial-back at `address`. If that is the address that it
+    /// advertises on its link, marks the address as verified and reports it to the replica.
     pub(super) fn on_found_at(
         &mut self,
         address: &str,
@@ -267,7 +270,8 @@ impl LinkTable {
         }
     }
 
-    /// Removes a connection. If it was a link, reports the loss and returns it.
+    /// Removes a connection from the table. If it was a link, queues `Effect::Down` and returns the removed
+    /// connection.
     pub(super) fn remove(
         &mut self,
         connection: ConnectionId,
@@ -281,8 +285,8 @@ impl LinkTable {
         handshaken
     }
 
-    /// Removes a connection that has closed. If it was a link, its process may have died: returns the member and the
-    /// time of the handshake.
+    /// Removes a connection that has closed. If it was a link, notes that the member's process may have
+    /// exited, and returns the member and the time of the handshake.
     pub(super) fn on_closed(
         &mut self,
         connection: ConnectionId,
@@ -304,8 +308,9 @@ impl LinkTable {
 
 // Sending the configuration to members that lack it.
 impl LinkTable {
-    /// Sends the current configuration to linked members that have no cluster yet or whose log is behind. A
-    /// lagging member needs it because the leader may have moved to an address that the member does not know.
+    /// Sends the current configuration to connected members that have no cluster yet or whose log is behind.
+    /// A lagging member needs it because the leader may have moved to an address that the member does not
+    /// know.
     pub(super) fn send_join_accepts(&mut self, membership: &MembershipView, effects: &mut Vec<Effect>) {
         let MembershipView { join_record: Some(_), configurations, committed, since, .. } = membership else {
             return;
@@ -322,7 +327,8 @@ impl LinkTable {
         }
     }
 
-    /// Makes [`Self::send_join_accepts`] send the configuration again to each node whose hello matches `filter`.
+    /// Makes the next [`Self::send_join_accepts`] resend the configuration to each node whose hello matches
+    /// `filter`.
     pub(super) fn resend_configuration(&mut self, filter: impl Fn(&PeerHello) -> bool) {
         for handshaken in self.handshaken.values_mut().filter(|handshaken| filter(&handshaken.hello)) {
             handshaken.is_notified = false;

@@ -30,8 +30,8 @@ use crate::wire::peer::Message;
 /// The minimum time without input before a member counts as unresponsive, however short the heartbeat
 /// interval is.
 const MIN_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long an incoming connection may wait for its dial-back. This is shorter than the handshake timeout, so
-/// that the dialling node is still there to receive the reason for a rejection.
+/// How long an incoming connection may wait to be verified by a dial-back. This is shorter than the handshake
+/// timeout, so that the dialling node is still connected and receives the reason for a rejection.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The `TCP_USER_TIMEOUT` of links: the kernel closes a link whose data stays unacknowledged for this long.
 /// After a network partition heals, TCP's backoff could otherwise delay recovery for as long as the partition
@@ -46,7 +46,7 @@ pub(crate) struct Links {
     peers: Peers,
     /// Each `HOST:PORT` that is waiting for a DNS lookup to start.
     look_ups: Vec<String>,
-    /// The timer of each entry's next dial.
+    /// The timer for the next dial of each address book entry, if one is scheduled.
     redials: Vec<Option<TimerKey>>,
     has_bootstrap_timer: bool,
     /// When this node last logged why it has no cluster yet.
@@ -56,7 +56,7 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    /// Creates the links and starts dialling every address in `peers`.
+    /// Creates the set of links, initially empty, and starts dialling every address in `peers`.
     pub(crate) fn start<S: Socket>(connections: &mut Connections<S>, peers: Peers) -> Self {
         let now = connections.now();
         connections.set_members(peers.member_ids());
@@ -90,7 +90,8 @@ impl Links {
         self.drive_bootstrap(connections);
     }
 
-    /// Passes the replica's progress, and what it has learned about the progress of other members, to [`Peers`].
+    /// Passes the replica's log progress, and the highest boot number and log index that it has observed for
+    /// other members, to [`Peers`].
     pub(crate) fn set_status(
         &mut self,
         now: Instant,
@@ -121,12 +122,13 @@ impl Links {
         &self.round_trips
     }
 
-    /// Returns whether this node still has to rule out that it is a clone of a running node.
+    /// Returns whether this node still has to rule out that its data directory was cloned from a running
+    /// node.
     pub(crate) fn may_be_clone(&mut self, now: Instant) -> bool {
         self.peers.may_be_clone(now)
     }
 
-    /// Describes what this node waits for while it is in no cluster.
+    /// Describes what this node is waiting for before it can join or bootstrap a cluster.
     pub(crate) fn waiting_for(&self) -> String {
         let waiting = self.peers.waiting();
         waiting.map_or_else(|| "the cluster is being bootstrapped".to_owned(), |waiting| waiting.to_string())
@@ -364,12 +366,12 @@ impl Links {
         entry: Option<usize>,
         payload: Bytes,
     ) -> Result<(), Reject> {
-        let hello = decode_all("introduction", payload, PeerHello::decode)?;
+        let hello = decode_all("peer hello", payload, PeerHello::decode)?;
         connections.identify_node(id, Some(hello.node))?;
         let result = self.peers.on_hello(connections.now(), id, entry, hello);
         result.map_err(|rejection| self.peers.with_sender(id, rejection))?;
-        // A connection that is neither verified nor a claim is a duplicate or leads back to this node. A
-        // queued effect closes it.
+        // If the connection is neither verified nor awaiting verification, it is a duplicate or leads back to
+        // this node. `Peers` has then already queued an effect that closes it.
         if self.peers.is_handshaken(id) {
             become_peer(connections, id);
         } else if self.peers.is_claim(id)
@@ -384,14 +386,15 @@ impl Links {
         Ok(())
     }
 
-    /// Responds to another node's dial-back, and closes the connection.
+    /// Responds to another node's dial-back with the dials that this node confirms, and closes the
+    /// connection.
     pub(crate) fn on_dial_back<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
         payload: Bytes,
     ) -> Result<(), Reject> {
-        let dial_back = decode_all("inquiry", payload, DialBack::decode)?;
+        let dial_back = decode_all("dial-back", payload, DialBack::decode)?;
         connections.identify_node(id, None)?;
         let confirmation = self.peers.confirmation(&dial_back);
         connections.queue(id, FrameKind::Confirmation, |out| confirmation.encode(out));
@@ -426,7 +429,7 @@ impl Links {
             Some(ConnectionKind::Dialled(entry)) => Some(entry),
             _ => None,
         };
-        let (reason, message) = match decode_all("refusal", payload, Reject::decode) {
+        let (reason, message) = match decode_all("rejection", payload, Reject::decode) {
             Ok(rejection) => {
                 let sender = rejection.sender.as_ref().map(|sender| sender.node);
                 if connections.identify_node(id, sender).is_ok() {
@@ -460,7 +463,8 @@ impl Links {
     ) -> Result<(), Reject> {
         let decoded = Message::decode(payload);
         if let Some(hint) = upgrade_hint(&decoded) {
-            // This node must exit, because continuing would mean skipping a log entry.
+            // The message contains a log entry that this binary cannot read. If a current member sent it,
+            // this node must exit, because continuing would mean skipping the entry.
             if self.peers.is_link_to_current_member(id) {
                 inbox.push_back(Inbound::Unfit(hint.clone()));
             }
@@ -468,7 +472,7 @@ impl Links {
         }
         let message = decoded.map_err(|error| malformed(format!("message: {error}")))?;
         // Before the bootstrap, a node that this node has not dialled yet is not trusted, so drop its
-        // message. It sends the message again once the two are linked.
+        // message. The sender repeats the message once the link is established.
         let Some(from) = self.peers.node_behind(id) else { return Ok(()) };
         steps.on_message(connections.now(), Direction::In, from.id, &message);
         if let Message::HeartbeatResponse(response) = &message {
@@ -499,11 +503,12 @@ impl Links {
         connections.queue(id, FrameKind::Message, |out| message.encode(out));
     }
 
-    /// Returns whether `node` is linked and responsive. A link alone proves little, because it stays open if
-    /// the remote process is stopped or the network is partitioned.
+    /// Returns whether `node` is connected and has sent input recently. An open connection alone proves
+    /// little, because it stays open if the remote process is stopped or the network is partitioned.
     pub(crate) fn hears<S: Socket>(&self, connections: &Connections<S>, node: Member) -> bool {
         let link = self.peers.link(node).and_then(|id| connections.get(id));
-        // Even followers exchange status messages, at least every ten heartbeat intervals.
+        // A link between two followers carries no heartbeats, but it does carry a status message at least
+        // every ten heartbeat intervals. So a longer timeout applies to such links.
         link.is_some_and(|link| !link.is_unresponsive(connections.now(), 3 * self.idle_timeout()))
     }
 
@@ -521,8 +526,9 @@ impl Links {
         })
     }
 
-    /// Runs every [`MAX_PAUSE`] while it is needed. Advances the bootstrap delay, logs why there is no cluster yet, and
-    /// repeats `JoinAccept` to members that have not received it.
+    /// Handles the bootstrap timer, which fires every [`MAX_PAUSE`] while it is needed. Advances the
+    /// bootstrap delay, logs why there is no cluster yet, and resends `JoinAccept` to members that have not
+    /// received it.
     pub(crate) fn on_bootstrap_timer<S: Socket>(&mut self, connections: &mut Connections<S>) {
         self.has_bootstrap_timer = false;
         self.peers.on_redial_pause_elapsed();
@@ -566,7 +572,7 @@ fn become_peer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) {
         return;
     }
     if let Err(error) = connection.stream.socket().set_user_timeout(PEER_USER_TIMEOUT) {
-        // the timeout that all connections have still applies
+        // This is not fatal, because the link still times out if its output makes no progress.
         debug!("cannot set the TCP user timeout of a link: {error}");
     }
     connections.recognise(id, ConnectionKind::Peer, Priority::First);

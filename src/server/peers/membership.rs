@@ -19,12 +19,14 @@ pub struct MembershipView {
     /// The log index of the first of `configurations`. If that entry has been compacted, this is a later
     /// index.
     pub since: LogIndex,
-    /// The voters of every configuration from the log's base on, oldest first.
+    /// The voters of every configuration that is still in the log, including the one in effect at its start,
+    /// oldest first.
     pub voter_history: Vec<VotersAt>,
-    /// The nodes that other members report links to. Some may have joined through log entries that this node
-    /// has not received yet.
+    /// The nodes that other members report being connected to. Some may have joined through log entries that
+    /// this node has not received yet.
     pub vouched: BTreeSet<Member>,
-    /// The members whose removal this process has applied, each with the index of the configuration that removed it.
+    /// The members whose removal this process has applied, each with the index of the configuration that
+    /// removed that member.
     pub removed: BTreeMap<Member, LogIndex>,
 }
 
@@ -44,8 +46,8 @@ impl MembershipView {
         self.configurations.last()?.record(id)
     }
 
-    /// Returns the record of `member` in the latest configuration. Earlier ones do not count: after a restart
-    /// nothing is known to be committed, so they include members that were removed long ago.
+    /// Returns the record of `member` in the latest configuration. Earlier configurations are ignored: after
+    /// a restart no entry is known to be committed, so they can include members that were removed long ago.
     pub(super) fn current_record(&self, member: Member) -> Option<&MemberRecord> {
         self.record(member.id).filter(|record| record.member() == Some(member))
     }
@@ -61,8 +63,9 @@ impl MembershipView {
         self.record(member.id).is_some_and(MemberRecord::is_awaited) && !self.has(member)
     }
 
-    /// Returns the latest voters that are provably committed. The commit index is not stored, but a leader appends a
-    /// configuration only once the previous one is committed, so only the last one can be in doubt.
+    /// Returns the latest set of voters that is provably committed. The commit index is not persisted, but a
+    /// leader appends a configuration only once the previous one is committed, so only the last configuration
+    /// can be uncommitted.
     pub(super) fn committed_voters(&self) -> Option<&VotersAt> {
         let mut newest_first = self.voter_history.iter().rev();
         newest_first
@@ -73,8 +76,10 @@ impl MembershipView {
             .or_else(|| newest_first.next())
     }
 
-    /// Returns whether the log of `local` has diverged from a log in which `theirs` is committed. A log that merely lags, or
-    /// has an uncommitted tail, has not. The only voter cannot lag, because nothing is committed without it.
+    /// Returns whether the local log has diverged from a log in which the voters `theirs` are committed.
+    ///
+    /// A log that merely lags, or differs only in uncommitted entries, has not diverged. If `local` is the
+    /// only voter, its log cannot lag, because nothing is committed without it.
     pub(super) fn contradicts(&self, local: Member, theirs: &VotersAt) -> bool {
         let ours = self.voter_history.iter().rfind(|ours| ours.index <= theirs.index);
         let is_final = theirs.index <= self.committed || self.is_only_voter(local);
@@ -86,7 +91,8 @@ impl MembershipView {
         self.configurations.iter().flat_map(Configuration::members)
     }
 
-    /// Returns the index of the configuration that removed `member`, or zero if this node has no record of one.
+    /// Returns the log index of the configuration that removed `member`, or zero if this node has no record
+    /// of a removal.
     pub(super) fn removal_index(&self, member: Member) -> LogIndex {
         self.removed.get(&member).copied().unwrap_or(LogIndex::ZERO)
     }

@@ -77,22 +77,22 @@ pub enum Effect {
     LookUp(String),
     /// Send this node's hello on this connection.
     Hello(ConnectionId),
-    /// Dial back this address book entry now.
+    /// Start a dial-back to this address book entry now, to ask its node to confirm incoming connections.
     DialBack(usize),
-    /// Dial back this address book entry after a pause.
+    /// Start a dial-back to this address book entry after a pause.
     DialBackAfter(usize, Duration),
-    /// Treat this incoming connection as a node's from now on, because a dial-back has confirmed it.
+    /// Start reading this incoming connection as a peer connection, because a dial-back has confirmed it.
     Accept(ConnectionId),
-    /// Close this connection gracefully. It does not count as a lost link.
+    /// Close this connection gracefully, without reporting a lost link to the replica.
     Close(ConnectionId),
     /// Send this rejection and close the connection.
     Reject(ConnectionId, Reject),
     /// Send the current configuration on this link, because the remote member does not have it.
     SendJoinAccept(ConnectionId, JoinAccept),
-    /// An invited node asks to join the cluster.
+    /// A node that the operator has invited with `member add` asks to join the cluster.
     JoinRequest(JoinRequest),
-    /// A link to a member was established or replaced. Carries the member's boot number, its advertised
-    /// address (empty unless verified), and the cluster versions that it supports.
+    /// A link (the verified connection to a member) was established or replaced. Carries the member's boot
+    /// number, its advertised address (empty unless verified), and the cluster versions that it supports.
     Up(Member, BootNumber, String, VersionRange),
     /// The link to a member was lost.
     Down(Member),
@@ -104,18 +104,18 @@ pub enum Effect {
     Exit(String),
 }
 
-/// The state machine that discovers, verifies and links the other nodes.
+/// The state machine that discovers and verifies the other nodes, and keeps one connection to each.
 ///
-/// Each field owns its state and borrows the fields above it as arguments. `Peers` routes each event to them
-/// in the right order: events from the replica in this file, and connection events in `handshake.rs` and
-/// `dialling.rs`.
+/// Each field is a component whose methods take the fields declared above it as arguments. `Peers` routes
+/// each event to the components in the right order: events from the replica in this file, and connection
+/// events in `handshake.rs` and `dialling.rs`.
 #[derive(Debug)]
 pub struct Peers {
     /// This node's identity and the membership in its log.
     view: ClusterView,
     /// The addresses of other nodes, and the dials to them.
     book: AddressBook,
-    /// Whether this node is a clone.
+    /// The check for whether this node runs on a clone of another node's data directory.
     clone_check: CloneCheck,
     /// Whether this node may bootstrap a cluster.
     discovery: Discovery,
@@ -152,7 +152,8 @@ impl Peers {
         }
     }
 
-    /// Starts the clone check and dials every known address.
+    /// Dials every known address. If this node is the only voter, also starts checking that its data
+    /// directory was not cloned from a running node.
     pub fn start(&mut self, now: Instant) {
         self.clone_check.start(now, &self.view, &mut self.book);
         self.book.entries().for_each(|entry| self.book.dial(now, entry, &mut self.effects));
@@ -174,7 +175,8 @@ impl Peers {
         self.book.heartbeat()
     }
 
-    /// Returns the ids of the members in the latest configuration, or `None` if this node has no configuration.
+    /// Returns the IDs of the members in the latest configuration, or `None` if this node has no
+    /// configuration.
     #[must_use]
     pub fn member_ids(&self) -> Option<BTreeSet<NodeId>> {
         Some(self.view.membership().configurations.last()?.members().map(|member| member.id).collect())
@@ -242,13 +244,14 @@ impl Peers {
         self.view.hello(dial, met)
     }
 
-    /// Returns whether this node may be a clone of a running node. It must not lead until that is ruled out.
+    /// Returns whether this node's data directory may have been cloned from a running node. This node must
+    /// not become leader until that is ruled out.
     pub fn may_be_clone(&mut self, now: Instant) -> bool {
         self.clone_check.may_be_clone(now, &self.book)
     }
 
-    /// Returns the hint to log when a dial gets no response. Returns `None` if that is expected: before this
-    /// node has a cluster, and during the clone check.
+    /// Returns the hint to log when a dial gets no response. Returns `None` while failed dials are expected:
+    /// before this node has a cluster, and while it checks whether it is a clone.
     #[must_use]
     pub fn hint_if_unresponsive(&self) -> Option<&'static str> {
         match self.view.has_leader() {
@@ -263,8 +266,8 @@ impl Peers {
 
 // Events from the replica.
 impl Peers {
-    /// Applies a new membership from the log, which decides from now on which nodes are linked and where they
-    /// are dialled.
+    /// Applies a new membership from the log. From now on, it decides which nodes may connect and at which
+    /// addresses they are dialled.
     pub fn set_membership(&mut self, now: Instant, membership: MembershipView) {
         let previous = self.view.replace_membership(membership);
         let expected = self.place_members(now);
@@ -275,7 +278,8 @@ impl Peers {
             nodes.into_iter().for_each(|node| self.choose_link(node));
             return;
         }
-        // These entries had no member before, so their redial timers may be long. Dial them now.
+        // The log had no member at these addresses before, so their next dial may be a long time away. Dial
+        // them now.
         expected.into_iter().for_each(|entry| self.on_dial_timer(now, entry));
         let has_joined = previous.join_record.is_none();
         if has_joined {
@@ -314,8 +318,8 @@ impl Peers {
         }
     }
 
-    /// Raises a member's high-water mark. Drops the link to the member if its hello now proves that its data
-    /// directory was rolled back.
+    /// Raises the highest boot number and log index observed for a member. Drops the link to the member if
+    /// its hello is now behind those values, which proves that its data directory was rolled back.
     pub fn on_high_water_mark(&mut self, node: Member, high_water_mark: HighWaterMark) {
         self.view.raise_high_water_mark(node, high_water_mark);
         if let Some((connection, hello)) = self.links.link(node).zip(self.links.hello_of(node))
@@ -325,18 +329,21 @@ impl Peers {
         }
     }
 
-    /// Updates the address book from the membership, and returns the waiting entries that have gained a member.
+    /// Adds the members' addresses to the address book. Returns the existing entries at which the log newly
+    /// records a member and that are waiting for their next dial.
     fn place_members(&mut self, now: Instant) -> Vec<usize> {
         let expected = self.book.place_members(now, &self.view, &mut self.effects);
-        // A claim may have arrived before its node's address was known.
+        // An incoming connection may have arrived before its node's address was known, and can be verified
+        // now.
         self.book.entries().for_each(|entry| self.request_dial_back(now, entry));
         expected
     }
 
-    /// Links or rejects every verified connection according to the current membership.
+    /// Checks every verified connection against the current membership, and rejects those whose node does not
+    /// belong to the cluster. Chooses a link among the rest.
     fn recheck_connections(&mut self) {
         for connection in self.connections().collect::<Vec<_>>() {
-            // An earlier iteration may have closed it as a duplicate.
+            // An earlier iteration may have closed this connection as a duplicate.
             let Some(handshaken) = self.links.get(connection) else { continue };
             let node = handshaken.member();
             match handshaken.belongs(&self.view, &self.book) {
@@ -354,7 +361,8 @@ impl Peers {
         self.discovery.forbid_bootstrap();
     }
 
-    /// Advances the bootstrap delay by one longest redial pause.
+    /// Shortens the remaining wait before a bootstrap by one redial pause, and bootstraps if this node is
+    /// then ready. Call this once every `MAX_PAUSE`.
     pub fn on_redial_pause_elapsed(&mut self) {
         if self.discovery.advance_delay() {
             self.announce();
@@ -374,8 +382,8 @@ impl Peers {
         self.is_member() && self.links.hellos().any(|hello| hello.cluster.is_none())
     }
 
-    /// Sends the configuration again to linked members that have no cluster yet. They may not have trusted this node
-    /// the first time.
+    /// Sends the configuration again to connected members that have no cluster yet. They may have dropped it
+    /// the first time, because they did not trust this node yet.
     pub fn resend_join_accepts(&mut self) {
         self.links.resend_configuration(|hello| hello.cluster.is_none());
         self.send_join_accepts();
@@ -385,7 +393,8 @@ impl Peers {
         self.links.send_join_accepts(self.view.membership(), &mut self.effects);
     }
 
-    /// Sends a new hello on every verified connection if the set of nodes met has changed.
+    /// Sends a new hello on every verified connection if the set of nodes that this node has reached has
+    /// changed.
     fn announce(&mut self) {
         if self.discovery.take_announcement(&self.view, &self.book) {
             self.send_hellos();

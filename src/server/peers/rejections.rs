@@ -16,7 +16,8 @@ use super::cluster_view::ClusterView;
 use crate::types::LogIndex;
 use crate::wire::hello::{PeerHello, Reject, RejectReason};
 
-/// Returns whether the receiver acts on `rejection`, and so needs the sender's hello to verify it.
+/// Returns whether `rejection` must carry the sender's hello. That is the case if it reports a removal or an
+/// outdated data directory, because the receiver verifies the sender before acting on those.
 pub(super) fn needs_sender(rejection: &Reject) -> bool {
     is_about_stale_directory(rejection) || rejection.removed > Some(LogIndex::ZERO)
 }
@@ -25,13 +26,15 @@ pub(super) fn is_about_stale_directory(rejection: &Reject) -> bool {
     matches!(rejection.reason, RejectReason::OldBoot | RejectReason::StaleDirectory)
 }
 
-/// Returns the sender's hello if it names this node's cluster. It is not verified yet.
+/// Returns the hello attached to `rejection`, if it names this node's cluster. The caller must still verify
+/// the sender.
 pub(super) fn sender<'a>(view: &ClusterView, rejection: &'a Reject) -> Option<&'a PeerHello> {
     let cluster = view.membership().configurations.last()?.cluster;
     rejection.sender.as_deref().filter(|sender| sender.cluster == Some(cluster))
 }
 
-/// Returns whether `sender` is another current member whose address in the log is `address`, and is not an old clone.
+/// Returns whether `sender` is another current member, the log records it at `address`, and its data
+/// directory was not rolled back.
 pub(super) fn is_current_member_at(view: &ClusterView, address: &str, sender: &PeerHello) -> bool {
     let record = view.membership().current_record(sender.member());
     sender.node != view.local_id()
@@ -39,8 +42,9 @@ pub(super) fn is_current_member_at(view: &ClusterView, address: &str, sender: &P
         && view.check_no_rollback(sender).is_ok()
 }
 
-/// Returns the index at which a verified rejection says that this node was removed, unless the local committed log,
-/// which outranks any member, contradicts it.
+/// Returns the log index at which `rejection` says that this node was removed. Returns `None` if it reports
+/// no removal, or if the local committed log contradicts it, because that log is more reliable than any
+/// member's report.
 pub(super) fn removal(view: &ClusterView, rejection: &Reject) -> Option<LogIndex> {
     let membership = view.membership();
     let is_contradicted =

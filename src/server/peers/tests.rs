@@ -56,7 +56,7 @@ fn peers(local: u64, others: &[u64], configuration: Option<Configuration>) -> Pe
     peers_at(local, others.iter().map(|id| format!("10.0.0.{id}:9")).collect(), configuration)
 }
 
-/// Returns a node whose bootstrap delay has passed.
+/// Returns a node whose `--peers` is `others` and whose initial wait before a bootstrap is over.
 fn peers_at(local: u64, others: Vec<String>, configuration: Option<Configuration>) -> Peers {
     let mut peers = just_started(local, others, configuration);
     pass_bootstrap_delay(&mut peers);
@@ -378,7 +378,7 @@ fn node_with_a_different_id_than_peers_specifies_is_rejected() {
 fn lost_link_is_redialled_immediately_regardless_of_which_side_dialled() {
     for entry in [Some(0), None] {
         let mut peers = bootstrapped(1);
-        // An outgoing dial is needed in both cases, to learn which node is at the entry.
+        // Both cases start with an outgoing dial, from which this node learns that node 2 is at entry 0.
         peers.on_hello(at(0), connection(1), Some(0), hello(2, 1)).unwrap();
         match entry {
             Some(_) => peers.on_hello(at(0), connection(2), entry, hello(2, 1)).unwrap(),
@@ -673,7 +673,7 @@ fn removal_counts_only_from_a_current_member_at_its_address() {
     peers.set_committed(LogIndex(7));
     assert_eq!(peers.on_rejection(at(0), dial, Some(0), &removal), None, "the committed log contradicts it");
 
-    // After a restart, the configuration from before the removal of node 2 is still listed.
+    // Simulate a restart, after which the configuration from before the removal of node 2 is still listed.
     let configurations = vec![cluster_of(&[1, 2, 3]), cluster_of(&[1, 3])];
     peers.set_membership(at(1), MembershipView { configurations, ..membership_of(&cluster_of(&[1, 2, 3])) });
     assert_eq!(peers.on_rejection(at(1), dial, Some(0), &removal), None);

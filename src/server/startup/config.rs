@@ -37,7 +37,8 @@ const MAX_SNAPSHOT_LOG_KIB: u64 = 1 << 30;
 
 /// The command-line flags of `kvstore`, before validation. The field comments are the `--help` text.
 #[derive(Args, Clone, Debug, PartialEq, Eq)]
-// clap leaves the group of a struct with a flattened field empty, and `Option<Flags>` would then always be `None`.
+// List the group's arguments explicitly. clap leaves the group empty for a struct with a flattened field, and
+// `Option<Flags>` would then always be `None`.
 #[group(args = ["id", "port"])]
 pub struct Flags {
     /// This node's id: 1 or greater, and unique within the cluster.
@@ -96,7 +97,8 @@ pub struct DiscoveryFlags {
     /// single-node cluster.
     #[arg(long, value_name = "LIST")]
     pub peers: Option<String>,
-    /// Never bootstrap a new cluster, even if the data directory is empty. Set it on every node once the cluster exists.
+    /// Never bootstrap a new cluster, even if the data directory is empty. Set it on every node once the
+    /// cluster exists.
     #[arg(long)]
     pub join: bool,
 }
@@ -110,13 +112,13 @@ pub struct ServerConfig {
     pub listen: String,
     /// The `HOST:PORT` that other nodes and clients use to reach this node.
     pub advertise: String,
-    /// The entries of `--peers`, without duplicates and without this node.
+    /// The other nodes listed in `--peers`, without duplicates.
     pub peers: Vec<PeerEntry>,
     /// Whether the node must never bootstrap a cluster.
     pub join: bool,
-    /// The error for a `--peers` entry that was ignored because it has this node's id with another address,
-    /// or the reverse. For an existing member, the entry is only outdated. For a new node it is a usage
-    /// error, because the node could bootstrap or join under the wrong identity.
+    /// The error for an item of `--peers` that has this node's id with another address, or its address with
+    /// another id. An existing member ignores the item as outdated. A new node reports the error, because it
+    /// could otherwise bootstrap or join under the wrong identity.
     pub outdated: Option<ConfigError>,
     /// The directory that holds all durable state.
     pub data_dir: PathBuf,
@@ -161,8 +163,8 @@ pub enum ConfigError {
     /// `--host` is not a host name or an IP address.
     #[error("invalid --host {0:?}: give a host name or IP address, and set the port with --port")]
     Host(String),
-    /// `--peers` is empty, perhaps because of an unset shell variable. Starting a single-node cluster instead
-    /// would be surprising.
+    /// `--peers` is empty, perhaps because of an unset shell variable. Treating it as omitted would silently
+    /// start a single-node cluster.
     #[error("--peers is empty: list the other nodes, or omit the flag for a single-node cluster")]
     NoPeers,
     /// An entry of `--peers` cannot be parsed.
@@ -210,8 +212,8 @@ pub enum ConfigError {
     /// `--election-ms` is not two numbers separated by a hyphen.
     #[error("invalid --election-ms {0:?}: expected MIN-MAX, such as {DEFAULT_ELECTION_MS}")]
     Election(String),
-    /// The range of `--election-ms` is empty or too high. Without a range, all nodes would start elections at
-    /// the same time.
+    /// In `--election-ms`, MIN is not below MAX, or MAX is too high. MIN and MAX must differ so that nodes
+    /// pick different timeouts and do not all start elections at the same time.
     #[error("--election-ms {min}-{max}: MIN must be below MAX, and MAX at most {MAX_ELECTION_MS}")]
     Spread {
         /// The shortest election timeout, in milliseconds.
@@ -326,8 +328,8 @@ fn http_address(address: &str, listen: &str) -> Result<String, ConfigError> {
     if is_taken { Err(ConfigError::HttpPort(address.to_owned())) } else { Ok(canonical) }
 }
 
-/// Parses `--peers` and drops this node's entry, so that all nodes can use the same list. Also returns the
-/// error for the first entry that contradicts this node's id or address.
+/// Parses `--peers` and leaves out this node, so that all nodes can be given the same list. Also returns the
+/// error for the first list item that contradicts this node's id or address.
 fn peers(
     list: &str,
     local: NodeId,

@@ -34,9 +34,7 @@ pub enum StartError {
         address: String,
     },
     /// Another process is listening on the port.
-    #[error(
-        "port taken: another process is using {address}; stop it, or choose another --port or --http"
-    )]
+    #[error("port taken: another process is using {address}; stop it, or choose another --port or --http")]
     PortTaken {
         /// The `HOST:PORT` to listen on.
         address: String,
@@ -122,7 +120,8 @@ pub enum RunError {
     /// Writing the log failed. No unsynced write has been acknowledged.
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// The cluster version is too new for this binary, or this node is a clone of another running node.
+    /// The cluster uses features that this binary does not support, or another node is running on a duplicate
+    /// of this node's data directory.
     #[error("{0}")]
     Unfit(String),
     /// Polling for events failed.

@@ -17,7 +17,7 @@ pub struct Ports {
     pub(in crate::server) main: Port,
     pub(in crate::server) side: Option<Port>,
     pub(in crate::server) encryption: Encryption,
-    /// The credential files, kept so that they can be reloaded. `None` without TLS.
+    /// The key and certificate files, kept so that they can be reloaded. `None` without TLS.
     pub(in crate::server) files: Option<CredentialFiles>,
     /// Serves both ports until the event loop takes over.
     pub(in crate::server) responder: LoadingResponder,
@@ -67,8 +67,8 @@ fn take(address: &str) -> Result<Port, StartError> {
 }
 
 /// Returns the sort key that picks one address to listen on when a name resolves to several. Non-loopback
-/// addresses come first, then IPv4 before IPv6 because it is more widely reachable. Peers try every address
-/// of the name.
+/// addresses come first, then IPv4 before IPv6 because it is more widely reachable. Listening on one address
+/// is enough, because peers try every address of the name.
 fn preference(address: &SocketAddr) -> (bool, bool) {
     (address.ip().is_loopback(), address.is_ipv6())
 }

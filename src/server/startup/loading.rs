@@ -1,10 +1,12 @@
 //! Serves a node's ports while it loads its data directory, which can take minutes.
 //!
-//! `/livez` responds with 200, so that a liveness probe does not kill the node, and every other page with 503. Clients and
-//! other nodes are rejected with [`RejectReason::Loading`], which they treat like a refused connection: a client moves on
-//! to the next node, and a follower knows that the previous process at this address is dead.
+//! `/livez` responds with 200, so that a liveness probe does not kill the node. Every other page responds
+//! with 503. Clients and other nodes are rejected with [`RejectReason::Loading`], which they treat like a
+//! refused connection: a client moves on to the next node, and a follower knows that the previous process at
+//! this address is dead.
 //!
-//! The main thread is busy loading, so a worker does this. It shares no state with the event loop.
+//! The main thread is busy loading, so a worker thread serves the ports. It shares no state with the event
+//! loop.
 
 use std::collections::VecDeque;
 use std::io::{self, Read};
@@ -28,11 +30,11 @@ use crate::wire::frame::{self, FrameKind};
 use crate::wire::hello::{Reject, RejectReason};
 use crate::worker::Worker;
 
-/// Serves the ports until it is dropped. After the drop the worker accepts no connection and holds no listener, but it
-/// still responds on the connections that it has accepted.
+/// Serves the node's ports on a worker thread while the data directory loads. Dropping this value makes the
+/// worker release its listeners, but the worker still responds on connections that it has already accepted.
 #[derive(Debug)]
 pub(crate) struct LoadingResponder {
-    /// Shutting this down stops the worker, which confirms by closing the other end.
+    /// One end of a socket pair. Shutting it down stops the worker, which confirms by closing the other end.
     stop: UnixStream,
 }
 
@@ -62,18 +64,19 @@ impl LoadingResponder {
 
 impl Drop for LoadingResponder {
     fn drop(&mut self) {
-        // An error means that the worker has already closed its end.
+        // Ignore errors: they mean that the worker has already closed its end of the socket pair.
         _ = self.stop.shutdown(Shutdown::Write);
         _ = self.stop.read_to_end(&mut Vec::new());
     }
 }
 
-/// The worker's state.
+/// The state of the worker thread that serves the ports while the data directory loads.
 ///
 /// Invariant: `connections` is ordered by deadline.
 struct ResponderThread {
     listeners: Vec<(ListenerKind, Port)>,
-    /// Becomes readable when loading is over. Declared after `listeners`, because it must be closed after them.
+    /// Becomes readable when loading is over. Closing it signals to the main thread that the listeners are
+    /// released, so it is declared, and therefore dropped, after `listeners`.
     stop_signal: Option<UnixStream>,
     encryption: Encryption,
     connections: VecDeque<EarlyConnection>,
@@ -90,7 +93,8 @@ impl ResponderThread {
             }
             let now = clock.now();
             self.accept(now);
-            // A connection that fails is closed without logging the error, which is of no use during loading.
+            // Close connections that are finished, have failed or have timed out. Their errors are not worth
+            // logging.
             self.connections.retain_mut(|connection| {
                 connection.serve(&self.encryption).unwrap_or(false) && now < connection.deadline
             });
@@ -98,7 +102,8 @@ impl ResponderThread {
         Ok(())
     }
 
-    /// Waits for a socket or the next deadline. Returns whether the stop signal has arrived.
+    /// Blocks until a socket is ready or the oldest connection times out. Returns whether the stop signal has
+    /// arrived.
     fn wait(&self, now: Instant) -> io::Result<bool> {
         let listeners = self.listeners.iter().map(|(_, port)| port.as_fd());
         let readers = self.stop_signal.iter().map(AsFd::as_fd).chain(listeners);
@@ -133,7 +138,7 @@ impl ResponderThread {
     }
 }
 
-/// A connection that was accepted during loading. It gets one response.
+/// A connection that was accepted while the data directory loads. It gets one response and is then closed.
 struct EarlyConnection {
     stream: Stream<TcpSocket>,
     listener: ListenerKind,
@@ -143,7 +148,8 @@ struct EarlyConnection {
 }
 
 impl EarlyConnection {
-    /// Reads once and writes what it can. Returns whether the connection stays open.
+    /// Reads from the socket once, then writes as much pending output as the socket accepts. Returns whether
+    /// the connection stays open.
     fn serve(&mut self, encryption: &Encryption) -> io::Result<bool> {
         self.stream.on_event(Readiness { readable: true, writable: true, ..Readiness::default() });
         self.stream.read(&mut [0; MAX_HEAD_BYTES])?;
@@ -163,7 +169,8 @@ impl EarlyConnection {
         Ok(self.responded != Some(AfterResponse::Close) || self.stream.has_output())
     }
 
-    /// Queues the response if enough of the request has arrived, and returns what follows it.
+    /// Queues the response and returns what to do with the connection after sending it. Returns `None` if too
+    /// little of the request has arrived.
     fn respond(&mut self, encryption: &Encryption) -> Option<AfterResponse> {
         let stream = &mut self.stream;
         let (is_main, is_plain) = (self.listener == ListenerKind::Main, stream.tls().is_none());
@@ -177,7 +184,8 @@ impl EarlyConnection {
             return Some(AfterResponse::Reject);
         }
         let is_loopback = is_plain && stream.socket().is_at_loopback();
-        // No page has content yet, so no certificate is needed.
+        // During loading, responses reveal nothing about the node's data, so no client certificate is
+        // required.
         let request = http::cut(
             &mut stream.input,
             RequestOrigin { listener: self.listener, is_loopback, unauthenticated: None },

@@ -1,7 +1,8 @@
 //! Everything that happens before the event loop starts.
 //!
-//! [`config`] validates the command line, and `process` sets up signals and the limit on open files. `listen_address` binds the
-//! ports before anything is written to disk, and `loading` serves them while the data directory is loaded.
+//! [`config`] validates the command line, and `process` sets up signals and the limit on open files.
+//! `listen_address` binds the ports before anything is written to disk, and `loading` serves them while the
+//! data directory is loaded.
 
 pub mod config;
 mod error;

@@ -17,10 +17,12 @@ pub struct Encryption {
     takes_plain: bool,
     /// Whether other machines can connect in plain text.
     is_exposed: bool,
-    /// Why the credential files cannot be reloaded, for `status`. Empty if there is no error.
+    /// Why the key and certificate files cannot be reloaded, as shown by `kv_client status`. Empty if there
+    /// is no error.
     last_error: String,
-    /// The nodes whose certificates have client permissions. `None` until this node has a configuration: it
-    /// has no data to protect yet, so it accepts any node's certificate.
+    /// The ids of the cluster's members. Only these nodes may use their certificates to send client requests.
+    /// `None` until this node has joined a cluster: it has no data to protect yet, so it accepts any node's
+    /// certificate.
     members: Option<BTreeSet<NodeId>>,
 }
 
@@ -32,7 +34,7 @@ impl Encryption {
         Self { credential: Some(credential), takes_plain, ..Self::default() }
     }
 
-    /// Records whether other machines can connect in plain text, for `status`.
+    /// Records whether other machines can connect in plain text, so that `kv_client status` can report it.
     pub(crate) fn with_exposure(self, is_exposed: bool) -> Self {
         Self { is_exposed, ..self }
     }
@@ -121,15 +123,16 @@ impl Encryption {
         }
     }
 
-    /// Sets the nodes whose certificates have client permissions. Returns whether they have changed.
+    /// Sets the cluster members, whose node certificates may be used for client requests. Returns whether the
+    /// set has changed.
     pub(crate) fn set_members(&mut self, members: Option<BTreeSet<NodeId>>) -> bool {
         let has_changed = self.members != members;
         self.members = members;
         has_changed
     }
 
-    /// Checks that a connection uses plain text or a node's certificate. If the peer claims the id `says`,
-    /// the certificate must match it.
+    /// Checks that a peer uses plain text or presents a node's certificate. `says` is the node id that the
+    /// peer has announced, if any, and must match the id in the certificate.
     pub(crate) fn identify_node(&self, tls: Option<&Tls>, says: Option<NodeId>) -> Result<(), Reject> {
         let rejected = |why: String| Err(Reject::new(RejectReason::Certificate, why));
         match self.identify(tls)?.as_ref().map(Identity::who) {
@@ -151,7 +154,8 @@ impl Encryption {
         self.credential = Some(credential);
     }
 
-    /// Records why the credential files cannot be reloaded, for `status`. An empty string clears the error.
+    /// Records why the key and certificate files cannot be reloaded, for `kv_client status`. An empty string
+    /// clears the error.
     pub(crate) fn set_renewal_error(&mut self, error: &str) {
         error.clone_into(&mut self.last_error);
     }

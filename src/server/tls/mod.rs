@@ -1,7 +1,8 @@
 //! The TLS policy of a node.
 //!
-//! [`Encryption`] owns the node's credential and decides which certificates are accepted. [`Renewal`] reloads the credential
-//! files on a worker thread. Neither touches a connection; the TLS protocol itself is in [`crate::tls`].
+//! [`Encryption`] owns the node's credential (key and certificates) and decides which certificates are
+//! accepted. [`Renewal`] reloads the credential files on a worker thread. Neither touches a connection; the
+//! TLS protocol itself is in [`crate::tls`].
 
 mod encryption;
 mod renewal;

@@ -10,21 +10,22 @@ use crate::time::{Duration, Instant};
 use crate::tls::{Credential, CredentialError, CredentialFiles, Expiry, NOTICE_SECONDS, day};
 use crate::worker::{Wake, Worker};
 
-/// How often the files are read.
+/// How often the `--tls` files are read to check for changes.
 const PERIOD: Duration = Duration::from_secs(2);
-/// The number of consecutive failed reads before the error is logged. A single failure may be a file that is
-/// still being copied.
+/// The number of consecutive failed reloads before the error is logged. A single failure may only mean that a
+/// file is still being copied.
 const TRIES: u32 = 3;
 
 /// How often to repeat a warning about an expiring certificate or unusable files.
 const REMINDER_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The new credential, or `None` if the files have not changed.
+/// The result of reading the `--tls` files: the new credential, or `None` if there is no change to apply.
 type ReloadResult = Result<Option<Credential>, CredentialError>;
 
 /// Reloads a node's credential files and warns about certificates that expire soon.
 pub(crate) struct Renewal {
-    /// The worker that reads the files. Each job is the current time, in seconds since 1970.
+    /// The worker thread that reads the `--tls` files. Its input is the current time, in seconds since 1970,
+    /// which a new certificate's validity period must include.
     reader: Worker<i64, ReloadResult>,
     next_read: Instant,
     failures: u32,
@@ -53,8 +54,8 @@ impl Renewal {
         })
     }
 
-    /// Starts reading the files and warns about the expiry of `credential`, if either is due. Returns when to call this
-    /// again. `unix_now` is in seconds since 1970.
+    /// Runs the periodic tasks that are due: reloading the `--tls` files, and warning if `credential` expires
+    /// soon. Returns when to call this method again. `unix_now` is in seconds since 1970.
     pub(crate) fn on_time(&mut self, now: Instant, unix_now: i64, credential: &Credential) -> Instant {
         if now >= self.next_read {
             if now >= self.next_reminder {
@@ -117,7 +118,8 @@ impl Renewal {
     }
 }
 
-/// Returns warnings about the node's chain and the other trusted CAs, for those that expire soon or have expired.
+/// Returns a warning if the node's certificate chain has expired or expires soon, and one for each other
+/// trusted CA that does.
 fn expiry_warnings(credential: &Credential, unix_now: i64) -> Vec<String> {
     let describe = |at: i64| {
         let verb = if at > unix_now { "is valid until" } else { "expired on" };

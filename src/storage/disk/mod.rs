@@ -76,8 +76,8 @@ pub trait Disk: Sized {
     /// Removes a file's name. Open handles to the file remain valid.
     fn remove(&mut self, name: &str) -> io::Result<()>;
 
-    /// Shrinks an unlinked file by `bytes` if it is longer than that, and returns whether it did.
-    /// Implementing this is optional.
+    /// Truncates `bytes` from the end of a removed but still open file, to free its space gradually. Returns
+    /// `false` if nothing was truncated, as in the default implementation.
     fn shorten(&mut self, _file: &Self::File, _bytes: u64) -> bool {
         false
     }
@@ -164,7 +164,8 @@ const LOCK: &str = "lock";
 pub struct FileDisk {
     path: PathBuf,
     directory: Arc<File>,
-    /// `None` for a backup's directory, and for a read-only directory that has no lock file.
+    /// The open lock file. `None` for a backup's directory, and for a read-only directory that has no lock
+    /// file.
     lock: Option<Arc<File>>,
     is_read_only: bool,
     workers: Option<Workers>,
@@ -176,7 +177,8 @@ impl FileDisk {
         Self { path: path.to_owned(), directory, lock, is_read_only, workers: None }
     }
 
-    /// Returns a second handle for a worker thread. It also keeps the directory locked.
+    /// Returns a second handle to this directory, for a worker thread. The directory stays locked until all
+    /// handles are dropped.
     fn share(&self) -> Self {
         let (directory, lock) = (Arc::clone(&self.directory), self.lock.clone());
         Self { path: self.path.clone(), directory, lock, is_read_only: self.is_read_only, workers: None }
@@ -201,8 +203,8 @@ impl FileDisk {
         let mut lock = options.open(path.join(LOCK)).map_err(|cause| lock_error(path, cause))?;
         take_lock(path, lock.try_lock())?;
         make_private(path);
-        // The process id is only used in messages, so ignore errors: a node must be able to start on a full
-        // disk, since it may free space.
+        // The process id in the lock file is only used in error messages, so ignore write errors. A node must
+        // be able to start on a full disk, because running it may free space.
         let _ = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id()));
         Ok(Self::of(path, directory, Some(lock), false))
     }
@@ -264,8 +266,8 @@ impl FileDisk {
     pub fn check_writable<'a>(path: &Path, names: impl Iterator<Item = &'a str>) -> Result<(), OpenError> {
         let rejected = |cause: io::Error| directory_error(path, &cause);
         check_access(path).map_err(rejected)?;
-        // Only a sync reveals that the file system has switched to read-only after an error. The sync
-        // modifies nothing.
+        // Sync the directory to detect a file system that has switched to read-only after an error, which the
+        // access check does not reveal. The sync modifies nothing.
         File::open(path).and_then(|directory| directory.sync_all()).map_err(rejected)?;
         let lock = path.join(LOCK);
         if lock.exists() {
@@ -315,7 +317,8 @@ fn create_durably(path: &Path) -> io::Result<()> {
         // An earlier process may have crashed between creating the directory and syncing its parent. If the
         // parent cannot be opened, kvstore did not create the directory, so there is nothing to sync.
         return File::open(parent).map_or(Ok(()), |parent| match parent.sync_all() {
-            // The same is true if the parent is on a read-only image that does not support syncing.
+            // A read-only file system image does not support syncing. kvstore cannot have created the
+            // directory there, so ignore the error.
             Err(cause) if cause.kind() == io::ErrorKind::InvalidInput => Ok(()),
             synced => synced,
         });
@@ -390,12 +393,13 @@ impl Disk for FileDisk {
                 if !left.metadata()?.is_file() {
                     return Err(io::ErrorKind::AlreadyExists.into());
                 }
-                // If the file cannot be locked, its writer may still be running.
+                // Leave the existing file alone if another process has locked or replaced it, because that
+                // process may still be writing.
                 if left.try_lock().is_err() || !is_there(&left) {
                     return Ok(None);
                 }
-                // Do not reuse the old file: other users may be able to read it, or have it open. A new file
-                // is private.
+                // Remove the leftover file instead of reusing it: other users may be able to read it, or have
+                // it open. The new file is accessible only to its owner.
                 std::fs::remove_file(&path)?;
             }
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => {}
@@ -405,15 +409,15 @@ impl Disk for FileDisk {
             Err(cause) if cause.kind() == io::ErrorKind::AlreadyExists => return Ok(None),
             created => created?,
         };
-        // Before the lock was taken, another process may have mistaken the new file for a leftover and
-        // claimed it.
+        // Between creating and locking the new file, another process may have mistaken it for a leftover, and
+        // locked or removed it.
         let is_taken = matches!(file.try_lock(), Err(TryLockError::WouldBlock)) || !is_there(&file);
         Ok((!is_taken).then_some(file))
     }
 
     fn open(&mut self, name: &str) -> io::Result<File> {
         let mut options = OpenOptions::new();
-        // Without this flag, opening a named pipe would block.
+        // Without `O_NONBLOCK`, opening a named pipe would block.
         options.custom_flags(OFlags::NONBLOCK.bits().cast_signed());
         let file = options.read(true).write(!self.is_read_only).open(self.path.join(name))?;
         match file.metadata()?.file_type() {

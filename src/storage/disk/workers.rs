@@ -7,8 +7,8 @@ use super::FileDisk;
 use crate::storage::{FinishedJob, Job, JobKind};
 use crate::worker::{Wake, Worker};
 
-/// The capacity of each worker's queue. It is never reached, because most jobs start only after the previous
-/// one has completed.
+/// The capacity of each worker's job queue. A queue never fills up, because most jobs are submitted only
+/// after the previous one has completed.
 const MAX_JOBS: usize = 256;
 
 /// One worker thread for each kind of job.

@@ -41,7 +41,7 @@ pub(super) const UNFINISHED: [&str; 3] = [UNFINISHED_SPARE, UNFINISHED_SNAPSHOT,
 #[derive(Debug)]
 pub(super) struct Survey<F> {
     summary: LogSummary,
-    /// The log entries found in the remaining segments.
+    /// The log entries replayed so far from the segments on disk.
     pub(super) entries: Vec<Entry>,
     /// The index just before the first element of `entries`.
     base: LogIndex,
@@ -66,14 +66,15 @@ pub(super) struct Segment<F> {
 /// The files other than segments, divided into those to keep and those to remove.
 #[derive(Debug)]
 pub(super) struct ClassifiedFiles {
-    /// Spare files that have the configured segment size.
+    /// The spare (preallocated) segment files to keep. All have the configured segment size.
     pub(super) spares: Spares,
-    /// Files to remove: temporary files, spares that are surplus or have the wrong size, and snapshots other
-    /// than the current one.
+    /// The files to remove: temporary files, preallocated segment files that are surplus or have the wrong
+    /// size, and snapshots other than the current one.
     pub(super) useless: Vec<String>,
 }
 
-/// Decides which spare, snapshot and temporary files to keep and which to remove.
+/// Decides which snapshots, temporary files and spare (preallocated) segment files to keep and which to
+/// remove.
 pub(super) fn sort_files<D: Disk>(
     disk: &mut D,
     options: StorageOptions,
@@ -137,8 +138,8 @@ pub(super) fn survey<D: Disk>(
     survey.check_cluster_version(disk, versions)
 }
 
-/// Checks that a directory without segments is really new. A snapshot or a recycled segment proves that a log
-/// existed.
+/// Checks that a directory without log segments is really new. A snapshot or an old segment kept for reuse
+/// proves that a log existed, so the directory is then reported as damaged.
 fn check_new<D: Disk>(disk: &mut D) -> Result<(), OpenError> {
     let names = list(disk)?;
     if let Some(name) = names.iter().filter(|name| is_snapshot_name(name)).max() {
@@ -168,7 +169,7 @@ pub(super) fn resume<D: Disk>(
         wal::sync(disk, options, name, file)?;
     }
     if let Some(SnapshotId { index, .. }) = summary.state.snapshot {
-        // The snapshot may have been written with syncing disabled.
+        // Sync the snapshot too, because the previous process may have run with `--unsafe-no-fsync`.
         let name = snapshot_name(index);
         let file = disk.open(&name).map_err(|cause| wal::failed(disk, "open", &name, &cause))?;
         wal::sync(disk, options, &name, &file)?;
@@ -243,8 +244,8 @@ fn begin<D: Disk>(disk: &D, segment: Segment<D::File>) -> Result<Survey<D::File>
     })
 }
 
-/// Decodes the state record at the start of the oldest segment, where replay begins. Whether a snapshot
-/// covers the released segments is checked later, once the latest snapshot is known.
+/// Decodes the state record at the start of the oldest segment, where replay begins. `join_snapshot` checks
+/// later that a snapshot covers the entries before this segment.
 fn oldest_state<D: Disk>(disk: &D, segment: &Segment<D::File>) -> Result<LogSummary, OpenError> {
     let first = segment.scan.records.first().filter(|record| record.header.kind == RecordKind::State);
     let Some(record) = first else { return Err(stateless(disk, &segment.name)) };
@@ -389,8 +390,8 @@ impl<F> Survey<F> {
         Ok(())
     }
 
-    /// Checks that this build supports the cluster version. A build that has dropped that version would write
-    /// data that other members cannot read.
+    /// Checks that this build supports the cluster version in the latest configuration. A build that no
+    /// longer supports that version would write data that the other members cannot read.
     fn check_cluster_version<D: Disk<File = F>>(
         &self,
         disk: &D,
@@ -423,7 +424,7 @@ impl<F> Survey<F> {
     }
 }
 
-/// Rejects a directory that contains the marker file of an unfinished restore.
+/// Returns an error if the directory contains `restore.part`, the file that marks an unfinished restore.
 pub(super) fn check_restored<D: Disk>(disk: &mut D) -> Result<(), OpenError> {
     match list(disk)?.iter().any(|name| name == UNFINISHED_RESTORE) {
         true => Err(OpenError::UnfinishedRestore { path: disk.path_of("") }),

@@ -4,7 +4,8 @@ use crate::storage::{FileDisk, Storage};
 use crate::types::{Incarnation, Term};
 use crate::wire::Writer;
 
-/// The segment has valid checksums, but contents that kvstore would never write.
+/// Builds a segment with valid checksums whose snapshot index (9) is beyond its last entry (3). kvstore never
+/// writes such a segment, so opening it must fail.
 #[test]
 fn oldest_segment_with_a_snapshot_beyond_the_log_is_damage() {
     let directory = tempfile::TempDir::new().unwrap();

@@ -85,11 +85,11 @@ pub(super) struct SegmentHeader {
     pub(super) node: NodeId,
     /// The random id that the directory was given when it was created.
     pub(super) incarnation: Incarnation,
-    /// The next log index at the time the segment was created.
+    /// The index that the next log entry would get when this segment was created.
     pub(super) first_index: LogIndex,
     /// The number of the segment's first record.
     pub(super) first_record: u64,
-    /// All records up to this number were durable before the file was renamed to its segment name.
+    /// All records up to this record number were durable when the file became a segment (by being renamed).
     pub(super) synced_upto: u64,
     /// The checksum of the previous segment's last record.
     pub(super) previous: u32,
@@ -167,10 +167,10 @@ pub(super) fn header_checksum(page: &[u8]) -> u32 {
 pub(super) struct Salt {
     /// The random id of the data directory.
     pub(super) incarnation: Incarnation,
-    /// The segment number, which differs for each reuse of a file.
+    /// The segment number. A reused file gets a new number, so its old records no longer pass the checksum.
     pub(super) segment: u64,
-    /// The checksum of the previous segment's last record. A client cannot know it while writing to an
-    /// earlier segment, so it cannot forge a record inside a value.
+    /// The checksum of the previous segment's last record. A client cannot predict it, so the client cannot
+    /// store a value that would look like a valid record once the file is reused.
     pub(super) previous: u32,
 }
 
@@ -189,13 +189,14 @@ impl Salt {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum RecordKind {
-    /// All durable state except the entries. Written at the start of every segment and at every boot.
+    /// A full copy of the durable state except the log entries. Written at the start of every segment, and
+    /// each time the node starts.
     State = 1,
-    /// The changes from one turn of the event loop.
+    /// The log entries and state changes from one turn of the event loop.
     Batch = 2,
-    /// Says how far the log is synced. It is not part of the checksum chain.
+    /// A record that only states how far the log is synced. It is not part of the checksum chain.
     Marker = 3,
-    /// Says that a snapshot now replaces the log up to its index.
+    /// A record stating that a snapshot now replaces the log up to the snapshot's index.
     Snapshot = 4,
 }
 
@@ -210,7 +211,8 @@ impl RecordKind {
 pub(super) struct RecordLink {
     /// The checksum of the previous record, or of the header page for a segment's first record.
     pub(super) previous: u32,
-    /// The record's sequence number. A marker repeats the previous record's number.
+    /// The record's sequence number. A sync marker (`RecordKind::Marker`) repeats the previous record's
+    /// number.
     pub(super) number: u64,
     /// All records up to this number were durable when this record was encoded.
     pub(super) synced_upto: u64,
@@ -223,16 +225,17 @@ pub(super) struct RecordHeader {
     pub(super) checksum: u32,
     /// The record's position in the checksum chain.
     pub(super) link: RecordLink,
-    /// Determines how the payload is decoded.
+    /// The type of the record, which determines how the payload is decoded.
     pub(super) kind: RecordKind,
     payload_bytes: u32,
     payload_checksum: u32,
 }
 
-/// Appends a record to `out` and returns its checksum. The record is only valid at file position `offset`.
+/// Appends a record to `out` and returns its checksum. The checksum covers `offset`, so the record is valid
+/// only at that position in the file.
 ///
 /// # Panics
-/// Panics if the payload is 4 GiB or larger. The limits on each turn keep it far smaller.
+/// Panics if the payload is 4 GiB or larger. Batch size limits keep payloads far smaller.
 pub(super) fn put_record(
     out: &mut Writer,
     (salt, offset): (Salt, usize),
@@ -308,8 +311,9 @@ pub(super) struct Scan {
     pub(super) chain: u32,
     /// The number of the last valid record.
     pub(super) last: u64,
-    /// The highest `synced_upto` in any intact header of the segment, including those after `end`. Each is
-    /// trustworthy, because it was written after a successful sync.
+    /// The highest record number that any intact header in the segment reports as synced, including headers
+    /// after `end`. A header reports a record only after its sync succeeded, so an unreadable record up to
+    /// this number is damage and not an interrupted write.
     pub(super) claimed: u64,
 }
 
@@ -346,7 +350,7 @@ fn next_record(bytes: &[u8], salt: Salt, scan: &Scan) -> Option<Record> {
     Some(Record { offset, header, payload })
 }
 
-/// A record whose header is intact.
+/// A record found in a damaged segment. Its header is intact, but its payload may not be.
 #[derive(Debug)]
 pub(super) struct Remnant {
     /// The byte offset of the record's header.
@@ -354,14 +358,15 @@ pub(super) struct Remnant {
     /// The byte offset just past the record's padding.
     pub(super) end: usize,
     pub(super) header: RecordHeader,
-    /// The position of its payload, or `None` if the payload is damaged.
+    /// The byte range of the record's payload, or `None` if the payload is damaged.
     pub(super) payload: Option<Range<usize>>,
 }
 
-/// The result of [`scan_past_damage`].
+/// The records that [`scan_past_damage`] could still find in a damaged segment.
 #[derive(Debug)]
 pub(super) struct DamagedScan {
-    /// The records in the order written. Their numbers skip where headers are damaged.
+    /// The records in the order written. Records with a damaged header are missing, so the record numbers may
+    /// have gaps.
     pub(super) records: Vec<Remnant>,
     /// The highest record number that any intact header reports as synced.
     pub(super) claimed: u64,
@@ -373,7 +378,8 @@ fn headers(bytes: &[u8], salt: Salt) -> impl Iterator<Item = (usize, RecordHeade
     offsets.filter_map(move |offset| Some((offset, header_at(bytes, offset, salt)?)))
 }
 
-/// Reads a segment like [`scan`], but continues after damage. `synced_upto` is the value in the header page, or 0.
+/// Reads a segment like [`scan`], but continues after damage. `synced_upto` is the sync position from the
+/// header page, or 0 if that page is damaged.
 pub(super) fn scan_past_damage(bytes: &[u8], salt: Salt, synced_upto: u64) -> DamagedScan {
     let headers: Vec<_> = headers(bytes, salt).collect();
     let claimed = headers.iter().map(|(_, header)| header.link.synced_upto).fold(synced_upto, u64::max);
@@ -381,7 +387,8 @@ pub(super) fn scan_past_damage(bytes: &[u8], salt: Salt, synced_upto: u64) -> Da
     for (offset, header) in headers.into_iter().filter(|(_, header)| header.kind != RecordKind::Marker) {
         let last = records.last().map(|record| record.header);
         let follows = last.map_or(offset == PAGE_BYTES, |last| header.link.previous == last.checksum);
-        // The skipped records must have been synced. Otherwise this one belongs to a torn tail that a start dropped.
+        // Accept a record after a gap only if the missing records had been synced. Otherwise the record is a
+        // leftover of an interrupted write, which recovery has already dropped.
         let (number, last_number) = (header.link.number, last.map_or(0, |last| last.link.number));
         let follows_damage = last_number < claimed && last_number < number && number - 1 <= claimed;
         if !follows && !follows_damage {
@@ -389,7 +396,7 @@ pub(super) fn scan_past_damage(bytes: &[u8], salt: Salt, synced_upto: u64) -> Da
         }
         let payload = payload_at(bytes, offset, &header);
         if payload.is_none() && number > claimed {
-            break; // a torn tail
+            break; // the record is from an interrupted write
         }
         let end = offset + record_bytes(header.payload_bytes as usize);
         records.push(Remnant { offset, end, header, payload });
@@ -397,8 +404,9 @@ pub(super) fn scan_past_damage(bytes: &[u8], salt: Salt, synced_upto: u64) -> Da
     DamagedScan { records, claimed }
 }
 
-/// Finds the salt of a segment whose header page is damaged, by trying each place that holds a part of it: the page
-/// itself, the first state record, and `expected`, which comes from the segment before. The records' checksums decide.
+/// Reconstructs the checksum salt of a segment whose header page is damaged. Tries the values in the damaged
+/// page, in the first state record, and in `expected` (derived from the previous segment). Returns the first
+/// combination with which a record header passes its checksum.
 pub(super) fn guess_salt(bytes: &[u8], segment: u64, expected: Option<Salt>) -> Option<Salt> {
     const INCARNATION_AT: [usize; 2] = [40, PAGE_BYTES + RECORD_HEADER_BYTES + 8];
     const PREVIOUS_AT: usize = 72;
@@ -412,9 +420,9 @@ pub(super) fn guess_salt(bytes: &[u8], segment: u64, expected: Option<Salt>) -> 
     salts.find(|salt| headers(bytes, *salt).next().is_some())
 }
 
-/// Returns the byte range of an incomplete write after the last valid record, if there is one. Without an
-/// intact header only the current page is examined, because later pages may hold stale data from a recycled
-/// file.
+/// Returns the byte range of an incomplete write after the last valid record, if there is one. If that write
+/// has no intact record header, only the rest of the current page is examined, because later pages may hold
+/// stale data from an earlier use of the file.
 pub(super) fn torn_tail(bytes: &[u8], header: &SegmentHeader, scan: &Scan) -> Option<Range<usize>> {
     let end = match header_at(bytes, scan.end, header.salt()) {
         Some(marker) if marker.kind == RecordKind::Marker => return None,

@@ -59,15 +59,16 @@ pub(super) fn snapshot_index(name: &str) -> Option<LogIndex> {
     (snapshot_name(index) == name).then_some(index)
 }
 
-/// Returns whether a file that starts with `bytes` is a snapshot, possibly a damaged or truncated one. One wrong byte
-/// in the magic number counts as damage.
+/// Returns whether a file that starts with `bytes` is a snapshot, possibly a damaged or truncated one. A
+/// magic number with one wrong byte still counts, so that the file is reported as damaged and not as another
+/// kind of file.
 fn resembles_snapshot(bytes: &[u8]) -> bool {
     let wrong = bytes.iter().zip(MAGIC).filter(|(found, expected)| **found != *expected).count();
     !bytes.is_empty() && wrong <= usize::from(bytes.len() >= MAGIC.len())
 }
 
 /// Lazily encodes a snapshot file: the header page, the configuration, one chunk for each slice of `state`,
-/// and the end.
+/// and an empty chunk that ends the file.
 pub(super) fn encode<S: Iterator<Item = Bytes>>(
     snapshot: &Snapshot,
     state: S,
@@ -119,7 +120,7 @@ pub enum SnapshotFileError {
         what: &'static str,
     },
     /// The header is intact, but has this unsupported format version.
-    #[error("it has format version {0}, this program reads version {VERSION}")]
+    #[error("it has format version {0}, but this program supports only version {VERSION}")]
     UnknownVersion(u32),
     /// The configuration chunk is intact, but cannot be decoded.
     #[error("its cluster configuration cannot be decoded: {0}")]
@@ -152,7 +153,8 @@ impl SnapshotCheck {
         self.id
     }
 
-    /// Parses the next bytes, and returns the verified payloads of the state chunks that they complete.
+    /// Parses the next bytes of the file, and returns the verified chunks of serialized state that are now
+    /// complete.
     ///
     /// # Errors
     /// Fails if the bytes are damaged or are not part of a supported snapshot file.
@@ -268,7 +270,7 @@ struct Header {
 layout! { struct Header { index, term, timestamp } }
 
 impl Header {
-    /// Combines the header with the configuration in the first chunk.
+    /// Builds the snapshot's metadata from this header and the configuration in the file's first chunk.
     fn with(self, first_chunk: Bytes) -> Result<Snapshot, SnapshotFileError> {
         let mut bytes = Reader::new(first_chunk);
         let configuration = Configuration::decode(&mut bytes).and_then(|read| bytes.finish().map(|()| read));

@@ -23,18 +23,18 @@ pub(super) struct DurableState {
     pub(super) node: NodeId,
     /// The random id that the directory was given when it was created.
     pub(super) incarnation: Incarnation,
-    /// Increases each time the directory is opened.
+    /// The boot number, which increases each time the directory is opened.
     pub(super) boot: BootNumber,
     /// The current term and vote (see Figure 2 of the Raft paper).
     pub(super) hard_state: HardState,
-    /// The high-water mark of each peer.
+    /// The furthest progress known for each peer. Used to detect a peer that was rolled back.
     pub(super) peers: BTreeMap<Member, HighWaterMark>,
-    /// The index and term of the last entry, or of the snapshot if no entry follows it. Replay needs this
-    /// once the earlier segments have been released.
+    /// The index and term of the last entry, or of the snapshot if no entry follows it. Recovery starts from
+    /// this position when the earlier segments have been removed.
     pub(super) last: (LogIndex, Term),
     /// The current snapshot, which precedes the log entries.
     pub(super) snapshot: Option<SnapshotId>,
-    /// The directory's cluster membership, or `None` if it has not joined a cluster.
+    /// The record of which cluster the directory has joined, or `None` if it has not joined one.
     pub(super) join_record: Option<JoinRecord>,
 }
 
@@ -86,7 +86,7 @@ impl StoredBatch {
         take_whole(payload)
     }
 
-    /// Borrows the decoded data as the batch that was originally stored.
+    /// Returns a `Batch` that borrows the decoded fields.
     pub(super) fn as_batch(&self) -> Batch<'_> {
         let Self { hard_state, join_record, peers, entries } = self;
         Batch { hard_state: *hard_state, join_record: *join_record, entries, peers }
@@ -137,7 +137,8 @@ impl LogSummary {
         self.state.last.0.next()
     }
 
-    /// Describes the invariant that `batch` would violate, or returns `None` if the batch is valid.
+    /// Returns a description of the log invariant that `batch` would violate, or `None` if the batch is
+    /// valid.
     pub(super) fn contradiction(&self, batch: &Batch<'_>) -> Option<String> {
         let (old, new) = (self.state.hard_state, batch.hard_state.unwrap_or(self.state.hard_state));
         if new.term < old.term {
@@ -188,7 +189,7 @@ impl LogSummary {
         None
     }
 
-    /// Applies a batch that has passed [`LogSummary::contradiction`].
+    /// Updates the summary with a batch, in which [`LogSummary::contradiction`] must have found no violation.
     pub(super) fn apply(&mut self, batch: &Batch<'_>) {
         self.state.apply(batch);
         let Some(first) = batch.entries.first() else { return };
@@ -201,8 +202,8 @@ impl LogSummary {
         }
     }
 
-    /// Describes how the snapshot conflicts with the log or the current snapshot, or returns `None` if it is
-    /// valid.
+    /// Returns a description of how the snapshot `id` conflicts with the log or the current snapshot, or
+    /// `None` if there is no conflict.
     pub(super) fn snapshot_contradiction(&self, id: &SnapshotId, resets_log: bool) -> Option<String> {
         if self.state.snapshot.is_some_and(|before| before.index >= id.index) {
             return Some(format!("snapshot {} is not newer than the previous snapshot", id.index));
@@ -219,8 +220,8 @@ impl LogSummary {
         None
     }
 
-    /// Applies a snapshot that has passed [`LogSummary::snapshot_contradiction`], and returns the previous
-    /// one.
+    /// Makes `id` the current snapshot, and returns the previous snapshot's id. `id` must have passed
+    /// [`LogSummary::snapshot_contradiction`].
     pub(super) fn apply_snapshot(&mut self, id: SnapshotId, resets_log: bool) -> Option<SnapshotId> {
         if resets_log {
             self.state.last = (id.index, id.term);

@@ -11,7 +11,8 @@ use crate::types::identity::Principal;
 pub struct CredentialFiles {
     path: PathBuf,
     node: NodeId,
-    /// The cluster name in the node's first certificate. A reloaded certificate must have the same one.
+    /// The cluster name in the certificate loaded at startup. A reloaded certificate must name the same
+    /// cluster.
     cluster: String,
     /// The last usable contents of the files, which are in effect now.
     last: FileContents,
@@ -55,16 +56,16 @@ impl CredentialFiles {
                  certificates again";
             return if is_list_gone { Err(CredentialError::Revoked(why.to_owned())) } else { Ok(None) };
         }
-        // A list that keeps growing never reads the same twice, but that must not delay the revocations
-        // already in it.
+        // Normally two consecutive reads must agree. Also accept a revocation list that has only grown,
+        // because continuous appends would otherwise delay every revocation.
         let is_growing =
             |before: &FileContents| before.extends_list_of(&self.last) && found.extends_list_of(&self.last);
         let Some(before) = before.filter(|before| before.revoked == found.revoked || is_growing(before))
         else {
             return Ok(None);
         };
-        // Apply the certificate and the list together if possible, because the new list may revoke the old
-        // certificate.
+        // Apply the new certificate and the new revocation list together if possible, because the list may
+        // revoke this node's old certificate.
         let both = if before.pem == found.pem { self.take(found.clone(), now).map(Some) } else { Ok(None) };
         if found.revoked == self.last.revoked || matches!(both, Ok(Some(_))) {
             return both;
@@ -81,7 +82,8 @@ impl CredentialFiles {
         self.check_owner(&credential)?;
         if self.last.pem != found.pem {
             credential.check_time(now)?;
-            // Parse the old files with the new list, because a revoked CA does not have to stay trusted.
+            // The new files must still trust one of the old CAs, unless all of those are revoked. Parsing the
+            // old files with the new revocation list leaves out the revoked CAs.
             let before = FileContents { pem: self.last.pem.clone(), revoked: found.revoked.clone() }.parse();
             let is_kept = |root| credential.trusted.roots.contains(root);
             if before.as_ref().is_ok_and(|before| !before.trusted.roots.iter().any(is_kept)) {

@@ -28,7 +28,7 @@ fn pair(client: &str, node: &str) -> [Tls; 2] {
     [credential(client).dial(), credential(node).accept()]
 }
 
-/// Feeds `cipher` to `tls`, and responds immediately if it completes a hello.
+/// Feeds `cipher` to `tls`, and responds immediately if those bytes complete a TLS `ClientHello`.
 fn give(tls: &mut Tls, cipher: &[u8], plain: &mut BytesMut) -> Result<(), TlsError> {
     tls.open(cipher, plain)?;
     tls.respond(plain)
@@ -220,7 +220,7 @@ fn flood_of_change_cipher_spec_records_is_rejected() {
 }
 
 #[test]
-#[expect(deprecated)] // see `credential.rs`
+#[expect(deprecated)] // the `ring` provider is deprecated; see `ring_provider`
 fn flood_of_empty_records_is_rejected() {
     use rustls::crypto::cipher::{OutboundChunks, OutboundPlainMessage};
     use rustls::crypto::ring;
@@ -323,8 +323,8 @@ fn rejected_certificate_is_explained_on_both_sides() {
     assert!(client_says.contains("does not trust the CA"), "{client_says}");
 }
 
-/// Returns two client-node pairs. The client of the first and the node of the second present `count` CAs. All
-/// these CAs have the same name, so any of them could have signed any other.
+/// Returns two client-node pairs in which one side presents `count` CAs: the client in the first pair, and
+/// the node in the second. All these CAs have the same name, so any of them could have signed any other.
 fn with_many_cas(count: usize) -> [[Tls; 2]; 2] {
     let (ca, unauthenticated) = (TestCa::new(), TestCa::new());
     let mut trusted = RootCertStore::empty();
@@ -399,7 +399,8 @@ fn node_certificate_that_peers_would_reject_fails_to_load() {
     let read = |pem: String| {
         Credential::from_pem(pem.as_bytes(), Revoked::default()).map_err(|error| error.to_string())
     };
-    // Both CAs have the same name.
+    // Pair a certificate from `other` with `ca`. Both CAs have the same name, so only the signature reveals
+    // the mismatch.
     let local = other.issue(NODE_1);
     let strange = local[..local.len() - other.pem().len()].to_owned() + &ca.pem();
     assert!(read(strange).unwrap_err().contains("node 1 was signed by an untrusted CA"));
@@ -442,9 +443,10 @@ fn certificate_from_a_revoked_ca_is_rejected() {
     // Either Alice presents the intermediate CA, or the node trusts it directly.
     let shown = [alice.clone() + &root.pem(), node.clone()];
     let known = [alice.replace(&below.pem(), &root.pem()), node + &below.pem()];
-    for ([alice, node], why) in
-        [(shown, "(serial 4fa2) in its chain was revoked"), (known, "(serial 4fa2), which was revoked")]
-    {
+    for ([alice, node], why) in [
+        (shown, "(serial 4fa2) in the certificate's chain was revoked"),
+        (known, "(serial 4fa2), which was revoked"),
+    ] {
         for (list, rejection) in [("beef\n", ""), ("4fa2\n", why)] {
             let node = Credential::from_pem(node.as_bytes(), Revoked::parse(list).unwrap()).unwrap();
             let [_, node_says] = handshake_errors([credential(&alice).dial(), node.accept()]);
@@ -504,7 +506,8 @@ fn endless_credential_file_is_rejected() {
     assert!(error.starts_with("the file cannot be read: it is larger than 1 MiB"), "{error}");
 }
 
-/// Reads the files twice, as a change needs in order to take effect, and returns the second result.
+/// Reads the files twice and returns the second result, because a change takes effect only on the second
+/// read.
 fn read_twice(files: &mut CredentialFiles) -> Result<Option<Credential>, CredentialError> {
     assert!(matches!(files.read(NOW), Ok(None) | Err(_)), "a change must not take effect on the first read");
     files.read(NOW)

@@ -1,4 +1,5 @@
-//! Files and chains as other tools produce them, and peers that present a certificate without its key.
+//! Tests PEM files and certificate chains produced by other tools, and peers that present a certificate
+//! without having its private key.
 
 use std::fs;
 
@@ -18,7 +19,8 @@ fn intermediate(parent: &TestCa, name: &str, change: impl FnOnce(&mut Certificat
     TestCa(CertifiedIssuer::signed_by(params, key, &parent.0).unwrap())
 }
 
-/// Reads a directory whose `tls.key` and `tls.crt` together hold `key_and_chain`.
+/// Loads a credential from a temporary directory. `key_and_chain` is split into `tls.key` and `tls.crt`, and
+/// `ca` is written to `ca.crt`.
 fn from_directory(key_and_chain: &str, ca: &str) -> Result<Credential, CredentialError> {
     let directory = TempDir::new().unwrap();
     let (key, chain) = key_and_chain.split_at(key_and_chain.find("-----BEGIN CERT").unwrap());

@@ -74,8 +74,8 @@ pub enum Outcome {
     },
 }
 
-/// The space to reserve for an encoded write in addition to its key and values. A long client name needs
-/// more.
+/// The buffer space reserved for an encoded write in addition to its key and values. The buffer grows if a
+/// long client name does not fit.
 const USUAL_OVERHEAD_BYTES: usize = 64;
 
 /// A state machine command, carried in a log entry.
@@ -83,8 +83,8 @@ const USUAL_OVERHEAD_BYTES: usize = 64;
 pub enum Command {
     /// A write from a plain-text client.
     Write(Write),
-    /// A write from a client with a certificate. The leader adds the account, so that every node charges the
-    /// same identity.
+    /// A write from a client with a certificate. The leader adds the client's account (a hash of its name),
+    /// so that every node counts the session against the same user's limit.
     AuthenticatedWrite(Account, Write),
     /// Removes the ephemeral sessions that have expired as of this entry's timestamp.
     ExpireSessions,

@@ -5,7 +5,8 @@ use crate::wire::MAX_MEMBERS;
 use crate::wire::entry::MemberRecord;
 use crate::wire::layout::{Line, UpTo, layout};
 
-/// A requested membership change. The leader records it as a goal and carries it out in steps.
+/// A requested membership change. The leader records the desired result in the configuration, and then
+/// carries out the change in steps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
     /// Invites a new node to join the cluster.
@@ -43,8 +44,9 @@ pub enum MemberChange {
     },
 }
 
-/// Identifies the configuration that a client has seen: the latest one in the log of this term's leader. The
-/// term is needed because a later leader may have a different configuration at the same index.
+/// Identifies the configuration that a client has seen, by the leader's term and the configuration's index in
+/// that leader's log. The term is needed because a later leader may have a different configuration at the
+/// same index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SeenMembers {
     /// The term of the leader that reported the configuration.
@@ -56,8 +58,8 @@ pub struct SeenMembers {
 /// The leader's view of the cluster's members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberList {
-    /// Identifies this configuration. A change request includes it, so that the leader can detect concurrent
-    /// changes.
+    /// The term and index of the listed configuration. A client sends them back with a change request, so
+    /// that the leader can detect concurrent changes.
     pub seen: SeenMembers,
     /// The members, sorted by id.
     pub members: Vec<MemberInfo>,

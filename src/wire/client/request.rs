@@ -66,19 +66,21 @@ pub enum RequestBody {
     ListSessions,
     /// Makes the receiving node take a snapshot. The node responds once the snapshot is durable.
     Snapshot,
-    /// Requests the next chunk of a backup. The first request names no snapshot, and the node picks one that
-    /// includes all writes acknowledged so far. If a response names a different snapshot than its request,
-    /// the backup restarts.
+    /// Requests the next chunk of a backup. For the first request, `snapshot` is `None` and the node picks a
+    /// snapshot that includes all writes acknowledged so far. If a later response carries a different
+    /// snapshot id, the client must restart the backup.
     Backup {
-        /// The snapshot that the client has received up to `offset`, or `None` in the first request.
+        /// The snapshot of which the client has received the first `offset` bytes, or `None` in the first
+        /// request.
         snapshot: Option<SnapshotId>,
         /// The byte offset of the requested chunk in the snapshot file.
         offset: u64,
     },
     /// Requests the leader's view of the members.
     Members,
-    /// Changes the membership. Only the leader accepts it, and only if the configuration is still the one in
-    /// `seen`. The leader responds once the goal is committed.
+    /// Changes the membership. Only the leader accepts this request, and only if the configuration is still
+    /// the one in `seen`. The leader responds once it has committed the intent to make the change, which may
+    /// be before the change is complete.
     ChangeMembers {
         /// The configuration that the change is based on. See [`super::MemberList::seen`].
         seen: SeenMembers,
@@ -113,8 +115,9 @@ layout! { struct Request { id, time_left_ms, unresponsive_leader, body } }
 layout! { struct UnresponsiveLeader { id, term } }
 
 impl RequestBody {
-    /// Copies the request's keys and values. A decoded request holds slices of its connection's input buffer,
-    /// and would keep that whole buffer allocated while it waits.
+    /// Copies the request's keys and values into separate allocations. A decoded request holds slices of its
+    /// connection's input buffer, and would otherwise keep that whole buffer allocated while the request is
+    /// pending.
     pub fn detach(&mut self) {
         let fields = match self {
             RequestBody::Write(write) => match &mut write.operation {

@@ -84,9 +84,9 @@ pub enum RequestError {
         /// The leader of that term, if the node knows it.
         leader: Option<MemberAddress>,
     },
-    /// No leader became known during the time for which a node holds a request.
+    /// The node held the request while waiting for a leader, but none became known in time.
     NoLeader,
-    /// A limit has been reached. The client should retry later.
+    /// The node has reached a resource limit, which the text describes. The client should retry later.
     Busy(String),
     /// A key or value exceeds its size limit.
     TooLarge(String),
@@ -98,8 +98,8 @@ pub enum RequestError {
     SessionExpired {
         /// The current cluster time, from which the client can generate a new id.
         cluster_time: ClusterTime,
-        /// Whether the id never had a session and never will, so that none of its writes can be applied. If
-        /// false, the outcome of earlier attempts is unknown.
+        /// True if the client id never had a session and never will, so that none of its writes can be
+        /// applied. If false, the outcome of earlier attempts is unknown.
         unused: bool,
     },
     /// The sequence number is older than the session's cached results. This attempt was not applied, but an
@@ -117,8 +117,8 @@ pub enum RequestError {
     NoCluster(String),
     /// The membership change was rejected. The text says why, and what to do.
     Members(String),
-    /// The membership has changed since the client listed it, or is about to. The client can list it again
-    /// and retry.
+    /// The membership has changed since the client listed it, or another change is pending. The client can
+    /// list the members again and retry.
     MembersMoved,
     /// The client's certificate lacks a permission, which the text names.
     Forbidden(String),
@@ -173,8 +173,8 @@ layout! {
 }
 
 impl RequestError {
-    /// Returns whether this attempt was certainly not applied and never will be. Earlier attempts may have
-    /// been.
+    /// Returns whether the failed attempt was certainly not applied and never will be. An earlier attempt of
+    /// the same request may still have been applied.
     #[must_use]
     pub fn is_definite(&self) -> bool {
         !matches!(self, RequestError::LeadershipLost)

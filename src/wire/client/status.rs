@@ -44,7 +44,7 @@ pub struct NodeStatus {
     pub last_index: LogIndex,
     /// The node's sync setting and disk space.
     pub disk: DiskStatus,
-    /// The node's exposure and certificate state.
+    /// Whether the node accepts plain-text connections from other machines, and when its certificates expire.
     pub security: SecurityStatus,
     /// The node's software version.
     pub version: String,
@@ -61,7 +61,8 @@ pub struct DiskStatus {
     pub fsync: bool,
     /// The free disk space in bytes, or `u64::MAX` if it is unknown.
     pub free_bytes: u64,
-    /// The free space that the node needs. It is low on space exactly while `free_bytes` is less.
+    /// The free disk space that the node needs for its next snapshot and its log. The node is low on space
+    /// while `free_bytes` is below this value.
     pub reserve_bytes: u64,
 }
 
@@ -76,7 +77,8 @@ pub struct SecurityStatus {
     /// The name of the CA that expires at `certificate_expires`, or empty if the node's certificate expires
     /// first.
     pub expiring_ca: String,
-    /// Why the certificate files could not be reloaded, and the consequence. Empty if there is no error.
+    /// A message that says why the certificate files could not be reloaded and what effect that has. Empty if
+    /// there is no error.
     pub last_error: String,
 }
 

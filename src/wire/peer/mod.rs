@@ -64,9 +64,10 @@ pub enum Message {
     InstallSnapshotResponse(InstallSnapshotResponse),
     /// Informs the receiver that it has become a member of the cluster.
     JoinAccept(JoinAccept),
-    /// Informs the leader that an invited node wants to join.
+    /// Informs the leader that a node that the operator has added wants to join.
     JoinRequest(JoinRequest),
-    /// Reports the sender's disk space, connections and known high-water marks. No response depends on it.
+    /// Reports the sender's disk space, its connections, and the furthest progress that it knows for each
+    /// member. This message has no response.
     PeerStatus(PeerStatus),
 }
 
@@ -79,7 +80,8 @@ pub struct PreVote {
     pub last_log_index: LogIndex,
     /// The term of the sender's last log entry.
     pub last_log_term: Term,
-    /// A counter of the sender's pre-vote rounds, used to recognize stale responses.
+    /// A number that increases with each of the sender's pre-vote attempts. Responses repeat it, so that the
+    /// sender can ignore responses to earlier attempts.
     pub round: u64,
 }
 
@@ -89,7 +91,7 @@ pub struct PreVoteResponse {
     /// The requested term if the vote is granted. Otherwise the responder's term, which the pre-candidate
     /// adopts if it is higher.
     pub term: Term,
-    /// The round of the pre-vote that this responds to.
+    /// The `round` number of the pre-vote request, which identifies the attempt that this responds to.
     pub round: u64,
     /// Whether the responder would vote for the pre-candidate.
     pub vote_granted: bool,
@@ -104,8 +106,8 @@ pub struct RequestVote {
     pub last_log_index: LogIndex,
     /// The term of the candidate's last log entry.
     pub last_log_term: Term,
-    /// Whether the old leader requested this election with TimeoutNow. If so, leader stickiness does not
-    /// apply.
+    /// Whether the old leader requested this election with TimeoutNow. If so, a voter may grant its vote even
+    /// though it has recently heard from a leader.
     pub leadership_transfer: bool,
 }
 
@@ -169,7 +171,8 @@ pub struct Heartbeat {
     pub term: Term,
     /// The leader's commit index, limited to the index up to which the follower's log is known to match.
     pub commit: LogIndex,
-    /// The number of this heartbeat round within the term, starting at 1. Zero requests no response.
+    /// A number that counts the leader's heartbeat broadcasts within the term, starting at 1. The response
+    /// repeats it. Zero means that no response is wanted.
     pub round: u64,
 }
 
@@ -178,8 +181,9 @@ pub struct Heartbeat {
 pub struct HeartbeatResponse {
     /// The follower's current term.
     pub term: Term,
-    /// The round that this responds to, or 0 if the heartbeat was from an earlier term. Round numbers restart
-    /// in each term, so an old one could mislead a leader that was re-elected.
+    /// The `round` number of the heartbeat that this responds to, or 0 if that heartbeat was from an earlier
+    /// term. The numbers restart in each term, so a re-elected leader could mistake an old one for a response
+    /// to a new heartbeat.
     pub round: u64,
 }
 
@@ -239,11 +243,11 @@ pub struct InstallSnapshotResponse {
 /// A follower's progress in receiving a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InstallResult {
-    /// The follower has the bytes before `offset` and is waiting for the rest. They are not necessarily
-    /// durable: an offset of 0 can mean that it has lost them.
+    /// The follower has the snapshot's bytes before `offset` and is waiting for the rest. The bytes are not
+    /// necessarily durable, so a follower that loses them reports offset 0 again.
     Received {
-        /// The offset of the chunk that this responds to. If it is greater than `offset`, the chunk was
-        /// dropped.
+        /// The offset of the chunk that this responds to. If it is greater than `offset`, earlier bytes are
+        /// missing and the follower has discarded the chunk.
         chunk: u64,
         /// The offset of the next byte that the follower needs.
         offset: u64,
@@ -253,8 +257,9 @@ pub enum InstallResult {
 }
 
 impl Message {
-    /// Returns the term to compare under the Raft paper's "All Servers" rule. Returns `None` for messages
-    /// without a term, and for pre-votes and granted pre-vote responses, whose term has not started yet.
+    /// Returns the term that the receiver must compare with its current term ("Rules for Servers" in Figure 2
+    /// of the Raft paper). Returns `None` for messages without a term, and for pre-votes and granted pre-vote
+    /// responses, whose term has not started yet.
     #[must_use]
     pub fn term(&self) -> Option<Term> {
         match self {

@@ -9,14 +9,15 @@ use crate::wire::layout::{UpTo, layout};
 pub struct DiskSpace {
     /// The free space in bytes, or `u64::MAX` if it is unknown.
     pub free_bytes: u64,
-    /// The free space that the node needs for its next snapshot and its log. With less, `level` is not `Enough`.
+    /// The free space that the node needs for its next snapshot and its log. With less, `level` is not
+    /// `Enough`.
     pub reserve_bytes: u64,
-    /// Which client writes the free space allows.
+    /// Which client writes the node accepts with this much free space.
     pub level: SpaceLevel,
 }
 
-/// Which client writes a node's free space allows. Elections, no-op entries and session expiry are never
-/// blocked.
+/// Which client writes a node accepts, given its free disk space. Elections, no-op entries and session expiry
+/// are never blocked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SpaceLevel {
     /// No writes are allowed, because the log is about to run out of space.
@@ -49,7 +50,8 @@ layout! {
 pub struct PeerStatus {
     /// The free space on the sender's disk.
     pub disk_space: DiskSpace,
-    /// The high-water marks that the sender knows for itself and its peers, sorted by member.
+    /// The furthest progress that the sender knows for itself and each peer, sorted by member. Used to detect
+    /// a data directory that was rolled back.
     pub high_water_mark: Vec<(Member, HighWaterMark)>,
     /// The members that the sender is connected to.
     pub links: Vec<Member>,

@@ -28,7 +28,8 @@ fn leaderless() -> (World, usize) {
     (world, 2)
 }
 
-/// Sends `count` requests as one identity, which must be too many, and then one as another, which must be accepted.
+/// Sends `count` requests as one identity, which must be too many, and then one as another, which must be
+/// accepted.
 fn assert_shared((mut world, node): (World, usize), count: u64, body: impl Fn(u64) -> RequestBody) -> World {
     world.node(node).on_client_hello(CLIENT, Account(1));
     world.node(node).on_client_hello(OTHER, Account(2));

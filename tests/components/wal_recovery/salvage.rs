@@ -112,7 +112,8 @@ fn truncated_last_segment_is_reported_as_a_loss() {
     assert!(salvaged.loss.is_some());
 }
 
-/// Writes a random log in which new leaders overwrite entries. Returns the entries as they were after each record.
+/// Writes a random log in which new leaders overwrite entries. Returns the entries as they were after each
+/// record.
 fn directory_with_elections(seed: u64) -> (SimDisk, Vec<Vec<Entry>>) {
     let (disk, mut rng) = (SimDisk::new(seed), Rng::seed_from_u64(seed));
     let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(9)).unwrap();

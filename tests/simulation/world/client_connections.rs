@@ -215,7 +215,8 @@ impl World {
         self.clients.lines.get(&pipe).is_some_and(|line| !matches!(line.owner, Owner::OperatorOfImpostor(..)))
     }
 
-    /// Closes the operators' connections to an impostor, so that no late dial reaches the next process at `site`.
+    /// Closes the operators' connections to an impostor, so that no late dial reaches the next process at
+    /// `site`.
     pub(super) fn disconnect_operators_of_impostor(&mut self, site: usize) {
         self.clients
             .lines

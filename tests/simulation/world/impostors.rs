@@ -1,9 +1,9 @@
 //! Byte mode: impostors, which are processes that run under a node's id without its current data directory.
 //!
-//! An impostor is a clone beside its original, a node that was rolled back to an older image of its directory, or a node
-//! that starts with an empty directory and the command line that bootstrapped the cluster. It runs the real server code,
-//! but the checker keeps no record of it. The members stay under all rules, so any effect that an impostor has on their
-//! logs, votes or lives is a violation.
+//! An impostor is a clone beside its original, a node that was rolled back to an older image of its
+//! directory, or a node that starts with an empty directory and the command line that bootstrapped the
+//! cluster. It runs the real server code, but the checker keeps no record of it. The members stay under all
+//! rules, so any effect that an impostor has on their logs, votes or lives is a violation.
 //!
 //! Three things are not promised, and the simulator keeps them out of the run:
 //!
@@ -38,7 +38,8 @@ const BOOTSTRAP_WATCH: Duration = Duration::from_secs(2);
 
 /// The impostors of a run, and the images that they start from.
 ///
-/// Invariants: every machine in `running` has a process. A node has no process while an impostor runs at its site.
+/// Invariants: every machine in `running` has a process. A node has no process while an impostor runs at its
+/// site.
 #[derive(Default)]
 pub(super) struct Impostors {
     /// The running impostors, by site.
@@ -105,8 +106,8 @@ impl World {
         images.push(machine.fork(self.streams.disks.u64()));
     }
 
-    /// Starts a clone of a node's directory, or of an image of it, in place of the previous clone. The clone advertises
-    /// either its own address or the original's.
+    /// Starts a clone of a node's directory, or of an image of it, in place of the previous clone. The clone
+    /// advertises either its own address or the original's.
     pub(super) fn start_clone(&mut self, node: usize) {
         let site = self.site_of_clone();
         self.end_impostor(site, End::Kill);
@@ -133,8 +134,8 @@ impl World {
         }
     }
 
-    /// Restarts a node from an image of its directory. In half of the cases all other nodes are stopped first, so that an
-    /// image in which the node was the only voter starts to lead.
+    /// Restarts a node from an image of its directory. In half of the cases all other nodes are stopped
+    /// first, so that an image in which the node was the only voter starts to lead.
     pub(super) fn roll_back(&mut self) {
         if self.impostors.displace_any() || self.impostors.images.is_empty() {
             return;
@@ -143,7 +144,8 @@ impl World {
         let image = if rng.chance(400_000) { 0 } else { rng.index(self.impostors.images.len()) };
         let mut machine = self.impostors.images[image].fork(self.streams.disks.u64());
         let node = machine.index;
-        // A real boot number rises by a random step, so the image may get a lower or a higher one than its node had.
+        // A real boot number rises by a random step, so the image may get a lower or a higher one than its
+        // node had.
         if rng.chance(500_000) {
             machine.raise_boot(self.checker.last_boot(machine.member()), self.plan.disk.segment_bytes);
         }
@@ -175,8 +177,8 @@ impl World {
         }
     }
 
-    /// Checks that empty nodes do not bootstrap a second cluster while a member can dial them. This holds only if the dial
-    /// arrives in time, so it is checked once all faults are healed.
+    /// Checks that empty nodes do not bootstrap a second cluster while a member can dial them. This holds
+    /// only if the dial arrives in time, so it is checked once all faults are healed.
     pub(crate) fn check_no_second_bootstrap(&mut self) {
         if !self.plan.has(Fault::EmptyDirectories) {
             return;
@@ -238,7 +240,8 @@ impl World {
         self.release_held(false);
     }
 
-    /// Stops an impostor. The operator then starts the node with its current directory, or treats that as lost.
+    /// Stops an impostor. The operator then starts the node with its current directory, or treats that as
+    /// lost.
     pub(super) fn on_impostor_noticed(&mut self, site: usize, number: u64) {
         if self.impostors.process(site).is_some_and(|process| process.number == number) {
             self.end_impostor(site, End::Kill);
@@ -270,15 +273,16 @@ impl World {
         }
     }
 
-    /// Prepares a node's start after a rollback. Members that accepted the image reject lower boot numbers, and
-    /// `docs/formats.md` advises restarting the current directory until its number is higher.
+    /// Prepares a node's start after a rollback. Members that accepted the image reject lower boot numbers,
+    /// and `docs/formats.md` advises restarting the current directory until its number is higher.
     pub(super) fn overtake_rolled_back_boot(&mut self, node: usize) {
         if let Some(boot) = self.impostors.boots.remove(&self.nodes[node].member()) {
             self.nodes[node].raise_boot(boot, self.plan.disk.segment_bytes);
         }
     }
 
-    /// Sends writes and a member change to an impostor that leads, so that its history diverges from the cluster's.
+    /// Sends writes and a member change to an impostor that leads, so that its history diverges from the
+    /// cluster's.
     pub(super) fn use_impostor(&mut self, site: usize, number: u64) {
         let Some(process) = self.impostors.process(site).filter(|process| process.number == number) else {
             return;
@@ -346,7 +350,8 @@ impl World {
         }
     }
 
-    /// Returns whether the empty directory at `site` may join the cluster. Then it is no impostor, but a new member.
+    /// Returns whether the empty directory at `site` may join the cluster. Then it is no impostor, but a new
+    /// member.
     fn is_invited(&self, site: usize) -> bool {
         let awaits = |all: &Configuration| all.record(id_of(site)).is_some_and(MemberRecord::is_awaited);
         let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());

@@ -89,7 +89,8 @@ impl World {
             // The new leader may be a faulty node.
             self.run_until(self.now + self.plan.timing.election_max * SETTLING_TIMEOUTS);
         }
-        // A leader's slow disk shows only at the next write, which may come late; then that leader is rightly deposed.
+        // A leader's slow disk shows only at the next write, which may come late; then that leader is rightly
+        // deposed.
         let has_slow_disk = |leader: usize| self.nodes[leader].slow_until.0 == Instant::MAX;
         if self.leader().is_some_and(has_slow_disk) {
             self.run_until(self.now + STABLE + self.plan.timing.election_max * SETTLING_TIMEOUTS);

@@ -317,8 +317,9 @@ impl World {
         last == now && now.is_some_and(is_whole)
     }
 
-    /// Checks that a removed node has exited if a member can establish its removal: one that has applied the removal, and
-    /// runs where the removed node's latest configuration has it. A node without entries waits for another invitation.
+    /// Checks that a removed node has exited if a member can establish its removal: one that has applied the
+    /// removal, and runs where the removed node's latest configuration has it. A node without entries waits
+    /// for another invitation.
     pub(super) fn check_others_know(&self) {
         let members = self.members();
         for node in (0..self.plan.nodes).filter(|node| !members.contains(node)) {

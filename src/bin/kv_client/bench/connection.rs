@@ -12,19 +12,20 @@ use kvstore::wire::client::Request;
 use kvstore::wire::hello::ServerHello;
 use mio::{Registry, Token};
 
-/// A connection to one node. Request ids encode the lane that sent them: see [`Numbering`].
+/// A benchmark client's connection to one node. The client's lanes (sessions with one request in flight each)
+/// share it, so each request id encodes its lane: see [`Numbering`].
 #[derive(Debug)]
 pub(super) struct BenchConnection {
     pub(super) line: Line<TcpSocket>,
-    /// The credential for the TLS handshake, which starts only once TCP has connected. A TLS hello is
-    /// expensive to compute, and many dials are refused when a node dies.
+    /// The credential for the TLS handshake. The handshake starts only once TCP has connected, because
+    /// computing a TLS hello is expensive and would be wasted on every refused dial to a dead node.
     tls: Option<Credential>,
     /// The `HOST:PORT` of the node.
     pub(super) address: String,
     /// The node's server hello. No requests are sent until it arrives.
     pub(super) server_hello: Option<ServerHello>,
-    /// The index of the client that owns this connection. `links` lists the lanes that use it, each with its
-    /// link id.
+    /// The index of the client that owns this connection. `links` lists the client's lanes (sessions) that
+    /// use the connection, each with the id by which that lane knows it.
     pub(super) client: usize,
     pub(super) links: Vec<(usize, LinkId)>,
     /// When bytes were last sent or received.
@@ -83,12 +84,13 @@ impl BenchConnection {
                 arrivals.push(said);
             }
         }
-        // Reading may have produced TLS handshake output.
+        // Reading may have advanced the TLS handshake and produced bytes to send, so flush them.
         if self.line.stream.has_output() { self.flush(now) } else { Ok(()) }
     }
 }
 
-/// Maps the request ids of a client's lanes onto the single id space of a shared connection.
+/// Makes request ids unique on a connection that several lanes (sessions of one client) share, by encoding
+/// the lane number in each id.
 ///
 /// Invariant: `split` is the inverse of `join` for every lane below `lanes`.
 #[derive(Clone, Copy, Debug)]

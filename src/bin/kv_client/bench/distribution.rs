@@ -101,7 +101,8 @@ fn zeta(items: u64) -> f64 {
     first + integral(items) - integral(EXACT) + (term(items) - term(EXACT)) / 2.0
 }
 
-/// Hashes a rank with FNV-1a, which is how YCSB scatters ranks over the keys.
+/// Hashes a popularity rank with FNV-1a, as YCSB does, so that the popular keys are scattered over the key
+/// space.
 fn fnv(rank: u64) -> u64 {
     const OFFSET: u64 = 0xCBF2_9CE4_8422_2325;
     const PRIME: u64 = 0x0000_0100_0000_01B3;
@@ -126,7 +127,8 @@ mod tests {
         counts
     }
 
-    /// Returns the exact zipfian probability of drawing one of the `first` ranks out of `items`.
+    /// Returns the exact zipfian probability that a draw from `items` ranks is among the `first` most popular
+    /// ones.
     fn law(first: u64, items: u64) -> f64 {
         let sum = |upto: u64| (1..=upto).map(|rank| (rank as f64).powf(-THETA)).sum::<f64>();
         sum(first) / sum(items)

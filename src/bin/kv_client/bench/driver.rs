@@ -26,7 +26,7 @@ use super::pace::Pace;
 use super::sockets::{ConnectionPool, SocketPoll};
 use super::workload::{Task, TaskKind, Workload};
 
-/// The client index of idle connections, which belong to no client.
+/// The placeholder client index of the idle connections that `--idle` opens, which belong to no client.
 const NO_CLIENT: usize = usize::MAX;
 /// The maximum number of concurrent dials for idle connections, because a listener's accept queue is short.
 const MAX_CONCURRENT_DIALS: usize = 256;
@@ -40,7 +40,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 struct Lane {
     session: Session,
     client: usize,
-    /// Maps each of the session's link ids to a slot in the connection pool.
+    /// Maps each link id (the session's name for a connection) to that connection's slot in the pool.
     links: Vec<(LinkId, usize)>,
     /// The request in flight, or `None` if the lane is free.
     task: Option<InFlightRequest>,
@@ -50,7 +50,7 @@ struct Lane {
 #[derive(Debug)]
 struct InFlightRequest {
     task: Task,
-    /// When the request was due. Its latency is measured from this time.
+    /// When the request was scheduled to be sent. Its latency is measured from this time.
     intended: Instant,
 }
 
@@ -75,11 +75,11 @@ pub(super) struct Concurrency {
     pub(super) pipeline: usize,
 }
 
-/// The event loop that drives all benchmark clients.
+/// The event loop that drives all benchmark clients. A lane is a session with at most one request in flight.
 ///
 /// Invariants: lane `l` of client `c` has index `c * pipeline + l`. A lane is in `free` exactly when it has
-/// no task. `due[lane]` is when its session must be pulled again, and `next_due` is no later than any entry
-/// of `due`.
+/// no request in flight. `due[lane]` is when its session must be polled for actions again, and `next_due` is
+/// no later than any element of `due`.
 pub(super) struct Driver {
     socket_poll: SocketPoll,
     clock: Clock,
@@ -96,8 +96,8 @@ pub(super) struct Driver {
     timeout: Duration,
     /// The most recently reported leader.
     leader: Option<NodeId>,
-    /// The first cluster that a server hello named. All clients stick to it, even though they start at
-    /// different nodes.
+    /// The cluster id in the first server hello that had one. Connections to any other cluster are closed, so
+    /// that clients that start at different nodes all measure the same cluster.
     cluster: Option<ClusterId>,
 }
 
@@ -176,7 +176,8 @@ impl Driver {
                 // Idle connections belong to no client, so responses on them are ignored.
                 let address = &endpoints[dialled % endpoints.len()];
                 if self.connections.dial(self.socket_poll.registry(), address, NO_CLIENT, now).is_err() {
-                    break; // The name is still being resolved, or the process is out of file descriptors.
+                    // The host name is still being resolved, or the process is out of file descriptors.
+                    break;
                 }
                 dialled += 1;
             }
@@ -229,8 +230,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Assigns due requests to free lanes. Returns when the next request is due, or `None` if there are no
-    /// more.
+    /// Starts the requests that are due, one on each free lane (idle session). Returns when the next request
+    /// is due, or `None` if the run has no more requests.
     fn send_what_is_due(&mut self, now: Instant, load: &mut Load<'_>) -> Option<Instant> {
         if load.is_over.load(Ordering::Relaxed) {
             load.pace.stop(now);
@@ -269,7 +270,8 @@ impl Driver {
         }
     }
 
-    /// Performs the actions of a lane's session until it has to wait.
+    /// Performs the actions (dial, send, close) that the session of `lane` asks for, until the session has to
+    /// wait.
     fn drive(&mut self, lane: usize, now: Instant) {
         loop {
             match self.lanes[lane].session.pull(now) {
@@ -290,7 +292,8 @@ impl Driver {
         }
     }
 
-    /// Attaches the lane to its client's connection to `address`, and dials one if there is none.
+    /// Handles a session's request to dial `address`. Reuses the connection that another session of the same
+    /// client has to that address, or else opens a new one.
     fn dial(&mut self, lane: usize, link: LinkId, address: &str, now: Instant) {
         let client = self.lanes[lane].client;
         let pipeline = self.numbering.lanes as usize;
@@ -328,7 +331,7 @@ impl Driver {
         }
     }
 
-    /// Removes a connection, and reports the loss to every lane that used it.
+    /// Removes a connection, and reports the loss to every session that used it.
     fn lose(&mut self, slot: usize, now: Instant, why: &LastError) {
         for (lane, link) in self.connections.remove(slot).links {
             self.lanes[lane].links.retain(|(own, _)| *own != link);

@@ -123,7 +123,8 @@ impl Measurements {
         self.clock.last_response = now;
     }
 
-    /// Records `now` as the end of the run, and counts the time since the last response as a gap.
+    /// Records `now` as the end of the run. The time since the last response counts towards the longest gap
+    /// between responses.
     pub(super) fn on_end(&mut self, now: Instant) {
         let gap = now.since(self.clock.last_response);
         self.clock.longest_gap = self.clock.longest_gap.max(gap);

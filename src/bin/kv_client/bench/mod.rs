@@ -1,8 +1,8 @@
 //! `kv_client bench`: generates load and measures throughput and latency.
 //!
-//! It runs three phases on the same connections. A warm-up sends one request per lane, which opens the
-//! connections and sessions. With `--fill`, the second phase writes every key once. Only the third phase is
-//! measured.
+//! The benchmark runs three phases on the same connections. A warm-up sends one request per session, which
+//! opens the connections and sessions. With `--fill`, the second phase writes every key once. Only the third
+//! phase is measured.
 //!
 //! [`arguments`] defines the options. [`workload`] and [`distribution`] generate the requests, and [`pace`]
 //! schedules them. [`driver`] sends them, using [`sockets`] and [`connection`]. [`measurements`] records the
@@ -35,17 +35,17 @@ use measurements::{Interval, Measurements};
 use pace::{Pace, StopCondition};
 use workload::{Task, Workload};
 
-/// The benchmark assumes that the cluster is gone, and stops, if no request succeeds for this many request
-/// timeouts.
+/// The benchmark stops if no request succeeds for this many times the request timeout, because the cluster is
+/// then probably down.
 const MAX_FAILED_TIMEOUTS: u32 = 12;
 
-/// How many lanes connect at a time. TLS handshakes are slow on both sides, so if all started together, many
-/// would time out and be redialled.
+/// How many sessions connect at a time during the warm-up. TLS handshakes are slow on both sides, so if all
+/// sessions connected together, many dials would time out and be repeated.
 const MAX_CONCURRENT_CONNECTS: usize = 64;
 
 /// Runs the benchmark, and returns whether every request succeeded.
 pub(crate) fn run(arguments: &BenchArguments, options: &Options, json: bool) -> Result<bool, Failure> {
-    net::raise_descriptor_limit(); // If the limit stays too low, the dials report it.
+    net::raise_descriptor_limit(); // If the limit stays too low, connecting fails later with an error.
     let is_over = end_early_on_signal().map_err(no_poll)?;
     let size = Concurrency { clients: arguments.clients as usize, pipeline: arguments.pipeline as usize };
     let endpoints = &options.endpoints;
@@ -74,13 +74,13 @@ struct Bench<'a> {
     driver: &'a mut Driver,
     workload: Workload,
     is_over: Arc<AtomicBool>,
-    /// How long a phase continues while every request fails.
+    /// How long a benchmark phase may go without a successful request before it is stopped.
     timeout: Duration,
 }
 
 impl Bench<'_> {
-    /// Sends one request on every lane to open its connections. Free lanes are used in FIFO order, so each is
-    /// used once.
+    /// Warms up by sending one request on every lane (session), which opens the lane's connections. Free
+    /// lanes are picked in FIFO order, so each lane gets exactly one request.
     fn connect(&mut self, lanes: usize) -> Result<(), Failure> {
         for begun in (0..lanes).step_by(MAX_CONCURRENT_CONNECTS) {
             let pace = (None, StopCondition::Count(MAX_CONCURRENT_CONNECTS.min(lanes - begun) as u64));
@@ -162,7 +162,8 @@ impl Bench<'_> {
     }
 }
 
-/// Fails if any request of a setup phase failed, since the measurement would then be misleading.
+/// Returns an error if any request of the warm-up or fill phase failed, since the measurement would then be
+/// misleading.
 fn all_answered(measurements: Measurements) -> Result<(), Failure> {
     match measurements.first_error {
         None => Ok(()),

@@ -11,10 +11,11 @@ pub(super) enum StopCondition {
     Count(u64),
 }
 
-/// The schedule of a run's requests.
+/// The schedule of a benchmark run's requests.
 ///
-/// In a closed loop, a request is due as soon as a lane is free. In an open loop, request n is due n periods
-/// after the start, and any wait for a free lane counts towards its latency.
+/// In a closed loop, a request is due as soon as a session is free to send it. In an open loop (`--rate`),
+/// request n is due n / rate seconds after the start, and any wait for a free session counts towards its
+/// latency.
 #[derive(Debug)]
 pub(super) struct Pace {
     began: Instant,
@@ -36,13 +37,14 @@ impl Pace {
         let due = self.rate.map_or(now, |rate| self.intended(rate));
         let goes_on = match self.until {
             StopCondition::Count(count) => self.taken < count,
-            // Nothing is sent after the end, even if it was due earlier. `unsent` counts those requests.
+            // No request is sent after the run's time is up, even one that was due earlier. `unsent` counts
+            // the requests that were left out.
             StopCondition::Elapsed(time) => due.max(now) < self.began + time,
         };
         (goes_on && now < self.stopped_at).then_some(due)
     }
 
-    /// Counts the next request as sent. Call this only after `due` has reported that it is due.
+    /// Counts the next request as sent. Call this only once the time that `due` returned has been reached.
     pub(super) fn take(&mut self) {
         self.taken += 1;
     }

@@ -16,7 +16,7 @@ use super::measurements::{Interval, Measurements};
 pub(super) struct Result<'a> {
     pub(super) arguments: &'a BenchArguments,
     pub(super) measurements: &'a Measurements,
-    /// The number of open-loop requests that were due but never sent.
+    /// The number of requests that `--rate` scheduled, but that were not sent before the run ended.
     pub(super) unsent: u64,
     /// The number of idle connections still open at the end.
     pub(super) idle: usize,

@@ -30,7 +30,7 @@ const POLL_GRAIN: Duration = Duration::from_millis(1);
 /// All connections, indexed by slot, and the buffers and name lookups that they share.
 pub(super) struct ConnectionPool {
     pub(super) slots: Slab<BenchConnection>,
-    /// The slots of the connections that got new output in this turn and need a flush.
+    /// The slots of the connections that got new output in this iteration of the event loop and need a flush.
     pub(super) unsent: Vec<usize>,
     /// The number of connections that are still waiting for their server hello.
     pub(super) unwelcome: usize,
@@ -102,7 +102,7 @@ impl ConnectionPool {
             Some(Err(why)) => format!("the name cannot be resolved: {why}"),
             None => "the name is still being resolved".to_owned(),
         };
-        _ = self.names.look_up(address.to_owned(), || {}); // The next dial uses the result.
+        _ = self.names.look_up(address.to_owned(), || {}); // The next dial uses this lookup's result.
         Err(io::Error::other(why))
     }
 
@@ -142,8 +142,8 @@ impl SocketPoll {
         self.poll.registry()
     }
 
-    /// Waits for a socket event or a timeout. The first timeout has millisecond resolution, and `exactly` has
-    /// microsecond resolution.
+    /// Waits until a socket has an event, or until the earlier of `timeout` and `exactly` has elapsed.
+    /// `timeout` has millisecond resolution, while `exactly` uses a timer with microsecond resolution.
     pub(super) fn wait(
         &mut self,
         timeout: Duration,
@@ -153,8 +153,8 @@ impl SocketPoll {
         let mut timeout = timeout;
         match exactly {
             Some(Duration::ZERO) => timeout = Duration::ZERO,
-            // The poll rounds its timeout up, so even a slightly shorter timeout could expire after
-            // `exactly`.
+            // The poll rounds its timeout up to whole milliseconds, so the precise timer is needed even if
+            // `timeout` is slightly shorter than `exactly`.
             Some(exactly) if exactly < timeout + POLL_GRAIN => self.set_timer(exactly)?,
             _ => {}
         }

@@ -119,8 +119,8 @@ impl Workload {
         self.block.slice(start..start + self.value_bytes)
     }
 
-    /// Reconstructs a full value from the possibly truncated one in a mismatch. Returns `None` for a
-    /// truncated value that this benchmark did not write.
+    /// Reconstructs a key's full value from the possibly truncated value that a failed compare-and-set
+    /// returned. Returns `None` for a truncated value that this benchmark did not write.
     fn whole(&self, current: &[u8], truncated: bool) -> Option<Bytes> {
         if !truncated {
             return Some(Bytes::copy_from_slice(current));

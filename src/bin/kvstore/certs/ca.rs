@@ -13,8 +13,8 @@ use x509_parser::pem::Pem;
 use super::DAY;
 use super::issued::name_of;
 
-/// The lifetime of node and CA certificates: ten years. An expiring node certificate adds little security and
-/// is a common cause of outages.
+/// The lifetime of node and CA certificates: ten years. A shorter lifetime would add little security, and
+/// expired node certificates are a common cause of outages.
 pub(super) const LONG_LIFE: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 /// The DNS name in every node certificate and in no user certificate. Anything that dials a node verifies
 /// this name, whatever the node's address is.
@@ -100,8 +100,8 @@ impl ClusterCa {
 
     /// Generates a key and issues a certificate for it that is valid for `life`.
     ///
-    /// The certificate may outlive the CA's. Nodes and `kv_client` trust the CA's key regardless of its
-    /// expiry, and for other tools the CA can be renewed with the same key.
+    /// The new certificate may outlive the CA's certificate. Nodes and `kv_client` trust the CA's key even
+    /// after its certificate expires. For other tools, the CA's certificate can be renewed with the same key.
     pub(super) fn issue(
         &self,
         identity: &Identity,

@@ -17,7 +17,8 @@ pub(super) const CA_FILE_NAME: &str = "authority.pem";
 /// The file that records every issued certificate, without its key. This allows revoking a certificate whose
 /// file was moved away.
 const ISSUED: &str = "issued.pem";
-/// The first line of [`ISSUED`] once a certificate was revoked. Readers of PEM skip it.
+/// The line that is put at the top of [`ISSUED`] on the first revocation, so that a missing revocation list
+/// can be detected. PEM parsers skip this line.
 const HAS_LIST: &str = "Some of these are revoked: the file \"revoked\" names them.\n";
 /// The name prefix of temporary files.
 const DRAFT: &str = ".kvstore-draft-";
@@ -38,7 +39,8 @@ impl CertsDirectory {
 
     /// Opens a directory that already contains a CA.
     pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
-        // A permission error is reported later, when taking the lock fails.
+        // Report only a missing CA file here. A permission error is reported below, when locking the
+        // directory fails.
         if path.join(CA_FILE_NAME).metadata().is_err_and(|error| error.kind() != ErrorKind::PermissionDenied)
         {
             let dir = path.display();
@@ -88,7 +90,8 @@ impl CertsDirectory {
     pub(super) fn revoked(&self) -> anyhow::Result<Revoked> {
         let list = self.path.join(Revoked::FILE);
         if !list.exists() {
-            // A new list would lack the earlier entries, and nodes would accept those certificates again.
+            // If certificates were revoked before, a missing list is an error. A new list would lack the
+            // earlier revocations, so nodes would accept those certificates again.
             ensure!(
                 !self.read(ISSUED)?.contains(HAS_LIST),
                 "{} is missing, but certificates were revoked: copy it back from a node. If no node \
@@ -104,8 +107,8 @@ impl CertsDirectory {
     /// already exists.
     pub(super) fn begin(&self, files: &[(String, String)], issued: &str) -> anyhow::Result<()> {
         let issued = (ISSUED.to_owned(), issued.to_owned());
-        // Write the CA and the record of issued certificates first. After a crash, missing files can then be
-        // issued and existing ones revoked.
+        // Write the CA and the record of issued certificates first. If the command then crashes, the operator
+        // can still issue the missing credentials and revoke the existing ones.
         let (ca, others) = files.split_at(1);
         let files = ca.iter().chain([&issued]).chain(others);
         // Sync all temporary files before renaming any, so that a full disk leaves nothing behind.
@@ -120,7 +123,7 @@ impl CertsDirectory {
         Ok(())
     }
 
-    /// Writes a new credential file. Fails if `name` already has one.
+    /// Writes the credential file `name.pem`. Returns an error if that file already exists.
     pub(super) fn add(&self, name: &str, made: &NewCertificate) -> anyhow::Result<()> {
         let file = format!("{name}.pem");
         if self.path.join(&file).exists() {
@@ -148,8 +151,8 @@ impl CertsDirectory {
         let mut lines: Vec<String> = self.read(Revoked::FILE)?.lines().map(str::to_owned).collect();
         let new = meant.iter().filter(|issued| !revoked.has(&issued.certificate.serial));
         lines.extend(new.map(|issued| Revoked::line(&issued.certificate.serial, &issued.name())));
-        // Drop expired certificates only when the list is full. They cannot open new connections, but may
-        // still have open ones.
+        // Drop expired certificates from the revocation list only when it is full. An expired certificate
+        // cannot open new connections, but it may still have open ones that revocation must close.
         let expired = known.iter().map(|issued| &issued.certificate).filter(|known| known.expires < now());
         let is_over = |line: &String| expired.clone().any(|known| line.starts_with(&known.serial));
         while lines.len() > Revoked::MAX {
@@ -173,7 +176,8 @@ impl CertsDirectory {
         }
         for issued in meant {
             let file = self.path.join(format!("{}.pem", issued.name()));
-            // Keep the file if it holds a newer certificate.
+            // Delete the credential file only if it contains the revoked certificate. After a renewal it
+            // holds a newer one.
             let found = fs::read_to_string(&file).map_or_else(|_| Ok(Vec::new()), |pem| issued::read(&pem));
             if found.is_ok_and(|found| {
                 found.iter().any(|found| found.certificate.serial == issued.certificate.serial)
@@ -188,7 +192,8 @@ impl CertsDirectory {
     /// revoked.
     fn write(&self, file: &str, made: &NewCertificate, may_replace: bool) -> anyhow::Result<()> {
         let draft = self.draft(file, &made.file)?;
-        // An editor may have removed the final newline, and the parser would then skip the new certificate.
+        // Ensure a newline before the appended certificate. An editor may have removed the file's final
+        // newline, and the PEM parser would then skip the new certificate.
         let issued = format!("{}\n{}", self.read(ISSUED)?.trim_end(), made.certificate);
         self.finish(ISSUED, self.draft(ISSUED, &issued)?, true)?;
         self.finish(file, draft, may_replace)

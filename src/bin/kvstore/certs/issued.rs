@@ -35,7 +35,8 @@ impl IssuedCertificate {
         }
     }
 
-    /// Returns the lifetime that the certificate was issued with, excluding the extra day for clock skew.
+    /// Returns the lifetime that the certificate was issued with, excluding the day by which its start was
+    /// backdated to tolerate clock skew.
     pub(super) fn life(&self) -> Duration {
         let Certificate { begins, expires, .. } = self.certificate;
         Duration::from_secs(expires.abs_diff(begins)).saturating_sub(DAY)

@@ -222,7 +222,7 @@ impl CertsFlags {
     }
 
     /// Renews the CA's certificate. The key stays the same, so all issued certificates are valid under both
-    /// the old and the new one.
+    /// the old and the new CA certificate.
     fn renew_ca(&self, out: &mut Vec<u8>) -> anyhow::Result<()> {
         let folder = CertsDirectory::open(&self.dir)?;
         let ca = folder.ca()?.renewed()?;

@@ -54,7 +54,8 @@ pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let output = error.downcast_ref::<OutputError>();
-            // Print nothing if the reader closed the pipe, but still fail, because not all checks have run.
+            // If standard output is a closed pipe, print no error. Still exit with a failure, because not all
+            // of the demo's checks have run.
             if output.is_none_or(|OutputError(cause)| cause.kind() != ErrorKind::BrokenPipe) {
                 print_error(format_args!("kvstore demo: {error:#}"));
             }

@@ -17,8 +17,8 @@ use super::{OutputError, current_program};
 
 /// The time within which a new leader must be elected after the old one is killed.
 const ELECTION_LIMIT: Duration = Duration::from_millis(500);
-/// Pauses of the machine up to this length are ignored, because they are too short to cause an election or a
-/// retry.
+/// The demo ignores stalls of the whole machine up to this length, because they are too short to cause an
+/// election or a client retry.
 const PAUSE: Duration = Duration::from_millis(75);
 
 /// The demo's cluster and the measurements taken so far.
@@ -70,7 +70,8 @@ impl Quest {
         }
         let leader = self.cluster.wait_until_whole()?;
         let took = start.elapsed().as_millis();
-        // Wait for this log line now, so that it is not attributed to the first failover.
+        // Wait for the first leader's election to appear in its log, so that the line is not mistaken for the
+        // election of the first failover.
         self.cluster.wait_for_line(leader, start, |line| line.contains("elected leader"))?;
         if leader != 0 {
             let instead = format!(
@@ -87,8 +88,8 @@ impl Quest {
         Ok(leader)
     }
 
-    /// Excuses the unexpected event `what` if the machine has paused since `since`, and fails otherwise.
-    /// During a pause, nodes and clients appear unresponsive to each other.
+    /// Returns the unexpected event `what` as an error, unless the whole machine has stalled since `since`. A
+    /// stall makes nodes and clients appear unresponsive to each other, so the event is then only printed.
     fn blame_the_machine(&mut self, since: Instant, what: &str) -> Result<()> {
         let pause = self.pause_between(since, Instant::now());
         ensure!(!pause.is_zero(), "{what}");
@@ -96,7 +97,8 @@ impl Quest {
         Ok(())
     }
 
-    /// Returns the longest pause of the machine in the given period, or zero if none exceeded `PAUSE`.
+    /// Returns the longest stall of the whole machine between `since` and `until`, or zero if none exceeded
+    /// `PAUSE`.
     fn pause_between(&mut self, since: Instant, until: Instant) -> Duration {
         Some(self.bystander.longest(since, until)).filter(|gap| *gap > PAUSE).unwrap_or_default()
     }
@@ -161,15 +163,15 @@ impl Quest {
 
     fn check_all_keys(&mut self, node: usize) -> Result<()> {
         for number in 1..=5 {
-            // Repeat until this node serves the read itself. The client tries other nodes after 250 ms
-            // without a response.
+            // Repeat until `node` serves the read itself. Another node may serve it, because the client tries
+            // other nodes after 250 ms without a response.
             while !self.responds_itself(node, number)? {}
         }
         Ok(())
     }
 
-    /// Reads a key from `node` and checks its value. Returns whether that node served the read. Another node
-    /// may serve it only after a pause of the machine.
+    /// Reads a key through `node` and checks its value. Returns whether that node served the read. A response
+    /// from another node is an error, unless the machine stalled during the read.
     fn responds_itself(&mut self, node: usize, number: u32) -> Result<bool> {
         let (asked, expected) = (Instant::now(), format!("value{number}"));
         let reply = self.cluster.client_of(node)?.get(format!("key{number}"))?;

@@ -16,7 +16,7 @@ use rustix::process::Signal;
 use super::current_program;
 
 const NODES: usize = 3;
-/// The maximum value of `--slow`. A node would reject longer timeouts.
+/// The maximum value of `--slow`. A larger factor would give timeouts that the nodes reject.
 pub(super) const SLOWEST: i64 = 200;
 /// The pause between two background writes, before scaling by `--slow`.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -75,7 +75,8 @@ fn timings(slow: u32) -> Vec<String> {
 /// Writes continuously at a low rate, so that the live view has activity to show.
 fn write_all_the_time(endpoints: &[String], slow: u32) {
     let options = Options::new(endpoints.to_vec()).with_timeout(TIMEOUT * slow);
-    // Writes fail while there is no majority. The view already shows that, so just reconnect.
+    // Writes fail while no majority of the nodes is available. The live view already shows that state, so
+    // ignore the error and reconnect.
     while let Ok(mut client) = Client::connect(options.clone()) {
         for number in 0_u64.. {
             if client.put(format!("key{}", number % 100), number.to_string()).is_err() {
@@ -117,8 +118,8 @@ impl Playground {
         }
     }
 
-    /// Updates the proxies to match the nodes' states. A proxy listens on a separate port, so it must refuse
-    /// connections on behalf of a dead node.
+    /// Configures the proxies between the nodes to match which nodes are dead or cut off. A proxy keeps
+    /// listening when its node dies, so it must refuse connections on that node's behalf.
     fn set_links(&self) {
         for (from, to) in (0..NODES).flat_map(|from| (0..NODES).map(move |to| (from, to))) {
             let (cut, refuses) = (self.is_cut[from] || self.is_cut[to], self.is_dead[to]);

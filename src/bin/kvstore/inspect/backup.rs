@@ -58,7 +58,8 @@ impl Backup {
         }
     }
 
-    /// Finishes decoding the state, and checks that its revision matches the snapshot's header.
+    /// Builds a `Backup` from the snapshot data fed to `reader`. Returns an error if the decoded state's
+    /// revision differs from the index in the snapshot's header.
     fn of((snapshot, id): (Snapshot, SnapshotId), reader: SnapshotReader) -> anyhow::Result<Self> {
         let state = reader.finish()?;
         anyhow::ensure!(

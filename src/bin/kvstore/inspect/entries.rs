@@ -7,7 +7,7 @@ use kvstore::wire::client::{Command, Operation, Write};
 use kvstore::wire::entry::{Entry, Payload};
 use serde_json::{Value, json};
 
-/// Longer keys and values are truncated to this many bytes.
+/// The maximum number of bytes of a key or value that is printed. Longer ones are truncated.
 const SHOWN_BYTES: usize = 40;
 
 /// An inclusive range of log indexes.

@@ -4,8 +4,8 @@ use std::fs;
 
 use kvstore::terminal::ProgressReporter;
 
-/// Starts reporting how many MiB have been read, if reading takes long. Reporting stops when the result is
-/// dropped.
+/// Starts printing how many MiB this process has read, if reading takes long. Printing stops when the
+/// returned reporter is dropped.
 pub(crate) fn watch_reading() -> ProgressReporter {
     let before = read_bytes();
     ProgressReporter::begin("kvstore", move || match (read_bytes() - before) >> 20 {

@@ -43,7 +43,8 @@ impl<'a> Report<'a> {
         self.inspection().recovered.as_ref()
     }
 
-    /// Returns the node's latest configuration, whether or not it is committed.
+    /// Returns the latest cluster configuration (member list) in the node's log or snapshot, whether or not
+    /// it is committed.
     fn configuration(&self) -> Option<&'a Configuration> {
         let recovered = self.recovered()?;
         let in_log = recovered.entries.iter().rev().find_map(|entry| match &entry.payload {
@@ -220,7 +221,8 @@ impl<'a> Report<'a> {
         writeln!(out, "\n{}", cell(&reported["verdict"]))
     }
 
-    /// Prints the requested entries. If the log has none of them, prints the range that it does have.
+    /// Prints the log entries that `--entries` selected. If the log has none of them, prints the range of
+    /// indexes that it does have.
     fn write_entries(&self, entries: &Value, out: &mut impl Write) -> io::Result<()> {
         if each(entries).next().is_some() {
             let heads = FIELDS.map(str::to_uppercase);

@@ -73,14 +73,14 @@ pub use super::last_error::LastError;
 
 /// The minimum time to wait for the leader before also sending the request to other nodes.
 ///
-/// The actual delay is twice the leader's recent write latency, if that is longer. Hedging is cheap only if
-/// the leader is gone. A busy leader would be slowed further by the extra attempts, which would trigger even
-/// more of them.
+/// The actual delay is twice the leader's recent write latency, if that is longer. The extra attempts are
+/// cheap only if the leader is down. They would slow a busy leader further, which would cause even more extra
+/// attempts.
 pub const LEADER_HEDGE_DELAY: Duration = Duration::from_millis(100);
 /// The maximum time to wait for the leader before also trying other nodes, however slow it has been recently.
 pub const LEADER_HEDGE_DELAY_MAX: Duration = Duration::from_secs(1);
-/// How long to wait for a follower that was sent a leader-only request before also trying other nodes. The
-/// follower may hold the request for 150 ms.
+/// How long to wait for a follower that was sent a leader-only request before also trying other nodes. It
+/// exceeds the 150 ms for which a follower may hold the request while it waits for a leader.
 pub const PARKED_HEDGE_DELAY: Duration = Duration::from_millis(200);
 /// How long to wait for a read before also trying other nodes. The node may have to wait for an election to
 /// finish.
@@ -91,28 +91,30 @@ pub const TRANSFER_HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// How long to wait for the next chunk of a backup before also trying other nodes. Other work on the node may
 /// delay it.
 pub const BACKUP_HEDGE_DELAY: Duration = Duration::from_secs(2);
-/// How long a request waits for endpoints that the cluster does not list, at most a quarter of its timeout.
+/// How long a request waits for the check that endpoints missing from the member list are not in a different
+/// cluster. The wait is also limited to a quarter of the request's timeout.
 pub const ENDPOINT_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a connection may make no progress after the hedge delay has expired, before the session closes
-/// it.
+/// How long a connection with an overdue response may go without sending or receiving any bytes before the
+/// session closes it.
 pub const GIVE_UP: Duration = Duration::from_secs(1);
-/// The minimum pause after every node has been tried, before the next round starts.
+/// The minimum pause after every node has been tried without success, before the nodes are tried again.
 pub const PAUSE_MIN: Duration = Duration::from_millis(2);
-/// The maximum pause after every node has been tried, before the next round starts.
+/// The maximum pause after every node has been tried without success, before the nodes are tried again.
 pub const PAUSE_MAX: Duration = Duration::from_millis(20);
 /// A write whose attempts were all rejected is not retried this close to its deadline. The response might
 /// come too late, which would turn a definite failure into an unknown outcome.
 const LAST_ATTEMPT_MARGIN: Duration = Duration::from_millis(100);
-/// The initial delay before a session opens a spare connection to one more node. Jitter stretches it up to
-/// twice as long. If the leader dies, that node can then be used without a dial and a handshake.
+/// The initial delay before a session opens a spare (not yet needed) connection to one more node. Jitter
+/// makes the delay up to twice as long. If the leader dies, that node can then be used without a dial and a
+/// handshake.
 pub const SPARE_PAUSE_MIN: Duration = Duration::from_millis(500);
-/// The maximum delay between spare connections. The delay doubles each time, because a node may be gone
-/// permanently.
+/// The maximum delay between two dials that open a connection in advance of a failover. The delay doubles
+/// after each dial, because a node may be down permanently.
 pub const SPARE_PAUSE_MAX: Duration = Duration::from_secs(64);
 /// A snapshot or backup request fails before its deadline if no node has been working on it for this long.
 pub const TAKEN_WITHIN: Duration = Duration::from_secs(5);
-/// The factor by which the pause between rounds grows after `Busy`. A full queue needs time to drain, not
-/// more requests.
+/// The factor by which the pause before a retry is multiplied after a `Busy` error. The node's full queue
+/// needs time to drain, not more requests.
 pub const BUSY_FACTOR: u32 = 5;
 
 /// The next thing that the code driving a [`Session`] must do.
@@ -194,18 +196,19 @@ struct Pending {
     identity: Option<WriteId>,
     began: Instant,
     deadline: Instant,
-    /// For a snapshot or backup: the time since which no node has been working on it.
+    /// For a snapshot or backup request: the time since which no node has been working on the request.
     untaken_since: Option<Instant>,
     attempts: Attempts,
     /// Whether to try all nodes in parallel, because one was unresponsive or disconnected.
     fan_out: bool,
-    /// When the next round starts, if the session is pausing between rounds.
+    /// When the session tries the nodes again, or `None` if it is not pausing before a retry.
     pause_until: Option<Instant>,
     /// Whether this request has already replaced an expired session, which it may do only once.
     renewed: bool,
     /// The latest error that led to a retry. It is reported if the deadline passes.
     rejection: Option<Error>,
-    /// A revision that the cluster had already reached before the first attempt was sent.
+    /// A revision that the cluster had already reached before the first attempt was sent. A cached write
+    /// result at or below this revision must come from an earlier call.
     revision_before: Revision,
 }
 
@@ -231,7 +234,8 @@ pub struct Session {
     cluster_time: Option<(ClusterTime, Instant)>,
     /// The highest revision that any node has reported.
     revision: Revision,
-    /// When to open the next spare connection, and the minimum delay before the one after that.
+    /// When to connect to one more node in advance of a failover, and the minimum delay before the connection
+    /// after that.
     next_spare: (Instant, Duration),
     /// The leader's recent write latency: an exponential moving average that gives the newest sample a weight
     /// of 1/4.
@@ -327,9 +331,9 @@ impl Session {
         self.on_revision(server_hello.revision);
     }
 
-    /// Estimates the current cluster time, which may have stood still since it was reported. A wrong estimate
-    /// costs only a retry: the cluster rejects an id that is too old or too new, and reports the correct
-    /// time.
+    /// Estimates the current cluster time, from which new client ids are created, as the last reported time
+    /// plus the time elapsed since. The estimate is too high if the cluster's clock stood still. That costs
+    /// only a retry: the cluster rejects an id that is too old or too new, and reports the correct time.
     fn cluster_time_at(&self, now: Instant) -> Option<ClusterTime> {
         self.cluster_time.map(|(time, heard)| time.plus(now.since(heard)))
     }
@@ -390,7 +394,8 @@ impl Session {
             Some(attempt) => {
                 self.known.on_answered(index);
                 self.handle_response(now, index, &attempt, settles, response);
-                // Only the server hello of a new connection can show which cluster the node joins.
+                // This node was in no cluster when it sent its server hello. Close the connection, because
+                // only a new server hello can show which cluster the node joins.
                 if self.known.links_without_cluster().any(|other| other == link) {
                     self.give_up(now, link, NO_CLUSTER);
                 }
@@ -429,7 +434,7 @@ impl Session {
         self.known.nodes().iter().filter(|node| node.given).map(|node| node.address.clone()).collect()
     }
 
-    /// Returns why the first endpoint could not be reached last time.
+    /// Returns the error from the last failed dial or request to the first endpoint.
     pub(in crate::client) fn first_error(&self) -> LastError {
         self.known.node(0).last_error.clone().unwrap_or_else(|| "no response".into())
     }

@@ -25,7 +25,7 @@ struct Cluster {
     links: BTreeMap<LinkId, u64>,
     /// Attempts that a node has received and not yet responded to.
     held: Vec<(LinkId, u64, Write)>,
-    /// Attempts that the client has lost track of. They may be applied at any time.
+    /// Attempts whose result the client will never learn. They may be applied at any time.
     loose: Vec<Write>,
     applied: BTreeMap<Name, u64>,
     expired: BTreeSet<ClientId>,
@@ -159,7 +159,8 @@ impl Cluster {
         ResponseBody::Error(error)
     }
 
-    /// Builds a `SessionExpired` error. Only some nodes still know that the client id was never used.
+    /// Builds a `SessionExpired` error. If the client id was never used, `unused` is set at random, because
+    /// only some nodes would still know that.
     fn reject_expired(&mut self, write: &Write) -> RequestError {
         let wrote = self.applied.keys().any(|(client, _)| *client == write.client);
         let unused = !wrote && self.rng.random_bool(0.5);
@@ -177,8 +178,8 @@ fn name(write: &Write) -> Name {
     (write.client.clone(), write.sequence)
 }
 
-/// Runs one write under random events, and returns its result. The ids it was sent under are left in
-/// `cluster.sent`.
+/// Runs one write under random events, and returns its result. Afterwards, `cluster.sent` holds every write
+/// id under which the write was sent.
 fn run_write(session: &mut Session, cluster: &mut Cluster, now: &mut Instant) -> Result<Completion, Error> {
     let deadline = *now + Duration::from_secs(2);
     let operation = Operation::Put { key: Bytes::from_static(b"k"), value: Bytes::new() };

@@ -51,7 +51,7 @@ impl Session {
                     self.fail_early(error);
                     self.pull(now)
                 }
-                // A pending dial may still reach a usable node.
+                // Do not fail the request yet: a pending dial may still reach a usable node.
                 Some(_) => self.wait(now),
                 None => {
                     if self.known.another_round_helps(route, now) {
@@ -63,7 +63,8 @@ impl Session {
         }
     }
 
-    /// Returns the next step of checking the endpoints that the cluster does not list, or `None` if the request may go on.
+    /// Checks that endpoints missing from the member list are not in a different cluster. Returns the next
+    /// action of that check, or `None` if the request may be sent.
     fn check_endpoints(&mut self, now: Instant) -> Option<Action> {
         if let Some(error) = self.known.conflict() {
             self.fail_early(error);
@@ -93,14 +94,16 @@ impl Session {
         Action::Dial { link, address: self.known.node(index).address.clone() }
     }
 
-    /// Schedules the next spare connection, and doubles the delay for the one after it.
+    /// Schedules the next spare connection (one opened in advance of a failover), and doubles the delay for
+    /// the one after it.
     pub(super) fn schedule_spare(&mut self, now: Instant) {
         let (at, pause) = &mut self.next_spare;
         *at = now + *pause + *pause * self.rng.random_range(0..=1_000) / 1_000;
         *pause = (*pause * 2).min(SPARE_PAUSE_MAX);
     }
 
-    /// Ends the round, and schedules the next one after a random pause multiplied by `factor`.
+    /// Pauses the request before the nodes are tried again. The pause is a random time from `PAUSE_MIN` to
+    /// `PAUSE_MAX`, multiplied by `factor`.
     pub(super) fn pause(&mut self, now: Instant, factor: u32) {
         let nanos = self.rng.random_range(PAUSE_MIN.as_nanos()..=PAUSE_MAX.as_nanos());
         let pause = Duration::from_nanos(u64::try_from(nanos).expect("milliseconds")) * factor;
@@ -113,7 +116,8 @@ impl Session {
         }
     }
 
-    /// Returns a wait until the next timer expires, or a dial if a spare connection is due.
+    /// Returns an `Action::Wait` until the next timer expires, or an `Action::Dial` if it is time to connect
+    /// to another node in advance of a failover.
     fn wait(&mut self, now: Instant) -> Action {
         let is_due = self.next_spare.0 <= now;
         let pending = self.pending_mut();
@@ -175,13 +179,14 @@ impl Session {
         RequestBody::Write(Write { client, sequence, acknowledged, operation })
     }
 
-    /// Handles expired timers: fans out after slow dials and overdue attempts, and closes connections that
-    /// have timed out.
+    /// Handles expired timers. After a slow dial or an overdue response, marks the request to be sent to all
+    /// nodes. Also closes connections that have timed out.
     pub(super) fn note_unresponsive(&mut self, now: Instant) {
         let began = self.pending.as_ref().map(|pending| pending.began);
         let (mut given_up, unresponsive) = self.known.note_slow_dials(now, began);
         if let Some(pending) = &mut self.pending {
-            // A slow dial is no reason to fan out while an attempt is still within its hedge delay.
+            // A slow dial is no reason to send the request to all nodes while another attempt is in flight
+            // and not yet overdue.
             pending.fan_out |= unresponsive && !pending.attempts.is_within_hedge_delay();
             for attempt in pending.attempts.in_flight() {
                 if !attempt.overdue && attempt.hedge_at <= now {
@@ -215,8 +220,8 @@ impl Pending {
     pub(super) fn ends_at(&mut self, now: Instant) -> Instant {
         let takes_long =
             matches!(self.asked, Call::Other(RequestBody::Snapshot | RequestBody::Backup { .. }));
-        // A rejection would have arrived by now, so an older attempt is being worked on. A busy node may
-        // accept it soon.
+        // A node rejects a request quickly, so an attempt that has been in flight for `GIVE_UP` is being
+        // worked on. Also keep the full deadline after `Busy`, because that node may accept the request soon.
         let is_taken = self.attempts.in_flight().iter().any(|attempt| attempt.sent_at + GIVE_UP <= now);
         if !takes_long || is_taken || matches!(self.rejection, Some(Error::Busy(_))) {
             self.untaken_since = None;
@@ -225,8 +230,8 @@ impl Pending {
         self.deadline.min(*self.untaken_since.get_or_insert(now) + TAKEN_WITHIN)
     }
 
-    /// Returns whether to stop retrying a rejected write near its deadline, so that its failure stays
-    /// definite.
+    /// Returns whether to stop retrying a write whose attempts were all rejected, because its deadline is
+    /// near. A retry that got no response in time would turn a certain failure into an unknown outcome.
     fn should_stop_retrying(&self, now: Instant) -> bool {
         let last_attempt_margin = LAST_ATTEMPT_MARGIN.min(self.deadline.since(self.began) / 10);
         let is_rejected = self.attempts.sent() > 0 && !self.attempts.perhaps_applied();
@@ -236,8 +241,8 @@ impl Pending {
     /// Returns how long to wait for a node's response before also trying other nodes.
     fn timeout(&self, leads: bool, usual: Duration) -> Duration {
         match (self.asked.route(), &self.asked) {
-            // Never hedge a snapshot: it can take any amount of time, and another node would only start a
-            // second one.
+            // Do not try other nodes while one is taking a snapshot. A snapshot can take any amount of time,
+            // and another node would only start a second one.
             (_, Call::Other(RequestBody::Snapshot | RequestBody::Backup { snapshot: None, .. })) => {
                 self.deadline.since(self.began)
             }

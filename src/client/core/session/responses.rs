@@ -31,12 +31,14 @@ impl Session {
         }
     }
 
-    /// Learns the leader and its write latency from a successful leader-only request. An attempt that was
-    /// sent to a follower is not a latency sample, because it includes the election.
+    /// Records the leader and its write latency after a successful leader-only request. An attempt that was
+    /// sent to a follower is not a latency sample, because its duration includes the election that made that
+    /// node the leader.
     fn note_leader(&mut self, now: Instant, index: usize, attempt: &Attempt) {
         let pending = self.pending.as_ref().expect("a request is in progress");
         let leader = match &pending.asked {
-            // The response to a transfer comes from the old leader, once it knows the new one.
+            // The response to a leadership transfer comes from the old leader, so the new leader is the
+            // transfer's target, not the responding node.
             Call::Other(RequestBody::Transfer { to }) => Some(*to),
             _ => self.known.node(index).id,
         };
@@ -66,7 +68,8 @@ impl Session {
         let doubt = pending.is_in_doubt();
         match &rejection {
             RequestError::Busy(message) => pending.rejection = Some(Error::Busy(message.clone())),
-            // An error from a node that is in a cluster takes priority over this one.
+            // Keep an earlier error from a node that is in a cluster, because it is more informative than
+            // `NoCluster`.
             RequestError::NoCluster(message) => {
                 if matches!(pending.rejection, None | Some(Error::NoCluster(_))) {
                     pending.rejection = Some(Error::NoCluster(message.clone()));
@@ -75,8 +78,9 @@ impl Session {
             _ => pending.rejection = Some(Error::NoLeader),
         }
         if pending.named_by == NamedBy::Session {
-            // If nothing was written under the id yet, discard it. Its timestamp may come from a node that
-            // has only just joined, and be too old for the other nodes.
+            // If nothing was written under the session's client id yet, discard the id. Its timestamp may
+            // come from a node that has only just joined, and the other nodes would then reject it as too
+            // old.
             let is_first = |identity: &mut WriteId| identity.sequence == Sequence(1);
             if !rejection.is_definite() {
                 self.ephemeral.on_attempt_lost();
@@ -106,7 +110,8 @@ impl Session {
             // The only known node may have just started. Reconnect, since its next server hello may list
             // other members.
             RetryDecision::RetryNow if is_lost_alone => self.hang_up(now, index, "the node knows no leader"),
-            // Reconnect, so that the host name is resolved again.
+            // The leader's address reached this follower instead. Reconnect, so that the host name is
+            // resolved again.
             RetryDecision::RetryNow if self.known.node(index).hides.is_some() => {
                 self.hang_up(now, index, WRONG_NODE)
             }
@@ -114,7 +119,7 @@ impl Session {
             RetryDecision::RetryNow => {}
             RetryDecision::RetryLater => self.pause(now, BUSY_FACTOR),
             RetryDecision::Renew(cluster_time) => self.renew(now, cluster_time),
-            // Only this node's disk is full, and any other node can serve the request.
+            // Only this node's disk is full, so try the remaining nodes before failing with `NoSpace`.
             RetryDecision::Fail(error @ Error::NoSpace(_)) if self.has_untried_node(now) => {
                 self.pending_mut().rejection = Some(error);
             }
@@ -122,8 +127,8 @@ impl Session {
         }
     }
 
-    /// Handles a server hello that names no cluster when the client already knows its cluster. Closes the
-    /// connection, and fails the request if only this node could serve it.
+    /// Handles a server hello from a node that is in no cluster, when the client already knows its cluster.
+    /// Closes the connection, and fails the request if only this node could serve it.
     pub(super) fn on_empty_node(&mut self, now: Instant, index: usize) {
         self.hang_up(now, index, NO_CLUSTER);
         let is_only_given = self.known.node(index).given && self.endpoints().len() == 1;
@@ -137,7 +142,8 @@ impl Session {
         }
     }
 
-    /// Returns whether any node can serve the request, and one has not been tried in this round.
+    /// Returns whether the request may go to any node, and some node has not been tried yet in the current
+    /// pass over the nodes.
     fn has_untried_node(&self, now: Instant) -> bool {
         let route = self.pending.as_ref().map(|pending| pending.asked.route());
         route == Some(Route::Any) && self.known.next(Route::Any, now, false).is_some()
@@ -161,15 +167,15 @@ impl Session {
         }
     }
 
-    /// Closes the connection to a node, so that the next round dials it again.
+    /// Closes the connection to a node, so that the next retry on that node opens a new connection.
     fn hang_up(&mut self, now: Instant, index: usize, why: &str) {
         if let Some(link) = self.known.node(index).link.id() {
             self.give_up(now, link, why);
         }
     }
 
-    /// Restarts the write in a new session, once it is certain that it was not and cannot be applied in the
-    /// old one.
+    /// Restarts the write in a new session. Call this only when it is certain that the write was not and
+    /// cannot be applied in the old session.
     fn renew(&mut self, now: Instant, cluster_time: ClusterTime) {
         self.ephemeral = EphemeralSession::new();
         self.cluster_time = Some((cluster_time, now));
@@ -245,8 +251,8 @@ impl Session {
 }
 
 impl Pending {
-    /// Returns whether the request may have taken effect. Only leader-only requests have effects, and listing
-    /// the members has none.
+    /// Returns whether the request may have taken effect. Only requests that go to the leader can change
+    /// state, and of those, listing the members does not.
     fn is_in_doubt(&self) -> bool {
         let may_have =
             self.asked.route() == Route::Leader && !matches!(self.asked, Call::Other(RequestBody::Members));
@@ -269,7 +275,7 @@ impl Call {
             Call::Other(RequestBody::ChangeMembers { .. }) => {
                 matches!(body, ResponseBody::MembersChanged(_))
             }
-            Call::Other(RequestBody::Write(_)) => unreachable!("writes are kept as Asked::Write"),
+            Call::Other(RequestBody::Write(_)) => unreachable!("writes are stored as Call::Write"),
         }
     }
 }

@@ -145,7 +145,8 @@ fn replaced_reader_is_not_promoted_and_leaves_once_its_successor_is_ready() {
         promoted,
         Err("node 3 is replacing node 2. Promote the new node instead: member promote 3".to_owned())
     );
-    // The command is rejected, but an existing log could still contain such a promotion.
+    // `member promote` is rejected for a node that is being replaced, but an existing log could still contain
+    // such a promotion, so test both roles.
     for role in [MemberRole::Reader, MemberRole::Joining] {
         let mut now = with_record(&goal, NodeId(2), |record| record.role = role).unwrap();
         while let Some(MembershipStep::Change(next)) = next_step(&now, &come(&now, &[])) {
@@ -457,12 +458,14 @@ fn already_satisfied_command_changes_nothing() {
     }
     let goal = wish(&three, &[2], &replace(3, None)).unwrap();
     assert_eq!(plan(&goal, &known, &replace(3, None)), Ok(ChangePlan::Nothing));
-    // The new directory has joined and is responsive, so repeating the command must not replace it.
+    // Node 3 has rejoined with a new data directory and is responsive, so repeating `member replace` must not
+    // replace it again.
     let come = with_record(&three, NodeId(3), |record| record.role = MemberRole::Joining).unwrap();
     assert_eq!(plan(&come, &facts(&come, &[2, 3]), &replace(3, None)), Ok(ChangePlan::Nothing));
 }
 
-/// For any combination of goals, a step changes at most one voter and leaves a responsive majority.
+/// For any combination of pending removals and replacements, a step changes at most one voter and leaves a
+/// responsive majority.
 #[test]
 fn every_step_from_every_state_of_five_nodes_leaves_a_majority() {
     let goals = [None, Some(Goal::Leave), Some(Goal::ReplacedBy(NodeId(5)))];

@@ -1,5 +1,5 @@
-//! Applies the TLS policy to connections: starts TLS on them, identifies the other end, and closes those whose certificate is
-//! no longer accepted.
+//! Applies the TLS policy to connections: starts TLS, identifies the remote end by its certificate, and
+//! closes connections whose certificate is no longer accepted.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,8 +14,8 @@ use crate::types::account::Account;
 use crate::types::identity::Identity;
 use crate::wire::hello::{Reject, RejectReason};
 
-/// The maximum number of connections closed per turn after a credential change. Each needs a write, and there
-/// may be tens of thousands.
+/// The maximum number of connections closed per turn because their certificate is no longer accepted. Each
+/// close needs a write, and tens of thousands of connections may be affected.
 pub(crate) const EVICTIONS_PER_TURN: usize = 64;
 
 /// Why an open connection is no longer accepted.
@@ -39,7 +39,8 @@ impl<S: Socket> Connections<S> {
         }
     }
 
-    /// Starts TLS on an accepted connection whose input begins with a TLS hello. Returns whether the connection stays open.
+    /// Starts TLS on an accepted connection if its input begins with a TLS hello. Returns `false` if the
+    /// connection is closed, for example because this node runs without TLS.
     pub(crate) fn detect_tls(&mut self, id: ConnectionId) -> io::Result<bool> {
         let Some(ConnectionSlot { stream, .. }) = self.get(id) else { return Ok(false) };
         if stream.tls().is_some() || stream.input.first() != Some(&tls::FIRST_BYTE) {
@@ -62,14 +63,15 @@ impl<S: Socket> Connections<S> {
         Ok(identity)
     }
 
-    /// Returns whether this connection may become a viewer, given the viewer limit and its identity's share
-    /// of that limit.
+    /// Returns whether this connection may subscribe to the event stream without exceeding the limit on
+    /// viewers, or its identity's share of that limit.
     pub(crate) fn may_watch(&self, id: ConnectionId) -> bool {
         let account = |id| Account::of(self.identify(id).ok().flatten().as_ref());
         account(id).may_join(self.limits.viewers().iter().copied().map(account), self.limits().viewers)
     }
 
-    /// Checks that a connection has a node certificate and, if `claimed` is given, that it is that node's.
+    /// Checks that the remote end has a node certificate. If `claimed` is given, the certificate must have
+    /// been issued for that node ID.
     pub(crate) fn identify_node(&self, id: ConnectionId, claimed: Option<NodeId>) -> Result<(), Reject> {
         self.encryption.identify_node(self.tls(id), claimed)
     }
@@ -116,7 +118,8 @@ impl<S: Socket> Connections<S> {
         self.encryption.set_renewal_error(error);
     }
 
-    /// Fails as many of the connections that [`Connections::renew`] marked for closing as one turn allows.
+    /// Queues up to `EVICTIONS_PER_TURN` connections for closing, out of those whose certificate is no longer
+    /// accepted.
     pub(crate) fn evict_unwanted(&mut self) {
         let kept = self.unwanted.len().saturating_sub(EVICTIONS_PER_TURN);
         for (id, why) in self.unwanted.split_off(kept) {

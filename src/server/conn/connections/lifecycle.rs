@@ -90,7 +90,7 @@ impl<S: Socket> Connections<S> {
                 Ok(socket) => {
                     self.insert(Stream::connected(socket), ConnectionKind::Unknown);
                     self.enlist(id);
-                    self.waiting.rotate_left(1); // alternate between the listeners
+                    self.waiting.rotate_left(1); // Alternate between the listeners.
                     return Ok(Some((id, listener)));
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => drop(self.waiting.pop_front()),
@@ -120,8 +120,8 @@ impl<S: Socket> Connections<S> {
         }
     }
 
-    /// Records the kind of remote end that a connection turned out to have. From now on it may send larger
-    /// frames.
+    /// Sets a connection's kind and priority once its remote end is identified. The connection no longer
+    /// counts as unidentified, and may send larger frames.
     pub(crate) fn recognise(&mut self, id: ConnectionId, kind: ConnectionKind, rank: Priority) {
         let Some(connection) = self.get_mut(id) else { return };
         (connection.kind, connection.rank) = (kind, rank);
@@ -156,8 +156,8 @@ impl<S: Socket> Connections<S> {
         self.limits.on_client_gone(account);
     }
 
-    /// Stops reading a connection that claims to be a node, and gives it `timeout` to be confirmed. At the limit, returns the
-    /// oldest such connection, which the caller must end.
+    /// Stops reading a connection that claims to be a node, and gives it `timeout` to be verified. If too
+    /// many connections await verification, returns the oldest, which the caller must close.
     pub(crate) fn recognise_claimant(&mut self, id: ConnectionId, timeout: Duration) -> Option<ConnectionId> {
         let connection = self.get_mut(id)?;
         (connection.kind, connection.rank) = (ConnectionKind::Claimant, Priority::Never);
@@ -171,14 +171,16 @@ impl<S: Socket> Connections<S> {
         self.limits.on_hello(id, is_node);
     }
 
-    /// Marks an HTTP connection as the most recently used. At the limit, closes the one that has been idle longest.
+    /// Marks an HTTP connection as the most recently used. If there are too many HTTP connections, closes the
+    /// one that has been idle longest.
     pub(crate) fn on_http_activity(&mut self, id: ConnectionId) {
         if let Some(idle) = self.limits.on_http(id) {
             self.close(idle, &CloseCause::Local("evicted as the longest idle of too many HTTP connections"));
         }
     }
 
-    /// Counts an HTTP connection as a viewer from now on.
+    /// Counts an HTTP connection as a viewer (a receiver of the event stream), to which a separate limit
+    /// applies.
     pub(crate) fn add_viewer(&mut self, id: ConnectionId) {
         self.limits.on_viewer(id);
     }
@@ -205,8 +207,8 @@ impl<S: Socket> Connections<S> {
                 Reject::new(RejectReason::FrameTooLarge, error.to_string()).into()
             }
             CloseCause::Frame(error) if error.header_was_sound() => malformed(error.to_string()).into(),
-            // During a migration to TLS, report an early close instead, so that the next dial to this address
-            // uses plain text.
+            // The remote node does not use TLS yet, which is allowed during a migration to TLS. Report the
+            // error as an early close, because that makes the next dial to this address use plain text.
             _ if cause.tls_error() == Some(&TlsError::Plain) && self.encryption.takes_plain() => {
                 CloseCause::Io(ErrorKind::UnexpectedEof.into())
             }
@@ -218,7 +220,7 @@ impl<S: Socket> Connections<S> {
             self.dismiss(id)
         } else if let Some(error) = cause.tls_error() {
             self.log_tls_error(id, error);
-            self.dismiss(id) // close gracefully so that the TLS alert is delivered
+            self.dismiss(id) // Close gracefully so that the TLS alert is delivered.
         } else {
             self.close(id, &cause)
         };
@@ -267,13 +269,14 @@ impl<S: Socket> Connections<S> {
         self.log.warn(self.now, line);
     }
 
-    /// Logs a warning that an unauthenticated peer can cause. These have their own rate limit.
+    /// Logs a warning that an unauthenticated peer can cause. Such warnings have a separate rate limit, so
+    /// that a flood of them cannot suppress other warnings.
     pub(crate) fn warn_of_unauthenticated(&mut self, line: String) {
         self.log.warn_of_unauthenticated(self.now, line);
     }
 
-    /// Logs a rejection that this node sends. Outgoing dials are skipped: `links` logs them, since it knows
-    /// the address.
+    /// Logs a rejection that this node sends. Rejections on outgoing connections are left to the `links`
+    /// module, which knows the dialled address.
     fn log_rejecting(&mut self, id: ConnectionId, rejection: &Reject) {
         let line = format!("rejected a connection{}: {}", self.from(id), rejection.message);
         match self.kind(id) {
@@ -286,8 +289,8 @@ impl<S: Socket> Connections<S> {
         }
     }
 
-    /// Logs a rejection between nodes as a warning. An `Early` rejection usually resolves itself, so it is
-    /// logged only if it persists.
+    /// Logs a rejection between nodes as a warning. A rejection with the reason `Early` (for example, a node
+    /// has not joined yet) is usually transient, so it is logged only if it persists.
     pub(crate) fn log_rejection(&mut self, reason: Option<RejectReason>, line: String) {
         match reason {
             Some(RejectReason::Early) => self.log.warn_if_it_lasts(self.now, line),

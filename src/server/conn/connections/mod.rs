@@ -40,9 +40,11 @@ pub(crate) enum ConnectionTimer {
     Accept,
     /// Dial this address book entry again.
     Redial(usize),
-    /// Dial back this address book entry to verify incoming connections.
+    /// Start a delayed dial-back, which asks the node at this address book entry to confirm incoming
+    /// connections.
     DialBack(usize),
-    /// Run the periodic bootstrap work.
+    /// Advance the bootstrap delay, log why there is no cluster yet, and resend the configuration to new
+    /// members.
     Bootstrap,
 }
 
@@ -56,7 +58,7 @@ pub(crate) enum ConnectionTimer {
 /// * A connection with new output is in a `dirty` list until the next flush.
 pub(crate) struct Connections<S: Socket> {
     driver: S::Driver,
-    /// The latest time that the caller passed in.
+    /// The current time, as last passed in by the caller.
     now: Instant,
     slots: Slab<ConnectionSlot<S>>,
     next_generation: u32,
@@ -74,7 +76,8 @@ pub(crate) struct Connections<S: Socket> {
     /// Whether accepting is paused because the process ran out of file descriptors.
     is_paused: bool,
     scratch: Box<[u8]>,
-    /// The total cost of reads since the last reset, in bytes. See [`Connections::read`].
+    /// The read work done since `reset_work`, in bytes: the sum of the costs returned by
+    /// [`Connections::read`].
     work: usize,
     limits: ConnectionLimits,
     encryption: Encryption,
@@ -110,7 +113,8 @@ impl<S: Socket> Connections<S> {
         }
     }
 
-    /// Returns the latest time that was passed in. Connections never read a clock.
+    /// Returns the current time, as last passed in by the caller. This type never reads a clock, so that it
+    /// also runs under simulated time.
     pub(crate) fn now(&self) -> Instant {
         self.now
     }
@@ -195,7 +199,8 @@ impl<S: Socket> Connections<S> {
         let work = (work(&connection.stream) - before).max(*result.as_ref().unwrap_or(&0));
         self.work += work;
         if result? > 0 {
-            // After a long gap, the remote end may have stopped sending regularly, so no longer expect it to.
+            // If this input arrived later than expected, the remote end no longer sends regularly, so stop
+            // expecting input at that interval.
             let pause = self.now.since(connection.heard_at);
             connection.due_within = connection.due_within.filter(|within| pause <= *within);
             connection.heard_at = self.now;
@@ -203,7 +208,8 @@ impl<S: Socket> Connections<S> {
         Ok(work)
     }
 
-    /// Returns the sum of what [`Connections::read`] has returned since [`Connections::reset_work`], failed reads included.
+    /// Returns the read work done since [`Connections::reset_work`], in bytes. It is the sum of the costs of
+    /// all calls to [`Connections::read`], including failed ones.
     pub(crate) fn work(&self) -> usize {
         self.work
     }
@@ -221,12 +227,12 @@ impl<S: Socket> Connections<S> {
         let since = connection.input_since.filter(|_| !has_taken).unwrap_or(now);
         connection.input_since = (connection.stream.arriving() > 0).then_some(since);
         self.enlist(id);
-        self.note_output(id); // reading can make TLS produce output
+        self.note_output(id); // Reading can make TLS produce output.
         self.watch(id);
     }
 
-    /// Queues a frame on a connection, unless it is closed or closing. Fails the connection if it has too
-    /// much unsent output.
+    /// Queues a frame on a connection, unless the connection is closed or closing. If that leaves too much
+    /// unsent output, queues the connection for closing.
     pub(crate) fn queue(&mut self, id: ConnectionId, kind: FrameKind, write: impl FnOnce(&mut Writer)) {
         let Some(ConnectionSlot { stream, kind: connection_kind, .. }) = self.get_mut(id) else { return };
         if matches!(connection_kind, ConnectionKind::Closing) {
@@ -262,7 +268,8 @@ impl<S: Socket> Connections<S> {
         written
     }
 
-    /// Sets a connection's timer to its stall deadline, unless the timer already fires sooner.
+    /// Sets a connection's timer to the time at which it times out for lack of progress, unless the timer
+    /// already fires sooner.
     fn watch(&mut self, id: ConnectionId) {
         let Some(connection) = self.get(id) else { return };
         if let Some(at) = connection.stalls_at()
@@ -282,7 +289,8 @@ impl<S: Socket> Connections<S> {
         }
     }
 
-    /// Handles a fired connection timer. Returns `false` if the connection has ended or has another timer by now.
+    /// Clears a connection's timer after it has fired. Returns `false` if the timer is obsolete, because the
+    /// connection was closed or its timer was replaced.
     pub(crate) fn on_timer(&mut self, id: ConnectionId, key: TimerKey) -> bool {
         self.get_mut(id).and_then(|connection| connection.timer.take_if(|(_, timer)| *timer == key)).is_some()
     }

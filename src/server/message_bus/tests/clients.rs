@@ -310,7 +310,7 @@ fn client_is_closed_after_ten_minutes_without_a_request() {
 fn client_at_the_request_limit_is_paused_until_half_are_complete() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
-    client.send_get(0); // so that the remaining allowance is not a multiple of the per-turn budget
+    client.send_get(0); // Keeps the request limit from falling on a multiple of the turn's budget.
     world.settle();
     (1..1_500).for_each(|id| client.send_get(id));
     world.pass(20);
@@ -392,7 +392,8 @@ fn responses_over_the_withheld_limit_become_busy_errors() {
 fn write_response_over_the_withheld_limit_closes_the_connection() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
-    // Two responses fill the output buffer. The others fill the limit on withheld responses exactly.
+    // The first two responses fill the output buffer. The rest are withheld (held back until the buffer
+    // drains), and add up to exactly `WITHHELD_BYTES`.
     let most = (1 << 20) + 64;
     let (whole, rest) = (WITHHELD_BYTES / most, WITHHELD_BYTES % most);
     let sizes = [1 << 20; 2].into_iter().chain(std::iter::repeat_n(1 << 20, whole)).chain([rest - 64]);
@@ -543,7 +544,7 @@ fn client_with_the_oldest_partial_frame_is_evicted_when_the_input_pool_is_full()
     world.pass(1);
     quick.send_bytes(b"K");
     world.settle();
-    // Pretend that other clients use the rest of the input pool.
+    // Pretend that other clients use the rest of the memory that all clients share for input.
     world.node(1).bus.clients.input_pool().update(Account::ANONYMOUS, ELSEWHERE, &mut 0, ALL_INPUT_BYTES - 3);
     world.settle();
     assert_eq!(world.inbound(1), [], "the input pool is exactly full");
@@ -570,7 +571,7 @@ fn unidentified_connections_do_not_evict_clients_or_links() {
 fn withheld_responses_of_all_clients_share_a_limit() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
-    // Pretend that responses to other clients use the rest of the pool.
+    // Pretend that responses to other clients use the rest of the memory for withheld responses.
     let others = ALL_WITHHELD_BYTES - response(0, 1 << 20).body.payload_bytes();
     world.node(1).bus.clients.withheld_pool().update(Account::ANONYMOUS, ELSEWHERE, &mut 0, others);
     for id in 0..3 {
@@ -677,8 +678,8 @@ fn flushing_and_closing_many_clients_is_spread_over_several_turns() {
 fn closing_a_client_releases_its_withheld_responses_once() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
-    // The first response fills the output buffer. A write's response cannot be replaced by `Busy`, so
-    // exceeding the limit with one closes the connection.
+    // The first response fills the output buffer, so the others are held back. A write's response cannot be
+    // replaced by `Busy`, so the connection is closed when one exceeds the limit on withheld responses.
     for id in 0..3 {
         world.node(1).bus.reply(name, &response(id, 1 << 20));
     }

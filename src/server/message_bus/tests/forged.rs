@@ -31,7 +31,8 @@ impl World {
 
 #[test]
 fn forged_or_replayed_hello_does_not_disturb_an_existing_link() {
-    // Try both within the time window for crossing dials and after it.
+    // Send the forged hello while the link is new enough for it to pass as a simultaneous dial, and also
+    // later.
     for age in [0, 4_000] {
         for boot in [1, 2, u64::MAX] {
             let mut world = World::bootstrapped(2);
@@ -51,7 +52,7 @@ fn forged_or_replayed_hello_does_not_disturb_an_existing_link() {
             let up =
                 Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), VersionRange::SUPPORTED);
             let mut inbound = world.inbound(1);
-            // Two dials that cross can each report the link.
+            // If both nodes dial each other simultaneously, `LinkUp` may be reported twice.
             inbound.dedup();
             let expected = [Inbound::LinkDown(member(2)), Inbound::PeerDead(member(2)), up];
             assert_eq!(inbound, expected, "the real next boot is linked");

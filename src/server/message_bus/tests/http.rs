@@ -142,7 +142,7 @@ fn http_connection_over_the_limit_evicts_the_longest_idle_one() {
 
 const EVENTS: &[u8] = b"GET /events HTTP/1.1\r\nHost: a\r\n\r\n";
 
-/// Returns a single-node cluster and a viewer of its event stream.
+/// Returns a single-node cluster and an HTTP client that is subscribed to its event stream.
 fn watched() -> (World, TestClient) {
     let (mut world, mut client) = asked(EVENTS);
     let Some(Inbound::Http(id, HttpRoute::Events(_))) = world.inbound(1).pop() else {

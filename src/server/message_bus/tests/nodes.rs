@@ -63,7 +63,7 @@ fn blocked_link_does_not_delay_heartbeats_to_other_nodes() {
     let stuck = world.node(1).bus.link(member(2)).unwrap();
     let bytes = vec![7; 1 << 20];
     world.node(1).bus.connections.queue(stuck, FrameKind::Message, |out| out.put(&bytes));
-    world.node(1).bus.flush(); // fills the socket, because node 2 is not reading
+    world.node(1).bus.flush(); // This fills the socket, because node 2 is not reading.
     let unsent = |world: &mut World| {
         world.node(1).bus.connections.get(stuck).map(|connection| connection.stream.unsent())
     };
@@ -310,7 +310,8 @@ fn orders(ids: &[u64]) -> Vec<Vec<u64>> {
 fn nodes_that_swap_addresses_find_each_other() {
     let ids = [1, 2, 3, 4];
     for order in orders(&ids) {
-        // A node that keeps its address may or may not restart, and one node may stay down.
+        // `stays` is whether nodes that keep their address also keep running. `dead` is a node that is not
+        // started again, or 0 for none.
         for (stays, dead) in [(false, 0), (true, 0), (false, 1), (true, 4)] {
             let mut world = World::bootstrapped(4);
             let moved = ids.into_iter().zip(&order).filter(|(id, place)| !stays || id != *place);

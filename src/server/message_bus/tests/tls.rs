@@ -44,11 +44,11 @@ impl World {
     fn crowd(&mut self, count: usize) -> Vec<TlsClient> {
         let alice = self.credential(ALICE);
         let crowd = (0..count).map(|_| self.begin_tls(1, alice.dial())).collect();
-        self.turn_of(0); // accepts the connections
+        self.turn_of(0); // This turn accepts the connections.
         crowd
     }
 
-    /// Alternates between the client and the nodes for enough rounds to finish any exchange.
+    /// Runs the client and the nodes alternately, 20 times, which is enough to finish any exchange.
     pub(super) fn talk(&mut self, client: &mut TlsClient) {
         for _ in 0..20 {
             client.turn();
@@ -272,7 +272,7 @@ fn https_metrics_require_a_certificate_that_is_not_revoked() {
 fn request_that_arrives_with_the_last_handshake_step_and_a_close_is_read() {
     let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
-    world.settle(); // the node responds to the TLS hello
+    world.settle(); // The node responds to the TLS hello.
     client.stream.output().put(b"GET /metrics HTTP/1.0\r\n\r\n");
     client.turn();
     client.stream.socket().close_half();
@@ -331,7 +331,7 @@ fn removing_a_ca_closes_existing_tls_connections() {
     connected.send(FrameKind::ClientHello, |_| {});
     world.talk(&mut connected);
     let mut shaking_hands = world.tls_client(1, ALICE);
-    world.settle(); // the node responds to the TLS hello while it still trusts the old CA
+    world.settle(); // The node responds to the TLS hello while it still trusts the old CA.
     world.inbound(1);
     let successor = TestCa::new();
     let local = successor.issue("kvstore://prod/node/1");
@@ -374,7 +374,7 @@ fn evictions_after_removing_a_ca_are_spread_over_several_turns() {
 fn tls_handshake_on_the_http_listener_times_out_after_two_seconds() {
     let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
-    world.turn_of(0); // accepts the connection
+    world.turn_of(0); // This turn accepts the connection.
     let id = world.node(1).bus.connections.iter().next().unwrap().0;
     let bus = &mut world.node(1).bus;
     bus.http.begin(&mut bus.connections, id, ListenerKind::Http);
@@ -431,7 +431,7 @@ fn second_handshake_step_of_a_node_also_has_priority() {
     world.settle();
     let mut crowd: Vec<_> = (0..20).map(|_| world.network.connect(address(1)).unwrap()).collect();
     world.settle();
-    node.turn(); // the node sends its certificate just before the other connections send their hellos
+    node.turn(); // The node sends its certificate just before the others send their TLS hellos.
     for unauthenticated in &mut crowd {
         let mut hello = Vec::new();
         alice.dial().seal(b"", &mut hello);
@@ -460,7 +460,7 @@ fn abandoned_handshakes_are_skipped_and_queued_ones_time_out_after_a_second() {
     let unauthenticated =
         Credential::from_pem(TestCa::new().issue(ALICE).as_bytes(), Revoked::default()).unwrap();
     let mut crowd = world.crowd(30);
-    crowd.truncate(20); // the ten newest clients disconnect
+    crowd.truncate(20); // The ten newest clients disconnect.
     world.turn_of(0);
     assert_eq!(crowd.iter_mut().filter_map(|client| client.is_answered().then_some(())).count(), 8);
     world.now += Duration::from_millis(1_100);
@@ -550,7 +550,8 @@ fn certificate_of_a_node_has_client_permissions_only_while_it_is_a_member() {
 fn certificate_of_another_cluster_is_rejected_though_it_has_the_same_ca() {
     let world = secured(false);
     let node = world.credential("kvstore://prod/node/1");
-    // Unlike curl, this client checks the server's cluster, so the handshake is made with a node of its own cluster.
+    // The client would abort a handshake with a node of another cluster. So complete the handshake within the
+    // `test` cluster, and then let the `prod` node check the client's certificate.
     let mut client = world.credential("kvstore://test/user/alice?can=admin").dial();
     let mut server = world.credential("kvstore://test/node/1").accept();
     let mut plain = bytes::BytesMut::new();

@@ -1,4 +1,4 @@
-//! Tests for when an empty node vetoes a bootstrap.
+//! Tests for when a node with an empty data directory must not bootstrap a cluster.
 
 use super::*;
 use crate::server::peers::bootstrap::Veto;
@@ -13,7 +13,7 @@ fn dial_with(peers: &mut Peers, hello: PeerHello) {
     peers.on_hello(at(1), connection(7), None, dialling(7, hello)).unwrap_err();
 }
 
-/// Returns node 2, which has met node 1, its only peer.
+/// Returns node 2 after it has dialled node 1, its only peer, and received that node's hello.
 fn second_of_two() -> Peers {
     let mut peers = just_started(2, vec!["10.0.0.1:9".to_owned()], None);
     peers.on_hello(at(0), connection(1000), Some(0), hello_before_bootstrap(1, &[1, 2])).unwrap();

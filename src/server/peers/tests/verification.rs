@@ -181,8 +181,8 @@ fn dial_forwarded_to_a_different_member_is_not_confirmed() {
     );
 }
 
-/// The joining node has no log entry yet, and the configuration that it joined with may be the only one that
-/// it ever receives.
+/// A joining node has no log entry yet, and may never receive a newer configuration. So it must accept a
+/// member that has since moved to another member's address.
 #[test]
 fn joining_node_links_to_a_member_at_another_members_address() {
     let mut peers = peers(4, &[1], None);

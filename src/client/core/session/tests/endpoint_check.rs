@@ -1,4 +1,5 @@
-//! Endpoints that the first responding cluster does not list as members.
+//! Tests of the check that endpoints missing from the first node's member list are not in a different
+//! cluster.
 
 use super::*;
 

@@ -107,13 +107,14 @@ fn hedge_delay_is_twice_the_recent_leader_latency() {
     script.advance(90);
     script.written(A, 11, false);
     script.done();
-    // The average write latency is now 22.5 ms, so the minimum hedge delay still applies.
+    // The average write latency is now 22.5 ms. Twice that is below the minimum hedge delay, so the client
+    // still waits 100 ms for the leader.
     script.put();
     assert_eq!(script.pull(), "put a seq 2 ack 2, wait 190");
     script.advance(800);
     script.written(A, 12, false);
     script.done();
-    // The average write latency is now 216.9 ms.
+    // The average write latency is now 216.9 ms, so the client waits twice that long for the leader.
     script.put();
     assert_eq!(script.pull(), "put a seq 3 ack 3, dial b, wait 990", "b is dialled as a spare");
     script.server_hello(B);
@@ -285,7 +286,8 @@ fn partly_written_attempt_triggers_fan_out() {
     assert_eq!(script.pull(), "put c seq 1 ack 1 silent 1@5, wait 100");
 }
 
-/// Returns a session with a pending put, in which the address of leader `a` led to node `b`.
+/// Returns a session with a pending put, in which dialling the address of leader `a` reached node `b`
+/// instead.
 fn with_put_at_wrong_node() -> Script {
     let mut script = Script::new(&[A]);
     script.put();

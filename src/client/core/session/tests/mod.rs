@@ -23,7 +23,7 @@ struct Script {
     term: u64,
     cluster: Option<u128>,
     cluster_time: u64,
-    /// The latest link to each node. `sent` holds the latest request sent to each node.
+    /// The id of the latest connection to each node. `sent` holds the latest request sent to each node.
     links: [LinkId; 3],
     sent: [Option<Request>; 3],
     result: Option<Result<Completion, Error>>,
@@ -73,8 +73,8 @@ impl Script {
         script
     }
 
-    /// Returns a session whose put succeeded on node `a` after the hedge delay, with a second attempt still
-    /// in flight to `b`.
+    /// Returns a session whose put succeeded on node `a`, but so late that a second attempt was sent to `b`.
+    /// That attempt is still in flight.
     fn with_put_done_and_an_attempt_in_flight() -> Self {
         let mut script = Self::with_put_at_leader();
         script.advance(100);

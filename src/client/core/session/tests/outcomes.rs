@@ -1,4 +1,4 @@
-//! Tests of when a failed write is definite and when its outcome is unknown.
+//! Tests of when a failed write was certainly not applied, and when its outcome is unknown.
 
 use super::*;
 
@@ -261,7 +261,8 @@ fn cached_is_set_only_for_writes_applied_before_the_call() {
     let mut script = Script::with_put_at_leader();
     script.lost(A);
     script.pull();
-    // This server hello arrives after the first attempt, so its revision proves nothing.
+    // This server hello arrives after the first attempt was sent, so its revision does not prove that the
+    // write was applied before this call.
     script.revision = 50;
     script.server_hello(B);
     script.pull();

@@ -58,7 +58,8 @@ fn advised(text: &str) -> Option<MemberChange> {
     })
 }
 
-/// Checks every configuration that two earlier commands can produce.
+/// Checks that every command suggested by a message is accepted, in every configuration that two `member`
+/// commands can produce.
 #[test]
 fn suggested_command_is_accepted() {
     let of = |id| {
@@ -88,7 +89,8 @@ fn suggested_command_is_accepted() {
             for text in rejected.chain(listed) {
                 let Some(next) = advised(&text) else { continue };
                 let why = plan(&now, &known, &next).err();
-                // These two errors are acceptable, because they apply equally to the original command.
+                // The suggested command may fail with the two errors below, because they apply equally to the
+                // original command.
                 let is_known = |why: &String| {
                     why.contains("the cluster would stop")
                         || why.starts_with("other voters are already being removed")
