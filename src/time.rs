@@ -1,7 +1,8 @@
 //! Time as a plain value.
 //!
 //! All time-dependent code takes `now` as an argument, so that the simulator can supply simulated time. In
-//! the server, only [`Clock`] reads the system clock, and only the event loop calls it.
+//! the server library, only [`Clock`] reads the system clock, and only the startup code and the event loop
+//! call it.
 
 use std::cell::Cell;
 use std::fmt;

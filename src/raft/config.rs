@@ -52,17 +52,18 @@ impl Config {
     /// Returns the delay between the pre-votes of successive followers after they detect that the leader has
     /// died.
     ///
-    /// If the second follower's pre-vote reaches the first before the first has voted for itself, both win
-    /// their pre-votes and split the vote. The first votes one round trip after it starts, and the second's
-    /// pre-vote takes half a round trip to arrive, so the delay must exceed half a round trip. A suitable
-    /// heartbeat interval is at least one round trip, so two thirds of it is enough.
+    /// The first follower must vote for itself before the second follower's pre-vote reaches it. Otherwise
+    /// both win their pre-votes and split the vote. The first follower votes one round trip after it starts.
+    /// The second follower's pre-vote travels for half a round trip. The delay must therefore exceed half a
+    /// round trip. Two thirds of a heartbeat interval is enough, because a suitable interval is at least one
+    /// round trip.
     pub(super) fn stagger(&self) -> Duration {
         self.heartbeat * 2 / 3
     }
 
-    /// Returns how long the leader waits for another AppendEntries to carry a new commit index before it
-    /// sends the index in a separate message. Stale reads on followers can lag by this long; linearizable
-    /// reads are not delayed.
+    /// Returns how long the leader delays announcing a new commit index, in case an AppendEntries can carry
+    /// it. After this delay, the leader sends the index in a separate message. Stale reads on followers can
+    /// lag by this long; linearizable reads are not delayed.
     pub(super) fn commit_delay(&self) -> Duration {
         self.heartbeat / 3
     }

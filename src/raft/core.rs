@@ -197,9 +197,9 @@ impl Core {
     /// Sends a message that carries the current term. If the term and vote are already on disk, the message
     /// is sent immediately; otherwise it is sent after the next disk write.
     ///
-    /// Waiting for the vote keeps a pre-vote response from overtaking a granted vote. A candidate that
-    /// received granted pre-votes while the real votes were still being written would keep starting new
-    /// elections.
+    /// Waiting for the disk keeps a pre-vote response from overtaking a vote that is still being written.
+    /// Otherwise a candidate could win its next pre-vote before the real votes arrive. It would then start a
+    /// new election and lose those votes, again and again.
     pub(super) fn send_in_term(&mut self, to: Member, message: Message) {
         if self.durable.hard_state == self.hard_state {
             self.outbox.send(to, message);

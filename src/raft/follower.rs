@@ -157,9 +157,9 @@ impl Follower {
         }
     }
 
-    /// Handles a new connection to `peer`. If `peer` is the leader, postpones the election: the leader is
-    /// alive, its messages may have been lost with the previous connection, and it sends a heartbeat on every
-    /// new one.
+    /// Handles a new connection to `peer`. If `peer` is the leader, postpones the election, because the
+    /// connection shows that the leader is alive. Its recent messages may have been lost with the previous
+    /// connection, but it sends a heartbeat on every new connection.
     pub(super) fn on_link_up(&mut self, now: Instant, peer: Member, config: &Config) {
         if self.leader == Some(peer) {
             self.undecided_until = None;

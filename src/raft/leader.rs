@@ -261,8 +261,9 @@ impl Leader {
                 if prev_log_index <= last_index =>
             {
                 let hint = Position { index: hint_index, term: hint_term };
-                // If the follower's hint points into the compacted part of the log, continue right after the
-                // hint. The leader will then send a snapshot instead of the missing entries.
+                // The follower's hint is the last index at which its log may match. If that index is already
+                // compacted, continue right after it. The leader then finds that it lacks the next entry, and
+                // sends a snapshot.
                 let next_index = match hint_index < core.log.base().index {
                     true => hint_index.next(),
                     false => core.log.last_possible_match(hint).index.next(),
@@ -327,8 +328,8 @@ impl Leader {
     }
 
     /// Returns the index after which the leader should keep entries for its followers. This is the lowest
-    /// match index, where a follower that is receiving a snapshot counts with that snapshot's index. Stalled
-    /// and dead followers are ignored.
+    /// match index of any follower. For a follower that is receiving a snapshot, the snapshot's index is used
+    /// instead. Stalled and dead followers are ignored.
     pub(super) fn wanted_after(&self, core: &Core, now: Instant) -> LogIndex {
         let moving = self.progress.values().filter(|progress| progress.is_responsive(&core.config, now));
         let after = moving.map(|progress| match progress.state() {

@@ -449,9 +449,10 @@ impl Log {
         self.stable = self.stable.min(self.last_index());
     }
 
-    /// Returns the highest local position whose index and term are both at most those of `other`. Terms never
-    /// decrease within a log, so no later entry can match. This lets the leader find the match with one round
-    /// trip per term instead of one per entry (end of section 5.3).
+    /// Returns the highest local position whose index and term are both at most those of `other`. No later
+    /// local entry can match the log that contains `other`: that entry is either beyond `other`, or has a
+    /// higher term than any entry up to `other`. Skipping those entries lets the leader find the match with
+    /// one round trip per term instead of one per entry (end of section 5.3).
     #[must_use]
     pub fn last_possible_match(&self, other: Position) -> Position {
         let mut index = other.index.min(self.last_index());

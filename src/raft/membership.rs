@@ -9,8 +9,9 @@
 //! has committed both the previous change and an entry of its current term. Otherwise two successive leaders
 //! could each append a different change to the same log prefix (Ongaro's 2015 correction).
 //!
-//! Non-voting members (**learners**) do not count towards any quorum, and only receive committed entries. A
-//! learner with uncommitted entries could, once promoted, deny its vote to the only node that can win.
+//! Non-voting members (**learners**) do not count towards any quorum, and only receive committed entries.
+//! Uncommitted entries could make a learner's log more up to date than the voters' logs. Once promoted, the
+//! learner could then deny its vote to the only node that can win.
 
 use smallvec::SmallVec;
 use thiserror::Error;

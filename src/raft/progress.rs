@@ -40,8 +40,8 @@ pub(super) struct Progress {
     state: ProgressState,
     /// Whether the follower is a voter in the latest configuration.
     pub(super) is_voter: bool,
-    /// The number of consecutive heartbeats at which the follower had every entry that was committed three
-    /// heartbeats earlier.
+    /// The number of consecutive heartbeats at which the follower was keeping up. A follower keeps up if it
+    /// has every entry that was committed three heartbeats earlier.
     steady_heartbeats: u32,
     pub(super) window: Window,
     /// The highest heartbeat round that the follower has acknowledged in this term.

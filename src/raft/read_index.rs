@@ -141,8 +141,8 @@ pub(super) struct ForwardedReads {
 }
 
 impl ForwardedReads {
-    /// Records that a new leader is known. `requests` is the number of the last ReadIndex request sent to any
-    /// earlier leader.
+    /// Records that a new leader is known. `requests` is the sequence number of the last ReadIndex request
+    /// sent so far. Responses to that request and to earlier ones are ignored from now on.
     pub(super) fn begin(&mut self, requests: u64) {
         self.before = requests;
     }

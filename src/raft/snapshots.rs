@@ -30,9 +30,9 @@ pub enum SnapshotInput {
 pub struct LogLimits {
     /// The log is never compacted while it has at most this many bytes of entries.
     pub trailing_bytes: usize,
-    /// While the log is at most this many bytes, it keeps entries that a responsive follower still needs,
-    /// including those after a snapshot that the follower is receiving. Entries that no snapshot covers are
-    /// kept regardless of this limit.
+    /// The log size, in bytes, up to which entries are kept for responsive followers that still need them. A
+    /// follower that is receiving a snapshot needs the entries after that snapshot. Entries that no snapshot
+    /// covers are kept regardless of this limit.
     pub max_bytes: usize,
 }
 

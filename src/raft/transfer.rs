@@ -101,9 +101,10 @@ impl Leader {
     /// Starts or speeds up a transfer because this node is about to leave. Returns the target, or `None` if
     /// no other voter is connected.
     ///
-    /// The target gets one heartbeat interval to catch up. Then TimeoutNow is sent anyway, since it arrives
-    /// after the entries already sent on the same link. A target that has not confirmed after another
-    /// interval may be paused, so the transfer is abandoned and can be tried with another voter.
+    /// The target gets one heartbeat interval to catch up. Then the leader sends TimeoutNow without waiting
+    /// any longer. The link preserves order, so the entries in flight still arrive first. If the target has
+    /// not confirmed after another interval, its process may be paused. The leader then abandons the
+    /// transfer, and can try another voter.
     fn resign(&mut self, core: &mut Core, now: Instant) -> Option<Member> {
         let (timeout, deadline) = (now + core.config.heartbeat, now + core.config.heartbeat * 2);
         match &mut self.transfer {

@@ -13,8 +13,9 @@ use super::{Storage, WriteError, wal};
 use crate::types::LogIndex;
 use crate::wire::entry::SnapshotId;
 
-/// The maximum number of snapshot reads in flight. There are fewer readers than this, but on a slow disk a
-/// reader can disconnect and request another chunk before its first one has been read.
+/// The maximum number of snapshot reads in flight. The limit exceeds the number of readers, because one
+/// reader can have several reads in flight. On a slow disk, a reader can disconnect and request another chunk
+/// before its first chunk has been read.
 const MAX_READS: usize = 64;
 
 /// A snapshot file that is open for reading. It remains readable after a newer snapshot has replaced it.

@@ -6,8 +6,9 @@
 //! top of each intact snapshot.
 //!
 //! A lost record may have appended entries or replaced them. The loss is harmless only if a later record
-//! proves that the replayed entries are correct, either by rewriting the log from the snapshot on, or by
-//! naming a replayed entry by index and term (Raft's Log Matching Property).
+//! proves that the replayed entries are correct. A record proves this if it rewrites the log from the
+//! snapshot on. It also proves this if it names a replayed entry by index and term (Raft's Log Matching
+//! Property).
 
 use bytes::Bytes;
 
@@ -260,9 +261,9 @@ impl ReadableLog {
                 Change::Append(entries) => {
                     last_known = entries[entries.len() - 1].index;
                     let previous = entries[0].index.prev();
-                    // The batch continues the replayed log if no record was lost in between, or if the entry
-                    // before it has the same term. One leader then created both entries, so the earlier
-                    // entries are correct too (Log Matching).
+                    // The batch continues the replayed log if no record was lost in between. It also does so
+                    // if its first entry has the same term as the preceding replayed entry. One leader then
+                    // created both entries, so the earlier replayed entries are correct too (Log Matching).
                     let follows =
                         log.holds(previous, entries[0].term) || gap.is_none() && previous <= log.last_index();
                     if follows {

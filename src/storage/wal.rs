@@ -58,8 +58,8 @@ pub(super) struct RecordChain {
 /// The segment that records are appended to.
 ///
 /// Invariant: `tail` holds the bytes between the last page boundary and `offset`. Every write starts with
-/// them and covers whole pages, so nothing has to be read back, and stale data after the records is
-/// overwritten page by page.
+/// those bytes and covers whole pages. A partly filled page therefore never has to be read back from disk.
+/// Whole-page writes also erase stale data after the last record.
 #[derive(Debug)]
 pub(super) struct Active<F> {
     pub(super) file: F,
@@ -238,8 +238,9 @@ impl<F> Wal<F> {
     /// Rewrites and syncs `records`, the bytes of the active segment from offset `from` to the end of the
     /// log.
     ///
-    /// The previous process may have exited after a failed sync. Its bytes are then readable from the page
-    /// cache, but the kernel considers them clean. Only writing them again makes them durable.
+    /// The previous process may have exited after a failed sync. The records are then readable from the page
+    /// cache, but may not be on disk. The kernel considers those pages already written, so another sync would
+    /// skip them. Only writing the records again makes them durable.
     pub(super) fn rewrite<D: Disk<File = F>>(
         &mut self,
         disk: &mut D,

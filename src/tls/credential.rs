@@ -447,8 +447,8 @@ fn of_key(error: rustls::Error) -> CredentialError {
     }
 }
 
-/// Returns an error if peers that trust the same CAs would reject a node's certificate chain for a reason
-/// other than the current time.
+/// Checks a node's certificate chain as a peer with the same trusted CAs would, but ignores the current time.
+/// Returns an error if that peer would reject the chain.
 fn check_node_chain(chain: &Chain, trusted: &[ChainCertificate]) -> Result<(), CredentialError> {
     let checked =
         verifier::check_local(chain.accepted_until(), &presented(chain), &root_store(trusted)?, &provider());

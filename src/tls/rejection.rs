@@ -9,8 +9,8 @@ use super::certificate::{Certificate, CertificateKind, parse};
 use super::chain::{ChainCertificate, name_in_chain};
 use crate::types::identity::Principal;
 
-/// The most CAs of a peer's chain that are searched for the cause of a rejection. A longer chain is rejected
-/// for its length, so no search is needed.
+/// The maximum number of CAs in a peer's chain to examine when explaining a rejection. A chain with more CAs
+/// is rejected as too long, so the rest need not be examined.
 const MAX_EXAMINED: usize = 3;
 
 /// Explains why `leaf`, presented with `intermediates`, was rejected with `error`.

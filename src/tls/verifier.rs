@@ -1,6 +1,6 @@
-//! Verifies the peer's certificate. The verifiers here wrap those of `rustls`, add kvstore's cluster name and
-//! revocation checks, and record an explanation of each rejection, because `rustls` errors do not say which
-//! certificate is at fault.
+//! Verifies the peer's certificate. The verifiers here wrap those of `rustls`, and add kvstore's checks of
+//! the cluster name and the revocation list. They also record why a certificate was rejected, because
+//! `rustls` errors do not say which certificate is at fault.
 
 use std::cell::RefCell;
 use std::sync::Arc;

@@ -199,8 +199,7 @@ impl KnownNodes {
         self.leader.is_some() && self.nodes[index].id == self.leader
     }
 
-    /// Returns whether node `index` is also known under an address that the caller did not give, which it
-    /// advertises as a member.
+    /// Returns whether node `index` has an advertised address that is not one of the caller's endpoints.
     pub(super) fn has_other_address(&self, index: usize) -> bool {
         self.nodes.iter().any(|node| !node.given && node.id == self.nodes[index].id)
     }

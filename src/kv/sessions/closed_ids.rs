@@ -21,7 +21,7 @@ pub(crate) struct EphemeralId {
     pub(crate) nonce: u64,
 }
 
-/// The id of a closed session, and the client identity whose share of the session quota the id still uses.
+/// The id of a closed session. The id still counts towards `holder`'s share of the session quota.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClosedId {
     pub(crate) id: EphemeralId,

@@ -114,8 +114,8 @@ pub(super) fn is_finished_replacement(log: &Log, facts: &ClusterFacts, change: &
     };
     let mut history = log.configuration_history().filter_map(|configuration| configuration.record(*old));
     if successor.id == *old {
-        // The node was replaced under the same id. Being responsive does not prove that, since any healthy
-        // member is, so also require that the id used to have a different data directory.
+        // Check whether the node was replaced under the same id. Every healthy member is responsive, so a
+        // response alone proves nothing. The id must also have had a different data directory earlier.
         let had_other_directory =
             history.any(|record| record.directory.is_some() && record.directory != successor.directory);
         had_other_directory && facts.is_responsive(successor.member())
@@ -167,8 +167,8 @@ fn replace(
              {other}"
         ));
     }
-    // Reject the replacement if either node is being removed. Accepting it would cancel a removal that
-    // another operator may just have been promised.
+    // Reject the replacement if either node is being removed. The replacement would cancel that removal,
+    // although another operator may already have seen it accepted.
     let mut both = [old, new].into_iter().filter_map(|id| now.record(id));
     if let Some(MemberRecord { id, role, .. }) = both.find(|record| record.goal == Some(Goal::Leave)) {
         let keep = if *role == MemberRole::Reader { "promote" } else { "add" };

@@ -26,10 +26,10 @@ const MAX_REMOVED: usize = 256;
 pub(super) struct JoinState {
     /// The cluster that this data directory belongs to, as stored on disk.
     join_record: Option<JoinRecord>,
-    /// The last confirmation that this node belongs to a cluster: the join record, the cluster's
-    /// configuration, and the member that sent it. A node that was offline for a long time also receives one.
-    /// The configuration supplies the current members until the local log catches up, because an old local
-    /// snapshot may list none of them.
+    /// The last message that confirmed this node's membership: its join record, its configuration and its
+    /// sender. Members send such a message to new nodes, and to nodes that were offline for a long time. The
+    /// local log may list none of the current members, so this configuration supplies them until the log
+    /// catches up.
     joined: Option<(JoinRecord, Configuration, Member)>,
     /// The members whose removal this process has applied, each with the log index of the removal. A restart
     /// rebuilds the map from the entries after the snapshot.

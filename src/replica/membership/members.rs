@@ -81,8 +81,8 @@ impl Members {
         self.addresses.remove(&peer);
     }
 
-    /// Forgets a removed member. Its address is kept until its connection closes, because a later log entry
-    /// may have added the member again.
+    /// Forgets a removed member. The member's address is kept until its connection closes, because a later
+    /// log entry may add the member again.
     pub(super) fn forget(&mut self, member: Member) {
         self.seen.remove(&member);
         self.notices.remove(&member);

@@ -165,8 +165,8 @@ impl Membership {
     ) {
         let Some(configuration) = raft.configuration() else { return };
         let is_known = configuration.member(from.id) == Some(from);
-        // Also accept the status of any connected peer: if this node's log is far behind, its configuration
-        // may list none of the current members.
+        // Also accept the status of a connected peer that is not a known member. If this node's log is far
+        // behind, its configuration may list none of the current members.
         if is_known || self.members.is_linked(from) {
             self.members.on_status(from, status);
             space.on_peer_report(from, status.disk_space);

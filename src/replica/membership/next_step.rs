@@ -19,8 +19,8 @@ use crate::wire::peer::JoinRequest;
 #[derive(Clone, Debug)]
 pub(super) struct ClusterFacts {
     pub(super) local: Member,
-    /// This node's advertised address. It is `None` while some peer is responsive but none has confirmed that
-    /// it reaches this node there.
+    /// This node's advertised address. It is `None` if there are responsive peers, but none of them has
+    /// confirmed that the address reaches this node.
     pub(super) local_address: Option<String>,
     pub(super) members: BTreeMap<Member, MemberFacts>,
     /// The pending join requests.
@@ -244,9 +244,9 @@ fn may_leave(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -
     }
 }
 
-/// Yields a step for each join request whose node id is invited or being replaced. The step binds that id to
-/// the requester's data directory. If a supposedly lost directory responds again, the step cancels its
-/// replacement instead.
+/// Yields a step for each join request from an invited node or a replacement node. The step records the
+/// requester's data directory for that node id. If the data directory that is being replaced responds again,
+/// the step cancels the replacement instead.
 fn newcomers_are_filled_in(
     now: &Configuration,
     facts: &ClusterFacts,

@@ -131,8 +131,8 @@ fn is_worth_reporting(before: DiskSpace, now: DiskSpace) -> bool {
     before.level != now.level || now.level != SpaceLevel::Enough && has_other_mebibytes
 }
 
-/// Sends the leader the address at which this node reached it, if that differs from the leader's address in
-/// the configuration. The leader needs this confirmation, because it cannot test whether others can reach it.
+/// Reports to the leader the address at which this node reached it, if the configuration has a different
+/// address. The leader cannot test its address itself, so it relies on this report.
 fn report_address_to_leader(raft: &Raft, members: &Members, transport: &mut impl Transport) {
     let Some(leader) = raft.leader().filter(|leader| *leader != raft.member()) else { return };
     let noted = raft.configuration().and_then(|configuration| configuration.record(leader.id));

@@ -92,8 +92,8 @@ impl Reconfiguration {
                 (next, reported)
             }
         };
-        // Drop the pending join requests of the node ids that this change affects, because they may come from
-        // a removed data directory.
+        // Drop the pending join requests for the node ids that this change affects. Such a request may come
+        // from a data directory that has since been removed from the cluster.
         let unchanged: Vec<MemberRecord> = next
             .records()
             .iter()
@@ -228,8 +228,8 @@ impl Reconfiguration {
         let join_requests =
             self.join_requests.iter().map(|(id, (join_request, _))| (*id, join_request.clone()));
         let join_requests: BTreeMap<NodeId, JoinRequest> = join_requests.collect();
-        // Trust this node's advertised address only if a peer has confirmed it, or if no responsive peer
-        // could be misled by it.
+        // Trust this node's advertised address if a peer has reached this node there. Also trust it if no
+        // peer is responsive, because a wrong address then misleads no running peer.
         let (local, address) = (raft.member(), members.found_address(raft.member()));
         let is_found =
             join_requests.get(&local.id).is_some_and(|join_request| Some(&join_request.address) == address);

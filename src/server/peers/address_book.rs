@@ -9,12 +9,12 @@
 //! addresses in `--peers` are trusted while no leader is known, because nothing else helps after all nodes
 //! have moved together. Otherwise the operator must run `kv_client member move`.
 //!
-//! An earlier check is not enough for a connection from a new address, because a machine is often stopped,
-//! cloned and then started again. The address in the log is resolved and checked again after that connection
-//! arrives.
+//! When a connection arrives from a new address, the member's address in the log is resolved and checked
+//! again. An earlier check is not enough: the member may have been stopped for cloning, and restarted since.
 //!
-//! A member may also stay in place and advertise a new name. It stays linked through the old name and is
-//! dialled back at the new one. Once it responds there, the leader records the new name.
+//! A member may also stay in place and advertise a new host name. Its link still uses the old name, while a
+//! dial-back (a verifying connection) tests the new name. Once the member responds there, the leader records
+//! the new name.
 //!
 //! An address is not reserved for the member that the log lists there. A member that has moved may be at the
 //! address of another member, which may itself have moved or failed.
@@ -125,8 +125,8 @@ impl AddressBook {
         })
     }
 
-    /// Adds and dials an entry for each member address in the log that the address book lacks. Returns the
-    /// existing entries at which the log newly records a member and that are waiting for their next dial.
+    /// Adds each member's address from the log to the address book, and dials the new addresses. Returns the
+    /// existing entries that have just been assigned a member and are waiting to be dialled.
     pub(super) fn place_members(
         &mut self,
         now: Instant,
@@ -214,8 +214,8 @@ impl AddressBook {
         self.iter().filter_map(Dialler::dial).find(|dial| dial.connection == connection)
     }
 
-    /// Forgets the dial that opened `connection`, so that this node no longer confirms that dial when another
-    /// node asks about it.
+    /// Forgets the dial that opened `connection`. If another node later asks whether this node made that
+    /// dial, this node no longer confirms it.
     pub(super) fn end_dial(&mut self, connection: ConnectionId) {
         self.diallers.iter_mut().for_each(|dialler| dialler.end_dial(connection));
     }
@@ -251,8 +251,9 @@ impl AddressBook {
         self.diallers.iter_mut().for_each(Dialler::on_bootstrapped);
     }
 
-    /// Records that the link to `member` goes through `entry`. Other entries at which the member was seen are
-    /// marked, because a refused connection there does not prove that the member has exited.
+    /// Records that the link to `member` goes through `entry`. Marks the other entries at which the member
+    /// was seen. The member may have left those addresses, so a refused connection there does not prove that
+    /// it has exited.
     pub(super) fn note_link_entry(&mut self, entry: usize, member: Member) {
         for (other, dialler) in self.diallers.iter_mut().enumerate() {
             if other != entry && dialler.node() == Some(member) {

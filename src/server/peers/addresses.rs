@@ -36,9 +36,9 @@ pub(super) struct Addresses {
     known: Vec<SocketAddr>,
     /// The address at which the node last responded, if it is still in `known`.
     answered: Option<SocketAddr>,
-    /// The address at which a dial last ended in a rejection. A node listens there, so it is tried before
-    /// untested addresses. Otherwise, if two nodes' names each list unresponsive addresses first, the nodes
-    /// would always time out while verifying each other.
+    /// The socket address that last rejected a dial. The rejection shows that a node listens there, so this
+    /// address is tried before untested ones. Otherwise, two nodes that verify each other could both time out
+    /// on unresponsive addresses at every attempt.
     rejected: Option<SocketAddr>,
     /// The DNS lookup state, or `None` if the entry is an IP address.
     look_up: Option<LookUp>,

@@ -11,9 +11,10 @@
 //! One set of data directories therefore cannot form two clusters: all nodes agree on the set, and only one
 //! ID in it is the lowest.
 //!
-//! An empty directory does not prove that there is no cluster: the disk may not be mounted. So each node also
-//! has a [`Veto`]. While it applies, the node does not bootstrap and leaves itself out of the set that it
-//! reports, which stops the other nodes too.
+//! An empty directory does not prove that there is no cluster: the disk may not be mounted. Each node
+//! therefore has a [`Veto`], a reason not to bootstrap yet. While the veto applies, the node also omits
+//! itself from the set of nodes that it reports. The reported sets then differ, so no other node bootstraps
+//! either.
 
 use std::collections::BTreeSet;
 use std::fmt;

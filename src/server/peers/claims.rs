@@ -31,8 +31,8 @@ struct Claim {
     since: Instant,
 }
 
-/// The unverified incoming connections. Each waits for a dial-back, which asks the node that it names whether
-/// that node opened it.
+/// The unverified incoming connections. Each waits for a dial-back: this node connects to the claimed sender
+/// and asks whether that sender opened the connection.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
     claims: BTreeMap<ConnectionId, Claim>,
@@ -107,9 +107,9 @@ impl Claims {
     /// Returns the unverified connections that can be accepted or rejected now that `member` has responded to
     /// a dial-back at `entry`. `asked` lists the dial numbers that the dial-back asked about.
     ///
-    /// A clone of the member would also confirm the dials that it made. So a response from an address that is
-    /// neither the member's address in the log nor in `--peers` counts only if a check made after the
-    /// connection arrived shows that the member has left its address in the log.
+    /// A clone of the member would also confirm the dials that it made. A response from an unknown address
+    /// (neither the member's address in the log nor in `--peers`) therefore needs more proof: the member must
+    /// have left its address in the log. That must have been checked after the connection arrived.
     pub(super) fn decided_by(
         &self,
         view: &ClusterView,
@@ -129,8 +129,9 @@ impl Claims {
         self.claims.iter().filter(|(_, claim)| is_decided(claim)).map(|(connection, _)| *connection).collect()
     }
 
-    /// Returns whether connections that claim to be `node` should be verified at `entry`. This is true for
-    /// the node's known address or, if it has none or has left it, for any address at which it could be.
+    /// Returns whether connections that claim to be `node` should be verified at `entry`. Normally only the
+    /// node's known address qualifies. If the node has no known address or has left it, any address at which
+    /// the node could be qualifies.
     fn may_respond(
         &self,
         view: &ClusterView,
@@ -156,8 +157,8 @@ impl Claims {
         }
         let is_at =
             |dialler: &Dialler| dialler.expected().or(dialler.node().map(|member| member.id)) == Some(node);
-        // An entry is ruled out if another connected node was seen there and nowhere else. If that node was
-        // seen at two entries, one of the two names may point to a different node by now.
+        // Skip an address if it is the only one at which another connected node was seen. If that node was
+        // seen at two addresses, one of them may lead to a different node by now, so both are still tried.
         let is_there = |other: Member| book.iter().filter(|d| d.node() == Some(other)).count() == 1;
         let is_another = dialler.node().is_some_and(|other| links.is_linked(other) && is_there(other));
         let may_be_at = dialler.expected().is_none() && !dialler.is_local() && !is_another;
@@ -214,8 +215,8 @@ impl Claims {
     }
 }
 
-/// Returns the rejection for an incoming connection that the node at `dialler`'s address says it did not
-/// open.
+/// Returns the rejection for an incoming connection whose claimed sender, asked at `dialler`'s address,
+/// denies having opened it.
 pub(super) fn denial(view: &ClusterView, dialler: &Dialler, hello: &PeerHello) -> Reject {
     let (id, local, at) = (hello.node, view.local_id(), dialler.address());
     let advertise = &hello.advertise;

@@ -1,5 +1,5 @@
-//! Schedules the dial-backs to one address and keeps the latest result. A dial-back is a connection that asks
-//! a node whether it opened the incoming connections that name it.
+//! Schedules the dial-backs to one address and keeps the latest result. In a dial-back, this node connects to
+//! the claimed sender of an incoming connection and asks whether that sender really opened it.
 
 use std::net::SocketAddr;
 
@@ -22,15 +22,15 @@ enum DialBackState {
 }
 
 /// The dial-back state of one address book entry. At most one dial-back is in flight, and only a few start
-/// per heartbeat interval. The pause does not grow, because forged hellos could then delay the verification
-/// of the real node.
+/// per heartbeat interval. There is no backoff between dial-backs. With backoff, an attacker could send
+/// forged hellos to delay the verification of the real node.
 #[derive(Debug, Default)]
 pub(super) struct DialBackQueue {
     state: DialBackState,
     not_before: Instant,
-    /// The socket addresses tried for the connections that now await verification. The next address is tried
-    /// only if needed, so a process at another address of the same host name cannot impersonate a node that
-    /// responds at its usual address.
+    /// The socket addresses tried for the connections that now await verification. The host name's next
+    /// address is tried only if needed. While a node responds at its usual address, a process at another
+    /// address therefore cannot impersonate it.
     tried: Vec<SocketAddr>,
     /// Whether the last address tried did not respond, and the host name has addresses that were not tried
     /// yet.

@@ -265,7 +265,7 @@ impl Dialler {
     }
 }
 
-// The node that was found at the address.
+// Tracking which node responds at this entry's address.
 impl Dialler {
     pub(super) fn node(&self) -> Option<Member> {
         self.node
@@ -298,9 +298,9 @@ impl Dialler {
 
     /// Records that `node` responded to a dial-back at `address`.
     ///
-    /// If a different node was seen at that address earlier, it stays recorded, so that connections in its
-    /// name are still verified here. The exception is `is_new`, which means that `node` now advertises this
-    /// address.
+    /// If a different node was seen at `address` earlier, the entry keeps that earlier node. Connections that
+    /// claim to be from the earlier node are then still verified here. `node` replaces the earlier node only
+    /// if both have the same ID, or if `node` now advertises this address (`is_new`).
     pub(super) fn on_confirmation(&mut self, node: Member, address: SocketAddr, is_new: bool) {
         let is_successor = self.node.is_some_and(|before| before.id == node.id);
         if is_new || self.node.is_none() || is_successor || self.addresses.answered() != Some(address) {
@@ -361,9 +361,9 @@ impl Dialler {
         }
     }
 
-    /// Records a mistake in `--peers` that an incoming dial-back reveals: this entry's dial reached a node
-    /// with the wrong ID, or a node that another entry already lists (`is_sender_listed`). The dial is then
-    /// rejected, but the rejection does not name the mistake.
+    /// Records a mistake in `--peers`, as revealed by a dial-back from the node that this entry's dial
+    /// reached. Either that node has the wrong ID, or another entry already lists it (`is_sender_listed`).
+    /// The mistake is recorded here because the rejection that follows does not name it.
     pub(super) fn note_misled_dial(&mut self, dial_back: &DialBack, is_sender_listed: bool) {
         if !self.dial.is_some_and(|dial| dial_back.dials.contains(&dial.number)) {
             return;

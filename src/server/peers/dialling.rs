@@ -1,5 +1,5 @@
-//! How [`Peers`] handles outgoing connections: dials, which connect to other nodes, and dial-backs, which
-//! verify that an incoming connection comes from the node that it names.
+//! How [`Peers`] handles the two kinds of outgoing connection. A dial connects to another node. A dial-back
+//! asks another node whether it really opened an incoming connection.
 
 use std::net::SocketAddr;
 
@@ -104,8 +104,9 @@ impl Peers {
         if !dialler.is_local() {
             self.effects.push(Effect::DialAfter(entry, pause));
         }
-        // Record the result only once no retry is due immediately, since another address of the entry may
-        // still respond. A rejection may come from the member or from another node, so find out which.
+        // If a retry is due immediately, record nothing yet, because another address of the entry may still
+        // respond. After a rejection, check who sent it: another node may have taken over the member's
+        // address.
         match failure {
             _ if pause == Duration::ZERO => {}
             DialFailure::ConnectionRefused => self.on_seen(now, entry, ProbeResult::ConnectionRefused),
@@ -117,8 +118,8 @@ impl Peers {
     }
 
     /// Returns whether `entry` should be dialled. A node without a cluster dials every entry. A member dials
-    /// the addresses in the log. It dials those in `--peers` only while it checks whether it is a clone, or
-    /// while a disconnected member may have moved.
+    /// the addresses in the log. A member dials the addresses in `--peers` in only two cases: while it checks
+    /// whether its data directory is a clone, and while a disconnected member may have moved.
     fn is_worth_a_dial(&self, entry: usize) -> bool {
         let dialler = &self.book[entry];
         let is_sought = |member: Member| {
@@ -170,9 +171,12 @@ impl Peers {
 
 // Deciding when to dial back.
 impl Peers {
-    /// Starts a dial-back to `entry` if one is needed: an incoming connection or an invited node must be
-    /// verified there, a connected member now advertises that address, or a disconnected member may be at
-    /// another address of the same host name.
+    /// Starts a dial-back (a connection that checks which node is at an address) to `entry`, if one is
+    /// needed.
+    ///
+    /// A dial-back is needed to verify an incoming connection, an invited node, or the new address of a
+    /// connected member. It is also needed to search for a disconnected member at the other addresses of its
+    /// host name.
     pub(super) fn request_dial_back(&mut self, now: Instant, entry: usize) {
         let (dialler, membership) = (&self.book[entry], self.view.membership());
         let is_invited = dialler.dial_back_queue().invited().is_some_and(|member| membership.awaits(member));

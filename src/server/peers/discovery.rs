@@ -16,8 +16,8 @@ use crate::wire::hello::PeerHello;
 /// How long a new node waits before it may bootstrap, as a multiple of the longest redial pause.
 ///
 /// An existing cluster dials a missing member within one pause, and the other pauses allow for the handshake
-/// and a busy machine. The pauses are counted one by one instead of setting a deadline, so that a stall of
-/// this process cannot use up the delay while the cluster's hello waits unread.
+/// and a busy machine. The node counts the pauses one by one instead of setting a deadline. A deadline could
+/// pass while this process is stalled, and the node would then bootstrap before it reads the cluster's hello.
 pub(super) const BOOTSTRAP_DELAY_PAUSES: u32 = 3;
 
 /// This node's progress towards bootstrapping a cluster. It applies the rules in [`bootstrap`] to what the
@@ -53,7 +53,7 @@ impl Discovery {
     }
 
     /// Forbids a bootstrap if the hello of an incoming connection comes from a member of an existing cluster.
-    /// Returns whether this call changed the veto.
+    /// Returns whether this call changed the [`Veto`] (the reason not to bootstrap).
     ///
     /// The hello cannot be verified, since a node with an empty data directory may know no member's address.
     /// The veto is therefore kept in memory only, and the node can still join a cluster. After a forged
@@ -135,8 +135,8 @@ impl Discovery {
             (Decision::Bootstrap(members), _) if members.len() == 1 && !aliases(view, book).is_empty() => {
                 Decision::Wait(WaitReason::Alone(aliases(view, book)))
             }
-            // A veto blocks the bootstrap, and is reported instead of `Bootstrapper` and `OtherSet`. The
-            // other reasons to wait are kept, because they show the operator what to fix.
+            // While a `Veto` forbids the bootstrap, report it in place of the wait reasons `Bootstrapper` and
+            // `OtherSet`. Keep any other wait reason, because it shows the operator what to fix.
             (
                 Decision::Bootstrap(_)
                 | Decision::Wait(WaitReason::Bootstrapper(_) | WaitReason::OtherSet(..)),

@@ -123,9 +123,9 @@ impl Peers {
     /// Handles a hello that carries this node's identity, which usually means that this node has dialled
     /// itself.
     ///
-    /// A hello sent in response to a dial never contains a dial number, so a response with one comes from an
-    /// echo service and is rejected. Mistaking that service for this node would bootstrap the cluster without
-    /// the node that the address was meant for.
+    /// An echo service would also return this node's hello. Its response still contains the dial number,
+    /// which a real node's response never does, so it is rejected. If this node mistook the service for
+    /// itself, it would bootstrap without the node that the address was meant for.
     pub(super) fn on_hello_from_self(
         &mut self,
         now: Instant,
@@ -239,9 +239,9 @@ impl Peers {
         rejections::removal(&self.view, rejection).filter(|_| is_verified)
     }
 
-    /// Makes this node exit if its log lists it as the only voter, but the hello of a current member,
-    /// dialled at `entry`, shows different committed voters. That proves that the local data directory is
-    /// outdated.
+    /// Makes this node exit if `hello` proves that the local data directory is outdated. The proof has two
+    /// parts: the local log lists this node as the only voter, and a current member, dialled at `entry`,
+    /// reports different committed voters.
     fn exit_if_proven_stale(&mut self, entry: usize, hello: &PeerHello) {
         if let Err(rejection) = self.view.check_history(hello)
             && self.view.is_only_voter()

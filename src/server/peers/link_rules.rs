@@ -26,9 +26,9 @@ pub(super) fn may_link(
         return Err(rejection_as_stale(view));
     }
     belongs(view, book, hello, entry)?;
-    // `--peers` may still list a removed node, which can falsely claim to have joined recently. So accept an
-    // unknown node only if there is no leader, since a leader would bring the local log up to date and reveal
-    // the real members.
+    // Accept an unknown node only while there is no leader. The node could be a removed one that is still in
+    // `--peers` and falsely claims to have joined recently. With a leader, the risk is unnecessary:
+    // replication will show who the members are.
     let (member, membership) = (hello.member(), view.membership());
     let is_known = membership.has(member) || membership.vouched.contains(&member);
     if view.is_member() && view.has_leader() && !is_known {
@@ -77,16 +77,17 @@ fn is_member_of_cluster(
         // A node with an empty log is accepted only once its membership is committed.
         None if view.membership().has_permanently(member) => Ok(()),
         Some(_) if view.membership().has(member) => Ok(()),
-        // The remote node claims a join that the local log lacks, yet no node can join without this node, the
-        // only voter. So the local data directory appears to be outdated. Reject the node but keep running,
-        // because the hello could be forged.
+        // The remote node claims to have joined, but the local log has no such entry. This node is the only
+        // voter, so it must have stored every join. The local data directory therefore appears to be
+        // outdated. Reject the node but keep running, because the hello could be forged.
         Some(_) if hello.joined > view.membership().since && is_sure_only_voter(view) => {
             Err(rejection_of_forgotten(view, member))
         }
-        // The node joined after the local commit index, so the local log cannot confirm its membership, and
-        // all members that this node knows may have left. Trust the node if it was dialled through `--peers`,
-        // or if another member reports a link to it. Such a report would also cover a clone of the node, so
-        // it counts only if the node has not moved from the address in its log.
+        // The remote node joined after the local commit index, so the local log cannot confirm its
+        // membership. This node may still need it to catch up, because all known members may have left. Trust
+        // the remote node if it was dialled through `--peers`, or if another member reports a link to it. A
+        // report cannot distinguish the node from a clone, so it counts only if the remote node is still at
+        // the address in its log.
         Some(_) if hello.joined > view.membership().committed => {
             let is_listed = entry.is_some_and(|entry| book[entry].is_listed());
             match is_listed || view.membership().vouched.contains(&member) && !hello.has_moved {

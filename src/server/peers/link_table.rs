@@ -111,8 +111,8 @@ impl LinkTable {
         (self.link(node) == Some(connection)).then_some(node)
     }
 
-    /// Returns the hellos of connected members that advertise an unverified address other than the one in the
-    /// log.
+    /// Returns the hellos of connected members that advertise a new address: one that differs from the log
+    /// and is not verified yet.
     pub(super) fn with_new_address(&self, membership: &MembershipView) -> impl Iterator<Item = &PeerHello> {
         let links = self.links.values().map(|link| &self.handshaken[link]);
         let unchecked = links.filter(|link| !link.is_address_verified).map(|link| &link.hello);

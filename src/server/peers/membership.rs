@@ -46,8 +46,9 @@ impl MembershipView {
         self.configurations.last()?.record(id)
     }
 
-    /// Returns the record of `member` in the latest configuration. Earlier configurations are ignored: after
-    /// a restart no entry is known to be committed, so they can include members that were removed long ago.
+    /// Returns the record of `member` in the latest configuration. Earlier configurations are ignored,
+    /// because they can list members that were removed long ago. Such old configurations reappear in
+    /// `configurations` after a restart, because the commit index is not stored on disk.
     pub(super) fn current_record(&self, member: Member) -> Option<&MemberRecord> {
         self.record(member.id).filter(|record| record.member() == Some(member))
     }

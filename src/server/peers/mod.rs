@@ -106,9 +106,9 @@ pub enum Effect {
 
 /// The state machine that discovers and verifies the other nodes, and keeps one connection to each.
 ///
-/// Each field is a component whose methods take the fields declared above it as arguments. `Peers` routes
-/// each event to the components in the right order: events from the replica in this file, and connection
-/// events in `handshake.rs` and `dialling.rs`.
+/// Each field is a component. A component's methods receive the components declared above it as arguments.
+/// `Peers` routes each event to the components in the right order: events from the replica in this file, and
+/// connection events in `handshake.rs` and `dialling.rs`.
 #[derive(Debug)]
 pub struct Peers {
     /// This node's identity and the membership in its log.
@@ -329,8 +329,8 @@ impl Peers {
         }
     }
 
-    /// Adds the members' addresses to the address book. Returns the existing entries at which the log newly
-    /// records a member and that are waiting for their next dial.
+    /// Adds the members' addresses to the address book. Returns the existing entries that have just been
+    /// assigned a member and are waiting to be dialled.
     fn place_members(&mut self, now: Instant) -> Vec<usize> {
         let expected = self.book.place_members(now, &self.view, &mut self.effects);
         // An incoming connection may have arrived before its node's address was known, and can be verified
@@ -361,8 +361,8 @@ impl Peers {
         self.discovery.forbid_bootstrap();
     }
 
-    /// Shortens the remaining wait before a bootstrap by one redial pause, and bootstraps if this node is
-    /// then ready. Call this once every `MAX_PAUSE`.
+    /// Advances the countdown that delays a bootstrap, and bootstraps if this node is then ready. Call this
+    /// once every `MAX_PAUSE` (the longest pause between dials).
     pub fn on_redial_pause_elapsed(&mut self) {
         if self.discovery.advance_delay() {
             self.announce();

@@ -26,8 +26,9 @@ impl PlainFallback {
         true
     }
 
-    /// Records a failed dial to `entry`, which decides whether the next dial uses TLS or plain text. If a
-    /// dial and a dial-back over TLS fail together, plain text is still tried next.
+    /// Records a failed dial to `entry`, which decides whether the next dial uses TLS or plain text. If two
+    /// TLS connections to the entry (a dial and a dial-back) fail together, the second failure does not undo
+    /// the switch to plain text.
     pub(super) fn on_dial_failed(&mut self, entry: usize, failure: DialFailure) {
         // After a refused connection, try TLS first, because the node may restart with TLS enabled.
         if self.plain_next.get(&entry) == Some(&true) || failure == DialFailure::ConnectionRefused {

@@ -314,8 +314,9 @@ fn parent_of(path: &Path) -> &Path {
 fn create_durably(path: &Path) -> io::Result<()> {
     let parent = parent_of(path);
     if path.is_dir() {
-        // An earlier process may have crashed between creating the directory and syncing its parent. If the
-        // parent cannot be opened, kvstore did not create the directory, so there is nothing to sync.
+        // An earlier process may have crashed between creating the directory and syncing its parent. Creating
+        // the directory would have required access to the parent. If the parent cannot be opened, kvstore
+        // therefore did not create the directory, and there is nothing to sync.
         return File::open(parent).map_or(Ok(()), |parent| match parent.sync_all() {
             // A read-only file system image does not support syncing. kvstore cannot have created the
             // directory there, so ignore the error.

@@ -460,8 +460,8 @@ pub(super) fn read_snapshot<D: Disk>(
         read(disk, name, |disk| disk::read_exact(disk, &file, offset, &mut slice))?;
         offset += slice.len() as u64;
         let payloads = check.feed(&slice).map_err(|error| snapshot_error(disk, name, error))?;
-        // Copy each payload. As a slice, it would keep the larger read buffer allocated until the state is
-        // built.
+        // Copy each payload out of the read buffer. A slice would keep the whole buffer allocated until the
+        // state machine is built.
         state.extend(payloads.iter().map(|payload| Bytes::copy_from_slice(payload)));
     }
     let (snapshot, id) = check.finish().map_err(|error| snapshot_error(disk, name, error))?;

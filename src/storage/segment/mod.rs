@@ -26,9 +26,10 @@
 //! followed by bytes 4 to 39 of the header. The salt is the incarnation, the segment number and the record's
 //! offset (`u64` each), and the checksum of the previous segment's last record (`u32`). A header can
 //! therefore be verified in isolation, and is valid only at one offset of one segment of one directory. Stale
-//! bytes in a recycled file never pass as a record. Neither does a client's value among them, because it was
-//! written before the salt was known. Each header includes the checksums of its payload and of the previous
-//! record, so the records form a chain in which none can be dropped, duplicated or reordered.
+//! bytes in a recycled file never pass as a record. A client also cannot craft a value that passes as a
+//! record after the file is recycled, because the future salt is unknown when the value is written. Each
+//! header includes the checksums of its payload and of the previous record, so the records form a chain in
+//! which none can be dropped, duplicated or reordered.
 //!
 //! A header page is valid **if and only if** its magic and checksum match; its version is checked afterwards.
 //! A record is valid **if and only if** (1) its header checksum matches, its kind is known and the last seven
@@ -36,9 +37,10 @@
 //! within the file and matches its checksum. A segment's records are the unbroken run of valid records after
 //! the header page.
 //!
-//! A **marker** is not part of the chain. It is written, without a sync, at the start of the page after the
-//! last record, and says how far the log is synced until a later record does. The next record may overwrite
-//! it. Because the marker is in a separate page, damage to the last record's page does not destroy it.
+//! A **marker** is not part of the chain. It says how far the log is synced, until a later record carries
+//! that information. It is written, without a sync, at the start of the page after the last record. The next
+//! record may overwrite it. Because the marker is in a separate page, damage to the last record's page does
+//! not destroy it.
 
 use std::ops::Range;
 
@@ -312,8 +314,8 @@ pub(super) struct Scan {
     /// The number of the last valid record.
     pub(super) last: u64,
     /// The highest record number that any intact header in the segment reports as synced, including headers
-    /// after `end`. A header reports a record only after its sync succeeded, so an unreadable record up to
-    /// this number is damage and not an interrupted write.
+    /// after `end`. A record is reported as synced only after its sync has succeeded. An unreadable record up
+    /// to this number was therefore once complete, and has been damaged since.
     pub(super) claimed: u64,
 }
 

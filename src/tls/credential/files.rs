@@ -37,9 +37,9 @@ impl CredentialFiles {
 
     /// Reads the files again and returns the new credential, or `None` if there is no change to apply yet.
     ///
-    /// The files may be only partly copied, so a change takes effect when two consecutive reads agree, or
-    /// when both show that the revocation list has only grown. A new certificate must be valid at `now`, in
-    /// seconds since 1970.
+    /// A read may see files that are only partly written. A change therefore takes effect only when two
+    /// consecutive reads agree, or when both reads show that the revocation list has only grown. A new
+    /// certificate must be valid at `now`, in seconds since 1970.
     ///
     /// # Errors
     /// See [`CredentialError`].
@@ -56,8 +56,9 @@ impl CredentialFiles {
                  certificates again";
             return if is_list_gone { Err(CredentialError::Revoked(why.to_owned())) } else { Ok(None) };
         }
-        // Normally two consecutive reads must agree. Also accept a revocation list that has only grown,
-        // because continuous appends would otherwise delay every revocation.
+        // Normally two consecutive reads must agree. While lines are continuously appended to the revocation
+        // list, no two reads agree, and no revocation would take effect. So also accept a list that has only
+        // grown.
         let is_growing =
             |before: &FileContents| before.extends_list_of(&self.last) && found.extends_list_of(&self.last);
         let Some(before) = before.filter(|before| before.revoked == found.revoked || is_growing(before))

@@ -16,8 +16,8 @@ pub(crate) struct BenchArguments {
     #[arg(long, value_name = "P", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1_024))]
     pub(crate) pipeline: u32,
-    /// Open loop: send R evenly spaced requests per second, without waiting for earlier responses. Latency is
-    /// measured from the time a request was due
+    /// Open loop: schedule R evenly spaced requests per second. Latency is measured from the time a request
+    /// was due, so it includes any wait for a free session
     #[arg(long, value_name = "R")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     pub(crate) rate: Option<u64>,
