@@ -1,6 +1,6 @@
 //! Accounts, which share each resource limit fairly among the authenticated identities.
 //!
-//! One rule covers every limit: an identity may hold at most [`HELD_PER_FREE`] times the amount that remains
+//! One rule covers every limit: an identity may hold at most 15 times the amount that remains
 //! free. A single identity can therefore use 15/16 of a limit, and the largest holder is always the first to
 //! be rejected. The rule needs no configuration and no list of identities. Network switches share packet
 //! buffers in the same way (Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet
