@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::{Bytes, BytesMut};
+use kvstore::client::{Client, Options};
 use kvstore::types::{ClientId, ClusterTime, Sequence};
 use kvstore::wire::client::{Operation, Outcome, Request, RequestBody, Response, ResponseBody, Write};
 use kvstore::wire::frame::{self, Frame, FrameKind};
@@ -30,6 +31,11 @@ pub(crate) fn measure(work: Work, time: Duration) -> Result<Measured> {
     };
     if work.op != Op::Put {
         fill(leader, protocol)?;
+        // A stale get on a lagging follower would miss the last keys. A linearizable read returns only after
+        // its node has applied every acknowledged write.
+        for port in &ports {
+            Client::connect(Options::new([format!("127.0.0.1:{port}")]).with_timeout(TIMEOUT))?.get("any")?;
+        }
     }
     run(if work.op == Op::Put { leader } else { &ports }, work, time, protocol)
 }
@@ -110,9 +116,9 @@ impl Protocol for Frames {
                 ResponseBody::Value(Some(_)) => {}
                 ResponseBody::Written { outcome: Outcome::Done, .. } => {
                     let place = self.unanswered.iter().position(|number| *number == id);
-                    self.unanswered.remove(place.context("an answer to nothing")?);
+                    self.unanswered.remove(place.context("a response to no request")?);
                 }
-                other => bail!("unexpected answer {other:?}"),
+                other => bail!("unexpected response {other:?}"),
             }
             done.push(id);
         }
