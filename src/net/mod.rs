@@ -41,7 +41,7 @@ const _: () = assert!(usize::BITS >= 64);
 /// Identifies a connection by its slot in the connection table and a generation number, which distinguishes
 /// successive connections in that slot. An id is not reused until 2^32 connections have been created.
 ///
-/// Ids sort in order of creation.
+/// Ids sort in order of creation, until the generation number wraps around.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId {
     /// A counter that increases with every new connection.

@@ -34,8 +34,8 @@ pub(super) struct JoinState {
     /// The members whose removal this process has applied, each with the log index of the removal. A restart
     /// rebuilds the map from the entries after the snapshot.
     removed: BTreeMap<Member, LogIndex>,
-    /// A counter that is incremented whenever this struct changes, so that callers can detect changes
-    /// cheaply.
+    /// A counter that is incremented whenever the configuration in `joined` or the `removed` map changes, or
+    /// the join record is first stored, so that callers can detect these changes cheaply.
     version: u64,
 }
 

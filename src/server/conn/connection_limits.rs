@@ -24,8 +24,8 @@ const RESERVED_DESCRIPTORS: u64 = 32;
 /// File descriptors reserved per peer: one connection in each direction, one left over from before the peer's
 /// restart, and one dial-back (verification) connection in each direction.
 const DESCRIPTORS_PER_PEER: u64 = 5;
-/// One peer is budgeted for per this many file descriptors, even if fewer peers exist yet, so that the
-/// cluster can grow without a restart.
+/// The limit on open files is divided by this number to get the minimum number of peers to reserve
+/// descriptors for (at most `MAX_MEMBERS`), so that the cluster can grow without a restart.
 const DESCRIPTORS_PER_JOINING: u64 = 64;
 /// The minimum number of file descriptors for connections other than those to peers. It is enough for every
 /// connection limit to be at least 1.

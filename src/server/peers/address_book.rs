@@ -241,7 +241,7 @@ impl AddressBook {
         self.diallers.iter_mut().for_each(|dialler| dialler.update_report(hello));
     }
 
-    /// Returns what each node that this node has dialled reported about its bootstrap progress.
+    /// Returns the bootstrap reports received from the nodes that this node has dialled.
     pub(super) fn reports(&self) -> impl Iterator<Item = &PeerReport> {
         self.iter().filter_map(Dialler::report)
     }

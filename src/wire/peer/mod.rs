@@ -129,7 +129,8 @@ pub struct AppendEntries {
     pub prev_log_index: LogIndex,
     /// The term of the entry at `prev_log_index`.
     pub prev_log_term: Term,
-    /// The consecutive entries that follow `prev_log_index`. Empty when the leader is probing for a match.
+    /// The consecutive entries that follow `prev_log_index`. May be empty, for example when the leader only
+    /// checks whether earlier entries were lost.
     pub entries: Vec<Entry>,
     /// The leader's commit index.
     pub leader_commit: LogIndex,

@@ -161,7 +161,7 @@ fn lost_directory_is_replaced_under_its_id_and_votes_again() {
     let three = cluster(&[1, 2, 3]);
     let goal = wish(&three, &[2], &replace(3, None)).unwrap();
     assert_eq!(run(goal.clone(), &[2]).0, [vec![1, 2, 3], vec![1, 2], vec![1, 2, 3]]);
-    // If the old directory responds again, the replacement is cancelled.
+    // If node 3 responds again with its old data directory, the replacement is cancelled.
     assert_eq!(run(goal, &[2, 3]).0, [vec![1, 2, 3]]);
 }
 
