@@ -57,7 +57,7 @@ fn input(operation: &Written) -> Option<Input> {
         Written::CompareAndSet { expected, new, .. } => {
             Input::CompareAndSet { expected: expected.as_ref().map(stem), new: stem(new) }
         }
-        _ => return None,
+        Written::CloseSession { .. } => return None,
     })
 }
 

@@ -6,7 +6,6 @@ mod case;
 mod checker;
 mod clients;
 mod clock;
-mod coordination;
 mod handshake;
 mod linear_order;
 mod membership;

@@ -1,20 +1,15 @@
 //! The result of a successful call.
 
-use super::error::Error;
-use crate::types::{LogIndex, NodeId, Revision, Term};
+use crate::types::{NodeId, Revision};
 
 /// The result of a successful call, with details of how it was served.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply<T> {
     /// The call's result, such as the value read or the outcome of a write.
     pub value: T,
-    /// The store revision when the node responded. For a write, the revision immediately after it was
-    /// applied, which is the revision of its changes if it made any.
+    /// For a read, the revision of the state that was read. For a write, the revision at which it was
+    /// applied.
     pub revision: Revision,
-    /// The index of the last log entry that the node had applied when it responded.
-    pub index: LogIndex,
-    /// The node's term when it responded.
-    pub term: Term,
     /// The node that sent the response.
     pub node: NodeId,
     /// How many times the request was sent. It is 1 if there were no retries.
@@ -27,14 +22,7 @@ pub struct Reply<T> {
 impl<T> Reply<T> {
     /// Transforms `value` with `to`, and keeps the other fields.
     pub fn map<U>(self, to: impl FnOnce(T) -> U) -> Reply<U> {
-        let Self { value, revision, index, term, node, attempts, cached } = self;
-        Reply { value: to(value), revision, index, term, node, attempts, cached }
-    }
-
-    /// Like [`map`](Self::map), for a value that comes from a node and may not have the expected shape.
-    pub(in crate::client) fn try_map<U>(self, to: impl FnOnce(T) -> Option<U>) -> Result<Reply<U>, Error> {
-        let Self { value, revision, index, term, node, attempts, cached } = self;
-        let value = to(value).ok_or_else(Error::unexpected_result)?;
-        Ok(Reply { value, revision, index, term, node, attempts, cached })
+        let Self { value, revision, node, attempts, cached } = self;
+        Reply { value: to(value), revision, node, attempts, cached }
     }
 }

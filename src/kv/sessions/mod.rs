@@ -43,13 +43,12 @@
 pub(super) mod closed_ids;
 mod ledger;
 mod limits;
-mod receipt;
 mod session;
 
 use std::sync::Arc;
 
 pub use limits::{Quota, SessionLimits};
-pub(super) use receipt::{Receipt, Summary};
+pub use session::Recorded;
 pub(super) use session::SessionState;
 
 use super::store::{Keyed, Leaves, Tree};
@@ -109,27 +108,27 @@ impl SessionLimits {
     }
 
     /// Discards the results that the write acknowledges, checks whether the write is a duplicate, and stores
-    /// `receipt` as its result if it is new. The session's results may grow by at most `headroom` bytes.
+    /// `recorded` as its result if it is new. The session's results may grow by at most `headroom` bytes.
     fn check_and_record(
         &self,
         session: &mut SessionState,
         &PendingWrite { write, timestamp, holder, .. }: &PendingWrite<'_>,
-        receipt: &Receipt,
+        recorded: &Recorded,
         headroom: Headroom,
     ) -> SessionCheck {
         let kept = session.kept_bytes();
         session.acknowledge(write.acknowledged);
         let available = headroom.amount + kept - session.kept_bytes() + session.freed_by_next(self.window);
         match session.known(write) {
-            WriteStatus::New if kept_bytes(&receipt.summary) > available => {
+            WriteStatus::New if kept_bytes(&recorded.outcome) > available => {
                 self.busy(&write.client, Resource::KeptBytes, headroom.limited_by)
             }
             WriteStatus::New => {
-                session.record(write, receipt.clone(), timestamp, self.window);
+                session.record(write, recorded.clone(), timestamp, self.window);
                 session.set_holder(holder);
                 SessionCheck::New
             }
-            WriteStatus::Recorded(receipt) => SessionCheck::Recorded(receipt.clone()),
+            WriteStatus::Recorded(recorded) => SessionCheck::Recorded(recorded.clone()),
             WriteStatus::Reused => SessionCheck::Rejected(RequestError::SequenceReused),
             WriteStatus::Forgotten => SessionCheck::Rejected(RequestError::OutcomeForgotten),
         }
@@ -169,7 +168,7 @@ impl SessionLimits {
 /// The result of checking a write against its session: a duplicate, rejected, or new.
 pub(super) enum SessionCheck {
     /// The write was already applied, with this result.
-    Recorded(Receipt),
+    Recorded(Recorded),
     /// The write must not be applied.
     Rejected(RequestError),
     /// The write is new. Its result is now recorded, and the caller must apply it.
@@ -232,7 +231,7 @@ impl Sessions {
         Self { limits, ephemeral, named, deadlines: Tree::default(), ended: ClosedIds::new(forgotten) }
     }
 
-    /// Checks a validated write against its session and, if the write is new, stores `receipt` as its
+    /// Checks a validated write against its session and, if the write is new, stores `recorded` as its
     /// result.
     ///
     /// The write's acknowledgement is processed even if the write is rejected, so a client at its limit can
@@ -241,7 +240,7 @@ impl Sessions {
         &mut self,
         account: Account,
         write: &Write,
-        receipt: &Receipt,
+        recorded: &Recorded,
         timestamp: ClusterTime,
     ) -> SessionCheck {
         let limits = self.limits;
@@ -250,18 +249,18 @@ impl Sessions {
         });
         let held_before = self.table(&write.client).ledger.holding(account);
         let claim = PendingWrite { write, timestamp, holder: Holder { account, is_postdated }, held_before };
-        let headroom = self.evict_for(&claim, Resource::KeptBytes, kept_bytes(&receipt.summary));
+        let headroom = self.evict_for(&claim, Resource::KeptBytes, kept_bytes(&recorded.outcome));
         let judged = self.table_mut(&write.client).change(&write.client, |session| {
             let before = session.alive();
-            (limits.check_and_record(session, &claim, receipt, headroom), before, session.alive())
+            (limits.check_and_record(session, &claim, recorded, headroom), before, session.alive())
         });
-        let Some((check, before, after)) = judged else { return self.record_first(&claim, receipt) };
+        let Some((check, before, after)) = judged else { return self.record_first(&claim, recorded) };
         self.move_deadline(&write.client, before, after);
         check
     }
 
     /// Opens a session for a client's first write, and records that write's result.
-    fn record_first(&mut self, claim: &PendingWrite<'_>, receipt: &Receipt) -> SessionCheck {
+    fn record_first(&mut self, claim: &PendingWrite<'_>, recorded: &Recorded) -> SessionCheck {
         let PendingWrite { write, timestamp, holder, .. } = *claim;
         if let Some(error) = self.rejection_to_open(&write.client, timestamp) {
             return SessionCheck::Rejected(error);
@@ -272,7 +271,7 @@ impl Sessions {
         }
         let mut session = SessionState::open(holder, write, timestamp);
         let headroom = self.headroom(claim, Resource::KeptBytes);
-        let check = self.limits.check_and_record(&mut session, claim, receipt, headroom);
+        let check = self.limits.check_and_record(&mut session, claim, recorded, headroom);
         if matches!(check, SessionCheck::New) {
             self.open(session);
         }
@@ -402,9 +401,9 @@ impl Sessions {
     }
 
     /// Returns the result of `write`, if it was applied and the result is still kept.
-    pub(super) fn recorded(&self, write: &Write) -> Option<&Receipt> {
+    pub(super) fn recorded(&self, write: &Write) -> Option<&Recorded> {
         match self.table(&write.client).sessions.get(&write.client)?.known(write) {
-            WriteStatus::Recorded(receipt) => Some(receipt),
+            WriteStatus::Recorded(recorded) => Some(recorded),
             _ => None,
         }
     }

@@ -3,9 +3,7 @@
 
 mod golden;
 mod limits;
-mod store_values;
 mod stream;
-mod transactions;
 mod values;
 
 use bytes::Bytes;
@@ -33,9 +31,6 @@ trait Format: PartialEq + std::fmt::Debug + Sized {
         length
     }
 
-    /// Whether the decoder ignores bytes after the fields that it knows.
-    const IS_EXTENSIBLE: bool = false;
-
     fn encoded(&self) -> Bytes {
         let mut out = Writer::new();
         self.write(&mut out);
@@ -58,12 +53,10 @@ macro_rules! whole {
     )*};
 }
 
-/// Implements `Format` for types whose decoder takes a `Reader`. `: true` marks an extensible type.
+/// Implements `Format` for types whose decoder leaves trailing bytes to the caller.
 macro_rules! part {
-    ($($format:ty $(: $extensible:literal)?),*) => {$(
+    ($($format:ty),*) => {$(
         impl Format for $format {
-            $(const IS_EXTENSIBLE: bool = $extensible;)?
-
             fn write(&self, out: &mut Writer) {
                 self.encode(out);
             }
@@ -79,7 +72,7 @@ macro_rules! part {
 }
 
 whole!(Message, Response, Command);
-part!(PeerHello, DialBack, Confirmation, ServerHello: true, Reject, Configuration, HardState, Outcome);
+part!(PeerHello, DialBack, Confirmation, ServerHello, Reject, Configuration, HardState, Outcome);
 
 impl Format for Request {
     fn write(&self, out: &mut Writer) {
@@ -92,8 +85,6 @@ impl Format for Request {
 }
 
 impl Format for ClientHello {
-    const IS_EXTENSIBLE: bool = true;
-
     fn write(&self, _: &mut Writer) {}
 
     fn read(bytes: Bytes) -> Result<Self, DecodeError> {
@@ -134,8 +125,7 @@ fn assert_cut_anywhere_is_rejected<F: Format>(value: &F) {
 /// Asserts that `bytes` either fail to decode or encode back to the same bytes.
 fn assert_rejected_or_canonical<F: Format>(bytes: Bytes) {
     if let Ok(value) = F::read(bytes.clone()) {
-        let known = if F::IS_EXTENSIBLE { bytes.len().min(value.encoded().len()) } else { bytes.len() };
-        assert_eq!(value.encoded(), bytes[..known], "{value:?} has two encodings");
+        assert_eq!(value.encoded(), bytes, "{value:?} has two encodings");
     }
 }
 

@@ -9,7 +9,6 @@ macro_rules! say {
     };
 }
 
-mod coordination;
 mod quest;
 mod view;
 
