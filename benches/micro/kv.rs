@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use criterion::{Criterion, Throughput};
 use kvstore::kv::{SessionLimits, SnapshotReader, SnapshotWriter, StateMachine};
-use kvstore::types::{ClientId, ClusterTime, Revision, Sequence};
+use kvstore::types::{ClientId, ClusterTime, Sequence};
 use kvstore::wire::MAX_SNAPSHOT_CHUNK_BYTES;
-use kvstore::wire::client::{Command, Operation, Write};
+use kvstore::wire::client::{Command, KeyRange, Operation, Range, Write};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -49,8 +49,8 @@ impl Fed {
             acknowledged: self.sequence,
             operation: Operation::Put { key, value: Bytes::from_static(&[b'v'; 64]) },
         };
-        let revision = Revision(self.state.revision().0 + 1);
-        black_box(self.state.apply(revision, ClusterTime::ZERO, Command::Write(write)));
+        let index = self.state.index().next();
+        black_box(self.state.apply(index, ClusterTime::ZERO, Command::Write(write)));
     }
 }
 
@@ -87,8 +87,8 @@ fn read(criterion: &mut Criterion) {
     group.throughput(Throughput::Elements(u64::from(PAIRS)));
     group.bench_function("100 of 100,000 keys", |bencher| {
         bencher.iter(|| {
-            let after = key(random.random_range(0..KEYS - u64::from(PAIRS)));
-            fed.state.scan(b"key", Some(&after), PAIRS)
+            let start = key(random.random_range(0..KEYS - u64::from(PAIRS)));
+            fed.state.range(&Range { limit: PAIRS.into(), ..Range::new(KeyRange::between(start, "kez")) })
         });
     });
 }

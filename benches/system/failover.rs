@@ -169,7 +169,7 @@ fn report_size(cluster: &Cluster, keys: u64) -> Result<()> {
 
 fn try_once(cluster: &mut Cluster, mesh: Option<&Mesh>, strike: LeaderFault) -> Result<Trial> {
     let leader = cluster.wait_until_whole()?;
-    let mut client = cluster.client()?;
+    let client = cluster.client()?;
     client.put("connected", "before")?;
     let links = || mesh.context("only a cluster with cables is cut");
     let held_up_before = mesh.map_or(0, Mesh::disturbed);

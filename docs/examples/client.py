@@ -2,14 +2,21 @@
 """An example client for the protocol in docs/protocol.md, using only the standard library.
 
     client.py HOST:PORT[,...] put KEY VALUE | get KEY | delete KEY | cas KEY OLD NEW | scan [PREFIX] | load SECONDS
+                              | claim KEY VALUE SECONDS | watch PREFIX [FROM]
 
+`claim` creates KEY if it is absent, and keeps it alive with a lease for SECONDS. `watch` prints changes until it is interrupted.
 `load` writes numbered keys for SECONDS, then checks that none was lost. Kill the leader while it runs to test failover.
 """
-import random, socket, struct, sys, time
+import collections, itertools, random, socket, struct, sys, time
 
 CLIENT_HELLO, SERVER_HELLO, REQUEST, RESPONSE = 2, 3, 6, 7
-ERROR, NOT_LEADER, NO_LEADER, BUSY, REUSED, EXPIRED, LOST = 8, 1, 2, 3, 6, 7, 9
+ERROR, NOT_LEADER, NO_LEADER, BUSY, REUSED, EXPIRED, LOST, FORBIDDEN, STORE = 8, 1, 2, 3, 6, 7, 9, 15, 16
+WATCH_CREATED, EVENTS = 19, 20
 NONE = b"\x00"
+STORE_ERRORS = (None, "compacted", "future revision", "lease not found", "lease exists", "key not found", "empty key",
+                "duplicate key", "too many operations", "too deep", "TTL out of range", "lease forbidden")
+
+Pair = collections.namedtuple("Pair", "key value create_revision mod_revision version lease")
 
 class NotApplied(Exception): """The request failed and had no effect."""
 class Unknown(Exception): """The write may have been applied. Only a retry with the same client id and sequence number can tell."""
@@ -32,6 +39,26 @@ def new_client_id(cluster_time):
 def blob(data):
     return struct.pack("<I", len(data)) + data
 
+def single(key):
+    return blob(key) + b"\x00"
+
+def prefixed(prefix, start=None):
+    """Encodes the range of the keys that have `prefix`, from `start` on."""
+    stem = prefix.rstrip(b"\xff")
+    return blob(start or prefix) + (b"\x01" + blob(stem[:-1] + bytes([stem[-1] + 1])) if stem else b"\x02")
+
+def listed(items):
+    return struct.pack("<I", len(items)) + b"".join(items)
+
+def range_of(keys, revision=0):
+    return keys + struct.pack("<Q", revision) + bytes(44)  # no limit, with values, by ascending key, no revision bounds
+
+# The compares and operations of a transaction.
+def version_is(key, version): return single(key) + struct.pack("<BBQ", 0, 1, version)
+def get_op(key): return b"\x01" + range_of(single(key))
+def put_op(key, value, lease=0): return b"\x02" + blob(key) + b"\x01" + blob(value) + struct.pack("<BqB", 1, lease, 0)
+def delete_op(key): return b"\x03" + single(key) + b"\x00"
+
 class Fields:
     """Decodes the fields of a payload in order."""
     def __init__(self, data): self.data = data
@@ -46,6 +73,17 @@ class Fields:
     def option(self, read): return read() if self.u8() else None
     def list(self, read): return [read() for _ in range(self.u32())]
     def member(self): return self.u64(), self.blob().decode()
+    def i64(self): return struct.unpack("<q", self.take(8))[0]
+    def pair(self): return Pair(self.blob(), self.blob(), self.u64(), self.u64(), self.u64(), self.i64())
+    def event(self): return ("put", "delete")[self.u8()], self.pair(), self.option(self.pair)
+    def range_result(self): return self.list(self.pair), self.u8(), self.u64()
+    def txn_result(self): return bool(self.u8()), self.list(self.op_result)
+    def op_result(self):
+        return {1: self.range_result, 2: lambda: self.option(self.pair),
+                3: lambda: (self.u64(), self.list(self.pair)), 4: self.txn_result}[self.u8()]()
+    def header(self):
+        self.request, self.revision, self.index, self.term = (self.u64() for _ in range(4))
+        return self
 
 class Connection:
     """A connection to one node. The constructor performs the handshake."""
@@ -56,14 +94,14 @@ class Connection:
         self.socket.sendall(frame(CLIENT_HELLO))
         hello = self.read(SERVER_HELLO, timeout)
         self.cluster = hello.option(lambda: hello.take(16))
-        self.node, self.cluster_time, _, self.term = (hello.u64() for _ in range(4))
+        self.node, self.cluster_time, _, _, self.term = (hello.u64() for _ in range(5))
         self.leader, self.members = hello.option(hello.u64), dict(hello.list(hello.member))
 
     def read(self, wanted, timeout):
         self.socket.settimeout(timeout)
         head = self.exactly(12)
         magic, kind, length, checksum = struct.unpack("<3sBII", head)
-        assert magic == b"KV\x01" and length <= 2_105_344, "invalid frame header"
+        assert magic == b"KV\x01" and length <= 3_158_016, "invalid frame header"
         payload = self.exactly(length)
         assert checksum == crc32c(head[:8] + payload) and kind == wanted, f"corrupt or unexpected frame of kind {kind}: {payload[:200]}"
         return Fields(payload)
@@ -92,12 +130,60 @@ class Client:
         return response.option(response.blob)
 
     def scan(self, prefix=b""):
-        after, more = NONE, True
+        """Yields the pairs that have `prefix`. Every page is read at the revision of the first."""
+        start, revision, more = prefix, 0, True
         while more:
-            response = self.call(lambda _: b"\x03" + blob(prefix) + after + struct.pack("<IB", 10_000, 0), write=False)
-            pairs = response.list(lambda: (response.blob(), response.blob()))
+            response = self.call(lambda _: b"\x0c" + range_of(prefixed(prefix, start), revision) + NONE, write=False)
+            pairs, more, _count = response.range_result()
             yield from pairs
-            more, after = response.u8(), b"\x01" + blob(pairs[-1][0]) if pairs else NONE
+            start, revision = pairs and pairs[-1].key + b"\x00", revision or response.revision
+
+    def txn(self, compares, then, otherwise=()):
+        """Returns whether `then` ran, and the results of the branch, or None if they are lost."""
+        return self.write(b"\x05" + listed(compares) + listed(then) + listed(otherwise))[1]
+
+    def grant(self, ttl_ms): return self.write(struct.pack("<BqQ", 6, 0, ttl_ms))[1]
+    def revoke(self, lease): return self.write(struct.pack("<Bq", 7, lease))
+    def renew(self, lease): return self.call(lambda _: struct.pack("<Bq", 15, lease), write=True).u64()
+
+    def watch(self, prefix, start=0):
+        """Yields the events from revision `start` on, or from now on. Resumes on another node after any failure."""
+        self.watch_from = start
+        for turn in itertools.count():
+            address = self.addresses[turn % len(self.addresses)]
+            try:
+                yield from self.watch_on(self.connect(address, 0.3), prefix)
+            except (OSError, AssertionError):
+                time.sleep(0.02)
+            finally:
+                self.connections.pop(address, None)  # Closing the connection cancels the watch.
+
+    def watch_on(self, connection, prefix):
+        def send(body):
+            self.request_id += 1
+            connection.socket.sendall(frame(REQUEST, struct.pack("<QI", self.request_id, 1000) + NONE + body))
+            return self.request_id
+        watch, held, created = send(b"\x12" + prefixed(prefix) + struct.pack("<QBI", self.watch_from, 0, 1 << 20)), [], False
+        while True:
+            response = connection.read(RESPONSE, 1.0).header()  # A healthy node reports progress every 100 ms.
+            if response.request != watch and not (response.request == 0 and created):
+                continue
+            kind = response.u8()
+            if kind == ERROR:
+                code = response.u8()
+                assert code in (STORE, FORBIDDEN), "this node cannot serve the watch"
+                raise NotApplied(STORE_ERRORS[response.u8()] if code == STORE else response.blob().decode())
+            if kind == WATCH_CREATED:
+                self.watch_from, created = self.watch_from or response.revision + 1, True
+                continue
+            if kind == EVENTS:
+                events = response.list(response.event)
+                send(struct.pack("<BQI", 19, watch, sum(64 + len(pair.key) + len(pair.value) for _, pair, _ in events)))
+                held += events
+            complete = response.u64()
+            yield from (event for event in held if event[1].mod_revision <= complete)
+            held = [event for event in held if event[1].mod_revision > complete]
+            self.watch_from = max(self.watch_from, complete + 1)
 
     def write(self, operation):
         """Sends a write and waits for its result. After an unknown outcome, later writes use a new client id."""
@@ -112,7 +198,10 @@ class Client:
             self.client_id, self.sequence = None, 0
             raise
         outcome = response.u8()
-        return ("done", "not found", "mismatch")[outcome], response.option(response.blob) if outcome == 2 else None
+        if outcome == 6:
+            raise NotApplied(STORE_ERRORS[response.u8()])
+        detail = {2: lambda: response.option(response.blob), 3: response.txn_result, 4: lambda: (bool(response.u8()), None), 5: response.i64}
+        return ("done", "not found", "mismatch", "txn", "results lost", "granted")[outcome], detail.get(outcome, lambda: None)()
 
     def call(self, body, write):
         """Tries each node in turn until one returns a result or the deadline passes. Writes go to the leader first."""
@@ -152,14 +241,14 @@ class Client:
                     raise Unknown("the session expired before the write was confirmed")
                 self.client_id, self.sequence, in_doubt = new_client_id(cluster_time), 1, False
             else:
-                raise (Unknown if in_doubt and code != REUSED else NotApplied)(f"request failed with error code {code}")
+                raise (Unknown if in_doubt and code != REUSED else NotApplied)(
+                    STORE_ERRORS[response.u8()] if code == STORE else f"request failed with error code {code}")
         raise (Unknown if in_doubt else NotApplied)("no response before the deadline")
 
     def read_response(self, connection, timeout):
         while True:
-            fields = connection.read(RESPONSE, timeout)
-            request, _revision = fields.u64(), fields.u64()
-            if request == self.request_id:
+            fields = connection.read(RESPONSE, timeout).header()
+            if fields.request == self.request_id:
                 return fields
 
     def connect(self, address, timeout):
@@ -198,9 +287,23 @@ def load(client, seconds):
     while (began := time.monotonic()) < end:
         client.put(b"load-%08d" % count, b"%d" % count)
         count, slowest = count + 1, max(slowest, time.monotonic() - began)
-    pairs = dict(client.scan(b"load-"))
+    pairs = {pair.key: pair.value for pair in client.scan(b"load-")}
     assert all(pairs.get(b"load-%08d" % n) == b"%d" % n for n in range(count)), "a write was lost"
     return f"{count} puts acknowledged, none lost; the slowest took {slowest * 1000:.0f} ms"
+
+def claim(client, key, value, seconds):
+    lease = client.grant(2000)
+    try:
+        succeeded, results = client.txn([version_is(key, 0)], [put_op(key, value, lease)], [get_op(key)])
+        if not succeeded:
+            return f"already claimed: {results}"
+        end = time.monotonic() + float(seconds)
+        while (left := end - time.monotonic()) > 0:
+            time.sleep(min(left, 0.6))
+            client.renew(lease)
+        return "claimed and released"
+    finally:
+        client.revoke(lease)
 
 def printable(data):
     """Returns `data` as text, escaped if it contains unprintable characters such as newlines."""
@@ -211,10 +314,15 @@ def main(addresses, command, *words):
     client = Client(addresses.split(","))
     words = [word.encode() for word in words]
     if command == "scan":
-        for key, value in client.scan(*words):
-            print(printable(key), printable(value), sep="\t")
+        for pair in client.scan(*words):
+            print(printable(pair.key), printable(pair.value), sep="\t")
+    elif command == "watch":
+        for kind, pair, _ in client.watch(words[0], *map(int, words[1:])):
+            print(pair.mod_revision, kind, printable(pair.key), printable(pair.value), sep="\t", flush=True)
+    elif command in ("load", "claim"):
+        print({"load": load, "claim": claim}[command](client, *words))
     else:
-        print(load(client, *words) if command == "load" else getattr(client, command)(*words))
+        print(getattr(client, command)(*words))
 
 if __name__ == "__main__":
     if len(sys.argv) < 3:

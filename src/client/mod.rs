@@ -10,7 +10,7 @@
 //! ```no_run
 //! use kvstore::client::{Client, Options};
 //!
-//! let mut client = Client::connect(Options::new(["127.0.0.1:9001", "127.0.0.1:9002"]))?;
+//! let client = Client::connect(Options::new(["127.0.0.1:9001", "127.0.0.1:9002"]))?;
 //! let put = client.put("colour", "blue")?;
 //! assert_eq!(client.get("colour")?.value.as_deref(), Some(&b"blue"[..]));
 //! println!("revision {}, after {} attempts", put.revision, put.attempts);
@@ -23,7 +23,7 @@
 //!
 //! ```no_run
 //! # use kvstore::client::{Client, Error, Operation, Options};
-//! # let mut client = Client::connect(Options::new(["127.0.0.1:9001"]))?;
+//! # let client = Client::connect(Options::new(["127.0.0.1:9001"]))?;
 //! let put = Operation::Put { key: "colour".into(), value: "red".into() };
 //! let reply = match client.write(put.clone()) {
 //!     Err(Error::Unknown { identity: Some(identity), .. }) => client.write_as(identity, put)?,
@@ -31,14 +31,29 @@
 //! };
 //! # Ok::<(), Error>(())
 //! ```
+//!
+//! # Coordination
+//!
+//! | to | use |
+//! |---|---|
+//! | read many keys, or the past | [`Client::range`], [`Client::scan`] |
+//! | change several keys atomically | [`Client::txn`] |
+//! | have keys deleted when a process dies | [`Client::lease`] |
+//! | follow changes | [`Client::watch`] |
+//! | let one process at a time do something | [`Client::lock`] |
+//! | elect a primary, and find it | [`Client::campaign`], [`Client::observe`] |
+//!
+//! The repository's `examples` directory has complete programs: `lock`, `watch` and `transfer`.
 
 // The modules are layered: `blocking` imports `driver` and `core`, and `driver` imports only `core`.
 mod blocking;
 mod core;
 mod driver;
 
-pub use self::blocking::{BackupChunk, Client, Comparison, NodeView, Options, ScanPage};
-pub use self::core::{Error, Reply, UnknownReason, WriteId};
+pub use self::blocking::{
+    BackupChunk, Client, Comparison, Lease, Lock, NodeView, Observer, Options, Scan, Watcher,
+};
+pub use self::core::{Changes, Error, Reply, UnknownReason, WatchOptions, WriteId};
 
 // Re-export every type that appears in the client's signatures, so that users need not import internal
 // modules.
@@ -49,21 +64,24 @@ pub use bytes::Bytes;
 pub use crate::{
     tls::{CertificateError, Credential, CredentialError, PemError, Revoked},
     types::{
-        ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Sequence, Term,
+        ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LeaseId, LogIndex, NodeId, Revision,
+        Sequence, Term,
     },
     wire::client::{
-        DiskStatus, MemberChange, MemberInfo, MemberList, NodeStatus, Operation, Outcome, ResourceUsage,
-        RoleName, SecurityStatus, SeenMembers, SessionInfo,
+        Compare, CompareTarget, DeleteRange, DiskStatus, Event, EventKind, HistoryInfo, KeyRange, KeyValue,
+        LeaseInfo, MemberChange, MemberInfo, MemberList, NodeStatus, Op, OpResult, Operation, Outcome, Put,
+        Range, RangeEnd, RangeResult, Relation, ResourceUsage, RevisionBounds, RoleName, SecurityStatus,
+        SeenMembers, SessionInfo, SortTarget, StoreError, Txn, TxnResult,
     },
     wire::entry::{Goal, Member, MemberRecord, MemberRole, SnapshotId},
     wire::hello::MemberAddress,
-    wire::{MAX_KEY_BYTES, MAX_MEMBERS, MAX_VALUE_BYTES},
+    wire::{MAX_KEY_BYTES, MAX_MEMBERS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES},
 };
 
-// These hidden exports are for `kv_client bench` and the simulator, which drive sessions from their own event
-// loops.
+// These hidden exports are for programs that run clients in their own event loops: `kv_client bench` embeds
+// drivers, and the simulator drives sessions directly.
 #[doc(hidden)]
 pub use self::{
-    core::session::{self, Action, Completion, LinkId, Session},
-    driver::connection,
+    core::session::{self, Action, CallId, Completion, LinkId, Session, WatchId, WatchStatus},
+    driver::{Driver, Registration, TOKENS_PER_DRIVER, connection},
 };

@@ -1,18 +1,24 @@
-//! The replicated state machine: the key-value data, and the sessions that make writes exactly-once.
+//! The replicated state machine: the key-value data, its history, and the sessions that make writes
+//! exactly-once.
 //!
 //! The state is a function of the log. Every node applies the same entries in the same order and reaches the
 //! same state, so nothing here reads a clock, draws a random number, or depends on the order of a hash map.
 //! Time comes from the timestamps that the leader puts in the entries. [`StateMachine::digest`] checks that
-//! two nodes at the same revision agree.
+//! two nodes at the same log index agree.
 //!
 //! # Applying a write
 //!
-//! The state machine first computes the write's outcome. The client's session then checks for a duplicate and
-//! records the outcome (see the table in `sessions/mod.rs`). Only then is the data changed, so a rejected
-//! write has no effect on it.
+//! The state machine first plans the write (see `txn/mod.rs`). The client's session then checks for a
+//! duplicate and records a summary of the outcome (see the table in `sessions/mod.rs`). Only then is the data
+//! changed, so a rejected write has no effect on it.
 //!
 //! A compare-and-set mismatch and a delete of a missing key are recorded too. A retry must get the same
 //! result even if the data has changed since.
+//!
+//! # Bounded work
+//!
+//! An entry that changes many keys is applied to a clone over several calls, and becomes visible all at once.
+//! A read examines at most [`MAX_EXAMINED`] keys and changes.
 //!
 //! # Responding without a log entry
 //!
@@ -28,38 +34,49 @@
 //! does not see later changes. [`SnapshotWriter`] serializes such a clone on another thread while the event
 //! loop keeps applying entries. [`SnapshotReader`] rebuilds the state incrementally as the bytes arrive.
 
+mod apply;
+mod check;
+mod keyspace;
+mod lease;
 mod sessions;
 mod snapshot;
 mod store;
+mod txn;
 
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use sessions::{Quota, Recorded, SessionLimits};
+pub use check::{check_txn, check_write};
+pub use keyspace::{Change, DEFAULT_HISTORY_BYTES, History, MAX_EXAMINED, PinnedKeys};
+pub use lease::{LeaseRecord, Leases};
+pub use sessions::{Quota, SessionLimits};
 pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
-pub use store::StorePage;
 
-use crate::types::account::Account;
-use crate::types::{ClientId, ClusterTime, Revision, Sequence};
+use crate::types::{ClusterTime, LeaseId, LogIndex, Revision};
+use crate::wire::MAX_RESPONSE_BYTES;
 use crate::wire::client::{
-    Command, MAX_MISMATCH_BYTES, Operation, Outcome, RequestError, ResourceUsage, SessionInfo, Write,
+    HistoryInfo, Outcome, Range, RangeResult, RequestError, ResourceUsage, SessionInfo, StoreError, Txn,
+    TxnResult, Write,
 };
-use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use sessions::{SessionCheck, Sessions};
-use store::{Hash64, Store};
+use apply::Unfinished;
+use keyspace::{Budget, Keyspace};
+use sessions::{Sessions, Summary};
+use store::Hash64;
+use txn::{Plan, ResultError};
 
 /// The seed for the digest of the whole state. Each kind of hashed object has a different seed (domain).
 const STATE_DOMAIN: u64 = 5;
-/// The approximate cost of expiring one session, in the unit of `work_bytes`: bytes of data processed.
-const SESSION_WORK_BYTES: u64 = 4 << 10;
+/// A restore raises the revision by at least this much, which exceeds the writes that a backup can lack.
+const RESTORE_REVISION_GAP: u64 = 1 << 32;
 
 /// The result of applying a command. For a write, it becomes the response to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Applied {
     /// The write was applied, either by this log entry or by an earlier attempt's entry.
     Written {
-        /// The revision at which the write was first applied.
+        /// The store's revision just after the write was first applied.
         revision: Revision,
         /// Whether the write changed the data, and if not, why.
         outcome: Outcome,
@@ -73,23 +90,65 @@ pub enum Applied {
         /// The number of open sessions, plus remembered ids of closed sessions, that were removed.
         count: usize,
     },
+    /// A `RenewLeases` entry was applied.
+    Renewed {
+        /// The TTL of each lease in the entry, in milliseconds, or `None` for a lease that does not exist.
+        ttls_ms: Vec<Option<u64>>,
+    },
+    /// An `ExpireLeases` entry ended this lease, or none if no lease had expired.
+    LeaseExpired(Option<LeaseId>),
+    /// The entry changes too many keys for one call. [`StateMachine::resume`] continues it.
+    InProgress,
 }
 
-/// The data and sessions after applying a prefix of the log.
+/// The result of a write that was applied earlier.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Recorded {
+    /// The store's revision just after the write.
+    pub revision: Revision,
+    /// Whether the write changed the data, and if not, why.
+    pub outcome: Outcome,
+}
+
+/// Obsolete parts of the state, which are freed when this is dropped.
+#[derive(Clone)]
+pub struct Retired {
+    _parts: Arc<dyn Send + Sync>,
+}
+
+impl Retired {
+    fn new(parts: impl Send + Sync + 'static) -> Self {
+        Self { _parts: Arc::new(parts) }
+    }
+}
+
+impl fmt::Debug for Retired {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Retired").finish_non_exhaustive()
+    }
+}
+
+/// The data, history, leases and sessions after applying a prefix of the log.
 ///
 /// Cloning takes constant time, and the clone does not see later changes.
 ///
 /// Invariants:
-/// - `revision` increases by exactly one per entry: no entry is skipped or applied twice.
+/// - `index` increases by exactly one per entry: no entry is skipped or applied twice.
 /// - `cluster_time` is the timestamp of the last entry, and never decreases.
 #[derive(Clone)]
 pub struct StateMachine {
-    revision: Revision,
+    index: LogIndex,
     cluster_time: ClusterTime,
-    store: Store,
+    keyspace: Keyspace,
+    leases: Leases,
     sessions: Sessions,
-    /// The number of sessions that this state machine has expired. It is used only by `work_bytes`.
-    expired: u64,
+    // The remaining fields are local: they are in neither snapshots nor the digest.
+    /// The part of `work_bytes` that the store does not count.
+    other_work_bytes: u64,
+    unfinished: Option<Box<Unfinished>>,
+    retired: Option<Retired>,
+    /// The history as it was just before the last compaction, until it is taken.
+    uncompacted: Option<History>,
 }
 
 impl StateMachine {
@@ -99,53 +158,41 @@ impl StateMachine {
     /// If the window in `limits` is 0, or its grace period is longer than its lifetime.
     #[must_use]
     pub fn new(limits: SessionLimits) -> Self {
-        let (revision, cluster_time) = (Revision(0), ClusterTime::ZERO);
-        let sessions = Sessions::new(limits, ClusterTime::ZERO);
-        Self { revision, cluster_time, store: Store::default(), sessions, expired: 0 }
-    }
-
-    // Methods that change the state. Each consumes the next log entry.
-
-    /// Applies the command in the next log entry.
-    ///
-    /// # Panics
-    /// If `revision` is not the next revision, or the timestamp is earlier than that of the last entry.
-    /// Either means that this state was built from a different log.
-    pub fn apply(&mut self, revision: Revision, timestamp: ClusterTime, command: Command) -> Applied {
-        self.advance(revision, timestamp);
-        match command {
-            Command::Write(write) => self.apply_write(Account::ANONYMOUS, &write),
-            Command::AuthenticatedWrite(account, write) => self.apply_write(account, &write),
-            Command::ExpireSessions => {
-                let count = self.sessions.expire(timestamp);
-                self.expired += count as u64;
-                Applied::Expired { count }
-            }
+        Self {
+            index: LogIndex(0),
+            cluster_time: ClusterTime::ZERO,
+            keyspace: Keyspace::default(),
+            leases: Leases::default(),
+            sessions: Sessions::new(limits, ClusterTime::ZERO),
+            other_work_bytes: 0,
+            unfinished: None,
+            retired: None,
+            uncompacted: None,
         }
     }
 
-    /// Advances the revision and the cluster time past an entry without a command (a no-op or a
-    /// configuration).
+    /// Returns the state with which a cluster starts when it is restored from this one at the Unix time
+    /// `unix_micros`.
     ///
-    /// # Panics
-    /// Under the same conditions as [`StateMachine::apply`].
-    pub fn advance(&mut self, revision: Revision, timestamp: ClusterTime) {
-        assert_eq!(revision.0, self.revision.0 + 1, "entries must be applied in order");
-        assert!(
-            timestamp >= self.cluster_time,
-            "timestamp {timestamp} is earlier than the cluster time {}",
-            self.cluster_time
-        );
-        self.revision = revision;
-        self.cluster_time = timestamp;
+    /// It has no history, and its revision is far above any that the old cluster can have reached. So no
+    /// cache mistakes new data for old. Using the time ensures that restoring the same backup twice repeats
+    /// no revision, and so no fencing token.
+    #[must_use]
+    pub fn into_restored(self, unix_micros: u64) -> Self {
+        let revision = Revision(self.revision().0.saturating_add(RESTORE_REVISION_GAP).max(unix_micros));
+        Self { keyspace: self.keyspace.without_history(revision), ..self }
     }
-
-    // Getters.
 
     /// Returns the index of the last applied log entry.
     #[must_use]
+    pub fn index(&self) -> LogIndex {
+        self.index
+    }
+
+    /// Returns the store's revision. It starts at 1, and each entry that changes a key adds one.
+    #[must_use]
     pub fn revision(&self) -> Revision {
-        self.revision
+        self.keyspace.revision()
     }
 
     /// Returns the timestamp of the last applied log entry.
@@ -160,56 +207,155 @@ impl StateMachine {
     /// sessions.
     #[must_use]
     pub fn work_bytes(&self) -> u64 {
-        self.store.changed_bytes() + self.expired * SESSION_WORK_BYTES
+        self.keyspace.store.work_bytes() + self.other_work_bytes
     }
 
     /// Returns the value of `key`, or `None` if the key does not exist.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<Bytes> {
-        self.store.get_shared(key)
+        self.keyspace.store.get_shared(key)
     }
 
-    /// Returns one page of the key-value pairs whose keys start with `prefix` and sort after `after`.
+    /// Returns the first page of `range`, with the exact number of keys in the whole range.
     ///
-    /// The page has at most `limit` pairs and stays within the response limits of [`crate::wire::client`],
-    /// unless a single pair exceeds them. It is empty only if no pairs are left or `limit` is 0.
+    /// The page stays within the response limits of [`crate::wire::client`], unless a single pair exceeds
+    /// them. It is empty only if no pair matches, or only the count was requested.
+    ///
+    /// # Errors
+    /// If the key is empty, the revision is compacted or in the future, or the read would examine more than
+    /// [`MAX_EXAMINED`] keys and changes.
+    pub fn range(&self, range: &Range) -> Result<RangeResult, StoreError> {
+        self.range_counted(range, &mut 0)
+    }
+
+    /// Does the same as [`StateMachine::range`], and adds the work that it takes to `work_bytes`.
+    pub(crate) fn range_counted(
+        &self,
+        range: &Range,
+        work_bytes: &mut u64,
+    ) -> Result<RangeResult, StoreError> {
+        self.keyspace.range(range, work_bytes)
+    }
+
+    /// Returns the current keys, so that later pages of a scan can be read at this revision.
     #[must_use]
-    pub fn scan(&self, prefix: &[u8], after: Option<&[u8]>, limit: u32) -> StorePage {
-        self.store.scan(prefix, after, limit)
+    pub fn pin(&self) -> PinnedKeys {
+        PinnedKeys(self.keyspace.without_history(self.revision()))
+    }
+
+    /// Runs a read-only transaction. Its ranges are complete, not pages.
+    ///
+    /// # Errors
+    /// The errors of [`check_txn`] and [`StateMachine::range`]. [`RequestError::Malformed`] if the transaction
+    /// can write, and [`RequestError::TooLarge`] if its results do not fit in a response.
+    pub fn read(&self, txn: &Txn) -> Result<TxnResult, RequestError> {
+        self.read_counted(txn, &mut 0)
+    }
+
+    /// Does the same as [`StateMachine::read`], and adds the work that it takes to `work_bytes`.
+    pub(crate) fn read_counted(&self, txn: &Txn, work_bytes: &mut u64) -> Result<TxnResult, RequestError> {
+        check_txn(txn)?;
+        if !txn.is_read_only() {
+            return Err(RequestError::Malformed(
+                "the read contains a put or delete: send it as a write".into(),
+            ));
+        }
+        let (plan, summary) = Plan::txn(&self.keyspace, txn, &mut |_| Ok(()));
+        *work_bytes += plan.work_bytes;
+        let trace = match summary {
+            Summary::Txn { trace, .. } => trace,
+            Summary::Failed(error) => return Err(RequestError::Store(error)),
+            other => unreachable!("a transaction cannot end with {other:?}"),
+        };
+        let mut budget = Budget::new();
+        let results = txn::results(&self.keyspace, txn, self.revision(), false, &trace, &mut budget);
+        *work_bytes += budget.work_bytes();
+        results.map_err(|error| match error {
+            ResultError::Store(error) => RequestError::Store(error),
+            ResultError::TooLarge => RequestError::TooLarge(format!(
+                "the results exceed {MAX_RESPONSE_BYTES} bytes: set limits, or read the ranges separately"
+            )),
+        })
+    }
+
+    /// Returns the recent changes to the keys.
+    #[must_use]
+    pub fn changes(&self) -> &History {
+        &self.keyspace.history
+    }
+
+    /// Returns the size, limit and age of the history.
+    #[must_use]
+    pub fn history(&self) -> HistoryInfo {
+        self.changes().info(self.cluster_time)
+    }
+
+    /// Returns the oldest revision that can be read or watched.
+    #[must_use]
+    pub fn oldest_revision(&self) -> Revision {
+        self.changes().oldest()
+    }
+
+    /// Returns the leases and the keys that are attached to them.
+    #[must_use]
+    pub fn leases(&self) -> &Leases {
+        &self.leases
     }
 
     /// Returns the number of keys.
     #[must_use]
     pub fn key_count(&self) -> usize {
-        self.store.len()
+        self.keyspace.store.len()
     }
 
     /// Returns the total size of all keys and values, in bytes.
     #[must_use]
     pub fn data_bytes(&self) -> u64 {
-        self.store.bytes()
+        self.keyspace.store.bytes()
     }
 
     /// Returns a close upper estimate of the size of a snapshot of this state, in bytes.
     #[must_use]
     pub fn snapshot_bytes(&self) -> u64 {
-        const PAIR_OVERHEAD_BYTES: u64 = 7;
+        const PAIR_OVERHEAD_BYTES: u64 = 5;
         const SESSION_OVERHEAD_BYTES: u64 = 169;
         const CLOSED_ID_BYTES: u64 = 30;
         const FILE_OVERHEAD_BYTES: u64 = 8 << 10;
-        let pairs = self.store.bytes() + PAIR_OVERHEAD_BYTES * self.store.len() as u64;
+        let pairs = self.keyspace.store.encoded_bytes() + PAIR_OVERHEAD_BYTES * self.key_count() as u64;
         let sessions = self.sessions.kept_bytes() + SESSION_OVERHEAD_BYTES * self.sessions.count() as u64;
         let closed = CLOSED_ID_BYTES * self.sessions.ended().len() as u64;
-        FILE_OVERHEAD_BYTES + pairs + sessions + closed
+        // A change takes fewer bytes in a snapshot than it counts towards the history's size.
+        FILE_OVERHEAD_BYTES
+            + pairs
+            + self.changes().bytes()
+            + self.leases.snapshot_bytes()
+            + sessions
+            + closed
     }
 
     /// Returns the recorded result of `write`, so that a retry can get its response without a new log entry.
+    /// A transaction's results are recomputed from the history, and are [`Outcome::ResultsLost`] if it is gone.
     ///
     /// `None` proves nothing: the write may be new, in flight, or one that its session will reject. Only
     /// [`StateMachine::apply`] can decide.
     #[must_use]
     pub fn recorded(&self, write: &Write) -> Option<Recorded> {
-        self.sessions.recorded(write).cloned()
+        self.recorded_counted(write, &mut 0)
+    }
+
+    /// Returns whether `write` has a recorded result, without computing that result.
+    pub(crate) fn is_recorded(&self, write: &Write) -> bool {
+        self.sessions.recorded(write).is_some()
+    }
+
+    /// Does the same as [`StateMachine::recorded`], and adds the work that it takes to `work_bytes`.
+    pub(crate) fn recorded_counted(&self, write: &Write, work_bytes: &mut u64) -> Option<Recorded> {
+        let receipt = self.sessions.recorded(write)?.clone();
+        let revision = receipt.revision;
+        let mut budget = Budget::new();
+        let outcome = txn::outcome(&self.keyspace, &write.operation, receipt, &mut budget);
+        *work_bytes += budget.work_bytes();
+        Some(Recorded { revision, outcome })
     }
 
     /// Returns the named sessions, sorted by name.
@@ -230,13 +376,13 @@ impl StateMachine {
         self.sessions.kept_bytes()
     }
 
-    /// Returns the current usage of each session limit, for `status`.
+    /// Returns the current usage of the limits on sessions and leases, for `status`.
     #[must_use]
     pub fn resources(&self) -> Vec<ResourceUsage> {
-        self.sessions.resources()
+        self.sessions.resources().into_iter().chain([self.leases.resource()]).collect()
     }
 
-    /// Returns the cluster time at which the leader should next propose [`Command::ExpireSessions`]. That
+    /// Returns the cluster time at which the leader should next propose an `ExpireSessions` entry. That
     /// time may be in the past.
     ///
     /// A proposal is due as soon as a session has outlived its lifetime. One is also due after a quarter of
@@ -249,139 +395,32 @@ impl StateMachine {
         self.sessions.next_expiry().map_or(idle, |expiry| expiry.min(idle))
     }
 
-    /// Returns a hash of the data, sessions, revision and cluster time. It is maintained incrementally, so
-    /// comparing nodes after every entry is cheap.
+    /// Returns a hash of the data, history, leases, sessions, index and cluster time. It is maintained incrementally,
+    /// so comparing nodes after every entry is cheap.
     #[must_use]
     pub fn digest(&self) -> u64 {
         Hash64::new(STATE_DOMAIN)
-            .number(self.revision.0)
+            .number(self.index.0)
             .number(self.cluster_time.0)
-            .number(self.store.digest())
+            .number(self.keyspace.store.digest())
+            .number(self.changes().digest())
+            .number(self.leases.digest())
             .number(self.sessions.digest())
             .finish()
-    }
-
-    // Applying a write.
-
-    fn apply_write(&mut self, account: Account, write: &Write) -> Applied {
-        if let Err(error) = check_write(write) {
-            return Applied::Rejected(error);
-        }
-        let recorded = Recorded { revision: self.revision, outcome: self.outcome(write) };
-        match self.sessions.record(account, write, &recorded, self.cluster_time) {
-            SessionCheck::Recorded(Recorded { revision, outcome }) => {
-                Applied::Written { revision, outcome, cached: true }
-            }
-            SessionCheck::Rejected(error) => Applied::Rejected(error),
-            SessionCheck::New => {
-                if recorded.outcome == Outcome::Done {
-                    self.perform(&write.operation);
-                }
-                Applied::Written { revision: recorded.revision, outcome: recorded.outcome, cached: false }
-            }
-        }
-    }
-
-    /// Returns the outcome that `write` would have, without changing the state.
-    fn outcome(&self, write: &Write) -> Outcome {
-        match &write.operation {
-            Operation::Put { .. } => Outcome::Done,
-            Operation::Delete { key } => match self.store.get(key) {
-                Some(_) => Outcome::Done,
-                None => Outcome::NotFound,
-            },
-            Operation::CompareAndSet { key, expected, .. } => {
-                let current = self.store.get(key);
-                if current == expected.as_deref() { Outcome::Done } else { mismatch(current) }
-            }
-            // Closing the writer's session always succeeds, because this write first opens that session if it
-            // does not exist.
-            Operation::CloseSession { client } if *client == write.client => Outcome::Done,
-            Operation::CloseSession { client } => match self.sessions.is_open(client) {
-                true => Outcome::Done,
-                false => Outcome::NotFound,
-            },
-        }
-    }
-
-    /// Executes an operation whose outcome is [`Outcome::Done`].
-    fn perform(&mut self, operation: &Operation) {
-        match operation {
-            Operation::Put { key, value } | Operation::CompareAndSet { key, new: value, .. } => {
-                self.store.put(key, value);
-            }
-            Operation::Delete { key } => {
-                let existed = self.store.delete(key);
-                assert!(existed, "a successful delete requires an existing key");
-            }
-            Operation::CloseSession { client } => self.sessions.close(client, self.cluster_time),
-        }
     }
 }
 
 impl fmt::Debug for StateMachine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StateMachine")
-            .field("revision", &self.revision)
+            .field("index", &self.index)
+            .field("revision", &self.revision())
             .field("cluster_time", &self.cluster_time)
             .field("key_count", &self.key_count())
             .field("session_count", &self.session_count())
             .field("digest", &self.digest())
             .finish()
     }
-}
-
-/// Validates a write without looking at the state.
-///
-/// The leader calls this before proposing, to keep invalid writes out of the log. Applying calls it again,
-/// because the entry may come from any leader.
-///
-/// # Errors
-/// [`RequestError::TooLarge`] if a key or value exceeds its limit. [`RequestError::Malformed`] if:
-/// - the sequence number is 0 or the key is empty,
-/// - the write acknowledges its own response, which the client cannot have received, or
-/// - a named session closes itself (a retry would reopen it).
-pub fn check_write(write: &Write) -> Result<(), RequestError> {
-    let malformed = |message: &str| Err(RequestError::Malformed(message.into()));
-    if write.sequence == Sequence(0) {
-        return malformed("invalid sequence number 0: number writes from 1");
-    }
-    if write.acknowledged > write.sequence {
-        return malformed(
-            "the acknowledged number exceeds the write's sequence number: a write cannot acknowledge itself",
-        );
-    }
-    match write.operation.key().map(Bytes::len) {
-        Some(0) => return malformed("the key is empty: use a key of 1 byte to 4 KiB"),
-        Some(bytes) if bytes > MAX_KEY_BYTES => {
-            let message = format!("the key has {bytes} bytes, but the limit is {MAX_KEY_BYTES}");
-            return Err(RequestError::TooLarge(message));
-        }
-        _ => {}
-    }
-    let values = match &write.operation {
-        Operation::CloseSession { client: local @ ClientId::Named(_) } if *local == write.client => {
-            return malformed("a named session cannot close itself: close it using a different client id");
-        }
-        Operation::Put { value, .. } => [Some(value), None],
-        Operation::Delete { .. } | Operation::CloseSession { .. } => [None, None],
-        Operation::CompareAndSet { expected, new, .. } => [expected.as_ref(), Some(new)],
-    };
-    match values.into_iter().flatten().map(Bytes::len).max() {
-        Some(bytes) if bytes > MAX_VALUE_BYTES => {
-            let message = format!("the value has {bytes} bytes, but the limit is {MAX_VALUE_BYTES}");
-            Err(RequestError::TooLarge(message))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Returns the outcome of a failed compare-and-set. It carries the key's `current` value, truncated to
-/// `MAX_MISMATCH_BYTES`.
-fn mismatch(current: Option<&[u8]>) -> Outcome {
-    let truncated = current.is_some_and(|value| value.len() > MAX_MISMATCH_BYTES);
-    let cut = |value: &[u8]| Bytes::copy_from_slice(&value[..value.len().min(MAX_MISMATCH_BYTES)]);
-    Outcome::Mismatch { current: current.map(cut), truncated }
 }
 
 #[cfg(test)]

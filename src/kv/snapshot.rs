@@ -4,21 +4,24 @@
 //! ```text
 //! snapshot:  item | item | ... | end
 //! item:      length of type and content u32 | type u8 | content
-//!   type 1   header   format version u32 | revision u64 | cluster time u64 | forgotten u64
-//!   type 2   pair     key length u16 | key | value
+//!   type 1   header   format version u32 | index u64 | cluster time u64 | forgotten u64 | revision u64
+//!                     | compacted revision u64 | history limit u64
+//!   type 2   pair     see `store/pair.rs`
 //!   type 3   session  client id | holder | floor u64 | last sequence u64 | last revision u64
-//!                     | last timestamp u64 | list of (sequence u64, fingerprint u64, revision u64, outcome)
+//!                     | last timestamp u64 | list of (sequence u64, fingerprint u64, receipt)
 //!   type 4   end      pairs u64 | sessions u64 (including closed ids) | digest u64
 //!   type 5   closed   born u64 | nonce u64 | holder        (the id of a closed ephemeral session)
+//!   type 6   change   revision u64 | timestamp u64 | record (see `keyspace/history.rs`)
+//!   type 7   lease    id i64 | TTL u64 (ms) | deadline u64 | account u64
 //! holder:    account u64 | postdated u8
 //! ```
 //!
 //! `forgotten` is the latest creation time of any ephemeral id that had a session and is no longer
 //! remembered.
 //!
-//! The order is: header, key-value pairs, ephemeral sessions, named sessions, closed ids, end. Each group is
-//! sorted, so two nodes at the same revision produce identical bytes. Checksums are left to the storage and
-//! network layers. The final digest verifies that the rebuilt state equals the original.
+//! The order is: header, key-value pairs, changes, leases, ephemeral sessions, named sessions, closed ids, end. Each
+//! group is sorted, so two nodes at the same index produce identical bytes. Checksums are left to the storage
+//! and network layers. The final digest verifies that the rebuilt state equals the original.
 //!
 //! The writer consumes its clone of the state leaf by leaf, so memory that only the clone holds is freed
 //! early.
@@ -27,26 +30,35 @@ use bytes::Bytes;
 use thiserror::Error;
 
 use super::sessions::{SessionLeaves, SessionLimits, SessionState, Sessions};
-use super::store::{KeyValues, Leaf, Leaves};
-use super::{ClusterTime, Revision, StateMachine};
+use super::store::{KeyValues, Leaf, Leaves, Pair};
+use super::{History, LeaseRecord, StateMachine};
+use crate::types::{ClusterTime, LogIndex, Revision};
 use crate::wire::layout::{put, take};
 use crate::wire::{DecodeError, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer};
 
 /// The version of the snapshot's state format.
-const VERSION: u32 = 3;
-/// The maximum size of one item in a snapshot: the largest key-value pair, or a session that keeps the
-/// maximum number of the largest results.
-const MAX_ITEM_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES + (64 << 10);
+const VERSION: u32 = 4;
+/// The maximum size of one item in a snapshot: a change with two of the largest key-value pairs. A session
+/// that keeps the maximum number of the largest results is smaller.
+const MAX_ITEM_BYTES: usize = 2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + (1 << 10);
 
 const HEADER: u8 = 1;
 const PAIR: u8 = 2;
 const SESSION: u8 = 3;
 const END: u8 = 4;
 const CLOSED: u8 = 5;
+const CHANGE: u8 = 6;
+const LEASE: u8 = 7;
+
+/// The writer encodes about this many bytes of changes at a time, as much as in a leaf of pairs.
+const CHANGE_BATCH_BYTES: usize = 8 << 10;
 
 /// Serializes a clone of the state machine, one slice at a time.
 pub struct SnapshotWriter {
     pairs: Leaves<KeyValues>,
+    /// The history, until it is written, with the revision of the next change and its position in it.
+    changes: Option<(History, Revision, usize)>,
+    leases: Leaves<Vec<LeaseRecord>>,
     /// The session trees that remain to be written, in reverse order.
     sessions: Vec<SessionLeaves>,
     written: SnapshotTrailer,
@@ -71,13 +83,26 @@ impl SnapshotWriter {
         let mut pending = Writer::new();
         put_item(&mut pending, HEADER, |out| {
             out.u32(VERSION);
-            out.u64(state.revision.0);
+            out.u64(state.index.0);
             out.u64(state.cluster_time.0);
             out.u64(state.sessions.ended().forgotten().0);
+            out.u64(state.revision().0);
+            out.u64(state.changes().compacted().0);
+            out.u64(state.changes().max_bytes());
         });
         let mut sessions: Vec<SessionLeaves> = state.sessions.into_leaves().into();
         sessions.reverse();
-        Self { pairs: state.store.into_leaves(), sessions, written, pending, is_ended: false }
+        let oldest = state.keyspace.history.oldest();
+        let changes = Some((state.keyspace.history, oldest, 0));
+        Self {
+            pairs: state.keyspace.store.into_leaves(),
+            changes,
+            leases: state.leases.into_leaves(),
+            sessions,
+            written,
+            pending,
+            is_ended: false,
+        }
     }
 
     /// Returns the next `slice_bytes` bytes, or `None` when the snapshot is complete. Only the last slice may
@@ -99,6 +124,25 @@ impl SnapshotWriter {
         Some(slice)
     }
 
+    fn encode_changes(&mut self) {
+        let Some((history, revision, skip)) = &mut self.changes else { return };
+        let end = self.pending.len() + CHANGE_BATCH_BYTES;
+        for change in history.since(*revision, *skip) {
+            let (timestamp, record) = change.stored();
+            put_item(&mut self.pending, CHANGE, |out| {
+                out.u64(change.revision().0);
+                out.u64(timestamp.0);
+                out.put(record);
+            });
+            *skip = if change.revision() == *revision { *skip + 1 } else { 1 };
+            *revision = change.revision();
+            if self.pending.len() >= end {
+                return;
+            }
+        }
+        self.changes = None;
+    }
+
     fn encode_leaf(&mut self) {
         if let Some(leaf) = self.pairs.next() {
             for pair in leaf.encoded() {
@@ -106,6 +150,12 @@ impl SnapshotWriter {
             }
             self.written.pairs += leaf.len() as u64;
             return;
+        }
+        if self.changes.is_some() {
+            return self.encode_changes();
+        }
+        if let Some(leaf) = self.leases.next() {
+            return leaf.iter().for_each(|lease| put_item(&mut self.pending, LEASE, |out| put(lease, out)));
         }
         match self.sessions.last_mut() {
             Some(SessionLeaves::Sessions(leaves)) => {
@@ -191,9 +241,10 @@ impl SnapshotReader {
         let mut rest = &bytes[..];
         while let Some(item) = next_item(&mut rest)? {
             match item.split_first() {
-                // Key-value pairs are the most common item, so copy them directly into the store, without a
+                // Pairs and changes are the most common items, so copy them directly into the state, without a
                 // temporary buffer.
                 Some((&PAIR, pair)) => self.take_pair(pair)?,
+                Some((&CHANGE, change)) => self.take_change(change)?,
                 _ => self.take_item(&mut Reader::new(Bytes::copy_from_slice(item)))?,
             }
         }
@@ -229,6 +280,11 @@ impl SnapshotReader {
                 }
                 self.read.sessions += 1;
             }
+            LEASE => {
+                if !self.state.leases.insert(take(item, "lease")?) {
+                    return Err(SnapshotError::Contradiction("it contains an invalid or duplicate lease id"));
+                }
+            }
             END => return self.take_end(item),
             tag => return Err(DecodeError::UnknownTag { what: "item", tag }.into()),
         }
@@ -244,15 +300,23 @@ impl SnapshotReader {
 
     fn take_pair(&mut self, pair: &[u8]) -> Result<(), SnapshotError> {
         self.check_place(PAIR)?;
-        let truncated = |needed| DecodeError::Truncated { needed, left: pair.len() };
-        let (key_bytes, rest) = pair.split_first_chunk().ok_or(truncated(2))?;
-        let key_bytes = usize::from(u16::from_le_bytes(*key_bytes));
-        let (key, value) = rest.split_at_checked(key_bytes).ok_or(truncated(2 + key_bytes))?;
-        if !self.state.store.push(key, value) {
+        let pair = Pair::decode(pair).ok_or(DecodeError::Invalid("key-value pair"))?;
+        if !self.state.keyspace.store.push(pair) {
             return Err(SnapshotError::Contradiction("its keys are not in ascending order"));
         }
+        self.state.leases.attach(pair.lease, pair.key);
         self.read.pairs += 1;
         Ok(())
+    }
+
+    fn take_change(&mut self, change: &[u8]) -> Result<(), SnapshotError> {
+        self.check_place(CHANGE)?;
+        let restored = change.split_first_chunk().and_then(|(revision, rest)| {
+            let (timestamp, record) = rest.split_first_chunk()?;
+            let [revision, timestamp] = [*revision, *timestamp].map(u64::from_le_bytes);
+            self.state.keyspace.history.restore(Revision(revision), ClusterTime(timestamp), record)
+        });
+        restored.ok_or(SnapshotError::Contradiction("a change in its history is invalid or out of order"))
     }
 
     fn take_header(&mut self, item: &mut Reader) -> Result<(), SnapshotError> {
@@ -260,9 +324,14 @@ impl SnapshotReader {
         if version != VERSION {
             return Err(SnapshotError::UnknownVersion(version));
         }
-        self.state.revision = Revision(item.u64()?);
+        self.state.index = LogIndex(item.u64()?);
         self.state.cluster_time = ClusterTime(item.u64()?);
         self.state.sessions = Sessions::new(self.state.sessions.limits, ClusterTime(item.u64()?));
+        let (revision, compacted) = (Revision(item.u64()?), Revision(item.u64()?));
+        if revision < compacted.max(Revision::FIRST) {
+            return Err(SnapshotError::Contradiction("its revision is before the start of its history"));
+        }
+        self.state.keyspace.history = History::new(compacted, revision, item.u64()?);
         self.is_begun = true;
         Ok(item.clone().finish()?)
     }

@@ -63,7 +63,7 @@ impl Config {
 
     /// Returns how long the leader delays announcing a new commit index, in case an AppendEntries can carry
     /// it. After this delay, the leader sends the index in a separate message. Stale reads on followers can
-    /// lag by this long; linearizable reads are not delayed.
+    /// lag by this long; linearizable reads and watches are not delayed.
     pub(super) fn commit_delay(&self) -> Duration {
         self.heartbeat / 3
     }
@@ -78,4 +78,8 @@ impl Config {
     /// The maximum time that a follower delays its response to a pre-vote while it reconnects to the leader
     /// to find out whether the leader is dead.
     pub(super) const HOLD: Duration = Duration::from_millis(10);
+
+    /// For this long after a follower requests a read index, the leader sends it each commit without the
+    /// commit delay. A follower with watches requests one several times within this period.
+    pub(super) const READER_TIMEOUT: Duration = Duration::from_secs(1);
 }

@@ -89,11 +89,21 @@ impl Leader {
         timestamp: ClusterTime,
         command: Bytes,
     ) -> Result<LogIndex, ProposeError> {
+        if self.transfer.is_none() && core.log.uncommitted_bytes() >= core.config.max_uncommitted_bytes {
+            return Err(ProposeError::Full);
+        }
+        self.propose_reserved(core, timestamp, command)
+    }
+
+    /// Appends a command even if the uncommitted entries have reached their size limit.
+    pub(super) fn propose_reserved(
+        &mut self,
+        core: &mut Core,
+        timestamp: ClusterTime,
+        command: Bytes,
+    ) -> Result<LogIndex, ProposeError> {
         if self.transfer.is_some() {
             return Err(ProposeError::Transferring);
-        }
-        if core.log.uncommitted_bytes() >= core.config.max_uncommitted_bytes {
-            return Err(ProposeError::Full);
         }
         Ok(self.append(core, timestamp, Payload::Command(command)))
     }
@@ -377,15 +387,15 @@ impl Leader {
                 let term = core.term();
                 let response = ReadIndexResponse { term, request, read_index: Some(read_index) };
                 core.outbox.send(follower, Message::ReadIndexResponse(response));
-                if let Some(progress) = self.progress.get_mut(&follower) {
-                    progress.read_index = read_index;
-                }
             }
         }
     }
 
     /// Queues a follower's ReadIndex request for the next heartbeat round (thesis 6.4, last paragraph).
-    pub(super) fn on_read_index(&mut self, from: Member, message: ReadIndex) {
+    pub(super) fn on_read_index(&mut self, now: Instant, from: Member, message: ReadIndex) {
+        if let Some(progress) = self.progress.get_mut(&from) {
+            progress.read_at = Some(now);
+        }
         self.rounds.register(ReadOrigin::Remote { follower: from, request: message.request });
     }
 
@@ -504,12 +514,11 @@ fn may_send(core: &Core, progress: &Progress) -> bool {
 /// Returns the commit index to send to a follower in a separate message, limited to the follower's match
 /// index, or `None` if no message is needed.
 ///
-/// A message is needed if reads on the follower are waiting for the index, or if the commit delay has expired
+/// A message is needed if the follower is serving reads or watches, or if the commit delay has expired
 /// (`is_due`) and no entries are in flight. Under steady writes the next AppendEntries carries the commit
 /// index, which saves one message per write.
 fn owed_commit(core: &Core, progress: &Progress, is_due: bool) -> Option<LogIndex> {
     let commit = core.log.committed().min(progress.match_index());
-    let has_waiting_reads = progress.sent_commit < progress.read_index;
-    let is_owed = has_waiting_reads || (is_due && progress.window.is_empty());
+    let is_owed = progress.read_at.is_some() || (is_due && progress.window.is_empty());
     (is_owed && commit > progress.sent_commit).then_some(commit)
 }

@@ -514,15 +514,19 @@ impl Log {
         entries.map(|entry| entry.encoded().len()).sum()
     }
 
+    /// Returns the next committed entry without marking it as applied.
+    #[must_use]
+    pub fn peek_to_apply(&self) -> Option<&Entry> {
+        let index = Some(self.applied.next()).filter(|index| *index <= self.committed)?;
+        Some(self.entry(index).expect("committed entries above the base are in memory"))
+    }
+
     /// Returns the next committed entry and marks it as applied. "If commitIndex > lastApplied: increment
     /// lastApplied, apply `log[lastApplied]`" (Figure 2).
     pub fn next_to_apply(&mut self) -> Option<Entry> {
-        if self.applied == self.committed {
-            return None;
-        }
-        self.applied = self.applied.next();
-        let entry = self.entry(self.applied);
-        Some(entry.expect("committed entries above the base are in memory").clone())
+        let entry = self.peek_to_apply()?.clone();
+        self.applied = entry.index;
+        Some(entry)
     }
 
     /// Returns the entries that are not yet on disk.

@@ -271,7 +271,7 @@ impl Raft {
             Message::AppendEntriesResponse(m) => leader.on_append_entries_response(core, now, from, m),
             Message::HeartbeatResponse(m) => leader.on_heartbeat_response(core, now, from, m),
             Message::InstallSnapshotResponse(m) => leader.on_install_snapshot_response(core, now, from, m),
-            Message::ReadIndex(m) => leader.on_read_index(from, m),
+            Message::ReadIndex(m) => leader.on_read_index(now, from, m),
             // A leader has already voted for itself in this term.
             Message::RequestVote(_) => core.reject_vote(from),
             _ => {} // Ignore responses to requests sent in a previous role.
@@ -320,6 +320,19 @@ impl Raft {
     pub fn propose(&mut self, timestamp: ClusterTime, command: Bytes) -> Result<LogIndex, ProposeError> {
         match &mut self.role {
             Role::Leader(leader) => leader.propose(&mut self.core, timestamp, command),
+            _ => Err(ProposeError::NotLeader),
+        }
+    }
+
+    /// Appends a command like [`Raft::propose`], but even if the uncommitted entries have reached their size
+    /// limit. The caller must limit the total size of such commands.
+    pub fn propose_reserved(
+        &mut self,
+        timestamp: ClusterTime,
+        command: Bytes,
+    ) -> Result<LogIndex, ProposeError> {
+        match &mut self.role {
+            Role::Leader(leader) => leader.propose_reserved(&mut self.core, timestamp, command),
             _ => Err(ProposeError::NotLeader),
         }
     }

@@ -55,9 +55,9 @@ pub(super) struct Progress {
     responded_at: Option<Instant>,
     /// The highest commit index sent to the follower.
     pub(super) sent_commit: LogIndex,
-    /// The latest read index sent to the follower. The follower's reads wait until it learns that this index
-    /// is committed.
-    pub(super) read_index: LogIndex,
+    /// When the follower last requested a read index, if that was within `Config::READER_TIMEOUT`. Such a
+    /// follower is serving reads or watches, which wait for it to learn of commits.
+    pub(super) read_at: Option<Instant>,
     /// Whether messages in flight may have been lost. If so, the leader sends an AppendEntries, empty if
     /// necessary, to find out.
     pub(super) may_have_lost: bool,
@@ -84,7 +84,7 @@ impl Progress {
             seen_at: now,
             responded_at: Some(now),
             sent_commit: LogIndex::ZERO,
-            read_index: LogIndex::ZERO,
+            read_at: None,
             may_have_lost: false,
             may_win: false,
         }
@@ -241,6 +241,7 @@ impl Progress {
             _ => self.window.in_flight_bytes(),
         };
         self.window.on_heartbeat(config, now, round, behind);
+        self.read_at.take_if(|then| now.since(*then) >= Config::READER_TIMEOUT);
     }
 
     /// Returns to sending one message at a time, and treats the messages in flight as lost.

@@ -18,6 +18,10 @@ pub struct Counters {
     pub elections: BTreeMap<&'static str, u64>,
     /// How often this node learned of a new leader, including the same leader in a later term.
     pub leader_changes: u64,
+    /// The number of successful lease renewals that this node has applied.
+    pub lease_renewals: u64,
+    /// The number of lease expiries that this node has applied.
+    pub leases_expired: u64,
     /// For failovers that this node won, the duration of each phase: noticing the old leader's failure
     /// (counted from its last message), winning the election, and the first commit.
     pub failovers: [(&'static str, Histogram); 3],
@@ -46,6 +50,8 @@ impl Default for Counters {
         Self {
             elections: causes.map(|cause| (cause.as_str(), 0)).into(),
             leader_changes: 0,
+            lease_renewals: 0,
+            leases_expired: 0,
             failovers: ["noticed", "won", "first_commit"].map(|phase| (phase, Histogram::default())),
             commits: Histogram::default(),
             syncs: Histogram::default(),

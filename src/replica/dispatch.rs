@@ -4,33 +4,41 @@
 //! Each handler either responds, passes the request to the part of the replica where it waits, or returns the
 //! error to send to the client.
 
-use super::Replica;
 use super::membership::is_joining;
 use super::requests::PendingRequest;
-use super::transport::{Transport, Waiter, busy};
+use super::transport::{Header, Transport, Waiter, busy};
+use super::{Replica, leases};
 use crate::kv::{self, Recorded};
 use crate::raft::ProposeError;
 use crate::storage::Disk;
 use crate::time::Instant;
 use crate::timer_wheel::TimerKey;
 use crate::types::{ClientId, LogIndex};
-use crate::wire::client::{Command, RequestBody, RequestError, ResponseBody, UnresponsiveLeader, Write};
+use crate::wire::client::{
+    Command, Operation, RequestBody, RequestError, ResponseBody, UnresponsiveLeader, Write,
+};
 
 /// The maximum number of reads that one call to `respond_to_reads` serves. The rest wait for the next call,
 /// which keeps each turn of the event loop short.
 const MAX_ANSWERED_READS: usize = 4096;
 
-/// One call to `respond_to_reads` stops once its responses total this many bytes. The remaining reads wait
-/// for the next call.
-const MAX_READ_BYTES: usize = 4 << 20;
+/// One call to `respond_to_reads` stops after this much work: the bytes of its responses, plus a fixed amount
+/// for each key that it examined. The remaining reads wait for the next call.
+const MAX_READ_BYTES: u64 = 4 << 20;
+
+/// Returns whether a request reads keys and accepts a result that is out of date.
+fn is_stale_read(body: &RequestBody) -> bool {
+    match body {
+        RequestBody::Get { stale, .. }
+        | RequestBody::Range { stale, .. }
+        | RequestBody::Read { stale, .. } => *stale,
+        _ => false,
+    }
+}
 
 /// Returns whether a request is served from this node's local state, however stale that is.
 fn is_local_read(body: &RequestBody) -> bool {
-    match body {
-        RequestBody::Get { stale, .. } | RequestBody::Scan { stale, .. } => *stale,
-        RequestBody::Snapshot | RequestBody::Backup { .. } => true,
-        _ => false,
-    }
+    is_stale_read(body) || matches!(body, RequestBody::Snapshot | RequestBody::Backup { .. })
 }
 
 impl<D: Disk> Replica<D> {
@@ -50,13 +58,14 @@ impl<D: Disk> Replica<D> {
                 self.respond(waiter, ResponseBody::Status(Box::new(self.status())));
                 Ok(())
             }
+            RequestBody::WatchCredit { .. }
+            | RequestBody::CancelWatch { .. }
+            | RequestBody::WatchProgress => self.control_watches(waiter, &pending.request.body),
             // This node has no data yet. Reject immediately, so that the client tries another node.
             body if self.join_record().is_none() || is_local_read(body) && self.configuration().is_none() => {
                 Err(RequestError::NoCluster(String::new()))
             }
-            RequestBody::Get { stale: true, .. } | RequestBody::Scan { stale: true, .. } => {
-                self.requests.push_stale_read(pending, self.raft.log().applied())
-            }
+            body if is_stale_read(body) => self.requests.push_stale_read(pending, self.raft.log().applied()),
             RequestBody::Snapshot => self.snapshots.request_snapshot(waiter, self.raft.log().applied()),
             &RequestBody::Backup { snapshot: Some(snapshot), offset }
                 if self.snapshots.can_resume_backup(waiter.client, snapshot, &self.storage) =>
@@ -67,7 +76,11 @@ impl<D: Disk> Replica<D> {
             _ if self.leader().is_none() => self.requests.park(now, pending, &mut self.timers),
             // A new backup begins with a linearizable read, so that it contains every acknowledged write.
             RequestBody::Get { .. }
-            | RequestBody::Scan { .. }
+            | RequestBody::Range { .. }
+            | RequestBody::Read { .. }
+            | RequestBody::History
+            | RequestBody::ListLeases
+            | RequestBody::Watch { .. }
             | RequestBody::ListSessions
             | RequestBody::Backup { .. } => self.on_read(pending),
 
@@ -95,6 +108,13 @@ impl<D: Disk> Replica<D> {
             RequestBody::Transfer { to } => {
                 self.leadership_transfer.request(now, waiter, *to, &mut self.raft, &self.membership)
             }
+            // Only the leader's cluster clock is running, so only the leader knows a lease's remaining time.
+            RequestBody::LeaseInfo { .. } => self.on_read(pending),
+            RequestBody::RenewLease { .. }
+            | RequestBody::Write(Write { operation: Operation::GrantLease { .. }, .. }) => {
+                self.leases.push(pending);
+                Ok(())
+            }
             RequestBody::Write(write) => {
                 let write = write.clone();
                 self.on_write(now, waiter, pending, write)
@@ -114,6 +134,17 @@ impl<D: Disk> Replica<D> {
                     || self.raft.hears_leader(now))
         };
         self.raft.is_leader() || unresponsive.is_none_or(is_news)
+    }
+
+    /// Handles a request about the open watches of a connection. Only a progress request gets a response.
+    fn control_watches(&mut self, waiter: Waiter, body: &RequestBody) -> Result<(), RequestError> {
+        match *body {
+            RequestBody::WatchCredit { watch, bytes } => self.watches.add_credit(waiter.client, watch, bytes),
+            RequestBody::CancelWatch { watch } => _ = self.watches.cancel(waiter.client, watch),
+            _ if self.watches.request_progress(waiter) => {}
+            _ => self.respond(waiter, ResponseBody::WatchProgress { complete: self.state.revision() }),
+        }
+        Ok(())
     }
 
     /// Starts a linearizable read.
@@ -140,11 +171,15 @@ impl<D: Disk> Replica<D> {
         write: Write,
     ) -> Result<(), RequestError> {
         kv::check_write(&write)?;
-        if let Some(recorded) = self.state.recorded(&write) {
+        if self.state.is_recorded(&write) {
             if let ClientId::Named(_) = write.client {
                 return self.on_read(pending);
             }
-            self.respond_with_recorded(waiter, recorded);
+            // Computing a transaction's results again can take long, so it counts towards the limit on reads.
+            if pending.is_scan() {
+                return self.requests.push_stale_read(pending, self.raft.log().applied());
+            }
+            self.respond_with_recorded(now, pending, &write);
             return Ok(());
         }
         self.requests.check_write_limit(waiter.account)?;
@@ -155,7 +190,7 @@ impl<D: Disk> Replica<D> {
         self.space.check_write(&write.operation, &self.raft, &self.state)?;
         self.requests.check_log_share(waiter, &self.raft)?;
 
-        let command = Command::write(waiter.account, write);
+        let command = Command::write_from(waiter.account, pending.identity.as_deref(), write);
         let timestamp = self.clock.read(now, self.state.cluster_time());
         match self.requests.propose(waiter, &command, timestamp, &mut self.raft) {
             Ok(()) => {
@@ -166,6 +201,31 @@ impl<D: Disk> Replica<D> {
             Err(ProposeError::Transferring) => self.requests.park(now, pending, &mut self.timers),
             Err(ProposeError::Full) => {
                 Err(busy("too many log entries are waiting for a majority of nodes to store them"))
+            }
+        }
+    }
+
+    /// Handles the lease grants and renewals that arrived in this turn. `now` must be from after they were read.
+    pub(super) fn serve_lease_arrivals(&mut self, now: Instant) {
+        let has_space = self.space.check_renewal(&self.raft, &self.state);
+        for pending in self.leases.take_arrivals() {
+            let waiter = pending.waiter();
+            let result = match &pending.request.body {
+                _ if !self.raft.is_leader() => Err(self.not_leader()),
+                RequestBody::Write(write) => {
+                    let write = write.clone();
+                    self.on_write(now, waiter, pending, write)
+                }
+                _ if self.raft.transferring_to().is_some() => {
+                    self.requests.park(now, pending, &mut self.timers)
+                }
+                RequestBody::RenewLease { id } => {
+                    has_space.clone().and_then(|()| self.leases.add_renewal(waiter, *id))
+                }
+                _ => unreachable!("only grants and renewals wait for a timestamp"),
+            };
+            if let Err(error) = result {
+                self.reject(waiter, error);
             }
         }
     }
@@ -191,6 +251,7 @@ impl<D: Disk> Replica<D> {
     /// the read is routed again like a new request.
     pub(super) fn take_read_indexes(&mut self, now: Instant) {
         for state in self.raft.take_reads() {
+            self.watches.on_read_state(&state);
             for read in self.requests.on_read_state(state) {
                 self.serve(now, read);
             }
@@ -200,23 +261,24 @@ impl<D: Disk> Replica<D> {
     /// Serves the reads whose read index has been applied, up to `MAX_ANSWERED_READS` and `MAX_READ_BYTES`.
     pub(super) fn respond_to_reads(&mut self, now: Instant) {
         let applied = self.raft.log().applied();
-        let mut bytes = 0;
+        let (mut work_bytes, mut has_scanned) = (0, false);
         for _ in 0..MAX_ANSWERED_READS {
             let Some(read) = self.requests.next_read(applied) else { break };
-            bytes += self.respond_to_read(now, read);
-            if bytes >= MAX_READ_BYTES {
+            has_scanned |= read.is_scan();
+            work_bytes += self.respond_to_read(now, read);
+            if work_bytes >= MAX_READ_BYTES {
                 break;
             }
         }
         // Serve one waiting scan even if the limits were reached, so that other reads cannot starve scans.
-        if let Some(scan) = self.requests.next_scan(applied) {
+        if !has_scanned && let Some(scan) = self.requests.next_scan(applied) {
             self.respond_to_read(now, scan);
         }
     }
 
-    /// Serves a read whose read index has been applied. Returns the size of the response in bytes.
-    fn respond_to_read(&mut self, now: Instant, pending: PendingRequest) -> usize {
-        let waiter = pending.waiter();
+    /// Serves a read whose read index has been applied. Returns the work that it took, in bytes.
+    fn respond_to_read(&mut self, now: Instant, pending: PendingRequest) -> u64 {
+        let (waiter, mut work_bytes) = (pending.waiter(), 0);
         let body = match pending.request.body {
             RequestBody::Backup { .. } => {
                 if let Err(error) = self.snapshots.begin_backup(waiter, self.raft.log().applied()) {
@@ -226,46 +288,69 @@ impl<D: Disk> Replica<D> {
             }
             RequestBody::Write(ref write) => {
                 let write = write.clone();
-                self.on_write_looked_up(now, pending, write);
-                return 0;
+                return self.respond_with_recorded(now, pending, &write);
             }
             RequestBody::Get { key, .. } => ResponseBody::Value(self.state.get(&key)),
-            RequestBody::Scan { prefix, after, limit, .. } => {
-                let page = self.state.scan(&prefix, after.as_deref(), limit);
-                ResponseBody::Pairs { pairs: page.pairs, more: page.more }
+            RequestBody::Range { range, .. } => {
+                match self.scans.read_page(now, waiter, range, &self.state, &mut work_bytes) {
+                    Ok(page) => ResponseBody::Range(page),
+                    Err(error) => ResponseBody::Error(RequestError::Store(error)),
+                }
             }
+            RequestBody::Read { txn, .. } => self
+                .state
+                .read_counted(&txn, &mut work_bytes)
+                .map_or_else(ResponseBody::Error, ResponseBody::Txn),
+            RequestBody::History => ResponseBody::History(self.state.history()),
+            RequestBody::Watch { keys, from, previous, credit } => self
+                .watches
+                .start(waiter, keys, from, previous, credit, self.state.changes())
+                .map_or_else(ResponseBody::Error, |()| ResponseBody::WatchCreated),
             RequestBody::ListSessions => ResponseBody::Sessions(self.state.sessions()),
+            RequestBody::ListLeases => leases::list_leases(self.state.leases()),
+            RequestBody::LeaseInfo { id, keys } => {
+                let time = self.clock.read(now, self.state.cluster_time());
+                let caller = pending.identity.as_deref();
+                leases::lease_info(self.state.leases(), id, keys, caller, time, &mut work_bytes)
+            }
             _ => unreachable!("only reads are queued as reads"),
         };
-        let bytes = body.payload_bytes();
+        work_bytes += body.payload_bytes() as u64;
         self.respond(waiter, body);
-        bytes
+        work_bytes
     }
 
-    /// Responds to a named session's retry with the recorded result, now that a linearizable read has
-    /// confirmed that the state is current. If the session was closed in the meantime, routes the write
-    /// again.
-    fn on_write_looked_up(&mut self, now: Instant, pending: PendingRequest, write: Write) {
-        match self.state.recorded(&write) {
-            Some(recorded) => self.respond_with_recorded(pending.waiter(), recorded),
-            None => self.serve(now, pending),
-        }
+    /// Responds to a retried write with its recorded result, and returns the work that this took, in bytes. If
+    /// the session was closed while the retry waited, routes the write again.
+    fn respond_with_recorded(&mut self, now: Instant, pending: PendingRequest, write: &Write) -> u64 {
+        let mut work_bytes = 0;
+        let Some(Recorded { revision, outcome }) = self.state.recorded_counted(write, &mut work_bytes) else {
+            self.serve(now, pending);
+            return 0;
+        };
+        let body = ResponseBody::Written { outcome, cached: true };
+        work_bytes += body.payload_bytes() as u64;
+        self.responses.at(Header { revision, ..self.header() }).respond(pending.waiter(), body);
+        work_bytes
     }
 
-    fn respond_with_recorded(&mut self, waiter: Waiter, Recorded { revision, outcome }: Recorded) {
-        self.responses.at(revision).respond(waiter, ResponseBody::Written { outcome, cached: true });
-    }
-
-    /// Rejects all waiting reads, writes and parked requests, so that their clients try other nodes. Call
+    /// Rejects all waiting requests and ends all watches, so that their clients try other nodes. Call
     /// this after the cluster has removed this node, since it will receive no more entries.
     pub fn dismiss_clients(&mut self, transport: &mut impl Transport) {
         let writes = self.requests.take_overwritten(LogIndex(u64::MAX));
         self.reject_lost(writes);
+        let renewals = self.leases.take_waiters();
+        self.reject_lost(renewals);
         let parked = self.requests.take_parked(&mut self.timers);
-        for pending in parked.into_iter().chain(self.requests.take_reads()) {
+        for pending in parked.into_iter().chain(self.leases.take_arrivals()).chain(self.requests.take_reads())
+        {
             self.reject(pending.waiter(), self.not_leader());
         }
         self.responses.send(transport);
+        self.watches.end_all(&self.not_leader());
+        while self.watches.has_work(self.state.changes()) {
+            self.send_to_clients(transport);
+        }
     }
 
     /// Rejects `waiters` with `LeadershipLost`, because this node can no longer determine whether their log
@@ -277,13 +362,18 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Queues a response that carries the state machine's current revision.
+    /// Returns the header of a response that reflects this node's current state.
+    pub(super) fn header(&self) -> Header {
+        Header { revision: self.state.revision(), index: self.state.index(), term: self.raft.term() }
+    }
+
+    /// Queues a response that reflects this node's current state.
     pub(super) fn respond(&mut self, waiter: Waiter, body: ResponseBody) {
-        self.responses.at(self.state.revision()).respond(waiter, body);
+        self.responses.at(self.header()).respond(waiter, body);
     }
 
     fn reject(&mut self, waiter: Waiter, error: RequestError) {
-        self.responses.at(self.state.revision()).reject(waiter, error);
+        self.responses.at(self.header()).reject(waiter, error);
     }
 
     fn not_leader(&self) -> RequestError {

@@ -12,7 +12,10 @@
 //!
 //! | folder | owns |
 //! |---|---|
+//! | `leases/` | grants and renewals that wait for a timestamp or a log entry; proposing lease expiry |
 //! | `requests/` | reads, writes and parked requests that wait for a response |
+//! | `scans/` | the pinned keys of scans that take several pages |
+//! | `watches/` | open watches, and the delivery of their events |
 //! | `membership/` | joining, peer status, membership changes and leadership transfer |
 //! | `snapshots/` | taking, sending and receiving snapshots; backups |
 //! | `space/` | the free disk space of this node and its peers |
@@ -25,37 +28,44 @@
 mod counters;
 mod dispatch;
 mod event_log;
+mod leases;
 mod membership;
 mod queries;
 mod recovered;
 mod requests;
+mod scans;
 mod snapshots;
 mod space;
 mod time;
 mod transport;
+mod watches;
 
 pub use counters::Counters;
 pub use recovered::{StateError, check_commands, state_of, whole_state};
 pub use snapshots::SnapshotOptions;
 pub use transport::{ClientConnection, Transport};
+pub use watches::WatchCounters;
 
 use crate::kv::{Applied, SessionLimits, StateMachine};
 use crate::raft::{self, Envelope, Raft};
 use crate::storage::{self, Batch, Disk, Recovered, Storage, WriteError};
 use crate::time::{Duration, Instant};
-use crate::types::account::Account;
-use crate::types::{BootNumber, LogIndex, Revision};
+use crate::types::identity::Identity;
+use crate::types::{BootNumber, LogIndex, Term};
 use crate::wire::client::{Command, Request, ResponseBody};
 use crate::wire::cluster_version::VersionRange;
 use crate::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload};
 use crate::wire::peer::{JoinRequest, Message};
 use event_log::EventLog;
+use leases::LeaseKeeper;
 use membership::{LeadershipTransfers, LocalNode, Membership, Removal};
 use requests::Requests;
+use scans::Scans;
 use snapshots::Snapshots;
 use space::Space;
 use time::{ClusterClock, Deadlines, ReplicaTimer, SessionExpiry, Timers};
 use transport::Responses;
+use watches::Watches;
 
 /// The settings for creating a replica.
 #[derive(Clone, Debug)]
@@ -80,7 +90,8 @@ pub struct ReplicaOptions {
 /// One cluster node without its sockets.
 ///
 /// Invariants:
-/// - The state machine's revision equals the log's applied index.
+/// - The state machine's index equals the log's applied index. An entry that takes several turns to apply
+///   counts in neither until it is complete, so reads and snapshots meanwhile see the state before it.
 /// - Every response is queued in `responses`, and is sent only after the state that it reports is durable on
 ///   a majority.
 pub struct Replica<D: Disk> {
@@ -90,6 +101,8 @@ pub struct Replica<D: Disk> {
 
     requests: Requests,
     responses: Responses,
+    scans: Scans,
+    watches: Watches,
     membership: Membership,
     leadership_transfer: LeadershipTransfers,
     snapshots: Snapshots<D>,
@@ -98,6 +111,7 @@ pub struct Replica<D: Disk> {
     timers: Timers,
     clock: ClusterClock,
     session_expiry: SessionExpiry,
+    leases: LeaseKeeper,
 
     counters: Counters,
     event_log: EventLog,
@@ -110,6 +124,8 @@ const MAX_APPLY_ENTRIES: usize = 1024;
 /// One call to `apply_committed` stops after the state machine has processed this many bytes, which takes a
 /// few milliseconds.
 const MAX_APPLY_BYTES: u64 = 16 << 20;
+/// The work that one call to `apply_committed` does on an entry that takes several turns: about 4,000 keys.
+const MAX_RESUME_BYTES: u64 = 4 << 20;
 
 // Methods that feed events into the replica.
 impl<D: Disk> Replica<D> {
@@ -144,6 +160,8 @@ impl<D: Disk> Replica<D> {
             storage,
             requests: Requests::default(),
             responses: Responses::default(),
+            scans: Scans::default(),
+            watches: Watches::default(),
             membership: Membership::new(
                 now,
                 local,
@@ -157,6 +175,7 @@ impl<D: Disk> Replica<D> {
             timers: Timers::new(now),
             clock: ClusterClock::default(),
             session_expiry: SessionExpiry::new(now),
+            leases: LeaseKeeper::default(),
             counters: Counters::default(),
             event_log: EventLog::new(now),
         })
@@ -192,9 +211,9 @@ impl<D: Disk> Replica<D> {
         self.raft.on_unread(now, from);
     }
 
-    /// Records that the requests of a new connection count towards the limits of `account`.
-    pub fn on_client_hello(&mut self, client: ClientConnection, account: Account) {
-        self.requests.on_client_hello(client, account);
+    /// Records the identity of a new connection, which is `None` for a plain-text client.
+    pub fn on_client_hello(&mut self, client: ClientConnection, identity: Option<Identity>) {
+        self.requests.on_client_hello(client, identity);
     }
 
     /// Handles a client request. The response is sent by `process_ready`, in this turn of the event loop or a
@@ -203,13 +222,20 @@ impl<D: Disk> Replica<D> {
         self.serve(now, self.requests.accept(now, client, request));
     }
 
-    /// Drops a closed connection's reads, backups and requests that were waiting for a leader. Its writes
+    /// Drops a closed connection's reads, watches, backups and requests that were waiting for a leader. Its writes
     /// that are already in the log are still applied.
     pub fn on_client_gone(&mut self, client: ClientConnection) {
         self.requests.on_client_gone(client, &mut self.timers);
+        self.scans.on_client_gone(client);
         self.leadership_transfer.on_client_gone(client);
         self.snapshots.on_client_gone(client);
         self.membership.on_client_gone(client);
+        self.watches.on_client_gone(client);
+    }
+
+    /// Resumes the watches of a connection for which [`Transport::may_stream`] has returned `false`.
+    pub fn on_client_drained(&mut self, client: ClientConnection) {
+        self.watches.on_client_drained(client);
     }
 
     /// Handles a new or re-established link to `peer`.
@@ -282,8 +308,9 @@ impl<D: Disk> Replica<D> {
                 ReplicaTimer::Expiry => {
                     self.session_expiry.propose(now, &self.clock, &mut self.raft, &self.state)
                 }
+                ReplicaTimer::Watches => self.watches.tick(now, self.state.changes(), &mut self.raft),
                 // These timers only wake the event loop. `process_ready` checks for their work in every turn.
-                ReplicaTimer::Announcements | ReplicaTimer::Snapshot => {}
+                ReplicaTimer::Leases | ReplicaTimer::Announcements | ReplicaTimer::Snapshot => {}
             }
         }
     }
@@ -324,16 +351,17 @@ impl<D: Disk> Replica<D> {
     ) -> Result<(), WriteError> {
         self.requests.drop_abandoned_reads();
         self.check_leader_change(now);
+        now = self.propose_lease_entries(now, &mut clock);
         self.requests.request_read_index(&mut self.raft);
         self.counters.on_log(now, self.raft.is_leader(), self.raft.log().last_index());
         let ready = self.raft.ready(now);
         send(transport, &ready.messages);
         transport.flush();
 
-        if self.requests.has_reads_or_writes() {
+        if self.requests.has_reads_or_writes() || self.leases.has_waiters() || !self.watches.is_empty() {
             self.apply_committed(now, MAX_APPLY_ENTRIES);
         }
-        self.responses.send(transport);
+        self.send_to_clients(transport);
 
         if ready.hard_state.is_some() || !ready.entries.is_empty() {
             let peers = self.membership.take_unstored_progress();
@@ -361,7 +389,7 @@ impl<D: Disk> Replica<D> {
 
         self.check_leader_change(now);
         self.apply_committed(now, MAX_APPLY_ENTRIES.max(2 * ready.entries.len()));
-        self.responses.send(transport);
+        self.send_to_clients(transport);
 
         self.membership.step(now, &mut self.raft, &self.space);
         self.check_disk_space(now);
@@ -370,8 +398,10 @@ impl<D: Disk> Replica<D> {
         self.membership.forward_join_requests(&self.raft, transport);
         self.membership.send_status(now, self.space.disk_space(), &self.raft, transport);
         self.work_on_snapshots(now, &mut clock, transport)?;
+        self.scans.end_turn(now, &mut self.storage);
         self.storage.mark_synced()?;
         self.event_log.record(now, &mut self.raft, &self.membership, &mut self.counters);
+        self.extend_clock(now);
         self.arm_timers(now);
         self.requests.update_back_pressure(now, &self.raft);
         self.membership.end_turn();
@@ -384,14 +414,24 @@ impl<D: Disk> Replica<D> {
         self.membership.take_unpublished_progress()
     }
 
+    /// Sends the queued responses, and then events. In this order, `WatchCreated` precedes a watch's events,
+    /// and the response to a write does not wait for the watches that the write wakes.
+    fn send_to_clients(&mut self, transport: &mut impl Transport) {
+        self.responses.send(transport);
+        self.watches.deliver(self.state.changes(), self.header(), transport);
+        if let Some(released) = self.watches.take_released() {
+            self.storage.drop_in_background(released);
+        }
+    }
+
     /// Applies at most `most` committed entries, responds to the clients that wait for them, and serves the
     /// reads that are now ready.
     fn apply_committed(&mut self, now: Instant, most: usize) {
         let end = self.state.work_bytes() + MAX_APPLY_BYTES;
         for _ in 0..most {
-            let Some(entry) = self.raft.next_to_apply() else { break };
+            let Some(entry) = self.raft.log().peek_to_apply().cloned() else { break };
             self.apply(now, entry);
-            if self.state.work_bytes() >= end {
+            if self.state.is_busy() || self.state.work_bytes() >= end {
                 break;
             }
         }
@@ -400,12 +440,12 @@ impl<D: Disk> Replica<D> {
         self.respond_to_reads(now);
     }
 
+    /// Applies the next committed entry, or the next part of it if it is too large for one turn.
     fn apply(&mut self, now: Instant, entry: Entry) {
-        let (index, revision) = (entry.index, Revision::from(entry.index));
-        self.snapshots.on_applied(&entry);
+        let index = entry.index;
         match entry.payload {
             Payload::NoOp { .. } => {
-                self.state.advance(revision, entry.timestamp);
+                self.state.advance(index, entry.timestamp);
                 // Start the cluster clock, unless this node has lost leadership since the no-op was
                 // committed.
                 if self.raft.is_leader() && entry.term == self.raft.term() {
@@ -413,7 +453,7 @@ impl<D: Disk> Replica<D> {
                 }
             }
             Payload::Configuration(configuration) => {
-                self.state.advance(revision, entry.timestamp);
+                self.state.advance(index, entry.timestamp);
                 self.membership.forget_removed(index, &configuration, &self.raft, &mut self.storage);
                 for waiter in self.requests.take_waiters(index, entry.term) {
                     let description = self.membership.finish_change(waiter).unwrap_or_default();
@@ -421,18 +461,45 @@ impl<D: Disk> Replica<D> {
                 }
             }
             Payload::Command(command) => {
-                let command =
-                    Command::decode(command).expect("commands are validated before they are stored");
-                self.requests.on_applying(&command);
-                let applied = self.state.apply(revision, entry.timestamp, command);
-                if let Applied::Expired { .. } = applied {
-                    self.session_expiry.on_applied();
+                let applied = if self.state.is_busy() {
+                    self.state.resume(MAX_RESUME_BYTES).unwrap_or(Applied::InProgress)
+                } else {
+                    let command =
+                        Command::decode(command).expect("commands are validated before they are stored");
+                    self.requests.on_applying(&command);
+                    self.state.apply(index, entry.timestamp, command)
+                };
+                if applied == Applied::InProgress {
+                    return;
                 }
-                self.requests.on_command_applied(index, entry.term, applied, &mut self.responses);
+                if let Some(before) = self.state.take_uncompacted() {
+                    self.watches.on_history_replaced(now, before, self.state.changes());
+                }
+                if let Some(retired) = self.state.take_retired() {
+                    self.storage.drop_in_background(retired);
+                }
+                self.on_command_applied(index, entry.term, applied);
             }
         }
+        let entry = self.raft.next_to_apply().expect("the applied entry is the next committed one");
+        self.snapshots.on_applied(&entry);
         let overwritten = self.requests.take_overwritten(index);
         self.reject_lost(overwritten);
+    }
+
+    /// Responds to the clients that wait for a command that was just applied, and records its effects.
+    fn on_command_applied(&mut self, index: LogIndex, term: Term, applied: Applied) {
+        match applied {
+            Applied::Expired { .. } => self.session_expiry.on_applied(),
+            Applied::LeaseExpired(lease) => self.counters.leases_expired += u64::from(lease.is_some()),
+            Applied::Renewed { ttls_ms } => {
+                self.counters.lease_renewals += ttls_ms.iter().flatten().count() as u64;
+                for (waiter, body) in self.leases.on_renewed(index, term, ttls_ms) {
+                    self.respond(waiter, body);
+                }
+            }
+            _ => self.requests.on_command_applied(self.header(), term, applied, &mut self.responses),
+        }
     }
 
     /// Reacts to a change of leader or term, or to the end of a leadership transfer: updates the lookup table
@@ -451,9 +518,10 @@ impl<D: Disk> Replica<D> {
             let truncated = self.requests.take_truncated(self.raft.log());
             self.reject_lost(truncated);
         }
+        let lost = self.leases.take_lost(&self.raft);
+        self.reject_lost(lost);
         let was_transferring = self.leadership_transfer.note_transfer(self.raft.transferring_to());
-        self.leadership_transfer
-            .respond_to_transfers(&self.raft, &mut self.responses.at(self.state.revision()));
+        self.leadership_transfer.respond_to_transfers(&self.raft, &mut self.responses.at(self.header()));
         if was_transferring {
             self.leadership_transfer.resign_again(now, &mut self.raft, &self.membership);
         }
@@ -461,6 +529,30 @@ impl<D: Disk> Replica<D> {
             for pending in self.requests.take_parked(&mut self.timers) {
                 self.serve(now, pending);
             }
+        }
+    }
+
+    /// Proposes this turn's lease grants and renewals, and any expiry that is due. Returns the current time.
+    ///
+    /// The clock is read again first. The turn's `now` may be from before a request was sent, and a TTL that
+    /// started then would end early.
+    fn propose_lease_entries(&mut self, mut now: Instant, mut clock: impl FnMut() -> Instant) -> Instant {
+        let has_arrivals = self.leases.has_arrivals();
+        if has_arrivals {
+            now = now.max(clock());
+            self.serve_lease_arrivals(now);
+        }
+        self.leases.propose(now, &self.clock, &mut self.raft, &self.state, &mut self.space);
+        if has_arrivals {
+            // A stall in this turn's disk write must not count against a lease that it grants.
+            self.extend_clock(now);
+        }
+        now
+    }
+
+    fn extend_clock(&mut self, now: Instant) {
+        if self.raft.is_leader() {
+            self.clock.extend(now, &self.raft, leases::lease_state(&self.raft, &self.state, &self.space));
         }
     }
 
@@ -491,7 +583,7 @@ impl<D: Disk> Replica<D> {
             self.snapshots.mark_busy(&mut clock);
             self.on_storage_event(now, event)?;
         }
-        let responder = &mut self.responses.at(self.state.revision());
+        let responder = &mut self.responses.at(self.header());
         self.snapshots.step(now, clock, &mut self.raft, &mut self.storage, transport, responder)?;
         if self.snapshots.is_due(now, &self.raft, &self.storage, &self.state, &self.space) {
             self.snapshots.begin(&self.raft, &mut self.storage, &self.state);
@@ -507,14 +599,18 @@ impl<D: Disk> Replica<D> {
             storage::StorageEvent::SnapshotWritten => {
                 if let Some(received) = self.snapshots.take_received(&self.raft, &mut self.storage) {
                     self.membership.store_join_record(&mut self.storage)?;
+                    let before = (!self.watches.is_empty()).then(|| self.state.changes().clone());
                     self.snapshots.install(received, &mut self.raft, &mut self.storage, &mut self.state)?;
+                    if let Some(before) = before {
+                        self.watches.on_history_replaced(now, before, self.state.changes());
+                    }
                 }
             }
             storage::StorageEvent::NoSpaceForSegment => {
                 self.space.on_no_space_for_segment(now, self.raft.member().id)
             }
             storage::StorageEvent::NoSpaceForSnapshot => {
-                let responder = &mut self.responses.at(self.state.revision());
+                let responder = &mut self.responses.at(self.header());
                 self.snapshots.on_disk_full(now, &self.raft, &mut self.storage, responder);
             }
         }
@@ -525,8 +621,10 @@ impl<D: Disk> Replica<D> {
         self.timers.arm(Deadlines {
             raft: Some(self.raft.next_deadline()).filter(|deadline| *deadline < Instant::MAX),
             expiry: self.session_expiry.deadline(&self.clock, &self.state),
+            leases: self.leases.deadline(&self.clock, &self.raft, &self.state, &self.space),
             announcements: self.membership.status_deadline(self.space.disk_space(), &self.raft),
             snapshot: self.snapshots.deadline(now),
+            watches: self.watches.deadline(),
         });
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::membership::seen_members;
-use super::{Counters, Replica};
+use super::{Counters, Replica, WatchCounters};
 use crate::kv::StateMachine;
 use crate::raft::{Raft, RaftEvent};
 use crate::storage::Disk;
@@ -50,7 +50,9 @@ impl<D: Disk> Replica<D> {
         let log = self.raft.log();
         log.applied() < log.committed()
             || self.requests.has_work(log.applied())
+            || self.leases.has_arrivals()
             || !self.responses.is_empty()
+            || self.watches.has_work(self.state.changes())
             || self.has_snapshot_work(now)
             || self.raft.has_ready(now)
     }
@@ -73,7 +75,10 @@ impl<D: Disk> Replica<D> {
     pub fn may_exit(&self, now: Instant) -> bool {
         self.leadership_transfer.may_exit(
             now,
-            self.requests.is_empty() && self.responses.is_empty(),
+            self.requests.is_empty()
+                && !self.leases.has_arrivals()
+                && !self.leases.has_waiters()
+                && self.responses.is_empty(),
             &self.raft,
         )
     }
@@ -155,9 +160,11 @@ impl<D: Disk> Replica<D> {
             node: self.raft.member().id,
             cluster_time: self.clock.read(now, timestamp),
             revision: self.state.revision(),
+            index: self.state.index(),
             term: self.raft.term(),
             leader: self.raft.leader().map(|leader| leader.id),
             members: self.membership.addresses(&self.raft),
+            cluster_version: self.configuration().map_or(0, |configuration| configuration.cluster_version),
         }
     }
 
@@ -193,7 +200,11 @@ impl<D: Disk> Replica<D> {
             ("uncommitted_bytes", self.raft.log().uncommitted_bytes(), config.max_uncommitted_bytes),
             ("in_flight_bytes", self.raft.in_flight_bytes(), config.window_bytes),
         ];
-        let limits = raft.into_iter().chain(self.requests.limits()).chain([self.snapshots.backup_limit()]);
+        let limits = raft.into_iter().chain(self.requests.limits()).chain(self.watches.limits()).chain([
+            self.leases.limit(),
+            self.snapshots.backup_limit(),
+            self.scans.limit(),
+        ]);
         limits
             .map(|(name, used, limit)| ResourceUsage {
                 name: name.to_owned(),
@@ -208,6 +219,12 @@ impl<D: Disk> Replica<D> {
     #[must_use]
     pub fn counters(&self) -> &Counters {
         &self.counters
+    }
+
+    /// Returns what this node has sent to watches since the process started.
+    #[must_use]
+    pub fn watch_counters(&self) -> WatchCounters {
+        self.watches.counters()
     }
 
     /// Returns the Raft events from the last turn of the event loop.

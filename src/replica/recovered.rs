@@ -65,7 +65,7 @@ pub(super) fn state_and_snapshot(
 /// Builds a state machine from the slices of a recovered snapshot, using the cluster's session `limits`.
 ///
 /// # Errors
-/// If the state has an unsupported format, or its revision differs from the snapshot's index.
+/// If the state has an unsupported format, or its index differs from the snapshot's.
 pub fn state_of(
     snapshot: &Snapshot,
     state: Vec<Bytes>,
@@ -74,10 +74,10 @@ pub fn state_of(
     let mut reader = SnapshotReader::new(limits);
     let fed = state.into_iter().try_for_each(|slice| reader.feed(&slice));
     let state = fed.and_then(|()| reader.finish()).and_then(|state| {
-        let is_correct = state.revision() == snapshot.index.into();
+        let is_correct = state.index() == snapshot.index;
         is_correct
             .then_some(state)
-            .ok_or(SnapshotError::Contradiction("its revision differs from the index in the header"))
+            .ok_or(SnapshotError::Contradiction("its index differs from the one in the header"))
     });
     state.map_err(|cause| StateError::Snapshot { index: snapshot.index, cause })
 }
@@ -98,16 +98,16 @@ pub fn whole_state(
         let configuration = whole.take().map(|whole| whole.configuration);
         let configuration = match payload {
             Payload::Configuration(next) => {
-                state.advance(index.into(), timestamp);
+                state.advance(index, timestamp);
                 Some(next)
             }
             Payload::NoOp { .. } => {
-                state.advance(index.into(), timestamp);
+                state.advance(index, timestamp);
                 configuration
             }
             Payload::Command(command) => {
                 let command = Command::decode(command).expect("check_commands has validated the command");
-                state.apply(index.into(), timestamp, command);
+                state.apply_fully(index, timestamp, command);
                 configuration
             }
         };

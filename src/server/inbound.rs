@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use super::http::HttpRoute;
 use crate::net::ConnectionId;
 use crate::replica::ClientConnection;
-use crate::types::account::Account;
+use crate::types::identity::Identity;
 use crate::types::{BootNumber, LogIndex};
 use crate::wire::client::Request;
 use crate::wire::cluster_version::VersionRange;
@@ -22,8 +22,10 @@ pub enum Inbound {
     Message(Member, Message),
     /// A client sent a request.
     Request(ClientConnection, Request),
-    /// A client sent its hello and waits for the server's hello.
-    ClientHello(ClientConnection, Account),
+    /// A client sent its hello and waits for the server's hello. A plain-text client has no identity.
+    ClientHello(ClientConnection, Option<Identity>),
+    /// A client's connection can take streamed frames again, after it had too many unsent.
+    ClientDrained(ClientConnection),
     /// A client's connection was closed.
     ClientGone(ClientConnection),
     /// An HTTP client requested a page and waits for the response.

@@ -195,7 +195,7 @@ impl<D: Disk> Server<D> {
             node.turn(now, poll_again, || clock.now())?;
             if let Some(index) = node.take_removal()? {
                 warn!(
-                    "this node was removed from the cluster at revision {index}; its data remains in \
+                    "this node was removed from the cluster at log index {index}; its data remains in \
                      {directory}"
                 );
                 return Ok(());

@@ -235,10 +235,11 @@ impl<D: Disk, S: Socket> Node<D, S> {
                     self.replica.on_message(now, from, message);
                 }
                 Inbound::Request(client, request) => self.replica.on_request(now, client, request),
-                Inbound::ClientHello(client, account) => {
-                    self.replica.on_client_hello(client, account);
+                Inbound::ClientHello(client, identity) => {
+                    self.replica.on_client_hello(client, identity);
                     self.bus.server_hello(client, &self.replica.server_hello(now));
                 }
+                Inbound::ClientDrained(client) => self.replica.on_client_drained(client),
                 Inbound::ClientGone(client) => self.replica.on_client_gone(client),
                 Inbound::Http(id, page) => {
                     let node = view(&self.replica, &self.bus, &self.turns);

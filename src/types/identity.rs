@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 
+use bytes::Bytes;
 use thiserror::Error;
 
 use super::NodeId;
@@ -150,6 +151,31 @@ impl Identity {
                     || permissions.iter().any(|permission| permission.includes(needed))
             }
         }
+    }
+
+    /// Returns the prefixes of the keys that this identity may read, or `None` if it may read every key.
+    #[must_use]
+    pub fn readable_prefixes(&self) -> Option<Vec<Bytes>> {
+        self.prefixes(|prefix| Permission::Read(prefix.into()))
+    }
+
+    /// Returns the prefixes of the keys that this identity may write, or `None` if it may write every key.
+    #[must_use]
+    pub fn writable_prefixes(&self) -> Option<Vec<Bytes>> {
+        self.prefixes(|prefix| Permission::Write(prefix.into()))
+    }
+
+    /// Returns the prefixes for which this identity has the permission that `needed` creates, or `None` if it
+    /// has that permission for the empty prefix.
+    fn prefixes(&self, needed: fn(&[u8]) -> Permission<'_>) -> Option<Vec<Bytes>> {
+        let Principal::User { permissions, .. } = &self.who else { return None };
+        let prefixes = permissions.iter().filter_map(|permission| match permission {
+            Permission::Read(prefix) | Permission::Write(prefix) if permission.includes(&needed(prefix)) => {
+                Some(Bytes::copy_from_slice(prefix))
+            }
+            _ => None,
+        });
+        (!self.may(&needed(b""))).then(|| prefixes.collect())
     }
 }
 

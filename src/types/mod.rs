@@ -7,7 +7,10 @@ pub mod account;
 pub mod identity;
 
 use std::fmt;
+use std::str::FromStr;
 use std::time::Duration;
+
+use thiserror::Error;
 
 /// Declares `u64` newtypes that compare, hash and display like the number inside.
 macro_rules! numbers {
@@ -34,8 +37,9 @@ numbers! {
     /// A position in the Raft log. The first entry has index 1, and zero means "before the first entry".
     LogIndex,
 
-    /// The log index of the state that a response reflects. Revisions only increase, and mean the same on
-    /// every node.
+    /// A version of the key-value store. An empty store has revision 1, and each request that changes a key
+    /// adds exactly one. Revisions mean the same on every node. Unlike a [`LogIndex`], they do not count
+    /// elections, membership changes or writes that change no key.
     Revision,
 
     /// A random id given to a data directory when it is created. Together with the [`NodeId`], it identifies
@@ -134,9 +138,14 @@ impl LogIndex {
     }
 }
 
-impl From<LogIndex> for Revision {
-    fn from(index: LogIndex) -> Self {
-        Revision(index.0)
+impl Revision {
+    /// The revision of a new, empty store.
+    pub const FIRST: Revision = Revision(1);
+
+    /// Returns the next revision, saturating at `u64::MAX`.
+    #[must_use]
+    pub fn next(self) -> Revision {
+        Revision(self.0.saturating_add(1))
     }
 }
 
@@ -185,6 +194,38 @@ impl fmt::Display for ClusterId {
         write!(f, "{:032x}", self.0)
     }
 }
+
+/// The id of a lease: any non-zero number, as in etcd. It is written as 16 hex digits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LeaseId(pub i64);
+
+impl LeaseId {
+    /// The id that stands for no lease.
+    pub const NONE: LeaseId = LeaseId(0);
+}
+
+impl fmt::Display for LeaseId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// Parses 1 to 16 hex digits, so leading zeros may be omitted.
+impl FromStr for LeaseId {
+    type Err = ParseLeaseIdError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match u64::from_str_radix(text, 16) {
+            Ok(id) if text.len() <= 16 && !text.starts_with('+') => Ok(LeaseId(id.cast_signed())),
+            _ => Err(ParseLeaseIdError),
+        }
+    }
+}
+
+/// The error for a string that is not a [`LeaseId`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error("a lease id is 16 hex digits, such as 00000000000004d2")]
+pub struct ParseLeaseIdError;
 
 /// Identifies the session that a write belongs to.
 ///
@@ -255,6 +296,16 @@ mod tests {
         assert!(ClientName::new(b"").is_none());
         assert!(ClientName::new(&[7; 65]).is_none());
         assert_eq!(ClientName::new(&[7; 64]).unwrap().as_bytes(), &[7; 64]);
+    }
+
+    #[test]
+    fn lease_id_round_trips_as_16_hex_digits() {
+        for (id, text) in [(1234, "00000000000004d2"), (-1, "ffffffffffffffff")] {
+            assert_eq!((LeaseId(id).to_string().as_str(), text.parse()), (text, Ok(LeaseId(id))));
+        }
+        for text in ["", "+1", "-1", "0x1", "00000000000000001"] {
+            assert_eq!(text.parse::<LeaseId>(), Err(ParseLeaseIdError), "{text}");
+        }
     }
 
     #[test]

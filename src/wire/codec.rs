@@ -44,6 +44,12 @@ pub enum DecodeError {
     /// The named field has a value that its type does not allow.
     #[error("invalid {0}")]
     Invalid(&'static str),
+    /// A transaction or its result has more levels than the limit allows.
+    #[error("the transaction is nested too deeply")]
+    TooDeep,
+    /// A transaction or its result has more items than the limit allows.
+    #[error("the transaction has too many operations")]
+    TooManyOperations,
     /// The data belongs to a cluster version that this build does not support.
     #[error(transparent)]
     ClusterVersion(#[from] ClusterVersionError),

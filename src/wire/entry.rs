@@ -21,10 +21,11 @@ use super::codec::{DecodeError, Reader, Writer};
 pub use super::high_water_mark::{HighWaterMark, RollbackEvidence};
 use super::layout::{Field, formats, layout, put, take};
 use super::{MAX_CLIENT_FRAME_BYTES, MAX_MEMBERS};
-use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
+use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Term};
 
-/// The maximum size of an encoded entry, in bytes.
-pub const MAX_ENTRY_BYTES: usize = MAX_CLIENT_FRAME_BYTES as usize;
+/// The maximum size of an encoded entry, in bytes. An entry is longer than its request, because the leader
+/// adds the entry header and the client's account and permissions.
+pub const MAX_ENTRY_BYTES: usize = MAX_CLIENT_FRAME_BYTES as usize + (64 << 10);
 
 /// The size of an entry's index, term, timestamp and type, in bytes.
 pub const ENTRY_HEADER_BYTES: usize = 25;
@@ -274,6 +275,15 @@ pub struct Snapshot {
     pub timestamp: ClusterTime,
     /// The configuration in effect at `index`.
     pub configuration: Configuration,
+}
+
+/// Returns the store revision of a snapshot, given the start of its state, or `None` if `state` is too short.
+/// A client uses it to describe a backup without decoding the state.
+#[must_use]
+pub fn revision_of_state(state: &[u8]) -> Option<Revision> {
+    // The header item starts with its length, type, format version, log index and two timestamps.
+    const OFFSET: usize = 4 + 1 + 4 + 3 * 8;
+    state.get(OFFSET..)?.first_chunk().map(|revision| Revision(u64::from_le_bytes(*revision)))
 }
 
 /// Identifies the exact contents of a snapshot file. Two nodes can have different files for the same index,

@@ -9,11 +9,14 @@
 //! DialBack     node u64 | advertise string | list of dial u64
 //! Confirmation node u64 | incarnation u64 | boot u64 | list of dial u64
 //! ClientHello  empty
-//! ServerHello  cluster option u128 | node u64 | cluster time u64 | revision u64 | term u64
-//!              | leader option u64 | list of (id u64, address string)
+//! ServerHello  cluster option u128 | node u64 | cluster time u64 | revision u64 | index u64 | term u64
+//!              | leader option u64 | list of (id u64, address string) | cluster version u32
 //! Reject       reason u8 | message string | for a removal: the index of a configuration u64
 //!              | optionally, up to the end of the frame: the sender's PeerHello
 //! ```
+//!
+//! The client's and the server's hello are extensible: a later release may append fields, so their decoders
+//! ignore any bytes after the fields that they know.
 
 use thiserror::Error;
 
@@ -21,7 +24,7 @@ use super::MAX_MEMBERS;
 use super::cluster_version::VersionRange;
 use super::codec::{DecodeError, Reader, Writer};
 use super::entry::Member;
-use super::layout::{UpTo, formats, layout};
+use super::layout::{UpTo, formats, layout, put, take};
 use crate::types::{BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Term};
 
 /// An unguessable random number that identifies one outgoing connection of a node.
@@ -145,8 +148,9 @@ formats! { part Confirmation }
 pub struct ClientHello;
 
 impl ClientHello {
-    /// Decodes the hello, which has no fields.
-    pub fn decode(_: &mut Reader) -> Result<Self, DecodeError> {
+    /// Decodes the hello, which has no fields. Skips any fields that a later release has added.
+    pub fn decode(bytes: &mut Reader) -> Result<Self, DecodeError> {
+        bytes.rest();
         Ok(Self)
     }
 }
@@ -171,18 +175,36 @@ pub struct ServerHello {
     pub node: NodeId,
     /// The current cluster time, which clients use to generate ephemeral session ids.
     pub cluster_time: ClusterTime,
-    /// The latest revision that the node has applied.
+    /// The revision of the node's store.
     pub revision: Revision,
+    /// The index of the last log entry that the node has applied.
+    pub index: LogIndex,
     /// The node's current term.
     pub term: Term,
     /// The leader of the current term, if the node knows it.
     pub leader: Option<NodeId>,
     /// All members, including this node.
     pub members: Vec<MemberAddress>,
+    /// The cluster version, which determines the requests that the cluster supports. Zero if the node has not
+    /// joined a cluster yet.
+    pub cluster_version: u32,
 }
 
-layout! { struct ServerHello { cluster, node, cluster_time, revision, term, leader, members } }
-formats! { part ServerHello }
+layout! { struct ServerHello { cluster, node, cluster_time, revision, index, term, leader, members, cluster_version } }
+
+impl ServerHello {
+    /// Appends the encoded hello to `out`.
+    pub fn encode(&self, out: &mut Writer) {
+        put(self, out);
+    }
+
+    /// Decodes the hello. Skips any fields that a later release has added.
+    pub fn decode(bytes: &mut Reader) -> Result<Self, DecodeError> {
+        let hello = take(bytes, "hello")?;
+        bytes.rest();
+        Ok(hello)
+    }
+}
 
 /// The reason why a node rejects a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,7 +19,8 @@ use super::hello::{DialNumber, Reject};
 use super::{MAX_ADDRESS_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crate::types::account::Account;
 use crate::types::{
-    BootNumber, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Sequence, Term,
+    BootNumber, ClientName, ClusterId, ClusterTime, Incarnation, LeaseId, LogIndex, NodeId, Revision,
+    Sequence, Term,
 };
 
 /// A codec for values of type `T`. Most types are their own codec; marker types such as `Key` add validation.
@@ -176,6 +177,7 @@ fields! {
     Term: |term, out| out.u64(term.0), |bytes, _name| bytes.u64().map(Self);
     LogIndex: |index, out| out.u64(index.0), |bytes, _name| bytes.u64().map(Self);
     Revision: |revision, out| out.u64(revision.0), |bytes, _name| bytes.u64().map(Self);
+    LeaseId: |id, out| out.u64(id.0.cast_unsigned()), |bytes, _name| bytes.u64().map(|id| Self(id.cast_signed()));
     Incarnation: |incarnation, out| out.u64(incarnation.0), |bytes, _name| bytes.u64().map(Self);
     BootNumber: |boot, out| out.u64(boot.0), |bytes, _name| bytes.u64().map(Self);
     Sequence: |sequence, out| out.u64(sequence.0), |bytes, _name| bytes.u64().map(Self);
@@ -290,7 +292,7 @@ impl Field<Bytes> for Key {
     }
 }
 
-/// The codec for a value, which may have up to 1 MiB.
+/// The codec for a value, which may have up to 1.5 MiB.
 pub(super) struct Value;
 
 impl Field<Bytes> for Value {

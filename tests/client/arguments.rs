@@ -1,25 +1,28 @@
 //! The library never sends a request that a node cannot decode.
 
-use kvstore::client::{Client, Error, MemberChange, Options};
+use kvstore::client::{
+    Client, Error, KeyRange, MemberChange, Options, Put, Range, StoreError, Txn, WatchOptions,
+};
 use kvstore::types::NodeId;
-use kvstore::wire::MAX_KEY_BYTES;
+use kvstore::wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES};
 
 use crate::fake_node::Store;
 
 #[test]
-fn scan_after_the_empty_string_starts_at_the_first_key() {
-    let node = Store::node();
-    let mut client = Client::connect(Options::new([&node.address])).unwrap();
-    client.put("key", "value").unwrap();
-    assert_eq!(client.scan("", Some(b""), 10).unwrap().value.pairs, [("key".into(), "value".into())]);
-}
-
-#[test]
 fn arguments_outside_the_protocol_are_rejected_before_sending() {
     let node = Store::node();
-    let mut client = Client::connect(Options::new([&node.address])).unwrap();
-    let scanned = client.scan("", Some(&[b'k'; MAX_KEY_BYTES + 1]), 10);
-    assert!(matches!(scanned, Err(Error::TooLarge(_))), "{scanned:?}");
+    let client = Client::connect(Options::new([&node.address])).unwrap();
+    let too_long = || KeyRange::prefix(vec![b'k'; 2 * MAX_KEY_BYTES]);
+    let half = || vec![0; MAX_REQUEST_BYTES / 2];
+    let errors = [
+        client.range(Range::new(too_long())).err(),
+        client.delete_range(too_long()).err(),
+        client.watch(too_long(), WatchOptions::default()).err(),
+        client.txn(Txn::default().then(Put::new("a", half())).otherwise(Put::new("b", half()))).err(),
+    ];
+    assert!(errors.iter().all(|error| matches!(error, Some(Error::TooLarge(_)))), "{errors:?}");
+    let deep = (0..100).fold(Txn::default(), |nested, _| Txn::default().then(nested));
+    assert_eq!(client.txn(deep), Err(Error::Store(StoreError::TooDeep)));
     for address in ["db1:9001\n".to_owned(), format!("{}:9001", "x".repeat(1_000))] {
         let moved = client.change_members(&MemberChange::Move { id: NodeId(1), address });
         assert!(matches!(moved, Err(Error::Invalid(_))), "{moved:?}");

@@ -106,13 +106,14 @@ fn cas_reads_its_new_value_from_stdin() {
 }
 
 #[test]
-fn scan_over_several_revisions_says_so_on_stderr() {
+fn scan_reads_later_pages_at_the_revision_of_the_first() {
     let node = Store::node();
-    check(&node.address, "put a 1 => 0 OK$\nput b 2 => 0 OK$\nput c 3 => 0 OK$");
-    let (status, stdout, stderr) = line(&node.address, "scan");
-    assert_eq!((status, stdout.as_str()), (0, "a\t1\nb\t2\nc\t3\n"));
-    assert!(stderr.contains("between revisions 14 and 15"), "{stderr}");
-    assert_eq!(line(&node.address, "scan a").2, "", "one page, one revision");
+    check(&node.address, "put a 1 => 0 OK$\nput b 2 => 0 OK$\nput c 3 => 0 OK$\nscan => 0 a^1$b^2$c^3$");
+    let revisions = node.requests.try_iter().filter_map(|request| match request.body {
+        kvstore::wire::client::RequestBody::Range { range, .. } => Some(range.revision.0),
+        _ => None,
+    });
+    assert_eq!(revisions.collect::<Vec<_>>(), [0, 14]);
 }
 
 #[test]
@@ -121,10 +122,10 @@ fn json_output_has_one_object_per_line_with_the_documented_fields() {
     check(
         &node.address,
         r#"
-        --json put k v => 0 {"attempts":1,"cached":false,"node":1,"ok":true,"revision":11}$
-        --json get k => 0 {"attempts":1,"cached":false,"node":1,"ok":true,"revision":11,"value":"v"}$
-        --json get x => 1 {"attempts":1,"cached":false,"error":"not_found","message":"key not found","node":1,"ok":false,"revision":11}$
-        --json scan => 0 {"attempts":1,"cached":false,"key":"k","node":1,"ok":true,"revision":12,"value":"v"}$
+        --json put k v => 0 {"attempts":1,"cached":false,"index":11,"node":1,"ok":true,"revision":11}$
+        --json get k => 0 {"attempts":1,"cached":false,"create_revision":0,"index":11,"key":"k","lease":null,"mod_revision":0,"node":1,"ok":true,"revision":11,"value":"v","version":0}$
+        --json get x => 1 {"attempts":1,"cached":false,"error":"not_found","index":11,"message":"key not found","node":1,"ok":false,"revision":11}$
+        --json scan => 0 {"attempts":1,"cached":false,"create_revision":0,"index":12,"key":"k","lease":null,"mod_revision":0,"node":1,"ok":true,"revision":12,"value":"v","version":0}$
         "#,
     );
     let (status, stdout, _) = line(&node.address, "--json cas k x y");
@@ -215,7 +216,7 @@ fn every_command_with_a_key_accepts_hex() {
         &node.address,
         r#"
         put --hex 00ff v => 0 OK$
-        --json scan --hex 00 => 0 {"attempts":1,"cached":false,"key_hex":"00ff","node":1,"ok":true,"revision":12,"value":"v"}$
+        --json scan --hex 00 => 0 {"attempts":1,"cached":false,"create_revision":0,"index":12,"key_hex":"00ff","lease":null,"mod_revision":0,"node":1,"ok":true,"revision":12,"value":"v","version":0}$
         get --hex 00FF => 0 v$
         cas --hex 00ff v w => 0 OK$
         delete --hex 00ff => 0 OK$
@@ -326,7 +327,7 @@ fn oversized_value_from_stdin_is_rejected_not_truncated() {
     let mut put = command(&store.address);
     let mut put = put.args(["put", "k", "-"]).stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     // The command may exit before it has read all of the input.
-    let _ = put.stdin.take().unwrap().write_all(&vec![b'v'; (1 << 20) + 1]);
+    let _ = put.stdin.take().unwrap().write_all(&vec![b'v'; kvstore::client::MAX_VALUE_BYTES + 1]);
     assert_eq!(put.wait().unwrap().code(), Some(4));
     assert_eq!(line(&store.address, "get k").0, 1, "nothing was stored");
 }

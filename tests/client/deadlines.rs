@@ -31,7 +31,7 @@ fn in_time<T>(timeout: Duration, call: impl FnOnce() -> T) -> T {
 /// Makes a put that must fail, checks that it fails at its deadline, and returns the error.
 fn error_in_time(endpoints: &[String]) -> Error {
     let options = Options::new(endpoints.to_vec()).with_timeout(TIMEOUT);
-    let mut client = Client::connect(options).unwrap();
+    let client = Client::connect(options).unwrap();
     let began = Instant::now();
     let result = in_time(TIMEOUT, || client.put("k", "v"));
     assert!(TIMEOUT <= began.elapsed(), "it took {:?}", began.elapsed());
@@ -92,7 +92,7 @@ fn write_meets_its_deadline_when_the_socket_is_full() {
     // The timeout is too short for the client to reconnect, so all five writes use one connection. Together
     // they exceed the kernel's socket buffers.
     let timeout = Duration::from_millis(700);
-    let mut client = Client::connect(Options::new([node.address]).with_timeout(timeout)).unwrap();
+    let client = Client::connect(Options::new([node.address]).with_timeout(timeout)).unwrap();
     let largest = vec![0; 1 << 20];
     for _ in 0..5 {
         let error = in_time(timeout, || client.compare_and_set("k", Some(&largest), &largest).unwrap_err());
@@ -104,7 +104,7 @@ fn write_meets_its_deadline_when_the_socket_is_full() {
 fn read_from_an_unresponsive_node_times_out_at_its_deadline() {
     let node = FakeNode::alone(Box::new(|_| Reaction::Ignore));
     let options = Options::new([node.address]).with_timeout(TIMEOUT);
-    let mut client = Client::connect(options).unwrap();
+    let client = Client::connect(options).unwrap();
     assert_eq!(in_time(TIMEOUT, || client.get("k")), Err(Error::TimedOut));
 }
 
@@ -113,7 +113,7 @@ fn unsolicited_responses_neither_fill_memory_nor_delay_calls() {
     let value = ResponseBody::Value(Some(Bytes::from(vec![7; 10_000])));
     let body = value.clone();
     let node = FakeNode::alone(Box::new(move |_| Reaction::SendGarbage(body.clone())));
-    let mut client = Client::connect(Options::new([node.address]).with_timeout(TIMEOUT)).unwrap();
+    let client = Client::connect(Options::new([node.address]).with_timeout(TIMEOUT)).unwrap();
     assert_eq!(client.get("k").unwrap().value.map(|value| value.len()), Some(10_000));
     // Between calls, the client must buffer only a few responses, so the node's writes soon block.
     let taken = || node.babbled.load(Ordering::Relaxed);

@@ -1,5 +1,6 @@
 //! Tests how the client behaves when the leader fails during a request.
 
+use std::io::Read;
 use std::thread;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use kvstore::wire::client::{Operation, Request, RequestBody, RequestError, Unres
 use kvstore::wire::hello::MemberAddress;
 use testkit::stalls::StallWatch;
 
-use crate::fake_node::{FakeNode, Reaction, reject, written};
+use crate::fake_node::{FakeNode, Reaction, address, listener, reject, written};
 
 const PATIENT: Duration = Duration::from_secs(30);
 
@@ -27,7 +28,7 @@ fn write_is_retried_with_the_same_id_when_the_leader_dies() {
         Box::new(|_| written(11)),
         Box::new(|_| Reaction::Ignore),
     ]);
-    let mut client = Client::connect(Options::new([nodes[2].address.clone()]).with_timeout(PATIENT)).unwrap();
+    let client = Client::connect(Options::new([nodes[2].address.clone()]).with_timeout(PATIENT)).unwrap();
     let reply = client.put("k", "v").unwrap();
     assert_eq!(reply.node, NodeId(2), "the client learns of node 2 from node 3's server hello");
     assert!(2 <= reply.attempts);
@@ -42,7 +43,7 @@ fn write_is_retried_with_the_same_id_when_the_leader_dies() {
 fn unresponsive_leader_is_skipped_and_the_next_write_goes_to_the_new_one() {
     let nodes = FakeNode::cluster(vec![Box::new(|_| Reaction::Ignore), Box::new(|_| written(11))]);
     let options = Options::new([nodes[0].address.clone()]).with_timeout(PATIENT);
-    let mut client = Client::connect(options).unwrap();
+    let client = Client::connect(options).unwrap();
     assert_eq!(client.put("k", "v").unwrap().node, NodeId(2));
     let stalls = StallWatch::start();
     let second = client.put("k", "w").unwrap();
@@ -69,7 +70,7 @@ fn client_follows_a_redirect_to_an_unknown_address() {
 #[test]
 fn dropped_client_closes_its_session_and_its_connection() {
     let node = FakeNode::alone(Box::new(|_| written(11)));
-    let mut client = Client::connect(Options::new([node.address.clone()])).unwrap();
+    let client = Client::connect(Options::new([node.address.clone()])).unwrap();
     client.put("k", "v").unwrap();
     client.put("k", "w").unwrap();
     drop(client);
@@ -88,7 +89,7 @@ fn client_dropped_after_an_unknown_outcome_leaves_its_session_open() {
     let node = FakeNode::alone(Box::new(|_| Reaction::Ignore));
     // The timeout is long enough to connect and send the write, but too short to retry on a new connection.
     let options = Options::new([node.address.clone()]).with_timeout(Duration::from_millis(900));
-    let mut client = Client::connect(options).unwrap();
+    let client = Client::connect(options).unwrap();
     let error = client.put("k", "v").unwrap_err();
     assert!(matches!(error, Error::Unknown { .. }), "{error}");
     drop(client);
@@ -103,9 +104,15 @@ fn largest_value_reaches_a_slow_node_and_larger_ones_are_not_sent() {
         written(11)
     }));
     let options = Options::new([node.address.clone()]).with_timeout(PATIENT);
-    let mut client = Client::connect(options).unwrap();
-    client.compare_and_set("k", Some(&vec![1; 1 << 20]), vec![2; 1 << 20]).unwrap();
-    let larger = vec![0; (1 << 20) + 1];
+    let client = Client::connect(options).unwrap();
+    client
+        .compare_and_set(
+            "k",
+            Some(&vec![1; kvstore::client::MAX_VALUE_BYTES]),
+            vec![2; kvstore::client::MAX_VALUE_BYTES],
+        )
+        .unwrap();
+    let larger = vec![0; kvstore::client::MAX_VALUE_BYTES + 1];
     let errors = [
         client.put("k", &larger).unwrap_err(),
         client.compare_and_set("k", Some(&larger), "v").unwrap_err(),
@@ -113,4 +120,52 @@ fn largest_value_reaches_a_slow_node_and_larger_ones_are_not_sent() {
     ];
     assert!(errors.iter().all(|error| matches!(error, Error::TooLarge(_))), "{errors:?}");
     assert_eq!(node.requests.try_iter().count(), 1, "what is too large is not sent");
+}
+
+#[test]
+fn clones_share_one_session_and_the_last_one_closes_it() {
+    let node = FakeNode::alone(Box::new(|_| written(11)));
+    let client = Client::connect(Options::new([node.address.clone()]).with_timeout(PATIENT)).unwrap();
+    let clone = client.clone();
+    thread::spawn(move || clone.put("k", "v").unwrap()).join().unwrap();
+    client.put("k", "w").unwrap();
+    drop(client);
+    node.ends.recv_timeout(PATIENT).expect("the connection ends");
+    let writes: Vec<Write> = node.requests.try_iter().map(write_of).collect();
+    assert!(writes.iter().map(|write| write.sequence.0).eq([1, 2, 3]), "{writes:?}");
+    assert_eq!(writes[2].operation, Operation::CloseSession { client: writes[0].client.clone() });
+}
+
+#[test]
+fn call_without_a_response_does_not_block_other_threads() {
+    let is_delete =
+        |request: &Request| matches!(write_of(request.clone()).operation, Operation::Delete { .. });
+    let node = FakeNode::alone(Box::new(move |request| match is_delete(request) {
+        true => Reaction::Ignore,
+        false => written(11),
+    }));
+    let client = Client::connect(Options::new([node.address.clone()]).with_timeout(PATIENT)).unwrap();
+    thread::scope(|scope| {
+        let ignored = scope.spawn(|| client.with_timeout(Duration::from_millis(900)).delete("k"));
+        node.requests.recv().unwrap();
+        // The other thread polls at first. This one must take over when the ignored call times out.
+        while !ignored.is_finished() {
+            assert_eq!(client.put("k", "v").unwrap().attempts, 1);
+        }
+        assert!(matches!(ignored.join().unwrap(), Err(Error::Unknown { .. })));
+    });
+}
+
+#[test]
+fn dial_that_outlasts_its_call_is_completed_in_the_background() {
+    let mute = listener();
+    let client =
+        Client::connect(Options::new([address(&mute)]).with_timeout(Duration::from_millis(100))).unwrap();
+    client.get("k").unwrap_err();
+    // No call is in progress, so only the background thread can close the connection when its dial times out.
+    let (mut connection, _) = mute.accept().unwrap();
+    connection.set_read_timeout(Some(PATIENT)).unwrap();
+    let mut received = Vec::new();
+    connection.read_to_end(&mut received).unwrap();
+    assert_eq!(received, kvstore::client::connection::hello().as_slice());
 }

@@ -11,8 +11,8 @@ use std::thread;
 use bytes::{Bytes, BytesMut};
 use kvstore::types::{ClientId, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term};
 use kvstore::wire::client::{
-    DiskStatus, MAX_MISMATCH_BYTES, NodeStatus, Operation, Outcome, Request, RequestBody, RequestError,
-    Response, ResponseBody, RoleName, SecurityStatus, SessionInfo, Write,
+    DiskStatus, KeyValue, MAX_MISMATCH_BYTES, NodeStatus, Operation, Outcome, Range, RangeEnd, RangeResult,
+    Request, RequestBody, RequestError, Response, ResponseBody, RoleName, SecurityStatus, SessionInfo, Write,
 };
 use kvstore::wire::frame::{self, Frame, FrameKind};
 use kvstore::wire::hello::{MemberAddress, ServerHello};
@@ -21,7 +21,7 @@ use socket2::{Domain, Socket, Type};
 
 /// What a node does with a request.
 pub(crate) enum Reaction {
-    /// Responds with this revision and body.
+    /// Responds with this body. The number is both the revision and the applied index.
     Respond(u64, ResponseBody),
     /// Sends no response.
     Ignore,
@@ -140,9 +140,11 @@ impl FakeNode {
             node: id,
             cluster_time: ClusterTime(1_000_000),
             revision: Revision(10),
+            index: LogIndex(10),
             term: Term(5),
             leader: Some(NodeId(1)),
             members,
+            cluster_version: 1,
         };
         thread::spawn(move || {
             for stream in listener.incoming() {
@@ -219,7 +221,8 @@ fn serve(mut stream: TcpStream, server_hello: &ServerHello, behavior: &Behavior,
 
 fn response_frame(id: u64, revision: u64, body: ResponseBody) -> Bytes {
     let mut out = Writer::new();
-    let response = Response { id, revision: Revision(revision), body };
+    let response =
+        Response { id, revision: Revision(revision), index: LogIndex(revision), term: Term(5), body };
     frame::encode(FrameKind::Response, &mut out, |out| response.encode(out));
     out.into_bytes()
 }
@@ -282,7 +285,7 @@ impl Store {
                 ResponseBody::Written { outcome, cached: false }
             }
             RequestBody::Get { key, .. } => ResponseBody::Value(self.pairs.get(key).cloned()),
-            RequestBody::Scan { prefix, after, limit, .. } => self.scan(prefix, after.as_ref(), *limit),
+            RequestBody::Range { range, .. } => self.range(range),
             RequestBody::Status => ResponseBody::Status(Box::new(self.status())),
             RequestBody::Members | RequestBody::ChangeMembers { .. } => {
                 return reject(RequestError::Members("this node has no cluster to change".to_owned()));
@@ -295,6 +298,7 @@ impl Store {
             RequestBody::Snapshot | RequestBody::Backup { .. } => {
                 return reject(RequestError::Busy("no snapshots here".into()));
             }
+            other => panic!("the fake node does not support {other:?}"),
         };
         Reaction::Respond(self.revision, body)
     }
@@ -325,16 +329,22 @@ impl Store {
                 self.results.retain(|(owner, _), _| owner != client);
                 if self.results.len() < before { Outcome::Done } else { Outcome::NotFound }
             }
+            other => panic!("the fake node does not support {other:?}"),
         }
     }
 
-    fn scan(&mut self, prefix: &Bytes, after: Option<&Bytes>, limit: u32) -> ResponseBody {
-        self.revision += 1;
-        let is_wanted = |key: &Bytes| key.starts_with(prefix) && after.is_none_or(|after| after < key);
-        let mut pairs = self.pairs.iter().filter(|(key, _)| is_wanted(key));
-        let page = pairs.by_ref().take(limit.min(2) as usize);
-        let page = page.map(|(key, value)| (key.clone(), value.clone())).collect();
-        ResponseBody::Pairs { pairs: page, more: pairs.next().is_some() }
+    /// Returns at most two pairs. Each page of a scan advances the revision, as concurrent writes would.
+    fn range(&mut self, range: &Range) -> ResponseBody {
+        self.revision += u64::from(range.keys.end != RangeEnd::Single);
+        let mut pairs = self.pairs.iter().filter(|(key, _)| range.keys.contains(key));
+        let count = pairs.clone().count() as u64;
+        let pair = |(key, value): (&Bytes, &Bytes)| KeyValue {
+            key: key.clone(),
+            value: value.clone(),
+            ..KeyValue::default()
+        };
+        let page = pairs.by_ref().take(if range.limit == 1 { 1 } else { 2 }).map(pair).collect();
+        ResponseBody::Range(RangeResult { pairs: page, more: pairs.next().is_some(), count })
     }
 
     fn sessions(&self) -> Vec<SessionInfo> {

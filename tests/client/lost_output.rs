@@ -86,7 +86,7 @@ fn reader_may_take_longer_than_the_timeout() {
     }
     let mut scan = command(&node.address);
     let mut scan = scan.args(["scan", "--timeout-ms", "300"]).stdout(Stdio::piped()).spawn().unwrap();
-    while !matches!(node.requests.recv().unwrap().body, RequestBody::Scan { .. }) {}
+    while !matches!(node.requests.recv().unwrap().body, RequestBody::Range { .. }) {}
     // The first page is larger than a pipe's buffer, so the command blocks past its timeout.
     thread::sleep(Duration::from_millis(400));
     let mut rows = String::new();

@@ -48,7 +48,7 @@ fn after_a_lost_response(change: &MemberChange, left: (u64, u64)) -> Result<Stri
     };
     let nodes = FakeNode::cluster(vec![Box::new(leader), Box::new(other)]);
     let options = Options::new(nodes.iter().map(|node| node.address.clone()));
-    let mut client = Client::connect(options.with_timeout(Duration::from_secs(5))).unwrap();
+    let client = Client::connect(options.with_timeout(Duration::from_secs(5))).unwrap();
     client.change_members(change).map(|reply| reply.value)
 }
 

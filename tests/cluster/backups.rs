@@ -24,7 +24,7 @@ pub(crate) fn backup(cluster: &Cluster, node: usize, file: &Path, options: &[&st
 
 /// Writes `keys` keys, each with a distinct value.
 pub(crate) fn fill(cluster: &Cluster, keys: usize, value_bytes: usize) -> Result<()> {
-    let mut client = cluster.client()?;
+    let client = cluster.client()?;
     for number in 0..keys {
         client.put(format!("fill-{number:06}"), format!("{}{number}", "x".repeat(value_bytes)))?;
     }
@@ -72,7 +72,7 @@ fn concurrent_snapshot_requests_are_coalesced() -> Result<()> {
     let since = std::time::Instant::now();
     let endpoint = cluster.endpoint(0);
     let ask = || -> Result<u64> {
-        let mut client = Client::connect(Options::new([endpoint.clone()]).with_timeout(TIMEOUT))?;
+        let client = Client::connect(Options::new([endpoint.clone()]).with_timeout(TIMEOUT))?;
         Ok(client.take_snapshot()?.value.index.0)
     };
     let taken: BTreeSet<u64> = std::thread::scope(|scope| {
@@ -154,7 +154,7 @@ fn backup_over_the_limit_is_busy_until_another_disconnects() -> Result<()> {
     let connect = || Client::connect(Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT));
     let mut clients = Vec::new();
     for _ in 0..4 {
-        let mut client = connect()?;
+        let client = connect()?;
         let chunk = client.backup(None, 0)?.value;
         ensure!((chunk.chunk.len() as u64) < chunk.snapshot.bytes, "one chunk is not all");
         clients.push((client, chunk));

@@ -59,14 +59,14 @@ fn number(summary: &Value, name: &str) -> Result<f64> {
     summary[name].as_f64().with_context(|| format!("no {name} in {summary}"))
 }
 
-fn revision(cluster: &Cluster) -> Result<u64> {
-    kv(cluster, 0, "--json put revision now")?.json()["revision"].as_u64().context("a revision")
+fn applied_index(cluster: &Cluster) -> Result<u64> {
+    kv(cluster, 0, "--json put mark now")?.json()["index"].as_u64().context("an index")
 }
 
 #[test]
 fn bench_counts_as_many_writes_as_the_log_has() -> Result<()> {
     let cluster = bootstrapped(3)?;
-    let before = revision(&cluster)?;
+    let before = applied_index(&cluster)?;
     let words = "--count 500 --clients 4 --pipeline 5 --idle 30 --keys 400 --distribution latest";
     let (status, summary) = Running::start(&cluster, &format!("{words} --interval-ms 1"))?.end()?;
     ensure!(status == 0 && summary["ok"] == true && summary["idle_connections"] == 30, "{summary}");
@@ -75,8 +75,8 @@ fn bench_counts_as_many_writes_as_the_log_has() -> Result<()> {
     ensure!(number(&summary, "p50_us")? <= number(&summary, "p99_us")?, "{summary}");
     ensure!(number(&summary, "p99_us")? <= number(&summary, "max_us")?, "{summary}");
     // Besides the 500 puts, the log has the first write and the close of each of the 20 sessions, the put in
-    // this `revision` call, and the session close of the previous call.
-    let entries = revision(&cluster)? - before;
+    // this `applied_index` call, and the session close of the previous call.
+    let entries = applied_index(&cluster)? - before;
     ensure!((521..=542).contains(&entries), "{entries} entries: {summary}");
     let keys = kv(&cluster, 1, "scan bench/")?.text().lines().count();
     ensure!(keys == 400, "{keys} keys");
@@ -96,6 +96,29 @@ fn bench_finds_its_prefilled_keys_with_every_operation() -> Result<()> {
         // three clients add a few more.
         ensure!(number(&summary, "mismatches")? < 150.0, "{summary}");
     }
+    Ok(())
+}
+
+#[test]
+fn bench_counts_transactions_events_and_lock_acquisitions_exactly() -> Result<()> {
+    let cluster = bootstrapped(3)?;
+    let bench = |words: &str| -> Result<Value> {
+        let (status, summary) =
+            Running::start(&cluster, &format!("{words} --count 40 --interval-ms 1"))?.end()?;
+        ensure!(status == 0 && summary["answers"] == 40, "{summary}");
+        Ok(summary)
+    };
+    bench("--op txn --keys 1")?;
+    // The warm-up adds one transaction.
+    let second = kv(&cluster, 0, "--json get bench/0000000001")?.json();
+    ensure!(second["version"] == 41 && second["revision"] == 42, "{second}");
+    let watch = bench("--op watch --watchers 5 --clients 2")?;
+    ensure!(watch["events"] == 200 && number(&watch, "event_p50_us")? > 0.0, "{watch}");
+    let revision = || cluster.client()?.get("any").map(|reply| reply.revision.0).map_err(anyhow::Error::from);
+    let before = revision()?;
+    bench("--op lock --clients 3")?;
+    // Each acquisition, including that of the warm-up, creates and deletes a key.
+    ensure!(revision()? == before + 2 * 41);
     Ok(())
 }
 

@@ -15,7 +15,7 @@ use testkit::setup::{
 
 /// Runs a script with lines of the form `arguments => status stdout`, where `$` stands for a newline and `^`
 /// for a tab. The lines are sent to the three nodes in turn.
-fn check(cluster: &Cluster, script: &str) -> Result<()> {
+pub(crate) fn check(cluster: &Cluster, script: &str) -> Result<()> {
     let steps = script.lines().map(str::trim).filter(|step| !step.is_empty());
     for (place, step) in steps.enumerate() {
         let (words, expected) = step.split_once(" => ").expect("arguments => status stdout");
@@ -174,7 +174,7 @@ fn binary_and_maximum_size_keys_and_values_round_trip() -> Result<()> {
     let json = kv_client(&cluster, 2, &words(&["--json", "get"], odd.as_bytes()))?.json();
     ensure!(json["value_hex"] == "fffe0a093d20", "{json}");
 
-    let largest = vec![0xa5; 1 << 20];
+    let largest = vec![0xa5; kvstore::client::MAX_VALUE_BYTES];
     ensure!(with_input(&cluster, 1, "put largest -", &largest)?.status == 0);
     ensure!(kv(&cluster, 2, "get --raw largest")?.stdout == largest, "another value came back");
     ensure!(with_input(&cluster, 1, "put empty -", b"")?.status == 0);
@@ -192,7 +192,8 @@ fn binary_and_maximum_size_keys_and_values_round_trip() -> Result<()> {
 fn too_large_is_definite_and_empty_keys_are_wrong_usage() -> Result<()> {
     let cluster = bootstrapped(3)?;
     let before = cluster.status(0)?.commit;
-    let mut too_large = vec![with_input(&cluster, 0, "put k -", &vec![0; (1 << 20) + 1])?];
+    let mut too_large =
+        vec![with_input(&cluster, 0, "put k -", &vec![0; kvstore::client::MAX_VALUE_BYTES + 1])?];
     let mut put = words(&["put"], &vec![b'k'; (4 << 10) + 1]);
     put.push("v".into());
     too_large.push(kv_client(&cluster, 0, &put)?);
@@ -211,7 +212,7 @@ fn too_large_is_definite_and_empty_keys_are_wrong_usage() -> Result<()> {
 #[test]
 fn multi_page_scan_is_complete_and_ordered_on_every_node() -> Result<()> {
     let cluster = bootstrapped(3)?;
-    let mut client = cluster.client()?;
+    let client = cluster.client()?;
     let value = vec![b'v'; 300 << 10];
     for number in 0..12 {
         client.put(format!("row{number:02}"), &value)?;

@@ -110,7 +110,7 @@ fn running_client_presents_its_new_certificate_when_it_reconnects() -> Result<()
     let (mut cluster, files) = start()?;
     let file = |name: &str| files.path().join(name);
     let options = Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT);
-    let mut client = Client::connect(options.with_tls(Credential::read(&file("alice"))?))?;
+    let client = Client::connect(options.with_tls(Credential::read(&file("alice"))?))?;
     client.put("key", "before")?;
     cluster.signal(0, Signal::KILL)?;
     cluster.wait_for_exit(0)?;

@@ -124,7 +124,7 @@ fn replacement_with_a_new_id_votes_and_the_old_member_cannot_restart() -> Result
     change(&cluster, 0, "replace 2 4")?;
     cluster.start(3)?;
     let line = cluster.wait_for_line(1, since, |line| line.contains("its data remains in"))?;
-    ensure!(line.text.contains("removed from the cluster at revision"), "{}", line.text);
+    ensure!(line.text.contains("removed from the cluster at log index"), "{}", line.text);
     ensure!(cluster.wait_for_exit(1)?.code() == Some(0));
     eventually("a cluster of the others", || voters(&cluster, 0).ok().filter(|voters| *voters == [1, 3, 4]))?;
     let again = run(cluster.command(1), b"")?;
@@ -152,7 +152,7 @@ fn member_removed_while_down_learns_of_it_from_a_follower() -> Result<()> {
     kill(&mut cluster, 0)?;
     let since = Instant::now();
     cluster.start(2)?;
-    cluster.wait_for_line(2, since, |line| line.contains("removed from the cluster at revision"))?;
+    cluster.wait_for_line(2, since, |line| line.contains("removed from the cluster at log index"))?;
     ensure!(cluster.wait_for_exit(2)?.code() == Some(0));
     cluster.start(0)?;
     cluster.wait_until_whole()?;

@@ -14,7 +14,7 @@ use kvstore::local_cluster::{Cluster, TIMEOUT, free_ports, list_of_others};
 use kvstore::tls::Credential;
 use kvstore::types::{ClientId, ClusterTime};
 use kvstore::wire::MAX_CLIENT_FRAME_BYTES;
-use kvstore::wire::client::RequestBody;
+use kvstore::wire::client::{KeyRange, Range, RequestBody};
 use kvstore::wire::frame::{self, FrameKind};
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -193,7 +193,7 @@ fn client_with_a_revoked_certificate_continues_with_a_new_one() -> Result<()> {
     let (cluster, files) = secured(1)?;
     let file = files.path().join("certs/writer.pem");
     let options = Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT);
-    let mut client = Client::connect(options.with_tls(Credential::read(&file)?))?;
+    let client = Client::connect(options.with_tls(Credential::read(&file)?))?;
     client.put("app/a", "1")?;
     made(files.path(), "revoke writer")?;
     // Poll with reads, because a write that is in flight when the node closes the connection has an unknown
@@ -284,7 +284,7 @@ fn only_probes_work_without_a_certificate() -> Result<()> {
         ensure!(body.lines().count() == 1, "{path}: {response}");
     }
     let unused = ClientId::Ephemeral { born: ClusterTime(0), nonce: 1 };
-    let all = RequestBody::Scan { prefix: Bytes::new(), after: None, limit: 9, stale: true };
+    let all = RequestBody::Range { range: Range::new(KeyRange::prefix(Bytes::new())), stale: true };
     for asked in
         [raw::request(1, all), raw::put(1, unused, "secret", b"stolen"), raw::request(1, RequestBody::Status)]
     {

@@ -15,7 +15,7 @@ const READS: u64 = 10;
 #[test]
 fn read_after_an_acknowledged_write_sees_it_on_every_node() -> Result<()> {
     let cluster = bootstrapped(3)?;
-    let mut writer = cluster.client()?;
+    let writer = cluster.client()?;
     writer.put("counter", "0")?;
     let (acknowledged, is_over) = (&AtomicU64::new(0), &AtomicBool::new(false));
     let reads = [(); 3].map(|()| AtomicU64::new(0));
@@ -42,12 +42,7 @@ fn read_after_an_acknowledged_write_sees_it_on_every_node() -> Result<()> {
 }
 
 /// Reads the counter until `is_over` is set, checking each value and counting the reads.
-fn read_on(
-    mut client: Client,
-    acknowledged: &AtomicU64,
-    is_over: &AtomicBool,
-    reads: &AtomicU64,
-) -> Result<()> {
+fn read_on(client: Client, acknowledged: &AtomicU64, is_over: &AtomicBool, reads: &AtomicU64) -> Result<()> {
     let (mut last, mut revision) = (0, None);
     while !is_over.load(Ordering::SeqCst) {
         let at_least = acknowledged.load(Ordering::SeqCst).max(last);

@@ -50,7 +50,7 @@ fn check_all_is_there(cluster: &Cluster, before: &Written) -> Result<()> {
     cluster.wait_until_whole()?;
     for node in 0..3 {
         check_nothing_is_lost(cluster, node, before)?;
-        let mut client = client_of(cluster, &[node], TIMEOUT)?;
+        let client = client_of(cluster, &[node], TIMEOUT)?;
         for number in [0, 17, 39] {
             let value = client.get(format!("fill-{number:06}"))?.value.context("a value")?;
             ensure!(value.ends_with(number.to_string().as_bytes()));
@@ -78,6 +78,8 @@ fn restored_cluster_has_all_data_and_sessions_whichever_node_was_restored() -> R
         ensure!(restored.text().contains(&format!("--id {} --port", first + 1)), "{restored:?}");
         cluster.start(first)?;
         check_nothing_is_lost(&cluster, first, &before)?;
+        let read = kv(&cluster, first, "get named --json")?;
+        ensure!(read.json()["revision"].as_u64() > Some(1 << 50), "the revision is the Unix time: {read:?}");
         for node in (0..3).filter(|node| *node != first) {
             cluster.start(node)?;
             let added = kv(&cluster, first, &format!("member add {} --wait", node + 1))?;
@@ -158,7 +160,7 @@ fn damaged_log_is_restored_fully_if_possible_and_otherwise_only_with_up_to_damag
     let mut command = Command::new(program());
     command.args(["restore", "--up-to-damage"]).arg(old.data(0)).args(partial.command(0).get_args());
     let restored = run(command, b"")?;
-    ensure!(restored.status == 0 && restored.text().contains("all writes after revision"), "{restored:?}");
+    ensure!(restored.status == 0 && restored.text().contains("all writes after log index"), "{restored:?}");
     ensure!(fs::read(&log)? == damaged, "the source is not modified");
     partial.start(0)?;
     ensure!(kv(&partial, 0, "get c")?.text() == "three\n");

@@ -56,7 +56,7 @@ fn first_node_of_a_grown_cluster_does_not_bootstrap_while_its_disk_is_missing() 
     let since = Instant::now();
     cluster.start(0)?;
     check_waits(&mut cluster, 0, since, "has dialled it")?;
-    let mut client = cluster.client()?;
+    let client = cluster.client()?;
     ensure!(client.get("key")?.value == Some("value".into()));
     client.put("key", "new")?;
 

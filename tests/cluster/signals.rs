@@ -38,7 +38,7 @@ fn rolling_restart_under_load_loses_no_write_and_shows_clients_no_error() -> Res
 
 /// Waits until `node` has applied all writes that were acknowledged before this call.
 fn wait_until_caught_up(cluster: &Cluster, node: usize) -> Result<()> {
-    let mark = cluster.client()?.put("mark", "")?.revision;
+    let mark = cluster.client()?.put("mark", "")?.index;
     eventually("a node that has caught up", || {
         let view = cluster.status(node).ok()?;
         (view.leader.is_some() && view.applied.0 >= mark.0).then_some(())

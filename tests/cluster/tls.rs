@@ -226,7 +226,7 @@ fn ca_rotation_under_load_disconnects_clients_of_the_old_ca() -> Result<()> {
     let new_ca = ca(&new_admin).context("no certificate")?;
     let thief = Credential::from_pem((admin + &new_ca).as_bytes(), Revoked::default())?;
     let thief = Options::new([this.cluster.endpoint(0)]).with_timeout(TIMEOUT).with_tls(thief);
-    let mut thief = Client::connect(thief)?;
+    let thief = Client::connect(thief)?;
     fs::write(this.file("load.pem"), new_admin + &old_ca)?;
     let mut load = None;
     for (files, other) in [(this.file(""), &*new_ca), (new.clone(), &old_ca), (new.clone(), "")] {

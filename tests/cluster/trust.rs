@@ -156,7 +156,7 @@ fn key_of_a_removed_node_can_neither_stop_members_nor_act_as_a_client() -> Resul
     let credential = Credential::read(&file)?;
     let mut options = Options::new([this.cluster.endpoint(0)]).with_timeout(TIMEOUT);
     options.tls = Some(credential.clone());
-    let mut connected = Client::connect(options)?;
+    let connected = Client::connect(options)?;
     connected.get(b"key")?;
 
     let removed = this.kv(0, "member remove 3 --force --wait")?;

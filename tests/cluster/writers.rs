@@ -7,7 +7,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kvstore::client::{Client, Options};
+use kvstore::client::{Client, KeyRange, Options, Range};
 use kvstore::local_cluster::{Cluster, TIMEOUT};
 use testkit::setup::eventually;
 
@@ -85,7 +85,7 @@ fn write(
     prefix: &str,
     timeout: Duration,
 ) -> (Acknowledged, Vec<String>) {
-    let mut client = Client::connect(Options::new(endpoints).with_timeout(timeout)).expect("endpoints");
+    let client = Client::connect(Options::new(endpoints).with_timeout(timeout)).expect("endpoints");
     let (mut acknowledged, mut errors) = (Acknowledged::new(), Vec::new());
     for number in 0.. {
         if shared.stop.load(Ordering::SeqCst) {
@@ -105,18 +105,10 @@ fn write(
 
 /// Checks that a node has every acknowledged write.
 pub(crate) fn check_nothing_is_lost(cluster: &Cluster, node: usize, written: &Written) -> Result<()> {
-    let mut client = testkit::setup::client_of(cluster, &[node], TIMEOUT)?;
-    let mut found = Acknowledged::new();
-    let mut after: Option<Vec<u8>> = None;
-    loop {
-        let page = client.scan("", after.as_deref(), u32::MAX)?.value;
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        found.extend(page.pairs.iter().map(|(key, value)| (text(key), text(value))));
-        after = page.pairs.last().map(|(key, _)| key.to_vec());
-        if !page.more {
-            break;
-        }
-    }
+    let client = testkit::setup::client_of(cluster, &[node], TIMEOUT)?;
+    let pairs = client.range(Range::new(KeyRange::prefix("")))?.value.pairs;
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let found: Acknowledged = pairs.iter().map(|pair| (text(&pair.key), text(&pair.value))).collect();
     let lost: Vec<&String> =
         written.acknowledged.iter().filter(|(k, v)| found.get(*k) != Some(v)).map(|(k, _)| k).collect();
     ensure!(lost.is_empty(), "node {} has lost acknowledged writes: {lost:?}", node + 1);

@@ -162,7 +162,7 @@ pub(crate) struct Filler {
 
 impl Filler {
     /// Starts a thread that overwrites `keys` keys in a loop.
-    pub(crate) fn start(mut client: Client, keys: u64, value_bytes: usize) -> Self {
+    pub(crate) fn start(client: Client, keys: u64, value_bytes: usize) -> Self {
         let is_over = Arc::new(AtomicBool::new(false));
         let is_over_there = Arc::clone(&is_over);
         let thread = thread::spawn(move || {
@@ -202,7 +202,7 @@ fn cluster_survives_alternating_leader_kills_and_partitions() -> Result<()> {
         while scenario.goes_on() || waits.iter().any(Vec::is_empty) {
             let leader = scenario.leader()?;
             let is_unresponsive = waits[1].len() < waits[0].len();
-            let mut client = scenario.cluster.client()?;
+            let client = scenario.cluster.client()?;
             client.put("failover", "before")?;
             let struck = Instant::now();
             if is_unresponsive {

@@ -249,8 +249,8 @@ impl Caller {
 }
 
 fn reply_of<T>(output: Output, reply: &Reply<T>) -> Reply<Output> {
-    let Reply { revision, node, attempts, cached, .. } = *reply;
-    Reply { value: output, revision, node, attempts, cached }
+    let Reply { revision, index, term, node, attempts, cached, .. } = *reply;
+    Reply { value: output, revision, index, term, node, attempts, cached }
 }
 
 fn text(bytes: &[u8]) -> Rc<str> {
@@ -278,6 +278,7 @@ fn output_of(outcome: &Outcome) -> Output {
         Outcome::Done => Output::Done,
         Outcome::NotFound => Output::NotFound,
         Outcome::Mismatch { current, .. } => Output::Mismatch { current: current.as_deref().map(text) },
+        other => unreachable!("a put, delete or compare-and-set has the outcome {other:?}"),
     }
 }
 

@@ -190,7 +190,7 @@ fn follower_sent_a_snapshot_over_long_links_under_load_catches_up() -> Result<()
         let follower = scenario.follower()?;
         scenario.kill(follower)?;
         // Write the state, and then more log than the leader keeps for an absent follower.
-        let mut client = scenario.cluster.client()?;
+        let client = scenario.cluster.client()?;
         for number in 0..4 * PAIRS {
             client.put(format!("row/{}", number % PAIRS), vec![b'x'; PAIR_BYTES])?;
         }

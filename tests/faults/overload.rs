@@ -12,7 +12,7 @@ use crate::scenario::ScenarioConfig;
 /// The number of puts from which the median latency is taken.
 const SAMPLE: usize = 31;
 
-fn typical_call(client: &mut Client) -> Result<Duration> {
+fn typical_call(client: &Client) -> Result<Duration> {
     let mut calls = Vec::new();
     for number in 0..SAMPLE {
         let began = Instant::now();
@@ -29,20 +29,20 @@ fn typical_call(client: &mut Client) -> Result<Duration> {
 fn latency_recovers_after_ten_times_the_load() -> Result<()> {
     ScenarioConfig::new("overload").play(|scenario| {
         let calm = bootstrapped(3)?;
-        let (mut client, mut bystander) = (scenario.cluster.client()?, calm.client()?);
-        let before = typical_call(&mut client)?;
+        let (client, bystander) = (scenario.cluster.client()?, calm.client()?);
+        let before = typical_call(&client)?;
         scenario.note("ten times the clients, without a rest");
         let mut crowd = Load::beside(&scenario.load);
         crowd.add_clients(60, Duration::ZERO);
         while scenario.goes_on() {
             scenario.load.wait_for(200)?;
         }
-        let during = typical_call(&mut client)?;
+        let during = typical_call(&client)?;
         crowd.stop();
         scenario.note("the usual load");
         let after = eventually("calls as fast as before", || {
-            let now = typical_call(&mut bystander).ok()?;
-            typical_call(&mut client).ok().filter(|after| *after <= 5 * before.max(now))
+            let now = typical_call(&bystander).ok()?;
+            typical_call(&client).ok().filter(|after| *after <= 5 * before.max(now))
         })?;
         println!("a typical put took {before:.1?} before, {during:.1?} during, {after:.1?} after it");
         scenario.prove();

@@ -8,7 +8,7 @@ use std::{env, fs, thread};
 use anyhow::{Context, Error, Result, anyhow, ensure};
 use kvstore::local_cluster::proxy::{LinkConditions, Mesh};
 use kvstore::local_cluster::{Cluster, TIMEOUT, place_of};
-use kvstore::wire::client::RoleName;
+use kvstore::wire::client::{KeyRange, Range, RoleName};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
@@ -226,10 +226,8 @@ impl Scenario {
         let mut all = Vec::new();
         for node in 0..self.nodes() {
             read_for_the_record(&self.load, node, keys)?;
-            let mut client = client_of(&self.cluster, &[node], TIMEOUT)?;
-            let page = client.scan("", None, u32::MAX)?.value;
-            ensure!(!page.more, "a run with more rows than a page");
-            all.push(page.pairs);
+            let client = client_of(&self.cluster, &[node], TIMEOUT)?;
+            all.push(client.range(Range::new(KeyRange::prefix("")))?.value.pairs);
         }
         ensure!(all.windows(2).all(|pair| pair[0] == pair[1]), "nodes hold different rows");
         Ok(())

@@ -179,6 +179,6 @@ fn log_replay_across_a_version_upgrade_gives_the_same_state() -> Result<()> {
         let both = [of_node(again)?, of_node(other)?];
         (both[0].0 == both[1].0).then_some(both)
     })?;
-    ensure!(snapshots[0].1 == snapshots[1].1, "two states at revision {}", snapshots[0].0);
+    ensure!(snapshots[0].1 == snapshots[1].1, "two states at index {}", snapshots[0].0);
     Ok(())
 }

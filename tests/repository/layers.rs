@@ -36,7 +36,7 @@ const IO: &[(&str, &str)] = &[
     ("std::net", "local_cluster/ net/ server/ client/driver/ wire/address.rs"),
     ("std::thread", "local_cluster/ worker.rs storage/disk/ client/driver/ client/blocking/ terminal/"),
     ("crate::time::Clock", "server/mod.rs server/startup/ client/driver/ client/blocking/"),
-    ("mio", "net/tcp.rs server/mod.rs"),
+    ("mio", "net/tcp.rs server/mod.rs client/driver/ client/blocking/shared.rs"),
     ("socket2", "local_cluster/ net/tcp.rs"),
     ("rustls", "tls/"),
 ];

@@ -4,15 +4,15 @@
 
 use bytes::{Bytes, BytesMut};
 use kvstore::types::{
-    ClientId, ClientName, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term,
+    ClientId, ClientName, ClusterId, ClusterTime, LeaseId, LogIndex, NodeId, Revision, Sequence, Term,
 };
 use kvstore::wire::client::*;
 use kvstore::wire::entry::SnapshotId;
 use kvstore::wire::frame::{self, FrameKind};
 use kvstore::wire::hello::{MemberAddress, Reject, RejectReason, ServerHello};
 use kvstore::wire::{
-    MAX_ADDRESS_BYTES, MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_KEY_BYTES, MAX_MEMBERS, MAX_VALUE_BYTES,
-    Reader, Writer,
+    MAX_ADDRESS_BYTES, MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_KEY_BYTES, MAX_MEMBERS,
+    MAX_REQUEST_BYTES, MAX_VALUE_BYTES, Reader, Writer,
 };
 
 const CLUSTER: ClusterId = ClusterId(0x0102_0304_0506_0708_090A_0B0C_0D0E_0F10);
@@ -43,7 +43,11 @@ fn request(id: u64, time_left_ms: u32, body: RequestBody) -> Vec<u8> {
 }
 
 fn response(id: u64, revision: u64, body: ResponseBody) -> Vec<u8> {
-    let response = Response { id, revision: Revision(revision), body };
+    response_at(id, revision, 50, body)
+}
+
+fn response_at(id: u64, revision: u64, index: u64, body: ResponseBody) -> Vec<u8> {
+    let response = Response { id, revision: Revision(revision), index: LogIndex(index), term: Term(3), body };
     framed(FrameKind::Response, |out| response.encode(out))
 }
 
@@ -79,12 +83,14 @@ fn greetings() -> Vec<(&'static str, Vec<u8>)> {
         node: NodeId(2),
         cluster_time: ClusterTime(73_500),
         revision: Revision(42),
+        index: LogIndex(50),
         term: Term(3),
         leader: Some(NodeId(1)),
         members: vec![member(1, "10.0.0.1:9001"), member(2, "10.0.0.2:9001"), member(3, "")],
+        cluster_version: 1,
     };
     let message =
-        "frame payload of 3000000 bytes exceeds this connection's limit of 2105344 bytes".to_owned();
+        "frame payload of 4000000 bytes exceeds this connection's limit of 3158016 bytes".to_owned();
     let rejection = Reject::new(RejectReason::FrameTooLarge, message);
     vec![
         ("client-hello", framed(FrameKind::ClientHello, |_| {})),
@@ -105,14 +111,11 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
         unresponsive_leader: Some(UnresponsiveLeader { id: NodeId(1), term: Term(3) }),
         body: write(ClientId::Named(billing()), 7, 0, compare),
     };
-    let scan =
-        RequestBody::Scan { prefix: bytes("co"), after: Some(bytes("color")), limit: 100, stale: false };
     vec![
         ("put", request(1, 5000, write(ephemeral(), 1, 1, put))),
         ("delete", request(2, 5000, write(ephemeral(), 2, 2, delete))),
         ("compare-and-set", framed(FrameKind::Request, |out| compare.encode(out))),
         ("get", request(4, 5000, RequestBody::Get { key: bytes("colour"), stale: false })),
-        ("scan", request(6, 5000, scan)),
         ("status", request(7, 1000, RequestBody::Status)),
         ("transfer", request(8, 5000, RequestBody::Transfer { to: NodeId(3) })),
         ("list-sessions", request(9, 5000, RequestBody::ListSessions)),
@@ -129,7 +132,6 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
 fn responses() -> Vec<(&'static str, Vec<u8>)> {
     let written = |outcome, cached| ResponseBody::Written { outcome, cached };
     let mismatch = Outcome::Mismatch { current: Some(bytes("blue")), truncated: false };
-    let rows = ResponseBody::Pairs { pairs: vec![(bytes("colour"), bytes("blue"))], more: false };
     let status = NodeStatus {
         id: NodeId(2),
         cluster: Ok(CLUSTER),
@@ -160,21 +162,58 @@ fn responses() -> Vec<(&'static str, Vec<u8>)> {
     let not_leader = RequestError::NotLeader { term: Term(3), leader: Some(member(1, "10.0.0.1:9001")) };
     vec![
         ("written", response(1, 43, written(Outcome::Done, false))),
-        ("written-not-found", response(2, 44, written(Outcome::NotFound, false))),
+        ("written-not-found", response(2, 43, written(Outcome::NotFound, false))),
         ("written-mismatch", response(3, 45, written(mismatch, true))),
         ("value", response(4, 45, ResponseBody::Value(Some(bytes("blue"))))),
         ("value-absent", response(5, 45, ResponseBody::Value(None))),
-        ("pairs", response(6, 45, rows)),
-        ("status-response", response(7, 45, ResponseBody::Status(Box::new(status)))),
+        ("status-response", response_at(7, 40, 45, ResponseBody::Status(Box::new(status)))),
         ("transferred", response(8, 46, ResponseBody::Transferred)),
         ("sessions", response(9, 46, ResponseBody::Sessions(vec![session]))),
-        ("snapshot-saved", response(11, 300, ResponseBody::SnapshotSaved(snapshot()))),
-        ("backup-chunk", response(13, 312, chunk)),
+        ("snapshot-saved", response_at(11, 290, 312, ResponseBody::SnapshotSaved(snapshot()))),
+        ("backup-chunk", response_at(13, 290, 312, chunk)),
         ("not-leader", rejected(not_leader)),
         ("no-leader", rejected(RequestError::NoLeader)),
         ("no-cluster", rejected(RequestError::NoCluster("no link yet to 10.0.0.2:9001".to_owned()))),
         ("busy", rejected(RequestError::Busy(busy))),
         ("session-expired", rejected(expired)),
+    ]
+}
+
+fn store_messages() -> Vec<(&'static str, Vec<u8>)> {
+    let pair = |value, mod_revision, version| KeyValue {
+        key: bytes("colour"),
+        value: bytes(value),
+        create_revision: Revision(43),
+        mod_revision: Revision(mod_revision),
+        version,
+        lease: LeaseId::NONE,
+    };
+    let range = Range { limit: 100, ..Range::new(KeyRange::prefix("co")) };
+    let page = RangeResult { pairs: vec![pair("blue", 43, 1)], more: false, count: 1 };
+    let txn = Txn::default()
+        .when(Compare::modified("colour", Relation::Equal, Revision(43)))
+        .then(Put::new("colour", "red"));
+    let outcome =
+        Outcome::Txn(TxnResult { succeeded: true, results: vec![OpResult::Put { previous: None }] });
+    let grant = Operation::GrantLease { id: LeaseId::NONE, ttl_ms: 10_000 };
+    let watch = RequestBody::Watch {
+        keys: KeyRange::prefix("co"),
+        from: Revision(46),
+        previous: false,
+        credit: 65_536,
+    };
+    let events = vec![Event { kind: EventKind::Put, pair: pair("red", 46, 2), previous: None }];
+    let compacted = RequestError::Store(StoreError::Compacted { oldest: Revision(30) });
+    vec![
+        ("range", request(14, 5000, RequestBody::Range { range, stale: false })),
+        ("range-result", response(14, 45, ResponseBody::Range(page))),
+        ("txn", request(15, 5000, write(ClientId::Named(billing()), 8, 0, Operation::Txn(txn)))),
+        ("txn-result", response(15, 46, ResponseBody::Written { outcome, cached: false })),
+        ("grant-lease", request(16, 5000, write(ClientId::Named(billing()), 9, 0, grant))),
+        ("renew-lease", request(17, 5000, RequestBody::RenewLease { id: LeaseId(1234) })),
+        ("watch", request(18, 5000, watch)),
+        ("events", response(18, 46, ResponseBody::Events { events, complete: Revision(46) })),
+        ("compacted", response(1, 42, ResponseBody::Error(compacted))),
     ]
 }
 
@@ -192,7 +231,8 @@ fn grouped(number: usize) -> String {
 
 #[test]
 fn each_hex_listing_is_what_the_code_writes() {
-    let expected: Vec<_> = [greetings(), requests(), responses()].into_iter().flatten().collect();
+    let expected: Vec<_> =
+        [greetings(), requests(), responses(), store_messages()].into_iter().flatten().collect();
     for (name, bytes) in listings() {
         let (_, expected) = expected
             .iter()
@@ -251,6 +291,7 @@ fn each_error_code_is_listed_as_definite_or_unknown() {
         RequestError::Members(text()),
         RequestError::MembersMoved,
         RequestError::Forbidden(text()),
+        RequestError::Store(StoreError::EmptyKey),
     ];
     let rows: Vec<Vec<&str>> = DOCUMENT
         .lines()
@@ -261,7 +302,7 @@ fn each_error_code_is_listed_as_definite_or_unknown() {
         .collect();
     assert_eq!(rows.len(), rejections.len());
     for (row, rejected) in rows.iter().zip(rejections) {
-        let code = response(0, 0, ResponseBody::Error(rejected.clone()))[frame::HEADER_BYTES + 17];
+        let code = response(0, 0, ResponseBody::Error(rejected.clone()))[frame::HEADER_BYTES + 33];
         let name = format!("{rejected:?}");
         let name = name.split([' ', '(']).next().expect("a name");
         let word = if rejected.is_definite() { "definite" } else { "unknown" };
@@ -279,14 +320,19 @@ fn each_documented_limit_matches_the_code() {
     for (limit, value) in [
         ("key", format!("1 to {} bytes", grouped(MAX_KEY_BYTES))),
         ("value", format!("0 to {} bytes", grouped(MAX_VALUE_BYTES))),
-        ("scan prefix", format!("0 to {} bytes", grouped(MAX_KEY_BYTES))),
+        ("start or end of a key range", format!("0 to {} bytes", grouped(MAX_BOUND_BYTES))),
+        ("keys and values of a transaction, in total", format!("{} bytes", grouped(MAX_REQUEST_BYTES))),
+        ("compares of a transaction, and operations of each branch", grouped(MAX_TXN_OPS)),
+        ("compares and operations of a transaction, at all levels", grouped(MAX_TXN_ITEMS)),
+        ("levels of a transaction", grouped(MAX_TXN_DEPTH)),
+        ("lease TTL", format!("{MIN_LEASE_TTL_MS} to {} ms", grouped(MAX_LEASE_TTL_MS as usize))),
         ("payload of a handshake frame", format!("{} bytes", grouped(MAX_HELLO_BYTES as usize))),
         (
             "payload of any later frame, in either direction",
             format!("{} bytes", grouped(MAX_CLIENT_FRAME_BYTES as usize)),
         ),
-        ("key-value pairs per scan response", grouped(MAX_SCAN_PAIRS as usize)),
-        ("key and value bytes per scan response, unless a single pair is larger", grouped(MAX_SCAN_BYTES)),
+        ("key-value pairs per range response", grouped(MAX_SCAN_PAIRS as usize)),
+        ("key and value bytes per range response, unless a single pair is larger", grouped(MAX_SCAN_BYTES)),
         ("session name", format!("1 to {} bytes", ClientName::MAX_BYTES)),
         ("cached results per session", grouped(sessions.window)),
         ("age of an ephemeral id at its first write", cluster_time(sessions.grace)),

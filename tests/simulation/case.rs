@@ -46,6 +46,8 @@ impl Case {
     /// are unused if nothing is left out.
     pub(crate) fn plan(&self, faults: &[DueFault]) -> Plan {
         let mut plan = Plan::draw(self.seed, self.mode);
+        // Leases keep a leader writing, so some seeds go without, to let the cluster be idle.
+        plan.clients.coordinates = !self.seed.is_multiple_of(3);
         let Reduction { skipped, clients, turmoil } = &self.reduction;
         if !self.is_whole() {
             let kept = faults.iter().filter(|due| !skipped.contains(due.number));

@@ -13,7 +13,7 @@ use kvstore::raft::Raft;
 use kvstore::raft::invariants::{self, InvariantState};
 use kvstore::replica::Replica;
 use kvstore::storage::Recovered;
-use kvstore::types::{BootNumber, LogIndex, Revision, Term};
+use kvstore::types::{BootNumber, LogIndex, Term};
 use kvstore::wire::client::{ResponseBody, RoleName};
 use kvstore::wire::entry::{HardState, Member, Payload};
 use kvstore::wire::peer::{AppendResult, InstallResult, Message};
@@ -190,7 +190,7 @@ impl Checker {
         for reply in &effects.replies {
             let (_, response) = &reply.what;
             let is_write = matches!(response.body, ResponseBody::Written { .. });
-            self.check_response(node, raft, response.revision, is_write);
+            self.check_response(node, raft, response.index, is_write);
         }
         check_limits(node, replica);
         self.note_snapshot(node, raft, is_installed)
@@ -448,23 +448,23 @@ impl Checker {
 
     /// Checks that the node's state, including its sessions, equals the reference state at the same index.
     fn check_state(&self, node: Member, replica: &Replica<SimDisk>) {
-        let Revision(revision) = replica.state().revision();
-        if revision != replica.raft().log().applied().0 {
-            violated!("the state follows the log", "node {} is at {revision}", node);
+        let LogIndex(index) = replica.state().index();
+        if index != replica.raft().log().applied().0 {
+            violated!("the state follows the log", "node {} is at {index}", node);
         }
-        if self.reference.digest_at(revision) != replica.state().digest() {
-            violated!("same index, same state", "node {} differs at {revision}", node);
+        if self.reference.digest_at(index) != replica.state().digest() {
+            violated!("same index, same state", "node {} differs at {index}", node);
         }
     }
 
     /// Checks that a response reflects only committed entries, and that an acknowledged write is durable on a
     /// majority.
-    fn check_response(&self, node: Member, raft: &Raft, revision: Revision, is_write: bool) {
-        if revision.0 > self.committed_index() {
-            violated!("responses reflect committed state", "node {} answers at {revision}", node);
+    fn check_response(&self, node: Member, raft: &Raft, index: LogIndex, is_write: bool) {
+        if index.0 > self.committed_index() {
+            violated!("responses reflect committed state", "node {} answers at {index}", node);
         }
-        if is_write && revision.0 > 1 && !self.is_on_quorum(raft, revision.0) {
-            violated!("acknowledged writes are durable on a quorum", "node {} acknowledges {revision}", node);
+        if is_write && index.0 > 1 && !self.is_on_quorum(raft, index.0) {
+            violated!("acknowledged writes are durable on a quorum", "node {} acknowledges {index}", node);
         }
     }
 }

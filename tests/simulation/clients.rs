@@ -11,6 +11,7 @@ use kvstore::types::{ClientId, ClientName, Sequence};
 use kvstore::wire::client::Operation;
 use kvstore::wire::entry::SnapshotId;
 
+use super::coordination::Coordinator;
 use super::node::{Connection, address, id_of};
 use super::operations::Asked;
 use super::plan::ClientPlan;
@@ -49,6 +50,7 @@ pub(crate) struct SimClient {
     /// Whether the client knew a healthy node when its operation began.
     pub(crate) knew_core: bool,
     pub(crate) backup: Option<Backup>,
+    pub(crate) coordinator: Coordinator,
     name: Option<ClientName>,
     next_sequence: u64,
     /// The last value seen for each key, used as the expected value of a compare-and-set.
@@ -79,6 +81,7 @@ impl SimClient {
             wake_at: None,
             knew_core: false,
             backup: None,
+            coordinator: Coordinator::default(),
             name: name.map(|name| ClientName::new(name.as_bytes()).expect("a short name")),
             next_sequence: 1,
             seen: BTreeMap::new(),
@@ -91,6 +94,7 @@ impl SimClient {
         self.session = session;
         self.links.clear();
         self.backup = None;
+        self.coordinator = Coordinator::default();
         self.operation = None;
         self.wake_at = None;
     }

@@ -57,7 +57,7 @@ fn input(operation: &Written) -> Option<Input> {
         Written::CompareAndSet { expected, new, .. } => {
             Input::CompareAndSet { expected: expected.as_ref().map(stem), new: stem(new) }
         }
-        Written::CloseSession { .. } => return None,
+        _ => return None,
     })
 }
 

@@ -6,6 +6,7 @@ mod case;
 mod checker;
 mod clients;
 mod clock;
+mod coordination;
 mod handshake;
 mod linear_order;
 mod membership;

@@ -1,8 +1,9 @@
 //! Records client operations and checks their responses against the committed history.
 //!
-//! Every response carries the revision of the state that it reflects, so linearizability needs no search. A
-//! write takes effect at its revision. A read must return the state at its revision, which must not be older
-//! than any revision that a client had seen when the read began.
+//! Every response carries the applied index of the state that it reflects, so linearizability needs no
+//! search. A write must take effect after every index that a client had seen when the write began. A read must
+//! return the state at its index, which must not be older than any such index. The store revision in a
+//! response must be the model's at that point.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,7 @@ use kvstore::client::session::Completion;
 use kvstore::client::{Error, WriteId};
 use kvstore::time::Instant;
 use kvstore::types::{ClientId, NodeId, Sequence};
-use kvstore::wire::client::{Operation, RequestBody, ResponseBody, Write};
+use kvstore::wire::client::{KeyRange, Operation, Outcome, Range, RequestBody, ResponseBody, Write};
 use kvstore::wire::entry::SnapshotId;
 
 use super::checker::violated;
@@ -21,11 +22,25 @@ use super::reference::Reference;
 #[derive(Clone, Debug)]
 pub(crate) enum Asked {
     Write(Operation),
-    Get { key: Bytes, stale: bool },
-    Scan { prefix: Bytes, limit: u32, stale: bool },
-    Transfer { to: NodeId },
+    Get {
+        key: Bytes,
+        stale: bool,
+    },
+    Scan {
+        prefix: Bytes,
+        limit: u32,
+        stale: bool,
+    },
+    Transfer {
+        to: NodeId,
+    },
     Status,
-    Backup { snapshot: Option<SnapshotId>, offset: u64 },
+    /// A range, a read-only transaction or a renewal, which the coordination model checks.
+    Other(RequestBody),
+    Backup {
+        snapshot: Option<SnapshotId>,
+        offset: u64,
+    },
 }
 
 /// The outcome of an operation.
@@ -47,7 +62,7 @@ pub(crate) struct Record {
     pub(crate) began: Instant,
     pub(crate) ended: Option<Instant>,
     pub(crate) ending: Ending,
-    /// The highest revision that any client had seen when the operation began.
+    /// The highest applied index that any client had seen when the operation began.
     floor: u64,
     /// The (client, sequence) ids that its attempts used.
     names: BTreeSet<(ClientId, Sequence)>,
@@ -71,9 +86,13 @@ impl Asked {
         match self.clone() {
             Asked::Write(_) => unreachable!("a write is named by its session"),
             Asked::Get { key, stale } => RequestBody::Get { key, stale },
-            Asked::Scan { prefix, limit, stale } => RequestBody::Scan { prefix, after: None, limit, stale },
+            Asked::Scan { prefix, limit, stale } => RequestBody::Range {
+                range: Range { limit: limit.into(), ..Range::new(KeyRange::prefix(prefix)) },
+                stale,
+            },
             Asked::Transfer { to } => RequestBody::Transfer { to },
             Asked::Status => RequestBody::Status,
+            Asked::Other(body) => body,
             Asked::Backup { snapshot, offset } => RequestBody::Backup { snapshot, offset },
         }
     }
@@ -132,7 +151,7 @@ impl Operations {
         if let Ok(response) = result {
             self.check_response(number, response, reference);
             self.answered += 1;
-            self.highest_heard = self.highest_heard.max(response.revision.0);
+            self.highest_heard = self.highest_heard.max(response.index.0);
         }
     }
 
@@ -143,23 +162,34 @@ impl Operations {
 
     fn check_response(&self, number: usize, response: &Completion, reference: &Reference) {
         let record = &self.records[number];
-        let revision = response.revision.0;
-        if revision > reference.revision() {
+        let index = response.index.0;
+        if index > reference.index() {
             violated!("responses reflect committed state", "operation {number}: {response:?}");
         }
         let (is_correct, is_stale) = match (&record.asked, &response.value) {
             (Asked::Write(_), ResponseBody::Written { outcome, .. }) => {
                 let effects = record.names.iter().filter_map(|name| reference.effects().get(name));
-                let mut same =
-                    effects.filter(|effect| effect.revision == revision && effect.outcome == *outcome);
-                (same.next().is_some(), revision <= record.floor)
+                let same = effects
+                    .filter(|effect| effect.index <= index && reports(outcome, &effect.outcome))
+                    .find(|effect| reference.revision_at(effect.index) == response.revision);
+                (same.is_some(), same.is_some_and(|effect| effect.index <= record.floor))
             }
+            _ if reference.revision_at(index) != response.revision => (false, false),
             (Asked::Get { key, stale }, ResponseBody::Value(value)) => {
-                (reference.value_at(key, revision) == value.as_ref(), !stale && revision < record.floor)
+                (reference.value_at(key, index) == value.as_ref(), !stale && index < record.floor)
             }
-            (Asked::Scan { prefix, limit, stale }, ResponseBody::Pairs { pairs, more }) => {
-                let expected = reference.pairs_at(prefix, *limit, revision);
-                (expected == (pairs.clone(), *more), !stale && revision < record.floor)
+            (Asked::Scan { prefix, limit, stale }, ResponseBody::Range(page)) => {
+                let expected = reference.pairs_at(prefix, *limit, index);
+                let pairs = page.pairs.iter().map(|pair| (pair.key.clone(), pair.value.clone()));
+                (expected == (pairs.collect(), page.more), !stale && index < record.floor)
+            }
+            (Asked::Other(request), body) => {
+                let may_be_stale = matches!(
+                    request,
+                    RequestBody::Range { stale: true, .. } | RequestBody::Read { stale: true, .. }
+                );
+                let is_correct = reference.model().is_result(request, body, response.revision);
+                (is_correct, !may_be_stale && index < record.floor)
             }
             (Asked::Transfer { .. }, ResponseBody::Transferred) => (true, false),
             (Asked::Status, ResponseBody::Status(status)) => {
@@ -170,7 +200,7 @@ impl Operations {
             }
             (Asked::Backup { snapshot, .. }, ResponseBody::BackupChunk { snapshot: found, .. }) => {
                 let oldest = snapshot.map_or(record.floor, |asked| asked.index.0);
-                (found.index.0 <= revision, found.index.0 < oldest)
+                (found.index.0 <= index, found.index.0 < oldest)
             }
             _ => (false, false),
         };
@@ -180,7 +210,7 @@ impl Operations {
         if is_stale {
             violated!(
                 "linearizable by revision",
-                "operation {number} began when revision {} was known: {record:?} received {response:?}",
+                "operation {number} began when index {} was known: {record:?} received {response:?}",
                 record.floor
             );
         }
@@ -213,5 +243,14 @@ impl Operations {
                 violated!("exactly once", "operation {number} took effect {count} times: {record:?}");
             }
         }
+    }
+}
+
+/// Returns whether `response` describes a write that had the outcome `effect`. A retry gets only the branch of
+/// a transaction whose history has been compacted.
+fn reports(response: &Outcome, effect: &Outcome) -> bool {
+    match (response, effect) {
+        (Outcome::ResultsLost { succeeded }, Outcome::Txn(result)) => *succeeded == result.succeeded,
+        _ => response == effect,
     }
 }

@@ -195,6 +195,8 @@ pub(crate) struct ClientPlan {
     pub(crate) large_per_million: u64,
     /// The probability that a client uses a named session.
     pub(crate) named_per_million: u64,
+    /// Whether the clients also use transactions, leases, locks and watches.
+    pub(crate) coordinates: bool,
 }
 
 /// The schedule of faults.
@@ -391,6 +393,7 @@ fn draw_clients(rng: &mut Rng) -> ClientPlan {
         mix: [25, 8, 20, 25, 6, 8, 3, rng.pick(&[0, 1, 3])],
         large_per_million: rng.pick(&[20_000, 20_000, 400_000]),
         named_per_million: rng.pick(&[0, 300_000, 600_000]),
+        coordinates: false,
     }
 }
 

@@ -1,7 +1,8 @@
 //! The reference state: the committed history applied to both a state machine and a simple model.
 //!
 //! The model is only a list of versions for each key, without sessions, trees or digests. The state machine
-//! decides which writes took effect, and the model computes their expected outcomes.
+//! decides which writes took effect, and the model computes their expected outcomes. A second model
+//! ([`Model`]) adds key metadata, transactions and leases.
 
 use std::collections::BTreeMap;
 
@@ -12,33 +13,49 @@ use kvstore::wire::client::{Command, MAX_MISMATCH_BYTES, Operation, Outcome, Wri
 use kvstore::wire::entry::{Entry, Payload};
 
 use super::checker::violated;
+use super::coordination::Model;
 
 /// A write that was applied. This includes a compare-and-set that did not match.
 #[derive(Clone, Debug)]
 pub(crate) struct Effect {
-    pub(crate) revision: u64,
+    pub(crate) index: u64,
     pub(crate) outcome: Outcome,
     pub(crate) operation: Operation,
 }
 
-/// The state at every revision of the committed history.
+/// The state at every index of the committed history.
 pub(crate) struct Reference {
     state: StateMachine,
     digests: Vec<u64>,
+    /// The model's store revision after each entry.
+    revisions: Vec<Revision>,
     versions: BTreeMap<Bytes, Vec<(u64, Option<Bytes>)>>,
     effects: BTreeMap<(ClientId, Sequence), Effect>,
+    model: Model,
 }
 
 impl Reference {
     pub(crate) fn new(limits: SessionLimits) -> Self {
         let state = StateMachine::new(limits);
         let digests = vec![state.digest()];
-        Self { state, digests, versions: BTreeMap::new(), effects: BTreeMap::new() }
+        Self {
+            state,
+            digests,
+            revisions: vec![Revision::FIRST],
+            versions: BTreeMap::new(),
+            effects: BTreeMap::new(),
+            model: Model::default(),
+        }
     }
 
-    /// Returns the digest of the state after the entry at `revision`.
-    pub(crate) fn digest_at(&self, revision: u64) -> u64 {
-        self.digests[revision as usize]
+    /// Returns the digest of the state after the entry at `index`.
+    pub(crate) fn digest_at(&self, index: u64) -> u64 {
+        self.digests[index as usize]
+    }
+
+    /// Returns the store revision after the entry at `index`.
+    pub(crate) fn revision_at(&self, index: u64) -> Revision {
+        self.revisions[index as usize]
     }
 
     /// Returns whether any session limit is reached or nearly reached.
@@ -47,9 +64,13 @@ impl Reference {
         self.state.resources().iter().any(|resource| resource.used + slack(&resource.name) >= resource.limit)
     }
 
-    /// Returns the latest committed revision.
-    pub(crate) fn revision(&self) -> u64 {
-        self.state.revision().0
+    /// Returns the latest committed index.
+    pub(crate) fn index(&self) -> u64 {
+        self.state.index().0
+    }
+
+    pub(crate) fn model(&self) -> &Model {
+        &self.model
     }
 
     /// Returns all applied writes by id.
@@ -62,12 +83,19 @@ impl Reference {
         if let Some((write, outcome)) = apply(&mut self.state, entry) {
             self.take_effect(entry.index.0, write, outcome);
         }
+        self.model.follow(&self.state);
+        let revision = self.model.revision();
+        if self.state.revision() != revision {
+            violated!("each change adds one revision", "expected revision {revision}: {:?}", self.state);
+        }
+        self.revisions.push(revision);
         self.digests.push(self.state.digest());
     }
 
-    fn take_effect(&mut self, revision: u64, write: Write, outcome: Outcome) {
+    /// Applies a write to the model.
+    fn take_effect(&mut self, index: u64, write: Write, outcome: Outcome) {
         let Write { client, sequence, operation, .. } = write;
-        let current = operation.key().and_then(|key| self.value_at(key, revision)).cloned();
+        let current = operation.key().and_then(|key| self.value_at(key, index)).cloned();
         let (expected, new) = match &operation {
             Operation::Put { value, .. } => (Outcome::Done, Some(Some(value.clone()))),
             Operation::Delete { .. } if current.is_none() => (Outcome::NotFound, None),
@@ -78,37 +106,39 @@ impl Reference {
             Operation::CompareAndSet { .. } => (mismatch(current), None),
             // Clients of this workload close their own sessions only.
             Operation::CloseSession { .. } => (Outcome::Done, None),
+            other => (self.model.write(other, &outcome), None),
         };
         if outcome != expected {
             violated!(
                 "write outcomes match the model",
-                "{operation:?} at {revision} had the outcome {outcome:?}"
+                "{operation:?} at {index} had the outcome {outcome:?}, not {expected:?}"
             );
         }
         if let (Some(key), Some(value)) = (operation.key(), new) {
-            self.versions.entry(key.clone()).or_default().push((revision, value));
+            self.model.set(key.clone(), value.clone());
+            self.versions.entry(key.clone()).or_default().push((index, value));
         }
-        let effect = Effect { revision, outcome, operation };
+        let effect = Effect { index, outcome, operation };
         if let Some(first) = self.effects.insert((client.clone(), sequence), effect) {
             violated!(
                 "a write is applied once",
-                "{client} {sequence} at {} and again at {revision}",
-                first.revision
+                "{client} {sequence} at {} and again at {index}",
+                first.index
             );
         }
     }
 
-    /// Returns the value of a key after the entry at `revision`.
-    pub(crate) fn value_at(&self, key: &Bytes, revision: u64) -> Option<&Bytes> {
+    /// Returns the value of a key after the entry at `index`.
+    pub(crate) fn value_at(&self, key: &Bytes, index: u64) -> Option<&Bytes> {
         let versions = self.versions.get(key)?;
-        let count = versions.partition_point(|(since, _)| *since <= revision);
+        let count = versions.partition_point(|(since, _)| *since <= index);
         versions[..count].last().and_then(|(_, value)| value.as_ref())
     }
 
-    /// Returns the first `limit` pairs with `prefix` at `revision`, and whether there are more.
-    pub(crate) fn pairs_at(&self, prefix: &Bytes, limit: u32, revision: u64) -> (Vec<(Bytes, Bytes)>, bool) {
+    /// Returns the first `limit` pairs with `prefix` at `index`, and whether there are more.
+    pub(crate) fn pairs_at(&self, prefix: &Bytes, limit: u32, index: u64) -> (Vec<(Bytes, Bytes)>, bool) {
         let of_prefix = self.versions.keys().filter(|key| key.starts_with(prefix));
-        let pair = |key: &Bytes| Some((key.clone(), self.value_at(key, revision)?.clone()));
+        let pair = |key: &Bytes| Some((key.clone(), self.value_at(key, index)?.clone()));
         let mut pairs: Vec<_> = of_prefix.filter_map(pair).collect();
         let more = pairs.len() > limit as usize;
         pairs.truncate(limit as usize);
@@ -118,13 +148,13 @@ impl Reference {
 
 /// Applies an entry. Returns its write and outcome, unless it is not a write, a duplicate, or rejected.
 pub(crate) fn apply(state: &mut StateMachine, entry: &Entry) -> Option<(Write, Outcome)> {
-    let revision = Revision::from(entry.index);
+    let index = entry.index;
     let Payload::Command(command) = &entry.payload else {
-        state.advance(revision, entry.timestamp);
+        state.advance(index, entry.timestamp);
         return None;
     };
     let command = Command::decode(command.clone()).expect("committed commands can be read");
-    match (command.as_write().cloned(), state.apply(revision, entry.timestamp, command)) {
+    match (command.as_write().cloned(), state.apply_fully(index, entry.timestamp, command)) {
         (Some(write), Applied::Written { outcome, cached: false, .. }) => Some((write, outcome)),
         _ => None,
     }

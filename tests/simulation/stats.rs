@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use kvstore::time::Duration;
 
+use super::coordination::Counts;
 use super::membership::MemberCounts;
 use super::pipe_plan::{Mode, SOCKET_FAULTS, SocketFault};
 use super::plan::Fault;
@@ -20,6 +21,8 @@ const RUNS_WITH_ALL_OF_SNAPSHOTS: u64 = 200;
 const TIME_WITH_ALL_OF_MEMBERS: Duration = Duration::from_secs(1_000);
 /// After this number of runs, every kind of socket fault must have occurred.
 const RUNS_WITH_ALL_OF_SOCKETS: u64 = 100;
+/// On average, every kind of coordination event must occur at least once in this number of runs.
+const RUNS_PER_COORDINATION_EVENT: u64 = 5;
 
 /// Counts of disk checks and disk space errors.
 #[derive(Clone, Copy, Debug, Default)]
@@ -51,6 +54,7 @@ pub(crate) struct Stats {
     pub(crate) undecided: u64,
     pub(crate) snapshots: SnapshotCounts,
     pub(crate) faults: FaultCounts,
+    pub(crate) coordination: Counts,
     messages: [u64; MESSAGE_TYPES + 1],
 }
 
@@ -101,6 +105,7 @@ impl Stats {
         self.snapshots.add(&run.snapshots);
         self.disks.refusing += run.disks.refusing;
         self.faults.add(&run.faults);
+        self.coordination.add(&run.coordination);
         for (sum, count) in self.messages.iter_mut().zip(run.messages) {
             *sum += count;
         }
@@ -145,6 +150,10 @@ impl Stats {
         if mode == Mode::Bytes && self.secured == 0 && self.runs >= RUNS_WITH_ALL_OF_SOCKETS {
             found.push("no run used TLS".to_owned());
         }
+        let rare = self.coordination.below(self.runs / RUNS_PER_COORDINATION_EVENT);
+        if !rare.is_empty() {
+            found.push(format!("too few {rare:?} in {} runs", self.runs));
+        }
         if self.fault_count() < seconds / 5 {
             found.push(format!("{} faults in {seconds} s", self.fault_count()));
         }
@@ -169,7 +178,7 @@ impl Stats {
              {} events, {} answers, {} unknown outcomes, {} leaders, {} disk images read back, {} damaged ones refused, {} undecided\n\
              {:?}, {} requests without space\n{} faults: {:?}\nmessages by type: {:?}\n\
              sockets: {} messages late, {:?}\n\
-             members changed in {} of the counted seconds: {:?}",
+             members changed in {} of the counted seconds: {:?}\ncoordination: {:?}",
             self.runs,
             self.secured,
             self.simulated.as_secs(),
@@ -192,6 +201,7 @@ impl Stats {
             self.faults.at_sockets,
             self.members.counted.as_secs(),
             self.members,
+            self.coordination,
         )
     }
 }

@@ -8,6 +8,7 @@ mod backups;
 pub(crate) mod behind;
 mod client_connections;
 mod client_driver;
+mod coordination;
 mod faults;
 mod images;
 mod impostors;
@@ -35,6 +36,7 @@ use testkit::sim_disk::{End, SimDisk};
 
 use super::checker::Checker;
 use super::clients::{SimClient, Workload};
+use super::coordination::{Guarantees, Requests};
 use super::message_node::Input;
 use super::network::Network;
 use super::node::{Connection, SimNode};
@@ -59,6 +61,7 @@ pub(crate) struct World {
     clients: Clients,
     pub(crate) checker: Checker,
     pub(crate) operations: Operations,
+    guarantees: Guarantees,
     pub(crate) stats: Stats,
     pub(crate) trace: Trace,
     phase: Phase,
@@ -79,6 +82,7 @@ struct Streams {
 struct Clients {
     all: Vec<SimClient>,
     workload: Workload,
+    requests: Requests,
     /// Connections that nodes have accepted.
     ends: BTreeMap<Connection, ClientEnd>,
     /// In byte mode, the clients' ends of their connections.
@@ -95,6 +99,8 @@ struct ClientEnd {
     link: LinkId,
     node: usize,
     process: u64,
+    /// The arrival time of the last response, once the connection has carried a watch.
+    ordered_after: Option<Instant>,
 }
 
 /// The phase of a run.
@@ -127,6 +133,8 @@ enum SimEvent {
     Dial { one: usize, other: usize },
     /// A client's timer fires.
     ClientWake { client: usize },
+    /// A client starts several calls of the coordination workload.
+    Burst { client: usize },
     /// A client's dial arrives.
     ClientDial { client: usize, life: u64, link: LinkId, node: usize },
     /// An input arrives at a client, unless the client has restarted.
@@ -250,12 +258,14 @@ impl World {
             clients: Clients {
                 all,
                 workload,
+                requests: Requests::new(Rng::new(seed, 12)),
                 ends: BTreeMap::new(),
                 lines: BTreeMap::new(),
                 operator_response: None,
             },
             checker,
             operations: Operations::default(),
+            guarantees: Guarantees::new(plan.clock_error_ppm),
             stats: Stats::default(),
             trace: Trace::new(is_printed),
             phase: Phase::Faults,
@@ -276,6 +286,7 @@ impl World {
         for client in 0..self.plan.clients.count {
             let pause = self.clients.workload.pause();
             self.wake_client(client, self.now + pause);
+            self.schedule_burst(client);
         }
         for (fault, mean) in self.plan.faults.means.clone() {
             self.schedule_fault(fault, mean);
@@ -289,6 +300,7 @@ impl World {
             self.now = at;
             self.trace.events += 1;
             self.on_event(event);
+            self.check_expiries();
         }
         self.now = until;
     }
@@ -299,6 +311,7 @@ impl World {
             SimEvent::Arrive { node, process, input, other } => self.on_arrival(node, process, input, other),
             SimEvent::Dial { one, other } => self.on_dial(one, other),
             SimEvent::ClientWake { client } => self.on_client_wake(client),
+            SimEvent::Burst { client } => self.on_burst(client),
             SimEvent::ClientDial { client, life, link, node } => {
                 self.on_client_dial(client, life, link, node)
             }

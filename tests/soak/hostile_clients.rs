@@ -59,7 +59,7 @@ impl IdleConnections {
 }
 
 /// Runs all hostile clients against `endpoints` until `end`. Returns how many connections they opened.
-pub(crate) fn visit(endpoints: &[String], mut host: Client, end: Instant) -> Result<u64> {
+pub(crate) fn visit(endpoints: &[String], host: Client, end: Instant) -> Result<u64> {
     host.put(LARGE_KEY, vec![b'v'; LARGE_BYTES])
         .context("cannot write the value that the hostile clients request")?;
     let squatters = IdleConnections::all();

@@ -78,7 +78,7 @@ impl Requests {
 }
 
 /// Runs one load client until the test is over. Returns the results of its puts and of its gets.
-pub(crate) fn keep_busy(number: usize, mut client: Client, shared: &Shared) -> (Requests, Requests) {
+pub(crate) fn keep_busy(number: usize, client: Client, shared: &Shared) -> (Requests, Requests) {
     let (mut writes, mut reads) = (Requests::default(), Requests::default());
     for turn in 0.. {
         if !shared.goes_on() {
@@ -96,7 +96,7 @@ pub(crate) fn keep_busy(number: usize, mut client: Client, shared: &Shared) -> (
 }
 
 /// Sends periodic gets to one node until the test is over.
-pub(crate) fn probe(node: usize, mut client: Client, shared: &Shared) -> Requests {
+pub(crate) fn probe(node: usize, client: Client, shared: &Shared) -> Requests {
     let goes_on = || shared.goes_on();
     pace(format!("probe: get at node {}", node + 1), PROBE_PERIOD, goes_on, || client.get("probe"))
 }

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use kvstore::client::{BackupChunk, Client, Reply};
+use kvstore::client::{BackupChunk, Bytes, Client, Reply};
 use kvstore::storage::{BackupError, BackupWriter, FileDisk, SnapshotCheck};
 use kvstore::terminal::{ProgressReporter, print_error, stdout};
-use kvstore::types::NodeId;
-use kvstore::wire::entry::{Snapshot, SnapshotId};
+use kvstore::types::{NodeId, Revision};
+use kvstore::wire::entry::{Snapshot, SnapshotId, revision_of_state};
 
 use crate::Failure;
 use crate::partial_file::PartialFile;
@@ -25,11 +25,14 @@ pub(crate) enum Target<'a> {
     Stdout,
 }
 
-/// Downloads a backup, and returns its snapshot metadata and size in bytes.
+/// Downloads a backup, and returns its snapshot metadata, store revision and size in bytes.
 ///
 /// The download survives broken connections. It starts over if the snapshot is replaced, unless part of it
 /// has already gone to standard output. The client's timeout applies to each chunk.
-pub(crate) fn make(client: &mut Client, target: &Target<'_>) -> Result<Reply<(Snapshot, u64)>, Failure> {
+pub(crate) fn make(
+    client: &Client,
+    target: &Target<'_>,
+) -> Result<Reply<(Snapshot, Revision, u64)>, Failure> {
     target.check()?;
     let leftover = PartialFile::removed_if_killed().map_err(Failure::Signals)?;
     let mebibytes = Arc::new([AtomicU64::new(0), AtomicU64::new(0)]);
@@ -41,6 +44,7 @@ pub(crate) fn make(client: &mut Client, target: &Target<'_>) -> Result<Reply<(Sn
         }
     });
     let mut draft: Option<PartialBackup> = None;
+    let mut state = Vec::new();
     let mut beginnings = 0;
     loop {
         let known = draft.as_ref().map(PartialBackup::check);
@@ -55,7 +59,7 @@ pub(crate) fn make(client: &mut Client, target: &Target<'_>) -> Result<Reply<(Sn
             // is a pipe with a slow reader.
             mebibytes[0].store(reply.value.offset >> 20, Relaxed);
             mebibytes[1].store(reply.value.snapshot.bytes.div_ceil(1 << 20), Relaxed);
-            Ok((write(&mut draft, target, &leftover, &reply)?, reply))
+            Ok((write(&mut draft, &mut state, target, &leftover, &reply)?, reply))
         });
         let (is_whole, reply) = match written {
             Ok(written) => written,
@@ -70,15 +74,18 @@ pub(crate) fn make(client: &mut Client, target: &Target<'_>) -> Result<Reply<(Sn
         if is_whole && let Some(draft) = draft.take() {
             let (snapshot, SnapshotId { bytes, .. }) =
                 draft.finish().map_err(|error| failure(error, reply.node))?;
-            return Ok(reply.map(|_| (snapshot, bytes)));
+            let revision = revision_of_state(&state).ok_or(Failure::NoState(reply.node))?;
+            return Ok(reply.map(|_| (snapshot, revision, bytes)));
         }
     }
 }
 
 /// Writes a chunk to the partial backup `draft`, and returns whether the backup is complete. Starts a new
-/// partial backup if the chunk does not continue the current one.
+/// partial backup if the chunk does not continue the current one. Collects the start of the snapshot's
+/// state in `state`, until it contains the store revision.
 fn write(
     draft: &mut Option<PartialBackup>,
+    state: &mut Vec<u8>,
     target: &Target<'_>,
     leftover: &PartialFile,
     reply: &Reply<BackupChunk>,
@@ -101,9 +108,14 @@ fn write(
             )),
         }
         *draft = Some(target.begin(*snapshot, leftover)?);
+        state.clear();
     }
     let draft = draft.as_mut().expect("a draft exists or was just created");
-    draft.write(chunk).map_err(|error| failure(error, reply.node))?;
+    for part in draft.write(chunk).map_err(|error| failure(error, reply.node))? {
+        if revision_of_state(state).is_none() {
+            state.extend_from_slice(&part);
+        }
+    }
     Ok(draft.check().fed_bytes() == snapshot.bytes)
 }
 
@@ -121,17 +133,17 @@ impl PartialBackup {
         }
     }
 
-    fn write(&mut self, chunk: &[u8]) -> Result<(), BackupError> {
+    /// Verifies and stores `chunk`. Returns the parts of the state that it completes.
+    fn write(&mut self, chunk: &[u8]) -> Result<Vec<Bytes>, BackupError> {
         match self {
-            PartialBackup::File(writer) => writer.write(chunk).map(drop),
+            PartialBackup::File(writer) => writer.write(chunk),
             PartialBackup::Stdout(check) => {
-                check.feed(chunk).map_err(damaged)?;
+                let parts = check.feed(chunk).map_err(damaged)?;
                 let mut out = stdout();
-                out.write_all(chunk).and_then(|()| out.flush()).map_err(|cause| BackupError::File {
-                    action: "write to",
-                    path: STDOUT.to_owned(),
-                    cause,
-                })
+                out.write_all(chunk)
+                    .and_then(|()| out.flush())
+                    .map(|()| parts)
+                    .map_err(|cause| BackupError::File { action: "write to", path: STDOUT.to_owned(), cause })
             }
         }
     }

@@ -5,7 +5,7 @@ use std::{slice, thread};
 
 use kvstore::client::{Client, MemberChange, MemberList, Reply};
 use kvstore::terminal::{ProgressReporter, print_error};
-use kvstore::types::{Incarnation, NodeId, Revision};
+use kvstore::types::{Incarnation, LogIndex, NodeId};
 use kvstore::wire::entry::{Goal, MemberRole};
 
 use crate::Failure;
@@ -17,12 +17,12 @@ const LOOK: Duration = Duration::from_millis(100);
 /// why the wait continues.
 const LONGEST_LOOK: Duration = Duration::from_secs(5);
 
-/// Polls the member list until `change`, which was committed at revision `committed`, is complete. A failed
+/// Polls the member list until `change`, which was committed at log index `committed`, is complete. A failed
 /// poll is not fatal, because the next one may succeed.
 pub(crate) fn wait_for(
     client: &mut Client,
     change: &MemberChange,
-    committed: Revision,
+    committed: LogIndex,
     deadline: Option<Instant>,
 ) -> Result<(), Failure> {
     let mut watched = TrackedChange { change, seen: committed, lost: None, wanted: None };
@@ -66,22 +66,22 @@ enum GoalStatus {
 /// far.
 struct TrackedChange<'a> {
     change: &'a MemberChange,
-    /// The highest revision at which the member list has been read. A list from a lower revision is stale.
-    seen: Revision,
+    /// The highest applied index at which the member list has been read. A list from a lower index is stale.
+    seen: LogIndex,
     /// The incarnation (data directory id) that is being replaced, if the member keeps its node id.
     lost: Option<Incarnation>,
-    /// The revision that the member must catch up to before the change counts as complete. It is fixed at the
+    /// The log index that the member must catch up to before the change counts as complete. It is fixed at the
     /// first poll that shows the member in its final role.
-    wanted: Option<Revision>,
+    wanted: Option<LogIndex>,
 }
 
 impl TrackedChange<'_> {
     fn look(&mut self, reply: &Reply<MemberList>) -> GoalStatus {
         // Ignore a stale list from a former leader, and a list that the leader has not committed yet.
-        if reply.revision < self.seen.max(reply.value.seen.index.into()) {
+        if reply.index < self.seen.max(reply.value.seen.index) {
             return GoalStatus::InProgress;
         }
-        self.seen = reply.revision;
+        self.seen = reply.index;
         let (comes, leaving, goal) = match self.change {
             MemberChange::Add { id, .. }
             | MemberChange::Promote { id }
@@ -118,8 +118,8 @@ impl TrackedChange<'_> {
             None if record.directory == self.lost => GoalStatus::GivenUp,
             None if record.role == MemberRole::Joining => GoalStatus::InProgress,
             None => {
-                let wanted = *self.wanted.get_or_insert(reply.revision);
-                let has_it = member.lag.is_some_and(|lag| wanted.0 + lag <= reply.revision.0);
+                let wanted = *self.wanted.get_or_insert(reply.index);
+                let has_it = member.lag.is_some_and(|lag| wanted.0 + lag <= reply.index.0);
                 if has_it { GoalStatus::Reached } else { GoalStatus::InProgress }
             }
         }
@@ -129,13 +129,13 @@ impl TrackedChange<'_> {
 #[cfg(test)]
 mod tests {
     use kvstore::client::MemberInfo;
-    use kvstore::types::{LogIndex, Term};
+    use kvstore::types::{Revision, Term};
     use kvstore::wire::client::SeenMembers;
     use kvstore::wire::entry::MemberRecord;
 
     use super::*;
 
-    /// Returns the status of the change after a poll at revision 100 that shows a member list committed at
+    /// Returns the status of the change after a poll at applied index 100 that shows a member list committed at
     /// index 50.
     fn look(watched: &mut TrackedChange<'_>, members: &[MemberInfo]) -> GoalStatus {
         look_at(watched, (100, 50), members)
@@ -143,18 +143,18 @@ mod tests {
 
     fn look_at(
         watched: &mut TrackedChange<'_>,
-        (revision, index): (u64, u64),
+        (applied, index): (u64, u64),
         members: &[MemberInfo],
     ) -> GoalStatus {
         let seen = SeenMembers { term: Term(1), index: LogIndex(index) };
         let (summary, upgrade) = (String::new(), String::new());
         let value = MemberList { seen, members: members.to_vec(), summary, cluster_version: 1, upgrade };
-        let (revision, node) = (Revision(revision), NodeId(1));
-        watched.look(&Reply { value, revision, node, attempts: 1, cached: false })
+        let (revision, index, term, node) = (Revision::FIRST, LogIndex(applied), Term(1), NodeId(1));
+        watched.look(&Reply { value, revision, index, term, node, attempts: 1, cached: false })
     }
 
     fn watched(change: &MemberChange) -> TrackedChange<'_> {
-        TrackedChange { change, seen: Revision(50), lost: None, wanted: None }
+        TrackedChange { change, seen: LogIndex(50), lost: None, wanted: None }
     }
 
     /// Returns a member that is fully caught up.

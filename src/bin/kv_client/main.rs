@@ -1,9 +1,9 @@
 //! `kv_client`: the command-line client.
 //!
 //! It is a thin wrapper around [`kvstore::client::Client`]. [`arguments`] parses the command line,
-//! [`commands`] runs the command, and [`output`] prints the result. [`mod@bench`] is the load generator. The
-//! exit status is part of the interface: 0 success, 1 negative result, 2 usage error, 3 outcome unknown, 4
-//! failed and certainly not applied.
+//! [`commands`] runs the command, and [`output`] prints the result. [`mod@bench`] is the load generator, and
+//! [`lock`] supervises a command that runs under a lock. The exit status is part of the interface: 0 success,
+//! 1 negative result, 2 usage error, 3 outcome unknown, 4 failed and certainly not applied.
 
 // Warn about `println!` and `eprintln!`, because they panic if the output is a pipe that its reader has
 // closed.
@@ -14,6 +14,7 @@ mod backup;
 mod bench;
 mod commands;
 mod goal;
+mod lock;
 mod members;
 mod output;
 mod partial_file;
@@ -28,7 +29,7 @@ use clap::error::ErrorKind;
 use kvstore::client;
 use kvstore::storage::{BackupError, SnapshotFileError};
 use kvstore::terminal::{ignore_broken_pipe, ignore_file_size_signal, one_line, print_help};
-use kvstore::types::NodeId;
+use kvstore::types::{LeaseId, NodeId};
 use output::Output;
 
 /// The reason a command failed.
@@ -48,6 +49,35 @@ enum Failure {
         /// The error for that node.
         error: client::Error,
     },
+    /// A request that prepares the actual work failed, such as the grant of a lease. Whatever it left behind
+    /// expires, so even an unknown outcome means that the command had no effect.
+    #[error("{consequence}: {}", match .error {
+        client::Error::Unknown { .. } => &client::Error::TimedOut,
+        error => error,
+    })]
+    Preparation {
+        /// What was not done.
+        consequence: &'static str,
+        /// The error of the request.
+        error: client::Error,
+    },
+    /// `put --ttl` granted its lease, but the outcome of the put is unknown.
+    #[error("{error}")]
+    LeasedPutUnknown {
+        /// The lease that a retry must name in order to be the same write.
+        lease: LeaseId,
+        /// The error of the put.
+        error: client::Error,
+    },
+    /// `lock --no-wait` found the lock with this name held.
+    #[error("the lock {0} is held, so the command was not run")]
+    LockHeld(String),
+    /// The command of `lock` or `elect` was ended for this reason.
+    #[error("lost the lock, and ended the command: {0}")]
+    LockLost(&'static str),
+    /// A process, thread or signal handler for `lock` or `elect` could not be created.
+    #[error("cannot run the command under the lock: {0}")]
+    Supervision(io::Error),
     /// Too few members respond to commit a membership change.
     #[error(
         "no majority of the members responds: {missing}. Start the missing nodes, or if their \
@@ -93,6 +123,9 @@ enum Failure {
         /// Why the data is invalid.
         cause: SnapshotFileError,
     },
+    /// The snapshot that this node sent has valid checksums, but its state has no header.
+    #[error("node {0} sent a snapshot whose state has no header: use the same release as the node")]
+    NoState(NodeId),
     /// The backup restarted too often, because the snapshot kept being replaced.
     #[error(
         "each snapshot was replaced by a newer one before its download finished: use a single node \
@@ -113,7 +146,21 @@ enum Failure {
     Place(String),
 }
 
+impl Failure {
+    /// Returns the failure for an `error` that occurred before the actual work. An invalid argument remains a
+    /// usage error.
+    fn before(consequence: &'static str, error: client::Error) -> Self {
+        match error {
+            client::Error::Invalid(_) => Failure::Client(error),
+            error => Failure::Preparation { consequence, error },
+        }
+    }
+}
+
 fn main() -> ExitCode {
+    if let Some(status) = lock::run_helper() {
+        return status;
+    }
     ignore_file_size_signal();
     let arguments = match Arguments::from_command_line() {
         Ok(arguments) => arguments,

@@ -6,6 +6,7 @@ use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::SystemTime;
 
 use anyhow::Context;
 use clap::parser::ValueSource;
@@ -49,7 +50,7 @@ type RestoredState = (Snapshot, StateMachine);
 enum DamageError {
     #[error(
         "{}. Nothing was restored. Use the directory of another node or a newer backup if there is one, or add \
-         --up-to-damage to restore revision {}",
+         --up-to-damage to restore up to log index {}",
         describe_loss(.0),
         .0.last_kept
     )]
@@ -76,7 +77,8 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
     };
     let typed = Cli::command().get_matches();
     let typed = typed.subcommand_matches("restore").expect("the subcommand is `restore`");
-    let made = found.and_then(|(found, notes)| {
+    let made = found.and_then(|((snapshot, state), notes)| {
+        let found = (snapshot, state.into_restored(unix_micros()));
         let report = summary(&found, &notes, &config, &start_command(typed, &config.data_dir));
         make(found, &config).map(|()| report)
     });
@@ -97,6 +99,11 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Returns the Unix time in microseconds, or 0 if the clock is set to a time before 1970.
+fn unix_micros() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().ok().and_then(|time| time.as_micros().try_into().ok()).unwrap_or(0)
 }
 
 /// Reads a stopped node's snapshot and log, including uncommitted entries. Also returns text for the final
@@ -142,9 +149,9 @@ fn read_directory(directory: &Path, up_to_damage: bool) -> anyhow::Result<(Resto
 fn describe_loss(Loss { damage: Damage { path, offset }, last_kept, last_known }: &Loss) -> String {
     let lost = match last_known > last_kept {
         true => format!(
-            "all writes after revision {last_kept} are lost (the log reached at least revision {last_known})"
+            "all writes after log index {last_kept} are lost (the log reached at least index {last_known})"
         ),
-        false => format!("any writes after revision {last_kept} are lost (their number is unknown)"),
+        false => format!("any writes after log index {last_kept} are lost (their number is unknown)"),
     };
     format!("{path} is damaged at offset {offset}, so {lost}")
 }
@@ -187,13 +194,13 @@ fn reject_directories_in(place: &Path) -> Result<(), BackupError> {
     }
 }
 
-fn summary((snapshot, state): &RestoredState, notes: &str, config: &ServerConfig, start: &str) -> String {
+fn summary((_, state): &RestoredState, notes: &str, config: &ServerConfig, start: &str) -> String {
     let (node, directory) = (config.node, config.data_dir.display());
-    let index = snapshot.index;
+    let revision = state.revision();
     let (keys, sessions) = (state.key_count(), state.session_count());
     let port = config.advertise.strip_prefix("127.0.0.1:").unwrap_or(&config.advertise);
     format!(
-        "OK: {directory} is node {node}, the only member of a new cluster, with revision {index} \
+        "OK: {directory} is node {node}, the only member of a new cluster, with revision {revision} \
          (keys: {keys}, sessions: {sessions}){notes}\nStop all remaining nodes of the old cluster. Then \
          start this node and add the others, each with an empty data directory:\n    {start}\n    \
          kv_client --port {port} member add ID"

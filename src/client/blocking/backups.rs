@@ -10,7 +10,7 @@ use crate::wire::entry::SnapshotId;
 /// One chunk of a backup, as returned by [`Client::backup`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupChunk {
-    /// The snapshot that the chunk belongs to. Its index is the revision of the backup.
+    /// The snapshot that the chunk belongs to.
     pub snapshot: SnapshotId,
     /// The position of the chunk in the snapshot file, in bytes.
     pub offset: u64,
@@ -23,7 +23,7 @@ impl Client {
     ///
     /// Use a long timeout, because a snapshot of a large store takes a while. If the call times out, the node
     /// continues, and the next call waits for the same snapshot.
-    pub fn take_snapshot(&mut self) -> Result<Reply<SnapshotId>, Error> {
+    pub fn take_snapshot(&self) -> Result<Reply<SnapshotId>, Error> {
         self.call(RequestBody::Snapshot, part!(ResponseBody::SnapshotSaved(snapshot) => snapshot))
     }
 
@@ -32,7 +32,7 @@ impl Client {
     /// Pass `None` and 0 in the first call. After that, pass the snapshot of the previous chunk and the
     /// number of bytes received so far. If a chunk belongs to a different snapshot, the backup has restarted:
     /// discard the earlier chunks. The backup is complete when all bytes of the snapshot have arrived.
-    pub fn backup(&mut self, snapshot: Option<SnapshotId>, offset: u64) -> Result<Reply<BackupChunk>, Error> {
+    pub fn backup(&self, snapshot: Option<SnapshotId>, offset: u64) -> Result<Reply<BackupChunk>, Error> {
         let chunk = part!(ResponseBody::BackupChunk { snapshot, offset, chunk } => BackupChunk { snapshot, offset, chunk });
         self.call(RequestBody::Backup { snapshot, offset }, chunk)
     }

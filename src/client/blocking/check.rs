@@ -3,8 +3,10 @@
 
 use crate::client::core::Error;
 use crate::wire::address::parse_reachable;
-use crate::wire::client::{MemberChange, Operation};
-use crate::wire::{MAX_KEY_BYTES, MAX_MEMBERS, MAX_VALUE_BYTES};
+use crate::wire::client::{
+    DeleteRange, KeyRange, MAX_BOUND_BYTES, MemberChange, Op, Operation, Range, RangeEnd, Txn,
+};
+use crate::wire::{MAX_KEY_BYTES, MAX_MEMBERS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 
 /// Checks that there is at least one endpoint and that each has the form `HOST:PORT`.
 pub(super) fn check_endpoints(endpoints: &[String]) -> Result<(), Error> {
@@ -31,8 +33,40 @@ pub(super) fn check_operation(operation: &Operation) -> Result<(), Error> {
             expected.as_ref().map_or(Ok(()), |expected| check_value(expected))?;
             check_value(new)
         }
-        Operation::CloseSession { .. } => Ok(()),
+        Operation::Txn(txn) => check_txn(txn),
+        Operation::CloseSession { .. }
+        | Operation::GrantLease { .. }
+        | Operation::RevokeLease { .. }
+        | Operation::Compact { .. }
+        | Operation::SetHistoryLimit { .. } => Ok(()),
     }
+}
+
+/// Checks that a node can decode `txn`: its depth, its number of operations, and its sizes are within the
+/// limits.
+pub(super) fn check_txn(txn: &Txn) -> Result<(), Error> {
+    txn.check_limits().map_err(Error::Store)?;
+    check_txn_keys(txn)?;
+    check_length("transaction", txn.payload_bytes(), MAX_REQUEST_BYTES)
+}
+
+fn check_txn_keys(txn: &Txn) -> Result<(), Error> {
+    txn.compares.iter().try_for_each(|compare| check_keys(&compare.keys))?;
+    txn.ops().try_for_each(|op| match op {
+        Op::Range(Range { keys, .. }) | Op::Delete(DeleteRange { keys, .. }) => check_keys(keys),
+        Op::Put(put) => check_size("key", &put.key, MAX_KEY_BYTES),
+        Op::Txn(nested) => check_txn_keys(nested),
+    })
+}
+
+/// Checks that the ends of `keys` are within the size limit.
+pub(super) fn check_keys(keys: &KeyRange) -> Result<(), Error> {
+    match &keys.end {
+        RangeEnd::Single => return check_size("key", &keys.start, MAX_KEY_BYTES),
+        RangeEnd::Before(end) => check_size("range end", end, MAX_BOUND_BYTES)?,
+        RangeEnd::Unbounded => {}
+    }
+    check_size("range start", &keys.start, MAX_BOUND_BYTES)
 }
 
 /// Checks that a change names no more members than a cluster can have, and no invalid address.
@@ -60,9 +94,12 @@ fn check_value(value: &[u8]) -> Result<(), Error> {
     check_size("value", value, MAX_VALUE_BYTES)
 }
 
-pub(super) fn check_size(what: &str, bytes: &[u8], limit: usize) -> Result<(), Error> {
-    if limit < bytes.len() {
-        let size = bytes.len();
+fn check_size(what: &str, bytes: &[u8], limit: usize) -> Result<(), Error> {
+    check_length(what, bytes.len(), limit)
+}
+
+fn check_length(what: &str, size: usize, limit: usize) -> Result<(), Error> {
+    if limit < size {
         return Err(Error::TooLarge(format!(
             "{what} of {size} bytes exceeds the limit of {limit}: split it"
         )));

@@ -22,7 +22,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`Error`].
-    pub fn members(&mut self) -> Result<Reply<MemberList>, Error> {
+    pub fn members(&self) -> Result<Reply<MemberList>, Error> {
         self.call(RequestBody::Members, part!(ResponseBody::Members(list) => list))
     }
 
@@ -36,13 +36,9 @@ impl Client {
     /// # Errors
     /// [`Error::Members`] if the change was rejected and had no effect. For other errors, see
     /// [`Error::is_definite`].
-    pub fn change_members(&mut self, change: &MemberChange) -> Result<Reply<String>, Error> {
+    pub fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error> {
         check_change(change)?;
-        let timeout = self.timeout;
-        let deadline = self.clock.now() + timeout;
-        let result = self.look_and_change(change, deadline);
-        self.timeout = timeout;
-        result
+        self.look_and_change(change, self.now() + self.timeout)
     }
 
     /// Retries `change` until it succeeds, is rejected, or `deadline` passes.
@@ -51,7 +47,7 @@ impl Client {
     /// reported as an unknown outcome. A retry never affects a node that has replaced the original member in
     /// the meantime.
     #[expect(clippy::disallowed_methods, reason = "the blocking client may sleep on its caller's thread")]
-    fn look_and_change(&mut self, change: &MemberChange, deadline: Instant) -> Result<Reply<String>, Error> {
+    fn look_and_change(&self, change: &MemberChange, deadline: Instant) -> Result<Reply<String>, Error> {
         let mut first = None;
         let mut last: Option<Error> = None;
         loop {
@@ -61,7 +57,7 @@ impl Client {
             };
             let is_open = last.as_ref().is_some_and(|last| !last.is_definite());
             match error {
-                Error::MembersMoved | Error::Unknown { .. } if self.clock.now() < deadline => {
+                Error::MembersMoved | Error::Unknown { .. } if self.now() < deadline => {
                     last = last.filter(|_| is_open).or(Some(error));
                     // Usually the previous membership change is not committed yet. The leader sends no
                     // notification when it commits, so sleep briefly and retry.
@@ -81,13 +77,13 @@ impl Client {
     }
 
     fn try_change(
-        &mut self,
+        &self,
         change: &MemberChange,
         first: &mut Option<MemberList>,
         deadline: Instant,
     ) -> Result<Reply<String>, Error> {
-        self.timeout = deadline.since(self.clock.now());
-        let list = self.members()?;
+        let until_deadline = || self.with_timeout(deadline.since(self.now()));
+        let list = until_deadline().members()?;
         let before = &*first.get_or_insert_with(|| list.value.clone());
         let meant = leaving(before, change);
         let is_other = leaving(&list.value, change).iter().any(|found| !meant.contains(found));
@@ -113,9 +109,8 @@ impl Client {
             }
         }
         let seen = list.value.seen;
-        self.timeout = deadline.since(self.clock.now());
         let body = RequestBody::ChangeMembers { seen, change: change.clone() };
-        self.call(body, part!(ResponseBody::MembersChanged(message) => message))
+        until_deadline().call(body, part!(ResponseBody::MembersChanged(message) => message))
     }
 }
 

@@ -33,7 +33,7 @@ type StatusResults = BTreeMap<String, Result<NodeStatus, LastError>>;
 
 impl Client {
     /// Returns the status of the first endpoint that responds.
-    pub fn status(&mut self) -> Result<Reply<NodeStatus>, Error> {
+    pub fn status(&self) -> Result<Reply<NodeStatus>, Error> {
         self.call(RequestBody::Status, part!(ResponseBody::Status(status) => *status))
     }
 
@@ -44,11 +44,11 @@ impl Client {
     ///
     /// # Errors
     /// Fails if no node responds.
-    pub fn cluster_status(&mut self) -> Result<Vec<NodeView>, Error> {
-        let deadline = self.clock.now() + self.timeout;
+    pub fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
+        let deadline = self.now() + self.timeout;
         let mut responses = StatusResults::new();
-        let mut unasked = self.session.endpoints();
-        while !unasked.is_empty() && self.clock.now() < deadline {
+        let mut unasked = self.shared().lock().driver.session().endpoints();
+        while !unasked.is_empty() && self.now() < deadline {
             responses.extend(self.ask_for_statuses(unasked, deadline));
             // Next, query the members that the responses list and that have not been queried yet.
             let members = responses.values().flatten().flat_map(|status| &status.members);
@@ -65,10 +65,10 @@ impl Client {
     }
 
     fn ask_for_statuses(&self, addresses: BTreeSet<String>, deadline: Instant) -> StatusResults {
-        let timeout = (self.timeout / 2).min(STATUS_LIMIT).min(deadline.since(self.clock.now()));
+        let timeout = (self.timeout / 2).min(STATUS_LIMIT).min(deadline.since(self.now()));
         thread::scope(|scope| {
             let ask = |address: String| {
-                let tls = self.connections.tls.clone();
+                let tls = self.shared().lock().driver.tls().cloned();
                 scope.spawn(move || (status_at(address.clone(), timeout, tls), address))
             };
             let asked: Vec<_> = addresses.into_iter().map(ask).collect();
@@ -80,9 +80,12 @@ impl Client {
 }
 
 fn status_at(address: String, timeout: Duration, tls: Option<Credential>) -> Result<NodeStatus, LastError> {
-    let mut client = Client::connect(Options { endpoints: vec![address], timeout, tls })
+    let client = Client::connect(Options { endpoints: vec![address], timeout, tls })
         .map_err(|error| LastError::from(error.to_string().as_str()))?;
-    client.status().map(|reply| reply.value).map_err(|_| client.session.first_error())
+    client
+        .status()
+        .map(|reply| reply.value)
+        .map_err(|_| client.shared().lock().driver.session().first_error())
 }
 
 /// Merges the status responses into one `NodeView` per node, sorted by id. A second process with the same

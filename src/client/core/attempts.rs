@@ -43,7 +43,7 @@
 
 use super::error::{Error, UnknownReason, WriteId};
 use super::known_nodes::LinkId;
-use crate::time::Instant;
+use crate::time::{Duration, Instant};
 use crate::types::{ClusterTime, Term};
 use crate::wire::client::RequestError;
 
@@ -81,6 +81,8 @@ pub(super) struct Attempt {
     pub(super) to_leader: bool,
     /// The term of the newest known leader when the attempt was sent.
     pub(super) leader_term: Term,
+    /// How long the node may take to respond, once it has responded to the requests before this one.
+    pub(super) hedge_delay: Duration,
     /// When the attempt becomes overdue (its hedge delay expires), so that the request is also sent to other
     /// nodes.
     pub(super) hedge_at: Instant,
@@ -138,7 +140,15 @@ impl Attempts {
         lost_any
     }
 
-    pub(super) fn in_flight(&mut self) -> &mut [Attempt] {
+    pub(super) fn is_in_flight(&self, request: u64) -> bool {
+        self.in_flight.iter().any(|attempt| attempt.request == request)
+    }
+
+    pub(super) fn in_flight(&self) -> &[Attempt] {
+        &self.in_flight
+    }
+
+    pub(super) fn in_flight_mut(&mut self) -> &mut [Attempt] {
         &mut self.in_flight
     }
 
@@ -204,6 +214,7 @@ pub(super) fn meaning_of(
         RequestError::Members(message) => definite(Error::Members(message.clone())),
         RequestError::MembersMoved => definite(Error::MembersMoved),
         RequestError::Forbidden(message) => definite(Error::Forbidden(message.clone())),
+        RequestError::Store(error) => definite(Error::Store(error.clone())),
         RequestError::SequenceReused => RetryDecision::Fail(Error::SequenceReused),
         RequestError::SessionExpired { unused: false, .. } if doubt_of_session => {
             unknown(UnknownReason::SessionExpired)
@@ -272,6 +283,7 @@ mod tests {
             sent_at: Instant::ZERO,
             to_leader: true,
             leader_term: Term(1),
+            hedge_delay: Duration::ZERO,
             hedge_at: Instant::ZERO,
             give_up_at: Instant::ZERO,
             overdue: false,

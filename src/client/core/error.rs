@@ -2,7 +2,8 @@
 
 use thiserror::Error;
 
-use crate::types::{ClientId, NodeId, Sequence};
+use crate::types::{ClientId, NodeId, Revision, Sequence};
+use crate::wire::client::StoreError;
 
 /// The unique id of a write. Any process that has it can retry the write without applying it twice.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,15 +16,15 @@ pub struct WriteId {
 
 /// The reason a client call failed.
 ///
-/// Every variant except [`Error::Unknown`] is *definite*: the request had no effect and never will. If the
-/// caller supplied the write's id, this covers only the attempts made by this call, not those of earlier
-/// calls with the same id.
+/// Every variant except [`Error::Unknown`] and [`Error::ResultsLost`] is *definite*: the request had no
+/// effect and never will. If the caller supplied the write's id, this covers only the attempts made by this
+/// call, not those of earlier calls with the same id.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Error {
     /// The arguments are invalid. Nothing was sent.
     #[error("{0}")]
     Invalid(String),
-    /// A key or value exceeds its size limit: 4 KiB for a key, 1 MiB for a value.
+    /// A key or value exceeds its size limit: 4 KiB for a key, 1.5 MiB for a value.
     #[error("too large: {0}")]
     TooLarge(String),
     /// The request could not be delivered to any node. The text gives the reason for each address.
@@ -111,6 +112,25 @@ pub enum Error {
     /// that has it.
     #[error("forbidden: {0}")]
     Forbidden(String),
+    /// The store rejected the request, for example because of a compacted revision or an unknown lease.
+    #[error("{0}")]
+    Store(StoreError),
+    /// The transaction **was applied**, but its results cannot be returned: they do not fit in a response, or
+    /// this is a retry and the history from which they are recomputed has been compacted.
+    #[error(
+        "applied at revision {revision} (the {} branch ran), but the results are lost: read the keys instead \
+         of repeating the transaction",
+        if *.succeeded { "then" } else { "else" }
+    )]
+    ResultsLost {
+        /// Whether all compares held, so that the `then` operations ran.
+        succeeded: bool,
+        /// The store revision after the transaction.
+        revision: Revision,
+    },
+    /// The key that held a lock, or a position in its queue, was deleted or its lease ended.
+    #[error("lock lost: its lease expired or was revoked, or its key was deleted")]
+    LockLost,
     /// The outcome is unknown: the request may have been applied, or may still be applied later.
     #[error("outcome unknown: {reason}{}", ask_again(.identity.as_ref()))]
     Unknown {
@@ -139,23 +159,47 @@ pub enum UnknownReason {
     /// A retry was rejected for the given reason, but an earlier attempt may have been applied.
     #[error("an earlier attempt may have been applied, and a later one was rejected ({0})")]
     LaterRejection(String),
+    /// A node reported success, but with a result that does not match the request.
+    #[error("a node sent a result that does not match the request")]
+    UnexpectedResult,
 }
 
 impl Error {
-    /// Returns `true` if the request certainly had no effect and never will. Only [`Error::Unknown`] returns
-    /// `false`.
+    /// Returns `true` if the request certainly had no effect and never will. Only [`Error::Unknown`] and
+    /// [`Error::ResultsLost`] return `false`.
     #[must_use]
     pub fn is_definite(&self) -> bool {
-        !matches!(self, Error::Unknown { .. })
+        !matches!(self, Error::Unknown { .. } | Error::ResultsLost { .. })
+    }
+
+    /// Returns `true` if the cluster was unavailable or overloaded, so that the same call may succeed later.
+    /// Repeat a write only if the error is also [definite](Self::is_definite), or under the same id.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        matches!(
+            self,
+            Error::Unreachable(_)
+                | Error::NoLeader
+                | Error::LeaderUnreachable { .. }
+                | Error::NoCluster(_)
+                | Error::TimedOut
+                | Error::Busy(_)
+                | Error::Unknown { reason: UnknownReason::Deadline, .. }
+        )
+    }
+
+    /// Returns the error for a successful response whose result does not have the shape of its request.
+    pub(in crate::client) fn unexpected_result() -> Self {
+        Error::Unknown { identity: None, reason: UnknownReason::UnexpectedResult }
     }
 
     /// Returns the exit status of `kv_client` for this error: 2 for invalid arguments, 3 for an unknown
-    /// outcome, and 4 for a request that was certainly not applied.
+    /// outcome or lost results, and 4 for a request that was certainly not applied.
     #[must_use]
     pub fn exit_status(&self) -> u8 {
         match self {
-            Error::Invalid(_) => 2,
-            Error::Unknown { .. } => 3,
+            Error::Invalid(_) | Error::Store(StoreError::EmptyKey) => 2,
+            Error::Unknown { .. } | Error::ResultsLost { .. } => 3,
             _ => 4,
         }
     }
@@ -183,6 +227,22 @@ impl Error {
             Error::Members(_) => "members",
             Error::MembersMoved => "members_moved",
             Error::Forbidden(_) => "forbidden",
+            Error::Store(error) => match error {
+                StoreError::Compacted { .. } => "compacted",
+                StoreError::FutureRevision { .. } => "future_revision",
+                StoreError::LeaseNotFound(_) => "lease_not_found",
+                StoreError::LeaseExists(_) => "lease_exists",
+                StoreError::KeyNotFound => "key_not_found",
+                StoreError::EmptyKey => "empty_key",
+                StoreError::DuplicateKey => "duplicate_key",
+                StoreError::TooManyOperations => "too_many_operations",
+                StoreError::TooExpensive => "too_expensive",
+                StoreError::TooDeep => "too_deep",
+                StoreError::TtlOutOfRange => "ttl_out_of_range",
+                StoreError::LeaseForbidden(_) => "forbidden",
+            },
+            Error::ResultsLost { .. } => "results_lost",
+            Error::LockLost => "lock_lost",
             Error::Unknown { .. } => "outcome_unknown",
         }
     }

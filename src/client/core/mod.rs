@@ -1,18 +1,21 @@
 //! The sans-IO client. It has no sockets, threads or clock, so the simulator can run it unchanged.
 //!
 //! [`session`] is the state machine that decides where to send each request and when to retry. It keeps its
-//! view of the cluster in `known_nodes`, takes sequence numbers from `ephemeral_session`, and uses `attempts`
-//! to decide whether a failed write may have been applied.
+//! view of the cluster in `known_nodes`, takes sequence numbers from `ephemeral_sessions`, and uses
+//! `attempts` to decide whether a failed write may have been applied. `watches` tracks the position of each
+//! watch, so that it can resume on another node.
 
 mod attempts;
-mod ephemeral_session;
+mod ephemeral_sessions;
 mod error;
 mod known_nodes;
 mod last_error;
 mod reply;
 pub mod session;
+mod watches;
 
 pub use self::error::{Error, UnknownReason, WriteId};
 pub(super) use self::known_nodes::{DIAL_LIMIT, LinkId};
 pub(super) use self::last_error::{LastError, none_reachable};
 pub use self::reply::Reply;
+pub use self::watches::{Changes, WatchOptions};

@@ -1,15 +1,20 @@
 //! The result of a successful call.
 
-use crate::types::{NodeId, Revision};
+use super::error::Error;
+use crate::types::{LogIndex, NodeId, Revision, Term};
 
 /// The result of a successful call, with details of how it was served.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply<T> {
     /// The call's result, such as the value read or the outcome of a write.
     pub value: T,
-    /// For a read, the revision of the state that was read. For a write, the revision at which it was
-    /// applied.
+    /// The store revision when the node responded. For a write, the revision immediately after it was
+    /// applied, which is the revision of its changes if it made any.
     pub revision: Revision,
+    /// The index of the last log entry that the node had applied when it responded.
+    pub index: LogIndex,
+    /// The node's term when it responded.
+    pub term: Term,
     /// The node that sent the response.
     pub node: NodeId,
     /// How many times the request was sent. It is 1 if there were no retries.
@@ -22,7 +27,14 @@ pub struct Reply<T> {
 impl<T> Reply<T> {
     /// Transforms `value` with `to`, and keeps the other fields.
     pub fn map<U>(self, to: impl FnOnce(T) -> U) -> Reply<U> {
-        let Self { value, revision, node, attempts, cached } = self;
-        Reply { value: to(value), revision, node, attempts, cached }
+        let Self { value, revision, index, term, node, attempts, cached } = self;
+        Reply { value: to(value), revision, index, term, node, attempts, cached }
+    }
+
+    /// Like [`map`](Self::map), for a value that comes from a node and may not have the expected shape.
+    pub(in crate::client) fn try_map<U>(self, to: impl FnOnce(T) -> Option<U>) -> Result<Reply<U>, Error> {
+        let Self { value, revision, index, term, node, attempts, cached } = self;
+        let value = to(value).ok_or_else(Error::unexpected_result)?;
+        Ok(Reply { value, revision, index, term, node, attempts, cached })
     }
 }

@@ -1,5 +1,5 @@
 //! The client side of one connection: sends the client hello and requests, and receives the server hello and
-//! responses. The blocking client, the benchmark and the simulator all use it.
+//! responses. The driver and the simulator both use it.
 
 use std::collections::VecDeque;
 use std::io;
@@ -61,15 +61,15 @@ impl<S: Socket> NodeConnection<S> {
         while self.unsent.pop_front_if(|(end, _)| *end <= written).is_some() {}
         match result {
             Ok(taken) => Ok(taken > 0),
-            Err(_) => Err(self.unsent.drain(..).map(|(_, request)| request).collect()),
+            Err(_) => Err(self.take_unsent()),
         }
     }
 
-    /// Closes the connection, and returns the ids of the requests that were not completely written. A node
-    /// ignores a partial frame, so none of them can have been applied.
-    #[must_use]
-    pub fn into_unsent(self) -> Vec<u64> {
-        self.unsent.into_iter().map(|(_, request)| request).collect()
+    /// Returns the ids of the requests that were not completely written. Call this only before closing the
+    /// connection. A node ignores a partial frame, so none of them can have been applied.
+    pub fn take_unsent(&mut self) -> Vec<u64> {
+        let written = self.stream.written();
+        self.unsent.drain(..).filter(|(end, _)| written < *end).map(|(_, request)| request).collect()
     }
 
     /// Decodes the next message from the input buffer, or returns `None` if no complete frame has arrived.

@@ -1,10 +1,167 @@
 //! The client's socket I/O.
 //!
-//! [`connection`] encodes requests and decodes responses on one stream. `connections` dials nodes and polls
-//! their sockets, and `lookups` resolves host names.
+//! A [`Driver`] runs a [`Session`] over TCP, inside a mio poll loop that its owner provides. `link` dials one
+//! node, `lookups` resolves host names, and [`connection`] encodes requests and decodes responses.
 
 pub mod connection;
-mod connections;
+mod link;
 mod lookups;
 
-pub(super) use self::connections::{ConnectionEvent, NodeConnections};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use mio::event::Event;
+use mio::{Registry, Token};
+
+use self::connection::ServerFrame;
+use self::link::{Dialler, Link, LinkEvent};
+use super::core::session::{Action, CallId, Completion, Session};
+use super::core::{Error, LinkId};
+use crate::net::readiness;
+use crate::time::Instant;
+use crate::tls::Credential;
+use crate::wire::client::Request;
+
+/// The number of consecutive poll tokens that one [`Driver`] uses. Every socket gets a new token, so that a
+/// late event cannot be mistaken for one of a newer socket.
+pub const TOKENS_PER_DRIVER: usize = 1 << 32;
+
+/// Where a [`Driver`] registers its sockets.
+#[derive(Clone, Debug)]
+pub struct Registration {
+    /// The registry of the owner's poll. Many drivers can share it.
+    pub registry: Arc<Registry>,
+    /// The first of the [`TOKENS_PER_DRIVER`] tokens that are reserved for this driver.
+    pub first_token: Token,
+}
+
+/// Runs a [`Session`] over TCP or TLS. It never blocks, and has no poll or clock of its own.
+///
+/// The owner starts calls on [`session_mut`](Self::session_mut), and passes the poll events with this driver's
+/// tokens to [`on_event`](Self::on_event). After either, and at the time that the last turn returned, it calls
+/// [`turn`](Self::turn) and then takes the results from [`next_finished`](Self::next_finished).
+///
+/// Invariant: `links` holds exactly the links that the session has dialled and that are not closed or lost.
+#[derive(Debug)]
+pub struct Driver {
+    session: Session,
+    dialler: Dialler,
+    links: BTreeMap<LinkId, Link>,
+    finished: VecDeque<(CallId, Result<Completion, Error>)>,
+}
+
+impl Driver {
+    /// Creates a driver for `session`. It uses plain TCP if `tls` is `None`.
+    #[must_use]
+    pub fn new(session: Session, tls: Option<Credential>, registration: Registration) -> Self {
+        let dialler = Dialler::new(registration, tls);
+        Self { session, dialler, links: BTreeMap::new(), finished: VecDeque::new() }
+    }
+
+    /// Returns the session that this driver runs.
+    #[must_use]
+    pub fn session(&self) -> &Session {
+        &self.session
+    }
+
+    /// Returns the session, to start or cancel calls. Nothing is sent until the next turn.
+    pub fn session_mut(&mut self) -> &mut Session {
+        &mut self.session
+    }
+
+    /// Returns the key and certificate for new connections.
+    #[must_use]
+    pub fn tls(&self) -> Option<&Credential> {
+        self.dialler.tls.as_ref()
+    }
+
+    /// Uses `credential` for new connections.
+    pub fn set_tls(&mut self, credential: Credential) {
+        self.dialler.tls = Some(credential);
+    }
+
+    /// Records a poll event for the next turn. Ignores events of sockets that have been closed.
+    pub fn on_event(&mut self, event: &Event) {
+        if let Some(link) = self.links.values_mut().find(|link| link.token() == event.token()) {
+            link.on_event(readiness(event));
+        }
+    }
+
+    /// Reads what has arrived, advances the calls, and writes their requests together. Returns when the next
+    /// turn is due, even without an event.
+    ///
+    /// A turn reads each connection only once, so a node that never stops sending cannot delay the timers or
+    /// the owner's other work. If input is left, the next turn is due immediately.
+    pub fn turn(&mut self, now: Instant) -> Instant {
+        self.receive(now);
+        let until = loop {
+            let until = self.perform_actions(now);
+            if self.flush(now) {
+                break until;
+            }
+        };
+        self.links.values().map(Link::next_due).fold(until, Instant::min)
+    }
+
+    /// Returns the next call that has finished, with its result.
+    pub fn next_finished(&mut self) -> Option<(CallId, Result<Completion, Error>)> {
+        self.finished.pop_front()
+    }
+
+    /// Asks the leader to close every ephemeral session that is safe to close. Otherwise the cluster keeps
+    /// them for ten minutes. The requests are not retried.
+    pub fn close_sessions(&mut self, now: Instant) {
+        while let Some((link, request)) = self.session.close_request() {
+            self.send(link, &request);
+        }
+        self.flush(now);
+    }
+
+    /// Passes the events of all links to the session, and removes the links that are lost.
+    fn receive(&mut self, now: Instant) {
+        let session = &mut self.session;
+        self.links.retain(|&id, link| {
+            let result = link.advance(&mut self.dialler, now, |event| match event {
+                LinkEvent::Frame(ServerFrame::ServerHello(hello)) => session.on_connected(now, id, &hello),
+                LinkEvent::Frame(ServerFrame::Response(response)) => session.on_response(now, id, response),
+                LinkEvent::Progress => session.on_progress(now, id),
+                LinkEvent::NotSent(request) => session.on_not_sent(now, id, request),
+            });
+            result.inspect_err(|error| session.on_lost(now, id, error)).is_ok()
+        });
+    }
+
+    /// Performs the session's actions, and returns the time until which it waits.
+    fn perform_actions(&mut self, now: Instant) -> Instant {
+        loop {
+            match self.session.pull(now) {
+                Action::Dial { link, address } => match self.dialler.dial(address, now) {
+                    Ok(dialled) => _ = self.links.insert(link, dialled),
+                    Err(error) => self.session.on_lost(now, link, &error),
+                },
+                Action::Send { link, request } => self.send(link, &request),
+                Action::Close { link } => _ = self.links.remove(&link),
+                Action::Finished { call, result } => self.finished.push_back((call, result)),
+                Action::Wait { until } => return until,
+            }
+        }
+    }
+
+    fn send(&mut self, link: LinkId, request: &Request) {
+        if let Some(link) = self.links.get_mut(&link) {
+            link.queue(request);
+        }
+    }
+
+    /// Writes the queued requests. Returns `false` if some could not be sent because a connection is broken.
+    fn flush(&mut self, now: Instant) -> bool {
+        let mut is_sent = true;
+        for (id, link) in &mut self.links {
+            for request in link.flush() {
+                self.session.on_not_sent(now, *id, request);
+                is_sent = false;
+            }
+        }
+        is_sent
+    }
+}

@@ -2,6 +2,7 @@
 
 use crate::time::Duration;
 use crate::types::{ClientId, ClusterTime};
+use crate::wire::client::SESSION_WINDOW;
 
 /// Limits on sessions.
 ///
@@ -29,7 +30,7 @@ pub struct Quota {
     /// The maximum number of sessions, including closed ones that are still remembered.
     pub sessions: usize,
     /// The maximum total size of the write results kept for retries. Each result counts as 64 bytes, plus the
-    /// value that a failed compare-and-set returns.
+    /// value that a failed compare-and-set returns, or a few bytes for a transaction's branches and deletes.
     pub kept_bytes: u64,
 }
 
@@ -42,7 +43,7 @@ impl SessionLimits {
     pub const STANDARD: SessionLimits = SessionLimits {
         lifetime: Duration::from_secs(600),
         grace: Duration::from_secs(30),
-        window: 256,
+        window: SESSION_WINDOW,
         ephemeral: Quota { sessions: 1 << 19, kept_bytes: 64 << 20 },
         named: Quota { sessions: 1 << 14, kept_bytes: 64 << 20 },
     };

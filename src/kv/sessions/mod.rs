@@ -43,12 +43,13 @@
 pub(super) mod closed_ids;
 mod ledger;
 mod limits;
+mod receipt;
 mod session;
 
 use std::sync::Arc;
 
 pub use limits::{Quota, SessionLimits};
-pub use session::Recorded;
+pub(super) use receipt::{Receipt, Summary};
 pub(super) use session::SessionState;
 
 use super::store::{Keyed, Leaves, Tree};
@@ -108,27 +109,27 @@ impl SessionLimits {
     }
 
     /// Discards the results that the write acknowledges, checks whether the write is a duplicate, and stores
-    /// `recorded` as its result if it is new. The session's results may grow by at most `headroom` bytes.
+    /// `receipt` as its result if it is new. The session's results may grow by at most `headroom` bytes.
     fn check_and_record(
         &self,
         session: &mut SessionState,
         &PendingWrite { write, timestamp, holder, .. }: &PendingWrite<'_>,
-        recorded: &Recorded,
+        receipt: &Receipt,
         headroom: Headroom,
     ) -> SessionCheck {
         let kept = session.kept_bytes();
         session.acknowledge(write.acknowledged);
         let available = headroom.amount + kept - session.kept_bytes() + session.freed_by_next(self.window);
         match session.known(write) {
-            WriteStatus::New if kept_bytes(&recorded.outcome) > available => {
+            WriteStatus::New if kept_bytes(&receipt.summary) > available => {
                 self.busy(&write.client, Resource::KeptBytes, headroom.limited_by)
             }
             WriteStatus::New => {
-                session.record(write, recorded.clone(), timestamp, self.window);
+                session.record(write, receipt.clone(), timestamp, self.window);
                 session.set_holder(holder);
                 SessionCheck::New
             }
-            WriteStatus::Recorded(recorded) => SessionCheck::Recorded(recorded.clone()),
+            WriteStatus::Recorded(receipt) => SessionCheck::Recorded(receipt.clone()),
             WriteStatus::Reused => SessionCheck::Rejected(RequestError::SequenceReused),
             WriteStatus::Forgotten => SessionCheck::Rejected(RequestError::OutcomeForgotten),
         }
@@ -168,7 +169,7 @@ impl SessionLimits {
 /// The result of checking a write against its session: a duplicate, rejected, or new.
 pub(super) enum SessionCheck {
     /// The write was already applied, with this result.
-    Recorded(Recorded),
+    Recorded(Receipt),
     /// The write must not be applied.
     Rejected(RequestError),
     /// The write is new. Its result is now recorded, and the caller must apply it.
@@ -231,7 +232,7 @@ impl Sessions {
         Self { limits, ephemeral, named, deadlines: Tree::default(), ended: ClosedIds::new(forgotten) }
     }
 
-    /// Checks a validated write against its session and, if the write is new, stores `recorded` as its
+    /// Checks a validated write against its session and, if the write is new, stores `receipt` as its
     /// result.
     ///
     /// The write's acknowledgement is processed even if the write is rejected, so a client at its limit can
@@ -240,7 +241,7 @@ impl Sessions {
         &mut self,
         account: Account,
         write: &Write,
-        recorded: &Recorded,
+        receipt: &Receipt,
         timestamp: ClusterTime,
     ) -> SessionCheck {
         let limits = self.limits;
@@ -249,18 +250,18 @@ impl Sessions {
         });
         let held_before = self.table(&write.client).ledger.holding(account);
         let claim = PendingWrite { write, timestamp, holder: Holder { account, is_postdated }, held_before };
-        let headroom = self.evict_for(&claim, Resource::KeptBytes, kept_bytes(&recorded.outcome));
+        let headroom = self.evict_for(&claim, Resource::KeptBytes, kept_bytes(&receipt.summary));
         let judged = self.table_mut(&write.client).change(&write.client, |session| {
             let before = session.alive();
-            (limits.check_and_record(session, &claim, recorded, headroom), before, session.alive())
+            (limits.check_and_record(session, &claim, receipt, headroom), before, session.alive())
         });
-        let Some((check, before, after)) = judged else { return self.record_first(&claim, recorded) };
+        let Some((check, before, after)) = judged else { return self.record_first(&claim, receipt) };
         self.move_deadline(&write.client, before, after);
         check
     }
 
     /// Opens a session for a client's first write, and records that write's result.
-    fn record_first(&mut self, claim: &PendingWrite<'_>, recorded: &Recorded) -> SessionCheck {
+    fn record_first(&mut self, claim: &PendingWrite<'_>, receipt: &Receipt) -> SessionCheck {
         let PendingWrite { write, timestamp, holder, .. } = *claim;
         if let Some(error) = self.rejection_to_open(&write.client, timestamp) {
             return SessionCheck::Rejected(error);
@@ -271,7 +272,7 @@ impl Sessions {
         }
         let mut session = SessionState::open(holder, write, timestamp);
         let headroom = self.headroom(claim, Resource::KeptBytes);
-        let check = self.limits.check_and_record(&mut session, claim, recorded, headroom);
+        let check = self.limits.check_and_record(&mut session, claim, receipt, headroom);
         if matches!(check, SessionCheck::New) {
             self.open(session);
         }
@@ -401,9 +402,9 @@ impl Sessions {
     }
 
     /// Returns the result of `write`, if it was applied and the result is still kept.
-    pub(super) fn recorded(&self, write: &Write) -> Option<&Recorded> {
+    pub(super) fn recorded(&self, write: &Write) -> Option<&Receipt> {
         match self.table(&write.client).sessions.get(&write.client)?.known(write) {
-            WriteStatus::Recorded(recorded) => Some(recorded),
+            WriteStatus::Recorded(receipt) => Some(receipt),
             _ => None,
         }
     }

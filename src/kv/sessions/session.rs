@@ -3,17 +3,16 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use super::ledger::Holder;
+use super::receipt::{Receipt, Summary};
 use crate::kv::store::{Hash64, Keyed};
 use crate::types::{ClientId, ClusterTime, Revision, Sequence};
-use crate::wire::client::{Operation, Outcome, SessionInfo, Write};
-use crate::wire::layout::{layout, put, take};
+use crate::wire::client::{Operation, SessionInfo, Write};
+use crate::wire::layout::{layout, put, take, to_bytes};
 use crate::wire::{DecodeError, Reader, Writer};
 
-/// The bytes that one recorded result counts towards the quota, excluding any value returned by a failed
-/// compare-and-set. This equals the size of a `WriteRecord` in memory.
+/// The bytes that one recorded result counts towards the quota, excluding a mismatched value or a
+/// transaction's trace. This equals the size of a `WriteRecord` in memory.
 pub(crate) const RECORD_BYTES: u64 = 64;
 
 /// Hash seeds (domains) that keep the hashes of sessions, results and operations distinct.
@@ -21,21 +20,12 @@ const SESSION_DOMAIN: u64 = 2;
 const RECORD_DOMAIN: u64 = 3;
 const FINGERPRINT_DOMAIN: u64 = 4;
 
-/// The result of an applied write, kept so that retries get the same response.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Recorded {
-    /// The revision at which the write was applied.
-    pub revision: Revision,
-    /// Whether the write changed the data, and if not, why.
-    pub outcome: Outcome,
-}
-
 /// The result of looking up a write in a session.
 pub(crate) enum WriteStatus<'a> {
     /// The write has not been applied yet.
     New,
     /// The write was applied, with this result.
-    Recorded(&'a Recorded),
+    Recorded(&'a Receipt),
     /// A different write with the same sequence number was applied.
     Reused,
     /// The session has discarded the results for sequence numbers this low, so the write's outcome is
@@ -77,11 +67,10 @@ pub(crate) struct SessionState {
 struct WriteRecord {
     sequence: Sequence,
     fingerprint: u64,
-    recorded: Recorded,
+    receipt: Receipt,
 }
 
-layout! { struct WriteRecord { sequence, fingerprint, recorded } }
-layout! { struct Recorded { revision, outcome } }
+layout! { struct WriteRecord { sequence, fingerprint, receipt } }
 
 impl SessionState {
     /// Creates the session for a client's first write. The write's result is not recorded yet.
@@ -136,7 +125,7 @@ impl SessionState {
             last_sequence: take(bytes, "sequence")?,
             last_revision: take(bytes, "revision")?,
             last_timestamp: take(bytes, "timestamp")?,
-            records: bytes.list(|bytes| Ok(take::<WriteRecord>(bytes, "record")?.with_owned_bytes()))?.into(),
+            records: bytes.list(|bytes| take(bytes, "record"))?.into(),
             records_totals: Totals::default(),
         };
         session.records.iter().for_each(|record| session.records_totals.add(record.totals()));
@@ -161,7 +150,7 @@ impl SessionState {
         match self.position(write.sequence).map(|at| &self.records[at]) {
             Err(_) => WriteStatus::New,
             Ok(record) if record.fingerprint == fingerprint(&write.operation) => {
-                WriteStatus::Recorded(&record.recorded)
+                WriteStatus::Recorded(&record.receipt)
             }
             Ok(_) => WriteStatus::Reused,
         }
@@ -187,19 +176,13 @@ impl SessionState {
     ///
     /// The discarded result may be that of this write, if all the others have higher numbers. The client
     /// still gets the result, but a retry is rejected as forgotten.
-    pub(crate) fn record(
-        &mut self,
-        write: &Write,
-        recorded: Recorded,
-        timestamp: ClusterTime,
-        window: usize,
-    ) {
+    pub(crate) fn record(&mut self, write: &Write, receipt: Receipt, timestamp: ClusterTime, window: usize) {
         let at = self.position(write.sequence).expect_err("the write is already recorded");
         self.last_sequence = self.last_sequence.max(write.sequence);
-        self.last_revision = recorded.revision;
+        self.last_revision = receipt.revision;
         self.last_timestamp = timestamp;
         let record =
-            WriteRecord { sequence: write.sequence, fingerprint: fingerprint(&write.operation), recorded };
+            WriteRecord { sequence: write.sequence, fingerprint: fingerprint(&write.operation), receipt };
         self.records_totals.add(record.totals());
         self.records.insert(at, record);
         if self.records.len() > window {
@@ -216,7 +199,7 @@ impl SessionState {
     /// results discards its lowest one; otherwise nothing is freed.
     pub(crate) fn freed_by_next(&self, window: usize) -> u64 {
         let lowest = self.records.front().filter(|_| self.records.len() == window);
-        lowest.map_or(0, |record| kept_bytes(&record.recorded.outcome))
+        lowest.map_or(0, |record| kept_bytes(&record.receipt.summary))
     }
 
     /// Returns the session's entry for `session list`, or `None` if the session is ephemeral.
@@ -268,27 +251,11 @@ impl SessionState {
 }
 
 impl WriteRecord {
-    /// Copies the value returned by a failed compare-and-set into a separate allocation. As a slice, it would
-    /// keep the whole snapshot buffer alive.
-    fn with_owned_bytes(mut self) -> Self {
-        if let Outcome::Mismatch { current: Some(value), .. } = &mut self.recorded.outcome {
-            *value = Bytes::copy_from_slice(value);
-        }
-        self
-    }
-
     fn totals(&self) -> Totals {
-        let Recorded { revision, outcome } = &self.recorded;
+        let Receipt { revision, summary } = &self.receipt;
         let hash =
             Hash64::new(RECORD_DOMAIN).number(self.sequence.0).number(self.fingerprint).number(revision.0);
-        let hash = match outcome {
-            Outcome::Done => hash.number(0),
-            Outcome::NotFound => hash.number(1),
-            Outcome::Mismatch { current, truncated } => {
-                hash.number(2).option(current.as_deref()).number(u64::from(*truncated))
-            }
-        };
-        Totals { kept_bytes: kept_bytes(outcome), digest: hash.finish() }
+        Totals { kept_bytes: kept_bytes(summary), digest: summary.hash(hash).finish() }
     }
 }
 
@@ -315,12 +282,9 @@ impl Totals {
     }
 }
 
-/// Returns the bytes that a recorded `outcome` counts towards the session quota.
-pub(crate) fn kept_bytes(outcome: &Outcome) -> u64 {
-    match outcome {
-        Outcome::Mismatch { current: Some(value), .. } => RECORD_BYTES + value.len() as u64,
-        _ => RECORD_BYTES,
-    }
+/// Returns the bytes that a recorded `summary` counts towards the session quota.
+pub(crate) fn kept_bytes(summary: &Summary) -> u64 {
+    RECORD_BYTES + summary.heap_bytes() as u64
 }
 
 /// Returns the hash that distinguishes a retry from a different operation with the same sequence number. An
@@ -334,6 +298,7 @@ fn fingerprint(operation: &Operation) -> u64 {
             hash.bytes(key).number(3).option(expected.as_deref()).bytes(new)
         }
         Operation::CloseSession { client } => hash_client(hash.number(4), client),
+        other => hash.number(5).bytes(&to_bytes(other)),
     }
     .finish()
 }
@@ -361,8 +326,8 @@ mod tests {
         let holder = Holder { account: Account::ANONYMOUS, is_postdated: false };
         let mut session = SessionState::open(holder, &write(1), ClusterTime::ZERO);
         for sequence in 1..=256 {
-            let recorded = Recorded { revision: Revision(sequence), outcome: Outcome::NotFound };
-            session.record(&write(sequence), recorded, ClusterTime::ZERO, 256);
+            let receipt = Receipt { revision: Revision(sequence), summary: Summary::NotFound };
+            session.record(&write(sequence), receipt, ClusterTime::ZERO, 256);
         }
         session.acknowledge(Sequence(256));
         assert!(session.records.capacity() <= 8, "{}", session.records.capacity());

@@ -25,13 +25,13 @@ fn example(pairs: u64) -> StateMachine {
             1 => Operation::Delete { key: key(number / 3) },
             _ => Operation::Put { key: key(number), value },
         };
-        state.apply(Revision(number), born, write(client, number, operation));
+        state.apply(LogIndex(number), born, write(client, number, operation));
     }
     if pairs > 5 {
         let closed = ClientId::Ephemeral { born: ClusterTime(3), nonce: 3 };
-        let (revision, timestamp) = (Revision(pairs + 1), ClusterTime(pairs));
+        let (index, timestamp) = (LogIndex(pairs + 1), ClusterTime(pairs));
         let close = Operation::CloseSession { client: closed.clone() };
-        state.apply(revision, timestamp, write(&closed, pairs + 1, close));
+        state.apply(index, timestamp, write(&closed, pairs + 1, close));
     }
     state
 }
@@ -58,7 +58,7 @@ fn state_written_and_read_in_slices_of_any_size_has_the_same_digest() {
             assert_eq!(slices.concat(), whole, "the bytes must not depend on the slice size");
             let read = decoded(&slices).unwrap();
             assert_eq!(read.digest(), state.digest());
-            assert_eq!(read.store.recomputed_digest(), state.store.digest());
+            assert_eq!(read.keyspace.store.recomputed_digest(), state.keyspace.store.digest());
             assert_eq!(read.sessions.recomputed_digest(), state.sessions.digest());
             assert_eq!(read.next_expiry(), state.next_expiry());
         }
@@ -70,11 +70,10 @@ fn restored_state_behaves_like_the_original() {
     let (mut state, mut read) = (example(400), decoded(&encoded(&example(400), 100)).unwrap());
     let named = ClientId::Named(ClientName::new(b"somebody").unwrap());
     for number in 390..450 {
-        let (revision, timestamp) = (Revision(state.revision().0 + 1), ClusterTime(number + 400));
+        let (index, timestamp) = (state.index().next(), ClusterTime(number + 400));
         let put = Operation::Put { key: key(number), value: Bytes::from_static(b"later") };
         let command = write(&named, number, put);
-        let responses =
-            [&mut state, &mut read].map(|state| state.apply(revision, timestamp, command.clone()));
+        let responses = [&mut state, &mut read].map(|state| state.apply(index, timestamp, command.clone()));
         assert_eq!(responses[0], responses[1], "both states must detect the same duplicates");
     }
     assert_eq!(state.digest(), read.digest());
@@ -91,8 +90,8 @@ fn snapshot_shows_no_change_made_while_it_is_written() {
         sequence += 1;
         let put = Operation::Put { key: key(sequence % 600), value: Bytes::from_static(b"new") };
         let named = ClientId::Named(ClientName::new(b"another").unwrap());
-        let revision = Revision(state.revision().0 + 1);
-        state.apply(revision, state.cluster_time(), write(&named, sequence, put));
+        let index = state.index().next();
+        state.apply(index, state.cluster_time(), write(&named, sequence, put));
     }
     assert_eq!(bytes, expected);
     assert_eq!(decoded(&[bytes.into()]).unwrap().digest(), digest);
@@ -100,7 +99,7 @@ fn snapshot_shows_no_change_made_while_it_is_written() {
 
 #[test]
 fn snapshot_with_any_bit_flipped_is_rejected() {
-    let state = example(30);
+    let state = example(15);
     let bytes = encoded(&state, usize::MAX).concat();
     for bit in 0..bytes.len() * 8 {
         let mut damaged = bytes.clone();
@@ -112,12 +111,20 @@ fn snapshot_with_any_bit_flipped_is_rejected() {
 
 #[test]
 fn truncated_or_extended_snapshot_is_rejected() {
-    let bytes = Bytes::from(encoded(&example(30), usize::MAX).concat());
+    let bytes = Bytes::from(encoded(&example(15), usize::MAX).concat());
     for count in 0..bytes.len() {
         assert!(decoded(&[bytes.slice(..count)]).is_err(), "{count} bytes");
     }
     assert!(decoded(&[bytes.clone(), Bytes::from_static(b"x")]).is_err());
     assert!(decoded(&[bytes.clone(), bytes]).is_err());
+}
+
+#[test]
+fn client_can_read_the_revision_without_decoding_the_state() {
+    let state = example(30);
+    let bytes = encoded(&state, usize::MAX).concat();
+    assert_eq!(crate::wire::entry::revision_of_state(&bytes), Some(state.revision()));
+    assert_eq!(crate::wire::entry::revision_of_state(&bytes[..20]), None);
 }
 
 #[test]
@@ -152,7 +159,7 @@ fn snapshot_with_unsorted_keys_is_rejected() {
 #[test]
 fn id_whose_session_expired_is_not_reported_as_unused_after_a_snapshot() {
     let (mut state, later) = (example(3), ClusterTime(3_600_000));
-    state.advance(Revision(4), later);
+    state.advance(LogIndex(4), later);
     state.sessions.expire(later);
     let read = decoded(&encoded(&state, usize::MAX)).unwrap();
     let is_unused = |born| {

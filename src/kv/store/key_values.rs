@@ -4,7 +4,6 @@
 //!
 //! ```text
 //! bytes: | pair 0 | pair 1 | ...        ends: the end offset of each pair, u32
-//! pair:  key length u16 | key | value
 //! ```
 //!
 //! A search therefore touches only a few adjacent pages, cloning a leaf copies just two buffers, and small
@@ -15,26 +14,13 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
+use super::Pair;
 use super::tree::Leaf;
 
 /// A leaf with more bytes than this is split on its next change, unless it holds a single key-value pair.
 const MAX_BYTES: usize = 8 << 10;
 /// A leaf that shrinks below this size is merged with a neighbour, if both fit in one leaf.
 const MIN_BYTES: usize = MAX_BYTES / 4;
-
-/// A key and its value.
-#[derive(Clone, Copy)]
-pub(crate) struct KeyValue<'a> {
-    pub(crate) key: &'a [u8],
-    pub(crate) value: &'a [u8],
-}
-
-impl KeyValue<'_> {
-    /// Returns the combined size of the key and value, in bytes.
-    pub(crate) fn len(&self) -> usize {
-        self.key.len() + self.value.len()
-    }
-}
 
 /// A sorted run of key-value pairs in a single buffer.
 ///
@@ -47,10 +33,8 @@ pub(crate) struct KeyValues {
 
 impl KeyValues {
     /// Returns the pair at position `at`.
-    pub(crate) fn pair(&self, at: usize) -> KeyValue<'_> {
-        let (length, pair) = self.bytes[self.place(at)].split_at(2);
-        let (key, value) = pair.split_at(usize::from(u16::from_le_bytes([length[0], length[1]])));
-        KeyValue { key, value }
+    pub(crate) fn pair(&self, at: usize) -> Pair<'_> {
+        Pair::decode(&self.bytes[self.place(at)]).expect("a leaf holds only valid pairs")
     }
 
     /// Returns the encoded bytes of each pair. Snapshots use the same encoding.
@@ -62,7 +46,7 @@ impl KeyValues {
     ///
     /// # Panics
     /// If the key is longer than 65,535 bytes.
-    pub(crate) fn insert(&mut self, at: usize, pair: KeyValue<'_>) {
+    pub(crate) fn insert(&mut self, at: usize, pair: Pair<'_>) {
         let start = self.start(at);
         self.ends.insert(at, to_end(start));
         self.replace(at, pair);
@@ -75,7 +59,7 @@ impl KeyValues {
     ///
     /// # Panics
     /// If the key is longer than 65,535 bytes.
-    pub(crate) fn push(&mut self, pair: KeyValue<'_>) -> bool {
+    pub(crate) fn push(&mut self, pair: Pair<'_>) -> bool {
         let is_above = self.ends.len().checked_sub(1).is_none_or(|last| self.key(last) < pair.key);
         if is_above {
             self.bytes.reserve_exact(MAX_BYTES.saturating_sub(self.bytes.len()));
@@ -88,14 +72,9 @@ impl KeyValues {
     ///
     /// # Panics
     /// If the key is longer than 65,535 bytes.
-    pub(crate) fn replace(&mut self, at: usize, KeyValue { key, value }: KeyValue<'_>) {
-        let length = u16::try_from(key.len()).expect("keys are at most 4 KiB long").to_le_bytes();
-        let buffer = self.resize(at, length.len() + key.len() + value.len());
-        let (length_buffer, buffer) = buffer.split_at_mut(length.len());
-        let (key_buffer, value_buffer) = buffer.split_at_mut(key.len());
-        length_buffer.copy_from_slice(&length);
-        key_buffer.copy_from_slice(key);
-        value_buffer.copy_from_slice(value);
+    pub(crate) fn replace(&mut self, at: usize, pair: Pair<'_>) {
+        let mut buffer = self.resize(at, pair.encoded_len());
+        pair.encode(|part| buffer.split_off_mut(..part.len()).expect("the pair fits").copy_from_slice(part));
     }
 
     /// Removes the pair at position `at`.
@@ -156,7 +135,7 @@ impl Leaf for KeyValues {
     }
 
     fn key(&self, at: usize) -> &[u8] {
-        self.pair(at).key
+        Pair::key_of(&self.bytes[self.start(at)..])
     }
 
     fn separator(&self) -> Self::Separator {
@@ -213,7 +192,7 @@ mod tests {
     fn pairs(sizes: &[usize]) -> KeyValues {
         let mut pairs = KeyValues::default();
         for (at, size) in sizes.iter().enumerate() {
-            pairs.insert(at, KeyValue { key: &[at as u8], value: &vec![at as u8; *size] });
+            pairs.insert(at, Pair { key: &[at as u8], value: &vec![at as u8; *size], ..Pair::default() });
         }
         pairs
     }
@@ -245,7 +224,7 @@ mod tests {
     fn resizing_a_pair_preserves_its_neighbours() {
         let mut pairs = pairs(&[5, 5, 5]);
         for size in [0, 3, 300, 0] {
-            pairs.replace(1, KeyValue { key: &[1], value: &vec![9; size] });
+            pairs.replace(1, Pair { key: &[1], value: &vec![9; size], ..Pair::default() });
             pairs.check();
             assert_eq!([0, 1, 2].map(|at| pairs.pair(at).value.len()), [5, size, 5]);
             assert_eq!((pairs.pair(0).value, pairs.pair(2).value), (&[0; 5][..], &[2; 5][..]));

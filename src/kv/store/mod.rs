@@ -2,31 +2,26 @@
 
 mod digest;
 mod key_values;
+mod pair;
+mod span;
 mod tree;
 
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 
 use bytes::Bytes;
 
 pub(super) use digest::Hash64;
 pub(super) use key_values::KeyValues;
+pub(super) use pair::{Hashed, Pair, put_varint, take_varint};
+pub(super) use span::{Span, Spans};
 pub(super) use tree::{Keyed, Leaf, Leaves, Tree};
 
-use crate::wire::client::{MAX_SCAN_BYTES, MAX_SCAN_PAIRS};
-use key_values::KeyValue;
+use crate::types::{LeaseId, Revision};
+use crate::wire::client::{KeyRange, RangeEnd};
 use tree::SharedLeaf;
 
-/// The hash seed (domain) that keeps the hashes of key-value pairs distinct from those of other objects.
-const PAIR_DOMAIN: u64 = 1;
-
-/// One page of a scan.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StorePage {
-    /// The key-value pairs, in byte order of their keys.
-    pub pairs: Vec<(Bytes, Bytes)>,
-    /// Whether more matching keys follow this page.
-    pub more: bool,
-}
+/// The cost of finding, adding or removing a pair of any size, in the unit of [`Store::work_bytes`].
+pub(super) const PAIR_WORK_BYTES: u64 = 1 << 10;
 
 /// Values of at least this many bytes are shared with responses instead of copied, so that concurrent reads
 /// do not multiply memory use. Sharing keeps the value's whole tree leaf alive, but that wastes little,
@@ -60,26 +55,26 @@ struct Sums {
     digest: u64,
     /// The total size of all keys and values.
     bytes: u64,
-    /// The total size of all pairs that were ever added or removed, which measures the work done by writes.
-    changed_bytes: u64,
+    /// The total size of the encoded pairs, which includes their metadata.
+    encoded_bytes: u64,
+    /// See [`Store::work_bytes`].
+    work_bytes: u64,
 }
 
 impl Sums {
-    fn add(&mut self, pair: KeyValue<'_>) {
-        self.digest = self.digest.wrapping_add(hash(pair));
+    fn add(&mut self, Hashed { pair, hash }: Hashed<'_>) {
+        self.digest = self.digest.wrapping_add(hash);
         self.bytes += pair.len() as u64;
-        self.changed_bytes += pair.len() as u64;
+        self.encoded_bytes += pair.encoded_len() as u64;
+        self.work_bytes += PAIR_WORK_BYTES + pair.len() as u64;
     }
 
-    fn subtract(&mut self, pair: KeyValue<'_>) {
-        self.digest = self.digest.wrapping_sub(hash(pair));
+    fn subtract(&mut self, Hashed { pair, hash }: Hashed<'_>) {
+        self.digest = self.digest.wrapping_sub(hash);
         self.bytes -= pair.len() as u64;
-        self.changed_bytes += pair.len() as u64;
+        self.encoded_bytes -= pair.encoded_len() as u64;
+        self.work_bytes += PAIR_WORK_BYTES + pair.len() as u64;
     }
-}
-
-fn hash(KeyValue { key, value }: KeyValue<'_>) -> u64 {
-    Hash64::new(PAIR_DOMAIN).bytes(key).bytes(value).finish()
 }
 
 impl Store {
@@ -98,15 +93,20 @@ impl Store {
         self.sums.bytes
     }
 
-    /// Returns the total bytes of all pairs that were ever added or removed. Every such pair had to be
-    /// hashed, so the total measures the work done by writes.
-    pub(super) fn changed_bytes(&self) -> u64 {
-        self.sums.changed_bytes
+    /// Returns the total size of all pairs with their metadata, in bytes.
+    pub(super) fn encoded_bytes(&self) -> u64 {
+        self.sums.encoded_bytes
     }
 
-    /// Returns the value of `key`, or `None` if the key does not exist.
-    pub(super) fn get(&self, key: &[u8]) -> Option<&[u8]> {
-        self.pairs.find(key).map(|(pairs, at)| pairs.pair(at).value)
+    /// Returns the work done by writes: the size of every pair that was ever added or removed, plus
+    /// [`PAIR_WORK_BYTES`] for each.
+    pub(super) fn work_bytes(&self) -> u64 {
+        self.sums.work_bytes
+    }
+
+    /// Returns the pair with `key`, or `None` if the key does not exist.
+    pub(super) fn pair(&self, key: &[u8]) -> Option<Pair<'_>> {
+        self.pairs.find(key).map(|(pairs, at)| pairs.pair(at))
     }
 
     /// Returns the value of `key` as owned bytes, for a response that may outlive later writes. Small values
@@ -120,66 +120,96 @@ impl Store {
         })
     }
 
-    /// Sets `key` to `value`.
+    /// Sets `key` to `value` and `lease` at `revision`. Calls `observe` with the previous and the new pair.
     ///
     /// # Panics
     /// If the key is longer than 65,535 bytes. [`super::check_write`] rejects such keys earlier.
-    pub(super) fn put(&mut self, key: &[u8], value: &[u8]) {
-        let pair = KeyValue { key, value };
-        self.sums.add(pair);
-        self.pairs.change(key, |pairs, at| match at {
-            Ok(at) => {
-                self.sums.subtract(pairs.pair(at));
-                pairs.replace(at, pair);
+    pub(super) fn put<R>(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        lease: LeaseId,
+        revision: Revision,
+        observe: impl FnOnce(Option<Hashed<'_>>, Hashed<'_>) -> R,
+    ) -> R {
+        self.pairs.change(key, |pairs, at| {
+            let previous = at.ok().map(|at| pairs.pair(at).hashed());
+            let (create_revision, version) = previous
+                .map_or((revision, 1), |Hashed { pair, .. }| (pair.create_revision, pair.version + 1));
+            let new = Pair { key, value, create_revision, mod_revision: revision, version, lease }.hashed();
+            self.sums.add(new);
+            previous.into_iter().for_each(|previous| self.sums.subtract(previous));
+            let result = observe(previous, new);
+            match at {
+                Ok(at) => pairs.replace(at, new.pair),
+                Err(at) => pairs.insert(at, new.pair),
             }
-            Err(at) => pairs.insert(at, pair),
-        });
+            result
+        })
     }
 
-    /// Inserts `key` if it sorts after all existing keys, and returns whether it did. This is faster than
+    /// Inserts `pair` if it sorts after all existing keys, and returns whether it did. This is faster than
     /// [`Store::put`] for sorted input.
-    ///
-    /// # Panics
-    /// If the key is longer than 65,535 bytes.
-    pub(super) fn push(&mut self, key: &[u8], value: &[u8]) -> bool {
-        let pair = KeyValue { key, value };
+    pub(super) fn push(&mut self, pair: Pair<'_>) -> bool {
         let is_above = self.pairs.push(|pairs| pairs.push(pair));
         if is_above {
-            self.sums.add(pair);
+            self.sums.add(pair.hashed());
         }
         is_above
     }
 
-    /// Removes `key`, and returns whether it existed.
-    pub(super) fn delete(&mut self, key: &[u8]) -> bool {
+    /// Removes `key` and calls `observe` with its pair. Returns `None` if the key does not exist.
+    pub(super) fn delete<R>(&mut self, key: &[u8], observe: impl FnOnce(Hashed<'_>) -> R) -> Option<R> {
         self.pairs.change(key, |pairs, at| {
-            let Ok(at) = at else { return false };
-            self.sums.subtract(pairs.pair(at));
+            let at = at.ok()?;
+            let previous = pairs.pair(at).hashed();
+            self.sums.subtract(previous);
+            let result = observe(previous);
             pairs.remove(at);
-            true
+            Some(result)
         })
     }
 
-    /// Returns one page of the key-value pairs whose keys start with `prefix` and sort after `after`.
-    ///
-    /// The page has at most `limit` and [`MAX_SCAN_PAIRS`] pairs, and at most [`MAX_SCAN_BYTES`] unless a
-    /// single pair is larger. It is empty only if no pairs are left or `limit` is 0.
-    pub(super) fn scan(&self, prefix: &[u8], after: Option<&[u8]>, limit: u32) -> StorePage {
-        let lower = match after {
-            Some(after) if after >= prefix => Bound::Excluded(after),
-            _ => Bound::Included(prefix),
-        };
-        let limit = limit.min(MAX_SCAN_PAIRS) as usize;
-        let (mut pairs, mut bytes) = (Vec::new(), 0);
-        let found = self.pairs.range(lower).map(|(pairs, at)| pairs.pair(at));
-        for pair in found.take_while(|pair| pair.key.starts_with(prefix)) {
-            bytes += pair.len();
-            if pairs.len() == limit || (bytes > MAX_SCAN_BYTES && !pairs.is_empty()) {
-                return StorePage { pairs, more: true };
-            }
-            pairs.push((Bytes::copy_from_slice(pair.key), Bytes::copy_from_slice(pair.value)));
+    /// Returns the ranks of the pairs in `keys`. A pair's rank is the number of pairs before it.
+    pub(super) fn ranks(&self, keys: &KeyRange) -> Range<usize> {
+        let start = self.pairs.rank(&keys.start);
+        start..match &keys.end {
+            RangeEnd::Single => start + usize::from(self.pairs.find(&keys.start).is_some()),
+            RangeEnd::Before(end) => self.pairs.rank(end).max(start),
+            RangeEnd::Unbounded => self.len(),
         }
-        StorePage { pairs, more: false }
+    }
+
+    /// Returns the pairs with these ranks, in ascending key order.
+    pub(super) fn ascending(&self, ranks: Range<usize>) -> impl Iterator<Item = Pair<'_>> {
+        let first = self.pairs.nth(ranks.start).into_iter();
+        first.flat_map(|(pairs, at)| self.starting_at(pairs.key(at))).take(ranks.len())
+    }
+
+    /// Returns the pairs with these ranks, in descending key order.
+    pub(super) fn descending(&self, ranks: Range<usize>) -> impl Iterator<Item = Pair<'_>> {
+        let mut end = ranks.end;
+        let leaves = std::iter::from_fn(move || {
+            let (pairs, last) = self.pairs.nth(end.checked_sub(1)?)?;
+            end -= last + 1;
+            Some((0..=last).rev().map(move |at| pairs.pair(at)))
+        });
+        leaves.flatten().take(ranks.len())
+    }
+
+    /// Returns the pairs from `key` onwards, in ascending key order.
+    pub(super) fn starting_at<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = Pair<'a>> + use<'a> {
+        self.pairs.range(Bound::Included(key)).map(|(pairs, at)| pairs.pair(at))
+    }
+
+    /// Returns the pairs in `span`, in ascending key order.
+    pub(super) fn within(&self, span: &Span) -> impl Iterator<Item = Pair<'_>> {
+        self.starting_at(&span.start).take_while(|pair| span.ends_after(pair.key))
+    }
+
+    /// Returns the number of keys in `span`, which must not be inverted.
+    pub(super) fn count(&self, span: &Span) -> usize {
+        span.end.as_ref().map_or(self.len(), |end| self.pairs.rank(end)) - self.pairs.rank(&span.start)
     }
 
     /// Consumes the store and returns its leaves in key order.
@@ -191,7 +221,7 @@ impl Store {
     #[cfg(test)]
     pub(super) fn recomputed_digest(&self) -> u64 {
         let mut sums = Sums::default();
-        self.pairs.range(Bound::Unbounded).for_each(|(pairs, at)| sums.add(pairs.pair(at)));
+        self.pairs.range(Bound::Unbounded).for_each(|(pairs, at)| sums.add(pairs.pair(at).hashed()));
         sums.digest
     }
 }
@@ -205,23 +235,15 @@ mod tests {
     type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
     fn pairs(store: &Store) -> Model {
-        let page = store.scan(b"", None, u32::MAX);
-        assert!(!page.more);
-        page.pairs.into_iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
+        store.starting_at(b"").map(|pair| (pair.key.to_vec(), pair.value.to_vec())).collect()
     }
 
-    /// Scans `prefix` in pages of `limit` pairs, as a client would.
-    fn paged(store: &Store, prefix: &[u8], limit: u32) -> Vec<(Bytes, Bytes)> {
-        let mut pairs: Vec<(Bytes, Bytes)> = Vec::new();
-        loop {
-            let after = pairs.last().map(|(key, _)| key.clone());
-            let page = store.scan(prefix, after.as_deref(), limit);
-            assert!(page.pairs.len() <= limit as usize && (!page.more || page.pairs.len() == limit as usize));
-            pairs.extend(page.pairs);
-            if !page.more {
-                return pairs;
-            }
-        }
+    fn put(store: &mut Store, key: &[u8], value: &[u8]) {
+        store.put(key, value, LeaseId::NONE, Revision(2), |_, _| ());
+    }
+
+    fn delete(store: &mut Store, key: &[u8]) -> bool {
+        store.delete(key, |_| ()).is_some()
     }
 
     /// Generates short keys from a small alphabet, so that keys repeat and share prefixes.
@@ -244,12 +266,12 @@ mod tests {
             for (key, value) in changes {
                 match value {
                     Some(value) => {
-                        store.put(&key, &value);
+                        put(&mut store, &key, &value);
                         model.insert(key.clone(), value);
                     }
-                    None => prop_assert_eq!(store.delete(&key), model.remove(&key).is_some()),
+                    None => prop_assert_eq!(delete(&mut store, &key), model.remove(&key).is_some()),
                 }
-                prop_assert_eq!(store.get(&key).map(<[u8]>::to_vec), model.get(&key).cloned());
+                prop_assert_eq!(store.pair(&key).map(|pair| pair.value.to_vec()), model.get(&key).cloned());
                 prop_assert_eq!(store.get_shared(&key).map(Vec::from), model.get(&key).cloned());
             }
             store.pairs.clone().into_leaves().for_each(|leaf| leaf.check());
@@ -261,19 +283,16 @@ mod tests {
         }
 
         #[test]
-        fn scan_by_any_prefix_and_page_size_equals_the_model(
-            keys in prop::collection::btree_set(key(), 0..80), prefix in prop::option::of(key())
+        fn range_in_either_direction_equals_the_model(
+            model in prop::collection::btree_map(key(), value(), 0..200), start in key(), end in key()
         ) {
-            let prefix = prefix.unwrap_or_default();
             let mut store = Store::default();
-            for key in &keys {
-                store.put(key, b"value");
-            }
-            let expected: Vec<_> = keys.iter().filter(|key| key.starts_with(&prefix)).collect();
-            for limit in 1..=keys.len() as u32 + 1 {
-                let pairs = paged(&store, &prefix, limit);
-                prop_assert!(pairs.iter().map(|(key, _)| key).eq(expected.iter().copied()));
-            }
+            model.iter().for_each(|(key, value)| put(&mut store, key, value));
+            let expected: Vec<&[u8]> = model.keys().filter(|key| (&start..&end).contains(key)).map(|key| &key[..]).collect();
+            let ranks = store.ranks(&KeyRange { start: start.into(), end: RangeEnd::Before(end.into()) });
+            prop_assert_eq!(ranks.len(), expected.len());
+            prop_assert!(store.ascending(ranks.clone()).map(|pair| pair.key).eq(expected.iter().copied()));
+            prop_assert!(store.descending(ranks).map(|pair| pair.key).eq(expected.iter().rev().copied()));
         }
     }
 
@@ -281,12 +300,12 @@ mod tests {
     fn clone_does_not_see_later_changes() {
         let mut store = Store::default();
         for number in 0..5000_u32 {
-            store.put(&number.to_be_bytes(), b"before");
+            put(&mut store, &number.to_be_bytes(), b"before");
         }
         let (clone, before, digest) = (store.clone(), pairs(&store), store.digest());
         for number in (0..6000_u32).step_by(3) {
-            store.put(&number.to_be_bytes(), b"after");
-            store.delete(&(number + 1).to_be_bytes());
+            put(&mut store, &number.to_be_bytes(), b"after");
+            delete(&mut store, &(number + 1).to_be_bytes());
         }
         assert_eq!(pairs(&clone), before);
         assert_eq!((clone.digest(), clone.recomputed_digest()), (digest, digest));
@@ -296,65 +315,30 @@ mod tests {
     #[test]
     fn large_value_is_shared_and_unaffected_by_later_writes() {
         let mut store = Store::default();
-        store.put(b"large", &[1; SHARED_BYTES]);
+        put(&mut store, b"large", &[1; SHARED_BYTES]);
         let [one, other] = [(), ()].map(|()| store.get_shared(b"large").unwrap());
         assert_eq!(one.as_ptr(), other.as_ptr());
-        store.put(b"large", &[2; SHARED_BYTES]);
-        assert_eq!((&one[..], store.get(b"large")), (&[1; SHARED_BYTES][..], Some(&[2; SHARED_BYTES][..])));
+        put(&mut store, b"large", &[2; SHARED_BYTES]);
+        assert_eq!(
+            (&one[..], store.pair(b"large").map(|pair| pair.value)),
+            (&[1; SHARED_BYTES][..], Some(&[2; SHARED_BYTES][..]))
+        );
     }
 
     #[test]
     fn digest_is_independent_of_write_order() {
         let (mut upwards, mut downwards) = (Store::default(), Store::default());
         for number in 0..1000_u32 {
-            upwards.put(&number.to_be_bytes(), b"x");
-            downwards.put(&(999 - number).to_be_bytes(), b"another");
+            put(&mut upwards, &number.to_be_bytes(), b"x");
+            put(&mut upwards, &number.to_be_bytes(), b"x");
+            put(&mut downwards, &(999 - number).to_be_bytes(), b"another");
         }
         assert_ne!(upwards.digest(), downwards.digest());
         for number in 0..1000_u32 {
-            downwards.put(&number.to_be_bytes(), b"x");
+            put(&mut downwards, &number.to_be_bytes(), b"x");
         }
         assert_eq!(upwards.digest(), downwards.digest());
-        downwards.delete(&[0; 4]);
+        delete(&mut downwards, &[0; 4]);
         assert_ne!(upwards.digest(), downwards.digest());
-    }
-
-    #[test]
-    fn scan_page_is_full_at_the_byte_limit_but_never_empty() {
-        let mut store = Store::default();
-        let half = vec![7; MAX_SCAN_BYTES / 2 - 1];
-        store.put(b"a", &half);
-        store.put(b"b", &half);
-        store.put(b"c", &vec![7; MAX_SCAN_BYTES]);
-        store.put(b"d", b"");
-        let keys = |after: Option<&[u8]>| {
-            let page = store.scan(b"", after, u32::MAX);
-            (page.pairs.iter().map(|(key, _)| key[0]).collect::<Vec<_>>(), page.more)
-        };
-        assert_eq!(keys(None), (b"ab".to_vec(), true));
-        assert_eq!(keys(Some(b"b")), (b"c".to_vec(), true));
-        assert_eq!(keys(Some(b"c")), (b"d".to_vec(), false));
-    }
-
-    #[test]
-    fn scan_stops_at_the_protocol_pair_limit() {
-        let mut store = Store::default();
-        for number in 0..=MAX_SCAN_PAIRS {
-            store.put(&number.to_be_bytes(), b"");
-        }
-        let page = store.scan(b"", None, u32::MAX);
-        assert_eq!((page.pairs.len(), page.more), (MAX_SCAN_PAIRS as usize, true));
-        assert_eq!(store.scan(b"", None, 0), StorePage { pairs: Vec::new(), more: true });
-        assert_eq!(store.scan(b"none", None, 0), StorePage { pairs: Vec::new(), more: false });
-    }
-
-    #[test]
-    fn scan_after_a_key_outside_the_prefix_stays_within_the_prefix() {
-        let mut store = Store::default();
-        store.put(b"ab", b"");
-        store.put(b"b1", b"");
-        assert_eq!(store.scan(b"b", Some(b"a"), 9).pairs.len(), 1);
-        assert_eq!(store.scan(b"b", Some(b"c"), 9).pairs.len(), 0);
-        assert_eq!(store.scan(b"b", Some(b"b"), 9).pairs.len(), 1);
     }
 }

@@ -6,6 +6,8 @@
 //! branches above it. This lets the event loop take a snapshot instantly and keep writing while another
 //! thread saves it. Cloning a `BTreeMap` would instead block the loop while every item is copied.
 //!
+//! Each branch knows how many items are below it, so the number of items in any range takes two descents.
+//!
 //! The [`Leaf`] trait defines how items are stored: packed into one buffer for the key-value data
 //! ([`super::key_values`]), or in a vector for small maps.
 //!
@@ -22,6 +24,8 @@ use std::ops::Bound;
 use std::slice;
 use std::sync::Arc;
 use std::vec;
+
+use smallvec::SmallVec;
 
 /// The maximum number of children in a branch, or items in a `Vec` leaf. At this width, a node can be copied
 /// in microseconds, and a tree of depth four holds ten million items.
@@ -68,11 +72,9 @@ pub(crate) trait Leaf: Clone + Default {
 /// Invariants:
 /// - All leaves are at the same depth. Only the root of an empty tree may be an empty leaf.
 /// - A branch has 1 to [`MAX_WIDTH`] children, and at least 2 if it is the root.
-/// - `len` is the total number of items.
 #[derive(Clone)]
 pub(crate) struct Tree<L: Leaf> {
     root: Arc<TreeNode<L>>,
-    len: usize,
 }
 
 #[derive(Clone)]
@@ -86,10 +88,12 @@ enum TreeNode<L: Leaf> {
 /// Invariants:
 /// - There is one fewer separator than children, and separators are strictly ascending.
 /// - Every key in `children[i]` is at least `separators[i - 1]` and less than `separators[i]`.
+/// - `len` is the number of items in all leaves below the branch.
 #[derive(Clone)]
 struct Branch<L: Leaf> {
     separators: Vec<L::Separator>,
     children: Vec<Arc<TreeNode<L>>>,
+    len: usize,
 }
 
 /// The result of splitting a node: a separator key, and the new node to its right.
@@ -147,14 +151,41 @@ impl<L: Leaf> Iterator for Leaves<L> {
 
 impl<L: Leaf> Default for Tree<L> {
     fn default() -> Self {
-        Self { root: Arc::new(TreeNode::Leaf(L::default())), len: 0 }
+        Self { root: Arc::new(TreeNode::Leaf(L::default())) }
     }
 }
 
 impl<L: Leaf> Tree<L> {
     /// Returns the number of items.
     pub(crate) fn len(&self) -> usize {
-        self.len
+        self.root.len()
+    }
+
+    /// Returns the number of items whose keys are less than `key`.
+    pub(crate) fn rank(&self, key: &L::Key) -> usize {
+        let (mut node, mut rank) = (&*self.root, 0);
+        loop {
+            match node {
+                TreeNode::Branch(branch) => {
+                    let at = branch.child_with(key);
+                    rank += count(&branch.children[..at]);
+                    node = &branch.children[at];
+                }
+                TreeNode::Leaf(leaf) => return rank + position(leaf, key).unwrap_or_else(|at| at),
+            }
+        }
+    }
+
+    /// Returns the leaf and position of the item that has `rank` items before it.
+    pub(crate) fn nth(&self, mut rank: usize) -> Option<(&L, usize)> {
+        let mut nodes = slice::from_ref(&self.root).iter();
+        loop {
+            match &**nodes.next()? {
+                node if rank >= node.len() => rank -= node.len(),
+                TreeNode::Branch(branch) => nodes = branch.children.iter(),
+                TreeNode::Leaf(leaf) => return Some((leaf, rank)),
+            }
+        }
     }
 
     /// Returns the leaf that contains `key`, and the item's position in that leaf.
@@ -204,11 +235,13 @@ impl<L: Leaf> Tree<L> {
         key: Option<&L::Key>,
         act: impl FnOnce(&mut L, Result<usize, usize>) -> R,
     ) -> R {
+        let mut path = SmallVec::<[usize; 8]>::new();
         let mut node = Arc::make_mut(&mut self.root);
         let leaf = loop {
             match node {
                 TreeNode::Branch(branch) => {
                     let at = branch.way_to(key);
+                    path.push(at);
                     node = Arc::make_mut(&mut branch.children[at]);
                 }
                 TreeNode::Leaf(leaf) => break leaf,
@@ -218,15 +251,29 @@ impl<L: Leaf> Tree<L> {
         let at = key.map_or(Err(before), |key| position(leaf, key));
         let result = act(leaf, at);
         let after = leaf.len();
-        self.len = self.len - before + after;
-        // Most changes affect only the leaf, so the path to it is not recorded. A split or removal descends
-        // from the root a second time to rebalance the tree.
-        if let Some(right) = leaf.split(at.unwrap_or_else(|at| at)) {
+        let right = leaf.split(at.unwrap_or_else(|at| at));
+        // Most changes affect only the leaf. The others descend from the root again.
+        if after != before {
+            self.recount(&path, before, after);
+        }
+        if let Some(right) = right {
             self.add_leaf(key, right);
         } else if after < before {
             self.tidy(key);
         }
         result
+    }
+
+    /// Updates the branches on `path` after the leaf at its end went from `before` to `after` items.
+    fn recount(&mut self, path: &[usize], before: usize, after: usize) {
+        let mut node = &mut self.root;
+        for at in path {
+            let TreeNode::Branch(branch) = Arc::make_mut(node) else {
+                unreachable!("a path leads through branches")
+            };
+            branch.len = branch.len + after - before;
+            node = &mut branch.children[*at];
+        }
     }
 
     /// Inserts `leaf`, which was split off the leaf for `key`. Adds a new root if the old root splits.
@@ -238,7 +285,7 @@ impl<L: Leaf> Tree<L> {
         };
         if let Some((separator, upper)) = upper {
             let children = vec![Arc::clone(&self.root), Arc::new(upper)];
-            self.root = Arc::new(TreeNode::Branch(Branch { separators: vec![separator], children }));
+            self.root = Arc::new(TreeNode::Branch(Branch::new(vec![separator], children)));
         }
     }
 
@@ -247,6 +294,11 @@ impl<L: Leaf> Tree<L> {
         if let TreeNode::Branch(branch) = Arc::make_mut(&mut self.root) {
             branch.tidy(key);
         }
+        self.shorten();
+    }
+
+    /// Removes roots that have only one child.
+    fn shorten(&mut self) {
         while let TreeNode::Branch(Branch { children, .. }) = &*self.root
             && let [only] = &children[..]
         {
@@ -286,7 +338,20 @@ impl<L: Leaf> Tree<L> {
     }
 }
 
+/// Returns the number of items in and below `nodes`.
+fn count<L: Leaf>(nodes: &[Arc<TreeNode<L>>]) -> usize {
+    nodes.iter().map(|node| node.len()).sum()
+}
+
 impl<L: Leaf> TreeNode<L> {
+    /// Returns the number of items in or below this node.
+    fn len(&self) -> usize {
+        match self {
+            TreeNode::Leaf(leaf) => leaf.len(),
+            TreeNode::Branch(branch) => branch.len,
+        }
+    }
+
     /// Returns the number of items in a leaf, or of children in a branch.
     fn width(&self) -> usize {
         match self {
@@ -317,6 +382,7 @@ impl<L: Leaf> TreeNode<L> {
                 branch.separators.push(separator);
                 branch.separators.extend(next.separators);
                 branch.children.extend(next.children);
+                branch.len += next.len;
             }
             _ => unreachable!("siblings are at the same depth"),
         }
@@ -324,6 +390,10 @@ impl<L: Leaf> TreeNode<L> {
 }
 
 impl<L: Leaf> Branch<L> {
+    fn new(separators: Vec<L::Separator>, children: Vec<Arc<TreeNode<L>>>) -> Self {
+        Self { len: count(&children), separators, children }
+    }
+
     /// Returns the index of the child whose range contains `key`.
     fn child_with(&self, key: &L::Key) -> usize {
         self.separators.partition_point(|separator| separator.borrow() <= key)
@@ -351,7 +421,9 @@ impl<L: Leaf> Branch<L> {
         let children = self.children.split_off(middle);
         let separators = self.separators.split_off(middle);
         let separator = self.separators.pop().expect("every child except the first has a separator");
-        Some((separator, TreeNode::Branch(Branch { separators, children })))
+        let upper = Branch::new(separators, children);
+        self.len -= upper.len;
+        Some((separator, TreeNode::Branch(upper)))
     }
 
     /// Rebalances the path to `key` from the bottom up: removes an empty child, or merges a sparse child with
@@ -485,6 +557,27 @@ impl<T: Keyed> Tree<Vec<T>> {
         self.change(key, |items, at| at.ok().map(|at| items.remove(at)))
     }
 
+    /// Removes all items before `key`, which must be in the tree. Whole subtrees are cut off, so the work
+    /// beyond freeing them is logarithmic.
+    pub(crate) fn remove_before(&mut self, key: &T::Key) {
+        let mut removed = self.rank(key);
+        let mut node = Arc::make_mut(&mut self.root);
+        loop {
+            match node {
+                TreeNode::Branch(branch) => {
+                    let at = branch.child_with(key);
+                    branch.len -= removed;
+                    removed -= count(&branch.children[..at]);
+                    branch.children.drain(..at);
+                    branch.separators.drain(..at);
+                    node = Arc::make_mut(&mut branch.children[0]);
+                }
+                TreeNode::Leaf(items) => break drop(items.drain(..removed)),
+            }
+        }
+        self.shorten();
+    }
+
     /// Returns an iterator over all items in ascending key order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
         self.range(Bound::Unbounded).map(|(items, at)| &items[at])
@@ -521,6 +614,7 @@ mod tests {
                 let least = if root { 2 } else { 1 };
                 assert!((least..=MAX_WIDTH).contains(&branch.children.len()));
                 assert_eq!(branch.separators.len() + 1, branch.children.len());
+                assert_eq!(branch.len, count(&branch.children));
                 let resource = |at: usize| branch.separators.get(at).copied();
                 let depths: Vec<usize> = (0..branch.children.len())
                     .map(|at| {
@@ -594,6 +688,8 @@ mod tests {
                 prop_assert!(tree.range(lower).map(|(items, at)| items[at].0).eq(expected));
             }
             prop_assert_eq!(tree.get(&from).is_some(), keys.contains(&from));
+            prop_assert_eq!(tree.rank(&from), keys.range(..from).count());
+            prop_assert_eq!(tree.nth(tree.rank(&from)).map(|(items, at)| &items[at].0), keys.range(from..).next());
         }
     }
 
@@ -620,6 +716,19 @@ mod tests {
             assert!(items.iter().copied().eq(model.iter().map(|(key, value)| (*key, *value))));
             assert_same(&clone, &model);
         }
+    }
+
+    #[test]
+    fn remove_before_keeps_the_later_items_and_does_not_affect_clones() {
+        let mut tree = Pairs::default();
+        let all: BTreeMap<u16, u32> = (0..10_000).map(|key| (key, 0)).collect();
+        all.iter().for_each(|(key, value)| _ = tree.insert((*key, *value)));
+        let clone = tree.clone();
+        for first in [0, 1, 64, 2047, 2048, 9000, 9999] {
+            tree.remove_before(&first);
+            assert_same(&tree, &all.clone().split_off(&first));
+        }
+        assert_same(&clone, &all);
     }
 
     #[test]

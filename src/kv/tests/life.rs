@@ -72,7 +72,7 @@ fn overdue_session_keeps_its_results_until_it_is_expired() {
     applier.put(&client, 1);
     applier.at(9 * LIFETIME_MS);
     assert_eq!(applier.put(&client, 1), cached(1));
-    assert_eq!(applier.put(&client, 2), done(3));
+    assert_eq!(applier.put(&client, 2), done(2));
     assert_eq!(applier.expire(), 0, "the session was just written to");
 }
 
@@ -106,12 +106,12 @@ fn one_entry_expires_at_most_a_thousand_sessions() {
     let mut machine = StateMachine::new(SessionLimits::STANDARD);
     let count = sessions::MAX_EXPIRED_PER_ENTRY as u64 + 1;
     for nonce in 1..=count {
-        machine.apply(Revision(nonce), ClusterTime::ZERO, Command::Write(put(&ephemeral(0, nonce), 1)));
+        machine.apply(LogIndex(nonce), ClusterTime::ZERO, Command::Write(put(&ephemeral(0, nonce), 1)));
     }
     let late = ClusterTime(600_001);
-    for (revision, expired) in [(count + 1, sessions::MAX_EXPIRED_PER_ENTRY), (count + 2, 1)] {
+    for (index, expired) in [(count + 1, sessions::MAX_EXPIRED_PER_ENTRY), (count + 2, 1)] {
         assert!(machine.next_expiry() <= late);
-        let applied = machine.apply(Revision(revision), late, Command::ExpireSessions);
+        let applied = machine.apply(LogIndex(index), late, Command::ExpireSessions);
         assert_eq!(applied, Applied::Expired { count: expired });
     }
     assert!(machine.next_expiry() > late);
@@ -130,10 +130,10 @@ fn closed_named_session_is_reopened_by_the_next_write() {
     let (mut applier, client) = (Applier::new(), named("one"));
     applier.put(&client, 7);
     let closer = ephemeral(0, 1);
-    assert_eq!(applier.close(&closer, 1, &client), done(2));
-    assert_eq!(applier.close(&closer, 2, &client), not_found(3));
+    assert_eq!(applier.close(&closer, 1, &client), done(1));
+    assert_eq!(applier.close(&closer, 2, &client), not_found(1));
     assert_eq!(applier.machine.sessions(), []);
-    assert_eq!(applier.put(&client, 1), done(4));
+    assert_eq!(applier.put(&client, 1), done(2));
 }
 
 #[test]
@@ -141,18 +141,18 @@ fn retried_close_is_cached_and_does_not_close_a_reopened_session() {
     let (mut applier, client) = (Applier::new(), named("one"));
     applier.put(&client, 1);
     for closer in [ephemeral(0, 1), named("two")] {
-        let revision = applier.machine.revision().0 + 1;
-        assert_eq!(applier.close(&closer, 1, &client), done(revision));
+        let changes = applier.machine.revision().0 - 1;
+        assert_eq!(applier.close(&closer, 1, &client), done(changes));
         assert_eq!(
             applier.close(&closer, 1, &client),
-            cached(revision),
+            cached(changes),
             "the retry reports that the session existed"
         );
-        assert_eq!(applier.put(&client, 1), done(revision + 2));
-        assert_eq!(applier.close(&closer, 1, &client), cached(revision));
+        assert_eq!(applier.put(&client, 1), done(changes + 1));
+        assert_eq!(applier.close(&closer, 1, &client), cached(changes));
         assert_eq!(
             applier.put(&client, 1),
-            cached(revision + 2),
+            cached(changes + 1),
             "the reopened session must survive the retry"
         );
         assert_eq!(applier.close(&closer, 1, &named("other")), REUSED);
@@ -171,12 +171,12 @@ fn named_session_cannot_close_itself() {
 fn closed_ephemeral_session_rejects_late_retries() {
     let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     applier.put(&client, 1);
-    assert_eq!(applier.close(&client, 2, &client), done(2));
+    assert_eq!(applier.close(&client, 2, &client), done(1));
     assert_eq!((applier.machine.kept_bytes(), applier.machine.session_count()), (0, 0));
     assert_eq!(applier.put(&client, 1), expired(0, false));
     assert_eq!(applier.put(&client, 3), expired(0, false));
     assert_eq!(applier.close(&client, 2, &client), expired(0, false));
-    assert_eq!(applier.close(&ephemeral(0, 2), 1, &client), not_found(6));
+    assert_eq!(applier.close(&ephemeral(0, 2), 1, &client), not_found(1));
     assert_eq!(applier.at(LIFETIME_MS).expire(), 0);
     assert_eq!(applier.at(LIFETIME_MS + 1).expire(), 2, "the closed id and the other session expire");
     assert_eq!(applier.put(&client, 1), expired(LIFETIME_MS + 1, false));
@@ -204,7 +204,7 @@ fn session_list_shows_named_sessions_sorted_by_name() {
     let names: Vec<_> = infos.iter().map(|info| info.name.to_string()).collect();
     assert_eq!(names, ["one", "two"]);
     let (last, revision) = (infos[1].last_sequence, infos[1].last_write);
-    assert_eq!((last, revision, infos[1].kept_results), (Sequence(9), Revision(4), 2));
+    assert_eq!((last, revision, infos[1].kept_results), (Sequence(9), Revision(5), 2));
 }
 
 // Tests of the session quotas.
@@ -222,10 +222,10 @@ fn new_session_at_the_limit_is_busy_until_another_can_be_evicted() {
         None,
         "a Busy write must not be applied"
     );
-    assert_eq!(applier.put(&ephemeral(0, 1), 2), done(5), "open sessions can still write");
-    assert_eq!(applier.put(&named("one"), 1), done(6), "named sessions have a separate quota");
+    assert_eq!(applier.put(&ephemeral(0, 1), 2), done(4), "open sessions can still write");
+    assert_eq!(applier.put(&named("one"), 1), done(5), "named sessions have a separate quota");
     assert!(is_busy(&applier.at(2 + GRACE_MS).put(&late, 1)));
-    assert_eq!(applier.at(3 + GRACE_MS).put(&late, 1), done(8));
+    assert_eq!(applier.at(3 + GRACE_MS).put(&late, 1), done(6));
     assert_eq!(
         applier.put(&ephemeral(0, 2), 1),
         expired(3 + GRACE_MS, false),
@@ -247,12 +247,12 @@ fn closed_id_is_evicted_first_but_only_after_its_grace_period() {
     assert!(applier.at(now_ms).machine.resources()[0].used == 3, "a closed id counts towards the quota");
     assert_eq!(
         applier.put(&ephemeral(now_ms, 4), 1),
-        done(5),
+        done(4),
         "only the idle session is past its grace period"
     );
     assert_eq!(applier.put(&idle, 1), expired(now_ms, false));
     let now_ms = 2 + GRACE_MS;
-    assert_eq!(applier.at(now_ms).put(&ephemeral(now_ms, 5), 1), done(7));
+    assert_eq!(applier.at(now_ms).put(&ephemeral(now_ms, 5), 1), done(5));
     assert_eq!(applier.put(&closed, 1), expired(now_ms, false), "the write must not be applied again");
     assert_eq!(applier.put(&other, 1), cached(3));
 }
@@ -264,8 +264,8 @@ fn new_named_session_at_the_limit_is_busy_until_one_is_closed() {
     applier.put(&named("two"), 1);
     let Applied::Rejected(RequestError::Busy(message)) = applier.put(&named("three"), 1) else { panic!() };
     assert!(message.contains("kv_client session close"), "{message}");
-    assert_eq!(applier.close(&ephemeral(0, 1), 1, &named("one")), done(4));
-    assert_eq!(applier.put(&named("three"), 1), done(5));
+    assert_eq!(applier.close(&ephemeral(0, 1), 1, &named("one")), done(2));
+    assert_eq!(applier.put(&named("three"), 1), done(3));
 }
 
 #[test]
@@ -280,7 +280,7 @@ fn write_at_the_result_limit_is_busy_until_results_are_acknowledged() {
     assert_eq!(applier.machine.get(error.operation.key().unwrap()), None, "a Busy write must not be applied");
     assert_eq!(
         applier.put(&ephemeral(0, 1), 5),
-        done(12),
+        done(11),
         "the result replaces an older one in a full window"
     );
     assert_eq!(
@@ -288,7 +288,7 @@ fn write_at_the_result_limit_is_busy_until_results_are_acknowledged() {
         cached(8),
         "the acknowledgement frees three results"
     );
-    assert_eq!(applier.write(error), done(14));
+    assert_eq!(applier.write(error), done(12));
 }
 
 #[test]
@@ -319,8 +319,8 @@ fn steady_stream_of_new_clients_is_accepted_without_duplicate_writes() {
     let mut machine =
         StateMachine::new(SessionLimits { ephemeral: ephemeral_quota, ..SessionLimits::STANDARD });
     let mut apply = |now_ms, command| {
-        let revision = Revision(machine.revision().0 + 1);
-        let applied = machine.apply(revision, ClusterTime(now_ms), command);
+        let index = machine.index().next();
+        let applied = machine.apply(index, ClusterTime(now_ms), command);
         assert!(machine.resources().iter().all(|resource| resource.used <= resource.limit));
         let expiry = machine.next_expiry();
         (applied, expiry)
@@ -371,8 +371,8 @@ fn resources_show_usage_and_limit_of_both_session_kinds() {
     let shown: Vec<_> =
         resources.iter().map(|resource| (&*resource.name, resource.used, resource.limit)).collect();
     let ephemeral = [("library_sessions", 2, 3), ("library_kept_bytes", 128, 640)];
-    let named = [("named_sessions", 1, 2), ("named_kept_bytes", 64, 2000)];
-    assert_eq!(shown, [ephemeral, named].concat());
+    let named = [("named_sessions", 1, 2), ("named_kept_bytes", 64, 2000), ("leases", 0, 1 << 18)];
+    assert_eq!(shown, [&ephemeral[..], &named].concat());
 }
 
 #[test]
@@ -383,6 +383,7 @@ fn largest_session_list_fits_in_one_response() {
     let info = SessionInfo { name, last_sequence: Sequence(1), kept_results: 1, last_write: Revision(1) };
     let body = ResponseBody::Sessions(vec![info; SessionLimits::STANDARD.named.sessions]);
     let mut out = crate::wire::Writer::new();
-    Response { id: 1, revision: Revision(1), body }.encode(&mut out);
+    Response { id: 1, revision: Revision(1), index: LogIndex(50), term: crate::types::Term(3), body }
+        .encode(&mut out);
     assert!(out.len() <= MAX_CLIENT_FRAME_BYTES as usize, "{}", out.len());
 }

@@ -5,10 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 use crate::time::Duration;
-use crate::types::{ClientId, ClientName};
+use crate::types::account::Account;
+use crate::types::{ClientId, ClientName, Sequence};
+use crate::wire::client::{Command, Operation};
+use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 mod accounts;
+mod bounds;
+mod driver;
+mod leases;
 mod life;
+mod model;
+mod scenarios;
 
 const LIFETIME_MS: u64 = 1000;
 const GRACE_MS: u64 = 250;
@@ -22,7 +30,7 @@ const SMALL: SessionLimits = SessionLimits {
     named: Quota { sessions: 2, kept_bytes: 2000 },
 };
 
-/// A test driver that applies each command at the next revision and the cluster time `now_ms`.
+/// A test driver that applies each command at the next log index and the cluster time `now_ms`.
 struct Applier {
     machine: StateMachine,
     now_ms: u64,
@@ -39,9 +47,9 @@ impl Applier {
     }
 
     fn apply(&mut self, command: Command) -> Applied {
-        let revision = Revision(self.machine.revision().0 + 1);
-        let applied = self.machine.apply(revision, ClusterTime(self.now_ms), command);
-        assert_eq!(self.machine.store.digest(), self.machine.store.recomputed_digest());
+        let index = self.machine.index().next();
+        let applied = self.machine.apply(index, ClusterTime(self.now_ms), command);
+        assert_eq!(self.machine.keyspace.store.digest(), self.machine.keyspace.store.recomputed_digest());
         assert_eq!(self.machine.sessions.digest(), self.machine.sessions.recomputed_digest());
         applied
     }
@@ -99,16 +107,17 @@ fn compare_and_set(expected: Option<&'static str>, new: &'static str) -> Operati
     Operation::CompareAndSet { key: bytes("key"), expected: expected.map(bytes), new: bytes(new) }
 }
 
-fn done(revision: u64) -> Applied {
-    Applied::Written { revision: Revision(revision), outcome: Outcome::Done, cached: false }
+/// Returns the result of a write after which the store has seen `changes` changes. So do the next two.
+fn done(changes: u64) -> Applied {
+    Applied::Written { revision: Revision(1 + changes), outcome: Outcome::Done, cached: false }
 }
 
-fn not_found(revision: u64) -> Applied {
-    Applied::Written { revision: Revision(revision), outcome: Outcome::NotFound, cached: false }
+fn not_found(changes: u64) -> Applied {
+    Applied::Written { revision: Revision(1 + changes), outcome: Outcome::NotFound, cached: false }
 }
 
-fn cached(revision: u64) -> Applied {
-    Applied::Written { revision: Revision(revision), outcome: Outcome::Done, cached: true }
+fn cached(changes: u64) -> Applied {
+    Applied::Written { revision: Revision(1 + changes), outcome: Outcome::Done, cached: true }
 }
 
 fn is_busy(applied: &Applied) -> bool {
@@ -167,7 +176,7 @@ fn retried_delete_of_a_missing_key_gets_the_recorded_result() {
     assert!(applier.machine.get(b"key").is_some());
     assert_eq!(
         applier.write(write(&client, 3, Operation::Delete { key: Bytes::from_static(b"key") })),
-        done(4)
+        done(2)
     );
     assert_eq!(applier.machine.get(b"key"), None);
 }
@@ -225,7 +234,7 @@ fn recorded_returns_results_but_never_rejections() {
     let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
     assert_eq!(applier.machine.recorded(&put(&client, 1)), None);
     applier.put(&client, 1);
-    let recorded = Recorded { revision: Revision(1), outcome: Outcome::Done };
+    let recorded = Recorded { revision: Revision(2), outcome: Outcome::Done };
     assert_eq!(applier.machine.recorded(&put(&client, 1)), Some(recorded));
     let other = write(&client, 1, compare_and_set(None, "value"));
     assert_eq!(applier.machine.recorded(&other), None, "reused");
@@ -240,11 +249,11 @@ fn recorded_returns_results_but_never_rejections() {
 #[test]
 fn numbers_within_the_window_are_applied_in_any_order() {
     let (mut applier, client) = (Applier::new(), ephemeral(0, 1));
-    for (revision, sequence) in [(1, 3), (2, 1), (3, 4), (4, 2)] {
-        assert_eq!(applier.put(&client, sequence), done(revision));
+    for (changes, sequence) in [(1, 3), (2, 1), (3, 4), (4, 2)] {
+        assert_eq!(applier.put(&client, sequence), done(changes));
     }
-    for (revision, sequence) in [(4, 2), (3, 4), (2, 1), (1, 3)] {
-        assert_eq!(applier.put(&client, sequence), cached(revision));
+    for (changes, sequence) in [(4, 2), (3, 4), (2, 1), (1, 3)] {
+        assert_eq!(applier.put(&client, sequence), cached(changes));
     }
 }
 
@@ -263,8 +272,8 @@ fn results_beyond_the_window_are_forgotten_lowest_first() {
 fn standard_window_keeps_256_results_without_acknowledgements() {
     let (mut machine, client) = (StateMachine::new(SessionLimits::STANDARD), named("one"));
     let mut apply = |sequence| {
-        let revision = Revision(machine.revision().0 + 1);
-        machine.apply(revision, ClusterTime::ZERO, Command::Write(put(&client, sequence)))
+        let index = machine.index().next();
+        machine.apply(index, ClusterTime::ZERO, Command::Write(put(&client, sequence)))
     };
     for sequence in 1..=257 {
         assert_eq!(apply(sequence), done(sequence));
@@ -283,7 +292,7 @@ fn new_number_below_a_full_window_is_applied_once_and_not_kept() {
     assert_eq!(applier.put(&client, 5), done(5));
     assert_eq!(applier.put(&client, 5), FORGOTTEN);
     assert_eq!(applier.put(&client, 10), cached(1));
-    assert_eq!(applier.put(&client, 6), done(8), "6 is above the floor and was never applied");
+    assert_eq!(applier.put(&client, 6), done(6), "6 is above the floor and was never applied");
 }
 
 #[test]
@@ -299,7 +308,7 @@ fn acknowledgement_raises_the_floor_permanently() {
         "the client abandoned this write, so a late first attempt is rejected"
     );
     assert_eq!(applier.put(&client, 3), cached(2), "the lowest result that is still kept");
-    assert_eq!(applier.write(acknowledging(put(&client, 5), 1)), done(7), "an older acknowledgement");
+    assert_eq!(applier.write(acknowledging(put(&client, 5), 1)), done(4), "an older acknowledgement");
     assert_eq!(applier.put(&client, 2), FORGOTTEN);
 }
 
@@ -316,7 +325,7 @@ fn acknowledgement_of_the_write_itself_is_malformed_and_changes_nothing() {
     applier.put(&client, 1);
     assert!(is_malformed(&applier.write(acknowledging(put(&client, 2), 3))));
     assert_eq!(applier.put(&client, 1), cached(1));
-    assert_eq!(applier.put(&client, 2), done(4));
+    assert_eq!(applier.put(&client, 2), done(2));
 }
 
 #[test]
@@ -347,10 +356,11 @@ fn invalid_write_is_rejected_without_consulting_the_state() {
 // Tests of entry order, timestamps and determinism.
 
 #[test]
-fn entry_without_a_command_moves_revision_and_time() {
+fn entry_without_a_command_moves_index_and_time_but_not_the_revision() {
     let mut machine = StateMachine::new(SMALL);
-    machine.advance(Revision(1), ClusterTime(5));
-    assert_eq!((machine.revision(), machine.cluster_time()), (Revision(1), ClusterTime(5)));
+    machine.advance(LogIndex(1), ClusterTime(5));
+    assert_eq!((machine.index(), machine.cluster_time()), (LogIndex(1), ClusterTime(5)));
+    assert_eq!(machine.revision(), Revision::FIRST);
     assert_eq!(machine.next_expiry(), ClusterTime(5 + LIFETIME_MS / 4));
 }
 
@@ -358,34 +368,34 @@ fn entry_without_a_command_moves_revision_and_time() {
 #[should_panic(expected = "must be applied in order")]
 fn entry_applied_twice_panics() {
     let mut machine = StateMachine::new(SMALL);
-    machine.advance(Revision(1), ClusterTime(0));
-    machine.advance(Revision(1), ClusterTime(0));
+    machine.advance(LogIndex(1), ClusterTime(0));
+    machine.advance(LogIndex(1), ClusterTime(0));
 }
 
 #[test]
 #[should_panic(expected = "must be applied in order")]
 fn entry_skipped_panics() {
-    StateMachine::new(SMALL).advance(Revision(2), ClusterTime(0));
+    StateMachine::new(SMALL).advance(LogIndex(2), ClusterTime(0));
 }
 
 #[test]
 #[should_panic(expected = "is earlier than the cluster time")]
 fn decreasing_timestamp_panics() {
     let mut machine = StateMachine::new(SMALL);
-    machine.advance(Revision(1), ClusterTime(5));
-    machine.advance(Revision(2), ClusterTime(4));
+    machine.advance(LogIndex(1), ClusterTime(5));
+    machine.advance(LogIndex(2), ClusterTime(4));
 }
 
 #[test]
-fn digest_covers_data_sessions_revision_and_time() {
+fn digest_covers_data_sessions_index_and_time() {
     let mut base = Applier::new();
     base.put(&ephemeral(0, 1), 1);
     base.put(&ephemeral(0, 1), 2);
     let after = |command: Option<Command>, timestamp: u64| {
         let mut machine = base.machine.clone();
         match command {
-            Some(command) => drop(machine.apply(Revision(3), ClusterTime(timestamp), command)),
-            None => machine.advance(Revision(3), ClusterTime(timestamp)),
+            Some(command) => drop(machine.apply(LogIndex(3), ClusterTime(timestamp), command)),
+            None => machine.advance(LogIndex(3), ClusterTime(timestamp)),
         }
         machine.digest()
     };
@@ -424,7 +434,7 @@ fn clone_does_not_see_later_data_or_session_changes() {
     applier.close(&ephemeral(0, 1), 1, &client);
     assert_eq!((clone.digest(), clone.sessions().len()), (digest, 1));
     assert_eq!(clone.sessions.digest(), clone.sessions.recomputed_digest());
-    let applied = clone.apply(Revision(2), ClusterTime(0), Command::Write(put(&client, 1)));
+    let applied = clone.apply(LogIndex(2), ClusterTime(0), Command::Write(put(&client, 1)));
     assert_eq!(applied, cached(1));
 }
 
@@ -489,12 +499,14 @@ proptest! {
         for (now_ms, command) in dated(steps) {
             let before = applier.machine.clone();
             let applied = applier.at(now_ms).apply(command.clone());
-            let data_changed = applier.machine.store.digest() != before.store.digest();
+            let data_changed = applier.machine.keyspace.store.digest() != before.keyspace.store.digest();
             match (command.as_write(), applied) {
                 (Some(write), Applied::Written { revision, outcome, cached }) => {
                     let response = (write.operation.clone(), revision, outcome);
                     let key = (write.client.clone(), write.sequence);
-                    prop_assert_eq!(cached, before.recorded(write).is_some() && revision < applier.machine.revision());
+                    prop_assert_eq!(cached, before.recorded(write).is_some());
+                    let changed_key = !cached && write.operation.changed_key(&response.2);
+                    prop_assert_eq!(applier.machine.revision().0, before.revision().0 + u64::from(changed_key));
                     prop_assert!(!unused.contains(&write.client), "applied a write whose id was reported as unused");
                     wrote.insert(write.client.clone());
                     if cached {

@@ -15,16 +15,18 @@ mod reads;
 mod writes;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 pub(super) use pending::PendingRequest;
 
 use super::time::Timers;
-use super::transport::{ClientConnection, Responses, Waiter, busy};
+use super::transport::{ClientConnection, Header, Responses, Waiter, busy};
 use crate::kv::Applied;
 use crate::raft::{Log, ProposeError, Raft, ReadState};
 use crate::time::Instant;
 use crate::timer_wheel::TimerKey;
 use crate::types::account::Account;
+use crate::types::identity::Identity;
 use crate::types::{ClusterTime, LogIndex, Revision, Term};
 use crate::wire::client::{Command, Request, RequestError, ResponseBody, Write};
 use crate::wire::entry::Member;
@@ -36,9 +38,9 @@ use writes::{Waiters, Writes};
 /// The waiting requests of all clients.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    /// The account (client identity) of each connection that presented a certificate. Other connections are
+    /// The account and identity of each connection that presented a certificate. Other connections are
     /// anonymous.
-    accounts: BTreeMap<ClientConnection, Account>,
+    identities: BTreeMap<ClientConnection, (Account, Arc<Identity>)>,
     parking: Parking,
     reads: Reads,
     writes: Writes,
@@ -49,24 +51,24 @@ pub(super) struct Requests {
 
 // Connections and limits.
 impl Requests {
-    /// Records that the requests of a new connection count towards the limits of `account`.
-    pub(super) fn on_client_hello(&mut self, client: ClientConnection, account: Account) {
-        if account != Account::ANONYMOUS {
-            self.accounts.insert(client, account);
+    /// Records the identity of a new connection. Its requests count towards that identity's limits.
+    pub(super) fn on_client_hello(&mut self, client: ClientConnection, identity: Option<Identity>) {
+        if let Some(identity) = identity {
+            self.identities.insert(client, (Account::of(Some(&identity)), Arc::new(identity)));
         }
     }
 
-    /// Wraps a new request with its connection's account and the deadline until which it may wait for a
+    /// Wraps a new request with its connection's identity and the deadline until which it may wait for a
     /// leader.
     pub(super) fn accept(&self, now: Instant, client: ClientConnection, request: Request) -> PendingRequest {
-        let account = self.accounts.get(&client).copied().unwrap_or(Account::ANONYMOUS);
-        PendingRequest::new(now, client, account, request)
+        let (account, identity) = self.identities.get(&client).cloned().unzip();
+        PendingRequest::new(now, client, account.unwrap_or(Account::ANONYMOUS), identity, request)
     }
 
     /// Drops a closed connection's reads and its requests that were waiting for a leader. Its writes are
     /// already in the log, so they are kept.
     pub(super) fn on_client_gone(&mut self, client: ClientConnection, timers: &mut Timers) {
-        self.accounts.remove(&client);
+        self.identities.remove(&client);
         self.reads.on_client_gone(client);
         for timer in self.parking.take_of(client) {
             timers.cancel_parked(timer);
@@ -271,21 +273,22 @@ impl Requests {
         }
     }
 
-    /// Responds to the clients that wait for the command in this entry.
+    /// Responds to the clients that wait for the command that was just applied: the entry of `term` at
+    /// `header.index`.
     pub(super) fn on_command_applied(
         &mut self,
-        index: LogIndex,
+        header: Header,
         term: Term,
         applied: Applied,
         responses: &mut Responses,
     ) {
-        let waiters = self.take_waiters(index, term);
+        let waiters = self.take_waiters(header.index, term);
         if waiters.is_empty() {
             return;
         }
-        let (revision, body) = response_of(applied, Revision::from(index));
+        let (revision, body) = response_of(applied, header.revision);
         for waiter in waiters {
-            responses.at(revision).respond(waiter, body.clone());
+            responses.at(Header { revision, ..header }).respond(waiter, body.clone());
         }
     }
 
@@ -320,6 +323,9 @@ fn response_of(applied: Applied, revision: Revision) -> (Revision, ResponseBody)
             (revision, ResponseBody::Written { outcome, cached })
         }
         Applied::Rejected(error) => (revision, ResponseBody::Error(error)),
-        Applied::Expired { .. } => unreachable!("no client waits for a session expiry"),
+        Applied::InProgress => unreachable!("a response needs a completed entry"),
+        Applied::Expired { .. } | Applied::LeaseExpired(_) | Applied::Renewed { .. } => {
+            unreachable!("only writes wait here for their entry")
+        }
     }
 }

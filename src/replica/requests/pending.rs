@@ -1,9 +1,13 @@
 //! A request that has no response yet, and the counters that limit how many such requests can wait.
 
+use std::sync::Arc;
+
 use crate::replica::transport::{ClientConnection, Waiter};
 use crate::time::{Duration, Instant};
+use crate::types::Revision;
 use crate::types::account::{Account, Usage};
-use crate::wire::client::Request;
+use crate::types::identity::Identity;
+use crate::wire::client::{Operation, RangeEnd, Request, RequestBody};
 
 /// The maximum time that a request waits for a leader. After that, the client is better off trying another
 /// node.
@@ -14,6 +18,8 @@ const PARKING_TIME: Duration = Duration::from_millis(150);
 pub(crate) struct PendingRequest {
     pub(super) client: ClientConnection,
     pub(super) account: Account,
+    /// The sender's identity, or `None` for a plain-text client.
+    pub(crate) identity: Option<Arc<Identity>>,
     pub(crate) request: Request,
     /// The time until which the request may wait for a leader. It is set on arrival, so waiting a second time
     /// does not extend it.
@@ -21,12 +27,33 @@ pub(crate) struct PendingRequest {
 }
 
 impl PendingRequest {
-    pub(super) fn new(now: Instant, client: ClientConnection, account: Account, request: Request) -> Self {
+    pub(super) fn new(
+        now: Instant,
+        client: ClientConnection,
+        account: Account,
+        identity: Option<Arc<Identity>>,
+        request: Request,
+    ) -> Self {
         let time_left = Duration::from_millis(u64::from(request.time_left_ms));
         // Wait for at most three quarters of the client's remaining timeout, so that a rejection arrives in
         // time. A client that times out cannot know that its request had no effect.
         let may_wait = time_left - time_left / 4;
-        Self { client, account, leave_at: now + may_wait.min(PARKING_TIME), request }
+        Self { client, account, identity, leave_at: now + may_wait.min(PARKING_TIME), request }
+    }
+
+    /// Returns whether serving this request as a read may examine many keys. A write is served as a read if it
+    /// is a retry, and the results of a transaction are then computed again from the history.
+    pub(crate) fn is_scan(&self) -> bool {
+        match &self.request.body {
+            RequestBody::Range { range, .. } => {
+                range.keys.end != RangeEnd::Single || range.revision != Revision(0)
+            }
+            RequestBody::Write(write) => matches!(write.operation, Operation::Txn(_)),
+            RequestBody::LeaseInfo { keys, .. } => *keys,
+            RequestBody::ListLeases => true,
+            RequestBody::Read { .. } => true,
+            _ => false,
+        }
     }
 
     /// Returns the information needed to respond to this request.

@@ -6,10 +6,9 @@ use super::pending::{Backlog, PendingRequest};
 use crate::raft::ReadState;
 use crate::replica::transport::ClientConnection;
 use crate::types::LogIndex;
-use crate::wire::client::RequestBody;
 
-/// The pending reads. Retried writes of named sessions also wait here before their recorded result is
-/// returned.
+/// The pending reads. Retried transactions, and all retried writes of named sessions, also wait here before
+/// their recorded result is returned.
 ///
 /// A linearizable read (Raft thesis 6.4) passes through three queues:
 ///
@@ -67,8 +66,7 @@ impl Reads {
     }
 
     fn confirm(&mut self, index: LogIndex, read: PendingRequest) {
-        let is_scan = matches!(read.request.body, RequestBody::Scan { .. });
-        self.confirmed[usize::from(is_scan)].entry(index).or_default().push_back(read);
+        self.confirmed[usize::from(read.is_scan())].entry(index).or_default().push_back(read);
     }
 
     /// Returns whether any read still needs a read index to be requested.

@@ -265,11 +265,7 @@ impl<D: Disk> Snapshots<D> {
     /// Starts writing a snapshot of `state` in the background.
     pub(super) fn begin(&mut self, raft: &Raft, storage: &mut Storage<D>, state: &StateMachine) {
         let Some(snapshot) = raft.next_snapshot() else { return };
-        assert_eq!(
-            state.revision(),
-            snapshot.index.into(),
-            "the state machine must be at the snapshot's index"
-        );
+        assert_eq!(state.index(), snapshot.index, "the state machine must be at the snapshot's index");
         let (state, log_bytes) = (state.clone(), std::mem::take(&mut self.log_bytes));
         self.work = SnapshotWork::Writing { index: snapshot.index, log_bytes };
         let (expected_bytes, slice_bytes) = (state.snapshot_bytes(), self.options.slice_bytes);

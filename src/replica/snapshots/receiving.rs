@@ -164,7 +164,7 @@ impl<D: Disk> Snapshots<D> {
             unreachable!("the last chunk was just received");
         };
         match reader.finish() {
-            Ok(state) if state.revision() == id.index.into() => {
+            Ok(state) if state.index() == id.index => {
                 self.work = SnapshotWork::Received(ReceivedSnapshot { id, from, state });
                 raft.respond_to_chunk(from, id, received);
             }
@@ -172,7 +172,7 @@ impl<D: Disk> Snapshots<D> {
                 now,
                 from,
                 id,
-                &"its state is incomplete, or its revision differs from the index in its header",
+                &"its state is incomplete, or its index differs from the one in its header",
                 storage,
             ),
         }

@@ -6,9 +6,12 @@
 //! leadership provided that a majority of the voters has enough space. A leader rejects writes that cannot
 //! commit without a node that is low on space, whatever their size.
 //!
-//! Deletes make the next snapshot smaller, so they are accepted until the log itself is about to run out of
-//! space. Reads, elections, no-ops and session expiry always continue. A node recovers by itself once it has
-//! enough free space again.
+//! Deletes, lease revocations and compaction lead to a smaller snapshot, so they are accepted until the log
+//! itself is about to run out of space. Reads, elections, no-ops and session expiry always continue. A node
+//! recovers by itself once it has enough free space again.
+//!
+//! Most of the log space that is left after the last delete is reserved for lease renewals and expiry. Once
+//! that is used up too, the cluster clock stops, so that no lease expires because it could not be renewed.
 
 mod peer_disks;
 
@@ -18,7 +21,7 @@ use crate::storage::{Disk, Storage};
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
 use crate::wire::MAX_CLIENT_FRAME_BYTES;
-use crate::wire::client::{DiskStatus, Operation, RequestError};
+use crate::wire::client::{DiskStatus, Op, Operation, RequestError, Txn};
 use crate::wire::entry::Member;
 use crate::wire::peer::{DiskSpace, SpaceLevel};
 use peer_disks::PeerDisks;
@@ -31,9 +34,11 @@ const TRANSFER_TIMEOUTS: u32 = 2;
 /// The number of log segments for which a node keeps disk space free, in addition to the space for a
 /// snapshot.
 const RESERVED_SEGMENTS: u64 = 2;
-/// The bytes of log space that are kept for election and session expiry entries: once less is left, even
+/// The bytes of log space that are kept for elections, session expiry and leases: once less is left, even
 /// deletes are rejected. If a log segment is smaller than this, the segment size is used instead.
 const LOG_MARGIN_BYTES: u64 = 4 << 20;
+/// Lease entries are rejected once less than this fraction of that margin is left.
+const LEASE_MARGIN_DIVISOR: u64 = 4;
 /// An estimate of the log space that a write takes besides its key and values.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
@@ -50,6 +55,8 @@ pub(super) struct Space {
     /// The bytes of writes that this leader accepted in the current and the previous measurement period. The
     /// peers' disk space reports may not reflect these writes yet.
     taken_bytes: [usize; 2],
+    /// The same for the entries that renew and expire leases.
+    lease_bytes: [usize; 2],
     /// The time and target of the last leadership transfer attempt. Cleared when this node stops being the
     /// leader.
     last_transfer: Option<(Instant, Member)>,
@@ -98,6 +105,11 @@ impl Space {
         self.taken_bytes[0] += bytes + ENTRY_OVERHEAD_BYTES;
     }
 
+    /// Records that this leader appended `bytes` of entries that renew or expire leases.
+    pub(super) fn on_lease_entries(&mut self, bytes: usize) {
+        self.lease_bytes[0] += bytes;
+    }
+
     /// Measures the free disk space, at most once per [`PERIOD`], and transfers leadership if this leader is
     /// low on space. Returns whether the node became low on space or recovered.
     ///
@@ -115,6 +127,7 @@ impl Space {
         }
         self.looked_at = Some(now);
         self.taken_bytes = [0, self.taken_bytes[0]];
+        self.lease_bytes = [0, self.lease_bytes[0]];
         self.peers.forget_disk_space(now, raft.config().election_max);
         let before = self.disk_space.level;
         // Reserve space for the leader's snapshot if it is larger than a local one would be.
@@ -154,6 +167,8 @@ impl Space {
             (reserve_bytes, SpaceLevel::Enough)
         } else if storage.log_capacity_bytes(free_bytes) >= self.log_margin_bytes() {
             (raised_bytes, SpaceLevel::Low)
+        } else if storage.log_capacity_bytes(free_bytes) >= self.log_margin_bytes() / LEASE_MARGIN_DIVISOR {
+            (raised_bytes, SpaceLevel::LeasesOnly)
         } else {
             (raised_bytes, SpaceLevel::None)
         };
@@ -170,6 +185,7 @@ impl Space {
         match level {
             SpaceLevel::Enough => self.segment_bytes.max(MAX_CLIENT_FRAME_BYTES.into()),
             SpaceLevel::Low => self.log_margin_bytes() / 2,
+            SpaceLevel::LeasesOnly => self.log_margin_bytes() / LEASE_MARGIN_DIVISOR / 2,
             SpaceLevel::None => 0,
         }
     }
@@ -213,10 +229,7 @@ impl Space {
         raft: &Raft,
         state: &StateMachine,
     ) -> Result<(), RequestError> {
-        let needed = match operation {
-            Operation::Delete { .. } | Operation::CloseSession { .. } => SpaceLevel::Low,
-            _ => SpaceLevel::Enough,
-        };
+        let needed = if can_add_data(operation, state) { SpaceLevel::Enough } else { SpaceLevel::Low };
         if let Some((id, space)) = self.blocking_disk(raft, |space| space.level >= needed) {
             let (free, reserve) = (mebibytes(space.free_bytes), mebibytes(space.reserve_bytes));
             let advice = advice(space, state);
@@ -235,6 +248,32 @@ impl Space {
         Err(RequestError::Busy(format!(
             "writes are slowed down because node {id} has little disk space left"
         )))
+    }
+
+    /// Returns whether this leader and a majority of the voters have the disk space to renew and expire leases.
+    pub(super) fn has_space_for_leases(&self, raft: &Raft) -> bool {
+        self.disk_that_blocks_leases(raft).is_none()
+    }
+
+    /// Rejects a lease renewal if this leader, or too many voters, lack the disk space for it.
+    pub(super) fn check_renewal(&self, raft: &Raft, state: &StateMachine) -> Result<(), RequestError> {
+        match self.disk_that_blocks_leases(raft) {
+            None => Ok(()),
+            Some((id, space)) if space.level == SpaceLevel::None => Err(RequestError::NoSpace(format!(
+                "node {id} has no disk space left to renew leases: {}",
+                advice(space, state)
+            ))),
+            Some((id, _)) => Err(RequestError::Busy(format!(
+                "lease renewals are slowed down because node {id} has little disk space left"
+            ))),
+        }
+    }
+
+    fn disk_that_blocks_leases(&self, raft: &Raft) -> Option<(Member, DiskSpace)> {
+        let bytes = self.lease_bytes.iter().sum::<usize>() as u64;
+        self.blocking_disk(raft, |space| {
+            space.level == SpaceLevel::Enough || bytes < self.burst_bytes(space.level)
+        })
     }
 
     /// Returns the member with the fullest disk among those that block a write, or `None` if the write may
@@ -304,6 +343,27 @@ impl Space {
     }
 }
 
+/// Returns whether `operation` can store more data, or allow more to be stored.
+fn can_add_data(operation: &Operation, state: &StateMachine) -> bool {
+    match operation {
+        Operation::Put { .. } | Operation::CompareAndSet { .. } | Operation::GrantLease { .. } => true,
+        Operation::Txn(txn) => has_put(txn),
+        Operation::SetHistoryLimit { max_bytes } => *max_bytes > state.history().max_bytes,
+        Operation::Delete { .. }
+        | Operation::RevokeLease { .. }
+        | Operation::Compact { .. }
+        | Operation::CloseSession { .. } => false,
+    }
+}
+
+fn has_put(txn: &Txn) -> bool {
+    txn.ops().any(|op| match op {
+        Op::Put(_) => true,
+        Op::Range(_) | Op::Delete(_) => false,
+        Op::Txn(nested) => has_put(nested),
+    })
+}
+
 fn quorum(raft: &Raft) -> Option<usize> {
     let voters = raft.log().voters();
     (!voters.is_empty()).then(|| voters.majority())
@@ -315,7 +375,7 @@ fn announce_space(space: DiskSpace, state: &StateMachine) {
         SpaceLevel::Enough => {
             log::info!("the disk has enough free space again: {free} free, reserve {reserve}")
         }
-        SpaceLevel::Low | SpaceLevel::None => log::warn!(
+        SpaceLevel::Low | SpaceLevel::LeasesOnly | SpaceLevel::None => log::warn!(
             "the disk is nearly full: {free} free, less than the reserve of {reserve}. Writes that \
              need this node are rejected: {}",
             advice(space, state)
@@ -324,11 +384,13 @@ fn announce_space(space: DiskSpace, state: &StateMachine) {
 }
 
 /// Returns advice on how to recover from low disk space. Suggests deleting keys only if deletes are still
-/// accepted and could shrink the next snapshot by the missing amount.
+/// accepted and could shrink the next snapshot by the missing amount. Deleted values stay in the history, and
+/// so in snapshots, until it is compacted.
 fn advice(space: DiskSpace, state: &StateMachine) -> String {
     let missing_bytes = space.reserve_bytes.saturating_sub(space.free_bytes);
-    let deleting_helps = space.level == SpaceLevel::Low && state.data_bytes() >= missing_bytes;
-    let alternative = if deleting_helps { ", or delete keys" } else { "" };
+    let deleting_helps =
+        space.level == SpaceLevel::Low && state.data_bytes() + state.history().bytes >= missing_bytes;
+    let alternative = if deleting_helps { ", or delete keys and compact the history" } else { "" };
     format!("free some space on that disk (at least {} MiB){alternative}", missing_bytes.div_ceil(1 << 20))
 }
 

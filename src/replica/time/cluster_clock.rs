@@ -1,39 +1,102 @@
-//! Cluster time: the clock that expires sessions. It stops while there is no leader.
+//! Cluster time: the clock that expires sessions and leases. It stops while the cluster cannot commit.
 
-use crate::time::Instant;
+use crate::raft::Raft;
+use crate::time::{Duration, Instant};
 use crate::types::ClusterTime;
 
 /// The leader's source of cluster time: the timestamp of its no-op entry, plus the time elapsed since it
-/// applied that entry.
+/// applied that entry, except for the time during which it was stalled.
 ///
-/// No wall clock is involved, so an election causes no jump. Raft ensures that timestamps never decrease,
-/// even if two leaders' clocks disagree.
+/// No wall clock is involved, so an election causes no jump. The clock starts only after the no-op is
+/// applied, so it never runs while a previous leader's clock can still put timestamps in the log. Between any
+/// two entries, cluster time therefore advances no more than real time.
+///
+/// Clients cannot renew their leases while the leader is paused or cannot commit. So each turn lets the clock
+/// run only for a short time ([`ClusterClock::extend`]), and time beyond that is not counted.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterClock {
-    anchor: Option<(ClusterTime, Instant)>,
+    running: Option<Running>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Running {
+    /// The timestamp of this leader's no-op.
+    started: ClusterTime,
+    /// The instant that corresponds to `started`. It moves forward by the length of each stall.
+    origin: Instant,
+    /// The instant at which the clock stalls, unless it is extended first.
+    until: Instant,
+}
+
+impl Running {
+    fn moment_of(&self, time: ClusterTime) -> Instant {
+        self.origin + time.since(self.started)
+    }
+}
+
+/// What lease holders need from the cluster clock at the end of a turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LeaseState {
+    /// There are no leases.
+    None,
+    /// Leases exist, and the leader accepts renewals.
+    Renewable,
+    /// Leases exist, but the disks have no space for renewals.
+    Unrenewable,
 }
 
 impl ClusterClock {
     /// Starts the clock at the timestamp of the no-op that this leader has just applied.
     pub(crate) fn start(&mut self, timestamp: ClusterTime, now: Instant) {
-        self.anchor = Some((timestamp, now));
+        self.running = Some(Running { started: timestamp, origin: now, until: now });
     }
 
     /// Stops the clock when this node loses leadership.
     pub(crate) fn stop(&mut self) {
-        self.anchor = None;
+        self.running = None;
+    }
+
+    /// Lets the clock run on after the turn that ends at `now`.
+    ///
+    /// The clock stalls one minimum election timeout after the timestamp of the oldest unapplied entry. While
+    /// leases exist, it also stalls that long after `now`: a leader runs a turn for every heartbeat, so a
+    /// longer gap means that its process was paused.
+    pub(crate) fn extend(&mut self, now: Instant, raft: &Raft, leases: LeaseState) {
+        let (log, slack) = (raft.log(), raft.config().election_min);
+        let limit = log.timestamp_at(log.applied().next()).map(|oldest| oldest.plus(slack));
+        let longest = match leases {
+            LeaseState::None => Duration::MAX,
+            LeaseState::Renewable => slack,
+            LeaseState::Unrenewable => Duration::ZERO,
+        };
+        self.run_for(now, longest, limit);
+    }
+
+    /// Lets the clock run from `now` for at most `longest`, and no further than `limit`.
+    fn run_for(&mut self, now: Instant, longest: Duration, limit: Option<ClusterTime>) {
+        let Some(running) = &mut self.running else { return };
+        running.origin += now.since(running.until);
+        let limit = limit.map_or(Instant::MAX, |limit| running.moment_of(limit));
+        running.until = (now + longest).min(limit).max(now);
     }
 
     /// Returns the current cluster time, which is never earlier than `applied`, the timestamp of the last
     /// applied entry. Returns `applied` while the clock is stopped.
     pub(crate) fn read(&self, now: Instant, applied: ClusterTime) -> ClusterTime {
-        let running = self.anchor.map(|(timestamp, since)| timestamp.plus(now.since(since)));
-        running.map_or(applied, |time| time.max(applied))
+        let Some(Running { started, origin, until }) = self.running else { return applied };
+        started.plus(now.min(until).since(origin)).max(applied)
     }
 
-    /// Returns the instant at which the clock will read `time`, or `None` while it is stopped.
+    /// Returns the cluster time at which this leader's clock started, or `None` while it is stopped.
+    pub(crate) fn started(&self) -> Option<ClusterTime> {
+        self.running.map(|running| running.started)
+    }
+
+    /// Returns the instant at which the clock will read `time`. Returns `None` if the clock is stopped, or
+    /// would stall before then unless a later turn extends it.
     pub(crate) fn moment_of(&self, time: ClusterTime) -> Option<Instant> {
-        self.anchor.map(|(timestamp, since)| since + time.since(timestamp))
+        let running = self.running?;
+        Some(running.moment_of(time)).filter(|moment| *moment <= running.until)
     }
 }
 
@@ -47,6 +110,7 @@ mod tests {
         let later = Instant::from_millis(5_000);
         assert_eq!(clock.read(later, ClusterTime(70)), ClusterTime(70), "the clock is stopped");
         clock.start(ClusterTime(70), later);
+        clock.run_for(later, Duration::MAX, None);
         let now = Instant::from_millis(5_030);
         assert_eq!(clock.read(now, ClusterTime(70)), ClusterTime(100));
         assert_eq!(
@@ -57,5 +121,18 @@ mod tests {
         assert_eq!(clock.moment_of(ClusterTime(100)), Some(now));
         clock.stop();
         assert_eq!(clock.read(now, ClusterTime(90)), ClusterTime(90));
+    }
+
+    #[test]
+    fn cluster_clock_does_not_catch_up_after_a_stall() {
+        let (mut clock, at) = (ClusterClock::default(), Instant::from_millis);
+        clock.start(ClusterTime(0), at(0));
+        clock.run_for(at(0), Duration::MAX, Some(ClusterTime(150)));
+        assert_eq!(clock.read(at(9_000), ClusterTime(0)), ClusterTime(150));
+        assert_eq!(clock.moment_of(ClusterTime(151)), None);
+        clock.run_for(at(9_000), Duration::from_millis(50), None);
+        assert_eq!(clock.read(at(9_010), ClusterTime(0)), ClusterTime(160));
+        assert_eq!(clock.read(at(9_999), ClusterTime(0)), ClusterTime(200));
+        assert_eq!(clock.moment_of(ClusterTime(160)), Some(at(9_010)));
     }
 }

@@ -4,6 +4,6 @@ mod cluster_clock;
 mod session_expiry;
 mod timers;
 
-pub(super) use cluster_clock::ClusterClock;
+pub(super) use cluster_clock::{ClusterClock, LeaseState};
 pub(super) use session_expiry::SessionExpiry;
 pub(super) use timers::{Deadlines, ReplicaTimer, Timers};

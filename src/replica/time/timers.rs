@@ -12,10 +12,14 @@ pub(crate) enum ReplicaTimer {
     Parked { slot: usize },
     /// The leader is due to propose a session expiry.
     Expiry,
+    /// The leader is due to expire a lease, or to log a timestamp.
+    Leases,
     /// This node's status is due to be sent to its peers.
     Announcements,
     /// A snapshot that did not fit on disk can be retried.
     Snapshot,
+    /// The watches are due their progress notices.
+    Watches,
 }
 
 /// The replica's timer wheel. Each request that waits for a leader has a timer; every other kind of
@@ -24,8 +28,10 @@ pub(crate) struct Timers {
     wheel: TimerWheel<ReplicaTimer>,
     raft: Armed,
     expiry: Armed,
+    leases: Armed,
     announcements: Armed,
     snapshot: Armed,
+    watches: Armed,
 }
 
 /// The key and deadline of a timer, while it is in the wheel.
@@ -33,7 +39,15 @@ type Armed = Option<(TimerKey, Instant)>;
 
 impl Timers {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { wheel: TimerWheel::new(now), raft: None, expiry: None, announcements: None, snapshot: None }
+        Self {
+            wheel: TimerWheel::new(now),
+            raft: None,
+            expiry: None,
+            leases: None,
+            announcements: None,
+            snapshot: None,
+            watches: None,
+        }
     }
 
     pub(crate) fn next_wake(&self) -> Option<Instant> {
@@ -48,8 +62,10 @@ impl Timers {
             match timer {
                 ReplicaTimer::Raft => self.raft = None,
                 ReplicaTimer::Expiry => self.expiry = None,
+                ReplicaTimer::Leases => self.leases = None,
                 ReplicaTimer::Announcements => self.announcements = None,
                 ReplicaTimer::Snapshot => self.snapshot = None,
+                ReplicaTimer::Watches => self.watches = None,
                 ReplicaTimer::Parked { .. } => {}
             }
         }
@@ -72,8 +88,10 @@ impl Timers {
     pub(crate) fn arm(&mut self, deadlines: Deadlines) {
         arm(&mut self.wheel, &mut self.raft, deadlines.raft, ReplicaTimer::Raft);
         arm(&mut self.wheel, &mut self.expiry, deadlines.expiry, ReplicaTimer::Expiry);
+        arm(&mut self.wheel, &mut self.leases, deadlines.leases, ReplicaTimer::Leases);
         arm(&mut self.wheel, &mut self.announcements, deadlines.announcements, ReplicaTimer::Announcements);
         arm(&mut self.wheel, &mut self.snapshot, deadlines.snapshot, ReplicaTimer::Snapshot);
+        arm(&mut self.wheel, &mut self.watches, deadlines.watches, ReplicaTimer::Watches);
     }
 }
 
@@ -83,8 +101,10 @@ impl Timers {
 pub(crate) struct Deadlines {
     pub(crate) raft: Option<Instant>,
     pub(crate) expiry: Option<Instant>,
+    pub(crate) leases: Option<Instant>,
     pub(crate) announcements: Option<Instant>,
     pub(crate) snapshot: Option<Instant>,
+    pub(crate) watches: Option<Instant>,
 }
 
 fn arm(

@@ -2,7 +2,7 @@
 
 mod responses;
 
-pub(super) use responses::{Responder, Responses, Waiter, busy};
+pub(super) use responses::{Header, Responder, Responses, Waiter, busy};
 
 use crate::time::Instant;
 use crate::wire::client::{ResourceUsage, Response, SecurityStatus};
@@ -20,6 +20,15 @@ pub trait Transport {
     fn send(&mut self, to: Member, message: &Message);
     /// Queues a response. If the connection is closed, the response is dropped and the client retries.
     fn reply(&mut self, client: ClientConnection, response: &Response);
+    /// Queues a frame that does not finish a request: a watch's events or its end, or a progress notice.
+    fn stream(&mut self, client: ClientConnection, response: &Response) {
+        self.reply(client, response);
+    }
+    /// Returns whether the connection can take another frame from [`Transport::stream`]. After returning
+    /// `false`, the transport must call `Replica::on_client_drained` once the connection can take more.
+    fn may_stream(&self, _client: ClientConnection) -> bool {
+        true
+    }
     /// Writes as much queued data as the sockets accept without blocking.
     fn flush(&mut self);
     /// Passes the current time to the transport after a disk sync. A sync can be slow, so the time read at

@@ -1,8 +1,8 @@
 //! Responses that are ready to be sent.
 
 use super::{ClientConnection, Transport};
-use crate::types::Revision;
 use crate::types::account::Account;
+use crate::types::{LogIndex, Revision, Term};
 use crate::wire::client::{RequestError, Response, ResponseBody};
 
 /// Identifies a request that is waiting for its response, and the account (client identity) whose limits it
@@ -14,6 +14,21 @@ pub(crate) struct Waiter {
     pub(crate) request: u64,
     /// The total size of the keys and values in the request, in bytes.
     pub(crate) bytes: usize,
+}
+
+/// The state of the node that a response reports. See the fields of [`Response`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Header {
+    pub(crate) revision: Revision,
+    pub(crate) index: LogIndex,
+    pub(crate) term: Term,
+}
+
+impl Header {
+    pub(crate) fn response(self, id: u64, body: ResponseBody) -> Response {
+        let Self { revision, index, term } = self;
+        Response { id, revision, index, term, body }
+    }
 }
 
 /// The responses produced in the current turn of the event loop. They are queued so that only `process_ready`
@@ -28,9 +43,9 @@ impl Responses {
         self.queue.is_empty()
     }
 
-    /// Returns a handle for queueing responses that reflect the state at `revision`.
-    pub(crate) fn at(&mut self, revision: Revision) -> Responder<'_> {
-        Responder { queue: &mut self.queue, revision }
+    /// Returns a handle for queueing responses that carry `header`.
+    pub(crate) fn at(&mut self, header: Header) -> Responder<'_> {
+        Responder { queue: &mut self.queue, header }
     }
 
     /// Sends all queued responses. Fills in the parts of status and no-cluster responses that only the
@@ -59,15 +74,15 @@ impl Responses {
     }
 }
 
-/// Queues responses that all carry the same revision.
+/// Queues responses that all carry the same header.
 pub(crate) struct Responder<'a> {
     queue: &'a mut Vec<(ClientConnection, Response)>,
-    revision: Revision,
+    header: Header,
 }
 
 impl Responder<'_> {
     pub(crate) fn respond(&mut self, waiter: Waiter, body: ResponseBody) {
-        self.queue.push((waiter.client, Response { id: waiter.request, revision: self.revision, body }));
+        self.queue.push((waiter.client, self.header.response(waiter.request, body)));
     }
 
     pub(crate) fn reject(&mut self, waiter: Waiter, error: RequestError) {

@@ -11,15 +11,20 @@
 //! A withheld response keeps its value alive even if the store drops it, so withheld bytes are limited too.
 //! At that limit, the response to a read is replaced with `Busy`. The response to a write cannot be replaced,
 //! because `Busy` would claim that the write was not applied, so the connection is closed instead.
+//!
+//! The frames of watches are never withheld, and do not count as responses to requests. The replica produces
+//! them only while the connection's `stream_window` is open.
 
 mod permissions;
 mod shares;
+mod stream_window;
 
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
 use self::shares::AccountShares;
+use self::stream_window::StreamWindow;
 use super::conn::{
     CloseCause, ConnectionMap, ConnectionSlot, Connections, Limits, Priority, decode_all, malformed,
 };
@@ -29,16 +34,18 @@ use crate::net::{ConnectionId, Socket};
 use crate::replica::ClientConnection;
 use crate::time::{Duration, Instant};
 use crate::tls::MAX_RECORD_BYTES;
-use crate::types::Revision;
 use crate::types::account::Account;
 use crate::types::identity::Identity;
-use crate::wire::client::{Outcome, Request, RequestDecodeError, RequestError, Response, ResponseBody};
+use crate::types::{LogIndex, Revision, Term};
+use crate::wire::client::{
+    Outcome, Request, RequestBody, RequestDecodeError, RequestError, Response, ResponseBody, StoreError,
+};
 use crate::wire::frame::{self, FrameKind, HEADER_BYTES};
 use crate::wire::hello::{ClientHello, Reject};
 use crate::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, Writer};
 
-/// A client that sends no request for this long is disconnected. The client library reconnects for its next
-/// request.
+/// A client without watches that sends no request for this long is disconnected. The client library
+/// reconnects for its next request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// When a client has more unsent output than this, the node stops reading from it until the output drops to
 /// half.
@@ -76,8 +83,8 @@ struct ClientState {
     /// The identity in the client's certificate, or `None` on a plain-text connection.
     identity: Option<Identity>,
     account: Account,
-    /// When the client sent its last request.
-    last_request_at: Instant,
+    /// When the client last sent a request or was sent a frame of a watch.
+    active_at: Instant,
     /// The number of requests received whose response has not been encoded into the output buffer yet.
     unanswered: usize,
     /// Responses that are not encoded yet because the output buffer is full. They share their values with the
@@ -91,6 +98,7 @@ struct ClientState {
     input_since: Instant,
     /// The bytes of this client's unsent output that are currently counted towards `ALL_OUTPUT_BYTES`.
     output_bytes: usize,
+    stream_window: StreamWindow,
 }
 
 impl ClientState {
@@ -99,13 +107,14 @@ impl ClientState {
         Self {
             account: Account::of(identity.as_ref()),
             identity,
-            last_request_at: now,
+            active_at: now,
             unanswered: 0,
             withheld: VecDeque::new(),
             withheld_bytes: 0,
             input_bytes: 0,
             input_since: now,
             output_bytes: 0,
+            stream_window: StreamWindow::default(),
         }
     }
 
@@ -116,7 +125,7 @@ impl ClientState {
 
     /// Returns when the client's idle timeout expires. A client with a request in flight is never idle.
     fn idle_at(&self, now: Instant) -> Instant {
-        if self.unanswered > 0 { now + IDLE_TIMEOUT } else { self.last_request_at + IDLE_TIMEOUT }
+        if self.unanswered > 0 { now + IDLE_TIMEOUT } else { self.active_at + IDLE_TIMEOUT }
     }
 }
 
@@ -219,11 +228,11 @@ impl Clients {
     ) -> Result<(), Reject> {
         let identity = connections.identify(id)?;
         decode_all("client hello", payload, ClientHello::decode)?;
-        let client = ClientState::new(identity, connections.now());
+        let client = ClientState::new(identity.clone(), connections.now());
         let account = client.account;
         connections.recognise_client(id, account)?;
         self.clients.insert(id, client);
-        inbox.push_back(Inbound::ClientHello(ClientConnection(id.to_u64()), account));
+        inbox.push_back(Inbound::ClientHello(ClientConnection(id.to_u64()), identity));
         Ok(())
     }
 
@@ -243,33 +252,33 @@ impl Clients {
         // Check the certificate on every request: closing a removed node's connections takes several event
         // loop turns, and its requests must not be served meanwhile.
         connections.encryption().check_client(client.identity.as_ref())?;
-        client.last_request_at = connections.now();
+        client.active_at = connections.now();
         self.in_flight.set(client, client.unanswered + 1);
         let (request, rejected) = match Request::decode(payload) {
             Ok(request) => {
                 self.counts.on_request(&request.body);
                 // Check permissions before the session lookup, because a cached result may contain a value.
                 let Err(rejected) = permissions::check(client.identity.as_ref(), &request.body) else {
+                    if matches!(
+                        request.body,
+                        RequestBody::WatchCredit { .. } | RequestBody::CancelWatch { .. }
+                    ) {
+                        // These requests get no response, so they are finished once they are read.
+                        self.in_flight.set(client, client.unanswered - 1);
+                    }
                     inbox.push_back(Inbound::Request(ClientConnection(id.to_u64()), request));
                     return Ok(());
                 };
                 (request.id, rejected)
             }
-            Err(RequestDecodeError { id: Some(request), error: error @ DecodeError::TooLong { .. } }) => {
-                (request, RequestError::TooLarge(error.to_string()))
-            }
-            Err(RequestDecodeError { id: Some(request), error }) => (
-                request,
-                RequestError::Malformed(format!(
-                    "{error}: use the same kvstore version for the client and the node"
-                )),
-            ),
+            Err(RequestDecodeError { id: Some(request), error }) => (request, undecodable(&error)),
             Err(RequestDecodeError { id: None, error }) => {
                 return Err(malformed(format!("request: {error}")));
             }
         };
-        // The response does not depend on the store's state, so it carries revision 0.
-        let response = Response { id: request, revision: Revision(0), body: ResponseBody::Error(rejected) };
+        // The response does not depend on the node's state, so its header is zero.
+        let (revision, index, term) = (Revision(0), LogIndex::ZERO, Term::ZERO);
+        let response = Response { id: request, revision, index, term, body: ResponseBody::Error(rejected) };
         self.respond(connections, id, &response);
         Ok(())
     }
@@ -327,17 +336,14 @@ impl Clients {
         else {
             return;
         };
-        if stream.unsent() <= SOFT_OUTPUT_BYTES && client.withheld.is_empty() {
+        // These two responses must keep their place among the frames of watches. They are small, and
+        // `MAX_UNANSWERED` limits their number.
+        let is_ordered =
+            matches!(response.body, ResponseBody::WatchCreated | ResponseBody::WatchProgress { .. });
+        if is_ordered || stream.unsent() <= SOFT_OUTPUT_BYTES && client.withheld.is_empty() {
             frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
-            let unsent = stream.unsent();
-            if client.output_bytes > 0 {
-                self.output.update(client.account, id, &mut client.output_bytes, unsent);
-            }
             self.in_flight.set(client, client.unanswered.saturating_sub(1));
-            if unsent > connections.limits().client_output_bytes {
-                return self.give_up(connections, id, "the client is not reading its responses");
-            }
-            return connections.note_output(id);
+            return self.on_output(connections, id);
         }
         let bytes = held_bytes(response);
         let (held, free) = (self.withheld.held_by(client.account), ALL_WITHHELD_BYTES - self.withheld.sum());
@@ -354,9 +360,47 @@ impl Clients {
         }
     }
 
+    /// Returns whether a client's connection can take another frame of a watch.
+    pub(super) fn may_stream(&self, id: ConnectionId) -> bool {
+        self.clients.get(id).is_some_and(|client| client.stream_window.is_open())
+    }
+
+    /// Encodes a frame that does not finish a request into a client's output buffer.
+    pub(super) fn stream<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        id: ConnectionId,
+        response: &Response,
+    ) {
+        let now = connections.now();
+        let Some((ConnectionSlot { stream, .. }, client)) =
+            connections.get_mut(id).zip(self.clients.get_mut(id))
+        else {
+            return;
+        };
+        let before = stream.unsent();
+        frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
+        client.stream_window.on_queued(stream.unsent() - before, stream.unsent());
+        client.active_at = now;
+        self.on_output(connections, id);
+    }
+
+    /// Schedules a flush after a client's output has grown, or closes the connection if it has too much.
+    fn on_output<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
+        let Some((connection, client)) = connections.get(id).zip(self.clients.get_mut(id)) else { return };
+        let unsent = connection.stream.unsent();
+        if client.output_bytes > 0 {
+            self.output.update(client.account, id, &mut client.output_bytes, unsent);
+        }
+        if unsent > connections.limits().client_output_bytes {
+            return self.give_up(connections, id, "the client is not reading its responses");
+        }
+        connections.note_output(id);
+    }
+
     /// Writes queued output to clients, up to about `FLUSH_BYTES`. Clients postponed by an earlier flush go
     /// first.
-    pub(super) fn flush<S: Socket>(&mut self, connections: &mut Connections<S>) {
+    pub(super) fn flush<S: Socket>(&mut self, connections: &mut Connections<S>, inbox: &mut Inbox) {
         let mut left_bytes = FLUSH_BYTES;
         // Visit only the clients that are already in `postponed`. A client that this loop postpones again
         // waits for the next flush.
@@ -364,12 +408,12 @@ impl Clients {
             if left_bytes > 0
                 && let Some(id) = self.postponed.pop_front()
             {
-                left_bytes = left_bytes.saturating_sub(self.write(connections, id));
+                left_bytes = left_bytes.saturating_sub(self.write(connections, inbox, id));
             }
         }
         for id in connections.take_dirty(Priority::Later) {
             if left_bytes > 0 {
-                left_bytes = left_bytes.saturating_sub(self.write(connections, id));
+                left_bytes = left_bytes.saturating_sub(self.write(connections, inbox, id));
             } else {
                 self.postpone(connections, id);
             }
@@ -387,8 +431,14 @@ impl Clients {
 
     /// Writes a client's output to its socket, then uses the freed buffer space to encode queued responses or
     /// resume reading. Returns the bytes to count towards `FLUSH_BYTES`.
-    fn write<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) -> u64 {
-        let written = connections.flush(id).max(LEAST_WRITE_BYTES);
+    fn write<S: Socket>(
+        &mut self,
+        connections: &mut Connections<S>,
+        inbox: &mut Inbox,
+        id: ConnectionId,
+    ) -> u64 {
+        let sent = connections.flush(id);
+        let written = sent.max(LEAST_WRITE_BYTES);
         let Some((ConnectionSlot { stream, .. }, client)) =
             connections.get_mut(id).zip(self.clients.get_mut(id))
         else {
@@ -398,6 +448,9 @@ impl Clients {
             return written;
         };
         self.output.update(client.account, id, &mut client.output_bytes, stream.unsent());
+        if client.stream_window.on_written(sent as usize, stream.unsent()) {
+            inbox.push_back(Inbound::ClientDrained(ClientConnection(id.to_u64())));
+        }
         if stream.unsent() > SOFT_OUTPUT_BYTES / 2 {
             return written;
         }
@@ -466,10 +519,18 @@ impl Clients {
 
 /// Returns whether `response` belongs to a read, which the client can safely retry.
 fn is_read_response(response: &Response) -> bool {
-    use ResponseBody::{BackupChunk, Members, Pairs, Sessions, Status, Value};
     matches!(
         response.body,
-        Value(_) | Pairs { .. } | Status(_) | Members(_) | Sessions(_) | BackupChunk { .. }
+        ResponseBody::Value(_)
+            | ResponseBody::Range(_)
+            | ResponseBody::Txn(_)
+            | ResponseBody::History(_)
+            | ResponseBody::Lease(_)
+            | ResponseBody::Leases(_)
+            | ResponseBody::Status(_)
+            | ResponseBody::Members(_)
+            | ResponseBody::Sessions(_)
+            | ResponseBody::BackupChunk { .. }
     )
 }
 
@@ -493,6 +554,18 @@ fn held_bytes(response: &Response) -> usize {
             encoded.len()
         }
         body => body.payload_bytes(),
+    }
+}
+
+/// Returns the error for a request that cannot be decoded.
+fn undecodable(error: &DecodeError) -> RequestError {
+    match error {
+        DecodeError::TooLong { .. } => RequestError::TooLarge(error.to_string()),
+        DecodeError::TooDeep => RequestError::Store(StoreError::TooDeep),
+        DecodeError::TooManyOperations => RequestError::Store(StoreError::TooManyOperations),
+        _ => RequestError::Malformed(format!(
+            "{error}: use the same kvstore version for the client and the node"
+        )),
     }
 }
 

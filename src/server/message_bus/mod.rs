@@ -590,6 +590,14 @@ impl<S: Socket> Transport for MessageBus<S> {
         self.clients.respond(&mut self.connections, ConnectionId::from_u64(client.0), response);
     }
 
+    fn stream(&mut self, client: ClientConnection, response: &Response) {
+        self.clients.stream(&mut self.connections, ConnectionId::from_u64(client.0), response);
+    }
+
+    fn may_stream(&self, client: ClientConnection) -> bool {
+        self.clients.may_stream(ConnectionId::from_u64(client.0))
+    }
+
     fn on_synced(&mut self, now: Instant) {
         self.connections.set_now(now);
     }
@@ -606,7 +614,7 @@ impl<S: Socket> Transport for MessageBus<S> {
             }
             self.settle();
         }
-        self.clients.flush(&mut self.connections);
+        self.clients.flush(&mut self.connections, &mut self.inbox);
         self.settle();
     }
 

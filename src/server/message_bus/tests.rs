@@ -14,7 +14,7 @@ use crate::time::Duration;
 use crate::tls::{Credential, Revoked};
 use crate::types::BootNumber;
 use crate::types::NodeId;
-use crate::types::{ClusterId, Incarnation, Revision};
+use crate::types::{ClusterId, Incarnation, LogIndex, Revision, Term};
 use crate::wire::Writer;
 use crate::wire::client::Request;
 use crate::wire::client::{Outcome, RequestBody, RequestError, ResponseBody};
@@ -30,6 +30,7 @@ mod clients;
 mod forged;
 mod http;
 mod nodes;
+mod streams;
 mod tls;
 
 const EMFILE: i32 = 24;
@@ -287,7 +288,7 @@ fn request(id: u64) -> Request {
 
 fn response(id: u64, bytes: usize) -> Response {
     let body = ResponseBody::Value(Some(Bytes::from(vec![7; bytes])));
-    Response { id, revision: Revision(1), body }
+    Response { id, revision: Revision(1), index: LogIndex(50), term: Term(3), body }
 }
 
 fn heartbeat(round: u64) -> Message {

@@ -10,6 +10,7 @@ use super::process::{processor_time, resident_bytes};
 use super::{NodeRef, is_joining};
 use crate::histogram::Histogram;
 use crate::storage::Disk;
+use crate::time::Duration;
 use crate::wire::client::{NodeStatus, RoleName};
 use crate::wire::entry::{Configuration, Member};
 
@@ -36,6 +37,8 @@ pub(crate) fn text<D: Disk>(node: &NodeRef<'_, D>) -> String {
     quorum(&mut out, node);
     members(&mut out, node);
     storage(&mut out, node, &status);
+    leases(&mut out, node);
+    history(&mut out, node);
     clients(&mut out, node);
     out.family("counter", "handshakes_total", "Incoming TLS handshakes, by result.");
     node.network.handshake_counts().iter().for_each(|(result, count)| out.sample_of("result", result, count));
@@ -157,12 +160,45 @@ fn storage<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeSt
     out.single("gauge", "disk_reserve_bytes", help, status.disk.reserve_bytes);
 }
 
+fn history<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
+    let state = node.replica.state();
+    let history = state.history();
+    out.single("gauge", "revision", "Current revision of the store.", state.revision());
+    out.single("gauge", "oldest_revision", "Oldest revision that can be read or watched.", history.oldest);
+    out.single("gauge", "history_bytes", "Size of the history.", history.bytes);
+    out.single(
+        "gauge",
+        "history_max_bytes",
+        "Size above which old revisions are dropped.",
+        history.max_bytes,
+    );
+    let age = Duration::from_millis(history.age_ms).as_secs_f64();
+    out.single("gauge", "history_age_seconds", "Age of the oldest change in the history.", age);
+}
+
+fn leases<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
+    let counters = node.replica.counters();
+    out.single("gauge", "leases", "Number of leases.", node.replica.state().leases().len());
+    let help = "Successful lease renewals that this node applied.";
+    out.single("counter", "lease_renewals_total", help, counters.lease_renewals);
+    out.single(
+        "counter",
+        "leases_expired_total",
+        "Lease expiries that this node applied.",
+        counters.leases_expired,
+    );
+}
+
 fn clients<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     let counts = node.network.request_counts();
     out.family("counter", "requests_total", "Client requests, by kind.");
     counts.requests().for_each(|(kind, count)| out.sample_of("kind", kind, count));
     out.family("counter", "responses_total", "Responses to clients, by result.");
     counts.responses().for_each(|(result, count)| out.sample_of("result", result, count));
+    let watches = node.replica.watch_counters();
+    out.single("counter", "watch_events_total", "Events sent to watches.", watches.events);
+    let help = "Watches ended because they fell behind the history or this node was cut off.";
+    out.single("counter", "watches_ended_total", help, watches.ended);
 }
 
 /// Builds the output text, one metric family and its samples at a time.

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
-use crate::wire::client::{Outcome, RequestBody, RequestError, ResponseBody};
+use crate::wire::client::{
+    Operation, Outcome, RangeEnd, RangeResult, RequestBody, RequestError, ResponseBody,
+};
 use crate::wire::peer::{Heartbeat, HeartbeatResponse};
 
 /// The values of the `kind` label on requests.
-const KINDS: [&str; 4] = ["write", "get", "scan", "other"];
+const KINDS: [&str; 7] = ["write", "get", "scan", "txn", "lease", "watch", "other"];
 /// The values of the `result` label on responses.
 const RESULTS: [&str; 7] = ["ok", "no", "busy", "no space", "not leader", "no leader", "refused"];
 /// The values of the `result` label on incoming TLS handshakes. `given up` means that either side abandoned
@@ -28,24 +30,35 @@ impl RequestCounts {
     /// Counts a client request by its kind.
     pub(crate) fn on_request(&mut self, body: &RequestBody) {
         let kind = match body {
-            RequestBody::Write(_) => 0,
+            RequestBody::Write(write) => match write.operation {
+                Operation::Txn(_) => 3,
+                Operation::GrantLease { .. } | Operation::RevokeLease { .. } => 4,
+                _ => 0,
+            },
             RequestBody::Get { .. } => 1,
-            RequestBody::Scan { .. } => 2,
-            _ => 3,
+            RequestBody::Range { range, .. } if range.keys.end == RangeEnd::Single => 1,
+            RequestBody::Range { .. } => 2,
+            RequestBody::Read { .. } => 3,
+            RequestBody::RenewLease { .. } | RequestBody::LeaseInfo { .. } | RequestBody::ListLeases => 4,
+            RequestBody::Watch { .. } => 5,
+            _ => 6,
         };
         self.requests[kind] += 1;
     }
 
     /// Counts a response by its result.
     pub(crate) fn on_response(&mut self, body: &ResponseBody) {
-        use ResponseBody::{Error as No, Value, Written};
+        use ResponseBody::{Error as No, Lease, Range, Txn, Value, Written};
         let result = match body {
             Value(None) | Written { outcome: Outcome::NotFound | Outcome::Mismatch { .. }, .. } => 1,
+            Range(RangeResult { count: 0, .. }) => 1,
+            Txn(result) | Written { outcome: Outcome::Txn(result), .. } if !result.succeeded => 1,
+            Lease(None) | Written { outcome: Outcome::ResultsLost { succeeded: false }, .. } => 1,
             No(RequestError::Busy(_)) => 2,
             No(RequestError::NoSpace(_)) => 3,
             No(RequestError::NotLeader { .. }) => 4,
             No(RequestError::NoLeader | RequestError::NoCluster(_) | RequestError::LeadershipLost) => 5,
-            No(_) => 6,
+            No(_) | Written { outcome: Outcome::Failed(_), .. } => 6,
             _ => 0,
         };
         self.responses[result] += 1;

@@ -168,7 +168,7 @@ fn removal_of(view: &ClusterView, member: Member) -> Reject {
             "node {local} has no record of node {member} as a member. If node {member} was removed, stop it; \
                  otherwise stop node {local}, whose directory may be an old copy"
         ),
-        index => format!("node {member} was removed from the cluster at revision {index}"),
+        index => format!("node {member} was removed from the cluster at log index {index}"),
     };
     Reject::of_removal(index, message)
 }

@@ -68,7 +68,7 @@ pub enum StartError {
     },
     /// This node was removed from the cluster.
     #[error(
-        "node {node} was removed from the cluster at revision {index}; its data remains in \
+        "node {node} was removed from the cluster at log index {index}; its data remains in \
          {directory}. If it was replaced, no action is needed; to add it again, move the directory \
          aside and run `kv_client member add {node}`"
     )]

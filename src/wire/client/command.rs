@@ -5,13 +5,21 @@
 
 use bytes::Bytes;
 
+use super::range::detach;
+use super::store_error::StoreError;
+use super::txn::{Op, Txn, TxnResult};
 use crate::types::account::Account;
-use crate::types::{ClientId, Sequence};
+use crate::types::identity::Identity;
+use crate::types::{ClientId, LeaseId, Revision, Sequence};
 use crate::wire::codec::Writer;
 use crate::wire::layout::{Key, UpTo, Value, formats, layout};
 
 /// The maximum number of bytes of the current value that a failed compare-and-set returns.
 pub const MAX_MISMATCH_BYTES: usize = 1 << 10;
+
+/// The number of write results that a session keeps. A client must not send a sequence number that is this far
+/// or further above one whose result it still needs.
+pub const SESSION_WINDOW: usize = 256;
 
 /// A write operation, with the client id and sequence number that ensure it is applied only once.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,14 +35,14 @@ pub struct Write {
     pub operation: Operation,
 }
 
-/// A change to the replicated state.
+/// A change to the replicated state. `Put`, `Delete` and `CompareAndSet` are short forms of transactions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
     /// Sets a key's value, creating the key if needed.
     Put {
         /// The key to set, 1 byte to 4 KiB.
         key: Bytes,
-        /// The new value, at most 1 MiB.
+        /// The new value, at most 1.5 MiB.
         value: Bytes,
     },
     /// Removes a key and its value.
@@ -56,6 +64,30 @@ pub enum Operation {
         /// The id of the session to close.
         client: ClientId,
     },
+    /// Runs a transaction.
+    Txn(Txn),
+    /// Creates a lease.
+    GrantLease {
+        /// The id of the new lease, or [`LeaseId::NONE`] to let the cluster pick one.
+        id: LeaseId,
+        /// How long the lease lives after its grant and after each renewal, in milliseconds.
+        ttl_ms: u64,
+    },
+    /// Ends a lease and deletes its keys in one revision.
+    RevokeLease {
+        /// The lease to end.
+        id: LeaseId,
+    },
+    /// Drops the history below a revision.
+    Compact {
+        /// The oldest revision that can still be read or watched afterwards.
+        revision: Revision,
+    },
+    /// Sets the size above which the oldest revisions are dropped from the history.
+    SetHistoryLimit {
+        /// The new limit, in bytes.
+        max_bytes: u64,
+    },
 }
 
 /// The result of applying a write. Negative results are also cached and returned again for retries.
@@ -72,6 +104,23 @@ pub enum Outcome {
         /// Whether `current` is only a prefix of the value.
         truncated: bool,
     },
+    /// The transaction was applied, with these results.
+    Txn(TxnResult),
+    /// The transaction was applied, but its results cannot be returned: they exceed a frame, or this is a
+    /// retry and the history needed to recompute them is gone.
+    ResultsLost {
+        /// Whether all compares held, so that the `then` branch ran.
+        succeeded: bool,
+    },
+    /// The lease was created.
+    LeaseGranted {
+        /// The id of the new lease.
+        id: LeaseId,
+        /// The lease's TTL, in milliseconds.
+        ttl_ms: u64,
+    },
+    /// The write failed when it was applied, and changed nothing.
+    Failed(StoreError),
 }
 
 /// The buffer space reserved for an encoded write in addition to its key and values. The buffer grows if a
@@ -86,21 +135,39 @@ pub enum Command {
     /// A write from a client with a certificate. The leader adds the client's account (a hash of its name),
     /// so that every node counts the session against the same user's limit.
     AuthenticatedWrite(Account, Write),
+    /// An `AuthenticatedWrite` that attaches a key to a lease or revokes a lease, from a client that may write
+    /// only keys with these prefixes. Every node checks the lease's keys against them when it applies the write.
+    RestrictedWrite(Account, Vec<Bytes>, Write),
     /// Removes the ephemeral sessions that have expired as of this entry's timestamp.
     ExpireSessions,
+    /// Restarts the TTL of each of these leases at this entry's timestamp.
+    RenewLeases(Vec<LeaseId>),
+    /// Ends the lease with the earliest deadline, if that is before this entry's timestamp. The leader also
+    /// uses this command just to log a timestamp.
+    ExpireLeases,
 }
 
 layout! { struct Write { client, sequence, acknowledged, operation } }
 
 impl Operation {
-    /// Returns the key that this operation modifies, or `None` if it closes a session.
+    /// Returns the key of a put, delete or compare-and-set, or `None` for any other operation.
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
         match self {
             Operation::Put { key, .. } | Operation::Delete { key } | Operation::CompareAndSet { key, .. } => {
                 Some(key)
             }
-            Operation::CloseSession { .. } => None,
+            _ => None,
+        }
+    }
+
+    /// Returns whether `outcome` shows that this operation changed a key, and so created a revision.
+    #[must_use]
+    pub fn changed_key(&self, outcome: &Outcome) -> bool {
+        match outcome {
+            Outcome::Done => self.key().is_some(),
+            Outcome::Txn(result) => result.changed_key(),
+            _ => false,
         }
     }
 
@@ -113,7 +180,43 @@ impl Operation {
             Operation::CompareAndSet { key, expected, new } => {
                 key.len() + expected.as_ref().map_or(0, Bytes::len) + new.len()
             }
-            Operation::CloseSession { .. } => 0,
+            Operation::Txn(txn) => txn.payload_bytes(),
+            Operation::CloseSession { .. }
+            | Operation::GrantLease { .. }
+            | Operation::RevokeLease { .. }
+            | Operation::Compact { .. }
+            | Operation::SetHistoryLimit { .. } => 0,
+        }
+    }
+
+    /// Returns whether this operation revokes a lease, or can attach a key to one.
+    fn uses_lease(&self) -> bool {
+        fn attaches(txn: &Txn) -> bool {
+            txn.ops().any(|op| match op {
+                Op::Put(put) => put.lease.is_some_and(|lease| lease != LeaseId::NONE),
+                Op::Txn(nested) => attaches(nested),
+                Op::Range(_) | Op::Delete(_) => false,
+            })
+        }
+        match self {
+            Operation::Txn(txn) => attaches(txn),
+            operation => matches!(operation, Operation::RevokeLease { .. }),
+        }
+    }
+
+    pub(super) fn detach(&mut self) {
+        match self {
+            Operation::Put { key, value } => [key, value].into_iter().for_each(detach),
+            Operation::Delete { key } => detach(key),
+            Operation::CompareAndSet { key, expected, new } => {
+                [key, new].into_iter().chain(expected).for_each(detach);
+            }
+            Operation::Txn(txn) => txn.detach(),
+            Operation::CloseSession { .. }
+            | Operation::GrantLease { .. }
+            | Operation::RevokeLease { .. }
+            | Operation::Compact { .. }
+            | Operation::SetHistoryLimit { .. } => {}
         }
     }
 }
@@ -124,6 +227,11 @@ layout! {
         2 => Delete { key: Key },
         3 => CompareAndSet { key: Key, expected: Option<Value>, new: Value },
         4 => CloseSession { client },
+        5 => Txn(txn),
+        6 => GrantLease { id, ttl_ms },
+        7 => RevokeLease { id },
+        8 => Compact { revision },
+        9 => SetHistoryLimit { max_bytes },
     }
 }
 formats! { part Operation }
@@ -138,12 +246,24 @@ impl Command {
         }
     }
 
+    /// Returns the command for a write from a client with this certificate, or without one. It carries the
+    /// client's write permissions only if applying the write depends on them.
+    #[must_use]
+    pub fn write_from(account: Account, identity: Option<&Identity>, write: Write) -> Self {
+        match identity.filter(|_| write.operation.uses_lease()).and_then(Identity::writable_prefixes) {
+            Some(prefixes) => Self::RestrictedWrite(account, prefixes, write),
+            None => Self::write(account, write),
+        }
+    }
+
     /// Returns the write in this command, if it is one.
     #[must_use]
     pub fn as_write(&self) -> Option<&Write> {
         match self {
-            Self::Write(write) | Self::AuthenticatedWrite(_, write) => Some(write),
-            Self::ExpireSessions => None,
+            Self::Write(write) | Self::AuthenticatedWrite(_, write) | Self::RestrictedWrite(_, _, write) => {
+                Some(write)
+            }
+            Self::ExpireSessions | Self::RenewLeases(_) | Self::ExpireLeases => None,
         }
     }
 
@@ -162,6 +282,9 @@ layout! {
         1 => Write(write),
         3 => ExpireSessions,
         5 => AuthenticatedWrite(account, write),
+        6 => RenewLeases(ids),
+        7 => ExpireLeases,
+        8 => RestrictedWrite(account, prefixes: Vec<UpTo<{ Identity::MAX_BYTES }>>, write),
     }
 }
 formats! { whole Command }
@@ -171,6 +294,10 @@ layout! {
         0 => Done,
         1 => NotFound,
         2 => Mismatch { current: Option<UpTo<MAX_MISMATCH_BYTES>>, truncated },
+        3 => Txn(result),
+        4 => ResultsLost { succeeded },
+        5 => LeaseGranted { id, ttl_ms },
+        6 => Failed(error),
     }
 }
 formats! { part Outcome }

@@ -2,20 +2,34 @@
 //!
 //! ```text
 //! Request   id u64 | time left u32 (ms) | unresponsive leader option (id u64, term u64) | type u8 | fields
-//! Response  id u64 | revision u64 | type u8 | fields
+//! Response  id u64 | revision u64 | index u64 | term u64 | type u8 | fields
 //! Command   type u8 | fields
 //! ```
 //!
 //! Requests may be pipelined. Each response carries its request's id, and responses may arrive out of order.
+//! A watch is a stream: it gets many responses with the same id.
 
 mod command;
+mod limits;
 mod members;
+mod range;
 mod request;
 mod response;
 mod status;
+mod store_error;
+mod txn;
 
-pub use command::{Command, MAX_MISMATCH_BYTES, Operation, Outcome, Write};
+pub use command::{Command, MAX_MISMATCH_BYTES, Operation, Outcome, SESSION_WINDOW, Write};
+pub use limits::{MAX_LEASE_TTL_MS, MAX_LEASES, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MAX_TXN_OPS, MIN_LEASE_TTL_MS};
 pub use members::{MemberChange, MemberInfo, MemberList, SeenMembers};
+pub use range::{
+    Event, EventKind, KeyRange, KeyValue, MAX_BOUND_BYTES, Range, RangeEnd, RangeResult, RevisionBounds,
+    SortTarget,
+};
 pub use request::{Request, RequestBody, RequestDecodeError, UnresponsiveLeader};
-pub use response::{MAX_SCAN_BYTES, MAX_SCAN_PAIRS, RequestError, Response, ResponseBody};
+pub use response::{
+    HistoryInfo, LeaseInfo, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, RequestError, Response, ResponseBody,
+};
 pub use status::{DiskStatus, NodeStatus, ResourceUsage, RoleName, SecurityStatus, SessionInfo};
+pub use store_error::StoreError;
+pub use txn::{Compare, CompareTarget, DeleteRange, Op, OpResult, Put, Relation, Txn, TxnResult};

@@ -3,12 +3,13 @@
 use bytes::Bytes;
 
 use super::command::{Operation, Write};
+use super::range::{KeyRange, Range, detach};
+use super::txn::{Op, Txn};
 use super::{MemberChange, SeenMembers};
-use crate::types::{NodeId, Term};
-use crate::wire::MAX_KEY_BYTES;
+use crate::types::{LeaseId, NodeId, Revision, Term};
 use crate::wire::codec::{DecodeError, Writer};
 use crate::wire::entry::SnapshotId;
-use crate::wire::layout::{Key, UpTo, layout, put, take_whole};
+use crate::wire::layout::{Key, layout, put, take_whole};
 
 /// A request from a client to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,17 +45,6 @@ pub enum RequestBody {
         /// Whether to respond immediately from the node's local state, which may be out of date.
         stale: bool,
     },
-    /// Reads the key-value pairs whose keys start with a prefix, in byte order of the keys.
-    Scan {
-        /// The prefix, 0 bytes to 4 KiB.
-        prefix: Bytes,
-        /// If set, only greater keys are returned. Pass the last key of the previous page.
-        after: Option<Bytes>,
-        /// The maximum number of pairs to return. The node also limits it to [`super::MAX_SCAN_PAIRS`].
-        limit: u32,
-        /// Whether to respond immediately from the node's local state, which may be out of date.
-        stale: bool,
-    },
     /// Requests the status of the receiving node.
     Status,
     /// Transfers leadership to another node. Only the leader accepts it.
@@ -87,6 +77,63 @@ pub enum RequestBody {
         /// The change to make.
         change: MemberChange,
     },
+    /// Reads one page of a key range. The read is linearizable unless `stale` is set.
+    Range {
+        /// The keys to read, with the revision, order and limit.
+        range: Range,
+        /// Whether to respond immediately from the node's local state, which may be out of date.
+        stale: bool,
+    },
+    /// Runs a read-only transaction without a log entry. The read is linearizable unless `stale` is set.
+    Read {
+        /// The transaction, which must contain no put and no delete.
+        txn: Txn,
+        /// Whether to respond immediately from the node's local state, which may be out of date.
+        stale: bool,
+    },
+    /// Requests the size, limit and oldest revision of the history.
+    History,
+    /// Restarts a lease's TTL. Only the leader accepts it. It needs no session, because repeating it is
+    /// harmless.
+    RenewLease {
+        /// The lease to renew.
+        id: LeaseId,
+    },
+    /// Requests a lease's TTL and remaining time.
+    LeaseInfo {
+        /// The lease to describe.
+        id: LeaseId,
+        /// Whether to list the keys that are attached to the lease.
+        keys: bool,
+    },
+    /// Lists the ids of all leases.
+    ListLeases,
+    /// Starts a stream of the changes to a key range. All its responses carry the id of this request.
+    Watch {
+        /// The keys to watch.
+        keys: KeyRange,
+        /// The first revision to report, or zero to start after the revision of the `WatchCreated` response.
+        from: Revision,
+        /// Whether events include the pair before the change.
+        previous: bool,
+        /// The initial credit: how many bytes of events the node may send (see
+        /// [`super::Event::payload_bytes`]).
+        credit: u32,
+    },
+    /// Lets the node send more events of a watch. It gets no response.
+    WatchCredit {
+        /// The id of the `Watch` request.
+        watch: u64,
+        /// The number of bytes to add to the watch's credit.
+        bytes: u32,
+    },
+    /// Ends a watch. It gets no response, and events that were already sent may still arrive.
+    CancelWatch {
+        /// The id of the `Watch` request.
+        watch: u64,
+    },
+    /// Requests the revision up to which all watches of this connection have been sent their events.
+    WatchProgress,
 }
 
 /// An error from decoding a request.
@@ -119,42 +166,55 @@ impl RequestBody {
     /// connection's input buffer, and would otherwise keep that whole buffer allocated while the request is
     /// pending.
     pub fn detach(&mut self) {
-        let fields = match self {
-            RequestBody::Write(write) => match &mut write.operation {
-                Operation::Put { key, value } => [Some(key), Some(value), None],
-                Operation::Delete { key } => [Some(key), None, None],
-                Operation::CompareAndSet { key, expected, new } => [Some(key), expected.as_mut(), Some(new)],
-                Operation::CloseSession { .. } => return,
-            },
-            RequestBody::Get { key, .. } => [Some(key), None, None],
-            RequestBody::Scan { prefix, after, .. } => [Some(prefix), after.as_mut(), None],
+        match self {
+            RequestBody::Write(write) => write.operation.detach(),
+            RequestBody::Get { key, .. } => detach(key),
+            RequestBody::Range { range: Range { keys, .. }, .. } | RequestBody::Watch { keys, .. } => {
+                keys.detach()
+            }
+            RequestBody::Read { txn, .. } => txn.detach(),
             RequestBody::Status
             | RequestBody::Transfer { .. }
             | RequestBody::ListSessions
             | RequestBody::Snapshot
             | RequestBody::Backup { .. }
             | RequestBody::Members
-            | RequestBody::ChangeMembers { .. } => return,
-        };
-        for bytes in fields.into_iter().flatten() {
-            *bytes = Bytes::copy_from_slice(bytes);
+            | RequestBody::ChangeMembers { .. }
+            | RequestBody::History
+            | RequestBody::RenewLease { .. }
+            | RequestBody::LeaseInfo { .. }
+            | RequestBody::ListLeases
+            | RequestBody::WatchCredit { .. }
+            | RequestBody::CancelWatch { .. }
+            | RequestBody::WatchProgress => {}
         }
     }
 
-    /// Returns the total size of the keys and values, which approximates the request's memory use.
+    /// Estimates the request's size in memory: its keys and values, plus the items of a transaction.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         match self {
+            RequestBody::Write(Write { operation: Operation::Txn(txn), .. })
+            | RequestBody::Read { txn, .. } => txn.payload_bytes() + txn.item_count() * size_of::<Op>(),
             RequestBody::Write(write) => write.operation.payload_bytes(),
             RequestBody::Get { key, .. } => key.len(),
-            RequestBody::Scan { prefix, after, .. } => prefix.len() + after.as_ref().map_or(0, Bytes::len),
+            RequestBody::Range { range: Range { keys, .. }, .. } | RequestBody::Watch { keys, .. } => {
+                keys.payload_bytes()
+            }
             RequestBody::Status
             | RequestBody::Transfer { .. }
             | RequestBody::ListSessions
             | RequestBody::Snapshot
             | RequestBody::Backup { .. }
             | RequestBody::Members
-            | RequestBody::ChangeMembers { .. } => 0,
+            | RequestBody::ChangeMembers { .. }
+            | RequestBody::History
+            | RequestBody::RenewLease { .. }
+            | RequestBody::LeaseInfo { .. }
+            | RequestBody::ListLeases
+            | RequestBody::WatchCredit { .. }
+            | RequestBody::CancelWatch { .. }
+            | RequestBody::WatchProgress => 0,
         }
     }
 }
@@ -163,7 +223,6 @@ layout! {
     enum RequestBody "request type" {
         1 => Write(write),
         2 => Get { key: Key, stale },
-        3 => Scan { prefix: UpTo<MAX_KEY_BYTES>, after: Option<Key>, limit, stale },
         4 => Status,
         5 => Transfer { to },
         6 => ListSessions,
@@ -171,5 +230,15 @@ layout! {
         9 => Backup { snapshot, offset },
         10 => Members,
         11 => ChangeMembers { seen, change },
+        12 => Range { range, stale },
+        13 => Read { txn, stale },
+        14 => History,
+        15 => RenewLease { id },
+        16 => LeaseInfo { id, keys },
+        17 => ListLeases,
+        18 => Watch { keys, from, previous, credit },
+        19 => WatchCredit { watch, bytes },
+        20 => CancelWatch { watch },
+        21 => WatchProgress,
     }
 }

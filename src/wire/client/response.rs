@@ -4,8 +4,11 @@ use bytes::Bytes;
 
 use super::command::Outcome;
 use super::members::MemberList;
+use super::range::{Event, ITEM_BYTES, RangeResult};
 use super::status::{NodeStatus, SessionInfo};
-use crate::types::{ClusterTime, Revision, Term};
+use super::store_error::StoreError;
+use super::txn::TxnResult;
+use crate::types::{ClusterTime, LeaseId, LogIndex, Revision, Term};
 use crate::wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use crate::wire::entry::SnapshotId;
 use crate::wire::hello::MemberAddress;
@@ -22,9 +25,13 @@ pub const MAX_SCAN_BYTES: usize = 1 << 20;
 pub struct Response {
     /// The id of the request that this response belongs to.
     pub id: u64,
-    /// The revision of the state that this response reflects. For a write, it is the revision that the write
-    /// created.
+    /// The store revision when the node responded, even for a read of the past. For a write, it is the
+    /// revision immediately after the write was applied, also in the response to a retry.
     pub revision: Revision,
+    /// The index of the last log entry that the node had applied when it responded.
+    pub index: LogIndex,
+    /// The node's term when it responded.
+    pub term: Term,
     /// The result of the request.
     pub body: ResponseBody,
 }
@@ -41,13 +48,6 @@ pub enum ResponseBody {
     },
     /// The value of the requested key, or `None` if the key is absent.
     Value(Option<Bytes>),
-    /// One page of a scan.
-    Pairs {
-        /// The key-value pairs, in byte order of the keys.
-        pairs: Vec<(Bytes, Bytes)>,
-        /// Whether more matching keys follow this page.
-        more: bool,
-    },
     /// The status of the responding node.
     Status(Box<NodeStatus>),
     /// The target of the leadership transfer is now the leader.
@@ -72,7 +72,67 @@ pub enum ResponseBody {
     /// The membership change is committed and the leader is carrying it out, or no change was needed. The
     /// text describes the result and the operator's next step.
     MembersChanged(String),
+    /// One page of a range.
+    Range(RangeResult),
+    /// The result of a read-only transaction.
+    Txn(TxnResult),
+    /// The state of the history.
+    History(HistoryInfo),
+    /// The renewal is committed.
+    LeaseRenewed {
+        /// The lease's TTL. The lease lives at least this long after the request was sent.
+        ttl_ms: u64,
+    },
+    /// The requested lease, or `None` if it does not exist.
+    Lease(Option<LeaseInfo>),
+    /// The ids of all leases.
+    Leases(Vec<LeaseId>),
+    /// The first response of a watch.
+    WatchCreated,
+    /// The next events of a watch. A large revision may span several responses.
+    Events {
+        /// The events, ordered by revision.
+        events: Vec<Event>,
+        /// All of the watch's events up to and including this revision have now been sent.
+        complete: Revision,
+    },
+    /// The progress of all watches of this connection. The node sends it on request, and with id 0 about
+    /// every 100 ms. It never overtakes events.
+    WatchProgress {
+        /// Every watch that has started has been sent all its events up to and including this revision.
+        complete: Revision,
+    },
 }
+
+/// The state of the history of changes, which serves watches and reads of the past.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HistoryInfo {
+    /// The oldest revision that can be read or watched.
+    pub oldest: Revision,
+    /// The size of the history, in bytes.
+    pub bytes: u64,
+    /// The size above which the oldest revisions are dropped, in bytes.
+    pub max_bytes: u64,
+    /// The age of the oldest change in the history, in milliseconds of cluster time.
+    pub age_ms: u64,
+}
+
+layout! { struct HistoryInfo { oldest, bytes, max_bytes, age_ms } }
+
+/// The state of a lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeaseInfo {
+    /// The lease's id.
+    pub id: LeaseId,
+    /// The TTL that the lease was granted with, in milliseconds.
+    pub ttl_ms: u64,
+    /// The time until the lease expires unless it is renewed, in milliseconds.
+    pub remaining_ms: u64,
+    /// The attached keys in byte order, if the request asked for them.
+    pub keys: Vec<Bytes>,
+}
+
+layout! { struct LeaseInfo { id, ttl_ms, remaining_ms, keys: Vec<Key> } }
 
 /// The reason why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -122,6 +182,9 @@ pub enum RequestError {
     MembersMoved,
     /// The client's certificate lacks a permission, which the text names.
     Forbidden(String),
+    /// The store rejected a read, a watch, or a write before it reached the log. A write that fails when it
+    /// is applied gets [`Outcome::Failed`] instead.
+    Store(StoreError),
 }
 
 impl Response {
@@ -134,7 +197,7 @@ impl Response {
 }
 
 layout! {
-    struct Response { id, revision, body } if Response::is_sound, "snapshot chunk"
+    struct Response { id, revision, index, term, body } if Response::is_sound, "snapshot chunk"
 }
 formats! { whole Response }
 
@@ -142,16 +205,22 @@ impl ResponseBody {
     /// Estimates the response's size in memory: its keys and values, plus a fixed overhead per item.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
-        const PAIR_BYTES: usize = 64;
         match self {
-            ResponseBody::Value(value) => PAIR_BYTES + value.as_ref().map_or(0, Bytes::len),
-            ResponseBody::Pairs { pairs, .. } => {
-                PAIR_BYTES
-                    + pairs.iter().map(|(key, value)| PAIR_BYTES + key.len() + value.len()).sum::<usize>()
+            ResponseBody::Value(value) => ITEM_BYTES + value.as_ref().map_or(0, Bytes::len),
+            ResponseBody::Sessions(sessions) => ITEM_BYTES * (1 + sessions.len()),
+            ResponseBody::BackupChunk { chunk, .. } => ITEM_BYTES + chunk.len(),
+            ResponseBody::Range(range) => range.payload_bytes(),
+            ResponseBody::Txn(result) | ResponseBody::Written { outcome: Outcome::Txn(result), .. } => {
+                result.payload_bytes()
             }
-            ResponseBody::Sessions(sessions) => PAIR_BYTES * (1 + sessions.len()),
-            ResponseBody::BackupChunk { chunk, .. } => PAIR_BYTES + chunk.len(),
-            _ => PAIR_BYTES,
+            ResponseBody::Lease(Some(lease)) => {
+                ITEM_BYTES + lease.keys.iter().map(|key| size_of::<Bytes>() + key.len()).sum::<usize>()
+            }
+            ResponseBody::Leases(ids) => ITEM_BYTES + size_of_val(ids.as_slice()),
+            ResponseBody::Events { events, .. } => {
+                ITEM_BYTES + events.iter().map(Event::payload_bytes).sum::<usize>()
+            }
+            _ => ITEM_BYTES,
         }
     }
 }
@@ -160,7 +229,6 @@ layout! {
     enum ResponseBody "response type" {
         1 => Written { outcome, cached },
         2 => Value(value: Option<Value>),
-        3 => Pairs { pairs: Vec<(Key, Value)>, more },
         4 => Status(status),
         5 => Transferred,
         6 => Sessions(sessions),
@@ -169,6 +237,15 @@ layout! {
         10 => BackupChunk { snapshot, offset, chunk: UpTo<MAX_SNAPSHOT_CHUNK_BYTES> },
         11 => Members(list),
         12 => MembersChanged(message: Line),
+        13 => Range(result),
+        14 => Txn(result),
+        15 => History(info),
+        16 => LeaseRenewed { ttl_ms },
+        17 => Lease(info),
+        18 => Leases(ids),
+        19 => WatchCreated,
+        20 => Events { events, complete },
+        21 => WatchProgress { complete },
     }
 }
 
@@ -198,5 +275,6 @@ layout! {
         13 => Members(message: Line),
         14 => MembersMoved,
         15 => Forbidden(message: Line),
+        16 => Store(error),
     }
 }

@@ -20,8 +20,10 @@ pub struct DiskSpace {
 /// are never blocked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SpaceLevel {
-    /// No writes are allowed, because the log is about to run out of space.
+    /// Not even lease renewals are allowed, because the log is about to run out of space.
     None,
+    /// No writes are allowed. The remaining log space is reserved for renewing and expiring leases.
+    LeasesOnly,
     /// Free space is below the reserve, so only writes that shrink the next snapshot are allowed.
     Low,
     /// All writes are allowed.
@@ -42,6 +44,7 @@ layout! {
         0 => None,
         1 => Low,
         2 => Enough,
+        3 => LeasesOnly,
     }
 }
 

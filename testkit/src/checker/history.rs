@@ -117,6 +117,11 @@ impl History {
 }
 
 impl Attempt {
+    /// Returns whether this is a write that changed its key, or whose outcome is not known.
+    pub fn may_change_key(&self) -> bool {
+        self.input != Input::Get && self.response().is_none_or(|(_, output, _)| *output == Output::Done)
+    }
+
     /// Returns the time, output and revision of the response, if there was one.
     pub fn response(&self) -> Option<(u64, &Output, Option<u64>)> {
         match &self.ending {

@@ -3,7 +3,8 @@
 //! Every response carries the revision of the state that it reflects. Revisions give the order of operations
 //! directly, so this check is much cheaper than the linearizability search:
 //!
-//! 1. No two writes have the same revision.
+//! 1. No two writes have the same revision. A delete or compare-and-set that changed nothing creates no
+//!    revision, so all rules treat it as a read.
 //! 2. Revisions respect real time. A read's revision is at least that of every response received before its
 //!    call, and a write's is higher.
 //! 3. Replaying the writes in revision order reproduces their responses, and a read at revision r returns the
@@ -20,7 +21,7 @@ use std::fmt;
 
 use super::history::{Attempt, History};
 use super::linearizability::{Model, Operation, Verdict};
-use super::store_model::{Input, Store};
+use super::store_model::Store;
 
 /// An inconsistency among the revisions of a history.
 #[derive(Clone, Debug)]
@@ -101,7 +102,7 @@ impl<'a> Numbered<'a> {
     }
 
     fn is_write(&self) -> bool {
-        self.attempt.input != Input::Get
+        self.attempt.may_change_key()
     }
 
     fn revision(&self) -> Option<u64> {

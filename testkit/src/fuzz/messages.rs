@@ -23,7 +23,7 @@ pub fn messages(data: &[u8]) {
         3 => whole(&bytes, Command::decode, Command::encode),
         4 => whole(&bytes, Entry::decode, |entry, out| out.put(entry.encoded())),
         5 => prefix(&bytes, PeerHello::decode, PeerHello::encode),
-        6 => prefix(&bytes, ServerHello::decode, ServerHello::encode),
+        6 => server_hello(&bytes),
         7 => prefix(&bytes, Reject::decode, Reject::encode),
         8 => prefix(&bytes, HardState::decode, HardState::encode),
         9 => prefix(&bytes, Configuration::decode, Configuration::encode),
@@ -45,6 +45,14 @@ fn whole<T: PartialEq + Debug, E: Debug>(
     let encoded = out.into_bytes();
     assert_eq!(decode(encoded.clone()).expect("what was encoded can be decoded"), value);
     assert_eq!(encoded, bytes, "{value:?}");
+}
+
+/// Checks the round trip of a server hello, whose decoder skips the bytes after the fields that it knows.
+fn server_hello(bytes: &Bytes) {
+    let Ok(hello) = ServerHello::decode(&mut Reader::new(bytes.clone())) else { return };
+    let mut out = Writer::new();
+    hello.encode(&mut out);
+    assert!(bytes.starts_with(out.as_slice()), "{hello:?}");
 }
 
 /// Checks the round trip of a value that may be followed by other bytes.

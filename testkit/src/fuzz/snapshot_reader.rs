@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kvstore::kv::{SessionLimits, SnapshotReader, SnapshotWriter, StateMachine};
 use kvstore::storage::{Batch, Storage, StorageEvent, StorageOptions};
 use kvstore::types::{
-    ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Sequence, Term,
+    ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Sequence, Term,
 };
 use kvstore::wire::client::{Command, Operation, Write};
 use kvstore::wire::cluster_version::VersionRange;
@@ -52,7 +52,7 @@ fn write_state() -> Vec<u8> {
             _ => Operation::Delete { key },
         };
         let write = Write { client, sequence: Sequence(number), acknowledged: Sequence(0), operation };
-        state.apply(Revision(number), ClusterTime(number), Command::Write(write));
+        state.apply(LogIndex(number), ClusterTime(number), Command::Write(write));
     }
     let mut writer = SnapshotWriter::new(state);
     std::iter::from_fn(|| writer.next_slice(1 << 20)).collect::<Vec<_>>().concat()

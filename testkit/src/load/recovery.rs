@@ -89,8 +89,8 @@ impl Nodes {
     pub fn start_and_catch_up(&mut self, node: usize) -> Result<Duration> {
         let began = Instant::now();
         self.cluster.start(node)?;
-        let mut there = self.cluster.client_of(node)?;
-        let mut leader = self.cluster.client_of(self.leader)?;
+        let there = self.cluster.client_of(node)?;
+        let leader = self.cluster.client_of(self.leader)?;
         while began.elapsed() < TIMEOUT {
             let goal = leader.status()?.value.commit;
             if there.status()?.value.applied.0 + 1_000 >= goal.0 {

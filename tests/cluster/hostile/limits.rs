@@ -76,7 +76,7 @@ fn node_without_descriptors_survives_and_recovers_and_its_peers_still_connect() 
 
     drop(crowd);
     ensure!(cluster.wait_until_whole()? == 0, "leadership has moved");
-    let mut client = cluster.client()?;
+    let client = cluster.client()?;
     client.put("after", "the crowd")?;
     Ok(())
 }

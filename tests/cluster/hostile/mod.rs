@@ -44,7 +44,7 @@ impl Target {
     fn with(options: &[&str]) -> Result<Self> {
         let cluster = bootstrapped_in(3, options, &[GIVE_BACK])?;
         // Warm the node up, so that the baseline includes the memory that normal requests keep allocated.
-        let mut client = cluster.client()?;
+        let client = cluster.client()?;
         for _ in 0..20 {
             client.put("bystander", vec![b'v'; 1 << 10])?;
             client.get("bystander")?;
@@ -91,7 +91,7 @@ impl Target {
             let NodeStatus { term, leader, .. } = self.cluster.status(node)?;
             let seen = (term.0, leader.map(|leader| leader.0));
             ensure!(seen == (1, Some(1)), "node {} sees term and leader {seen:?}", node + 1);
-            let mut client = client_of(&self.cluster, &[node], TIMEOUT)?;
+            let client = client_of(&self.cluster, &[node], TIMEOUT)?;
             client.put("after", "the attack")?;
             ensure!(client.get("after")?.value.as_deref() == Some(&b"the attack"[..]));
         }
@@ -111,7 +111,7 @@ impl Target {
 }
 
 /// Reads and writes until `is_over` is set. Returns the longest time that a put and a get took together.
-fn stand_by(mut client: Client, is_over: &AtomicBool) -> Result<Duration> {
+fn stand_by(client: Client, is_over: &AtomicBool) -> Result<Duration> {
     let mut longest = Duration::ZERO;
     while !is_over.load(Ordering::SeqCst) {
         let began = Instant::now();

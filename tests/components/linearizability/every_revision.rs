@@ -8,7 +8,7 @@ use rand::{RngExt, SeedableRng};
 use testkit::checker::history::{Attempt, Ending, History};
 use testkit::checker::linearizability::{Model, Verdict};
 use testkit::checker::revisions::{self, RevisionViolation};
-use testkit::checker::store_model::{Input, Store};
+use testkit::checker::store_model::{Input, Output, Store};
 
 use super::STEP_LIMIT;
 use super::every_order::{State, input, output, true_output};
@@ -25,11 +25,12 @@ fn random_history(seed: u64) -> Vec<Attempt> {
         revision += u64::from(rng.random_bool(0.1));
         let input = input(&mut rng);
         let truth = true_output(&mut rng, &state, &input);
+        let changes_key = truth == Output::Done;
         let output = if rng.random_bool(0.1) { output(&mut rng, &input) } else { truth };
         let answered = rng.random_bool(0.66);
         if input != Input::Get && (answered || rng.random_bool(0.6)) {
             state = Store::step(&state, &input, None).expect("a step without an output always succeeds");
-            revision += 1;
+            revision += u64::from(changes_key || answered && output == Output::Done);
         }
         let call_ns = op_id + 3 - rng.random_range(0..=3);
         let ret_ns = op_id + 3 + rng.random_range(0..=3);
@@ -51,9 +52,9 @@ fn known(attempts: &[Attempt], call_ns: u64) -> u64 {
 /// that a replay reproduces every response.
 fn some_revisions_explain(attempts: &[Attempt], next: usize, taken: &mut Vec<(u64, bool, usize)>) -> bool {
     let Some(attempt) = attempts.get(next) else { return replay(attempts, taken) };
-    let is_read = attempt.input == Input::Get;
+    let is_read = !attempt.may_change_key();
     let made: BTreeSet<u64> =
-        attempts.iter().filter(|write| write.input != Input::Get).filter_map(revision).collect();
+        attempts.iter().filter(|write| write.may_change_key()).filter_map(revision).collect();
     let candidates = match revision(attempt) {
         Some(revision) => vec![Some(revision)],
         None if is_read => vec![None],

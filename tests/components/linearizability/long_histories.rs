@@ -30,7 +30,7 @@ pub(crate) fn random_run(seed: u64, operations: u64, clients: usize) -> Vec<Atte
         let answered = rng.random_bool(0.9);
         if input != Input::Get && (answered || rng.random_bool(0.5)) {
             state = Store::step(&state, &input, None).expect("a step without an output always succeeds");
-            revision += 1;
+            revision += u64::from(output == Output::Done);
         }
         let ok = Ending::Ok { ret_ns, output, revision: Some(revision) };
         let ending = if answered { ok } else { Ending::Unknown { ret_ns: None } };

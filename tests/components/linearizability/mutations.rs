@@ -151,7 +151,7 @@ fn duplicated_revision_is_a_violation() {
     for seed in 0..SEEDS {
         let mut rng = StdRng::seed_from_u64(seed);
         let run = random_run(seed, OPERATIONS, CLIENTS);
-        let is_write = |attempt: &Attempt| attempt.input != Input::Get && attempt.response().is_some();
+        let is_write = |attempt: &Attempt| attempt.may_change_key() && attempt.response().is_some();
         let [first, second] = [(); 2].map(|()| some_place(&run, &mut rng, is_write).expect("writes"));
         let revision_of = |attempt: &Attempt| attempt.response().and_then(|(.., revision)| revision);
         let (mut twice, stolen) = (run.clone(), revision_of(&run[second]));

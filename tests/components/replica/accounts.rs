@@ -1,7 +1,7 @@
 //! Tests that one client identity cannot exhaust a replica's limits for the others, or hold memory that the
 //! limits do not count.
 
-use kvstore::types::account::Account;
+use kvstore::wire::client::{KeyRange, Range, Txn};
 
 use super::*;
 
@@ -31,8 +31,8 @@ fn leaderless() -> (World, usize) {
 /// Sends `count` requests as one identity, which must be too many, and then one as another, which must be
 /// accepted.
 fn assert_shared((mut world, node): (World, usize), count: u64, body: impl Fn(u64) -> RequestBody) -> World {
-    world.node(node).on_client_hello(CLIENT, Account(1));
-    world.node(node).on_client_hello(OTHER, Account(2));
+    world.node(node).on_client_hello(CLIENT, Some("kvstore://prod/user/mallory".parse().unwrap()));
+    world.node(node).on_client_hello(OTHER, Some("kvstore://prod/user/alice".parse().unwrap()));
     (1..=count).for_each(|id| world.ask(node, id, body(id)));
     let request =
         Request { id: OTHER_REQUEST, time_left_ms: 5_000, unresponsive_leader: None, body: body(count + 1) };
@@ -83,7 +83,9 @@ fn waiting_request_does_not_keep_its_input_buffer() {
         let slice = || buffer.slice(..1);
         for stale in [false, true] {
             world.ask(node, 1, RequestBody::Get { key: slice(), stale });
-            world.ask(node, 2, RequestBody::Scan { prefix: slice(), after: Some(slice()), limit: 1, stale });
+            let range = Range::new(KeyRange::between(slice(), slice()));
+            world.ask(node, 2, RequestBody::Read { txn: Txn::default().then(range.clone()), stale });
+            world.ask(node, 4, RequestBody::Range { range, stale });
         }
         let RequestBody::Write(write) = put(1, "key", "value") else { unreachable!() };
         let operation = Operation::CompareAndSet { key: slice(), expected: Some(slice()), new: slice() };

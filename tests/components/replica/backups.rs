@@ -142,7 +142,7 @@ fn backup_started_during_a_snapshot_includes_all_acknowledged_writes() {
     let ResponseBody::BackupChunk { snapshot, .. } = world.response(3).unwrap().1.body else {
         panic!("no backup");
     };
-    assert!(snapshot.index.0 >= late.revision.0, "{snapshot:?} lacks revision {}", late.revision);
+    assert!(snapshot.index >= late.index, "{snapshot:?} lacks entry {}", late.index);
     let [begun, same] = [1, 4].map(|id| world.response(id).unwrap().1.body);
     assert_eq!(begun, same, "a snapshot request may share the snapshot that is being written");
 }

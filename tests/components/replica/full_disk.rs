@@ -15,6 +15,7 @@ const HEADROOM_BYTES: u64 = kvstore::wire::MAX_CLIENT_FRAME_BYTES as u64 - (64 <
 impl World {
     /// Overwrites 60 keys with 4 kB values until the log has about ten segments.
     fn put_much(&mut self) {
+        self.turn_off_history();
         for number in 0..180_u64 {
             let value = "x".repeat(4_000);
             let body = put(1 + number, &format!("key{}", number % 60), &value);
@@ -196,6 +197,7 @@ fn local_snapshot_continues_if_the_leaders_does_not_fit() {
 fn follower_abandons_a_snapshot_on_a_full_disk_and_receives_it_later() {
     for moment in [1, 2, 5, 10] {
         let mut world = World::bootstrapped_with(3, IMPATIENT);
+        world.turn_off_history();
         world.kill(2);
         world.put_numbers(1..200);
         world.restart(2);

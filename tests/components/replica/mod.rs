@@ -28,13 +28,16 @@ mod accounts;
 mod backups;
 mod full_disk;
 mod leadership_transfer;
+mod leases;
 mod leaving;
 mod limited_disk;
 mod peer_status;
 mod quorum;
+mod ranges;
 mod space;
 mod taking_snapshots;
 mod waiting;
+mod watches;
 
 const CLIENT: ClientConnection = ClientConnection(1);
 
@@ -56,6 +59,8 @@ struct Network {
     sender: usize,
     queue: VecDeque<(usize, NodeId, Message)>,
     responses: Vec<(usize, Response)>,
+    /// The connections that cannot take more frames of watches.
+    full: BTreeSet<ClientConnection>,
     /// The number of calls to `resources`.
     looked_up: Cell<usize>,
 }
@@ -67,6 +72,10 @@ impl Transport for Network {
 
     fn reply(&mut self, _: ClientConnection, response: &Response) {
         self.responses.push((self.sender, response.clone()));
+    }
+
+    fn may_stream(&self, client: ClientConnection) -> bool {
+        !self.full.contains(&client)
     }
 
     fn flush(&mut self) {}

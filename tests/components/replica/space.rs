@@ -1,9 +1,11 @@
 //! Tests how a cluster behaves when disk space runs low.
 
-use kvstore::wire::client::{MemberChange, NodeStatus};
+use kvstore::types::{LeaseId, Revision};
+use kvstore::wire::client::{MemberChange, NodeStatus, Put, Txn};
 use kvstore::wire::cluster_version::VersionRange;
 use kvstore::wire::peer::JoinRequest;
 
+use super::ranges::{delete_prefix, write};
 use super::*;
 
 /// An amount of free space in which no snapshot fits.
@@ -121,16 +123,20 @@ fn writes_are_rejected_exactly_while_status_shows_less_free_space_than_the_reser
 #[test]
 fn burst_that_could_overrun_the_reserve_is_slowed_down() {
     let mut world = World::bootstrapped(1);
+    world.turn_off_history();
     let value = "x".repeat(1 << 20);
-    assert_eq!(world.write_at_leader(1, put(1, "key", &value)), written(false));
+    // After two puts, further ones no longer grow the snapshot, which includes the last replaced value.
+    for sequence in 1..=2 {
+        assert_eq!(world.write_at_leader(sequence, put(sequence, "key", &value)), written(false));
+    }
     let free = world.low(0) + 4_000;
     world.set_free(&[(0, free)]);
-    (2..=4).for_each(|sequence| world.ask(0, sequence, put(sequence, "key", &value)));
+    (3..=6).for_each(|sequence| world.ask(0, sequence, put(sequence, "key", &value)));
     world.pass(250);
-    assert_eq!(world.response(2).unwrap().1.body, written(false));
-    let response = world.response(4).unwrap().1.body;
+    assert_eq!(world.response(3).unwrap().1.body, written(false));
+    let response = world.response(6).unwrap().1.body;
     assert!(matches!(response, ResponseBody::Error(RequestError::Busy(_))), "{response:?}");
-    assert_eq!(world.write_at_leader(4, put(4, "key", &value)), written(false));
+    assert_eq!(world.write_at_leader(6, put(6, "key", &value)), written(false));
 }
 
 #[test]
@@ -319,7 +325,7 @@ fn full_cluster_still_elects_a_leader_and_serves_reads() {
 }
 
 #[test]
-fn deletes_lower_the_reserve_immediately() {
+fn deletes_and_compaction_lower_the_reserve_immediately() {
     let mut world = World::bootstrapped(1);
     let value = "x".repeat(100_000);
     for number in 1..=5 {
@@ -330,12 +336,14 @@ fn deletes_lower_the_reserve_immediately() {
     assert!(full > 500_000, "a snapshot has all of it: {full}");
     world.set_free(&[(0, full - 50_000)]);
     assert!(is_no_space(&world.write_at_leader(11, put(11, "more", &value)), 1));
-    for number in 1..=3 {
+    for number in 1..=4 {
         assert_eq!(
             world.write_at_leader(20 + number, delete(20 + number, &format!("key{number}"))),
             written(false)
         );
     }
+    let revision = world.node(0).state().revision();
+    assert_eq!(world.write_at_leader(25, write(25, Operation::Compact { revision })), written(false));
     world.pass(200);
     assert!(world.status(0).disk.reserve_bytes < full - 250_000);
     assert_eq!(world.write_at_leader(30, put(30, "more", &value)), written(false));
@@ -365,6 +373,7 @@ fn full_disk_gets_no_spare_segment() {
 #[test]
 fn snapshot_that_is_being_written_takes_what_was_reserved_for_it() {
     let mut world = World::bootstrapped_with(1, super::taking_snapshots::TINY);
+    world.turn_off_history();
     world.put_numbers(1..50);
     world.pass(150);
     let free = world.status(0).disk.reserve_bytes + 5_000;
@@ -402,5 +411,28 @@ fn leader_that_is_low_transfers_leadership_to_a_node_with_space() {
         world.set_free(&[(0, low)]);
         assert_eq!(world.leader(), Some(low_nodes));
         assert_eq!(world.status(low_nodes).term, term.next(), "one transfer is enough");
+    }
+}
+
+#[test]
+fn only_writes_that_cannot_add_data_are_accepted_while_space_is_low() {
+    let mut world = World::bootstrapped(1);
+    assert_eq!(world.write_at_leader(1, put(1, "key", "value")), written(false));
+    let low = world.low(0);
+    world.set_free(&[(0, low)]);
+    let nested_put = Txn::default().otherwise(Txn::default().then(Put::new("key", "value")));
+    let operations = [
+        (false, Operation::Txn(nested_put)),
+        (false, Operation::GrantLease { id: LeaseId(7), ttl_ms: 1_000 }),
+        (false, Operation::SetHistoryLimit { max_bytes: 1 << 30 }),
+        (true, Operation::SetHistoryLimit { max_bytes: 8 << 20 }),
+        (true, Operation::RevokeLease { id: LeaseId(7) }),
+        (true, delete_prefix("k")),
+        (true, Operation::Compact { revision: Revision(3) }),
+    ];
+    for (sequence, (is_accepted, operation)) in (2..).zip(operations) {
+        let body = world.write_at_leader(sequence, write(sequence, operation.clone()));
+        assert_eq!(matches!(body, ResponseBody::Written { .. }), is_accepted, "{operation:?}: {body:?}");
+        assert_eq!(is_no_space(&body, 1), !is_accepted);
     }
 }

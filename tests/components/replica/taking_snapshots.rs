@@ -79,6 +79,7 @@ fn value(number: u64) -> String {
 #[test]
 fn log_under_load_stays_limited_on_disk_and_in_memory() {
     let mut world = World::bootstrapped_with(3, TINY);
+    world.turn_off_history();
     for round in 0..12 {
         world.put_numbers(round * 100 + 1..round * 100 + 101);
         for node in 0..3 {
@@ -413,6 +414,7 @@ fn chunks_beyond_the_queue_limit_are_dropped() {
 #[test]
 fn large_state_is_not_written_again_for_a_log_of_less_than_half_its_size() {
     let mut world = World::bootstrapped_with(1, TINY);
+    world.turn_off_history();
     for number in 1..=50 {
         world.ask(0, number, put(number, &format!("large{number}"), &"x".repeat(1_000)));
         world.settle();
@@ -438,7 +440,7 @@ fn state_whose_index_differs_from_its_snapshot_is_rejected() {
     world.settle();
     let state = world.node(0).state().clone();
     let snapshot = Snapshot {
-        index: LogIndex(state.revision().0),
+        index: state.index(),
         term: Term(1),
         timestamp: state.cluster_time(),
         configuration: cluster_of(1),

@@ -1,7 +1,7 @@
 //! Tests requests that wait for a leader or a commit: how long they wait, and that they are cleaned up.
 
 use kvstore::storage::FileDisk;
-use kvstore::wire::client::NodeStatus;
+use kvstore::wire::client::{KeyRange, NodeStatus, Range};
 use kvstore::wire::entry::{Entry, Payload};
 use kvstore::wire::hello::MemberAddress;
 use kvstore::wire::peer::{AppendEntries, AppendEntriesResponse, AppendResult};
@@ -31,7 +31,7 @@ impl World {
     }
 
     /// Returns a node's current usage of the limit `name`.
-    fn used(&mut self, node: usize, name: &str) -> u64 {
+    pub(crate) fn used(&mut self, node: usize, name: &str) -> u64 {
         self.ask(node, 9_999, RequestBody::Status);
         self.turn(node);
         let ResponseBody::Status(status) =
@@ -324,8 +324,21 @@ fn server_hello_has_the_applied_revision() {
     world.turn(0);
     let now = world.now;
     assert!(world.node(0).raft().log().last_index() > world.node(0).raft().log().applied());
-    let revision = world.node(0).server_hello(now).revision;
-    assert_eq!(revision, world.node(0).state().revision());
+    let hello = world.node(0).server_hello(now);
+    assert_eq!((hello.revision.0, hello.index), (1, world.node(0).raft().log().applied()));
+    assert_eq!(hello.cluster_version, world.node(0).configuration().unwrap().cluster_version);
+}
+
+#[test]
+fn response_has_the_store_revision_the_applied_index_and_the_term() {
+    let mut world = World::bootstrapped(3);
+    world.pass(50);
+    world.ask(0, 1, put(1, "key", "value"));
+    world.settle();
+    let response = world.response(1).unwrap().1;
+    let raft = world.node(0).raft();
+    assert!(raft.log().applied().0 > 2, "the log also has a configuration and a no-op");
+    assert_eq!((response.revision.0, response.index, response.term), (2, raft.log().applied(), raft.term()));
 }
 
 #[test]
@@ -535,7 +548,7 @@ fn read_of_one_key_waits_for_no_scans_and_scans_die_with_their_connection() {
     (1..=20).for_each(|number| world.ask(0, number, put(number, &format!("key{number}"), &value)));
     world.settle();
     world.network.responses.clear();
-    let scan = RequestBody::Scan { prefix: "".into(), after: None, limit: 10_000, stale: false };
+    let scan = RequestBody::Range { range: Range::new(KeyRange::prefix("")), stale: false };
     (0..1_000).for_each(|id| world.ask(0, id, scan.clone()));
     world.turn(0);
     let waiting = world.used(0, "waiting_reads");

@@ -293,15 +293,25 @@ fn damage_error_has_file_offset_and_hint() {
 }
 
 #[test]
-fn unknown_segment_version_is_rejected() {
-    let node = marked();
-    let mut content = node.disk.content(SEGMENTS[0]);
-    content[8] = 7;
-    let checksum = crc32c::crc32c(&content[..PAGE - 4]);
-    content[PAGE - 4..PAGE].copy_from_slice(&checksum.to_le_bytes());
-    node.disk.put(SEGMENTS[0], content);
-    let error = Storage::open(node.disk.clone(), NODE, SMALL, Incarnation(9)).unwrap_err();
-    assert!(matches!(error, OpenError::UnknownVersion { version: 7, .. }), "{error}");
+fn unknown_segment_version_is_rejected_and_the_directory_is_left_untouched() {
+    // Version 5 is the last one in which revisions were log indexes.
+    for version in [5, 7] {
+        let node = marked();
+        let mut content = node.disk.content(SEGMENTS[0]);
+        content[8] = version;
+        let checksum = crc32c::crc32c(&content[..PAGE - 4]);
+        content[PAGE - 4..PAGE].copy_from_slice(&checksum.to_le_bytes());
+        node.disk.put(SEGMENTS[0], content);
+        let files =
+            || node.disk.names().into_iter().map(|name| (node.disk.content(&name), name)).collect::<Vec<_>>();
+        let before = files();
+        let error = Storage::open(node.disk.clone(), NODE, SMALL, Incarnation(9)).unwrap_err();
+        assert!(
+            matches!(error, OpenError::UnknownVersion { version: found, .. } if found == u32::from(version)),
+            "{error}"
+        );
+        assert!(files() == before, "the directory was changed");
+    }
 }
 
 #[test]

@@ -86,14 +86,16 @@ fn frame_of_a_value() {
     let body = ResponseBody::Value(Some(Bytes::from_static(b"v1")));
     assert_frame(
         FrameKind::Response,
-        &Response { id: 7, revision: Revision(42), body },
+        &Response { id: 7, revision: Revision(42), index: LogIndex(50), term: Term(3), body },
         "4B 56  magic
          01  version
          07  kind: response
-         18 00 00 00  length: 24
-         E7 FE 36 3C  checksum
+         28 00 00 00  length: 40
+         A8 FB 06 A6  checksum
          07 00 00 00 00 00 00 00  request id: 7
          2A 00 00 00 00 00 00 00  revision: 42
+         32 00 00 00 00 00 00 00  index: 50
+         03 00 00 00 00 00 00 00  term: 3
          02  type: value
          01  there is one
          02 00 00 00 76 31  v1",
@@ -264,9 +266,11 @@ fn server_hello_of_a_leader() {
         node: NodeId(1),
         cluster_time: ClusterTime(1000),
         revision: Revision(42),
+        index: LogIndex(50),
         term: Term(3),
         leader: Some(NodeId(1)),
         members: vec![MemberAddress { id: NodeId(1), address: String::from("h:1") }],
+        cluster_version: 1,
     };
     assert_bytes(
         &server_hello,
@@ -274,11 +278,13 @@ fn server_hello_of_a_leader() {
          01 00 00 00 00 00 00 00  node: 1
          E8 03 00 00 00 00 00 00  cluster time: 1000 ms
          2A 00 00 00 00 00 00 00  revision: 42
+         32 00 00 00 00 00 00 00  index: 50
          03 00 00 00 00 00 00 00  term: 3
          01 01 00 00 00 00 00 00 00  leader: 1
          01 00 00 00  members: one
          01 00 00 00 00 00 00 00  node: 1
-         03 00 00 00 68 3A 31  h:1",
+         03 00 00 00 68 3A 31  h:1
+         01 00 00 00  cluster version: 1",
     );
 }
 
@@ -418,9 +424,11 @@ fn not_leader_response() {
     let leader = Some(MemberAddress { id: NodeId(2), address: String::from("h:2") });
     let body = ResponseBody::Error(RequestError::NotLeader { term: Term(3), leader });
     assert_bytes(
-        &Response { id: 7, revision: Revision(42), body },
+        &Response { id: 7, revision: Revision(42), index: LogIndex(50), term: Term(3), body },
         "07 00 00 00 00 00 00 00  request id: 7
          2A 00 00 00 00 00 00 00  revision: 42
+         32 00 00 00 00 00 00 00  index: 50
+         03 00 00 00 00 00 00 00  term: 3
          08  type: error
          01  not leader
          03 00 00 00 00 00 00 00  term: 3

@@ -9,7 +9,7 @@ use kvstore::wire::client::*;
 use kvstore::wire::cluster_version::VersionRange;
 use kvstore::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload, SnapshotId};
 use kvstore::wire::hello::{
-    DialBack, DialNumber, MemberAddress, PeerHello, Reject, RejectReason, ServerHello,
+    ClientHello, DialBack, DialNumber, MemberAddress, PeerHello, Reject, RejectReason, ServerHello,
 };
 use kvstore::wire::peer::{AppendEntries, InstallSnapshot, Message};
 use kvstore::wire::{self, DecodeError, Reader, Writer};
@@ -20,7 +20,7 @@ fn put(key_bytes: usize, value_bytes: usize) -> Operation {
     Operation::Put { key: vec![b'k'; key_bytes].into(), value: vec![b'v'; value_bytes].into() }
 }
 
-fn write_of(operation: Operation) -> Request {
+pub(super) fn write_of(operation: Operation) -> Request {
     let client = ClientId::Named(ClientName::new(&[b'n'; ClientName::MAX_BYTES]).unwrap());
     let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
     let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1) });
@@ -96,9 +96,11 @@ fn server_hello(members: usize) -> ServerHello {
         node: NodeId(1),
         cluster_time: ClusterTime(1),
         revision: Revision(1),
+        index: LogIndex(50),
         term: Term(1),
         leader: Some(NodeId(1)),
         members: (0..members as u64).map(member).collect(),
+        cluster_version: 1,
     }
 }
 
@@ -141,14 +143,14 @@ fn list_with_a_count_far_beyond_its_bytes_is_cut_short_and_allocates_nothing_for
         entries: vec![],
         leader_commit: LogIndex(0),
     });
-    let response = |body| Response { id: 1, revision: Revision(1), body };
+    let response = |body| Response { id: 1, revision: Revision(1), index: LogIndex(50), term: Term(3), body };
     let status = response(ResponseBody::Status(Box::new(status_without_members())));
     assert_count_is_not_trusted(&append, 0);
-    assert_count_is_not_trusted(&response(ResponseBody::Pairs { pairs: vec![], more: false }), 1);
+    assert_count_is_not_trusted(&response(ResponseBody::Range(RangeResult::default())), 9);
     assert_count_is_not_trusted(&response(ResponseBody::Sessions(vec![])), 0);
     assert_count_is_not_trusted(&status, 4); // members
     assert_count_is_not_trusted(&status, 0); // resources
-    assert_count_is_not_trusted(&server_hello(0), 0);
+    assert_count_is_not_trusted(&server_hello(0), 4); // cluster version
     assert_count_is_not_trusted(&hello(0), 18); // joined, has_moved, committed_voters, versions
     assert_count_is_not_trusted(&dial_back_about(0), 0);
     let before_members = [0; 20];
@@ -182,8 +184,9 @@ fn largest_values_fit_into_their_frames() {
     let pair_bytes = MAX_SCAN_BYTES / MAX_SCAN_PAIRS as usize;
     let small = (Bytes::from_static(b"k"), Bytes::from(vec![b'v'; pair_bytes]));
     for pairs in [vec![small; MAX_SCAN_PAIRS as usize], vec![(key, value())]] {
-        let body = ResponseBody::Pairs { pairs, more: true };
-        let page = Response { id: 1, revision: Revision(1), body };
+        let pairs = pairs.into_iter().map(|(key, value)| KeyValue { key, value, ..KeyValue::default() });
+        let body = ResponseBody::Range(RangeResult { pairs: pairs.collect(), more: true, count: 0 });
+        let page = Response { id: 1, revision: Revision(1), index: LogIndex(50), term: Term(3), body };
         assert!(page.encoded().len() <= wire::MAX_CLIENT_FRAME_BYTES as usize);
     }
 }
@@ -199,6 +202,13 @@ fn largest_greetings_fit_into_their_frames() {
     for greeting in [server_hello.encoded(), hello.encoded(), rejection.encoded()] {
         assert!(greeting.len() <= wire::MAX_HELLO_BYTES as usize, "{} bytes", greeting.len());
     }
+}
+
+#[test]
+fn hellos_ignore_fields_from_a_later_release() {
+    let extended = [&server_hello(1).encoded()[..], b"new field"].concat();
+    assert_eq!(ServerHello::read(extended.into()), Ok(server_hello(1)));
+    assert_eq!(ClientHello::read(Bytes::from_static(b"new field")), Ok(ClientHello));
 }
 
 #[test]
@@ -252,7 +262,7 @@ fn inconsistent_values_are_rejected() {
     let backup = |offset| {
         let snapshot = SnapshotId { index: LogIndex(4), term: Term(2), bytes: 100, checksum: 7 };
         let body = ResponseBody::BackupChunk { snapshot, offset, chunk: vec![1; 10].into() };
-        Response { id: 1, revision: Revision(4), body }
+        Response { id: 1, revision: Revision(4), index: LogIndex(50), term: Term(3), body }
     };
     assert_decodes_to_itself(&backup(90));
     for rejected in [backup(91), backup(u64::MAX)] {

@@ -3,7 +3,9 @@
 
 mod golden;
 mod limits;
+mod store_values;
 mod stream;
+mod transactions;
 mod values;
 
 use bytes::Bytes;
@@ -31,6 +33,9 @@ trait Format: PartialEq + std::fmt::Debug + Sized {
         length
     }
 
+    /// Whether the decoder ignores bytes after the fields that it knows.
+    const IS_EXTENSIBLE: bool = false;
+
     fn encoded(&self) -> Bytes {
         let mut out = Writer::new();
         self.write(&mut out);
@@ -53,10 +58,12 @@ macro_rules! whole {
     )*};
 }
 
-/// Implements `Format` for types whose decoder leaves trailing bytes to the caller.
+/// Implements `Format` for types whose decoder takes a `Reader`. `: true` marks an extensible type.
 macro_rules! part {
-    ($($format:ty),*) => {$(
+    ($($format:ty $(: $extensible:literal)?),*) => {$(
         impl Format for $format {
+            $(const IS_EXTENSIBLE: bool = $extensible;)?
+
             fn write(&self, out: &mut Writer) {
                 self.encode(out);
             }
@@ -72,7 +79,7 @@ macro_rules! part {
 }
 
 whole!(Message, Response, Command);
-part!(PeerHello, DialBack, Confirmation, ServerHello, Reject, Configuration, HardState, Outcome);
+part!(PeerHello, DialBack, Confirmation, ServerHello: true, Reject, Configuration, HardState, Outcome);
 
 impl Format for Request {
     fn write(&self, out: &mut Writer) {
@@ -85,6 +92,8 @@ impl Format for Request {
 }
 
 impl Format for ClientHello {
+    const IS_EXTENSIBLE: bool = true;
+
     fn write(&self, _: &mut Writer) {}
 
     fn read(bytes: Bytes) -> Result<Self, DecodeError> {
@@ -125,7 +134,8 @@ fn assert_cut_anywhere_is_rejected<F: Format>(value: &F) {
 /// Asserts that `bytes` either fail to decode or encode back to the same bytes.
 fn assert_rejected_or_canonical<F: Format>(bytes: Bytes) {
     if let Ok(value) = F::read(bytes.clone()) {
-        assert_eq!(value.encoded(), bytes, "{value:?} has two encodings");
+        let known = if F::IS_EXTENSIBLE { bytes.len().min(value.encoded().len()) } else { bytes.len() };
+        assert_eq!(value.encoded(), bytes[..known], "{value:?} has two encodings");
     }
 }
 

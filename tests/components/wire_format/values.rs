@@ -17,15 +17,19 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 
+use super::store_values::{
+    lease, store_error, store_operation, store_outcome, store_request, store_response,
+};
+
 pub(super) fn bytes(length: std::ops::Range<usize>) -> impl Strategy<Value = Bytes> {
     vec(any::<u8>(), length).prop_map(Bytes::from)
 }
 
-fn key() -> impl Strategy<Value = Bytes> {
+pub(super) fn key() -> impl Strategy<Value = Bytes> {
     bytes(1..20)
 }
 
-fn value() -> impl Strategy<Value = Bytes> {
+pub(super) fn value() -> impl Strategy<Value = Bytes> {
     bytes(0..30)
 }
 
@@ -70,6 +74,7 @@ fn operation() -> impl Strategy<Value = Operation> {
             new
         }),
         client_id().prop_map(|client| Operation::CloseSession { client }),
+        store_operation(),
     ]
 }
 
@@ -89,6 +94,8 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         3 => write().prop_map(Command::Write),
         3 => (any::<u64>(), write()).prop_map(|(account, write)| Command::write(Account(account), write)),
         1 => Just(Command::ExpireSessions),
+        1 => vec(lease(), 0..4).prop_map(Command::RenewLeases),
+        1 => Just(Command::ExpireLeases),
     ]
 }
 
@@ -96,6 +103,7 @@ pub(super) fn outcome() -> impl Strategy<Value = Outcome> {
     prop_oneof![
         Just(Outcome::Done),
         Just(Outcome::NotFound),
+        store_outcome(),
         (option::of(value()), any::<bool>())
             .prop_map(|(current, truncated)| Outcome::Mismatch { current, truncated }),
     ]
@@ -186,7 +194,12 @@ fn install_snapshot_response() -> impl Strategy<Value = Message> {
 }
 
 fn disk_space() -> impl Strategy<Value = DiskSpace> {
-    let level = prop_oneof![Just(SpaceLevel::None), Just(SpaceLevel::Low), Just(SpaceLevel::Enough)];
+    let level = prop_oneof![
+        Just(SpaceLevel::None),
+        Just(SpaceLevel::LeasesOnly),
+        Just(SpaceLevel::Low),
+        Just(SpaceLevel::Enough)
+    ];
     (any::<(u64, u64)>(), level).prop_map(|((free_bytes, reserve_bytes), level)| DiskSpace {
         free_bytes,
         reserve_bytes,
@@ -228,8 +241,7 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
     prop_oneof![
         3 => write().prop_map(RequestBody::Write),
         1 => (key(), any::<bool>()).prop_map(|(key, stale)| RequestBody::Get { key, stale }),
-        1 => (bytes(0..9), option::of(key()), any::<(u32, bool)>())
-            .prop_map(|(prefix, after, (limit, stale))| RequestBody::Scan { prefix, after, limit, stale }),
+        5 => store_request(),
         1 => Just(RequestBody::Status),
         1 => any::<u64>().prop_map(|to| RequestBody::Transfer { to: NodeId(to) }),
         1 => Just(RequestBody::ListSessions),
@@ -268,6 +280,7 @@ fn rejected() -> impl Strategy<Value = RequestError> {
         text().prop_map(RequestError::NoSpace),
         text().prop_map(RequestError::NoCluster),
         text().prop_map(RequestError::Forbidden),
+        store_error().prop_map(RequestError::Store),
     ]
 }
 
@@ -323,8 +336,6 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
     let body = prop_oneof![
         (outcome(), any::<bool>()).prop_map(|(outcome, cached)| ResponseBody::Written { outcome, cached }),
         option::of(value()).prop_map(ResponseBody::Value),
-        (vec((key(), value()), 0..4), any::<bool>())
-            .prop_map(|(pairs, more)| ResponseBody::Pairs { pairs, more }),
         node_status().prop_map(|status| ResponseBody::Status(Box::new(status))),
         Just(ResponseBody::Transferred),
         vec(session_info(), 0..4).prop_map(ResponseBody::Sessions),
@@ -333,11 +344,15 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
         (snapshot_id(), 0..u64::MAX / 2, bytes(0..30))
             .prop_map(|(snapshot, offset, chunk)| { ResponseBody::BackupChunk { snapshot, offset, chunk } }),
     ];
-    (any::<(u64, u64)>(), body).prop_map(|((id, revision), body)| Response {
-        id,
-        revision: Revision(revision),
-        body,
-    })
+    (any::<[u64; 4]>(), prop_oneof![body, store_response()]).prop_map(
+        |([id, revision, index, term], body)| Response {
+            id,
+            revision: Revision(revision),
+            index: LogIndex(index),
+            term: Term(term),
+            body,
+        },
+    )
 }
 
 pub(super) fn peer_hello() -> impl Strategy<Value = PeerHello> {
@@ -388,16 +403,18 @@ pub(super) fn confirmation() -> impl Strategy<Value = Confirmation> {
 }
 
 pub(super) fn server_hello() -> impl Strategy<Value = ServerHello> {
-    let numbers = any::<(Option<u128>, [u64; 4], Option<u64>)>();
+    let numbers = any::<(Option<u128>, [u64; 5], Option<u64>, u32)>();
     (numbers, vec(member_address(), 0..5)).prop_map(
-        |((cluster, [node, time, revision, term], leader), members)| ServerHello {
+        |((cluster, [node, time, revision, index, term], leader, cluster_version), members)| ServerHello {
             cluster: cluster.map(ClusterId),
             node: NodeId(node),
             cluster_time: ClusterTime(time),
             revision: Revision(revision),
+            index: LogIndex(index),
             term: Term(term),
             leader: leader.map(NodeId),
             members,
+            cluster_version,
         },
     )
 }

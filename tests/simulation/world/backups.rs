@@ -42,9 +42,9 @@ impl World {
             (Ok((_, found)), Ok(())) if found == id => reader.finish(),
             other => violated!("a backup is whole", "{id:?} came as {other:?}"),
         };
-        let revision = id.index.0;
+        let index = id.index.0;
         match state {
-            Ok(state) if state.digest() == self.checker.reference.digest_at(revision) => {}
+            Ok(state) if state.digest() == self.checker.reference.digest_at(index) => {}
             other => violated!(
                 "a backup holds the state of its index",
                 "{id:?} holds a different state: {other:?}"

@@ -7,7 +7,7 @@ use kvstore::client::connection::{NodeConnection as Talk, ServerFrame};
 use kvstore::client::session::LinkId;
 use kvstore::net::{Readiness, Stream};
 use kvstore::time::Duration;
-use kvstore::wire::client::{Request, Response};
+use kvstore::wire::client::{Request, Response, ResponseBody};
 
 use super::World;
 use crate::checker::violated;
@@ -25,6 +25,8 @@ pub(super) struct ClientStream {
     talk: Talk<SimSocket>,
     /// The ids of the requests on this connection that await a response.
     asked: BTreeSet<u64>,
+    /// The ids of the watches that were created on this connection, and that the node has not ended.
+    watches: BTreeSet<u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -43,7 +45,7 @@ impl ClientStream {
         if is_secured {
             stream.secure(open_tls::of_operator().dial()).expect("nothing has arrived yet");
         }
-        Self { owner, talk: Talk::new(stream), asked: BTreeSet::new() }
+        Self { owner, talk: Talk::new(stream), asked: BTreeSet::new(), watches: BTreeSet::new() }
     }
 
     fn queue(&mut self, request: &Request) {
@@ -56,11 +58,22 @@ impl ClientStream {
     fn next_said(&mut self) -> io::Result<Option<ServerFrame>> {
         let said = self.talk.next_said();
         match &said {
-            Ok(Some(ServerFrame::Response(response))) if !self.asked.remove(&response.id) => {
+            Ok(Some(ServerFrame::Response(response))) if !self.accept(response) => {
                 violated!("responses match requests", "no request on this connection matches {response:?}");
             }
             Err(error) if is_nonsense(error) => violated!("nodes speak the protocol", "{error}"),
             _ => said,
+        }
+    }
+
+    /// Records a response. Returns whether it belongs to an open request or watch.
+    fn accept(&mut self, Response { id, body, .. }: &Response) -> bool {
+        match body {
+            ResponseBody::WatchCreated => self.asked.remove(id) && self.watches.insert(*id),
+            ResponseBody::Events { .. } => self.watches.contains(id),
+            ResponseBody::WatchProgress { .. } if *id == 0 => true,
+            ResponseBody::Error(_) => self.asked.remove(id) || self.watches.remove(id),
+            _ => self.asked.remove(id),
         }
     }
 

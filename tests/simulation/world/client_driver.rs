@@ -57,17 +57,22 @@ impl World {
         match asked {
             Asked::Write(operation) => this.session.begin_write(self.now, deadline, operation, identity),
             other => this.session.begin(self.now, deadline, other.body()),
-        }
+        };
     }
 
     /// Carries out the session's actions until it has to wait.
     pub(super) fn pull(&mut self, client: usize) {
+        self.consume_watches(client);
         loop {
             match self.clients.all[client].session.pull(self.now) {
                 Action::Dial { link, address } => self.dial_node(client, link, &address),
                 Action::Send { link, request } => self.send_request(client, link, &request),
                 Action::Close { link } => self.close_link(client, link),
-                Action::Finished(result) => self.on_finished(client, &result),
+                Action::Finished { call, result } => {
+                    if !self.finish_call(client, call, &result) {
+                        self.on_finished(client, &result);
+                    }
+                }
                 Action::Wait { until } => {
                     if until < Instant::MAX {
                         self.wake_client(client, until.max(self.now + Duration::from_nanos(1)));
@@ -95,7 +100,9 @@ impl World {
     pub(super) fn on_client_dial(&mut self, client: usize, life: u64, link: LinkId, node: usize) {
         if let Some(process) = self.process_number(node) {
             let connection = Connection(self.take_number());
-            self.clients.ends.insert(connection, ClientEnd { client, life, link, node, process });
+            self.clients
+                .ends
+                .insert(connection, ClientEnd { client, life, link, node, process, ordered_after: None });
             let input = Input::ClientHello { connection };
             self.queue.add(self.now, SimEvent::Arrive { node, process, input, other: 0 });
         } else if self.nodes[node].is_on {
@@ -110,8 +117,13 @@ impl World {
 
     fn send_request(&mut self, client: usize, link: LinkId, request: &Request) {
         let site = self.site_of(client);
+        self.count_resumed_watch(client, &request.body);
         let this = &self.clients.all[client];
-        if let (RequestBody::Write(write), Some(number)) = (&request.body, this.operation) {
+        // A request that closes a session belongs to no call, and `end_client` has recorded it.
+        if let RequestBody::Write(write) = &request.body
+            && !matches!(write.operation, Operation::CloseSession { .. })
+            && let Some(number) = self.call_that_writes(client, &write.operation).or(this.operation)
+        {
             self.operations.on_named(number, write);
         }
         let ClientLink { node, connection } = this.links[&link];
@@ -156,6 +168,30 @@ impl World {
                 self.drop_connection(connection);
             }
         }
+    }
+
+    /// Returns the arrival times of a response in message mode.
+    ///
+    /// A watch relies on the order of its connection. So once a connection has carried one, its responses are
+    /// not reordered or duplicated, and losing one breaks the connection without telling the client.
+    pub(super) fn send_response(
+        &mut self,
+        connection: Connection,
+        body: &ResponseBody,
+        depart: Instant,
+    ) -> [Option<Instant>; 2] {
+        let end = self.clients.ends[&connection];
+        let arrivals = self.network.send(end.node, self.site_of(end.client), depart);
+        if end.ordered_after.is_none() && !matches!(body, ResponseBody::WatchCreated) {
+            return arrivals;
+        }
+        let Some(at) = arrivals[0] else {
+            self.drop_connection(connection);
+            return [None, None];
+        };
+        let ordered_after = end.ordered_after.max(Some(at));
+        self.clients.ends.insert(connection, ClientEnd { ordered_after, ..end });
+        [ordered_after, None]
     }
 
     /// Notifies a node that a client's connection has closed.
@@ -256,6 +292,7 @@ impl World {
             self.operations.abandon(number);
             this.doubtful = self.operations.identity(number).filter(is_named).map(|_| number);
         }
+        this.coordinator.calls.values().for_each(|(number, _)| self.operations.abandon(*number));
         this.begin_life(session);
         self.trace.line(self.now, || format!("client {client} ends, and another takes its place"));
         let pause = self.clients.workload.pause();

@@ -51,11 +51,11 @@ impl World {
             );
         }
         let state = replay(&recovered, committed, self.plan.limits.sessions);
-        let revision = state.revision().0;
-        if revision < committed.0 || state.digest() != self.checker.reference.digest_at(revision) {
+        let index = state.index().0;
+        if index < committed.0 || state.digest() != self.checker.reference.digest_at(index) {
             violated!(
                 "replay gives the same state",
-                "node {} replays to a different state at revision {revision}",
+                "node {} replays to a different state at index {index}",
                 node + 1
             );
         }

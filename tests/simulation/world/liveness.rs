@@ -280,6 +280,7 @@ impl World {
         if unanswered > 0 {
             violated!("every request is answered", "{unanswered} clients never got a response");
         }
+        self.check_coordination_at_rest();
         self.check_all_equal();
         for node in self.members() {
             self.check_tables_empty(node);

@@ -286,8 +286,8 @@ impl World {
             self.trace.note_bytes(bytes);
             let Some(end) = self.clients.ends.get(connection).copied() else { continue };
             self.trace.line(self.now, || format!("node {} -> client {}: {response:?}", node + 1, end.client));
-            let site = self.site_of(end.client);
-            for at in self.network.send(node, site, departures[*syncs as usize]).into_iter().flatten() {
+            let depart = departures[*syncs as usize];
+            for at in self.send_response(*connection, &response.body, depart).into_iter().flatten() {
                 let what = ToClient::Response(bytes.clone());
                 self.queue
                     .add(at, SimEvent::ToClient { client: end.client, life: end.life, link: end.link, what });

@@ -2,6 +2,8 @@
 
 use clap::{Args, ValueEnum};
 
+use super::watchers::TIMESTAMP_BYTES;
+
 /// The kind, concurrency and duration of the benchmark load.
 #[derive(Debug, Args)]
 pub(crate) struct BenchArguments {
@@ -12,7 +14,7 @@ pub(crate) struct BenchArguments {
     #[arg(long, value_name = "C", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub(crate) clients: u32,
-    /// Requests in flight per client, each in a separate session
+    /// Requests in flight per client
     #[arg(long, value_name = "P", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1_024))]
     pub(crate) pipeline: u32,
@@ -32,12 +34,33 @@ pub(crate) struct BenchArguments {
     #[arg(long, value_name = "N", default_value_t = 0)]
     #[arg(value_parser = clap::value_parser!(u32).range(..=100_000))]
     pub(crate) idle: u32,
+    /// Number of watchers with --op watch, each with a separate connection [default: 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub(crate) watchers: Option<u32>,
     /// Milliseconds between progress lines
     #[arg(long, value_name = "T", default_value_t = 1_000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=60_000))]
     pub(crate) interval_ms: u64,
     #[command(flatten)]
     pub(crate) data: DataArguments,
+}
+
+impl BenchArguments {
+    /// Returns an error message if an option does not apply to the chosen operation.
+    pub(crate) fn conflict(&self) -> Option<&'static str> {
+        let shapes_requests = self.pipeline > 1 || self.rate.is_some() || self.idle > 0 || self.data.fill;
+        match self.op {
+            op if op != Op::Mixed && self.data.reads.is_some() => Some("--reads requires --op mixed"),
+            op if op != Op::Watch && self.watchers.is_some() => Some("--watchers requires --op watch"),
+            Op::Watch if (self.data.value_bytes as usize) < TIMESTAMP_BYTES => {
+                Some("--op watch needs --value-bytes 16 or more, because each value contains a timestamp")
+            }
+            Op::Lock if shapes_requests => {
+                Some("--op lock does not take --pipeline, --rate, --idle or --fill")
+            }
+            _ => None,
+        }
+    }
 }
 
 /// The keys and values that the benchmark uses.
@@ -49,7 +72,7 @@ pub(crate) struct DataArguments {
     pub(crate) keys: u64,
     /// Size of each value in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 64)]
-    #[arg(value_parser = clap::value_parser!(u32).range(..=1_048_576))]
+    #[arg(value_parser = clap::value_parser!(u32).range(..=kvstore::client::MAX_VALUE_BYTES as i64))]
     pub(crate) value_bytes: u32,
     /// How keys are chosen, using the distributions of the YCSB benchmark
     #[arg(long, value_enum, default_value_t = DistributionName::Uniform)]
@@ -75,6 +98,12 @@ pub(crate) enum Op {
     Mixed,
     /// Compare and set, expecting the value that the benchmark last saw for the key
     Cas,
+    /// A transaction that compares one key, and then reads it and writes it and a second key
+    Txn,
+    /// Puts, whose events --watchers clients receive
+    Watch,
+    /// Acquire and release one lock, for which all clients contend
+    Lock,
 }
 
 /// The key distributions that `--distribution` accepts.

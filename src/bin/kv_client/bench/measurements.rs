@@ -113,9 +113,9 @@ impl Measurements {
         self.responses += 1;
         self.resent += u64::from(attempts.saturating_sub(1));
         match outcome {
-            Outcome::Done => {}
             Outcome::NotFound => self.not_found += 1,
             Outcome::Mismatch { .. } => self.mismatches += 1,
+            _ => {}
         }
         self.latencies.record(latency);
         self.recent.record(latency);

@@ -1,77 +1,104 @@
 //! `kv_client bench`: generates load and measures throughput and latency.
 //!
-//! The benchmark runs three phases on the same connections. A warm-up sends one request per session, which
-//! opens the connections and sessions. With `--fill`, the second phase writes every key once. Only the third
-//! phase is measured.
+//! The benchmark runs three phases on the same connections. A warm-up fills the pipeline of each client once,
+//! which opens the connections and sessions. With `--fill`, the second phase writes every key once. Only the
+//! third phase is measured.
 //!
 //! [`arguments`] defines the options. [`workload`] and [`distribution`] generate the requests, and [`pace`]
-//! schedules them. [`driver`] sends them, using [`sockets`] and [`connection`]. [`measurements`] records the
-//! results, and [`report`] prints them.
+//! schedules them. [`clients`] sends them, and waits in [`poll`]. [`measurements`] records the
+//! results, and [`report`] prints them. [`watchers`] receives the events of `--op watch`, and [`locks`] runs
+//! `--op lock`, which has a single phase.
 
 pub(crate) mod arguments;
-mod connection;
+mod clients;
 mod distribution;
-mod driver;
+mod locks;
 mod measurements;
 mod pace;
+mod poll;
 mod report;
-mod sockets;
+mod watchers;
 mod workload;
 
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kvstore::client::{Error, Options};
+use kvstore::client::{Client, Error, Options};
 use kvstore::net;
 use kvstore::terminal::{ignore_broken_pipe, print_error, stdout};
 use kvstore::time::Duration;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use crate::Failure;
-use arguments::BenchArguments;
-use driver::{Concurrency, Driver, Load};
+use arguments::{BenchArguments, Op};
+use clients::{Clients, Concurrency, Load};
 use measurements::{Interval, Measurements};
 use pace::{Pace, StopCondition};
+use watchers::Watchers;
 use workload::{Task, Workload};
 
 /// The benchmark stops if no request succeeds for this many times the request timeout, because the cluster is
 /// then probably down.
 const MAX_FAILED_TIMEOUTS: u32 = 12;
 
-/// How many sessions connect at a time during the warm-up. TLS handshakes are slow on both sides, so if all
-/// sessions connected together, many dials would time out and be repeated.
+/// How many requests the warm-up sends at a time. TLS handshakes are slow on both sides, so if all
+/// clients connected together, many dials would time out and be repeated.
 const MAX_CONCURRENT_CONNECTS: usize = 64;
 
 /// Runs the benchmark, and returns whether every request succeeded.
 pub(crate) fn run(arguments: &BenchArguments, options: &Options, json: bool) -> Result<bool, Failure> {
     net::raise_descriptor_limit(); // If the limit stays too low, connecting fails later with an error.
     let is_over = end_early_on_signal().map_err(no_poll)?;
+    let seconds = StopCondition::Elapsed(Duration::from_secs(arguments.seconds));
+    let until = arguments.count.map_or(seconds, StopCondition::Count);
+    if arguments.op == Op::Lock {
+        let measurements = &locks::measure(arguments, until, options, &is_over)?;
+        print(report::Result { arguments, measurements, deliveries: None, unsent: 0, idle: 0 }, json)?;
+        return Ok(measurements.failures() == 0);
+    }
     let size = Concurrency { clients: arguments.clients as usize, pipeline: arguments.pipeline as usize };
-    let endpoints = &options.endpoints;
-    let mut driver = Driver::new(options, size, rand::random()).map_err(no_poll)?;
+    let mut clients = Clients::new(options, size).map_err(no_poll)?;
     let workload = Workload::new(arguments.op, &arguments.data, rand::random());
     let timeout = options.timeout * MAX_FAILED_TIMEOUTS;
-    let mut bench = Bench { arguments, driver: &mut driver, workload, is_over, timeout };
+    let mut bench = Bench { arguments, clients: &mut clients, workload, is_over, timeout };
     bench.connect(size.clients * size.pipeline)?;
-    bench.open_idle(endpoints)?;
+    bench.open_idle()?;
     if arguments.data.fill {
         bench.fill()?;
     }
-    let (measurements, unsent) = bench.measure()?;
-    let idle = bench.driver.idle();
-    let result = report::Result { arguments, measurements: &measurements, unsent, idle };
+    let watchers =
+        (arguments.op == Op::Watch).then(|| Watchers::start(options, arguments.watchers.unwrap_or(1)));
+    let watchers = watchers.transpose()?;
+    let (mut measurements, unsent) = bench.measure(until)?;
+    let deliveries = watchers.map(|watchers| watchers.finish(|error| measurements.on_error(error)));
+    let (deliveries, idle) = (deliveries.as_ref(), bench.clients.idle());
+    print(report::Result { arguments, measurements: &measurements, deliveries, unsent, idle }, json)?;
+    clients.close_sessions().map_err(no_poll)?;
+    Ok(measurements.failures() == 0)
+}
+
+fn print(result: report::Result<'_>, json: bool) -> io::Result<()> {
     let mut out = stdout();
     let printed = if json { result.write_json(&mut out) } else { result.write_text(&mut out) };
-    ignore_broken_pipe(printed.and_then(|()| out.flush()))?;
-    driver.close_sessions().map_err(no_poll)?;
-    Ok(measurements.failures() == 0)
+    ignore_broken_pipe(printed.and_then(|()| out.flush()))
+}
+
+/// Creates `count` blocking clients. Each starts at a different endpoint, which spreads them over the nodes.
+fn connect_blocking(options: &Options, count: u32) -> Result<Vec<Client>, Error> {
+    let connect = |client: usize| {
+        let mut options = options.clone();
+        let first = client % options.endpoints.len();
+        options.endpoints.rotate_left(first);
+        Client::connect(options)
+    };
+    (0..count as usize).map(connect).collect()
 }
 
 /// The state shared by the benchmark's three phases.
 struct Bench<'a> {
     arguments: &'a BenchArguments,
-    driver: &'a mut Driver,
+    clients: &'a mut Clients,
     workload: Workload,
     is_over: Arc<AtomicBool>,
     /// How long a benchmark phase may go without a successful request before it is stopped.
@@ -79,20 +106,25 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    /// Warms up by sending one request on every lane (session), which opens the lane's connections. Free
-    /// lanes are picked in FIFO order, so each lane gets exactly one request.
-    fn connect(&mut self, lanes: usize) -> Result<(), Failure> {
-        for begun in (0..lanes).step_by(MAX_CONCURRENT_CONNECTS) {
-            let pace = (None, StopCondition::Count(MAX_CONCURRENT_CONNECTS.min(lanes - begun) as u64));
-            let (measurements, _) = self.load(pace, &mut Workload::next, &mut |_, _| {})?;
-            all_answered(measurements)?;
-        }
-        Ok(())
+    /// Warms up by sending as many requests as can be in flight. Capacity is used in FIFO order, so every
+    /// client opens its connections. The first request goes alone, and decides which cluster is measured.
+    fn connect(&mut self, requests: usize) -> Result<(), Failure> {
+        let batches = (1..requests).step_by(MAX_CONCURRENT_CONNECTS);
+        let mut sizes = batches.map(|begun| MAX_CONCURRENT_CONNECTS.min(requests - begun));
+        self.warm_up(1)?;
+        self.clients.use_one_cluster();
+        sizes.try_for_each(|size| self.warm_up(size))
     }
 
-    fn open_idle(&mut self, endpoints: &[String]) -> Result<(), Failure> {
+    fn warm_up(&mut self, requests: usize) -> Result<(), Failure> {
+        let pace = (None, StopCondition::Count(requests as u64));
+        let (measurements, _) = self.load(pace, &mut Workload::next, &mut |_, _| {})?;
+        all_answered(measurements)
+    }
+
+    fn open_idle(&mut self) -> Result<(), Failure> {
         let count = self.arguments.idle as usize;
-        let open = self.driver.open_idle(endpoints, count).map_err(no_poll)?;
+        let open = self.clients.open_idle(count).map_err(no_poll)?;
         if open < count {
             let message = format!(
                 "only {open} of {count} idle connections were accepted: check `ulimit -n` for the \
@@ -119,11 +151,9 @@ impl Bench<'_> {
 
     /// Runs the measured phase. Returns its measurements, and the number of requests that were due but never
     /// sent.
-    fn measure(&mut self) -> Result<(Measurements, u64), Failure> {
+    fn measure(&mut self, until: StopCondition) -> Result<(Measurements, u64), Failure> {
         let arguments = self.arguments;
         report::heading(&report::describe(arguments));
-        let seconds = StopCondition::Elapsed(Duration::from_secs(arguments.seconds));
-        let until = arguments.count.map_or(seconds, StopCondition::Count);
         self.load((arguments.rate, until), &mut Workload::next, &mut report::progress)
     }
 
@@ -133,7 +163,7 @@ impl Bench<'_> {
         next: &mut dyn FnMut(&mut Workload) -> Task,
         on_interval: &mut dyn FnMut(&Interval, Option<kvstore::types::NodeId>),
     ) -> Result<(Measurements, u64), Failure> {
-        let now = self.driver.now();
+        let now = self.clients.now();
         let (mut pace, mut measurements) = (Pace::new(now, rate, until), Measurements::new(now));
         let mut responded_at = Duration::ZERO;
         let mut on_interval = |interval: &Interval, leader| {
@@ -157,7 +187,7 @@ impl Bench<'_> {
             interval: Duration::from_millis(self.arguments.interval_ms),
             on_interval: &mut on_interval,
         };
-        self.driver.run(&mut load).map_err(no_poll)?;
+        self.clients.run(&mut load).map_err(no_poll)?;
         Ok((measurements, pace.unsent()))
     }
 }

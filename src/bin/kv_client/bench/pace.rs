@@ -13,8 +13,8 @@ pub(super) enum StopCondition {
 
 /// The schedule of a benchmark run's requests.
 ///
-/// In a closed loop, a request is due as soon as a session is free to send it. In an open loop (`--rate`),
-/// request n is due n / rate seconds after the start, and any wait for a free session counts towards its
+/// In a closed loop, a request is due as soon as a client has capacity for it. In an open loop (`--rate`),
+/// request n is due n / rate seconds after the start, and any wait for capacity counts towards its
 /// latency.
 #[derive(Debug)]
 pub(super) struct Pace {

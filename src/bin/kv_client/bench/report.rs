@@ -8,14 +8,17 @@ use kvstore::terminal::print_error;
 use kvstore::types::NodeId;
 use serde_json::{Value, json};
 
-use super::arguments::{BenchArguments, name_of};
+use super::arguments::{BenchArguments, Op, name_of};
 use super::measurements::{Interval, Measurements};
+use super::watchers::Deliveries;
 
 /// Everything that the benchmark's summary reports.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Result<'a> {
     pub(super) arguments: &'a BenchArguments,
     pub(super) measurements: &'a Measurements,
+    /// The events that the watchers of `--op watch` received.
+    pub(super) deliveries: Option<&'a Deliveries>,
     /// The number of requests that `--rate` scheduled, but that were not sent before the run ended.
     pub(super) unsent: u64,
     /// The number of idle connections still open at the end.
@@ -57,6 +60,14 @@ impl Result<'_> {
             shown.iter().map(|(name, share)| format!("{name} {:.0}", latencies.at(*share))).collect();
         columns.push(format!("max {:.0}", latencies.max()));
         writeln!(out, "  latency in us: {}", columns.join(", "))?;
+        if let Some(deliveries @ Deliveries { latencies, .. }) = self.deliveries {
+            let (events, rate) = (latencies.count(), deliveries.per_second());
+            let (p50, p99) = (latencies.at(0.5), latencies.at(0.99));
+            writeln!(
+                out,
+                "  {events} events, {rate:.0} per second; put to event in us: p50 {p50:.0}, p99 {p99:.0}"
+            )?;
+        }
         let gap = measurements.longest_gap().as_secs_f64() * 1e3;
         writeln!(out, "  longest gap between two acknowledgements: {gap:.1} ms")?;
         let errors = measurements.errors.iter().map(|(word, count)| format!(" {word} {count}"));
@@ -113,6 +124,13 @@ impl Result<'_> {
             "curve_us": curve,
             "intervals": intervals.collect::<Vec<Value>>(),
         });
+        if let Some(deliveries) = self.deliveries {
+            object["watchers"] = json!(self.arguments.watchers.unwrap_or(1));
+            object["events"] = json!(deliveries.latencies.count());
+            object["events_per_s"] = json!(deliveries.per_second());
+            object["event_p50_us"] = json!(deliveries.latencies.at(0.5));
+            object["event_p99_us"] = json!(deliveries.latencies.at(0.99));
+        }
         for (what, count) in self.remarks() {
             object[what.replace(' ', "_")] = json!(count);
         }
@@ -141,6 +159,9 @@ fn curve_shares() -> impl Iterator<Item = f64> {
 /// Returns a one-line description of the benchmark's settings.
 pub(super) fn describe(arguments: &BenchArguments) -> String {
     let BenchArguments { op, clients, pipeline, rate, data, .. } = arguments;
+    if *op == Op::Lock {
+        return format!("lock, {clients} clients that contend for one lock");
+    }
     let rate = rate.map_or("closed loop".to_owned(), |rate| format!("open loop at {rate} per second"));
     format!(
         "{}, {clients} clients with {pipeline} in flight each, {rate}, {} keys ({}), values of {} bytes",

@@ -3,12 +3,15 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use kvstore::wire::client::{Operation, Outcome, RequestBody, ResponseBody};
+use kvstore::wire::client::{
+    Compare, KeyRange, Operation, Outcome, Put, Range, Relation, RequestBody, ResponseBody, Txn,
+};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::arguments::{DataArguments, Op};
 use super::distribution::Distribution;
+use super::watchers::with_timestamp;
 
 /// The number of distinct values. Each is a slice at a different offset into one block of random letters.
 const VALUES: usize = 4096;
@@ -63,7 +66,7 @@ impl Workload {
     /// Generates the next request.
     pub(super) fn next(&mut self) -> Task {
         let reads = match self.op {
-            Op::Put | Op::Cas => false,
+            Op::Put | Op::Cas | Op::Txn | Op::Watch | Op::Lock => false,
             Op::Get | Op::StaleGet => true,
             Op::Mixed => self.rng.random_range(0..100) < self.reads,
         };
@@ -77,6 +80,19 @@ impl Workload {
             Op::Cas => {
                 let (expected, new) = (self.seen.get(&key).cloned(), self.value());
                 let operation = Operation::CompareAndSet { key: name(key), expected, new };
+                Task { key, call: TaskKind::Write(operation) }
+            }
+            Op::Txn => {
+                // The condition always holds, so that every transaction does the same work.
+                let txn = Txn::default()
+                    .when(Compare::version(name(key), Relation::Less, u64::MAX))
+                    .then(Range::new(KeyRange::key(name(key))))
+                    .then(Put::new(name(key), self.value()))
+                    .then(Put::new(name(key + 1), self.value()));
+                Task { key, call: TaskKind::Write(Operation::Txn(txn)) }
+            }
+            Op::Watch => {
+                let operation = Operation::Put { key: name(key), value: with_timestamp(&self.value()) };
                 Task { key, call: TaskKind::Write(operation) }
             }
             _ => self.put(key),

@@ -9,6 +9,7 @@ macro_rules! say {
     };
 }
 
+mod coordination;
 mod quest;
 mod view;
 

@@ -1,4 +1,5 @@
-//! The default demo: checks eight requirements of a replicated store on a real three-node cluster.
+//! The default demo: checks eight requirements of a replicated store on a real three-node cluster, and then
+//! that a lock and a watch survive a failover.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant};
@@ -13,6 +14,7 @@ use kvstore::types::{ClientId, ClientName, Sequence};
 use kvstore::wire::client::Operation;
 use rustix::process::Signal;
 
+use super::coordination::{WRITES, survive_leader_kill};
 use super::{OutputError, current_program};
 
 /// The time within which a new leader must be elected after the old one is killed.
@@ -52,7 +54,8 @@ pub(super) fn play() -> Result<()> {
     quest.write_twice()?;
     quest.bring_back(first, leader)?;
     quest.stop_and_continue()?;
-    quest.terminate_the_leader()?;
+    let terminated = quest.terminate_the_leader()?;
+    quest.coordinate(terminated)?;
     quest.report()?;
     Ok(())
 }
@@ -104,7 +107,7 @@ impl Quest {
     }
 
     fn write_three(&mut self, leader: usize) -> Result<()> {
-        let mut client = self.cluster.client_of(leader)?;
+        let client = self.cluster.client_of(leader)?;
         for number in 1..=3 {
             client.put(format!("key{number}"), format!("value{number}"))?;
         }
@@ -125,7 +128,7 @@ impl Quest {
         }
         let what = "within 500 ms a follower becomes a candidate and wins";
         seen(4, what, format_args!("node {} elected after {:.1} ms", next + 1, millis(elected)))?;
-        let mut client = self.cluster.client_of(next)?;
+        let client = self.cluster.client_of(next)?;
         for number in 4..=5 {
             client.put(format!("key{number}"), format!("value{number}"))?;
         }
@@ -136,7 +139,7 @@ impl Quest {
     /// Sends `signal` to the leader while a client is connected, and measures the time until the client's
     /// next write is acknowledged. Returns the new leader.
     fn fail_over(&mut self, leader: usize, signal: Signal, what: &'static str) -> Result<usize> {
-        let mut client = self.cluster.client()?;
+        let client = self.cluster.client()?;
         client.put("connected", what)?;
         let struck = Instant::now();
         self.cluster.signal(leader, signal)?;
@@ -190,7 +193,7 @@ impl Quest {
         let identity = WriteId { client: ClientId::Named(name), sequence: Sequence(1) };
         let operation =
             Operation::Put { key: Bytes::from_static(b"once"), value: Bytes::from_static(b"first") };
-        let mut client: Client = self.cluster.client()?;
+        let client: Client = self.cluster.client()?;
         let first = client.write_as(identity.clone(), operation.clone())?;
         client.put("once", "second")?;
         let again = self.cluster.client()?.write_as(identity, operation)?;
@@ -240,7 +243,8 @@ impl Quest {
         Ok(())
     }
 
-    fn terminate_the_leader(&mut self) -> Result<()> {
+    /// Returns the node that has exited.
+    fn terminate_the_leader(&mut self) -> Result<usize> {
         let leader = self.cluster.wait_until_whole()?;
         let next = self.fail_over(leader, Signal::TERM, "SIGTERM")?;
         let status = self.cluster.wait_for_exit(leader)?;
@@ -251,6 +255,18 @@ impl Quest {
             "on SIGTERM the leader transfers leadership first",
             format_args!("node {} exit 0, node {} leads", leader + 1, next + 1),
         )?;
+        Ok(leader)
+    }
+
+    fn coordinate(&mut self, terminated: usize) -> Result<()> {
+        self.cluster.start(terminated)?;
+        let leader = self.cluster.wait_until_whole()?;
+        let (first, second) = survive_leader_kill(&mut self.cluster, leader)?;
+        seen(
+            9,
+            "a lock is held and a watch runs while the leader is killed",
+            format_args!("all {WRITES} events; token {first}, then {second}"),
+        )?;
         Ok(())
     }
 
@@ -259,7 +275,7 @@ impl Quest {
         for Failover { what, elected, first_write, .. } in &self.failovers {
             say!("  {what:<10} {:>11.1} ms {:>25.1} ms", millis(*elected), millis(*first_write))?;
         }
-        say!("\nall eight requirements were seen to hold")
+        say!("\nall eight requirements were seen to hold, and the lock and the watch survived")
     }
 }
 

@@ -77,7 +77,7 @@ fn write_all_the_time(endpoints: &[String], slow: u32) {
     let options = Options::new(endpoints.to_vec()).with_timeout(TIMEOUT * slow);
     // Writes fail while no majority of the nodes is available. The live view already shows that state, so
     // ignore the error and reconnect.
-    while let Ok(mut client) = Client::connect(options.clone()) {
+    while let Ok(client) = Client::connect(options.clone()) {
         for number in 0_u64.. {
             if client.put(format!("key{}", number % 100), number.to_string()).is_err() {
                 break;

@@ -59,12 +59,12 @@ impl Backup {
     }
 
     /// Builds a `Backup` from the snapshot data fed to `reader`. Returns an error if the decoded state's
-    /// revision differs from the index in the snapshot's header.
+    /// index differs from the one in the snapshot's header.
     fn of((snapshot, id): (Snapshot, SnapshotId), reader: SnapshotReader) -> anyhow::Result<Self> {
         let state = reader.finish()?;
         anyhow::ensure!(
-            state.revision() == snapshot.index.into(),
-            "the revision of its state differs from the one in its header"
+            state.index() == snapshot.index,
+            "the index of its state differs from the one in its header"
         );
         Ok(Self { snapshot, id, state })
     }
@@ -84,10 +84,13 @@ impl Backup {
         json!({
             "file": path.display().to_string(),
             "whole": true,
-            "revision": self.id.index.0,
+            "revision": self.state.revision().0,
+            "index": self.id.index.0,
             "term": self.id.term.0,
             "size_bytes": self.id.bytes,
             "keys": self.state.key_count(),
+            "oldest_revision": self.state.oldest_revision().0,
+            "history_bytes": self.state.history().bytes,
             "sessions": self.state.session_count(),
             "named_sessions": named.collect::<Vec<_>>(),
             "cluster": configuration.cluster.to_string(),
@@ -100,10 +103,13 @@ impl Backup {
         let members = snapshot.configuration.members().map(|member| member.id.to_string());
         let facts = [
             ("file", path.display().to_string()),
-            ("revision", id.index.to_string()),
+            ("revision", state.revision().to_string()),
+            ("index", id.index.to_string()),
             ("term", id.term.to_string()),
             ("bytes", id.bytes.to_string()),
             ("keys", state.key_count().to_string()),
+            ("oldest revision", state.oldest_revision().to_string()),
+            ("history bytes", state.history().bytes.to_string()),
             ("sessions", state.session_count().to_string()),
             ("cluster", snapshot.configuration.cluster.to_string()),
             ("members", members.collect::<Vec<_>>().join(", ")),

@@ -2,13 +2,17 @@
 
 use std::str::FromStr;
 
-use kvstore::types::LogIndex;
-use kvstore::wire::client::{Command, Operation, Write};
+use kvstore::types::{LeaseId, LogIndex, in_words};
+use kvstore::wire::client::{
+    Command, Compare, CompareTarget, KeyRange, Op, Operation, RangeEnd, Relation, Txn, Write,
+};
 use kvstore::wire::entry::{Entry, Payload};
 use serde_json::{Value, json};
 
 /// The maximum number of bytes of a key or value that is printed. Longer ones are truncated.
 const SHOWN_BYTES: usize = 40;
+/// The maximum number of compares, or of operations in one branch, that is printed for a transaction.
+const SHOWN_ITEMS: usize = 4;
 
 /// An inclusive range of log indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,11 +59,17 @@ pub(super) fn describe(entry: &Entry) -> Value {
             ("members", format!("{ids} of cluster {}", configuration.cluster))
         }
         Payload::Command(command) => match Command::decode(command.clone()) {
-            Ok(Command::Write(write) | Command::AuthenticatedWrite(_, write)) => {
+            Ok(
+                Command::Write(write)
+                | Command::AuthenticatedWrite(_, write)
+                | Command::RestrictedWrite(_, _, write),
+            ) => {
                 (client, sequence) = (Some(write.client.to_string()), Some(write.sequence.0));
                 operation(&write)
             }
             Ok(Command::ExpireSessions) => ("expire sessions", String::new()),
+            Ok(Command::RenewLeases(ids)) => ("renew leases", in_words(&ids)),
+            Ok(Command::ExpireLeases) => ("expire leases", String::new()),
             Err(error) => ("unknown", format!("a command of another version: {error}")),
         },
     };
@@ -76,6 +86,70 @@ fn operation(write: &Write) -> (&'static str, String) {
             ("cas", format!("{}: {expected} -> {}", shown(key), shown(new)))
         }
         Operation::CloseSession { client } => ("close session", client.to_string()),
+        Operation::Txn(txn) => ("txn", transaction(txn)),
+        Operation::GrantLease { id: LeaseId::NONE, ttl_ms } => ("grant lease", format!("TTL {ttl_ms} ms")),
+        Operation::GrantLease { id, ttl_ms } => ("grant lease", format!("{id}, TTL {ttl_ms} ms")),
+        Operation::RevokeLease { id } => ("revoke lease", id.to_string()),
+        Operation::Compact { revision } => ("compact", format!("below revision {revision}")),
+        Operation::SetHistoryLimit { max_bytes } => ("history limit", format!("{max_bytes} bytes")),
+    }
+}
+
+/// Formats a transaction on one line, and omits its empty parts.
+fn transaction(txn: &Txn) -> String {
+    let parts =
+        [list("if", &txn.compares, compare), list("then", &txn.then, op), list("else", &txn.otherwise, op)];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
+}
+
+/// Formats the first [`SHOWN_ITEMS`] of `items` after `keyword`. Returns `None` if there are no items.
+fn list<T>(keyword: &str, items: &[T], format: fn(&T) -> String) -> Option<String> {
+    let mut parts: Vec<String> = items.iter().take(SHOWN_ITEMS).map(format).collect();
+    if items.len() > SHOWN_ITEMS {
+        parts.push(format!("... ({} in all)", items.len()));
+    }
+    (!items.is_empty()).then(|| format!("{keyword} {}", parts.join(", ")))
+}
+
+fn compare(compare: &Compare) -> String {
+    let (field, operand) = match &compare.target {
+        CompareTarget::Value(value) => ("value", shown(value)),
+        CompareTarget::Version(version) => ("version", version.to_string()),
+        CompareTarget::Create(revision) => ("create", revision.to_string()),
+        CompareTarget::Mod(revision) => ("mod", revision.to_string()),
+        CompareTarget::Lease(lease) => ("lease", lease.to_string()),
+    };
+    let relation = match compare.relation {
+        Relation::Equal => "=",
+        Relation::NotEqual => "!=",
+        Relation::Less => "<",
+        Relation::Greater => ">",
+    };
+    format!("{field}({}) {relation} {operand}", key_range(&compare.keys))
+}
+
+fn op(op: &Op) -> String {
+    match op {
+        Op::Range(range) => format!("get {}", key_range(&range.keys)),
+        Op::Put(put) => {
+            let value = put.value.as_ref().map_or_else(|| "its value".to_owned(), |value| shown(value));
+            let lease = match put.lease {
+                Some(LeaseId::NONE) => String::new(),
+                Some(lease) => format!(" with lease {lease}"),
+                None => " with its lease".to_owned(),
+            };
+            format!("put {} = {value}{lease}", shown(&put.key))
+        }
+        Op::Delete(delete) => format!("delete {}", key_range(&delete.keys)),
+        Op::Txn(nested) => format!("({})", transaction(nested)),
+    }
+}
+
+fn key_range(keys: &KeyRange) -> String {
+    match &keys.end {
+        RangeEnd::Single => shown(&keys.start),
+        RangeEnd::Before(end) => format!("{}..{}", shown(&keys.start), shown(end)),
+        RangeEnd::Unbounded => format!("{}..", shown(&keys.start)),
     }
 }
 
@@ -88,7 +162,24 @@ fn shown(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use kvstore::wire::client::{DeleteRange, Put, Range};
+
     use super::*;
+
+    #[test]
+    fn transaction_is_shown_on_one_line() {
+        let nested = Txn::default().then(DeleteRange::new(KeyRange::prefix("a/")));
+        let txn = Txn::default()
+            .when(Compare::version("k", Relation::Equal, 0))
+            .then(Put::new("k", "v").with_lease(LeaseId(7)))
+            .otherwise(nested);
+        assert_eq!(
+            transaction(&txn),
+            r#"if version("k") = 0 then put "k" = "v" with lease 0000000000000007 else (then delete "a/".."a0")"#
+        );
+        let long = (0..9).fold(Txn::default(), |txn, _| txn.then(Range::new(KeyRange::key("k"))));
+        assert_eq!(transaction(&long), r#"then get "k", get "k", get "k", get "k", ... (9 in all)"#);
+    }
 
     #[test]
     fn span_parses_every_range_form() {

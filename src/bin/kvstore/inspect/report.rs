@@ -148,6 +148,9 @@ impl<'a> Report<'a> {
             "index": id.index.0,
             "term": id.term.0,
             "size_bytes": id.bytes,
+            "revision": content.map(|state| state.revision().0),
+            "oldest_revision": content.map(|state| state.oldest_revision().0),
+            "history_bytes": content.map(|state| state.history().bytes),
             "keys": content.map(StateMachine::key_count),
             "sessions": content.map(StateMachine::session_count),
             "error": state.and_then(|state| state.as_ref().err()),
@@ -260,7 +263,10 @@ fn facts(reported: &Value) -> Vec<Vec<String>> {
     let snapshot = &reported["snapshot"];
     let content = match (&snapshot["error"], &snapshot["keys"]) {
         (Value::Null, Value::Null) => "not read".to_owned(),
-        (Value::Null, keys) => format!("{keys} keys, {} sessions", snapshot["sessions"]),
+        (Value::Null, keys) => format!(
+            "{keys} keys, {} sessions, revisions {} to {}",
+            snapshot["sessions"], snapshot["oldest_revision"], snapshot["revision"]
+        ),
         (error, _) => cell(error),
     };
     let known = || {

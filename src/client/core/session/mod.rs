@@ -3,8 +3,15 @@
 //! A [`Session`] decides which node gets a request, which sequence number a write has, when to try another
 //! node, and what to report in the end. It has no socket, thread or clock. Events and the time are passed in,
 //! [`Action`]s are pulled out, and the same inputs always give the same outputs. The blocking
-//! [`Client`](crate::client::Client) drives it over TCP, and the simulator drives it over a simulated
-//! network.
+//! [`Client`](crate::client::Client) and `kv_client bench` drive it over TCP, and the simulator drives it over
+//! a simulated network.
+//!
+//! # Many calls in flight
+//!
+//! Any number of calls may be in progress, and they may take effect in any order. They share the connections
+//! and one view of the cluster, but each has its own attempts, timers and outcome. Writes take their sequence
+//! numbers from as many ephemeral sessions as they need. A response or a timer visits only its own call, and a
+//! dial or a lost connection only the calls that depend on it. Only a new leader visits all calls.
 //!
 //! # Routing and retries
 //!
@@ -50,26 +57,33 @@
 //! `src/client/core/attempts.rs` give the rules. Once an attempt of a write may be in a log, the rejection of
 //! a later attempt generally cannot make the failure definite.
 
+mod call;
+mod calls;
 mod requests;
 mod responses;
+mod watching;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use super::attempts::{Attempts, NamedBy};
-use super::ephemeral_session::EphemeralSession;
+use self::call::{Call, Pending};
+use self::calls::{Calls, Wake};
+use super::ephemeral_sessions::{EphemeralSessions, SessionKey};
 use super::error::{Error, WriteId};
-use super::known_nodes::{KnownNode, KnownNodes, LinkState, NO_CLUSTER, Route};
+use super::known_nodes::{KnownNode, KnownNodes, LinkState, NO_CLUSTER};
 use super::reply::Reply;
+use super::watches::{Changes, WatchOptions, Watches};
 use crate::time::{Duration, Instant};
-use crate::types::{ClusterTime, Revision};
+use crate::types::{ClusterTime, NodeId, Revision};
 use crate::wire::client::{Operation, Request, RequestBody, Response, ResponseBody, Write};
 use crate::wire::hello::{MemberAddress, ServerHello};
 
+pub use self::call::CallId;
 pub use super::known_nodes::LinkId;
 pub use super::last_error::LastError;
+pub use super::watches::{WatchId, WatchStatus};
 
 /// The minimum time to wait for the leader before also sending the request to other nodes.
 ///
@@ -145,91 +159,50 @@ pub enum Action {
         /// The latest time at which to call [`Session::pull`] again.
         until: Instant,
     },
-    /// The request has finished with this result. It is returned once, and then the next request may begin.
-    Finished(Result<Completion, Error>),
+    /// A call has finished. This is returned once per call.
+    Finished {
+        /// The id that was returned when the call began.
+        call: CallId,
+        /// The call's response or error.
+        result: Result<Completion, Error>,
+    },
 }
 
 /// A successful response from a node, with details of how it was served. The body is never an error.
 pub type Completion = Reply<ResponseBody>;
 
-/// The request that the caller made.
-#[derive(Clone, Debug)]
-enum Call {
-    Write(Operation),
-    Other(RequestBody),
-}
-
-impl Call {
-    /// Returns which nodes can serve this request.
-    fn route(&self) -> Route {
-        match self {
-            Call::Write(_)
-            | Call::Other(
-                RequestBody::Write(_)
-                | RequestBody::Transfer { .. }
-                | RequestBody::Members
-                | RequestBody::ChangeMembers { .. },
-            ) => Route::Leader,
-            Call::Other(
-                RequestBody::Get { stale: true, .. }
-                | RequestBody::Scan { stale: true, .. }
-                | RequestBody::Status
-                | RequestBody::Snapshot,
-            ) => Route::Given,
-            Call::Other(
-                RequestBody::Get { .. }
-                | RequestBody::Scan { .. }
-                | RequestBody::ListSessions
-                | RequestBody::Backup { .. },
-            ) => Route::Any,
-        }
-    }
-}
-
-/// The state of the request in progress.
-#[derive(Debug)]
-struct Pending {
-    asked: Call,
-    named_by: NamedBy,
-    /// A write's client id and sequence number. If the caller gave none, they are assigned with the first
-    /// attempt.
-    identity: Option<WriteId>,
-    began: Instant,
-    deadline: Instant,
-    /// For a snapshot or backup request: the time since which no node has been working on the request.
-    untaken_since: Option<Instant>,
-    attempts: Attempts,
-    /// Whether to try all nodes in parallel, because one was unresponsive or disconnected.
-    fan_out: bool,
-    /// When the session tries the nodes again, or `None` if it is not pausing before a retry.
-    pause_until: Option<Instant>,
-    /// Whether this request has already replaced an expired session, which it may do only once.
-    renewed: bool,
-    /// The latest error that led to a retry. It is reported if the deadline passes.
-    rejection: Option<Error>,
-    /// A revision that the cluster had already reached before the first attempt was sent. A cached write
-    /// result at or below this revision must come from an earlier call.
-    revision_before: Revision,
+/// An attempt that has no response yet. Its call may already have finished.
+#[derive(Clone, Copy, Debug)]
+struct InFlight {
+    call: CallId,
+    /// The ephemeral session of a write, which must not be closed while the attempt may still arrive.
+    session: Option<SessionKey>,
 }
 
 /// The state machine of one client. See the [module documentation](self) for its retry rules.
 ///
-/// Start a request with [`begin_write`](Self::begin_write) or [`begin`](Self::begin), and report events with
-/// the `on_…` methods. After each of these calls, call [`pull`](Self::pull) until it returns
-/// [`Action::Wait`]. Call [`close_request`](Self::close_request) before dropping the session.
+/// Start calls with [`begin_write`](Self::begin_write) or [`begin`](Self::begin), and report events with the
+/// `on_…` methods. After one or more of these, call [`pull`](Self::pull) until it returns [`Action::Wait`].
+/// Send every [`close_request`](Self::close_request) before dropping the session.
 ///
 /// Invariants:
 ///
-/// - At most one request is in progress, and it finishes by its deadline.
-/// - All attempts of a write have the same id, unless none can have been applied and the session is renewed.
+/// - Every call finishes by its deadline.
+/// - All attempts of a write have the same id, unless none can have been applied.
+/// - Every attempt that a call awaits is in `in_flight`, and its connection is open.
 /// - Once a server hello has named a cluster, only connections to nodes of that cluster are kept.
 #[derive(Debug)]
 pub struct Session {
     known: KnownNodes,
-    ephemeral: EphemeralSession,
-    pending: Option<Pending>,
-    finished: Option<Result<Completion, Error>>,
-    closing: Vec<LinkId>,
+    ephemeral: EphemeralSessions,
+    calls: Calls,
+    watches: Watches,
+    /// The attempts without a response, by connection and request id.
+    in_flight: BTreeMap<(LinkId, u64), InFlight>,
+    /// The results that the driver has not pulled yet.
+    finished: VecDeque<Action>,
+    /// The actions that belong to no call, and that the driver has not pulled yet.
+    link_actions: VecDeque<Action>,
     /// The latest cluster time that a node reported, and the local time when it arrived.
     cluster_time: Option<(ClusterTime, Instant)>,
     /// The highest revision that any node has reported.
@@ -251,10 +224,12 @@ impl Session {
     pub fn new(endpoints: &[String], seed: u64) -> Self {
         Self {
             known: KnownNodes::new(endpoints),
-            ephemeral: EphemeralSession::new(),
-            pending: None,
-            finished: None,
-            closing: Vec::new(),
+            ephemeral: EphemeralSessions::default(),
+            calls: Calls::default(),
+            watches: Watches::default(),
+            in_flight: BTreeMap::new(),
+            finished: VecDeque::new(),
+            link_actions: VecDeque::new(),
             cluster_time: None,
             revision: Revision(0),
             next_spare: (Instant::MAX, SPARE_PAUSE_MIN),
@@ -264,49 +239,71 @@ impl Session {
         }
     }
 
-    /// Starts a write. It uses the caller's id if one is given, and otherwise the session's next sequence
-    /// number.
-    ///
-    /// # Panics
-    /// Panics if another request is in progress.
+    /// Starts a write. It uses the caller's id if one is given, and otherwise the next sequence number of an
+    /// ephemeral session.
     pub fn begin_write(
         &mut self,
         now: Instant,
         deadline: Instant,
         operation: Operation,
         identity: Option<WriteId>,
-    ) {
-        self.begin_request(now, deadline, Call::Write(operation), identity);
+    ) -> CallId {
+        self.begin_call(now, deadline, Call::Write(operation), identity)
     }
 
     /// Starts a request other than a write.
     ///
     /// # Panics
-    /// Panics if another request is in progress, or if `body` is [`RequestBody::Write`].
-    pub fn begin(&mut self, now: Instant, deadline: Instant, body: RequestBody) {
+    /// Panics if `body` is [`RequestBody::Write`].
+    pub fn begin(&mut self, now: Instant, deadline: Instant, body: RequestBody) -> CallId {
         assert!(
             !matches!(body, RequestBody::Write(_)),
             "writes must use begin_write, which assigns their id"
         );
-        self.begin_request(now, deadline, Call::Other(body), None);
+        self.begin_call(now, deadline, Call::Other(body), None)
     }
 
-    /// Returns a request that closes the ephemeral session, and the connection to send it on. The caller need
-    /// not wait for the response. Returns `None` if no session is open, closing is not safe, or the leader is
-    /// not connected.
+    /// Dials the first endpoint once, without waiting for a call that needs it.
+    pub fn connect(&mut self, now: Instant) {
+        if self.known.node(0).link == LinkState::Down {
+            let (link, address) = (self.known.dial(0, now), self.known.node(0).address.clone());
+            self.link_actions.push_back(Action::Dial { link, address });
+        }
+    }
+
+    /// Abandons a call, so that it is not retried and reports no result. A write may still be applied. Does
+    /// nothing if the call has already finished.
+    pub fn cancel(&mut self, call: CallId) {
+        if let Some(pending) = self.calls.take(call) {
+            self.release(&pending, Some(&pending.error_at_deadline(&self.known)));
+        }
+    }
+
+    /// Returns a request that closes one ephemeral session, and the connection to send it on. The caller need
+    /// not wait for the response. Returns `None` if no session is left that is safe to close, or if the leader
+    /// is not connected.
     pub fn close_request(&mut self) -> Option<(LinkId, Request)> {
-        let link = self.known.leader_link().filter(|_| self.pending.is_none())?;
+        let link = self.known.leader_link()?;
         let WriteId { client, sequence } = self.ephemeral.take_to_close()?;
-        let (id, time_left_ms) = (self.take_request_id(), 1_000);
         let operation = Operation::CloseSession { client: client.clone() };
         let body = RequestBody::Write(Write { client, sequence, acknowledged: sequence, operation });
-        Some((link, Request { id, time_left_ms, unresponsive_leader: None, body }))
+        let request = self.untracked_request(body);
+        self.in_flight.insert((link, request.id), InFlight { call: self.calls.take_id(), session: None });
+        Some((link, request))
+    }
+
+    /// Builds a request that belongs to no call, and is therefore never retried.
+    fn untracked_request(&mut self, body: RequestBody) -> Request {
+        Request { id: self.take_request_id(), time_left_ms: 1_000, unresponsive_leader: None, body }
     }
 
     /// Reports that a dial succeeded and the node sent its server hello.
     pub fn on_connected(&mut self, now: Instant, link: LinkId, server_hello: &ServerHello) {
         let Some(index) = self.known.by_link(link) else { return };
         let Some(is_news) = self.known.on_connected(link, index, server_hello) else {
+            if self.known.conflict().is_some() {
+                self.calls.wake_all(|_| {});
+            }
             return match server_hello.cluster {
                 Some(_) => self.give_up(now, link, "belongs to another cluster"),
                 None => self.on_empty_node(now, index),
@@ -317,7 +314,10 @@ impl Session {
                 self.give_up(now, link, NO_CLUSTER);
             }
         }
-        self.cut_pause_if(is_news);
+        self.calls.wake_link_waiters();
+        if is_news {
+            self.on_new_leader();
+        }
         if self.next_spare.0 == Instant::MAX {
             self.schedule_spare(now);
         }
@@ -328,7 +328,7 @@ impl Session {
         {
             self.cluster_time = Some((server_hello.cluster_time, now));
         }
-        self.on_revision(server_hello.revision);
+        self.revision = self.revision.max(server_hello.revision);
     }
 
     /// Estimates the current cluster time, from which new client ids are created, as the last reported time
@@ -345,81 +345,138 @@ impl Session {
             self.next_spare.1 = SPARE_PAUSE_MIN;
             self.schedule_spare(now);
         }
-        let had_attempt = self.drop_attempts_on(link);
-        self.known.on_lost(index, now, why.into());
-        if let Some(pending) = self.pending.as_mut().filter(|_| had_attempt) {
-            pending.fan_out = true;
+        for (_, InFlight { call, session }) in
+            self.in_flight.extract_if((link, 0)..=(link, u64::MAX), |_, _| true)
+        {
+            session.into_iter().for_each(|session| self.ephemeral.on_attempt_ended(session, false));
+            self.calls.wake(call, |pending| {
+                if pending.attempts.on_link_lost(link) {
+                    pending.on_disconnected(self.known.node(index));
+                }
+            });
         }
+        self.known.on_lost(index, now, why.into());
+        self.watches.on_link_lost(link);
+        self.calls.wake_link_waiters();
     }
 
     /// Treats a connection as lost, and queues an [`Action::Close`] for it.
     fn give_up(&mut self, now: Instant, link: LinkId, why: &str) {
         self.on_lost(now, link, why);
-        self.closing.push(link);
+        self.link_actions.push_back(Action::Close { link });
     }
 
     /// Reports that `request` could not be completely written. The caller must report the loss of the
     /// connection next. The node is not tried again before that.
     pub fn on_not_sent(&mut self, now: Instant, link: LinkId, request: u64) {
-        self.ephemeral.on_not_sent(request, link);
-        if let Some(pending) = &mut self.pending
-            && pending.attempts.on_not_sent(request, link)
-        {
-            pending.fan_out = true;
-            self.known.on_broken(link, now);
-        }
+        let Some(InFlight { call, session }) = self.in_flight.remove(&(link, request)) else { return };
+        let index = self.known.by_link(link).expect("a lost link has no attempts in flight");
+        session.into_iter().for_each(|session| self.ephemeral.on_attempt_ended(session, true));
+        self.calls.wake(call, |pending| {
+            if pending.attempts.on_not_sent(request, link) {
+                pending.on_disconnected(self.known.node(index));
+                self.known.on_not_awaited(link);
+                self.known.on_broken(index, now);
+            }
+        });
     }
 
-    /// Reports that bytes were sent or received on `link` without completing a response. This postpones the
-    /// connection's timeout.
+    /// Reports that part of a message arrived on `link`, or that output was written after the connection had
+    /// been full. This postpones the connection's timeout.
     pub fn on_progress(&mut self, now: Instant, link: LinkId) {
-        let Some(pending) = &mut self.pending else { return };
-        for attempt in pending.attempts.in_flight().iter_mut().filter(|attempt| attempt.link == link) {
-            attempt.give_up_at = attempt.give_up_at.max(now + GIVE_UP);
+        if let Some(index) = self.known.by_link(link) {
+            self.known.on_progress(index, now);
+            self.watches.on_heard(now, link);
         }
     }
 
     /// Reports a response that arrived on `link`.
     pub fn on_response(&mut self, now: Instant, link: LinkId, response: Response) {
         let Some(index) = self.known.by_link(link) else { return };
-        self.known.on_heard(index);
-        self.on_revision(response.revision);
-        let request = response.id;
-        let settles = match (&response.body, &self.pending) {
-            (ResponseBody::Error(error), _) => error.is_definite(),
-            (body, pending) => pending.as_ref().is_some_and(|pending| pending.asked.is_answered_by(body)),
+        self.revision = self.revision.max(response.revision);
+        self.watches.on_heard(now, link);
+        let Some(sent) = self.in_flight.remove(&(link, response.id)) else {
+            return self.on_stream_frame(now, index, link, response);
         };
-        let pending = self.pending.as_mut();
-        match pending.and_then(|pending| pending.attempts.on_answered(request, link, settles)) {
-            Some(attempt) => {
-                self.known.on_answered(index);
-                self.handle_response(now, index, &attempt, settles, response);
-                // This node was in no cluster when it sent its server hello. Close the connection, because
-                // only a new server hello can show which cluster the node joins.
-                if self.known.links_without_cluster().any(|other| other == link) {
-                    self.give_up(now, link, NO_CLUSTER);
-                }
-            }
-            None => self.ephemeral.on_stray_response(request, link, &response.body),
+        self.known.on_response(index, response.id, now);
+        let is_awaited = |pending: &&Pending| pending.attempts.is_in_flight(response.id);
+        let asked = self.calls.get(sent.call).filter(is_awaited).map(|pending| &pending.asked);
+        let settles = match (&response.body, asked) {
+            (ResponseBody::Error(error), _) => error.is_definite(),
+            (body, Some(asked)) => asked.is_answered_by(body),
+            (body, None) => matches!(body, ResponseBody::Written { .. }),
+        };
+        sent.session.into_iter().for_each(|session| self.ephemeral.on_attempt_ended(session, settles));
+        if asked.is_none() {
+            return self.on_stream_frame(now, index, link, response);
         }
+        let mut pending = self.calls.take(sent.call).expect("the call is in progress");
+        let attempt = pending.attempts.on_answered(response.id, link, settles).expect("it is in flight");
+        self.known.on_not_awaited(link);
+        // This node was in no cluster when it sent its server hello. Close the connection, because only a new
+        // server hello can show which cluster the node joins.
+        if self.known.links_without_cluster().any(|other| other == link) {
+            self.known.drain(index, NO_CLUSTER);
+        }
+        self.handle_response(now, pending, (index, attempt), settles, response);
     }
 
     /// Returns the next action to perform. Call it repeatedly until it returns [`Action::Wait`].
     pub fn pull(&mut self, now: Instant) -> Action {
-        self.note_unresponsive(now);
-        if let Some(link) = self.closing.pop() {
-            return Action::Close { link };
+        self.known.note_slow_dials(now);
+        loop {
+            while let Some((link, why)) = self.known.next_to_close(now) {
+                self.give_up(now, link, why);
+            }
+            self.advance_watches(now);
+            if let Some(action) = self.link_actions.pop_front().or_else(|| self.finished.pop_front()) {
+                return action;
+            }
+            let Some(pending) = self.calls.take_due(now) else {
+                let until = self.calls.next_due().min(self.known.next_dial_timeout());
+                return Action::Wait { until: until.min(self.watches.next_due()) };
+            };
+            if let Some(action) = self.advance(pending, now) {
+                return action;
+            }
         }
-        if let Some(result) = self.finished.take() {
-            return Action::Finished(result);
-        }
-        let Some(pending) = &mut self.pending else { return Action::Wait { until: Instant::MAX } };
-        if pending.ends_at(now) <= now {
-            let error = self.error_at_deadline().expect("a request is in progress");
-            self.finish(Err(error));
-            return self.pull(now);
-        }
-        self.ask(now)
+    }
+
+    /// Returns whether the session must be driven even while no caller is waiting for a result. A node does
+    /// not wait long for the client hello, so a dial that outlasts its call must still be completed. A watch
+    /// must notice that its node has failed.
+    #[must_use]
+    pub fn has_background_work(&self) -> bool {
+        self.known.is_dialling() || !self.watches.is_empty()
+    }
+
+    /// Returns whether a request has no response yet, even if its call has finished.
+    #[must_use]
+    pub fn has_unanswered_requests(&self) -> bool {
+        !self.in_flight.is_empty()
+    }
+
+    /// Returns the error that is delaying `call`, or `None` if the cause is unknown or the call has finished.
+    #[must_use]
+    pub fn blocking_error(&self, call: CallId) -> Option<Error> {
+        self.calls.get(call)?.blocking_error(&self.known)
+    }
+
+    /// Returns whether the session has a connection to any node.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.known.nodes().iter().any(|node| matches!(node.link, LinkState::Up { .. }))
+    }
+
+    /// Returns the newest known leader.
+    #[must_use]
+    pub fn leader(&self) -> Option<NodeId> {
+        self.known.leaders().find_map(|node| node.id)
+    }
+
+    /// Makes a session that has not connected yet use only nodes of the cluster that `other` uses.
+    pub fn use_cluster_of(&mut self, other: &Session) {
+        self.known.use_cluster_of(&other.known);
     }
 
     /// Returns the id and address of every node whose id is known.
@@ -439,28 +496,28 @@ impl Session {
         self.known.node(0).last_error.clone().unwrap_or_else(|| "no response".into())
     }
 
-    fn begin_request(&mut self, now: Instant, deadline: Instant, asked: Call, identity: Option<WriteId>) {
-        assert!(self.pending.is_none() && self.finished.is_none(), "another request is still in progress");
-        self.known.begin_request();
-        let named_by = match &asked {
-            Call::Other(_) => NamedBy::Unnamed,
-            Call::Write(_) if identity.is_some() => NamedBy::Caller,
-            Call::Write(_) => NamedBy::Session,
-        };
-        self.pending = Some(Pending {
-            asked,
-            named_by,
-            identity,
-            began: now,
-            deadline,
-            untaken_since: None,
-            attempts: Attempts::default(),
-            fan_out: false,
-            pause_until: None,
-            renewed: false,
-            rejection: None,
-            revision_before: self.revision,
-        });
+    fn begin_call(
+        &mut self,
+        now: Instant,
+        deadline: Instant,
+        asked: Call,
+        identity: Option<WriteId>,
+    ) -> CallId {
+        let id = self.calls.take_id();
+        self.begin_call_as(id, now, deadline, asked, identity);
+        id
+    }
+
+    fn begin_call_as(
+        &mut self,
+        id: CallId,
+        now: Instant,
+        deadline: Instant,
+        asked: Call,
+        identity: Option<WriteId>,
+    ) {
+        let round = self.known.begin_round(|_| false);
+        self.calls.put(Box::new(Pending::new(id, asked, identity, now, deadline, round)), Wake::NOW);
     }
 }
 

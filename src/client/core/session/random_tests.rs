@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::types::{ClientId, ClusterId, NodeId, Sequence, Term};
+use crate::types::{ClientId, ClusterId, LogIndex, NodeId, Sequence, Term};
 use crate::wire::client::{Outcome, RequestError, Write};
 
 const NODES: u64 = 3;
@@ -18,6 +18,7 @@ type Name = (ClientId, Sequence);
 /// A model of a cluster whose leader changes constantly: all nodes share one state, and any of them may apply
 /// a write. Each write id is applied at most once, and never after its session has expired.
 struct Cluster {
+    seed: u64,
     rng: StdRng,
     term: u64,
     revision: u64,
@@ -29,12 +30,16 @@ struct Cluster {
     loose: Vec<Write>,
     applied: BTreeMap<Name, u64>,
     expired: BTreeSet<ClientId>,
-    sent: BTreeSet<Name>,
+    /// The ids under which each write was sent, by the write's key.
+    sent: BTreeMap<Bytes, BTreeSet<Name>>,
+    /// The highest `acknowledged` that each session has sent.
+    acknowledged: BTreeMap<ClientId, Sequence>,
 }
 
 impl Cluster {
     fn new(seed: u64) -> Self {
         Self {
+            seed,
             rng: StdRng::seed_from_u64(seed),
             term: 1,
             revision: 1,
@@ -44,7 +49,8 @@ impl Cluster {
             loose: Vec::new(),
             applied: BTreeMap::new(),
             expired: BTreeSet::new(),
-            sent: BTreeSet::new(),
+            sent: BTreeMap::new(),
+            acknowledged: BTreeMap::new(),
         }
     }
 
@@ -61,11 +67,15 @@ impl Cluster {
             Action::Send { link, request } => {
                 assert!(self.links.contains_key(&link), "sent over a link that is not up");
                 let RequestBody::Write(write) = request.body else { panic!("not a write") };
-                self.sent.insert(name(&write));
+                let Operation::Put { key, .. } = &write.operation else { panic!("not a put") };
+                self.sent.entry(key.clone()).or_default().insert(name(&write));
+                let acknowledged = self.acknowledged.entry(write.client.clone()).or_insert(Sequence(0));
+                *acknowledged = write.acknowledged.max(*acknowledged);
+                assert!(*acknowledged <= write.sequence, "an unfinished write was acknowledged");
                 self.held.push((link, request.id, write));
             }
             Action::Close { link } => self.drop_link(link),
-            Action::Wait { .. } | Action::Finished(_) => unreachable!("handled by the caller"),
+            Action::Wait { .. } | Action::Finished { .. } => unreachable!("handled by the caller"),
         }
     }
 
@@ -98,7 +108,11 @@ impl Cluster {
                 let (link, id, write) = self.held.swap_remove(self.rng.random_range(0..self.held.len()));
                 let body = self.respond(&write);
                 let revision = Revision(self.applied.get(&name(&write)).copied().unwrap_or(self.revision));
-                session.on_response(now, link, Response { id, revision, body });
+                session.on_response(
+                    now,
+                    link,
+                    Response { id, revision, index: LogIndex(50), term: Term(self.term), body },
+                );
             }
             _ => {}
         }
@@ -116,9 +130,11 @@ impl Cluster {
             node: NodeId(node),
             cluster_time: ClusterTime(self.revision),
             revision: Revision(self.revision),
+            index: LogIndex(50),
             term: Term(self.term),
             leader: self.rng.random_bool(0.7).then(|| NodeId(self.rng.random_range(1..=NODES))),
             members: (1..=NODES).map(member).collect(),
+            cluster_version: 1,
         };
         session.on_connected(now, link, &server_hello);
     }
@@ -178,67 +194,91 @@ fn name(write: &Write) -> Name {
     (write.client.clone(), write.sequence)
 }
 
-/// Runs one write under random events, and returns its result. Afterwards, `cluster.sent` holds every write
-/// id under which the write was sent.
-fn run_write(session: &mut Session, cluster: &mut Cluster, now: &mut Instant) -> Result<Completion, Error> {
-    let deadline = *now + Duration::from_secs(2);
-    let operation = Operation::Put { key: Bytes::from_static(b"k"), value: Bytes::new() };
-    session.begin_write(*now, deadline, operation, None);
-    cluster.sent.clear();
-    loop {
-        let mut actions = 0;
-        loop {
-            actions += 1;
-            assert!(actions < 50, "the session is stuck in a loop");
-            match session.pull(*now) {
-                Action::Finished(result) => return result,
+/// How often each kind of result has occurred.
+#[derive(Debug, Default)]
+struct Counts {
+    done: usize,
+    retried: usize,
+    definite: usize,
+    unknown: usize,
+}
+
+/// Runs `writes` writes under random events, with up to `in_flight` of them at a time, and checks each result.
+fn run_writes(
+    session: &mut Session,
+    cluster: &mut Cluster,
+    writes: u64,
+    in_flight: usize,
+    counts: &mut Counts,
+) {
+    let (mut now, mut unbegun, mut running) = (Instant::ZERO, 0..writes, BTreeMap::new());
+    while !(unbegun.is_empty() && running.is_empty()) {
+        for number in unbegun.by_ref().take(in_flight - running.len()) {
+            let (key, deadline) = (Bytes::from(number.to_string()), now + Duration::from_secs(2));
+            let operation = Operation::Put { key: key.clone(), value: Bytes::new() };
+            running.insert(session.begin_write(now, deadline, operation, None), (key, deadline));
+        }
+        for actions in 0.. {
+            assert!(actions < 50 * in_flight, "the session is stuck in a loop");
+            match session.pull(now) {
+                Action::Finished { call, result } => {
+                    let (key, _) = running.remove(&call).expect("a call finishes once");
+                    check_result(cluster, &key, result, counts);
+                }
                 Action::Wait { until } => {
-                    assert!(
-                        *now < until && until <= deadline,
-                        "the wake-up time is in the past or after the deadline"
-                    );
+                    let is_in_time = now < until && running.values().all(|(_, deadline)| until <= *deadline);
+                    assert!(is_in_time, "the wake-up time is in the past or after a deadline");
                     break;
                 }
                 action => cluster.on_action(action),
             }
         }
-        assert!(*now < deadline, "the request is still running after its deadline");
-        cluster.step(session, *now);
-        *now += Duration::from_micros(cluster.rng.random_range(0..40_000));
+        cluster.step(session, now);
+        now += Duration::from_micros(cluster.rng.random_range(0..40_000 / in_flight as u64));
+    }
+}
+
+/// Checks that the result of the write to `key` is true.
+fn check_result(cluster: &mut Cluster, key: &Bytes, result: Result<Completion, Error>, counts: &mut Counts) {
+    let (sent, seed) = (cluster.sent.remove(key).unwrap_or_default(), cluster.seed);
+    let applied = sent.iter().filter(|name| cluster.applied.contains_key(name)).count();
+    let open = sent.iter().filter(|name| cluster.may_yet_be_applied(name));
+    let open = open.filter(|name| !cluster.applied.contains_key(name)).count();
+    match result {
+        Ok(response) => {
+            assert_eq!((applied, open), (1, 0), "seed {seed}: {sent:?}");
+            assert!(!response.cached, "seed {seed}: a new write was reported as cached");
+            counts.retried += usize::from(1 < response.attempts);
+            counts.done += 1;
+        }
+        Err(error) if error.is_definite() => {
+            assert_eq!((applied, open), (0, 0), "seed {seed}: {error}");
+            counts.definite += 1;
+        }
+        Err(error) => {
+            assert!(applied + open <= 1, "seed {seed}: {error}");
+            counts.unknown += 1;
+        }
     }
 }
 
 #[test]
 fn random_events_never_lead_to_a_false_report() {
-    let (mut done, mut definite, mut unknown, mut cached) = (0, 0, 0, 0);
-    for seed in 0..3_000 {
+    run_seeds(3_000, 4, 1);
+}
+
+#[test]
+fn random_events_never_lead_to_a_false_report_with_many_calls_in_flight() {
+    run_seeds(600, 24, 4);
+}
+
+fn run_seeds(seeds: u64, writes: u64, in_flight: usize) {
+    let mut counts = Counts::default();
+    for seed in 0..seeds {
         let endpoints: Vec<String> = (1..=2).map(Cluster::address).collect();
         let (mut session, mut cluster) = (Session::new(&endpoints, seed), Cluster::new(seed));
-        let mut now = Instant::ZERO;
-        for _ in 0..4 {
-            let result = run_write(&mut session, &mut cluster, &mut now);
-            let sent: Vec<Name> = cluster.sent.iter().cloned().collect();
-            let applied = sent.iter().filter(|name| cluster.applied.contains_key(name)).count();
-            let open = sent.iter().filter(|name| cluster.may_yet_be_applied(name));
-            let open = open.filter(|name| !cluster.applied.contains_key(name)).count();
-            match result {
-                Ok(response) => {
-                    assert_eq!((applied, open), (1, 0), "seed {seed}: {sent:?}");
-                    assert!(!response.cached, "seed {seed}: a new write was reported as cached");
-                    cached += usize::from(1 < response.attempts);
-                    done += 1;
-                }
-                Err(error) if error.is_definite() => {
-                    assert_eq!((applied, open), (0, 0), "seed {seed}: {error}");
-                    definite += 1;
-                }
-                Err(error) => {
-                    assert!(applied <= 1, "seed {seed}: {error}");
-                    unknown += 1;
-                }
-            }
-        }
-        if let Some((_, request)) = session.close_request() {
+        run_writes(&mut session, &mut cluster, writes, in_flight, &mut counts);
+        while let Some((_, request)) = session.close_request() {
             let RequestBody::Write(write) = request.body else { panic!("the final request is not a write") };
             let Operation::CloseSession { client } = write.operation else {
                 panic!("the final write does not close the session")
@@ -249,10 +289,6 @@ fn random_events_never_lead_to_a_false_report() {
             assert_eq!(again, None, "seed {seed}: a late attempt would be applied a second time");
         }
     }
-    let least = done.min(definite).min(unknown).min(cached);
-    assert!(
-        200 < least,
-        "an outcome is too rare: {done} done, {cached} of them retried, {definite} definite, \
-         {unknown} unknown"
-    );
+    let least = counts.done.min(counts.definite).min(counts.unknown).min(counts.retried);
+    assert!(200 < least, "an outcome is too rare: {counts:?}");
 }

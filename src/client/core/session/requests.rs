@@ -1,97 +1,127 @@
-//! The sending half of a session: chooses the node for each attempt, and when to send it.
+//! The sending half of a session: chooses the node for each attempt of a call, and when to send it.
 
 use rand::RngExt;
 
+use super::call::{Call, Pending};
+use super::calls::Wake;
 use super::{
-    Action, BACKUP_HEDGE_DELAY, Call, ENDPOINT_CHECK_TIMEOUT, GIVE_UP, LAST_ATTEMPT_MARGIN,
-    LEADER_HEDGE_DELAY, LEADER_HEDGE_DELAY_MAX, LinkId, PARKED_HEDGE_DELAY, PAUSE_MAX, PAUSE_MIN, Pending,
-    READ_HEDGE_DELAY, SPARE_PAUSE_MAX, Session, TAKEN_WITHIN, TRANSFER_HEDGE_DELAY,
+    Action, ENDPOINT_CHECK_TIMEOUT, GIVE_UP, InFlight, LinkId, PAUSE_MAX, PAUSE_MIN, SPARE_PAUSE_MAX, Session,
 };
-use crate::client::core::attempts::{Attempt, NamedBy};
+use crate::client::core::attempts::Attempt;
 use crate::client::core::error::{Error, WriteId};
-use crate::client::core::known_nodes::{LinkState, Route};
+use crate::client::core::known_nodes::{KnownNode, LinkState, Route};
 use crate::time::{Duration, Instant};
 use crate::types::Sequence;
 use crate::wire::client::{Request, RequestBody, Write};
 
+/// The next step of one call.
+enum Step {
+    /// Return this action to the driver, and then advance the call again.
+    Act(Action),
+    Wait(Wake),
+    Fail(Error),
+}
+
 impl Session {
-    /// Returns the next action for the request in progress.
-    pub(super) fn ask(&mut self, now: Instant) -> Action {
-        if let Some(action) = self.check_endpoints(now) {
-            return action;
+    /// Advances a call that is due by one step, and returns the resulting action if there is one.
+    pub(super) fn advance(&mut self, mut pending: Box<Pending>, now: Instant) -> Option<Action> {
+        if let Some(stalled) = self.note_unresponsive(&mut pending, now) {
+            self.calls.put(pending, Wake::NOW);
+            self.give_up(now, stalled, "no response");
+            return None;
         }
-        let pending = self.pending_mut();
+        match self.next_step(&mut pending, now) {
+            Step::Act(action) => {
+                self.calls.put(pending, Wake::NOW);
+                return Some(action);
+            }
+            Step::Wait(wake) => self.calls.put(pending, wake),
+            Step::Fail(error) => self.finish(&pending, Err(error)),
+        }
+        None
+    }
+
+    fn next_step(&mut self, pending: &mut Pending, now: Instant) -> Step {
+        if pending.ends_at(now) <= now {
+            return Step::Fail(pending.error_at_deadline(&self.known));
+        }
+        if let Some(step) = self.check_endpoints(pending, now) {
+            return step;
+        }
         if pending.should_stop_retrying(now) {
-            return Action::Wait { until: pending.deadline };
+            return Step::Wait(Wake { at: pending.deadline, on_link_change: false });
         }
         match pending.pause_until {
-            Some(until) if now < until => return self.wait(now),
+            Some(until) if now < until => return self.wait(pending, now),
             Some(_) => {
                 pending.pause_until = None;
-                self.known.begin_round();
+                // Skip nodes that another call has just failed to dial. Otherwise many calls with different
+                // pauses would dial a dead node continuously.
+                pending.round = self.known.begin_round(|failed_at| now < failed_at + PAUSE_MIN);
             }
             None => {}
         }
-        let pending = self.pending_mut();
-        let (route, within_hedge_delay, fan_out) =
-            (pending.asked.route(), pending.attempts.is_within_hedge_delay(), pending.fan_out);
-        let to_leader = route == Route::Leader;
-        let is_status_request = matches!(pending.asked, Call::Other(RequestBody::Status));
-        let fan_out = fan_out || to_leader && self.known.leader_is_demoted(now);
-        let is_untried_leader =
-            |index: usize| to_leader && self.known.is_leader(index) && !self.known.leader_is_awaited();
-        match self.known.next(route, now, fan_out) {
+        let to_leader = pending.asked.route() == Route::Leader;
+        let within_hedge_delay = pending.attempts.is_within_hedge_delay();
+        let fan_out = pending.fan_out || to_leader && self.known.leader_is_demoted(now);
+        let is_untried_leader = |index: usize| {
+            to_leader && self.known.is_leader(index) && !self.known.leaders().any(|node| pending.awaits(node))
+        };
+        match pending.next_node(&self.known, now, fan_out) {
             Some(index) if !within_hedge_delay || fan_out || is_untried_leader(index) => {
-                self.send_or_dial(index, now)
+                self.send_or_dial(pending, index, now)
             }
-            Some(_) => self.wait(now),
-            None if within_hedge_delay || self.known.has_recent_dial(route, now) => self.wait(now),
-            None => match self.known.lost(route, is_status_request) {
-                Some(error) if self.known.next_dial_due(now) == Instant::MAX => {
-                    self.fail_early(error);
-                    self.pull(now)
-                }
-                // Do not fail the request yet: a pending dial may still reach a usable node.
-                Some(_) => self.wait(now),
-                None => {
-                    if self.known.another_round_helps(route, now) {
-                        self.pause(now, 1);
-                    }
-                    self.wait(now)
-                }
-            },
+            None if !within_hedge_delay => self.end_round(pending, now),
+            _ => self.wait(pending, now),
         }
     }
 
+    /// Handles a call that has no node left to try in this round: waits for a recent dial, pauses before the
+    /// next round, or fails if another round cannot help.
+    fn end_round(&mut self, pending: &mut Pending, now: Instant) -> Step {
+        if self.known.nodes().iter().any(|node| pending.may_try(node) && node.has_recent_dial(now)) {
+            return self.wait(pending, now);
+        }
+        let is_status_request = matches!(pending.asked, Call::Other(RequestBody::Status));
+        let is_worth_a_round = |node: &KnownNode| pending.can_use(node) && !node.is_blocked(now, true);
+        match self.known.lost(pending.asked.route(), is_status_request) {
+            Some(error) if !self.known.is_dialling() => return Step::Fail(pending.early_error(error)),
+            None if self.known.nodes().iter().any(is_worth_a_round) => self.pause(pending, now, 1),
+            // A pending dial or an overdue attempt may still succeed.
+            _ => {}
+        }
+        self.wait(pending, now)
+    }
+
     /// Checks that endpoints missing from the member list are not in a different cluster. Returns the next
-    /// action of that check, or `None` if the request may be sent.
-    fn check_endpoints(&mut self, now: Instant) -> Option<Action> {
+    /// step of that check, or `None` if the request may be sent.
+    fn check_endpoints(&mut self, pending: &Pending, now: Instant) -> Option<Step> {
         if let Some(error) = self.known.conflict() {
-            self.fail_early(error);
-            return Some(self.pull(now));
+            return Some(Step::Fail(pending.early_error(error)));
         }
         if let Some(index) = self.known.next_to_check() {
             return Some(self.dial(index, now));
         }
         let since = self.known.checking_since()?;
-        let Pending { began, deadline, .. } = *self.pending_mut();
-        let until = since + ENDPOINT_CHECK_TIMEOUT.min(deadline.since(began) / 4);
-        (now < until).then_some(Action::Wait { until: until.min(deadline) })
+        let until = since + ENDPOINT_CHECK_TIMEOUT.min(pending.deadline.since(pending.began) / 4);
+        (now < until).then_some(Step::Wait(Wake { at: until.min(pending.deadline), on_link_change: true }))
     }
 
     /// Sends an attempt to node `index` if it is connected. Otherwise dials it, or waits for its pending
     /// dial.
-    fn send_or_dial(&mut self, index: usize, now: Instant) -> Action {
+    fn send_or_dial(&mut self, pending: &mut Pending, index: usize, now: Instant) -> Step {
         match self.known.node(index).link {
-            LinkState::Up { link } => Action::Send { link, request: self.next_attempt(index, link, now) },
+            LinkState::Up { link } => {
+                Step::Act(Action::Send { link, request: self.next_attempt(pending, index, link, now) })
+            }
             LinkState::Down => self.dial(index, now),
-            LinkState::Dialling { .. } => self.wait(now),
+            LinkState::Dialling { .. } => self.wait(pending, now),
         }
     }
 
-    fn dial(&mut self, index: usize, now: Instant) -> Action {
+    fn dial(&mut self, index: usize, now: Instant) -> Step {
         let link = self.known.dial(index, now);
-        Action::Dial { link, address: self.known.node(index).address.clone() }
+        Step::Act(Action::Dial { link, address: self.known.node(index).address.clone() })
     }
 
     /// Schedules the next spare connection (one opened in advance of a failover), and doubles the delay for
@@ -102,155 +132,128 @@ impl Session {
         *pause = (*pause * 2).min(SPARE_PAUSE_MAX);
     }
 
-    /// Pauses the request before the nodes are tried again. The pause is a random time from `PAUSE_MIN` to
+    /// Pauses a call before the nodes are tried again. The pause is a random time from `PAUSE_MIN` to
     /// `PAUSE_MAX`, multiplied by `factor`.
-    pub(super) fn pause(&mut self, now: Instant, factor: u32) {
+    pub(super) fn pause(&mut self, pending: &mut Pending, now: Instant, factor: u32) {
         let nanos = self.rng.random_range(PAUSE_MIN.as_nanos()..=PAUSE_MAX.as_nanos());
         let pause = Duration::from_nanos(u64::try_from(nanos).expect("milliseconds")) * factor;
-        self.pending_mut().pause_until = Some(now + pause);
+        pending.pause_until = Some(now + pause);
     }
 
-    pub(super) fn cut_pause_if(&mut self, is_news: bool) {
-        if let Some(pending) = self.pending.as_mut().filter(|_| is_news) {
-            pending.pause_until = None;
-        }
-    }
-
-    /// Returns an `Action::Wait` until the next timer expires, or an `Action::Dial` if it is time to connect
-    /// to another node in advance of a failover.
-    fn wait(&mut self, now: Instant) -> Action {
-        let is_due = self.next_spare.0 <= now;
-        let pending = self.pending_mut();
-        if is_due && pending.attempts.is_within_hedge_delay() && pending.asked.route() != Route::Given {
+    /// Makes a call wait for its next timer. First dials another node, if it is time to connect to one in
+    /// advance of a failover.
+    fn wait(&mut self, pending: &mut Pending, now: Instant) -> Step {
+        let within_hedge_delay = pending.attempts.is_within_hedge_delay();
+        if self.next_spare.0 <= now && within_hedge_delay && pending.asked.route() != Route::Given {
             self.schedule_spare(now);
             if let Some(index) = self.known.unconnected(now) {
                 return self.dial(index, now);
             }
         }
-        let dial_due = self.known.next_dial_due(now);
-        let pending = self.pending_mut();
+        let is_expected = |node: &KnownNode| node.is_blocked(now, true) && pending.may_try(node);
+        let on_link_change = pending.pause_until.is_none()
+            && (!within_hedge_delay || self.known.nodes().iter().any(is_expected));
+        let dial_due = if on_link_change { self.known.next_dial_due(now) } else { Instant::MAX };
         let due = pending.attempts.next_due().min(dial_due).min(pending.ends_at(now));
-        Action::Wait { until: due.min(pending.pause_until.unwrap_or(Instant::MAX)) }
+        Step::Wait(Wake { at: due.min(pending.pause_until.unwrap_or(Instant::MAX)), on_link_change })
     }
 
-    /// Builds the next attempt of the request for node `index`, and records it as in flight.
-    fn next_attempt(&mut self, index: usize, link: LinkId, now: Instant) -> Request {
+    /// Builds the next attempt of a call for node `index`, and records it as in flight.
+    fn next_attempt(&mut self, pending: &mut Pending, index: usize, link: LinkId, now: Instant) -> Request {
         let id = self.take_request_id();
-        let body = self.next_body(now);
-        let unresponsive_leader = self.known.unresponsive_leader_for(index, now);
+        let body = self.next_body(pending, now);
         let leads = self.known.is_leader(index);
-        self.known.on_asked(index);
-        let (usual, leader_term) = (self.usual, self.known.leader_term());
-        let pending = self.pending_mut();
-        let hedge_at = now + pending.timeout(leads, usual);
+        let is_overdue_at = |node: &KnownNode| {
+            let mut attempts = pending.attempts.in_flight().iter();
+            attempts.any(|attempt| attempt.overdue && node.link.id() == Some(attempt.link))
+        };
+        let reports_leader = pending.asked.route() == Route::Leader
+            && !leads
+            && (self.known.leader_is_demoted(now) || self.known.leaders().any(is_overdue_at));
+        if pending.attempts.sent() == 0 {
+            pending.revision_before = self.revision;
+        }
+        let hedge_delay = pending.hedge_delay(leads, self.usual);
         pending.attempts.on_sent(Attempt {
             request: id,
             link,
             sent_at: now,
             to_leader: leads,
-            leader_term,
-            hedge_at,
-            give_up_at: hedge_at + GIVE_UP,
+            leader_term: self.known.leader_term(),
+            hedge_delay,
+            hedge_at: now + hedge_delay,
+            give_up_at: now + hedge_delay + GIVE_UP,
             overdue: false,
         });
+        pending.round.on_tried(self.known.node(index));
+        self.known.on_asked(index);
+        let session = pending.slot.map(|slot| slot.session);
+        session.into_iter().for_each(|session| self.ephemeral.on_attempt_sent(session));
+        self.in_flight.insert((link, id), InFlight { call: pending.id, session });
         let time_left = pending.deadline.since(now).as_millis().max(1);
         Request {
             id,
             time_left_ms: u32::try_from(time_left).unwrap_or(u32::MAX),
-            unresponsive_leader: unresponsive_leader.filter(|_| pending.asked.route() == Route::Leader),
+            unresponsive_leader: self.known.leader_as_unresponsive().filter(|_| reports_leader),
             body,
         }
     }
 
-    fn next_body(&mut self, now: Instant) -> RequestBody {
-        let cluster_time = self.cluster_time_at(now).expect("a server hello has reported the cluster time");
-        let pending = self.pending.as_mut().expect("a request is in progress");
+    fn next_body(&mut self, pending: &mut Pending, now: Instant) -> RequestBody {
         let operation = match &pending.asked {
             Call::Other(body) => return body.clone(),
             Call::Write(operation) => operation.clone(),
         };
-        let identity =
-            pending.identity.get_or_insert_with(|| self.ephemeral.next_identity(cluster_time, &mut self.rng));
-        let WriteId { client, sequence } = identity.clone();
-        let acknowledged = match pending.named_by {
-            NamedBy::Session => sequence,
-            NamedBy::Caller | NamedBy::Unnamed => Sequence(0),
-        };
+        let cluster_time = self.cluster_time_at(now).expect("a server hello has reported the cluster time");
+        if let Some(slot) = pending.slot
+            && !pending.is_in_doubt()
+            && self.ephemeral.release_if_skewed(slot, cluster_time)
+        {
+            pending.identity = None;
+        }
+        if pending.identity.is_none() {
+            let (slot, identity) = self.ephemeral.assign(cluster_time, &mut self.rng);
+            (pending.slot, pending.identity) = (Some(slot), Some(identity));
+        }
+        let WriteId { client, sequence } = pending.identity.clone().expect("the write has an id by now");
+        let acknowledged = pending.slot.map_or(Sequence(0), |slot| self.ephemeral.acknowledged(slot));
         RequestBody::Write(Write { client, sequence, acknowledged, operation })
     }
 
-    /// Handles expired timers. After a slow dial or an overdue response, marks the request to be sent to all
-    /// nodes. Also closes connections that have timed out.
-    pub(super) fn note_unresponsive(&mut self, now: Instant) {
-        let began = self.pending.as_ref().map(|pending| pending.began);
-        let (mut given_up, unresponsive) = self.known.note_slow_dials(now, began);
-        if let Some(pending) = &mut self.pending {
-            // A slow dial is no reason to send the request to all nodes while another attempt is in flight
-            // and not yet overdue.
-            pending.fan_out |= unresponsive && !pending.attempts.is_within_hedge_delay();
-            for attempt in pending.attempts.in_flight() {
-                if !attempt.overdue && attempt.hedge_at <= now {
-                    attempt.overdue = true;
-                    pending.fan_out = true;
+    /// Handles a call's expired timers. After a slow dial or an overdue response, marks the call to be sent
+    /// to all nodes. Returns a connection that has timed out, if there is one.
+    fn note_unresponsive(&mut self, pending: &mut Pending, now: Instant) -> Option<LinkId> {
+        // A slow dial is no reason to send the request to all nodes while another attempt is in flight and
+        // not yet overdue.
+        pending.fan_out |=
+            !pending.attempts.is_within_hedge_delay() && self.known.has_slow_dial(now, pending.began);
+        let mut stalled = None;
+        for attempt in pending.attempts.in_flight_mut().iter_mut().filter(|attempt| attempt.hedge_at <= now) {
+            let index = self.known.by_link(attempt.link).expect("a lost link has no attempts in flight");
+            let KnownNode { last_response: (request, answered_at), progress_at, .. } =
+                *self.known.node(index);
+            // A node that is still working through earlier requests is busy, not unresponsive.
+            if !attempt.overdue && request < attempt.request {
+                attempt.hedge_at = attempt.hedge_at.max(answered_at + attempt.hedge_delay);
+            }
+            if !attempt.overdue && attempt.hedge_at <= now {
+                attempt.overdue = true;
+                pending.fan_out = true;
+                // If the node has responded to a later request, the delay concerns only this call.
+                if request < attempt.request {
                     self.known.on_unresponsive(attempt.link, now);
                 }
-                if attempt.give_up_at <= now {
-                    given_up.push(attempt.link);
-                }
+            }
+            attempt.give_up_at = attempt.give_up_at.max(attempt.hedge_at.max(progress_at) + GIVE_UP);
+            if attempt.give_up_at <= now {
+                stalled = Some(attempt.link);
             }
         }
-        for link in given_up {
-            self.give_up(now, link, "no response");
-        }
+        stalled
     }
 
     pub(super) fn take_request_id(&mut self) -> u64 {
         self.next_request += 1;
         self.next_request - 1
-    }
-
-    pub(super) fn pending_mut(&mut self) -> &mut Pending {
-        self.pending.as_mut().expect("a request is in progress")
-    }
-}
-
-impl Pending {
-    /// Returns the request's effective deadline. It is earlier for a snapshot or backup that no node is
-    /// working on.
-    pub(super) fn ends_at(&mut self, now: Instant) -> Instant {
-        let takes_long =
-            matches!(self.asked, Call::Other(RequestBody::Snapshot | RequestBody::Backup { .. }));
-        // A node rejects a request quickly, so an attempt that has been in flight for `GIVE_UP` is being
-        // worked on. Also keep the full deadline after `Busy`, because that node may accept the request soon.
-        let is_taken = self.attempts.in_flight().iter().any(|attempt| attempt.sent_at + GIVE_UP <= now);
-        if !takes_long || is_taken || matches!(self.rejection, Some(Error::Busy(_))) {
-            self.untaken_since = None;
-            return self.deadline;
-        }
-        self.deadline.min(*self.untaken_since.get_or_insert(now) + TAKEN_WITHIN)
-    }
-
-    /// Returns whether to stop retrying a write whose attempts were all rejected, because its deadline is
-    /// near. A retry that got no response in time would turn a certain failure into an unknown outcome.
-    fn should_stop_retrying(&self, now: Instant) -> bool {
-        let last_attempt_margin = LAST_ATTEMPT_MARGIN.min(self.deadline.since(self.began) / 10);
-        let is_rejected = self.attempts.sent() > 0 && !self.attempts.perhaps_applied();
-        matches!(self.asked, Call::Write(_)) && is_rejected && self.deadline.since(now) < last_attempt_margin
-    }
-
-    /// Returns how long to wait for a node's response before also trying other nodes.
-    fn timeout(&self, leads: bool, usual: Duration) -> Duration {
-        match (self.asked.route(), &self.asked) {
-            // Do not try other nodes while one is taking a snapshot. A snapshot can take any amount of time,
-            // and another node would only start a second one.
-            (_, Call::Other(RequestBody::Snapshot | RequestBody::Backup { snapshot: None, .. })) => {
-                self.deadline.since(self.began)
-            }
-            (_, Call::Other(RequestBody::Backup { .. })) => BACKUP_HEDGE_DELAY,
-            (Route::Any | Route::Given, _) => READ_HEDGE_DELAY,
-            (Route::Leader, Call::Other(RequestBody::Transfer { .. })) if leads => TRANSFER_HEDGE_DELAY,
-            (Route::Leader, _) if leads => (usual * 2).clamp(LEADER_HEDGE_DELAY, LEADER_HEDGE_DELAY_MAX),
-            (Route::Leader, _) => PARKED_HEDGE_DELAY,
-        }
     }
 }

@@ -406,7 +406,10 @@ fn write_response_over_the_withheld_limit_closes_the_connection() {
     world.settle();
     assert_eq!(world.inbound(1), [], "a read can be retried, so the connection stays open");
     let body = ResponseBody::Written { outcome: Outcome::Done, cached: false };
-    world.node(1).bus.reply(name, &Response { id: 199, revision: Revision(2), body });
+    world
+        .node(1)
+        .bus
+        .reply(name, &Response { id: 199, revision: Revision(2), index: LogIndex(50), term: Term(3), body });
     world.settle();
     assert_eq!(
         world.inbound(1),
@@ -687,7 +690,7 @@ fn closing_a_client_releases_its_withheld_responses_once() {
     let (mut others, free) = (0, ALL_WITHHELD_BYTES - bus.clients.withheld_pool().sum());
     bus.clients.withheld_pool().update(Account::ANONYMOUS, ELSEWHERE, &mut others, free);
     let body = ResponseBody::Written { outcome: Outcome::Done, cached: false };
-    bus.reply(name, &Response { id: 3, revision: Revision(2), body });
+    bus.reply(name, &Response { id: 3, revision: Revision(2), index: LogIndex(50), term: Term(3), body });
     // The socket drains before the connection is closed.
     let id = ConnectionId::from_u64(name.0);
     while bus.connections.flush(id) > 0 {
@@ -709,10 +712,10 @@ fn identity_that_holds_most_input_loses_a_connection_although_another_is_slower(
         client.stream.output().put(partial_frame);
         world.talk(&mut client);
         world.pass(1);
-        let Some(Inbound::ClientHello(name, account)) = world.inbound(1).pop() else {
+        let Some(Inbound::ClientHello(name, identity)) = world.inbound(1).pop() else {
             panic!("expected a client hello")
         };
-        (client, name, account)
+        (client, name, crate::types::account::Account::of(identity.as_ref()))
     };
     let (mut alice, ..) = connect("alice", b"K");
     let (_mallory, name, account) = connect("mallory", b"K");
@@ -745,7 +748,7 @@ fn withheld_errors_and_mismatches_count_with_their_contents() {
     let forbidden = ResponseBody::Error(RequestError::Forbidden("x".repeat(1000)));
     for body in [forbidden, ResponseBody::Written { outcome, cached: false }] {
         let before = bus.clients.withheld_pool().sum();
-        bus.reply(name, &Response { id: 1, revision: Revision(1), body });
+        bus.reply(name, &Response { id: 1, revision: Revision(1), index: LogIndex(50), term: Term(3), body });
         assert!(bus.clients.withheld_pool().sum() >= before + 1000);
     }
 }

@@ -5,12 +5,13 @@ use bytes::Bytes;
 
 use super::*;
 use crate::client::core::error::UnknownReason;
-use crate::types::{ClientId, ClientName, ClusterId, NodeId, Sequence, Term};
+use crate::types::{ClientId, ClientName, ClusterId, LogIndex, NodeId, Sequence, Term};
 use crate::wire::client::{Outcome, RequestError};
 use crate::wire::hello::{Reject, RejectReason};
 
 mod endpoint_check;
 mod leader;
+mod many_calls;
 mod nodes;
 mod outcomes;
 
@@ -130,7 +131,7 @@ impl Script {
                     words.push(format!("wait {}", until.as_millis()));
                     return words.join(", ");
                 }
-                Action::Finished(result) => {
+                Action::Finished { result, .. } => {
                     words.push(if result.is_ok() { "done".into() } else { "failed".into() });
                     self.result = Some(result);
                     return words.join(", ");
@@ -177,9 +178,11 @@ impl Script {
             node: who,
             cluster_time: ClusterTime(self.cluster_time),
             revision: Revision(self.revision),
+            index: LogIndex(50),
             term: Term(self.term),
             leader: self.leader.map(NodeId),
             members: [A, B, C].map(member).to_vec(),
+            cluster_version: 1,
         };
         self.session.on_connected(self.now, self.links[node], &server_hello);
     }
@@ -207,7 +210,8 @@ impl Script {
 
     fn respond(&mut self, node: usize, revision: u64, body: ResponseBody) {
         let id = self.sent[node].as_ref().expect("a request was sent to the node").id;
-        let response = Response { id, revision: Revision(revision), body };
+        let response =
+            Response { id, revision: Revision(revision), index: LogIndex(50), term: Term(3), body };
         self.session.on_response(self.now, self.links[node], response);
     }
 

@@ -202,8 +202,9 @@ fn stalled_connection_is_closed_and_redialled() {
     assert_eq!(script.pull(), "wait 1250");
     script.advance(750);
     script.session.on_progress(script.now, script.links[A]);
+    script.advance(250);
     assert_eq!(script.pull(), "wait 2000", "slow progress postpones the timeout");
-    script.advance(1_000);
+    script.advance(750);
     assert_eq!(script.pull(), "close a, dial a, wait 2100");
 }
 
@@ -340,7 +341,11 @@ fn events_from_an_old_connection_are_ignored() {
     script.pull();
     let id = script.sent[A].as_ref().unwrap().id;
     let body = ResponseBody::Error(RequestError::NoLeader);
-    script.session.on_response(script.now, old, Response { id, revision: Revision(99), body });
+    script.session.on_response(
+        script.now,
+        old,
+        Response { id, revision: Revision(99), index: LogIndex(50), term: Term(3), body },
+    );
     script.session.on_lost(script.now, old, "again");
     assert!(script.pull().starts_with("wait 100"), "the new dial is unaffected");
 }
@@ -394,7 +399,11 @@ fn response_on_the_wrong_connection_is_ignored() {
     script.server_hello(B);
     let id = script.sent[A].as_ref().unwrap().id;
     let body = ResponseBody::Written { outcome: Outcome::Done, cached: false };
-    script.session.on_response(script.now, script.links[B], Response { id, revision: Revision(11), body });
+    script.session.on_response(
+        script.now,
+        script.links[B],
+        Response { id, revision: Revision(11), index: LogIndex(50), term: Term(3), body },
+    );
     assert!(script.pull().starts_with("put b"), "the write is still in progress");
     script.written(A, 12, false);
     assert_eq!(script.done().revision, Revision(12));
@@ -450,7 +459,9 @@ fn dial_that_outlasts_its_request_is_closed_once() {
     script.respond(B, 10, ResponseBody::Value(None));
     script.done();
     script.advance(900);
-    assert_eq!(script.pull(), format!("close a, wait {}", Instant::MAX.as_millis()));
+    assert_eq!(script.pull(), "close a, wait 1100");
+    script.advance(100);
+    assert_eq!(script.pull(), format!("close c, wait {}", Instant::MAX.as_millis()));
 }
 
 #[test]

@@ -206,8 +206,13 @@ fn unused_expired_id_is_replaced_even_with_an_attempt_in_flight() {
     let (new, _) = script.identity(B);
     assert!(new != old && new == script.identity(A).0);
     let reply = RequestError::SessionExpired { cluster_time: ClusterTime(2_000_000), unused: true };
-    let response =
-        Response { id: late.unwrap().id, revision: Revision(10), body: ResponseBody::Error(reply) };
+    let response = Response {
+        id: late.unwrap().id,
+        revision: Revision(10),
+        index: LogIndex(50),
+        term: Term(3),
+        body: ResponseBody::Error(reply),
+    };
     script.session.on_response(script.now, script.links[A], response);
     script.written(B, 11, false);
     script.done();
@@ -271,6 +276,20 @@ fn cached_is_set_only_for_writes_applied_before_the_call() {
 }
 
 #[test]
+fn retried_write_that_changed_no_key_is_not_reported_as_cached() {
+    // The first attempt leaves the store at revision 10, which the server hello had already reported.
+    for (revision, expected) in [(10, false), (9, true)] {
+        let mut script = Script::with_put_at_leader();
+        script.advance(100);
+        script.pull();
+        script.server_hello(B);
+        script.pull();
+        script.respond(A, revision, ResponseBody::Written { outcome: Outcome::NotFound, cached: true });
+        assert_eq!(script.done().cached, expected, "revision {revision}");
+    }
+}
+
+#[test]
 fn cached_flag_is_trusted_after_only_definite_rejections() {
     let mut script = Script::with_put_at_leader();
     script.redirect(A, 6, Some(B));
@@ -308,4 +327,19 @@ fn later_attempt_carries_the_remaining_time() {
     script.server_hello(B);
     script.pull();
     assert_eq!(time_left(&script, B), 4_300);
+}
+
+#[test]
+fn lease_renewal_goes_to_the_leader_and_never_has_an_unknown_outcome() {
+    let mut script = Script::new(&[B]);
+    let renew = RequestBody::RenewLease { id: crate::types::LeaseId(7) };
+    script.session.begin(script.now, script.now + Duration::from_secs(5), renew);
+    script.pull();
+    script.server_hello(B);
+    assert_eq!(script.pull(), "dial a, wait 100");
+    script.server_hello(A);
+    assert_eq!(script.pull(), "ask a, wait 100");
+    script.lost(A);
+    assert!(script.pull().starts_with("ask b silent 1@5"));
+    assert_eq!(script.error_at_deadline(), Error::TimedOut);
 }

@@ -1,0 +1,160 @@
+//! The arguments of the commands for transactions, watches, leases, locks and elections.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use kvstore::types::LeaseId;
+
+/// The options of `put` that attach the key to a lease.
+#[derive(Debug, Args)]
+pub(crate) struct PutLease {
+    /// Delete the key after this time, such as 10s, by granting a lease for this key alone
+    #[arg(long, value_name = "D", value_parser = duration, conflicts_with = "lease")]
+    pub(crate) ttl: Option<Duration>,
+    /// Delete the key when this lease ends
+    #[arg(long, value_name = "ID", value_parser = lease_id)]
+    pub(crate) lease: Option<LeaseId>,
+}
+
+/// The arguments of `txn`.
+#[derive(Debug, Args)]
+pub(crate) struct TxnArguments {
+    /// A condition, such as 'value(KEY) = V'. Compare value, version, create or mod with =, !=, < or >. A
+    /// missing key has version 0
+    #[arg(long = "if", value_name = "COND")]
+    pub(crate) conditions: Vec<OsString>,
+    /// An operation that runs if all conditions hold: 'put KEY VALUE', 'delete KEY' or 'get KEY'. Quote KEY
+    /// and VALUE as in a shell
+    #[arg(long, value_name = "OP")]
+    pub(crate) then: Vec<OsString>,
+    /// An operation that runs if any condition does not hold
+    #[arg(long = "else", value_name = "OP")]
+    pub(crate) otherwise: Vec<OsString>,
+}
+
+/// The arguments of `watch`.
+#[derive(Debug, Args)]
+pub(crate) struct WatchArguments {
+    /// The key to watch
+    #[arg(allow_negative_numbers = true)]
+    pub(crate) key: OsString,
+    /// Watch all keys that start with KEY
+    #[arg(long)]
+    pub(crate) prefix: bool,
+    /// Start with the changes at revision R [default: the next change]
+    #[arg(long, value_name = "R")]
+    pub(crate) from: Option<u64>,
+    /// Exit after N events
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) count: Option<u64>,
+}
+
+/// The subcommands of `kv_client lease`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum LeaseCommand {
+    /// Create a lease and print its id
+    Grant {
+        /// How long the lease lives without a renewal, such as 10s; at least 500ms
+        #[arg(long, value_name = "D", value_parser = duration)]
+        ttl: Duration,
+    },
+    /// Renew a lease until interrupted, through any outage
+    KeepAlive {
+        /// The lease id, 16 hexadecimal digits
+        #[arg(value_parser = lease_id)]
+        id: LeaseId,
+        /// Renew the lease once and exit
+        #[arg(long)]
+        once: bool,
+    },
+    /// Print the TTL of a lease and its remaining time
+    Ttl {
+        /// The lease id, 16 hexadecimal digits
+        #[arg(value_parser = lease_id)]
+        id: LeaseId,
+    },
+    /// End a lease and delete its keys
+    Revoke {
+        /// The lease id, 16 hexadecimal digits
+        #[arg(value_parser = lease_id)]
+        id: LeaseId,
+    },
+    /// Print the id of every lease
+    List,
+}
+
+/// The arguments of `lock`.
+#[derive(Debug, Args)]
+pub(crate) struct LockArguments {
+    /// The name of the lock. Its keys are NAME/<lease id>
+    pub(crate) name: OsString,
+    /// How long the lock outlives a holder that has died or is cut off; at least 500ms
+    #[arg(long, value_name = "D", value_parser = duration, default_value = "10s")]
+    pub(crate) ttl: Duration,
+    /// Exit with 1 instead of waiting if the lock is held
+    #[arg(long)]
+    pub(crate) no_wait: bool,
+    /// The program to run and its arguments. $KVSTORE_LOCK_TOKEN is set to the fencing token
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    pub(crate) program: Vec<OsString>,
+}
+
+/// The arguments of `elect`.
+#[derive(Debug, Args)]
+pub(crate) struct ElectArguments {
+    /// The name of the election. Its keys are NAME/<lease id>
+    pub(crate) name: OsString,
+    /// The value that observers see while this process is the leader, such as its address
+    #[arg(required_unless_present = "observe", allow_negative_numbers = true)]
+    pub(crate) value: Option<OsString>,
+    /// How long the leadership outlives a leader that has died or is cut off; at least 500ms
+    #[arg(long, value_name = "D", value_parser = duration, default_value = "10s")]
+    pub(crate) ttl: Duration,
+    /// Print the value of the current leader and of each later one, instead of campaigning
+    #[arg(long, conflicts_with_all = ["value", "ttl", "program"])]
+    observe: bool,
+    /// The program to run and its arguments. $KVSTORE_LOCK_TOKEN is set to the fencing token
+    #[arg(last = true, required_unless_present = "observe", value_name = "COMMAND")]
+    pub(crate) program: Vec<OsString>,
+}
+
+/// Parses a duration such as `500ms`, `10s`, `5m` or `2h`. A number that is too large saturates, so that the
+/// cluster reports it like any other TTL that is out of range.
+fn duration(text: &str) -> Result<Duration, String> {
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let unit_ms = match unit {
+        "ms" => Some(1),
+        "s" => Some(1_000),
+        "m" => Some(60_000),
+        "h" => Some(3_600_000),
+        _ => None,
+    };
+    let Some(unit_ms) = unit_ms.filter(|_| !number.is_empty()) else {
+        return Err("a duration is a whole number and a unit, such as 500ms, 10s, 5m or 2h".into());
+    };
+    Ok(Duration::from_millis(number.parse().unwrap_or(u64::MAX).saturating_mul(unit_ms)))
+}
+
+/// Parses a lease id. Rejects zero, which means "no lease" in the protocol: `put --lease` would then write a
+/// key that never expires.
+fn lease_id(text: &str) -> Result<LeaseId, String> {
+    let id = text.parse().ok().filter(|id| *id != LeaseId::NONE);
+    id.ok_or_else(|| "a lease id is 16 hexadecimal digits, not all zero, as `lease grant` prints it".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn duration_needs_a_whole_number_and_a_unit() {
+        for (text, millis) in [("500ms", 500), ("10s", 10_000), ("5m", 300_000), ("2h", 7_200_000)] {
+            assert_eq!(duration(text), Ok(Duration::from_millis(millis)));
+        }
+        assert_eq!(duration("99999999999999999999h"), Ok(Duration::from_millis(u64::MAX)));
+        for text in ["", "10", "s", "1.5s", "-1s", "10 s", "10sec", "1m30s"] {
+            assert!(duration(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,707 @@
+//! Parses the command line of `kv_client`.
+//!
+//! Keys, values and client ids are raw bytes, so they need not be valid UTF-8.
+
+pub(crate) mod coordination;
+mod txn;
+
+use std::env;
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use clap::error::ErrorKind;
+use clap::{Args, CommandFactory, Parser, Subcommand};
+use kvstore::client::{Error, Options, WriteId};
+use kvstore::terminal::{Part, part_of_list, print_error};
+use kvstore::tls::{Credential, Expiry, NOTICE_SECONDS, day};
+use kvstore::types::{ClientId, ClientName, ClusterTime, Sequence};
+use kvstore::wire::address;
+use kvstore::wire::client::Txn;
+
+use crate::bench::arguments::BenchArguments;
+use coordination::{ElectArguments, LeaseCommand, LockArguments, PutLease, TxnArguments, WatchArguments};
+
+/// The environment variable that lists the node addresses if neither `--port` nor `--endpoints` is given.
+const ENDPOINTS_VARIABLE: &str = "KVSTORE_ENDPOINTS";
+/// The environment variable that names the TLS credential file if `--tls` is not given.
+const TLS_VARIABLE: &str = "KVSTORE_TLS";
+/// The prefix of an ephemeral session's id, which is followed by 32 hexadecimal digits.
+const EPHEMERAL_PREFIX: &str = "library:";
+
+const AFTER_HELP: &str = "\
+Exit status:
+  0  success
+  1  negative result: key or lease not found, mismatch, `txn` ran --else, the lock is held (--no-wait),
+     or `status` found no leader or no node
+  2  usage error
+  3  outcome unknown: the write may have been applied or may still be (or the result could not be
+     written to standard output)
+  4  failed, and certainly not applied by this command; an earlier command with the same --client-id
+     and --seq may have been applied (failed reads also exit with 4)
+`lock` and `elect` exit with the status of their command, or with 3 if the lock was lost.
+
+If the outcome of a write is unknown, repeat the command with the --client-id and --seq from the error
+message. The write is applied only once, and the retry prints the original result.
+An id of the form library:<32 hex digits> belongs to an ephemeral session, which the cluster keeps for
+ten minutes after its last write. Any other id names a session that is kept until `session close`.
+
+Arguments after `--` are taken literally: kv_client --port 9001 put -- -k - stores a dash.
+KVSTORE_ENDPOINTS=9001,9002 replaces --port in every command; it has the format of --endpoints.
+KVSTORE_TLS=FILE replaces --tls.";
+
+const USAGE: &str = "kv_client --port P[,P...] [OPTIONS] COMMAND";
+/// The help heading that separates the global options from those of a subcommand.
+const COMMON: &str = "Global options";
+
+/// Sends one request to a kvstore cluster.
+#[derive(Debug, Parser)]
+#[command(name = "kv_client", version, after_help = AFTER_HELP, override_usage = USAGE)]
+#[command(arg_required_else_help = false)]
+pub(crate) struct Arguments {
+    /// Ports of nodes on --host. One live node is enough; list more to tolerate failures. Reads go to the
+    /// first reachable node
+    #[arg(long, value_name = "P[,P...]", global = true, help_heading = COMMON)]
+    port: Vec<String>,
+    /// The host that --port refers to [default: 127.0.0.1]
+    #[arg(long, global = true, help_heading = COMMON)]
+    host: Option<String>,
+    /// Node addresses, instead of or in addition to --port [default: $KVSTORE_ENDPOINTS]
+    #[arg(long, value_name = "HOST:PORT[,...]", global = true, help_heading = COMMON)]
+    endpoints: Vec<String>,
+    /// Your key and certificate, for a cluster that uses TLS [default: $KVSTORE_TLS]
+    #[arg(long, value_name = "FILE|DIR", global = true, help_heading = COMMON)]
+    tls: Option<PathBuf>,
+    /// Timeout in milliseconds for the whole command, including retries and failover. It applies to each
+    /// request of a command that sends several, and does not limit a watch or the wait for a lock [default:
+    /// 5000; 60000 for `snapshot` and `backup`]
+    #[arg(long, value_name = "T", global = true, help_heading = COMMON)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400_000))]
+    timeout_ms: Option<u64>,
+    /// Client id for this write (1 to 64 bytes). Together with --seq, it makes the write safe to repeat
+    #[arg(long, value_name = "C", global = true, help_heading = COMMON)]
+    client_id: Option<OsString>,
+    /// Sequence number of this write under --client-id, 1 or more
+    #[arg(long, value_name = "S", global = true, help_heading = COMMON)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    seq: Option<u64>,
+    /// Read KEY, PREFIX, NAME or a session ID as hexadecimal, which is how --json prints binary data
+    #[arg(long, global = true, help_heading = COMMON)]
+    hex: bool,
+    /// Print one JSON object per line instead of text
+    #[arg(long, global = true, help_heading = COMMON)]
+    pub(crate) json: bool,
+    #[command(subcommand)]
+    pub(crate) command: ClientCommand,
+    /// The node addresses from `--port`, `--endpoints` or the environment, as `HOST:PORT` and without
+    /// duplicates
+    #[arg(skip)]
+    nodes: Vec<String>,
+    /// The credential loaded from `--tls` or the environment
+    #[arg(skip)]
+    credential: Option<Credential>,
+    /// Whether the last argument follows `--`, so that `-` is a literal dash and not a standard stream
+    #[arg(skip)]
+    last_is_literal: bool,
+}
+
+/// The subcommands of `kv_client`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClientCommand {
+    /// Set a key. Prints `OK`, or `OK (cached)` if a write with this --client-id and --seq was already
+    /// applied
+    Put {
+        /// The key, 1 byte to 4 KiB
+        #[arg(allow_negative_numbers = true)]
+        key: OsString,
+        /// The value, up to 1.5 MiB; `-` reads it from standard input
+        #[arg(allow_negative_numbers = true)]
+        value: OsString,
+        #[command(flatten)]
+        lease: PutLease,
+    },
+    /// Print a key's value. The read is linearizable, whichever node serves it
+    Get {
+        /// The key to read
+        #[arg(allow_negative_numbers = true)]
+        key: OsString,
+        /// Read the node's local state, which may be out of date
+        #[arg(long)]
+        stale: bool,
+        /// Do not print a newline after the value
+        #[arg(long)]
+        raw: bool,
+        /// Read the value that the key had at revision R
+        #[arg(long, value_name = "R", conflicts_with = "stale")]
+        revision: Option<u64>,
+    },
+    /// Delete a key, or all keys with a prefix
+    Delete {
+        /// The key to delete
+        #[arg(allow_negative_numbers = true)]
+        key: OsString,
+        /// Delete all keys that start with KEY at one revision, and print how many there were
+        #[arg(long)]
+        prefix: bool,
+    },
+    /// Compare and set: set a key to NEW if its value is OLD, or with --absent if it does not exist
+    #[command(override_usage = "kv_client --port P cas KEY OLD NEW\n       \
+                                kv_client --port P cas --absent KEY NEW")]
+    Cas(Cas),
+    /// Print the keys that start with a prefix and their values, one tab-separated pair per line. A key or
+    /// value that is not printable text is quoted as in bash: $'two\nlines'
+    Scan(Scan),
+    /// Run a transaction: atomically check conditions, and then run one of two lists of operations. Exits
+    /// with 0 if --then ran, and with 1 if --else ran
+    Txn(TxnArguments),
+    /// Print each change of a key as REVISION, put or delete, KEY and VALUE, separated by tabs. No change is
+    /// missed or repeated when nodes fail
+    Watch(WatchArguments),
+    /// Grant, renew, inspect or revoke leases. The keys of a lease are deleted when it ends
+    #[command(subcommand, arg_required_else_help = false)]
+    Lease(LeaseCommand),
+    /// Run a command while holding a lock. If the lock's lease cannot be renewed, the command is ended before
+    /// the lease can expire
+    Lock(LockArguments),
+    /// Run a command while being the leader of an election, and publish VALUE; or observe the election
+    #[command(override_usage = "kv_client --port P elect NAME VALUE [--ttl D] -- COMMAND...\n       \
+                                kv_client --port P elect NAME --observe")]
+    Elect(ElectArguments),
+    /// Drop the history below a revision
+    Compact {
+        /// The oldest revision to keep
+        #[arg(value_name = "R")]
+        revision: u64,
+    },
+    /// Print the oldest revision that can be read or watched, and the size and age of the history
+    History {
+        /// First set the size limit of the history, in bytes
+        #[arg(long, value_name = "N")]
+        max_bytes: Option<u64>,
+    },
+    /// Print a table of the nodes. LAG is the number of committed entries that a node has not applied yet
+    Status,
+    /// Run a local proxy that lets a browser without a certificate show the live view of a TLS cluster. It
+    /// exposes no keys or values
+    View,
+    /// Transfer leadership to another node. Prints `OK` once that node is the leader
+    Transfer {
+        /// The id of the new leader
+        #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+        id: u64,
+    },
+    /// List or close named sessions
+    #[command(subcommand, arg_required_else_help = false)]
+    Session(SessionCommand),
+    /// List or change the members of the cluster
+    #[command(subcommand, arg_required_else_help = false)]
+    Member(MemberCommand),
+    /// Benchmark the cluster, with the same exactly-once writes, retries and failover as any client. Writes
+    /// keys that start with `bench/`. Prints progress to stderr and a summary to stdout. Exits with 1 if any
+    /// request failed or had an unknown outcome
+    Bench(BenchArguments),
+    /// Make each given node take a snapshot now. Prints one line per node once its snapshot is durable
+    Snapshot,
+    /// Download a consistent backup from any node. It contains every write acknowledged before the command
+    /// started
+    Backup {
+        /// The file to create; it must not exist. `-` writes the backup to standard output and the result to
+        /// stderr
+        file: OsString,
+        /// Replace an existing file, once the new backup is complete
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+impl ClientCommand {
+    fn default_timeout_ms(&self) -> u64 {
+        match self {
+            // A snapshot of a large store takes a while.
+            ClientCommand::Snapshot | ClientCommand::Backup { .. } => 60_000,
+            _ => 5_000,
+        }
+    }
+
+    /// Returns whether the command is one write, which `--client-id` and `--seq` can identify.
+    fn is_write(&self) -> bool {
+        matches!(
+            self,
+            Self::Put { .. }
+                | Self::Delete { .. }
+                | Self::Cas(_)
+                | Self::Txn(_)
+                | Self::Lease(LeaseCommand::Grant { .. } | LeaseCommand::Revoke { .. })
+                | Self::Compact { .. }
+                | Self::History { max_bytes: Some(_) }
+                | Self::Session(SessionCommand::Close { .. })
+        )
+    }
+
+    /// Returns whether the command has an argument that `--hex` applies to.
+    fn has_name(&self) -> bool {
+        matches!(
+            self,
+            Self::Put { .. }
+                | Self::Get { .. }
+                | Self::Delete { .. }
+                | Self::Cas(_)
+                | Self::Scan(_)
+                | Self::Txn(_)
+                | Self::Watch(_)
+                | Self::Lock(_)
+                | Self::Elect(_)
+                | Self::Session(SessionCommand::Close { .. })
+        )
+    }
+}
+
+/// The arguments of `scan`.
+#[derive(Debug, Args)]
+pub(crate) struct Scan {
+    /// The key prefix; omit it to print all keys
+    #[arg(default_value = "", hide_default_value = true, allow_negative_numbers = true)]
+    pub(crate) prefix: OsString,
+    /// Print at most N keys
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) limit: Option<u64>,
+    /// Read the keys as they were at revision R
+    #[arg(long, value_name = "R")]
+    pub(crate) revision: Option<u64>,
+    /// Print the keys without their values
+    #[arg(long)]
+    pub(crate) keys_only: bool,
+    /// Print only the number of keys with this prefix, regardless of --limit
+    #[arg(long)]
+    pub(crate) count: bool,
+}
+
+/// The arguments of `cas`.
+#[derive(Debug, Args)]
+pub(crate) struct Cas {
+    /// Set the key only if it does not exist; omit OLD
+    #[arg(long)]
+    pub(crate) absent: bool,
+    /// The key to set
+    #[arg(allow_negative_numbers = true)]
+    key: OsString,
+    /// The expected current value; omit it with --absent
+    #[arg(value_name = "OLD", allow_negative_numbers = true)]
+    second: OsString,
+    /// The new value; `-` reads it from standard input
+    #[arg(value_name = "NEW", allow_negative_numbers = true)]
+    third: Option<OsString>,
+}
+
+/// The subcommands of `kv_client session`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum SessionCommand {
+    /// List the named sessions
+    List,
+    /// Close a session and discard its cached write results
+    Close {
+        /// The client id of the session
+        id: OsString,
+    },
+}
+
+/// The subcommands of `kv_client member`. A command returns once the requested change is committed to the
+/// log. The leader then carries out the change step by step, even across failures.
+#[derive(Debug, Subcommand)]
+pub(crate) enum MemberCommand {
+    /// List the members and how many of them may fail
+    List,
+    /// Invite a new node, which becomes a voter once it has caught up
+    Add {
+        /// The --id of the new node
+        id: u64,
+        /// Add a read-only member, which serves reads and never votes
+        #[arg(long)]
+        read_only: bool,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Make a read-only member a voter once it has caught up
+    Promote {
+        /// The id of the read-only member
+        id: u64,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Replace a member's lost data directory with a new one, or replace node OLD with node NEW
+    Replace {
+        /// The id of the member to replace
+        old: u64,
+        /// The id of its replacement; omit it to keep the id and replace only the data directory
+        new: Option<u64>,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Change the address of an unreachable member
+    Move {
+        /// The id of the member
+        id: u64,
+        /// The new HOST:PORT at which other nodes and clients reach the member
+        address: String,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Remove members, one at a time
+    Remove {
+        /// The ids of the members to remove
+        #[arg(required = true, value_parser = |ids: &str| part_of_list(ids, str::parse::<u64>))]
+        ids: Vec<Part<u64>>,
+        /// Remove them even if the remaining cluster cannot tolerate the failure of a voter
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        wait: Wait,
+    },
+}
+
+/// The `--wait` option of the membership commands.
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct Wait {
+    /// Wait until the change is complete, or until --timeout-ms expires if it is given
+    #[arg(long)]
+    pub(crate) wait: bool,
+}
+
+impl Arguments {
+    /// Parses the command line and the environment. Returns an error for invalid usage, and also for `--help`
+    /// and `--version`.
+    pub(crate) fn from_command_line() -> Result<Self, clap::Error> {
+        let arguments = Self::read(env::args_os().collect(), env::var_os(ENDPOINTS_VARIABLE))?;
+        arguments.with_credential(env::var_os(TLS_VARIABLE))
+    }
+
+    fn read(words: Vec<OsString>, environment: Option<OsString>) -> Result<Self, clap::Error> {
+        let last_is_literal =
+            words.iter().position(|word| word == "--").is_some_and(|at| at + 1 < words.len());
+        let arguments = Self::try_parse_from(words)?.check()?;
+        let nodes = arguments.find_nodes(environment);
+        let nodes = nodes.map_err(|message| Self::command().error(ErrorKind::InvalidValue, message))?;
+        Ok(Self { nodes, last_is_literal, ..arguments })
+    }
+
+    /// Loads the credential from `--tls`, or else from the path in `environment`.
+    fn with_credential(self, environment: Option<OsString>) -> Result<Self, clap::Error> {
+        let environment = environment.filter(|path| !path.is_empty()).map(PathBuf::from);
+        let named = self.tls.clone().map(|path| ("--tls", path));
+        let Some((source, path)) = named.or(environment.map(|path| (TLS_VARIABLE, path))) else {
+            return Ok(self);
+        };
+        let wrong = |error| {
+            let message = format!("{source} {}: {error}", path.display());
+            Self::command().error(ErrorKind::InvalidValue, message)
+        };
+        let credential = Credential::read(&path).map_err(wrong)?;
+        note_expiry(&path, &credential.expiry());
+        Ok(Self { credential: Some(credential), ..self })
+    }
+
+    /// Returns the client options: endpoints, timeout and credential.
+    pub(crate) fn options(&self) -> Options {
+        let timeout = self.timeout_ms.unwrap_or(self.command.default_timeout_ms());
+        let (endpoints, tls) = (self.nodes.clone(), self.credential.clone());
+        Options { endpoints, timeout: Duration::from_millis(timeout), tls }
+    }
+
+    /// Returns the value of `--timeout-ms`, or `None` if it was not given.
+    pub(crate) fn limit(&self) -> Option<Duration> {
+        self.timeout_ms.map(Duration::from_millis)
+    }
+
+    /// Collects the node addresses from the options. Uses `environment` only if `--port`, `--endpoints` and
+    /// `--host` are all absent.
+    fn find_nodes(&self, environment: Option<OsString>) -> Result<Vec<String>, String> {
+        let host = self.host.as_deref().unwrap_or("127.0.0.1");
+        if address::join(host, 1).is_none() {
+            return Err(format!(
+                "--host {host:?} is not a valid host: give a name or an IP address, and use --port \
+                 for the port"
+            ));
+        }
+        let ports = self.port.iter().map(|list| ("--port", list.clone()));
+        let endpoints = self.endpoints.iter().map(|list| ("--endpoints", list.clone()));
+        let mut lists: Vec<(&str, String)> = ports.chain(endpoints).collect();
+        if lists.is_empty() && self.host.is_none() {
+            let list = environment.unwrap_or_default();
+            lists.push((ENDPOINTS_VARIABLE, list.to_string_lossy().into_owned()));
+        }
+        let mut parts = lists.iter().flat_map(|(_, list)| address::split_list(list));
+        if self.host.is_some() && parts.all(|part| part.contains(':')) {
+            return Err(format!("--host {host} has no port: add --port"));
+        }
+        let mut nodes = Vec::new();
+        for (source, list) in &lists {
+            for part in address::split_list(list) {
+                let node = address::parse(part, host);
+                let node = node.ok_or_else(|| format!("{source}: {part:?} is neither PORT nor HOST:PORT"))?;
+                if !nodes.contains(&node) {
+                    nodes.push(node);
+                }
+            }
+        }
+        match nodes.is_empty() {
+            true => Err(format!("no node given: use --port, or set {ENDPOINTS_VARIABLE}")),
+            false => Ok(nodes),
+        }
+    }
+
+    /// Returns the bytes of a key, prefix or session id, decoding hexadecimal if `--hex` is set.
+    pub(crate) fn name(&self, argument: &OsString) -> Result<Vec<u8>, Error> {
+        self.decode(argument.as_bytes()).map_err(Error::Invalid)
+    }
+
+    /// Parses the conditions and operations of `txn`.
+    pub(crate) fn transaction(&self, arguments: &TxnArguments) -> Result<Txn, String> {
+        txn::parse(arguments, &|key| self.decode(key))
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<Vec<u8>, String> {
+        if !self.hex {
+            return Ok(bytes.to_vec());
+        }
+        let pair = |pair: &[u8]| {
+            let digits = std::str::from_utf8(pair).ok().filter(|digits| !digits.starts_with('+'))?;
+            u8::from_str_radix(digits, 16).ok().filter(|_| pair.len() == 2)
+        };
+        let name: Option<Vec<u8>> = bytes.chunks(2).map(pair).collect();
+        let shown = String::from_utf8_lossy(bytes);
+        name.ok_or_else(|| format!("--hex: {shown} does not consist of pairs of hexadecimal digits"))
+    }
+
+    /// Returns whether the command's last argument, `last`, stands for standard input or output: it is `-`
+    /// and does not follow `--`.
+    pub(crate) fn is_stream(&self, last: &OsString) -> bool {
+        last == "-" && !self.last_is_literal
+    }
+
+    /// Returns the write id from `--client-id` and `--seq`, if they were given.
+    pub(crate) fn identity(&self) -> Result<Option<WriteId>, Error> {
+        let (Some(client), Some(sequence)) = (&self.client_id, self.seq) else { return Ok(None) };
+        let client = parse_client_id(client.as_bytes())?;
+        Ok(Some(WriteId { client, sequence: Sequence(sequence) }))
+    }
+
+    /// Returns whether the command writes a backup to standard output, so that nothing else may be printed
+    /// there.
+    pub(crate) fn is_backup_to_stdout(&self) -> bool {
+        matches!(&self.command, ClientCommand::Backup { file, .. } if self.is_stream(file))
+    }
+
+    /// Returns a usage error if the options conflict with each other or do not apply to the subcommand.
+    fn check(self) -> Result<Self, clap::Error> {
+        use ErrorKind::{ArgumentConflict, MissingRequiredArgument, WrongNumberOfValues};
+        let wrong = |kind, message: &str| Err(Self::command().error(kind, message));
+        if self.hex && !self.command.has_name() {
+            return wrong(
+                ArgumentConflict,
+                "--hex applies only to commands that take a key, a prefix, a name or a session id",
+            );
+        }
+        if self.client_id.is_some() != self.seq.is_some() {
+            return wrong(MissingRequiredArgument, "--client-id and --seq must be given together");
+        }
+        if self.client_id.is_some() && !self.command.is_write() {
+            return wrong(
+                ArgumentConflict,
+                "--client-id and --seq apply only to single writes, such as put, delete, cas and txn",
+            );
+        }
+        match &self.command {
+            ClientCommand::Cas(cas) if cas.absent == cas.third.is_some() => {
+                wrong(WrongNumberOfValues, "cas takes KEY OLD NEW, or --absent KEY NEW")
+            }
+            ClientCommand::Bench(load) => match load.conflict() {
+                Some(message) => wrong(ArgumentConflict, message),
+                None => Ok(self),
+            },
+            _ => Ok(self),
+        }
+    }
+}
+
+impl Cas {
+    /// Returns the key, the expected value (`None` with `--absent`) and the new value.
+    pub(crate) fn operands(&self) -> (&OsString, Option<&OsString>, &OsString) {
+        match &self.third {
+            None => (&self.key, None, &self.second),
+            Some(new) => (&self.key, Some(&self.second), new),
+        }
+    }
+}
+
+/// Returns the seconds from now to the Unix time `until`. The result is negative if that time has passed.
+pub(crate) fn seconds_left(until: i64) -> i64 {
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    until.saturating_sub_unsigned(now.as_secs())
+}
+
+/// Warns on stderr if the certificate expires soon, since the user may not notice otherwise.
+fn note_expiry(path: &Path, expiry: &Expiry) {
+    let left = seconds_left(expiry.at);
+    if left < NOTICE_SECONDS {
+        let (path, day) = (path.display(), day(expiry.at));
+        let ends = if left > 0 { "expires" } else { "expired" };
+        let name = expiry.ca.as_deref().unwrap_or("your certificate");
+        print_error(format_args!("kv_client: note: {name} in {path} {ends} on {day}: ask for a new one"));
+    }
+}
+
+/// Returns whether `--json` is on the command line, even if the rest of it cannot be parsed.
+pub(crate) fn asks_for_json() -> bool {
+    env::args_os().skip(1).take_while(|argument| argument != "--").any(|argument| argument == "--json")
+}
+
+/// Returns the raw bytes of an argument.
+pub(crate) fn bytes(argument: &OsString) -> Vec<u8> {
+    argument.clone().into_vec()
+}
+
+/// Parses a client id: either a name, or an ephemeral id in the form that [`ClientId`] displays.
+pub(crate) fn parse_client_id(bytes: &[u8]) -> Result<ClientId, Error> {
+    if let Some(ephemeral) = std::str::from_utf8(bytes).ok().and_then(parse_ephemeral_id) {
+        return Ok(ephemeral);
+    }
+    let name = ClientName::new(bytes).ok_or_else(|| {
+        Error::Invalid(format!(
+            "a client id must be 1 to {} bytes long, not {}",
+            ClientName::MAX_BYTES,
+            bytes.len()
+        ))
+    })?;
+    Ok(ClientId::Named(name))
+}
+
+fn parse_ephemeral_id(text: &str) -> Option<ClientId> {
+    let digits = text.strip_prefix(EPHEMERAL_PREFIX)?;
+    if digits.len() != 32 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return None;
+    }
+    let half = |range| u64::from_str_radix(&digits[range], 16).ok();
+    Some(ClientId::Ephemeral { born: ClusterTime(half(0..16)?), nonce: half(16..32)? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvstore::terminal::one_line;
+
+    #[test]
+    fn command_line_is_consistent() {
+        Arguments::command().debug_assert();
+    }
+
+    #[test]
+    fn ephemeral_id_parses_from_its_display_form() {
+        let id = ClientId::Ephemeral { born: ClusterTime(1_234_567), nonce: 0xfeed_0000_0000_beef };
+        assert_eq!(parse_client_id(id.to_string().as_bytes()), Ok(id));
+        for name in ["library:", "library:12", "library:0000000000000000000000000000000g"] {
+            assert!(matches!(parse_client_id(name.as_bytes()), Ok(ClientId::Named(_))), "{name}");
+        }
+        assert!(parse_client_id(&[b'x'; 65]).is_err());
+    }
+
+    fn read(line: &str, environment: Option<&str>) -> Result<Arguments, String> {
+        let words = line.split('|').map(OsString::from).collect();
+        Arguments::read(words, environment.map(OsString::from)).map_err(|error| one_line(&error))
+    }
+
+    #[test]
+    fn node_lists_accept_commas_spaces_and_repeats() {
+        for (options, expected) in [
+            ("--port|9001,9002|--host|::1|--endpoints|h:1", &["[::1]:9001", "[::1]:9002", "h:1"][..]),
+            ("--port|9001, 9002,|--host|[::1]", &["[::1]:9001", "[::1]:9002"]),
+            ("--port|9001|--port|9002 9001", &["127.0.0.1:9001", "127.0.0.1:9002"]),
+            ("--endpoints|h:1, [::1]:2, 3,h:1", &["h:1", "[::1]:2", "127.0.0.1:3"]),
+        ] {
+            let arguments = read(&format!("kv_client|{options}|status"), Some("other:1")).unwrap();
+            assert_eq!(arguments.options().endpoints, expected, "{options}");
+        }
+        let arguments = read("kv_client|status", Some(" db1:1, 2 ")).unwrap();
+        assert_eq!(arguments.options().endpoints, ["db1:1", "127.0.0.1:2"]);
+    }
+
+    #[test]
+    fn invalid_node_list_error_names_its_source() {
+        for (options, environment, expected) in [
+            ("--port|x", None, "--port: \"x\" is neither"),
+            ("--endpoints|h:1,h", None, "--endpoints: \"h\" is neither"),
+            ("--timeout-ms|1", Some("h:1,h"), "KVSTORE_ENDPOINTS: \"h\" is neither"),
+            ("--port|1|--host|h:1", None, "--host \"h:1\" is not a valid host"),
+            ("--host|h", Some("other:1, 2"), "--host h has no port"),
+            ("--host|h|--endpoints|other:1", None, "--host h has no port"),
+            ("--host|h|--port|other:1", Some("2"), "--host h has no port"),
+            ("--port|,", Some("h:1"), "no node given"),
+            ("--timeout-ms|1", Some(""), "no node given"),
+            ("--timeout-ms|1", None, "no node given"),
+        ] {
+            let error = read(&format!("kv_client|{options}|status"), environment).unwrap_err();
+            assert!(error.starts_with(expected), "{options}: {error}");
+        }
+    }
+
+    #[test]
+    fn dash_means_stdin_unless_it_follows_double_dash() {
+        for (line, expected) in [
+            ("put|k|-", true),
+            ("put|k|-|--json", true),
+            ("put|k|-|--", true),
+            ("put|--|k|-", false),
+            ("put|k|--|-", false),
+            ("put|k|v", false),
+        ] {
+            let arguments = read(&format!("kv_client|--port|1|{line}"), None).unwrap();
+            let ClientCommand::Put { value, .. } = &arguments.command else { panic!("{line}") };
+            assert_eq!(arguments.is_stream(value), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn hex_option_decodes_keys_as_json_prints_them() {
+        let name = |name: &str| {
+            let arguments = read(&format!("kv_client|--port|1|get|--hex|{name}"), None).unwrap();
+            arguments.name(&name.into())
+        };
+        assert_eq!(name("00fF7a"), Ok(vec![0x00, 0xff, 0x7a]));
+        for wrong in ["0", "0x12", "+1", "1 ", "zz", "ä"] {
+            assert!(name(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn global_options_work_before_or_after_the_subcommand() {
+        for line in ["kv_client|--port|9001|--json|get|k", "kv_client|get|k|--json|--port|9001"] {
+            let arguments = read(line, None).unwrap();
+            assert!(arguments.json && arguments.options().endpoints == ["127.0.0.1:9001"], "{line}");
+        }
+    }
+
+    #[test]
+    fn conflicting_arguments_give_a_one_line_error() {
+        for line in [
+            "--seq|1|put|k|v",
+            "--client-id|c|--seq|1|get|k",
+            "cas|k|v",
+            "cas|--absent|k|old|new",
+            "bench|--reads|50",
+            "bench|--watchers|2",
+            "bench|--op|watch|--value-bytes|15",
+            "bench|--op|lock|--rate|10",
+            "--hex|status",
+            "put|k|v|--ttl|1s|--lease|0000000000000001",
+            "get|k|--stale|--revision|2",
+            "--client-id|c|--seq|1|lock|job|--|true",
+            "lock|job",
+            "elect|primary|--|true",
+            "elect|primary|a",
+            "elect|primary|a|--observe",
+        ] {
+            let error = read(&format!("kv_client|--port|9001|{line}"), None).unwrap_err();
+            assert_eq!(error.lines().count(), 1, "{line}");
+        }
+    }
+}

@@ -1,0 +1,293 @@
+//! Runs many benchmark clients on one thread. Each is a [`Driver`], like the one inside every blocking client,
+//! so the benchmark sees a failover as real users do.
+//!
+//! The benchmark may share a machine with the nodes it measures, so requests must be cheap. In each turn of
+//! the loop, a connection's responses are read together, and its requests are written together.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use kvstore::client::{CallId, Completion, Driver, Error, Options, Registration, Session, TOKENS_PER_DRIVER};
+use kvstore::time::{Clock, Duration, Instant};
+use kvstore::types::NodeId;
+use mio::{Registry, Token};
+
+use super::measurements::{Interval, Measurements};
+use super::pace::Pace;
+use super::poll::SocketPoll;
+use super::workload::{Task, TaskKind, Workload};
+
+/// The maximum number of concurrent dials for idle connections, because a listener's accept queue is short.
+const MAX_CONCURRENT_DIALS: usize = 256;
+/// How long to wait for the nodes to close the benchmark's sessions.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// One client, with its own connections.
+#[derive(Debug)]
+struct BenchClient {
+    driver: Driver,
+    requests: BTreeMap<CallId, InFlightRequest>,
+    /// When the driver needs its next turn.
+    due: Instant,
+    /// Whether the client is in `Clients::ready`.
+    is_ready: bool,
+}
+
+/// A request in flight.
+#[derive(Debug)]
+struct InFlightRequest {
+    task: Task,
+    /// When the request was scheduled to be sent. Its latency is measured from this time.
+    intended: Instant,
+}
+
+/// The source of one run's requests, and the destination of its results.
+pub(super) struct Load<'a> {
+    pub(super) workload: &'a mut Workload,
+    /// Generates the next request.
+    pub(super) next: &'a mut dyn FnMut(&mut Workload) -> Task,
+    pub(super) pace: &'a mut Pace,
+    pub(super) measurements: &'a mut Measurements,
+    /// Set to `true` to stop sending new requests.
+    pub(super) is_over: &'a AtomicBool,
+    pub(super) interval: Duration,
+    /// Called after each progress interval, with its measurements and the current leader if known.
+    pub(super) on_interval: &'a mut dyn FnMut(&Interval, Option<NodeId>),
+}
+
+/// The number of clients, and the number of requests in flight per client.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Concurrency {
+    pub(super) clients: usize,
+    pub(super) pipeline: usize,
+}
+
+/// The benchmark's clients, and the event loop that drives them.
+///
+/// Invariants: `free` names each working client once for every further request that it may have in flight.
+/// `next_due` is no later than any client's `due`.
+pub(super) struct Clients {
+    socket_poll: SocketPoll,
+    registry: Arc<Registry>,
+    clock: Clock,
+    options: Options,
+    size: Concurrency,
+    /// The working clients, followed by one client for each idle connection.
+    clients: Vec<BenchClient>,
+    free: VecDeque<usize>,
+    /// The clients that have a poll event, an expired timer or a new request, and so need a turn.
+    ready: Vec<usize>,
+    next_due: Instant,
+    /// The requests that finished in this turn of the loop.
+    finished: Vec<(InFlightRequest, Result<Completion, Error>)>,
+    /// The most recently reported leader.
+    leader: Option<NodeId>,
+}
+
+impl Clients {
+    /// Creates the clients. Each starts at a different endpoint, which spreads reads over all of the given
+    /// nodes.
+    pub(super) fn new(options: &Options, size: Concurrency) -> io::Result<Self> {
+        let socket_poll = SocketPoll::new()?;
+        let mut this = Self {
+            registry: Arc::new(socket_poll.registry().try_clone()?),
+            socket_poll,
+            clock: Clock::start(),
+            options: options.clone(),
+            size,
+            clients: Vec::new(),
+            free: (0..size.clients * size.pipeline).map(|request| request / size.pipeline).collect(),
+            ready: Vec::new(),
+            next_due: Instant::MAX,
+            finished: Vec::new(),
+            leader: None,
+        };
+        for client in 0..size.clients {
+            let mut endpoints = options.endpoints.clone();
+            endpoints.rotate_left(client % options.endpoints.len());
+            this.add(&endpoints);
+        }
+        Ok(this)
+    }
+
+    /// Adds a client, and returns its index.
+    fn add(&mut self, endpoints: &[String]) -> usize {
+        let index = self.clients.len();
+        let first_token = Token(index * TOKENS_PER_DRIVER);
+        let registration = Registration { registry: Arc::clone(&self.registry), first_token };
+        let driver =
+            Driver::new(Session::new(endpoints, rand::random()), self.options.tls.clone(), registration);
+        self.clients.push(BenchClient {
+            driver,
+            requests: BTreeMap::new(),
+            due: Instant::MAX,
+            is_ready: false,
+        });
+        index
+    }
+
+    /// Restricts all clients to the cluster that the first one has connected to. They start at different
+    /// nodes, and could otherwise measure different clusters.
+    pub(super) fn use_one_cluster(&mut self) {
+        let (first, others) = self.clients.split_first_mut().expect("there is at least one client");
+        others.iter_mut().for_each(|other| other.driver.session_mut().use_cluster_of(first.driver.session()));
+    }
+
+    pub(super) fn now(&mut self) -> Instant {
+        self.clock.now()
+    }
+
+    /// Runs `load` until its last request has finished.
+    pub(super) fn run(&mut self, load: &mut Load<'_>) -> io::Result<()> {
+        let mut next_interval = self.clock.now() + load.interval;
+        loop {
+            let now = self.clock.now();
+            self.report_finished(now, load);
+            let next_request = self.send_what_is_due(now, load);
+            self.drive_ready(now);
+            // Extend the final interval a little, so that it includes the responses to the last requests.
+            let grace = if next_request.is_none() { load.interval / 10 } else { Duration::ZERO };
+            if next_interval + grace <= now {
+                (load.on_interval)(load.measurements.end_interval(now), self.leader);
+                next_interval += load.interval;
+            }
+            let all_are_free = self.free.len() == self.size.clients * self.size.pipeline;
+            if next_request.is_none() && all_are_free && self.finished.is_empty() {
+                load.measurements.on_end(now);
+                if load.measurements.interval_has_responses() {
+                    (load.on_interval)(load.measurements.end_interval(now), self.leader);
+                }
+                return Ok(());
+            }
+            let next_request = next_request.filter(|_| !self.free.is_empty());
+            self.turn(next_interval + grace, next_request)?;
+        }
+    }
+
+    /// Opens `count` idle connections, spread over the endpoints, and returns how many the nodes accepted.
+    pub(super) fn open_idle(&mut self, count: usize) -> io::Result<usize> {
+        let (endpoints, deadline) = (self.options.endpoints.clone(), self.clock.now() + self.options.timeout);
+        for first in (0..count).step_by(MAX_CONCURRENT_DIALS) {
+            let (begun, now) = (self.clients.len(), self.clock.now());
+            for number in first..count.min(first + MAX_CONCURRENT_DIALS) {
+                let index = self.add(std::slice::from_ref(&endpoints[number % endpoints.len()]));
+                self.clients[index].driver.session_mut().connect(now);
+                self.clients[index].mark_ready(index, &mut self.ready);
+            }
+            self.drive_ready(now);
+            while self.clock.now() < deadline && self.sessions(begun).any(Session::has_background_work) {
+                self.turn(deadline, None)?;
+            }
+        }
+        Ok(self.idle())
+    }
+
+    /// Returns the number of open idle connections.
+    pub(super) fn idle(&self) -> usize {
+        self.sessions(self.size.clients).filter(|session| session.is_connected()).count()
+    }
+
+    /// Returns the sessions of the clients from index `first` on.
+    fn sessions(&self, first: usize) -> impl Iterator<Item = &Session> {
+        self.clients[first..].iter().map(|client| client.driver.session())
+    }
+
+    /// Closes every session that is safe to close, and waits up to one second for the responses.
+    pub(super) fn close_sessions(&mut self) -> io::Result<()> {
+        let now = self.clock.now();
+        self.clients.iter_mut().for_each(|client| client.driver.close_sessions(now));
+        let until = now + CLOSE_TIMEOUT;
+        while self.clock.now() < until && self.sessions(0).any(Session::has_unanswered_requests) {
+            self.turn(until, None)?;
+        }
+        Ok(())
+    }
+
+    /// Runs one turn of the loop: waits for socket events or a timer, and drives the clients that they concern.
+    fn turn(&mut self, until: Instant, next_request: Option<Instant>) -> io::Result<()> {
+        let now = self.clock.now();
+        let until = if self.finished.is_empty() { until.min(self.next_due) } else { now };
+        let exactly = next_request.map(|due| due.since(now));
+        for event in self.socket_poll.wait(until.since(now), exactly)? {
+            let index = event.token().0 / TOKENS_PER_DRIVER;
+            self.clients[index].driver.on_event(event);
+            self.clients[index].mark_ready(index, &mut self.ready);
+        }
+        let now = self.clock.now();
+        if self.next_due <= now {
+            self.next_due = Instant::MAX;
+            for (index, client) in self.clients.iter_mut().enumerate() {
+                match client.due <= now {
+                    true => client.mark_ready(index, &mut self.ready),
+                    false => self.next_due = self.next_due.min(client.due),
+                }
+            }
+        }
+        self.drive_ready(now);
+        Ok(())
+    }
+
+    /// Starts the requests that are due, as far as the clients have capacity. Returns when the next request is
+    /// due, or `None` if the run has no more requests.
+    fn send_what_is_due(&mut self, now: Instant, load: &mut Load<'_>) -> Option<Instant> {
+        if load.is_over.load(Ordering::Relaxed) {
+            load.pace.stop(now);
+        }
+        loop {
+            let due = load.pace.due(now)?;
+            if now < due || self.free.is_empty() {
+                return Some(due);
+            }
+            let index = self.free.pop_front().expect("a client has capacity");
+            load.pace.take();
+            let task = (load.next)(load.workload);
+            let client = &mut self.clients[index];
+            let (session, deadline) = (client.driver.session_mut(), now + self.options.timeout);
+            let call = match &task.call {
+                TaskKind::Write(operation) => session.begin_write(now, deadline, operation.clone(), None),
+                TaskKind::Read(body) => session.begin(now, deadline, body.clone()),
+            };
+            client.requests.insert(call, InFlightRequest { task, intended: due });
+            client.mark_ready(index, &mut self.ready);
+        }
+    }
+
+    fn report_finished(&mut self, now: Instant, load: &mut Load<'_>) {
+        for (InFlightRequest { task, intended }, result) in self.finished.drain(..) {
+            match result {
+                Ok(response) => {
+                    let outcome = load.workload.on_response(task, response.value);
+                    load.measurements.on_response(now, now.since(intended), outcome, response.attempts);
+                }
+                Err(error) => load.measurements.on_error(error),
+            }
+        }
+    }
+
+    /// Gives each ready client a turn, and collects the requests that finish.
+    fn drive_ready(&mut self, now: Instant) {
+        for index in self.ready.drain(..) {
+            let client = &mut self.clients[index];
+            client.is_ready = false;
+            client.due = client.driver.turn(now);
+            self.next_due = self.next_due.min(client.due);
+            while let Some((call, result)) = client.driver.next_finished() {
+                let request = client.requests.remove(&call).expect("every call belongs to a request");
+                self.leader = client.driver.session().leader().or(self.leader);
+                self.finished.push((request, result));
+                self.free.push_back(index);
+            }
+        }
+    }
+}
+
+impl BenchClient {
+    /// Adds this client, which has the given index, to `ready` unless it is there already.
+    fn mark_ready(&mut self, index: usize, ready: &mut Vec<usize>) {
+        if !std::mem::replace(&mut self.is_ready, true) {
+            ready.push(index);
+        }
+    }
+}

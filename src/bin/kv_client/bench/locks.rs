@@ -1,0 +1,99 @@
+//! `--op lock`: clients that take turns at one lock.
+//!
+//! Each client is a thread that uses the library's blocking lock. A response is one acquisition, and its
+//! latency is the time spent waiting for the lock.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::sync::{Arc, Mutex};
+use std::thread;
+
+use kvstore::client::{Client, Error, Options, Outcome};
+use kvstore::time::{Clock, Duration};
+
+use super::arguments::BenchArguments;
+use super::measurements::Measurements;
+use super::pace::{Pace, StopCondition};
+use super::{MAX_FAILED_TIMEOUTS, connect_blocking, no_poll, report};
+use crate::Failure;
+
+const NAME: &str = "bench/lock";
+const TTL: Duration = Duration::from_secs(10);
+
+/// The schedule that the clients share.
+struct Turns {
+    clock: Clock,
+    pace: Pace,
+}
+
+/// Runs the clients until the run is over and each has released the lock.
+pub(super) fn measure(
+    arguments: &BenchArguments,
+    until: StopCondition,
+    options: &Options,
+    is_over: &AtomicBool,
+) -> Result<Measurements, Failure> {
+    let clients = connect_blocking(options, arguments.clients)?;
+    // Fail now if the cluster is down or a permission is missing.
+    drop(clients[0].try_lock(NAME, TTL)?);
+    report::heading(&report::describe(arguments));
+    let clock = Clock::start();
+    let began = clock.now();
+    let turns = Arc::new(Mutex::new(Turns { clock, pace: Pace::new(began, None, until) }));
+    let shared = || turns.lock().expect("no client panics");
+    let (sender, results) = mpsc::channel();
+    for client in clients {
+        let (turns, sender) = (Arc::clone(&turns), sender.clone());
+        thread::Builder::new().spawn(move || contend(&client, &turns, &sender)).map_err(no_poll)?;
+    }
+    drop(sender);
+    let (mut measurements, interval) =
+        (Measurements::new(began), Duration::from_millis(arguments.interval_ms));
+    let (mut now, mut next_interval, mut acquired_at) = (began, began + interval, began);
+    loop {
+        let result = results.recv_timeout(next_interval.since(now));
+        now = shared().clock.now();
+        match result {
+            Ok(Ok(waited)) => {
+                measurements.on_response(now, waited, Outcome::Done, 1);
+                acquired_at = now;
+            }
+            Ok(Err(error)) => measurements.on_error(error),
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => break,
+        }
+        if is_over.load(Ordering::Relaxed) {
+            shared().pace.stop(now);
+        }
+        // A waiter outlasts any outage, so the benchmark has to give up on its clients.
+        if now.since(acquired_at) >= options.timeout * MAX_FAILED_TIMEOUTS {
+            measurements.on_error(Error::TimedOut);
+            break;
+        }
+        if next_interval <= now {
+            report::progress(measurements.end_interval(now), None);
+            next_interval += interval;
+        }
+    }
+    measurements.on_end(now);
+    if measurements.interval_has_responses() {
+        report::progress(measurements.end_interval(now), None);
+    }
+    Ok(measurements)
+}
+
+/// Acquires and releases the lock repeatedly, and reports how long each acquisition took.
+fn contend(client: &Client, turns: &Mutex<Turns>, results: &Sender<Result<Duration, Error>>) {
+    let take_turn = || {
+        let Turns { clock, pace } = &mut *turns.lock().expect("no client panics");
+        pace.due(clock.now()).map(|_| pace.take())
+    };
+    while take_turn().is_some() {
+        let asked = std::time::Instant::now();
+        let result = client.lock(NAME, TTL).and_then(|lock| {
+            let waited = asked.elapsed();
+            lock.release().map(|()| waited)
+        });
+        _ = results.send(result);
+    }
+}

@@ -1,0 +1,196 @@
+//! The commands for transactions, watches, leases, elections and the history.
+
+use std::ffi::OsString;
+use std::io::{self, ErrorKind};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kvstore::client::{Error, Reply, WatchOptions, WriteId};
+use kvstore::terminal::ignore_broken_pipe;
+use kvstore::types::{LeaseId, Revision};
+use kvstore::wire::client::{KeyRange, Operation, Put, StoreError, Txn, TxnResult};
+
+use super::{DONE, NO, Runner, done, ended};
+use crate::Failure;
+use crate::arguments::bytes;
+use crate::arguments::coordination::{
+    ElectArguments, LeaseCommand, LockArguments, TxnArguments, WatchArguments,
+};
+use crate::lock::{self, Claim};
+
+/// `lease keep-alive` renews this many times per TTL, so that one renewal can fail or be late without harm.
+const RENEWALS_PER_TTL: u32 = 3;
+/// The pause before `lease keep-alive` repeats a renewal that failed.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+impl Runner<'_> {
+    pub(super) fn txn(&mut self, arguments: &TxnArguments) -> Result<u8, Failure> {
+        let txn = self.arguments.transaction(arguments).map_err(Failure::Usage)?;
+        let reply = self.transact(txn)?;
+        ended(if reply.value.succeeded { DONE } else { NO }, self.output.txn(&reply))
+    }
+
+    /// Runs a transaction under `--client-id` and `--seq` if they were given, and otherwise in an ephemeral
+    /// session.
+    pub(super) fn transact(&self, txn: Txn) -> Result<Reply<TxnResult>, Error> {
+        match self.arguments.identity()? {
+            Some(identity) => self.client.txn_as(identity, txn),
+            None => self.client.txn(txn),
+        }
+    }
+
+    /// Grants a lease and attaches one key to it. The two are separate writes, and only the put has the id
+    /// from `--client-id` and `--seq`.
+    pub(super) fn put_with_ttl(
+        &mut self,
+        key: Vec<u8>,
+        value: Vec<u8>,
+        ttl: Duration,
+    ) -> Result<u8, Failure> {
+        let granted = match self.arguments.identity()? {
+            Some(identity) => self.grant_repeatably(&identity, &key, ttl),
+            None => self.client.grant_lease(ttl).map(|reply| (reply.value, true)),
+        };
+        let (lease, is_new) = granted.map_err(|error| Failure::before("the key was not written", error))?;
+        let result = self.transact(Txn::default().then(Put::new(key, value).with_lease(lease)));
+        let is_unused = match &result {
+            Ok(reply) => reply.cached,
+            Err(error) => error.is_definite() && !error.is_transient(),
+        };
+        if is_new && is_unused {
+            // If this fails, the lease expires by itself.
+            _ = self.client.revoke_lease(lease);
+        }
+        match result {
+            Err(error @ Error::Unknown { .. }) => Err(Failure::LeasedPutUnknown { lease, error }),
+            result => done(self.output.put(&result?, Some(lease))),
+        }
+    }
+
+    /// Grants a lease whose id is derived from the arguments, because a repeated `put --ttl` counts as the
+    /// same write only if it names the same lease. Returns the id, and whether the lease is new.
+    fn grant_repeatably(&self, write: &WriteId, key: &[u8], ttl: Duration) -> Result<(LeaseId, bool), Error> {
+        let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+        let prefix = format!("{} {} {ttl_ms} ", write.client, write.sequence);
+        // FNV-1a, which unlike the standard library's hash is the same in every release.
+        let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
+        let hash = prefix.as_bytes().iter().chain(key).fold(0xcbf2_9ce4_8422_2325, step);
+        let id = LeaseId((hash >> 1).max(1).cast_signed());
+        loop {
+            match self.client.write(Operation::GrantLease { id, ttl_ms }) {
+                Err(Error::Store(StoreError::LeaseExists(_))) => {}
+                granted => return granted.map(|_| (id, true)),
+            }
+            // The earlier command may have failed before its put, and the key must still get its full TTL.
+            match self.client.renew_lease(id) {
+                Err(Error::Store(StoreError::LeaseNotFound(_))) => {}
+                renewed => return renewed.map(|_| (id, false)),
+            }
+        }
+    }
+
+    pub(super) fn watch(&mut self, arguments: &WatchArguments) -> Result<u8, Failure> {
+        let key = self.arguments.name(&arguments.key)?;
+        let keys = if arguments.prefix { KeyRange::prefix(key) } else { KeyRange::key(key) };
+        let from = Revision(arguments.from.unwrap_or(0));
+        let mut remaining = arguments.count.unwrap_or(u64::MAX);
+        for changes in self.client.watch(keys, WatchOptions { from, previous: self.arguments.json })? {
+            for event in changes?.events {
+                remaining -= 1;
+                if is_closed(self.output.event(&event))? || remaining == 0 {
+                    return Ok(DONE);
+                }
+            }
+        }
+        Ok(DONE)
+    }
+
+    pub(super) fn lease(&mut self, command: &LeaseCommand) -> Result<u8, Failure> {
+        match self.lease_request(command) {
+            Err(failure @ Failure::Client(Error::Store(StoreError::LeaseNotFound(_)))) => {
+                self.output.failure(&failure);
+                Ok(NO)
+            }
+            result => result,
+        }
+    }
+
+    fn lease_request(&mut self, command: &LeaseCommand) -> Result<u8, Failure> {
+        match *command {
+            LeaseCommand::Grant { ttl } => {
+                let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+                let reply = self.write(Operation::GrantLease { id: LeaseId::NONE, ttl_ms })?;
+                done(self.output.lease_granted(&reply))
+            }
+            LeaseCommand::KeepAlive { id, once } => self.keep_alive(id, once),
+            LeaseCommand::Ttl { id } => {
+                let reply = self.client.lease_info(id, false)?;
+                let info = reply.value.as_ref().ok_or(Error::Store(StoreError::LeaseNotFound(id)))?;
+                done(self.output.lease_info(info, &reply))
+            }
+            LeaseCommand::Revoke { id } => {
+                let reply = self.write(Operation::RevokeLease { id })?;
+                done(self.output.done(&reply))
+            }
+            LeaseCommand::List => done(self.output.leases(&self.client.leases()?)),
+        }
+    }
+
+    /// Renews a lease until it is gone. Prints only the first renewal, so that a full pipe cannot delay the
+    /// later ones.
+    fn keep_alive(&mut self, id: LeaseId, once: bool) -> Result<u8, Failure> {
+        let mut sent = Instant::now();
+        let reply = self.client.renew_lease(id)?;
+        ignore_broken_pipe(self.output.lease_renewed(id, &reply).and_then(|()| self.output.flush()))?;
+        if once {
+            return Ok(DONE);
+        }
+        loop {
+            thread::sleep((reply.value / RENEWALS_PER_TTL).saturating_sub(sent.elapsed()).max(RETRY_PAUSE));
+            let now = Instant::now();
+            match self.client.renew_lease(id) {
+                Ok(_) => sent = now,
+                Err(error) if error.is_transient() => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    pub(super) fn lock(&mut self, arguments: &LockArguments) -> Result<u8, Failure> {
+        let LockArguments { name, ttl, no_wait, program } = arguments;
+        let claim = Claim { name: self.arguments.name(name)?, value: Vec::new(), ttl: *ttl, waits: !no_wait };
+        lock::run(&self.client, &claim, program)
+    }
+
+    pub(super) fn elect(&mut self, arguments: &ElectArguments) -> Result<u8, Failure> {
+        let ElectArguments { name, value, ttl, program, .. } = arguments;
+        let Some(value) = value else { return self.observe(name) };
+        let claim = Claim { name: self.arguments.name(name)?, value: bytes(value), ttl: *ttl, waits: true };
+        lock::run(&self.client, &claim, program)
+    }
+
+    fn observe(&mut self, name: &OsString) -> Result<u8, Failure> {
+        for leader in self.client.observe(self.arguments.name(name)?)? {
+            if is_closed(self.output.leader(&leader?))? {
+                break;
+            }
+        }
+        Ok(DONE)
+    }
+
+    /// Prints the state of the history, after setting its size limit if `max_bytes` is given.
+    pub(super) fn history(&mut self, max_bytes: Option<u64>) -> Result<u8, Failure> {
+        if let Some(max_bytes) = max_bytes {
+            self.write(Operation::SetHistoryLimit { max_bytes })?;
+        }
+        done(self.output.history(&self.client.history()?))
+    }
+}
+
+/// Returns whether a write failed because the program that reads the output has closed the pipe.
+pub(super) fn is_closed(printed: io::Result<()>) -> io::Result<bool> {
+    match printed {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(true),
+        printed => printed.map(|()| false),
+    }
+}

@@ -1,0 +1,369 @@
+//! The commands of `kv_client`. Each sends its requests, prints the result, and returns the exit status.
+
+mod coordination;
+
+use std::ffi::OsString;
+use std::io::{self, ErrorKind, IsTerminal, Read};
+use std::path::Path;
+use std::thread;
+use std::time::Instant;
+
+use kvstore::client::session::ENDPOINT_CHECK_TIMEOUT;
+use kvstore::client::{Client, Comparison, Error, MemberChange, Options, Reply};
+use kvstore::storage::BackupError;
+use kvstore::terminal::{ProgressReporter, ignore_broken_pipe, print_error, stdin};
+use kvstore::types::{NodeId, Revision};
+use kvstore::wire::MAX_VALUE_BYTES;
+use kvstore::wire::client::{DeleteRange, KeyRange, OpResult, Operation, Outcome, Put, Range, Txn};
+
+use crate::Failure;
+use crate::arguments::coordination::PutLease;
+use crate::arguments::{
+    Arguments, Cas, ClientCommand, MemberCommand, Scan, SessionCommand, bytes, parse_client_id,
+};
+use crate::backup::{self, Target};
+use crate::bench;
+use crate::goal;
+use crate::members;
+use crate::output::Output;
+use crate::status::ClusterStatus;
+use crate::view;
+use coordination::is_closed;
+
+/// The exit status for a negative result, such as a missing key or a mismatch.
+const NO: u8 = 1;
+const DONE: u8 = 0;
+const NOT_DONE: u8 = 4;
+
+/// Runs the command in `arguments`, and returns its exit status.
+pub(crate) fn run(arguments: &Arguments, output: &mut Output) -> Result<u8, Failure> {
+    if matches!(arguments.command, ClientCommand::View) {
+        let Options { endpoints, tls, .. } = arguments.options();
+        // Report authentication errors here, since a browser would not show them. Ignore other errors: the
+        // nodes may start later.
+        if tls.is_some()
+            && let Err(unauthenticated @ Error::Unauthenticated(_)) =
+                Client::connect(arguments.options())?.cluster_status()
+        {
+            return Err(unauthenticated.into());
+        }
+        return view::open(tls, endpoints).map(|never| match never {});
+    }
+    let mut client = Client::connect(arguments.options())?;
+    if io::stderr().is_terminal() {
+        client.on_retryable_error(|error| print_error(format_args!("kv_client: {error}; still trying")));
+    }
+    Runner { arguments, client, output }.run()
+}
+
+/// Everything a command needs: its arguments, the client, and the output.
+struct Runner<'a> {
+    arguments: &'a Arguments,
+    client: Client,
+    output: &'a mut Output,
+}
+
+impl Runner<'_> {
+    fn run(&mut self) -> Result<u8, Failure> {
+        match &self.arguments.command {
+            ClientCommand::Put { key, value, lease } => self.put(key, value, lease),
+            ClientCommand::Get { key, stale, raw, revision } => self.get(key, *stale, *raw, *revision),
+            ClientCommand::Delete { key, prefix: false } => self.delete(key),
+            ClientCommand::Delete { key, prefix: true } => self.delete_prefix(key),
+            ClientCommand::Cas(cas) => self.compare_and_set(cas),
+            ClientCommand::Scan(scan) => self.scan(scan),
+            ClientCommand::Txn(txn) => self.txn(txn),
+            ClientCommand::Watch(watch) => self.watch(watch),
+            ClientCommand::Lease(command) => self.lease(command),
+            ClientCommand::Lock(lock) => self.lock(lock),
+            ClientCommand::Elect(elect) => self.elect(elect),
+            ClientCommand::Compact { revision } => {
+                let reply = self.write(Operation::Compact { revision: Revision(*revision) })?;
+                done(self.output.done(&reply))
+            }
+            ClientCommand::History { max_bytes } => self.history(*max_bytes),
+            ClientCommand::Status => self.status(),
+            ClientCommand::Snapshot => self.snapshots(),
+            ClientCommand::View => unreachable!("`view` is handled before the runner is created"),
+            ClientCommand::Backup { file, force } => {
+                let target = match self.arguments.is_stream(file) {
+                    true => Target::Stdout,
+                    false => Target::File { path: Path::new(file), may_replace: *force },
+                };
+                match backup::make(&self.client, &target) {
+                    // The program that reads the backup closed the pipe, and is expected to print its reason.
+                    // Print nothing here, but exit with a failure status.
+                    Err(Failure::Backup(BackupError::File { cause, .. }))
+                        if cause.kind() == ErrorKind::BrokenPipe =>
+                    {
+                        Ok(NOT_DONE)
+                    }
+                    backup => done(self.output.backup(&backup?)),
+                }
+            }
+            ClientCommand::Transfer { id } => {
+                let reply = self.client.transfer(NodeId(*id))?;
+                done(self.output.done(&reply))
+            }
+            ClientCommand::Session(SessionCommand::List) => {
+                let reply = self.client.sessions()?;
+                done(self.output.sessions(&reply))
+            }
+            ClientCommand::Session(SessionCommand::Close { id }) => {
+                let client = parse_client_id(&self.arguments.name(id)?)?;
+                let reply = self.write(Operation::CloseSession { client })?;
+                done(self.output.session_closed(&reply))
+            }
+            ClientCommand::Member(command) => self.member(command),
+            ClientCommand::Bench(load) => {
+                self.check_one_cluster()?;
+                let all_answered = bench::run(load, &self.arguments.options(), self.arguments.json)?;
+                Ok(if all_answered { DONE } else { NO })
+            }
+        }
+    }
+
+    /// Prints the cluster's status. If no node responds, the exit status is 1, the same as for no leader. An
+    /// authentication failure is an error instead, so that a script does not mistake it for a cluster without
+    /// a leader.
+    fn status(&mut self) -> Result<u8, Failure> {
+        match self.client.cluster_status() {
+            Ok(nodes) => {
+                let cluster = ClusterStatus::of(&nodes);
+                ended(if cluster.has_leader() { DONE } else { NO }, self.output.status(&cluster))
+            }
+            Err(error @ (Error::Invalid(_) | Error::Unauthenticated(_))) => Err(error.into()),
+            Err(error) => {
+                self.output.failure(&error.into());
+                Ok(NO)
+            }
+        }
+    }
+
+    /// Returns an error if the endpoints belong to different clusters. `bench` and `snapshot` need this check
+    /// because they open separate connections. Other errors are ignored here, since those commands report
+    /// them later.
+    fn check_one_cluster(&mut self) -> Result<(), Error> {
+        let Options { endpoints, timeout, .. } = self.arguments.options();
+        if endpoints.len() == 1 {
+            return Ok(());
+        }
+        self.client.set_timeout(timeout.min(4 * ENDPOINT_CHECK_TIMEOUT));
+        match self.client.status() {
+            Err(error @ Error::DifferentClusters(_)) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    fn member(&mut self, command: &MemberCommand) -> Result<u8, Failure> {
+        let change = command.change()?;
+        // Reserve a quarter of the timeout, so that after a failure there is time to find out which
+        // members are unreachable.
+        let limit = self.arguments.options().timeout;
+        self.client.set_timeout(limit - limit / 4);
+        let ended = match &change {
+            None => self.list_members(),
+            Some((change, waits)) => self.change_members(change, *waits),
+        };
+        ended.map_err(|failure| members::explained(&mut self.client, failure, limit / 4))
+    }
+
+    fn list_members(&mut self) -> Result<u8, Failure> {
+        let reply = self.client.members()?;
+        done(self.output.members(&reply))
+    }
+
+    /// Requests a membership change. With `--wait`, waits for it to complete, with no time limit unless
+    /// `--timeout-ms` is given.
+    fn change_members(&mut self, change: &MemberChange, waits: bool) -> Result<u8, Failure> {
+        let deadline = self.arguments.limit().map(|limit| Instant::now() + limit);
+        let mut reply = self.client.change_members(change)?;
+        if self.arguments.options().tls.is_some()
+            && let Some(advice) = members::revocation_advice(change)
+        {
+            reply.value = format!("{}\n{advice}", reply.value);
+        }
+        // Print the text result before waiting, because it may name a step that the operator must take for
+        // the change to complete. JSON output is a single object, printed after the wait.
+        if !self.arguments.json {
+            ignore_broken_pipe(self.output.members_changed(&reply).and_then(|()| self.output.flush()))?;
+        }
+        if waits {
+            goal::wait_for(&mut self.client, change, reply.index, deadline)?;
+        }
+        if self.arguments.json { done(self.output.members_changed(&reply)) } else { Ok(DONE) }
+    }
+
+    fn put(&mut self, key: &OsString, value: &OsString, lease: &PutLease) -> Result<u8, Failure> {
+        let key = self.arguments.name(key)?;
+        let value = self.value(value)?;
+        match *lease {
+            PutLease { ttl: Some(ttl), .. } => self.put_with_ttl(key, value, ttl),
+            PutLease { lease: Some(lease), .. } => {
+                let reply = self.transact(Txn::default().then(Put::new(key, value).with_lease(lease)))?;
+                done(self.output.put(&reply, Some(lease)))
+            }
+            PutLease { .. } => {
+                let reply = self.write(Operation::Put { key: key.into(), value: value.into() })?;
+                done(self.output.put(&reply, None))
+            }
+        }
+    }
+
+    /// Returns the value to write: the argument itself, or standard input if it is `-`.
+    fn value(&self, last: &OsString) -> Result<Vec<u8>, Failure> {
+        if self.arguments.is_stream(last) { read_value() } else { Ok(bytes(last)) }
+    }
+
+    fn get(&mut self, key: &OsString, stale: bool, raw: bool, revision: Option<u64>) -> Result<u8, Failure> {
+        let key = self.arguments.name(key)?;
+        let reply = match revision {
+            None if stale => self.client.get_pair_stale(key)?,
+            None => self.client.get_pair(key)?,
+            Some(revision) => {
+                let range = Range { revision: Revision(revision), ..Range::new(KeyRange::key(key)) };
+                self.client.range(range)?.map(|mut result| result.pairs.pop())
+            }
+        };
+        match &reply.value {
+            Some(pair) => done(self.output.value(pair, raw, &reply)),
+            None => no(self.output.not_found(&reply)),
+        }
+    }
+
+    fn delete_prefix(&mut self, prefix: &OsString) -> Result<u8, Failure> {
+        let keys = KeyRange::prefix(self.arguments.name(prefix)?);
+        let reply = self.transact(Txn::default().then(DeleteRange::new(keys)))?;
+        let deleted = reply.value.results.iter().map(|result| match result {
+            OpResult::Delete { deleted, .. } => *deleted,
+            _ => 0,
+        });
+        done(self.output.deleted(deleted.sum(), &reply))
+    }
+
+    fn delete(&mut self, key: &OsString) -> Result<u8, Failure> {
+        let reply = self.write(Operation::Delete { key: self.arguments.name(key)?.into() })?;
+        match reply.value {
+            Outcome::Done => done(self.output.done(&reply)),
+            _ => no(self.output.not_found(&reply)),
+        }
+    }
+
+    fn compare_and_set(&mut self, cas: &Cas) -> Result<u8, Failure> {
+        let (key, expected, new) = cas.operands();
+        let reply = self.write(Operation::CompareAndSet {
+            key: self.arguments.name(key)?.into(),
+            expected: expected.map(|expected| bytes(expected).into()),
+            new: self.value(new)?.into(),
+        })?;
+        match Comparison::of(reply.value.clone()) {
+            Comparison::Set => done(self.output.done(&reply)),
+            Comparison::Mismatch { current, truncated } => {
+                no(self.output.mismatch(current.as_deref(), truncated, &reply))
+            }
+        }
+    }
+
+    /// Takes a snapshot on every given node, in parallel and independently. Returns the exit status of the
+    /// first node that failed.
+    fn snapshots(&mut self) -> Result<u8, Failure> {
+        self.check_one_cluster()?;
+        let options = self.arguments.options();
+        let _progress = ProgressReporter::begin("kv_client", || "waiting for a snapshot".to_owned());
+        let take = |endpoint: &String| {
+            let options = Options { endpoints: vec![endpoint.clone()], ..options.clone() };
+            Client::connect(options)?.take_snapshot()
+        };
+        thread::scope(|scope| {
+            let begun = |endpoint| (endpoint, scope.spawn(move || take(endpoint)));
+            let taken: Vec<_> = options.endpoints.iter().map(begun).collect();
+            let (mut status, mut reported) = (DONE, Vec::new());
+            for (endpoint, snapshot) in taken {
+                match snapshot.join().expect("a snapshot request does not panic") {
+                    // Two endpoints lead to the same node, so do not print its snapshot twice.
+                    Ok(reply) if reported.contains(&(reply.node, reply.value)) => {}
+                    Ok(reply) => {
+                        reported.push((reply.node, reply.value));
+                        ignore_broken_pipe(self.output.snapshot(&reply).and_then(|()| self.output.flush()))?;
+                    }
+                    Err(error) => {
+                        // These two kinds of error already include the node's address, so do not prefix it
+                        // again.
+                        let names_it = matches!(error, Error::Unreachable(_) | Error::Unauthenticated(_));
+                        let failed = self.output.failure(&match names_it || options.endpoints.len() == 1 {
+                            true => Failure::Client(error),
+                            false => Failure::Node { endpoint: endpoint.clone(), error },
+                        });
+                        status = if status == DONE { failed } else { status };
+                    }
+                }
+            }
+            Ok(status)
+        })
+    }
+
+    /// Prints a scan page by page. All pages come from one revision, and the timeout applies to each.
+    fn scan(&mut self, scan: &Scan) -> Result<u8, Failure> {
+        let range = Range {
+            revision: Revision(scan.revision.unwrap_or(0)),
+            limit: scan.limit.unwrap_or(0),
+            keys_only: scan.keys_only,
+            count_only: scan.count,
+            ..Range::new(KeyRange::prefix(self.arguments.name(&scan.prefix)?))
+        };
+        if scan.count {
+            return done(self.output.count(&self.client.range(range)?));
+        }
+        for page in self.client.scan(range) {
+            if is_closed(self.output.pairs(&page?, !scan.keys_only))? {
+                break;
+            }
+        }
+        Ok(DONE)
+    }
+
+    /// Performs a write under `--client-id` and `--seq` if they were given, and otherwise in an ephemeral
+    /// session.
+    fn write(&mut self, operation: Operation) -> Result<Reply<Outcome>, Failure> {
+        Ok(match self.arguments.identity()? {
+            Some(identity) => self.client.write_as(identity, operation)?,
+            None => self.client.write(operation)?,
+        })
+    }
+}
+
+/// Reads a value from standard input. Fails if it is longer than the maximum value size.
+fn read_value() -> Result<Vec<u8>, Failure> {
+    if stdin().was_closed() {
+        return Err(Failure::Input(io::Error::other(
+            "it is closed or is /dev/null; to write an empty value, pass ''",
+        )));
+    }
+    if io::stdin().is_terminal() {
+        print_error(
+            "kv_client: reading the value from the terminal; press Ctrl-D at the start of a line to \
+             finish",
+        );
+    }
+    let mut value = Vec::new();
+    let limit = MAX_VALUE_BYTES as u64 + 1;
+    stdin().take(limit).read_to_end(&mut value).map_err(Failure::Input)?;
+    if MAX_VALUE_BYTES < value.len() {
+        let message = format!("standard input has more than {MAX_VALUE_BYTES} bytes: split the value");
+        return Err(Error::TooLarge(message).into());
+    }
+    Ok(value)
+}
+
+fn done(printed: io::Result<()>) -> Result<u8, Failure> {
+    ended(DONE, printed)
+}
+
+fn no(printed: io::Result<()>) -> Result<u8, Failure> {
+    ended(NO, printed)
+}
+
+fn ended(status: u8, printed: io::Result<()>) -> Result<u8, Failure> {
+    ignore_broken_pipe(printed)?;
+    Ok(status)
+}

@@ -1,0 +1,149 @@
+//! Starts the command in a new process group, and ends that group.
+
+use std::ffi::OsString;
+use std::io::{self, ErrorKind};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, ExitCode};
+use std::time::Duration;
+use std::{fs, thread};
+
+use kvstore::terminal::print_error;
+use kvstore::types::Revision;
+use rustix::io::retry_on_intr;
+use rustix::process::{
+    Pid, Signal, WaitId, WaitIdOptions, WaitIdStatus, getpid, getppid, kill_process, kill_process_group,
+    set_parent_process_death_signal, waitid,
+};
+
+use super::schedule::now;
+
+/// The program name under which `kv_client` runs [`launcher_main`].
+pub(super) const LAUNCHER_NAME: &str = "lock-launcher";
+/// The path of the running executable. It works even after an upgrade has replaced the file.
+pub(super) const THIS_PROGRAM: &str = "/proc/self/exe";
+/// The environment variable that gives the command its fencing token.
+const TOKEN_VARIABLE: &str = "KVSTORE_LOCK_TOKEN";
+/// How often a group that is being ended is checked for running processes. No event reports an empty group.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Returns the exit status that a shell reports for a process that `signal` has killed.
+pub(super) fn status_for_signal(signal: i32) -> u8 {
+    u8::try_from(128 + signal).unwrap_or(u8::MAX)
+}
+
+/// A process group, identified by the id of its leader.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Group(pub(super) Pid);
+
+impl Group {
+    /// Sends `signal` to every process in the group. Does nothing if the group is empty.
+    pub(super) fn signal(self, signal: Signal) {
+        _ = kill_process_group(self.0, signal);
+    }
+
+    /// Sends SIGTERM, and then SIGKILL when the group has exited or at `kill_at`.
+    pub(super) fn terminate(self, kill_at: Duration) {
+        // After `kill_at`, a stopped process must not run again, not even to handle SIGTERM.
+        if now() < kill_at {
+            self.signal(Signal::TERM);
+            self.signal(Signal::CONT);
+        }
+        while self.is_running(kill_at) {
+            thread::sleep(POLL_INTERVAL.min(kill_at.saturating_sub(now())));
+        }
+        // Send this even if the group looks empty: `is_running` can miss a process that was just forked.
+        self.signal(Signal::KILL);
+    }
+
+    /// Returns whether the group has a process that is not a zombie. Sending signal 0 would count zombies.
+    /// Returns `false` at `deadline`, because the search can be slow on a machine with many processes.
+    fn is_running(self, deadline: Duration) -> bool {
+        let group = self.0.as_raw_nonzero().to_string();
+        let is_member = |process: fs::DirEntry| {
+            let stat = fs::read(process.path().join("stat")).ok()?;
+            // The state, parent and group follow the process name, which may contain any byte.
+            let mut fields = stat.rsplit(|byte| *byte == b')').next()?.split(|byte| *byte == b' ');
+            Some(fields.nth(1)? != b"Z" && fields.nth(1)? == group.as_bytes())
+        };
+        let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+        processes.take_while(|_| now() < deadline).any(|process| is_member(process) == Some(true))
+    }
+}
+
+/// A change in the state of the command's main process.
+pub(super) enum Change {
+    Exited(u8),
+    Stopped(Signal),
+}
+
+/// The command's main process. Dropping it kills its process group and waits for the group to exit.
+///
+/// Invariant: the process is not reaped before the drop. Its id, which is also the group's, can therefore not
+/// be reused by an unrelated process.
+pub(super) struct Leader(Child);
+
+impl Leader {
+    /// Creates the process, stopped before it executes `program`. It continues when its group gets SIGCONT.
+    pub(super) fn prepare(program: &[OsString], token: Revision) -> io::Result<Self> {
+        let mut launcher = Command::new(THIS_PROGRAM);
+        launcher.arg0(LAUNCHER_NAME).arg(std::process::id().to_string()).args(program);
+        let leader = Self(launcher.env(TOKEN_VARIABLE, token.to_string()).process_group(0).spawn()?);
+        leader.wait(WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)?;
+        Ok(leader)
+    }
+
+    pub(super) fn group(&self) -> Group {
+        Group(Pid::from_child(&self.0))
+    }
+
+    /// Returns whether the process has exited, or has stopped since the last call.
+    pub(super) fn change(&self) -> io::Result<Option<Change>> {
+        // Waiting only for a stop fails if the process has already exited, which the second call reports.
+        let stopped = self.wait(WaitIdOptions::STOPPED | WaitIdOptions::NOHANG).ok().flatten();
+        let exited = self.wait(WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT)?;
+        if let Some(status) = exited {
+            let code = status.exit_status().and_then(|code| u8::try_from(code).ok());
+            let killed = status.terminating_signal().map(status_for_signal);
+            return Ok(code.or(killed).map(Change::Exited));
+        }
+        Ok(stopped.and_then(|status| Signal::from_named_raw(status.stopping_signal()?)).map(Change::Stopped))
+    }
+
+    fn wait(&self, options: WaitIdOptions) -> io::Result<Option<WaitIdStatus>> {
+        Ok(retry_on_intr(|| waitid(WaitId::Pid(self.group().0), options))?)
+    }
+}
+
+impl Drop for Leader {
+    fn drop(&mut self) {
+        self.group().signal(Signal::KILL);
+        // A killed process may still be finishing a system call, such as a write to the protected resource.
+        while self.group().is_running(Duration::MAX) {
+            thread::sleep(POLL_INTERVAL);
+        }
+        // The main process may have moved to another group.
+        _ = self.0.kill();
+        _ = self.0.wait();
+    }
+}
+
+/// Runs in the command's process: stops until `kv_client` is ready, and then executes the command. Without
+/// this step, `kv_client` could be killed after starting the command and before the watchdog knows about it.
+///
+/// The arguments are the process id of `kv_client`, the program, and the program's arguments.
+pub(super) fn launcher_main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    let parent = arguments.next().and_then(|id| Pid::from_raw(id.to_str()?.parse().ok()?));
+    let Some(program) = arguments.next() else { return ExitCode::FAILURE };
+    // Until it is continued, this process must die with `kv_client`. Afterwards the watchdog is responsible.
+    let is_continued = set_parent_process_death_signal(Some(Signal::KILL)).is_ok()
+        && getppid() == parent
+        && kill_process(getpid(), Signal::STOP).is_ok()
+        && set_parent_process_death_signal(None).is_ok();
+    if !is_continued {
+        return ExitCode::FAILURE;
+    }
+    let error = Command::new(&program).args(arguments).exec();
+    print_error(format_args!("kv_client: cannot run {}: {error}", program.display()));
+    // These are the exit statuses of a shell for the same errors.
+    ExitCode::from(if error.kind() == ErrorKind::NotFound { 127 } else { 126 })
+}

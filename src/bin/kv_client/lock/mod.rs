@@ -1,0 +1,171 @@
+//! `kv_client lock` and `kv_client elect`: run a command only while a lock is held.
+//!
+//! The guarantee is that no process in the command's process group runs once the lease can expire. Three
+//! processes take part, each in a separate process group:
+//!
+//! - `kv_client` renews the lease. Its [`supervisor`] forwards signals to the command, lends it the
+//!   [`terminal`], and ends it when the [`schedule`] says so.
+//! - The [`watchdog`] has a copy of that schedule, and follows it if `kv_client` is killed or stopped.
+//! - The command leads its process [`group`]. It starts only once the watchdog has the schedule.
+
+mod group;
+mod schedule;
+mod supervisor;
+mod terminal;
+mod watchdog;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use std::{env, fs, io, thread};
+
+use kvstore::client::{Client, Error, Lock};
+use kvstore::terminal::{print_error, shell_word};
+use rustix::process::{Signal, getpid, kill_process};
+use signal_hook::iterator::Signals;
+
+use crate::Failure;
+use supervisor::Ending;
+
+/// The signals that `kv_client` passes on to the command.
+const FORWARDED: [Signal; 9] = [
+    Signal::HUP,
+    Signal::INT,
+    Signal::QUIT,
+    Signal::TERM,
+    Signal::USR1,
+    Signal::USR2,
+    Signal::TSTP,
+    Signal::CONT,
+    Signal::WINCH,
+];
+
+/// The first part of the message for an error that occurs before the command starts.
+const NOT_RUN: &str = "the command was not run";
+
+/// The lock to acquire.
+#[derive(Clone)]
+pub(crate) struct Claim {
+    pub(crate) name: Vec<u8>,
+    /// The value that observers of an election see.
+    pub(crate) value: Vec<u8>,
+    pub(crate) ttl: Duration,
+    /// Whether to wait if another process holds the lock.
+    pub(crate) waits: bool,
+}
+
+/// Something that the main thread waits for.
+enum Event {
+    Signal(Signal),
+    /// The thread that waited in the lock's queue has finished.
+    Acquired(Box<Result<Lock, Error>>),
+}
+
+/// How an attempt to acquire the lock ended, other than with an error.
+enum Acquisition {
+    Acquired(Box<Lock>),
+    HeldByAnother,
+    Interrupted(Signal),
+}
+
+/// Runs the watchdog or the command's launcher if this process was started as one of them. They are selected
+/// by the program name, so that they are not part of the command-line interface.
+pub(crate) fn run_helper() -> Option<ExitCode> {
+    let mut arguments = env::args_os();
+    match arguments.next()?.to_str()? {
+        watchdog::NAME => Some(watchdog::main(arguments)),
+        group::LAUNCHER_NAME => Some(group::launcher_main(arguments)),
+        _ => None,
+    }
+}
+
+/// Acquires the lock, runs `program`, and releases the lock. Returns the exit status of `program`.
+pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Result<u8, Failure> {
+    let (sender, events) = mpsc::channel();
+    receive_signals(sender.clone()).map_err(Failure::Supervision)?;
+    let acquisition = loop {
+        match acquire(client, claim, &sender, &events) {
+            // A standby that was cut off for a while should remain a standby.
+            Err(Error::LockLost) if claim.waits => {
+                print_error("kv_client: note: the lease ended while waiting; joining the queue again");
+            }
+            result => break result.map_err(|error| Failure::before(NOT_RUN, error))?,
+        }
+    };
+    let lock = match acquisition {
+        Acquisition::Acquired(lock) => *lock,
+        Acquisition::HeldByAnother => return Err(Failure::LockHeld(shell_word(&claim.name))),
+        Acquisition::Interrupted(signal) => return Ok(group::status_for_signal(signal.as_raw())),
+    };
+    match supervisor::run(&lock, claim.ttl, program, &events).map_err(Failure::Supervision)? {
+        Ending::Exited(status) => {
+            if let Err(error) = lock.release() {
+                print_error(format_args!("kv_client: note: the lock was left to expire: {error}"));
+            }
+            Ok(status)
+        }
+        Ending::Lost(why) => {
+            // The cluster is probably unreachable, and the lease is about to expire anyway. So try to release
+            // the lock, but do not let that delay the exit by a whole timeout.
+            let (finished, released) = mpsc::channel();
+            thread::spawn(move || finished.send(lock.release()));
+            _ = released.recv_timeout(schedule::grace(claim.ttl));
+            Err(Failure::LockLost(why))
+        }
+    }
+}
+
+/// Waits for the lock or for a signal. After a signal, leaves the queue, so that later waiters do not have to
+/// wait for the lease to expire.
+fn acquire(
+    client: &Client,
+    claim: &Claim,
+    sender: &Sender<Event>,
+    events: &Receiver<Event>,
+) -> Result<Acquisition, Error> {
+    if !claim.waits {
+        let lock = client.try_lock(&claim.name, claim.ttl)?;
+        return Ok(lock.map_or(Acquisition::HeldByAnother, |lock| Acquisition::Acquired(Box::new(lock))));
+    }
+    let lease_id = Arc::new(OnceLock::new());
+    let (waiter, claim, granted) = (client.clone(), claim.clone(), Arc::clone(&lease_id));
+    let sender = sender.clone();
+    thread::spawn(move || {
+        let lease = waiter.lease(claim.ttl).inspect(|lease| _ = granted.set(lease.id()));
+        let result = lease.and_then(|lease| waiter.campaign_with(lease, claim.name, claim.value));
+        _ = sender.send(Event::Acquired(Box::new(result)));
+    });
+    loop {
+        match events.recv().expect("the caller keeps a sender") {
+            Event::Acquired(result) => return result.map(|lock| Acquisition::Acquired(Box::new(lock))),
+            Event::Signal(Signal::CONT | Signal::WINCH) => {}
+            Event::Signal(Signal::TSTP) => _ = kill_process(getpid(), terminal::SUSPEND),
+            Event::Signal(signal) => {
+                _ = lease_id.get().map(|id| client.revoke_lease(*id));
+                return Ok(Acquisition::Interrupted(signal));
+            }
+        }
+    }
+}
+
+/// Starts a thread that turns SIGCHLD and the forwarded signals into events.
+fn receive_signals(events: Sender<Event>) -> io::Result<()> {
+    // A handler would undo `nohup`, both for this process and for the command.
+    let forwarded = FORWARDED.into_iter().filter(|signal| *signal != Signal::HUP || !is_ignored(*signal));
+    let mut signals = Signals::new(forwarded.chain([Signal::CHILD]).map(Signal::as_raw))?;
+    thread::Builder::new().name("signals".into()).spawn(move || {
+        let mut signals = signals.forever().filter_map(Signal::from_named_raw);
+        _ = signals.try_for_each(|signal| events.send(Event::Signal(signal)));
+    })?;
+    Ok(())
+}
+
+/// Returns whether this process ignores `signal`.
+fn is_ignored(signal: Signal) -> bool {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & (1 << (signal.as_raw() - 1)) != 0)
+}

@@ -1,0 +1,132 @@
+//! Runs the command while the lock is held, and ends it before the lease can expire.
+
+use std::ffi::OsString;
+use std::io;
+use std::sync::mpsc::Receiver;
+use std::time::{Duration, Instant};
+
+use kvstore::client::Lock;
+use rustix::process::Signal;
+
+use super::Event;
+use super::group::{Change, Leader};
+use super::schedule::{Schedule, now};
+use super::terminal::Terminal;
+use super::watchdog::Watchdog;
+
+/// How often the supervisor checks whether the lease was renewed or the lock's key was deleted.
+const CHECK_INTERVAL: Duration = Duration::from_millis(25);
+
+const NOT_RENEWED: &str = "its lease could not be renewed in time";
+const KEY_DELETED: &str = "its key was deleted or its lease was revoked";
+const NO_WATCHDOG: &str = "the watchdog process has exited or does not respond";
+
+/// Why the command's process group is no longer running.
+pub(super) enum Ending {
+    /// The command exited with this status while the lock was held.
+    Exited(u8),
+    /// The lock could not be relied on any longer, for this reason.
+    Lost(&'static str),
+}
+
+/// The processes that belong to one run of a command.
+///
+/// Invariant: the watchdog's schedule is never earlier than `schedule`. So if the watchdog has signalled the
+/// command, `schedule` has run out, and the command's exit is not mistaken for a normal one.
+///
+/// The fields are dropped in order: the watchdog must be gone before this process briefly joins the command's
+/// group to take back the terminal, and that group must exist until then.
+struct Supervisor<'a> {
+    watchdog: Watchdog,
+    terminal: Terminal,
+    leader: Leader,
+    lock: &'a Lock,
+    ttl: Duration,
+    /// The lock's deadline from which `schedule` was computed, or `None` before the first check.
+    deadline: Option<Instant>,
+    schedule: Schedule,
+}
+
+/// Runs `program` under `lock`. When this returns, even with an error, its whole process group has exited.
+pub(super) fn run(
+    lock: &Lock,
+    ttl: Duration,
+    program: &[OsString],
+    events: &Receiver<Event>,
+) -> io::Result<Ending> {
+    let leader = Leader::prepare(program, lock.token())?;
+    let (watchdog, terminal) = (Watchdog::start(leader.group())?, Terminal::open(leader.group()));
+    let Some(schedule) = Schedule::first(lock, ttl) else { return Ok(Ending::Lost(loss_reason(lock))) };
+    let mut supervisor = Supervisor { watchdog, terminal, leader, lock, ttl, deadline: None, schedule };
+    let ending = supervisor.supervise(events);
+    supervisor.end_group();
+    ending
+}
+
+impl Supervisor<'_> {
+    /// Starts the command, and returns when its main process has exited or the lock is in doubt.
+    fn supervise(&mut self, events: &Receiver<Event>) -> io::Result<Ending> {
+        let mut should_continue = true;
+        loop {
+            let change = self.leader.change()?;
+            // Check the lock before acting on anything else, because this process may have been stopped for a
+            // long time.
+            if let Err(why) = self.check_lock() {
+                return Ok(Ending::Lost(why));
+            }
+            match change {
+                Some(Change::Exited(status)) => return Ok(Ending::Exited(status)),
+                _ if should_continue => {
+                    self.terminal.continue_command();
+                    should_continue = false;
+                }
+                Some(Change::Stopped(signal)) => {
+                    should_continue = self.terminal.on_command_stopped(signal);
+                    continue;
+                }
+                None => {}
+            }
+            match events.recv_timeout(CHECK_INTERVAL.min(self.schedule.terminate_at.saturating_sub(now()))) {
+                Ok(Event::Signal(Signal::CONT)) => should_continue = true,
+                Ok(Event::Signal(Signal::CHILD) | Event::Acquired(_)) | Err(_) => {}
+                Ok(Event::Signal(signal)) => self.leader.group().signal(signal),
+            }
+        }
+    }
+
+    /// Extends the schedule if the lease was renewed. Returns the reason if the command must not go on.
+    fn check_lock(&mut self) -> Result<(), &'static str> {
+        let (deadline, mut next) = (self.lock.deadline(), self.schedule);
+        let mut sent = Ok(());
+        if self.deadline.replace(deadline) != Some(deadline) && now() < self.schedule.terminate_at {
+            next = Schedule::before(deadline, self.ttl);
+            sent = self.watchdog.send(next.for_watchdog());
+        }
+        // Compare with the old schedule after sending the new one, which may have reached the watchdog too
+        // late.
+        if self.schedule.terminate_at <= now() {
+            return Err(NOT_RENEWED);
+        }
+        self.schedule = next;
+        if self.lock.is_lost() {
+            return Err(loss_reason(self.lock));
+        }
+        if sent.is_err() || !self.watchdog.is_running() {
+            return Err(NO_WATCHDOG);
+        }
+        Ok(())
+    }
+
+    /// Ends whatever is left of the command's process group. This also applies after a normal exit, because a
+    /// background process of the command would otherwise go on without the lock.
+    fn end_group(mut self) {
+        let kill_at = self.schedule.kill_time_from_now();
+        // The watchdog need not repeat the SIGTERM, but must still send SIGKILL if this process is stopped.
+        _ = self.watchdog.send(Schedule { terminate_at: kill_at, kill_at });
+        self.leader.group().terminate(kill_at);
+    }
+}
+
+fn loss_reason(lock: &Lock) -> &'static str {
+    if lock.deadline() <= Instant::now() { NOT_RENEWED } else { KEY_DELETED }
+}

@@ -1,0 +1,102 @@
+//! The watchdog: a process that ends the command if `kv_client` is killed or stopped.
+//!
+//! `kv_client` writes a new [`Schedule`] to the watchdog's standard input after each renewal. If it is
+//! killed, the pipe closes. If it is stopped, the last schedule runs out.
+
+use std::ffi::OsString;
+use std::fs;
+use std::io::{self, Write};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, ChildStdin, Command, ExitCode, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::io::{Errno, read, retry_on_intr};
+use rustix::process::Pid;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
+
+use super::group::{Group, THIS_PROGRAM};
+use super::schedule::{Schedule, now};
+
+/// The watchdog's program name. It does not contain `kv_client`, so that `pkill kv_client` spares the
+/// watchdog.
+pub(super) const NAME: &str = "lock-watchdog";
+
+/// A schedule in the pipe: two times in nanoseconds. A pipe never splits a write of this size.
+type Message = [[u8; 16]; 2];
+
+/// The handle that `kv_client` has to its watchdog. Dropping it kills the watchdog.
+pub(super) struct Watchdog {
+    process: Child,
+    pipe: ChildStdin,
+}
+
+impl Watchdog {
+    /// Starts a watchdog for `group`. It gets a separate process group, so that a signal to the group of
+    /// `kv_client` or of the command does not reach it.
+    pub(super) fn start(group: Group) -> io::Result<Self> {
+        let mut command = Command::new(THIS_PROGRAM);
+        command.arg0(NAME).arg(group.0.as_raw_nonzero().to_string()).process_group(0);
+        let mut process =
+            command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        let pipe = process.stdin.take().expect("standard input is a pipe");
+        let watchdog = Self { process, pipe };
+        // A watchdog that was stopped must not be able to block `kv_client`.
+        fcntl_setfl(&watchdog.pipe, OFlags::NONBLOCK)?;
+        Ok(watchdog)
+    }
+
+    /// Replaces the watchdog's schedule.
+    pub(super) fn send(&mut self, schedule: Schedule) -> io::Result<()> {
+        let message: Message =
+            [schedule.terminate_at, schedule.kill_at].map(|at| at.as_nanos().to_ne_bytes());
+        self.pipe.write_all(message.as_flattened())
+    }
+
+    pub(super) fn is_running(&mut self) -> bool {
+        matches!(self.process.try_wait(), Ok(None))
+    }
+}
+
+impl Drop for Watchdog {
+    fn drop(&mut self) {
+        _ = self.process.kill();
+        _ = self.process.wait();
+    }
+}
+
+/// Runs in the watchdog's process. The only argument is the id of the command's process group.
+pub(super) fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    let group = arguments.next().and_then(|id| Pid::from_raw(id.to_str()?.parse().ok()?));
+    let Some(group) = group.map(Group) else { return ExitCode::FAILURE };
+    // A service manager signals all processes of a service, and the command may take a while to exit.
+    for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM] {
+        _ = signal_hook::flag::register(signal, Arc::default());
+    }
+    _ = fs::write("/proc/self/comm", NAME); // `ps` would otherwise show "exe"
+    let mut schedule = None;
+    while let Some(next) = receive(schedule) {
+        schedule = Some(next);
+    }
+    group.terminate(schedule.map_or(Duration::ZERO, Schedule::kill_time_from_now));
+    ExitCode::SUCCESS
+}
+
+/// Waits for the next schedule. Returns `None` if the `current` one runs out first, or if the pipe is closed.
+fn receive(current: Option<Schedule>) -> Option<Schedule> {
+    let pipe = io::stdin();
+    loop {
+        let timeout = current.map(|schedule| Timespec::try_from(schedule.terminate_at.saturating_sub(now())));
+        match poll(&mut [PollFd::new(&pipe, PollFlags::IN)], timeout.transpose().ok()?.as_ref()) {
+            Err(Errno::INTR) => {}
+            Ok(0) | Err(_) => return None,
+            Ok(_) => break,
+        }
+    }
+    let mut message = Message::default();
+    let length = retry_on_intr(|| read(&pipe, message.as_flattened_mut())).ok()?;
+    let [terminate_at, kill_at] = message.map(|nanos| Duration::from_nanos_u128(u128::from_ne_bytes(nanos)));
+    (length == size_of::<Message>()).then_some(Schedule { terminate_at, kill_at })
+}

@@ -1,0 +1,390 @@
+//! Formats results as text, or as one JSON object per line.
+//!
+//! Results and JSON objects go to standard output, or to stderr if a backup is being written to standard
+//! output. In both formats, an error is also printed as one line on stderr. A single value is printed
+//! unchanged, and [`scan_field`] quotes anything that would break a line of a scan. In JSON, bytes are a
+//! string if they are valid UTF-8. Otherwise they are hexadecimal, and the field name gets the suffix `_hex`.
+
+mod coordination;
+
+use std::borrow::Cow;
+use std::fmt::Display;
+use std::io::{self, BufWriter, Write};
+
+use kvstore::client::{Error, MemberList, Reply, WriteId};
+use kvstore::terminal::{print_error, shell_word, stderr, stdout, write_table};
+use kvstore::types::{ClientId, LeaseId, Revision};
+use kvstore::wire::client::{KeyValue, Outcome, RangeResult, SessionInfo, StoreError};
+use kvstore::wire::entry::{Snapshot, SnapshotId};
+use serde_json::{Map, Value, json};
+
+use crate::Failure;
+use crate::members;
+use crate::status::ClusterStatus;
+
+pub(crate) type Object = Map<String, Value>;
+
+/// Prints results in the requested format.
+pub(crate) struct Output {
+    out: BufWriter<Box<dyn Write>>,
+    json: bool,
+}
+
+impl Output {
+    /// Creates an output that writes to standard output, or to stderr if `is_taken` says that a backup is
+    /// being written to standard output.
+    pub(crate) fn new(json: bool, is_taken: bool) -> Self {
+        let out: Box<dyn Write> = if is_taken { Box::new(stderr()) } else { Box::new(stdout()) };
+        Self { out: BufWriter::new(out), json }
+    }
+
+    /// Flushes the buffered output.
+    pub(crate) fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+
+    /// Prints a successful result. Text output is `words`; JSON output is the common fields of `reply` plus
+    /// the fields in `more`.
+    fn print_result<T>(&mut self, reply: &Reply<T>, more: Value, words: impl Display) -> io::Result<()> {
+        if !self.json {
+            return writeln!(self.out, "{words}");
+        }
+        let mut reported = fields(reply);
+        reported.extend(object(more));
+        self.object(reported)
+    }
+
+    /// Prints `OK` for a put, or `OK (cached)` if it had already been applied. JSON also has the key's lease.
+    pub(crate) fn put<T>(&mut self, reply: &Reply<T>, lease: Option<LeaseId>) -> io::Result<()> {
+        let more = lease.map_or(json!({}), |lease| json!({ "lease": lease.to_string() }));
+        self.print_result(reply, more, if reply.cached { "OK (cached)" } else { "OK" })
+    }
+
+    /// Prints how many keys `delete --prefix` deleted.
+    pub(crate) fn deleted<T>(&mut self, deleted: u64, reply: &Reply<T>) -> io::Result<()> {
+        self.print_result(reply, json!({ "deleted": deleted }), format_args!("OK deleted={deleted}"))
+    }
+
+    /// Prints the number of keys in a range.
+    pub(crate) fn count(&mut self, reply: &Reply<RangeResult>) -> io::Result<()> {
+        self.print_result(reply, json!({ "count": reply.value.count }), reply.value.count)
+    }
+
+    /// Prints `OK` for a command that has no other result.
+    pub(crate) fn done<T>(&mut self, reply: &Reply<T>) -> io::Result<()> {
+        self.print_result(reply, json!({}), "OK")
+    }
+
+    /// Prints the result of `session close`, including whether the session existed.
+    pub(crate) fn session_closed(&mut self, reply: &Reply<Outcome>) -> io::Result<()> {
+        let words = match reply.value == Outcome::Done {
+            true if reply.cached => "OK (cached)",
+            true => "OK",
+            false => "OK (no such session)",
+        };
+        self.print_result(reply, json!({ "existed": reply.value == Outcome::Done }), words)
+    }
+
+    /// Prints a key's value. With `raw`, omits the trailing newline.
+    pub(crate) fn value<T>(&mut self, pair: &KeyValue, raw: bool, reply: &Reply<T>) -> io::Result<()> {
+        if self.json {
+            let mut object = fields(reply);
+            put_pair(&mut object, pair, true);
+            return self.object(object);
+        }
+        self.out.write_all(&pair.value)?;
+        if raw { Ok(()) } else { self.out.write_all(b"\n") }
+    }
+
+    /// Reports that the key of a get or delete does not exist.
+    pub(crate) fn not_found<T>(&mut self, reply: &Reply<T>) -> io::Result<()> {
+        match self.json {
+            true => self.object(no_fields(fields(reply), "not_found", "key not found")),
+            false => {
+                print_error("kv_client: key not found");
+                Ok(())
+            }
+        }
+    }
+
+    /// Prints the result of a failed compare-and-set, including the key's current value, quoted as in `scan`
+    /// output.
+    pub(crate) fn mismatch<T>(
+        &mut self,
+        current: Option<&[u8]>,
+        truncated: bool,
+        reply: &Reply<T>,
+    ) -> io::Result<()> {
+        let shown = current.map_or("key not found".into(), |value| {
+            format!("current value is {}", String::from_utf8_lossy(value))
+        });
+        if self.json {
+            let mut object = no_fields(fields(reply), "mismatch", &format!("mismatch: {shown}"));
+            if let Some(value) = current {
+                put_bytes(&mut object, "value", value);
+                object.insert("truncated".into(), json!(truncated));
+            }
+            return self.object(object);
+        }
+        match current {
+            Some(value) => writeln!(self.out, "mismatch: current value is {}", scan_field(value))?,
+            None => writeln!(self.out, "mismatch: {shown}")?,
+        }
+        if truncated {
+            print_error("kv_client: note: the current value is truncated; only its beginning is shown");
+        }
+        Ok(())
+    }
+
+    /// Prints one page of a scan, one key per line.
+    pub(crate) fn pairs(&mut self, page: &Reply<RangeResult>, with_values: bool) -> io::Result<()> {
+        for pair in &page.value.pairs {
+            if self.json {
+                let mut object = fields(page);
+                put_pair(&mut object, pair, with_values);
+                self.object(object)?;
+            } else if with_values {
+                writeln!(self.out, "{}\t{}", scan_field(&pair.key), scan_field(&pair.value))?;
+            } else {
+                writeln!(self.out, "{}", scan_field(&pair.key))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Prints the status of all nodes.
+    pub(crate) fn status(&mut self, cluster: &ClusterStatus<'_>) -> io::Result<()> {
+        match self.json {
+            true => self.object(cluster.json()),
+            false => cluster.print(&mut self.out),
+        }
+    }
+
+    /// Prints the named sessions.
+    pub(crate) fn sessions(&mut self, reply: &Reply<Vec<SessionInfo>>) -> io::Result<()> {
+        if !self.json {
+            let heads = ["NAME", "LAST SEQ", "KEPT RESULTS", "LAST WRITE"];
+            return write_table(&mut self.out, &heads, reply.value.iter().map(session_row));
+        }
+        for session in &reply.value {
+            let mut object = fields(reply);
+            put_bytes(&mut object, "client_id", session.name.as_bytes());
+            object.insert("last_seq".into(), json!(session.last_sequence.0));
+            object.insert("kept_results".into(), json!(session.kept_results));
+            object.insert("last_write".into(), json!(session.last_write.0));
+            self.object(object)?;
+        }
+        Ok(())
+    }
+
+    /// Prints the member list.
+    pub(crate) fn members(&mut self, reply: &Reply<MemberList>) -> io::Result<()> {
+        match self.json {
+            true => writeln!(self.out, "{}", members::json(reply)),
+            false => members::print(&reply.value, &mut self.out),
+        }
+    }
+
+    /// Prints the result of a membership change that was committed or was not needed.
+    pub(crate) fn members_changed(&mut self, reply: &Reply<String>) -> io::Result<()> {
+        let colon = if reply.value.is_empty() { "" } else { ": " };
+        self.print_result(reply, json!({ "message": reply.value }), format_args!("OK{colon}{}", reply.value))
+    }
+
+    /// Prints the index and size of a snapshot that a node has saved.
+    pub(crate) fn snapshot(&mut self, reply: &Reply<SnapshotId>) -> io::Result<()> {
+        let SnapshotId { index, bytes, .. } = reply.value;
+        let words = format_args!("OK node={} index={index} bytes={bytes}", reply.node);
+        self.print_result(reply, json!({ "index": index.0, "bytes": bytes }), words)
+    }
+
+    /// Prints the revision, log index and size of a completed backup.
+    pub(crate) fn backup(&mut self, reply: &Reply<(Snapshot, Revision, u64)>) -> io::Result<()> {
+        let (snapshot, revision, bytes) = &reply.value;
+        let (index, cluster) = (snapshot.index, snapshot.configuration.cluster.to_string());
+        let words = format_args!("OK revision={revision} bytes={bytes} node={}", reply.node);
+        let more = json!({ "revision": revision.0, "index": index.0, "bytes": bytes, "cluster": cluster });
+        self.print_result(reply, more, words)
+    }
+
+    /// Prints an error, and returns the exit status for it.
+    pub(crate) fn failure(&mut self, failure: &Failure) -> u8 {
+        let (status, word) = match failure {
+            Failure::Client(error) | Failure::Node { error, .. } | Failure::ChangeUnknown(error) => {
+                (error.exit_status(), error.word())
+            }
+            Failure::LeasedPutUnknown { error, .. } => (error.exit_status(), error.word()),
+            Failure::Preparation { error, .. } => {
+                (4, if error.is_definite() { error.word() } else { "timed_out" })
+            }
+            Failure::LockHeld(_) => (1, "lock_held"),
+            Failure::LockLost(_) => (3, "lock_lost"),
+            Failure::Supervision(_) => (4, "process"),
+            Failure::NoMajority { .. } => (4, "no_leader"),
+            Failure::GoalNotReached(_) => (1, "timed_out"),
+            Failure::GoalGivenUp(_) => (1, "given_up"),
+            Failure::Usage(_) => (2, "usage"),
+            Failure::Output(_) => (3, "output"),
+            Failure::Input(_) => (2, "input"),
+            Failure::Place(_) => (2, "invalid"),
+            Failure::Backup(_)
+            | Failure::Damaged { .. }
+            | Failure::NoState(_)
+            | Failure::Overtaken
+            | Failure::Torn
+            | Failure::Signals(_) => (4, "backup"),
+        };
+        let identity = match failure {
+            Failure::Client(Error::Unknown { identity, .. })
+            | Failure::LeasedPutUnknown { error: Error::Unknown { identity, .. }, .. } => identity.as_ref(),
+            _ => None,
+        };
+        // The message may contain text from a node, which must not be able to send escape sequences to the
+        // terminal.
+        let message = message(failure, identity).replace(char::is_control, " ");
+        print_error(format_args!("kv_client: {message}"));
+        if self.json {
+            let mut object = no_fields(Object::new(), word, &message);
+            if let Some(WriteId { client, sequence }) = identity {
+                put_bytes(&mut object, "client_id", &client_id_bytes(client));
+                object.insert("seq".into(), json!(sequence.0));
+            }
+            object.extend(details(failure));
+            // Ignore a failure to write the JSON object, because the error has already been printed on
+            // stderr.
+            let _ = self.object(object).and_then(|()| self.flush());
+        }
+        status
+    }
+
+    fn object(&mut self, object: Object) -> io::Result<()> {
+        writeln!(self.out, "{}", Value::Object(object))
+    }
+}
+
+/// Formats a key or value for one line of `scan` output.
+///
+/// Printable text is unchanged, including its backslashes. Anything else is quoted as `$'...'`, which bash
+/// can parse. Text that starts with `$'` is quoted too, so that different bytes never print the same.
+fn scan_field(bytes: &[u8]) -> Cow<'_, str> {
+    // Escape Unicode's line and paragraph separators too, because some tools split lines at them.
+    let needs_escape = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
+    match str::from_utf8(bytes) {
+        Ok(text) if !text.contains(needs_escape) && !text.starts_with("$'") => text.into(),
+        _ => format!("$'{}'", bytes.escape_ascii()).into(),
+    }
+}
+
+fn session_row(session: &SessionInfo) -> Vec<String> {
+    vec![
+        shell_word(session.name.as_bytes()),
+        session.last_sequence.to_string(),
+        session.kept_results.to_string(),
+        session.last_write.to_string(),
+    ]
+}
+
+/// Returns the error message for stderr. For an unknown outcome, it includes the options that retry the
+/// write.
+fn message(failure: &Failure, identity: Option<&WriteId>) -> String {
+    let (error, lease) = match failure {
+        Failure::Client(error) => (error, String::new()),
+        Failure::LeasedPutUnknown { lease, error } => {
+            (error, format!(", and --lease {lease} in place of --ttl"))
+        }
+        _ => return failure.to_string(),
+    };
+    let (Error::Unknown { reason, .. }, Some(WriteId { client, sequence })) = (error, identity) else {
+        return failure.to_string();
+    };
+    let client = shell_word(&client_id_bytes(client));
+    format!(
+        "outcome unknown: {reason}; to retry, send the same command with --client-id {client} --seq \
+         {sequence}{lease}"
+    )
+}
+
+/// Returns the JSON fields that a script needs to recover from this failure.
+fn details(failure: &Failure) -> Object {
+    object(match failure {
+        Failure::Client(Error::Store(StoreError::Compacted { oldest })) => {
+            json!({ "oldest_revision": oldest.0 })
+        }
+        Failure::Client(Error::Store(StoreError::FutureRevision { current })) => {
+            json!({ "revision": current.0 })
+        }
+        Failure::Client(Error::ResultsLost { succeeded, revision }) => {
+            json!({ "succeeded": succeeded, "revision": revision.0 })
+        }
+        Failure::LeasedPutUnknown { lease, .. } => json!({ "lease": lease.to_string() }),
+        _ => json!({}),
+    })
+}
+
+/// Returns a client id in the form that `--client-id` accepts.
+fn client_id_bytes(client: &ClientId) -> Vec<u8> {
+    match client {
+        ClientId::Named(name) => name.as_bytes().to_vec(),
+        ClientId::Ephemeral { .. } => client.to_string().into_bytes(),
+    }
+}
+
+fn fields<T>(reply: &Reply<T>) -> Object {
+    object(json!({
+        "ok": true,
+        "revision": reply.revision.0,
+        "index": reply.index.0,
+        "node": reply.node.0,
+        "attempts": reply.attempts,
+        "cached": reply.cached,
+    }))
+}
+
+pub(crate) fn no_fields(mut object: Object, word: &str, message: &str) -> Object {
+    object.insert("ok".into(), json!(false));
+    object.insert("error".into(), json!(word));
+    object.insert("message".into(), json!(message));
+    object
+}
+
+/// Adds a key and its metadata to `object`. `lease` is null if the key has none.
+fn put_pair(object: &mut Object, pair: &KeyValue, with_value: bool) {
+    put_bytes(object, "key", &pair.key);
+    if with_value {
+        put_bytes(object, "value", &pair.value);
+    }
+    object.insert("create_revision".into(), json!(pair.create_revision.0));
+    object.insert("mod_revision".into(), json!(pair.mod_revision.0));
+    object.insert("version".into(), json!(pair.version));
+    object.insert("lease".into(), json!((pair.lease != LeaseId::NONE).then(|| pair.lease.to_string())));
+}
+
+fn put_bytes(object: &mut Object, name: &str, bytes: &[u8]) {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => object.insert(name.into(), json!(text)),
+        Err(_) => {
+            let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+            object.insert(format!("{name}_hex"), json!(hex))
+        }
+    };
+}
+
+pub(crate) fn object(value: Value) -> Object {
+    match value {
+        Value::Object(object) => object,
+        other => unreachable!("json! with braces makes an object, not {other}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_in_json_are_text_or_hexadecimal() {
+        let mut object = Object::new();
+        put_bytes(&mut object, "value", "grün".as_bytes());
+        put_bytes(&mut object, "key", b"\xff\x00");
+        assert_eq!(Value::Object(object), json!({ "value": "grün", "key_hex": "ff00" }));
+    }
+}

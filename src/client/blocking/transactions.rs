@@ -1,0 +1,48 @@
+//! Transactions.
+
+use super::Client;
+use super::check::check_txn;
+use crate::client::core::{Error, Reply, WriteId};
+use crate::wire::client::{Operation, Outcome, RequestBody, ResponseBody, Txn, TxnResult};
+
+/// Transactions.
+impl Client {
+    /// Runs `txn` atomically: its `then` operations if all of its compares hold, and its `otherwise`
+    /// operations if not. Like every write, it is applied at most once, however often it is retried. A
+    /// transaction without writes is a linearizable read, and does not go through the log.
+    ///
+    /// ```no_run
+    /// # use kvstore::client::{Client, Compare, KeyRange, Options, Put, Range, Relation, Txn};
+    /// # let client = Client::connect(Options::new(["127.0.0.1:9001"]))?;
+    /// let claim = Txn::default()
+    ///     .when(Compare::version("owner", Relation::Equal, 0)) // The key does not exist.
+    ///     .then(Put::new("owner", "alice"))
+    ///     .otherwise(Range::new(KeyRange::key("owner")));
+    /// let result = client.txn(claim)?.value;
+    /// if !result.succeeded {
+    ///     println!("already owned by {:?}", result.results[0].pairs()[0].value);
+    /// }
+    /// # Ok::<(), kvstore::client::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// After [`Error::Unknown`] the transaction may have been applied; retry it with [`Client::txn_as`].
+    /// After [`Error::ResultsLost`] it was applied. After any other error no part of it was.
+    pub fn txn(&self, txn: Txn) -> Result<Reply<TxnResult>, Error> {
+        if !txn.is_read_only() {
+            return self.write(Operation::Txn(txn))?.try_map(part!(Outcome::Txn(result) => result));
+        }
+        check_txn(&txn)?;
+        self.call(RequestBody::Read { txn, stale: false }, part!(ResponseBody::Txn(result) => result))
+    }
+
+    /// Runs `txn` under a client id and sequence number that the caller chooses. If it was already applied,
+    /// even by another process, returns the original results without applying it again.
+    ///
+    /// # Errors
+    /// [`Error::ResultsLost`] if it was already applied and its revision has been compacted. Otherwise the
+    /// same as [`Client::write_as`].
+    pub fn txn_as(&self, identity: WriteId, txn: Txn) -> Result<Reply<TxnResult>, Error> {
+        self.write_as(identity, Operation::Txn(txn))?.try_map(part!(Outcome::Txn(result) => result))
+    }
+}

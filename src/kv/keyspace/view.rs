@@ -1,0 +1,229 @@
+//! Reads a range of keys as they are now, or as they were at any point in the history.
+//!
+//! A key that existed before revision `R` is in exactly one of two places. If it has not changed since, it is
+//! in the store. Otherwise it is the previous pair of its first change since. Both cases are recognized by a
+//! mod revision below `R`, so one pass over the later changes finds the past keys, including deleted ones.
+
+use std::cmp::Ordering;
+
+use super::Keyspace;
+use crate::kv::store::Pair;
+use crate::types::Revision;
+use crate::wire::client::{
+    MAX_SCAN_BYTES, MAX_SCAN_PAIRS, Range, RangeEnd, RangeResult, SortTarget, StoreError,
+};
+
+/// The maximum number of keys and changes that one read, or the compares of one transaction, may examine.
+/// That takes a few tens of milliseconds. Like the session limits, it must be the same on all nodes.
+pub const MAX_EXAMINED: u64 = 1 << 21;
+
+/// Comparing this many bytes counts as examining one more key.
+const COMPARED_BYTES_PER_KEY: usize = 128;
+
+/// Counts the keys and changes that a request examines, up to [`MAX_EXAMINED`]. The count depends only on
+/// replicated state, never on the shape of a tree.
+pub(crate) struct Budget {
+    examined: u64,
+}
+
+impl Budget {
+    pub(crate) fn new() -> Self {
+        Self { examined: 0 }
+    }
+
+    /// Counts one key or change, of which `compared_bytes` are compared.
+    pub(crate) fn examine(&mut self, compared_bytes: usize) -> Result<(), StoreError> {
+        self.examined += 1 + (compared_bytes / COMPARED_BYTES_PER_KEY) as u64;
+        if self.examined > MAX_EXAMINED { Err(StoreError::TooExpensive) } else { Ok(()) }
+    }
+
+    /// Returns the work done so far, in the unit of `StateMachine::work_bytes`.
+    pub(crate) fn work_bytes(&self) -> u64 {
+        self.examined * COMPARED_BYTES_PER_KEY as u64
+    }
+}
+
+/// The size of a page. A page holds at least one pair, even if that pair exceeds `bytes`.
+#[derive(Clone, Copy)]
+pub(crate) struct PageLimits {
+    pub(crate) pairs: usize,
+    /// The total size of keys and values.
+    pub(crate) bytes: usize,
+}
+
+impl PageLimits {
+    /// The size of a page in response to a range request.
+    pub(crate) const STANDARD: Self = Self { pairs: MAX_SCAN_PAIRS as usize, bytes: MAX_SCAN_BYTES };
+}
+
+/// The keys at one point in the history.
+#[derive(Clone, Copy)]
+pub(crate) struct View<'a> {
+    keyspace: &'a Keyspace,
+    /// The view includes all revisions before this one, and the first `done` changes of this one.
+    next: Revision,
+    done: usize,
+    /// The pairs that those `done` changes put.
+    puts: &'a [Pair<'a>],
+}
+
+impl<'a> View<'a> {
+    /// Returns the keys after the first `done` changes of revision `next`, which put the pairs `puts`. All
+    /// later changes must still be in the history.
+    pub(crate) fn within(keyspace: &'a Keyspace, next: Revision, done: usize, puts: &'a [Pair<'a>]) -> Self {
+        Self { keyspace, next, done, puts }
+    }
+
+    /// Returns the first page of `range`. The range's revision is ignored.
+    pub(crate) fn range(
+        self,
+        range: &Range,
+        limits: PageLimits,
+        budget: &mut Budget,
+    ) -> Result<RangeResult, StoreError> {
+        let store = &self.keyspace.store;
+        let ranks = store.ranks(&range.keys);
+        let mut page = Page::new(range, limits);
+        let count = self.undo(range, ranks.len() as u64, &mut page, budget)?;
+        match (range.count_only, range.sort == SortTarget::Key && range.descending) {
+            (true, _) => {}
+            (false, true) => self.offer_unchanged(store.descending(ranks), &mut page, budget)?,
+            (false, false) => self.offer_unchanged(store.ascending(ranks), &mut page, budget)?,
+        }
+        Ok(page.finish(count))
+    }
+
+    /// Offers to `page` the pairs of this view that are no longer in the store. Given the number of keys in
+    /// the range now, returns their number in this view.
+    fn undo(
+        self,
+        range: &Range,
+        mut count: u64,
+        page: &mut Page<'a, '_>,
+        budget: &mut Budget,
+    ) -> Result<u64, StoreError> {
+        let Keyspace { store, history } = self.keyspace;
+        let is_unchanged = |pair: Pair<'_>| pair.mod_revision < self.next;
+        if self.next > history.newest()
+            || range.keys.end == RangeEnd::Single && store.pair(&range.keys.start).is_some_and(is_unchanged)
+        {
+            return Ok(count);
+        }
+        for pair in self.puts {
+            budget.examine(pair.key.len())?;
+            if range.keys.contains(pair.key) {
+                page.offer(*pair, budget)?;
+            }
+        }
+        let mut created = 0;
+        for change in history.since(self.next, self.done) {
+            budget.examine(change.key().len())?;
+            if !range.keys.contains(change.key()) {
+                continue;
+            }
+            let previous = change.previous();
+            created += u64::from(previous.is_none());
+            count += u64::from(change.pair().is_none());
+            if let Some(previous) = previous.filter(|previous| is_unchanged(*previous)) {
+                page.offer(previous, budget)?;
+            }
+        }
+        Ok(count.saturating_sub(created))
+    }
+
+    /// Offers to `page` those of the store's `pairs` that have not changed since this view. If the range is
+    /// sorted by key, the pairs come in its order, so one more than a page is enough.
+    fn offer_unchanged(
+        self,
+        pairs: impl Iterator<Item = Pair<'a>>,
+        page: &mut Page<'a, '_>,
+        budget: &mut Budget,
+    ) -> Result<(), StoreError> {
+        let (mut count, mut bytes) = (0, 0);
+        for pair in pairs {
+            budget.examine(pair.key.len())?;
+            if pair.mod_revision < self.next && page.offer(pair, budget)? {
+                (count, bytes) = (count + 1, bytes + page.trimmed(pair).len());
+                if page.range.sort == SortTarget::Key && page.is_exceeded_by(count, bytes) {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Selects the first page, in the order of `range`, from pairs that arrive in any order. It takes linear time,
+/// and memory for about two pages of references.
+struct Page<'a, 'r> {
+    range: &'r Range,
+    limits: PageLimits,
+    candidates: Vec<Pair<'a>>,
+    /// A pair that is known to come after the page.
+    cutoff: Option<Pair<'a>>,
+}
+
+impl<'a, 'r> Page<'a, 'r> {
+    fn new(range: &'r Range, limits: PageLimits) -> Self {
+        let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0);
+        let pairs = limit.map_or(limits.pairs, |limit| limit.min(limits.pairs));
+        Self { range, limits: PageLimits { pairs, ..limits }, candidates: Vec::new(), cutoff: None }
+    }
+
+    /// Considers `pair` for the page, and returns whether it passes the range's filters.
+    fn offer(&mut self, pair: Pair<'a>, budget: &mut Budget) -> Result<bool, StoreError> {
+        let range = self.range;
+        if range.count_only
+            || !range.create.contains(pair.create_revision)
+            || !range.modified.contains(pair.mod_revision)
+        {
+            return Ok(false);
+        }
+        if range.sort == SortTarget::Value {
+            budget.examine(pair.value.len())?;
+        }
+        if self.cutoff.is_none_or(|cutoff| order(range, &pair, &cutoff).is_lt()) {
+            self.candidates.push(pair);
+        }
+        let kept = self.limits.pairs;
+        if self.candidates.len() > 2 * kept + 64 {
+            self.cutoff = Some(*self.candidates.select_nth_unstable_by(kept, |a, b| order(range, a, b)).1);
+            self.candidates.truncate(kept + 1);
+        }
+        Ok(true)
+    }
+
+    /// Returns `pair` as the response shows it.
+    fn trimmed(&self, pair: Pair<'a>) -> Pair<'a> {
+        if self.range.keys_only { Pair { value: &[], ..pair } } else { pair }
+    }
+
+    fn is_exceeded_by(&self, pairs: usize, bytes: usize) -> bool {
+        pairs > self.limits.pairs || pairs > 1 && bytes > self.limits.bytes
+    }
+
+    fn finish(mut self, count: u64) -> RangeResult {
+        self.candidates.sort_unstable_by(|a, b| order(self.range, a, b));
+        let (mut pairs, mut bytes) = (Vec::new(), 0);
+        for pair in self.candidates.iter().map(|pair| self.trimmed(*pair)) {
+            bytes += pair.len();
+            if self.is_exceeded_by(pairs.len() + 1, bytes) {
+                return RangeResult { pairs, more: true, count };
+            }
+            pairs.push(pair.to_key_value());
+        }
+        RangeResult { pairs, more: false, count }
+    }
+}
+
+/// Compares two pairs in the order that `range` asks for. Ties are in ascending key order.
+fn order(range: &Range, a: &Pair<'_>, b: &Pair<'_>) -> Ordering {
+    let order = match range.sort {
+        SortTarget::Key => a.key.cmp(b.key),
+        SortTarget::Version => a.version.cmp(&b.version),
+        SortTarget::Create => a.create_revision.cmp(&b.create_revision),
+        SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
+        SortTarget::Value => a.value.cmp(b.value),
+    };
+    (if range.descending { order.reverse() } else { order }).then_with(|| a.key.cmp(b.key))
+}

@@ -1,0 +1,372 @@
+//! The lease table: granting, renewing and expiring leases, and the keys that are attached to them.
+//!
+//! Leases are replicated state. A deadline is the timestamp of the granting or renewing log entry plus the
+//! TTL, and a lease expires only when an `ExpireLeases` entry has a later timestamp. So every node expires
+//! the same leases at the same entry, and the log order decides a race between a renewal and an expiry. The
+//! replica's `leases` module explains why those timestamps never make a lease end early.
+//!
+//! A lease whose deadline has passed can still be renewed until it is removed. Its keys still exist then, and
+//! the renewal keeps them.
+//!
+//! Leases have no owner. The account that granted a lease only pays for its slot in the table.
+
+use std::ops::Bound;
+
+use bytes::Bytes;
+
+use super::store::{Hash64, Keyed, Leaves, Tree};
+use crate::time::Duration;
+use crate::types::account::Account;
+use crate::types::{ClusterTime, LeaseId};
+use crate::wire::client::{MAX_LEASES, RequestError, ResourceUsage, StoreError};
+use crate::wire::layout::layout;
+
+/// The hash seeds (domains) for the digest of a lease and for generated lease ids.
+const LEASE_DOMAIN: u64 = 20;
+const LEASE_ID_DOMAIN: u64 = 21;
+
+/// One lease, as it is stored in memory and in snapshots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseRecord {
+    /// The lease's id, which is never [`LeaseId::NONE`].
+    pub id: LeaseId,
+    /// How long the lease lives after its grant or its last renewal, in milliseconds of cluster time.
+    pub ttl_ms: u64,
+    /// The last cluster time at which the lease cannot expire.
+    pub deadline: ClusterTime,
+    /// The identity whose share of the table this lease uses.
+    account: Account,
+}
+
+layout! { struct LeaseRecord { id, ttl_ms, deadline, account } }
+
+/// All leases. Cloning takes constant time, and the clone does not see later changes.
+///
+/// Invariants:
+/// - `deadlines` has exactly one item per lease, and `grants` counts the leases of each account.
+/// - `attachments` has exactly one item per stored key that has a lease. It is derived from the keys, so it
+///   is not part of snapshots or digests.
+/// - `digest` is the wrapping sum of the hashes of all leases.
+#[derive(Clone, Default)]
+pub struct Leases {
+    records: Tree<Vec<LeaseRecord>>,
+    deadlines: Tree<Vec<Deadline>>,
+    attachments: Tree<Vec<Attachment>>,
+    grants: Tree<Vec<Grants>>,
+    digest: u64,
+}
+
+/// A lease's position in the order of expiry.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Deadline(ClusterTime, LeaseId);
+
+/// A key that is deleted with a lease. The keys of one lease are adjacent and in key order.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Attachment(LeaseId, Bytes);
+
+/// The number of existing leases that one account has granted. It is never 0.
+#[derive(Clone, Copy)]
+struct Grants {
+    account: Account,
+    count: u64,
+}
+
+// Queries.
+impl Leases {
+    /// Returns the number of leases.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.records.len()
+    }
+
+    /// Returns whether there are no leases.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the lease with this id, if it exists.
+    #[must_use]
+    pub fn get(&self, id: LeaseId) -> Option<&LeaseRecord> {
+        self.records.get(&id)
+    }
+
+    /// Returns whether a lease with this id exists.
+    #[must_use]
+    pub fn contains(&self, id: LeaseId) -> bool {
+        self.get(id).is_some()
+    }
+
+    /// Returns the ids of all leases, in ascending order.
+    pub fn ids(&self) -> impl Iterator<Item = LeaseId> {
+        self.records.iter().map(|lease| lease.id)
+    }
+
+    /// Returns the keys that are attached to a lease, in key order.
+    pub fn keys(&self, id: LeaseId) -> impl Iterator<Item = &Bytes> {
+        self.keys_from(id, Bytes::new())
+    }
+
+    fn keys_from(&self, id: LeaseId, start: Bytes) -> impl Iterator<Item = &Bytes> {
+        let found = self.attachments.range(Bound::Included(&Attachment(id, start)));
+        found.map(|(items, at)| &items[at]).take_while(move |item| item.0 == id).map(|item| &item.1)
+    }
+
+    /// Returns whether every key of a lease starts with one of `prefixes`.
+    ///
+    /// The search skips all keys under a matching prefix in one step, so its cost depends on the number of
+    /// prefixes and not on the number of keys.
+    #[must_use]
+    pub fn has_keys_only_within(&self, id: LeaseId, prefixes: &[Bytes]) -> bool {
+        let mut start = Bytes::new();
+        while let Some(key) = self.keys_from(id, start).next() {
+            let Some(prefix) = prefixes.iter().find(|prefix| key.starts_with(prefix)) else { return false };
+            // If the prefix has only 0xFF bytes, all later keys start with it too.
+            let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return true };
+            start = [&prefix[..last], &[prefix[last] + 1]].concat().into();
+        }
+        true
+    }
+
+    /// Returns the earliest timestamp at which an `ExpireLeases` entry would remove a lease.
+    #[must_use]
+    pub fn next_expiry(&self) -> Option<ClusterTime> {
+        self.deadlines.iter().next().map(|deadline| deadline.0.plus(Duration::from_millis(1)))
+    }
+
+    /// Returns the leases that have expired at `timestamp`, in order of deadline. An `ExpireLeases` entry
+    /// removes only the first, so that it creates at most one revision like every other entry.
+    ///
+    /// The comparison is strict because timestamps are rounded down: two that differ by exactly the TTL may
+    /// have been taken almost a millisecond less than the TTL apart.
+    pub fn expired(&self, timestamp: ClusterTime) -> impl Iterator<Item = LeaseId> {
+        self.deadlines.iter().take_while(move |deadline| deadline.0 < timestamp).map(|deadline| deadline.1)
+    }
+
+    /// Checks that a caller may attach a key to a lease, or revoke it. `writable` lists the key prefixes that
+    /// the caller may write, or is `None` if it may write every key.
+    pub(super) fn check_access(&self, id: LeaseId, writable: Option<&[Bytes]>) -> Result<(), StoreError> {
+        match writable {
+            _ if !self.contains(id) => Err(StoreError::LeaseNotFound(id)),
+            Some(prefixes) if !self.has_keys_only_within(id, prefixes) => Err(StoreError::LeaseForbidden(id)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Rejects a grant if the table is full, or `account` has used its share of it.
+    pub(super) fn check_capacity(&self, account: Account) -> Result<(), RequestError> {
+        let free = MAX_LEASES.saturating_sub(self.len()) as u64;
+        let held = self.grants.get(&account).map_or(0, |grants| grants.count);
+        let cause = match account.allowance(held, free) {
+            0 if free == 0 => format!("all {MAX_LEASES} leases are in use"),
+            0 => format!("this identity has used its share of the {MAX_LEASES} leases"),
+            _ => return Ok(()),
+        };
+        Err(RequestError::Busy(format!("{cause}; revoke some, or attach several keys to one lease")))
+    }
+
+    /// Returns the id for a new lease: `requested`, or an unused positive id if that is [`LeaseId::NONE`].
+    ///
+    /// `seed` must differ between grants. The id is a hash of it rather than a counter, so that it is
+    /// unlikely to equal an id that a client chose or still remembers from before a restore.
+    pub(super) fn new_id(&self, requested: LeaseId, seed: [u64; 2]) -> Result<LeaseId, StoreError> {
+        if requested != LeaseId::NONE {
+            return if self.contains(requested) {
+                Err(StoreError::LeaseExists(requested))
+            } else {
+                Ok(requested)
+            };
+        }
+        let hash = Hash64::new(LEASE_ID_DOMAIN).number(seed[0]).number(seed[1]);
+        let mut ids = (0..).map(|attempt| LeaseId((hash.number(attempt).finish() >> 1).cast_signed()));
+        Ok(ids.find(|id| *id != LeaseId::NONE && !self.contains(*id)).expect("most ids are unused"))
+    }
+
+    /// Returns a hash of all leases. It does not depend on the order in which they were granted.
+    pub(super) fn digest(&self) -> u64 {
+        self.digest
+    }
+
+    /// Returns the size of all leases in a snapshot, in bytes.
+    pub(super) fn snapshot_bytes(&self) -> u64 {
+        const ITEM_BYTES: u64 = 37;
+        ITEM_BYTES * self.len() as u64
+    }
+
+    /// Returns the current usage of the limit on the number of leases.
+    pub(super) fn resource(&self) -> ResourceUsage {
+        ResourceUsage { name: "leases".to_owned(), used: self.len() as u64, limit: MAX_LEASES as u64 }
+    }
+}
+
+// Changes.
+impl Leases {
+    /// Adds a lease that was granted at `timestamp`.
+    ///
+    /// # Panics
+    /// If `id` did not come from [`Leases::new_id`].
+    pub(super) fn grant(&mut self, id: LeaseId, ttl_ms: u64, account: Account, timestamp: ClusterTime) {
+        let deadline = timestamp.plus(Duration::from_millis(ttl_ms));
+        assert!(self.insert(LeaseRecord { id, ttl_ms, deadline, account }), "the lease id {id} is not free");
+    }
+
+    /// Adds a lease, for example one read from a snapshot. Returns `false` if its id is invalid or in use.
+    pub(super) fn insert(&mut self, lease: LeaseRecord) -> bool {
+        if lease.id == LeaseId::NONE || self.contains(lease.id) {
+            return false;
+        }
+        self.records.insert(lease);
+        self.deadlines.insert(Deadline(lease.deadline, lease.id));
+        self.digest = self.digest.wrapping_add(lease.hash());
+        if self.grants.update(&lease.account, |grants| grants.count += 1).is_none() {
+            self.grants.insert(Grants { account: lease.account, count: 1 });
+        }
+        true
+    }
+
+    /// Restarts the TTL of a lease at `timestamp`. Returns the TTL, or `None` if the lease does not exist.
+    pub(super) fn renew(&mut self, id: LeaseId, timestamp: ClusterTime) -> Option<u64> {
+        let before = *self.get(id)?;
+        let after = LeaseRecord { deadline: timestamp.plus(Duration::from_millis(before.ttl_ms)), ..before };
+        self.records.insert(after);
+        self.deadlines.remove(&Deadline(before.deadline, id));
+        self.deadlines.insert(Deadline(after.deadline, id));
+        self.digest = self.digest.wrapping_sub(before.hash()).wrapping_add(after.hash());
+        Some(after.ttl_ms)
+    }
+
+    /// Removes a lease, if it exists. The caller must delete the lease's keys as part of the same log entry.
+    pub(super) fn remove(&mut self, id: LeaseId) {
+        let Some(lease) = self.records.remove(&id) else { return };
+        self.deadlines.remove(&Deadline(lease.deadline, id));
+        self.digest = self.digest.wrapping_sub(lease.hash());
+        let left = self.grants.update(&lease.account, |grants| {
+            grants.count -= 1;
+            grants.count
+        });
+        if left == Some(0) {
+            self.grants.remove(&lease.account);
+        }
+    }
+
+    /// Records that `key` is attached to a lease. Does nothing for [`LeaseId::NONE`].
+    pub(super) fn attach(&mut self, id: LeaseId, key: &[u8]) {
+        if id != LeaseId::NONE {
+            self.attachments.insert(Attachment(id, Bytes::copy_from_slice(key)));
+        }
+    }
+
+    /// Records that `key` is no longer attached to a lease. Does nothing for [`LeaseId::NONE`].
+    pub(super) fn detach(&mut self, id: LeaseId, key: &[u8]) {
+        if id != LeaseId::NONE {
+            self.attachments.remove(&Attachment(id, Bytes::copy_from_slice(key)));
+        }
+    }
+
+    /// Consumes the table and returns the leaves that hold its leases, in order of id, for a snapshot.
+    pub(super) fn into_leaves(self) -> Leaves<Vec<LeaseRecord>> {
+        self.records.into_leaves()
+    }
+}
+
+impl std::fmt::Debug for Leases {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Leases").field("len", &self.len()).finish_non_exhaustive()
+    }
+}
+
+impl LeaseRecord {
+    fn hash(&self) -> u64 {
+        let fields = [self.id.0.cast_unsigned(), self.ttl_ms, self.deadline.0, self.account.0];
+        fields.into_iter().fold(Hash64::new(LEASE_DOMAIN), Hash64::number).finish()
+    }
+}
+
+impl Keyed for LeaseRecord {
+    type Key = LeaseId;
+
+    fn key(&self) -> &LeaseId {
+        &self.id
+    }
+}
+
+impl Keyed for Deadline {
+    type Key = Self;
+
+    fn key(&self) -> &Self {
+        self
+    }
+}
+
+impl Keyed for Attachment {
+    type Key = Self;
+
+    fn key(&self) -> &Self {
+        self
+    }
+}
+
+impl Keyed for Grants {
+    type Key = Account;
+
+    fn key(&self) -> &Account {
+        &self.account
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Grants leases for `account` until it is rejected, and returns how many it got.
+    fn fill(leases: &mut Leases, account: Account) -> usize {
+        let before = leases.len();
+        while leases.check_capacity(account).is_ok() {
+            leases.grant(LeaseId(leases.len() as i64 + 1), 500, account, ClusterTime::ZERO);
+        }
+        leases.len() - before
+    }
+
+    #[test]
+    fn one_identity_cannot_fill_the_lease_table() {
+        let mut leases = Leases::default();
+        assert_eq!(fill(&mut leases, Account(1)), MAX_LEASES / 16 * 15);
+        assert_eq!(fill(&mut leases, Account::ANONYMOUS), MAX_LEASES / 16);
+        assert!(matches!(leases.check_capacity(Account(2)), Err(RequestError::Busy(_))));
+        leases.remove(LeaseId(1));
+        assert!(leases.check_capacity(Account(1)).is_err());
+        assert_eq!(leases.check_capacity(Account(2)), Ok(()));
+    }
+
+    #[test]
+    fn generated_id_is_positive_and_skips_an_id_in_use() {
+        let mut leases = Leases::default();
+        for _ in 0..20 {
+            let id = leases.new_id(LeaseId::NONE, [7, 9]).unwrap();
+            assert!(id.0 > 0);
+            leases.grant(id, 500, Account::ANONYMOUS, ClusterTime::ZERO);
+        }
+    }
+
+    /// Generates short byte strings from a small alphabet, so that they often are prefixes of each other.
+    fn bytes(min_length: usize) -> impl Strategy<Value = Bytes> {
+        let byte = prop::sample::select(vec![0, 1, 254, 255]);
+        prop::collection::vec(byte, min_length..4).prop_map(Bytes::from)
+    }
+
+    proptest! {
+        #[test]
+        fn prefix_check_agrees_with_checking_every_key(
+            keys in prop::collection::vec((1..4_i64, bytes(1)), 0..12),
+            prefixes in prop::collection::vec(bytes(0), 0..8),
+        ) {
+            let mut leases = Leases::default();
+            keys.iter().for_each(|(id, key)| leases.attach(LeaseId(*id), key));
+            let mut attached = keys.iter().filter(|(id, _)| *id == 2);
+            let expected = attached.all(|(_, key)| prefixes.iter().any(|prefix| key.starts_with(prefix)));
+            prop_assert_eq!(leases.has_keys_only_within(LeaseId(2), &prefixes), expected);
+        }
+    }
+}

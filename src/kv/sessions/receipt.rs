@@ -1,0 +1,112 @@
+//! What a session keeps of an applied write, so that a retry gets the same response.
+
+use bytes::Bytes;
+
+use crate::kv::store::Hash64;
+use crate::types::{LeaseId, Revision};
+use crate::wire::client::{MAX_MISMATCH_BYTES, StoreError};
+use crate::wire::layout::{Field, layout, to_bytes};
+use crate::wire::{DecodeError, Reader, Writer};
+
+/// The maximum size of a summary's variable part, in bytes.
+const MAX_KEPT_BYTES: usize = MAX_MISMATCH_BYTES;
+
+/// The compact result of an applied write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Receipt {
+    /// The store's revision just after the write.
+    pub(crate) revision: Revision,
+    pub(crate) summary: Summary,
+}
+
+/// A write's [`Outcome`](crate::wire::client::Outcome), without the pairs that a transaction returns.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Summary {
+    Done,
+    NotFound,
+    Mismatch {
+        current: Option<Bytes>,
+        truncated: bool,
+    },
+    Txn {
+        /// Whether the transaction changed a key, and so created the receipt's revision.
+        changed: bool,
+        /// Variable-length integers in the order of execution: 1 or 0 for each transaction whose compares
+        /// held or not, and the number of deleted keys for each delete.
+        trace: Bytes,
+    },
+    LeaseGranted {
+        id: LeaseId,
+        ttl_ms: u64,
+    },
+    Failed(StoreError),
+}
+
+layout! { struct Receipt { revision, summary } }
+layout! {
+    enum Summary "result" {
+        0 => Done,
+        1 => NotFound,
+        2 => Mismatch { current: Option<Kept>, truncated },
+        3 => Txn { changed, trace: Kept },
+        5 => LeaseGranted { id, ttl_ms },
+        6 => Failed(error),
+    }
+}
+
+impl Summary {
+    /// Returns the summary of a failed compare-and-set, given the key's `current` value.
+    pub(crate) fn mismatch(current: Option<&[u8]>) -> Self {
+        let truncated = current.is_some_and(|value| value.len() > MAX_KEPT_BYTES);
+        Self::Mismatch { current: current.map(cut), truncated }
+    }
+
+    /// Returns the summary as a session keeps it. A trace is cut off at 1 KiB, which only a nested transaction
+    /// with hundreds of operations can exceed. Its retry then learns only the outermost branch.
+    pub(crate) fn to_kept(&self) -> Self {
+        match self {
+            Self::Txn { changed, trace } => Self::Txn { changed: *changed, trace: cut(trace) },
+            other => other.clone(),
+        }
+    }
+
+    /// Returns the number of bytes that the summary holds outside itself.
+    pub(super) fn heap_bytes(&self) -> usize {
+        match self {
+            Self::Mismatch { current: Some(bytes), .. } | Self::Txn { trace: bytes, .. } => bytes.len(),
+            _ => 0,
+        }
+    }
+
+    /// Feeds the summary into `hash`.
+    pub(super) fn hash(&self, hash: Hash64) -> Hash64 {
+        match self {
+            Self::Done => hash.number(0),
+            Self::NotFound => hash.number(1),
+            Self::Mismatch { current, truncated } => {
+                hash.number(2).option(current.as_deref()).number(u64::from(*truncated))
+            }
+            Self::Txn { changed, trace } => hash.number(3).number(u64::from(*changed)).bytes(trace),
+            Self::LeaseGranted { id, ttl_ms } => hash.number(5).number(id.0.cast_unsigned()).number(*ttl_ms),
+            Self::Failed(error) => hash.number(6).bytes(&to_bytes(error)),
+        }
+    }
+}
+
+fn cut(bytes: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(&bytes[..bytes.len().min(MAX_KEPT_BYTES)])
+}
+
+/// The codec for a summary's variable part. Decoding copies it, because a slice would keep the whole snapshot
+/// buffer alive.
+struct Kept;
+
+impl Field<Bytes> for Kept {
+    fn put(value: &Bytes, out: &mut Writer) {
+        out.byte_string(value);
+    }
+
+    fn take(bytes: &mut Reader, name: &'static str) -> Result<Bytes, DecodeError> {
+        bytes.byte_string(name, MAX_KEPT_BYTES).map(|kept| cut(&kept))
+    }
+}

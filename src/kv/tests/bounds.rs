@@ -1,0 +1,176 @@
+//! Tests that work, results and the history stay within their limits.
+
+use bytes::Bytes;
+
+use super::driver::{Driver, everything, get};
+use crate::kv::{Applied, MAX_EXAMINED};
+use crate::types::Revision;
+use crate::wire::client::{
+    Compare, CompareTarget, DeleteRange, KeyRange, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, OpResult, Operation,
+    Outcome, Put, Range, Relation, RequestError, SortTarget, StoreError, Txn, TxnResult,
+};
+use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+
+const KEYS: u32 = 20_000;
+
+/// Returns a driver with [`KEYS`] keys, whose values are in the reverse order of the keys.
+fn filled() -> Driver {
+    let mut driver = Driver::new();
+    for first in (0..KEYS).step_by(100) {
+        let put = |number: u32| Put::new(number.to_be_bytes().to_vec(), (!number).to_be_bytes().to_vec());
+        driver.txn((first..first + 100).map(put).fold(Txn::default(), Txn::then));
+    }
+    driver
+}
+
+fn delete_all() -> Operation {
+    Operation::Txn(Txn::default().then(DeleteRange::new(KeyRange::prefix(""))))
+}
+
+#[test]
+fn large_delete_is_spread_over_calls_and_invisible_until_complete() {
+    let (mut driver, mut other) = (filled(), filled());
+    let (digest, before) = (driver.state.digest(), driver.state.revision());
+    let write = driver.next_write(delete_all());
+    assert_eq!(driver.begin(&write), Applied::InProgress);
+    let mut calls = 0;
+    let applied = loop {
+        assert!(driver.state.is_busy() && driver.state.recorded(&write).is_none());
+        assert_eq!((driver.state.digest(), driver.state.key_count()), (digest, KEYS as usize));
+        calls += 1;
+        if let Some(applied) = driver.state.resume(1 << 20) {
+            break applied;
+        }
+    };
+    assert!(calls >= 20, "{calls} calls");
+    let results = vec![OpResult::Delete { deleted: KEYS.into(), previous: Vec::new() }];
+    let outcome = Outcome::Txn(TxnResult { succeeded: true, results });
+    assert_eq!(applied, Applied::Written { revision: before.next(), outcome, cached: false });
+    assert_eq!((driver.state.key_count(), driver.events(before.next()).len()), (0, KEYS as usize));
+    assert!(driver.state.take_retired().is_some());
+    other.apply(&write);
+    assert_eq!(driver.state.digest(), other.state.digest(), "the number of calls must not matter");
+}
+
+#[test]
+fn retry_of_a_large_delete_deletes_nothing() {
+    let mut driver = filled();
+    let write = driver.next_write(delete_all());
+    driver.apply(&write);
+    ["a", "b", "c", "d"].into_iter().for_each(|key| _ = driver.put(key, vec![0; MAX_VALUE_BYTES]));
+    assert!(matches!(driver.begin(&write), Applied::Written { cached: true, .. }));
+    assert_eq!((driver.state.is_busy(), driver.state.key_count()), (false, 4));
+}
+
+#[test]
+fn pages_of_deleted_keys_are_complete_in_any_order() {
+    let mut driver = filled();
+    let (pinned, revision) = (driver.state.pin(), driver.state.revision());
+    let middle = KeyRange::between(5000_u32.to_be_bytes().to_vec(), 15_000_u32.to_be_bytes().to_vec());
+    driver.txn(Txn::default().then(DeleteRange::new(middle)));
+    let orders = [(SortTarget::Key, false), (SortTarget::Key, true), (SortTarget::Value, false)];
+    for ((sort, descending), limit) in orders.into_iter().flat_map(|order| [(order, 0), (order, 3)]) {
+        let range = Range { revision, sort, descending, limit, ..everything() };
+        let page = driver.state.range(&range).unwrap();
+        let is_reversed = descending || sort == SortTarget::Value;
+        let numbers = 0..if limit == 0 { MAX_SCAN_PAIRS } else { 3 };
+        let expected = numbers.map(|at| if is_reversed { KEYS - 1 - at } else { at }.to_be_bytes().to_vec());
+        assert!(page.pairs.iter().map(|pair| pair.key.to_vec()).eq(expected));
+        assert_eq!((page.more, page.count), (true, KEYS.into()));
+        assert_eq!(pinned.range(&range, &mut 0), Ok(page));
+    }
+}
+
+#[test]
+fn page_is_full_at_the_byte_limit_but_never_empty() {
+    let mut driver = Driver::new();
+    let half = MAX_SCAN_BYTES / 2 - 1;
+    for (key, size) in [("a", half), ("b", half), ("c", MAX_SCAN_BYTES), ("d", 0)] {
+        driver.put(key, vec![7; size]);
+    }
+    let keys = |start: &'static str| {
+        let page = driver.state.range(&Range::new(KeyRange::between(start, "z"))).unwrap();
+        (page.pairs.iter().map(|pair| pair.key[0]).collect::<Vec<_>>(), page.more)
+    };
+    assert_eq!(
+        ["a", "c", "d"].map(keys),
+        [(b"ab".to_vec(), true), (b"c".to_vec(), true), (b"d".to_vec(), false)]
+    );
+}
+
+#[test]
+fn results_that_exceed_a_response_are_never_partial() {
+    let mut driver = Driver::new();
+    for key in ["a", "b", "c"] {
+        driver.put(key, vec![0; MAX_VALUE_BYTES]);
+    }
+    assert!(driver.state.read(&Txn::default().then(get("a")).then(get("b"))).is_ok());
+    let txn = Txn::default().then(everything());
+    assert!(matches!(driver.state.read(&txn), Err(RequestError::TooLarge(_))));
+    assert_eq!(driver.txn(txn.then(Put::new("d", ""))), Outcome::ResultsLost { succeeded: true });
+    assert_eq!(driver.state.key_count(), 4);
+}
+
+#[test]
+fn compares_that_examine_too_many_keys_fail_without_writing() {
+    let mut driver = filled();
+    let compare =
+        Compare { keys: KeyRange::prefix(""), relation: Relation::Equal, target: CompareTarget::Version(1) };
+    let compares = vec![compare; (MAX_EXAMINED / u64::from(KEYS)) as usize + 1];
+    let txn = Txn { compares, ..Txn::default() }.then(Put::new("k", ""));
+    assert_eq!(driver.txn(txn), Outcome::Failed(StoreError::TooExpensive));
+    assert_eq!(driver.state.get(b"k"), None);
+}
+
+#[test]
+fn session_keeps_at_most_1_kib_of_a_transaction() {
+    let mut driver = Driver::new();
+    let nested = Txn { then: vec![DeleteRange::new(KeyRange::key("k")).into(); 60], ..Txn::default() };
+    let write = driver.next_write(Operation::Txn(Txn { then: vec![nested.into(); 60], ..Txn::default() }));
+    assert!(matches!(driver.apply(&write), Applied::Written { outcome: Outcome::Txn(_), .. }));
+    driver.restart();
+    assert_eq!(driver.state.kept_bytes(), 64 + 1024);
+    assert_eq!(driver.state.recorded(&write).unwrap().outcome, Outcome::ResultsLost { succeeded: true });
+}
+
+#[test]
+fn history_stays_just_below_its_limit() {
+    const MAX_BYTES: u64 = 1 << 20;
+    let mut driver = Driver::new();
+    driver.run(Operation::SetHistoryLimit { max_bytes: MAX_BYTES });
+    for _ in 0..5000 {
+        driver.put("k", vec![0; 1000]);
+        let history = driver.state.history();
+        assert!(
+            history.bytes <= MAX_BYTES
+                && (history.oldest == Revision::FIRST || history.bytes > MAX_BYTES / 100 * 98)
+        );
+    }
+    driver.restart();
+    let history = driver.state.history();
+    assert_eq!(history.age_ms, driver.state.revision().0 - history.oldest.0, "one put per millisecond");
+}
+
+#[test]
+fn newest_revision_is_kept_whole_even_above_the_limit() {
+    let mut driver = filled();
+    driver.run(Operation::SetHistoryLimit { max_bytes: 0 });
+    driver.run(delete_all());
+    driver.restart();
+    let (changes, revision) = (driver.state.changes().clone(), driver.state.revision());
+    driver.put("k", "");
+    assert_eq!(driver.events(Revision(0)).len(), 1);
+    for skip in [0, 1, 12_345, KEYS] {
+        let keys = changes.since(revision, skip as usize).map(|change| change.key().to_vec());
+        assert!(keys.eq((skip..KEYS).map(|number| number.to_be_bytes().to_vec())));
+    }
+}
+
+#[test]
+fn largest_change_fits_a_snapshot_and_its_memory_is_retired() {
+    let (mut driver, key) = (Driver::new(), Bytes::from(vec![1; MAX_KEY_BYTES]));
+    let [.., revision] = [(); 5].map(|()| driver.put(key.clone(), vec![0; MAX_VALUE_BYTES]));
+    driver.restart();
+    driver.compact(revision);
+    assert!(driver.state.take_retired().is_some());
+}

@@ -1,0 +1,200 @@
+//! Bugs that other implementations of etcd's data model have shipped, and edge cases of that model.
+
+use super::driver::{Driver, everything, get};
+use crate::kv::check_txn;
+use crate::types::{LeaseId, Revision};
+use crate::wire::MAX_REQUEST_BYTES;
+use crate::wire::client::{
+    Compare, DeleteRange, EventKind, KeyRange, Op, OpResult, Operation, Outcome, Put, Range, Relation,
+    RequestError, StoreError, Txn, TxnResult,
+};
+
+/// Returns the values that each range of a transaction found.
+fn values(outcome: Outcome) -> Vec<Vec<bytes::Bytes>> {
+    let Outcome::Txn(TxnResult { results, .. }) = outcome else { panic!("{outcome:?}") };
+    let ranges = results.into_iter().filter_map(|result| match result {
+        OpResult::Range(range) => Some(range.pairs.into_iter().map(|pair| pair.value).collect()),
+        _ => None,
+    });
+    ranges.collect()
+}
+
+/// etcd#18089 and etcd#19179.
+#[test]
+fn deletion_at_the_compacted_revision_is_kept() {
+    let mut driver = Driver::new();
+    driver.put("k", "v");
+    let revision = driver.delete("k");
+    driver.compact(revision);
+    driver.restart();
+    let [event] = &driver.events(Revision(0))[..] else { panic!("expected one event") };
+    assert_eq!((event.kind, event.pair.mod_revision), (EventKind::Delete, revision));
+}
+
+/// etcd#10681.
+#[test]
+fn previous_value_at_the_compacted_revision_is_kept() {
+    let mut driver = Driver::new();
+    driver.put("k", "old");
+    let revision = driver.put("k", "new");
+    driver.compact(revision);
+    assert_eq!(driver.events(revision)[0].previous.as_ref().unwrap().value, "old");
+}
+
+/// kine f60f259.
+#[test]
+fn recreated_key_has_version_1_and_no_previous_value() {
+    let mut driver = Driver::new();
+    driver.put("k", "old");
+    driver.delete("k");
+    let revision = driver.put("k", "new");
+    let event = driver.events(revision).remove(0);
+    assert_eq!((event.pair.version, event.pair.create_revision, event.previous), (1, revision, None));
+}
+
+/// etcd#17780 and etcd#6633.
+#[test]
+fn revision_survives_a_restart_after_compacting_to_the_last_deletion() {
+    let mut driver = Driver::new();
+    driver.put("k", "v");
+    let revision = driver.delete("k");
+    driver.compact(revision);
+    driver.restart();
+    assert_eq!(driver.put("k", "v"), revision.next());
+}
+
+/// etcd#16028.
+#[test]
+fn restore_jumps_past_every_revision_of_the_old_cluster() {
+    let mut driver = Driver::new();
+    let backed_up = driver.put("k", "v");
+    let backup = driver.state.clone();
+    let lost = driver.put("k", "lost");
+    assert_eq!(backup.clone().into_restored(1 << 50).revision(), Revision(1 << 50));
+    driver.state = backup.into_restored(0);
+    driver.restart();
+    let oldest = Revision(backed_up.0 + (1 << 32));
+    assert_eq!((driver.state.revision(), driver.events(Revision(0))), (oldest, Vec::new()));
+    assert_eq!(
+        driver.state.range(&Range { revision: lost, ..get("k") }),
+        Err(StoreError::Compacted { oldest })
+    );
+    assert_eq!(driver.state.range(&get("k")).unwrap().pairs[0].mod_revision, backed_up);
+}
+
+/// Xline#848.
+#[test]
+fn each_write_that_changes_a_key_gets_its_own_revision() {
+    let mut driver = Driver::new();
+    assert_eq!([(); 3].map(|()| driver.put("k", "same").0), [2, 3, 4]);
+    driver.run(Operation::Delete { key: "missing".into() });
+    driver.txn(Txn::default().then(DeleteRange::new(KeyRange::prefix("missing"))));
+    driver.compact(Revision(3));
+    driver.txn(Txn::default().then(Put::new("a", "")).then(Put::new("b", "")));
+    assert_eq!(driver.state.revision(), Revision(5));
+}
+
+/// Xline#471.
+#[test]
+fn operation_sees_earlier_writes_but_not_later_ones() {
+    let mut driver = Driver::new();
+    driver.put("k", "old");
+    let outcome = driver.txn(Txn::default().then(get("k")).then(Put::new("k", "new")).then(get("k")));
+    assert_eq!(values(outcome), [["old"], ["new"]]);
+}
+
+/// Xline#501, for a retry that arrives after another write.
+#[test]
+fn retried_transaction_reads_the_state_of_its_first_attempt() {
+    let mut driver = Driver::new();
+    driver.put("k", "old");
+    let txn = Txn::default().then(get("k")).then(Put::new("other", "")).then(get("k"));
+    let write = driver.next_write(Operation::Txn(txn));
+    driver.apply(&write);
+    driver.put("k", "new");
+    driver.restart();
+    assert_eq!(values(driver.state.recorded(&write).unwrap().outcome), [["old"], ["old"]]);
+}
+
+#[test]
+fn retry_after_compaction_loses_its_pairs_but_keeps_its_branch_and_counts() {
+    let mut driver = Driver::new();
+    driver.put("k", "v");
+    let absent = Txn::default().when(Compare::version("k", Relation::Equal, 0));
+    let reading = driver.next_write(Operation::Txn(absent.clone().otherwise(get("k"))));
+    let deleting =
+        driver.next_write(Operation::Txn(absent.otherwise(DeleteRange::new(KeyRange::prefix("")))));
+    driver.apply(&reading);
+    driver.apply(&deleting);
+    let revision = driver.put("later", "");
+    driver.compact(revision);
+    assert_eq!(driver.state.recorded(&reading).unwrap().outcome, Outcome::ResultsLost { succeeded: false });
+    let results = vec![OpResult::Delete { deleted: 1, previous: Vec::new() }];
+    assert_eq!(
+        driver.state.recorded(&deleting).unwrap().outcome,
+        Outcome::Txn(TxnResult { succeeded: false, results })
+    );
+}
+
+/// etcd#18667.
+#[test]
+fn transaction_with_a_compacted_range_fails_without_writing() {
+    let mut driver = Driver::new();
+    let (old, oldest) = (driver.put("k", "1"), driver.put("k", "2"));
+    driver.compact(oldest);
+    driver.restart();
+    let txn = Txn::default().then(Put::new("a", "")).then(Range { revision: old, ..get("k") });
+    assert_eq!(driver.txn(txn), Outcome::Failed(StoreError::Compacted { oldest }));
+    assert_eq!((driver.state.get(b"a"), driver.state.revision()), (None, oldest));
+}
+
+/// etcd#18749.
+#[test]
+fn transaction_with_an_unknown_lease_fails_without_writing() {
+    let mut driver = Driver::new();
+    let txn = Txn::default().then(Put::new("a", "")).then(Put::new("b", "").with_lease(LeaseId(7)));
+    assert_eq!(driver.txn(txn), Outcome::Failed(StoreError::LeaseNotFound(LeaseId(7))));
+    assert_eq!((driver.state.key_count(), driver.state.revision()), (0, Revision::FIRST));
+}
+
+/// etcd#11990.
+#[test]
+fn count_ignores_the_limit_now_and_in_the_past() {
+    let mut driver = Driver::new();
+    let [.., revision] = ["a", "b", "c"].map(|key| driver.put(key, ""));
+    driver.delete("a");
+    for (revision, first, count) in [(revision, "a", 3), (Revision(0), "b", 2)] {
+        let page = driver.state.range(&Range { limit: 1, revision, ..everything() }).unwrap();
+        assert_eq!(
+            (page.pairs.len(), &page.pairs[0].key[..], page.more, page.count),
+            (1, first.as_bytes(), true, count)
+        );
+    }
+}
+
+#[test]
+fn nested_compare_sees_the_state_before_the_transaction() {
+    let nested = Txn::default().when(Compare::version("k", Relation::Equal, 0)).then(Put::new("absent", ""));
+    let mut driver = Driver::new();
+    driver.txn(Txn::default().then(Put::new("k", "")).then(nested));
+    assert_eq!(driver.state.key_count(), 2);
+}
+
+#[test]
+fn invalid_transaction_is_rejected_whichever_branch_would_run() {
+    let check = |otherwise: Vec<Op>| check_txn(&Txn { otherwise, ..Txn::default() });
+    let (put, all) = (Op::from(Put::new("k", "")), Op::from(DeleteRange::new(KeyRange::prefix(""))));
+    let nested = |op: &Op| Op::from(Txn::default().then(op.clone()).otherwise(op.clone()));
+    let store = |error| Err(RequestError::Store(error));
+    assert_eq!(check(vec![nested(&put)]), Ok(()));
+    assert_eq!(check(vec![all.clone(), all.clone()]), Ok(()));
+    assert_eq!(check(vec![put.clone(), all.clone()]), store(StoreError::DuplicateKey));
+    assert_eq!(check(vec![nested(&put), nested(&all)]), store(StoreError::DuplicateKey));
+    assert_eq!(check(vec![Put::new("", "").into()]), store(StoreError::EmptyKey));
+    assert_eq!(check(vec![get("").into()]), store(StoreError::EmptyKey));
+    assert_eq!(check(vec![all; 129]), store(StoreError::TooManyOperations));
+    assert!(matches!(
+        check(vec![Put::new("k", vec![0; MAX_REQUEST_BYTES]).into()]),
+        Err(RequestError::TooLarge(_))
+    ));
+}

@@ -1,0 +1,12 @@
+//! Executes writes. Every write, from a plain put to a nested transaction, goes through three phases:
+//!
+//! 1. [`Plan`] reads the state before the write. It evaluates all compares, finds every error, and lists the
+//!    changes. It depends only on replicated state, so every node decides alike.
+//! 2. The state machine performs the [`Step`]s, which cannot fail. So a write is never applied in part.
+//! 3. [`results`] reads the response from the history. A retry repeats only this phase.
+
+mod plan;
+mod results;
+
+pub(super) use plan::{Plan, Step};
+pub(super) use results::{ResultError, outcome, results};

@@ -1,0 +1,218 @@
+//! Decides what a write will do, without changing the state.
+
+use std::cmp::Ordering;
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use crate::kv::Leases;
+use crate::kv::keyspace::{Budget, Keyspace};
+use crate::kv::sessions::Summary;
+use crate::kv::store::{PAIR_WORK_BYTES, Pair, Span, Spans, Store, put_varint};
+use crate::types::account::Account;
+use crate::types::{ClientId, LeaseId, Revision};
+use crate::wire::client::{Compare, CompareTarget, Op, Put, RangeEnd, Relation, StoreError, Txn};
+
+/// One change to the state. Performing it cannot fail.
+#[derive(Clone, Debug)]
+pub(crate) enum Step {
+    Put {
+        key: Bytes,
+        value: Bytes,
+        lease: LeaseId,
+    },
+    /// Deletes a key that exists.
+    Delete(Bytes),
+    /// Deletes all keys in a span that has at least one.
+    DeleteAll(Span),
+    /// Deletes all keys of a lease that has at least one.
+    DeleteLeased(LeaseId),
+    GrantLease {
+        id: LeaseId,
+        ttl_ms: u64,
+        account: Account,
+    },
+    /// Removes a lease that has no keys.
+    RemoveLease(LeaseId),
+    Compact(Revision),
+    SetHistoryLimit(u64),
+    CloseSession(ClientId),
+}
+
+/// The changes that a log entry will make, in order. All changes to keys form one revision.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Plan {
+    pub(crate) steps: SmallVec<[Step; 1]>,
+    /// The work that planning took, in the unit of `StateMachine::work_bytes`.
+    pub(crate) work_bytes: u64,
+}
+
+impl Plan {
+    /// Returns a plan with a single step.
+    pub(crate) fn of(step: Step) -> Self {
+        Self { steps: SmallVec::from_buf([step]), work_bytes: 0 }
+    }
+
+    /// Returns whether the plan changes a key, and so creates a revision.
+    pub(crate) fn changes_keys(&self) -> bool {
+        self.steps.iter().any(|step| {
+            matches!(step, Step::Put { .. } | Step::Delete(_) | Step::DeleteAll(_) | Step::DeleteLeased(_))
+        })
+    }
+
+    /// Returns whether the plan changes several keys, and replacing their current pairs in `store` takes more
+    /// than `work_bytes` of work.
+    pub(crate) fn exceeds(&self, store: &Store, leases: &Leases, work_bytes: u64) -> bool {
+        if let [] | [Step::Put { .. } | Step::Delete(_)] = &self.steps[..] {
+            return false;
+        }
+        let mut total = 0;
+        let mut is_exceeded_with = |pair: Pair<'_>| {
+            total += PAIR_WORK_BYTES + pair.len() as u64;
+            total > work_bytes
+        };
+        self.steps.iter().any(|step| match step {
+            Step::Put { key, .. } | Step::Delete(key) => store.pair(key).is_some_and(&mut is_exceeded_with),
+            Step::DeleteAll(span) => store.within(span).any(&mut is_exceeded_with),
+            Step::DeleteLeased(id) => {
+                leases.keys(*id).filter_map(|key| store.pair(key)).any(&mut is_exceeded_with)
+            }
+            Step::GrantLease { .. }
+            | Step::RemoveLease(_)
+            | Step::Compact(_)
+            | Step::SetHistoryLimit(_)
+            | Step::CloseSession(_) => false,
+        })
+    }
+
+    /// Plans a transaction that `check_txn` has accepted. `check_lease` decides whether a put may attach its
+    /// key to a lease.
+    pub(crate) fn txn(
+        keyspace: &Keyspace,
+        txn: &Txn,
+        check_lease: &mut dyn FnMut(LeaseId) -> Result<(), StoreError>,
+    ) -> (Self, Summary) {
+        let (plan, trace, deleted) = (Self::default(), Vec::new(), Spans::default());
+        let mut planner = Planner { keyspace, check_lease, plan, trace, deleted, budget: Budget::new() };
+        let planned = planner.txn(txn);
+        let work_bytes = planner.budget.work_bytes();
+        match planned {
+            Ok(()) => {
+                let summary =
+                    Summary::Txn { changed: planner.plan.changes_keys(), trace: planner.trace.into() };
+                (Self { work_bytes, ..planner.plan }, summary)
+            }
+            Err(error) => (Self { work_bytes, ..Self::default() }, Summary::Failed(error)),
+        }
+    }
+
+    /// Plans the end of a lease that is revoked or has expired, which deletes its keys in key order.
+    pub(crate) fn end_lease(leases: &Leases, id: LeaseId) -> Self {
+        let delete = leases.keys(id).next().map(|_| Step::DeleteLeased(id));
+        Self { steps: delete.into_iter().chain([Step::RemoveLease(id)]).collect(), work_bytes: 0 }
+    }
+
+    /// Plans a compaction, which fails unless `revision` is after the last compaction and not in the future.
+    pub(crate) fn compact(keyspace: &Keyspace, revision: Revision) -> (Self, Summary) {
+        let (oldest, current) = (keyspace.history.oldest(), keyspace.revision());
+        if revision <= keyspace.history.compacted() {
+            (Self::default(), Summary::Failed(StoreError::Compacted { oldest }))
+        } else if revision > current {
+            (Self::default(), Summary::Failed(StoreError::FutureRevision { current }))
+        } else {
+            (Self::of(Step::Compact(revision)), Summary::Done)
+        }
+    }
+}
+
+/// Walks through the branches that a transaction takes.
+///
+/// It reads only the state before the transaction. That is what compares see, also nested ones. It is enough
+/// for puts and deletes too, because no other operation of a valid transaction writes a key that is put.
+struct Planner<'a> {
+    keyspace: &'a Keyspace,
+    check_lease: &'a mut dyn FnMut(LeaseId) -> Result<(), StoreError>,
+    plan: Plan,
+    /// See [`Summary::Txn`].
+    trace: Vec<u8>,
+    /// The keys that earlier operations delete.
+    deleted: Spans,
+    budget: Budget,
+}
+
+impl Planner<'_> {
+    fn txn(&mut self, txn: &Txn) -> Result<(), StoreError> {
+        let mut succeeded = true;
+        for compare in &txn.compares {
+            succeeded = succeeded && self.holds(compare)?;
+        }
+        self.trace.push(u8::from(succeeded));
+        for op in if succeeded { &txn.then } else { &txn.otherwise } {
+            match op {
+                Op::Range(range) => _ = self.keyspace.at(range.revision)?,
+                Op::Put(put) => self.put(put)?,
+                Op::Delete(delete) => self.delete(Span::of(&delete.keys)),
+                Op::Txn(nested) => self.txn(nested)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether `compare` holds for every key in its range. An empty range acts as one missing key,
+    /// whose numbers are all 0 and whose value fails every comparison.
+    fn holds(&mut self, compare: &Compare) -> Result<bool, StoreError> {
+        let (store, keys) = (&self.keyspace.store, &compare.keys);
+        let compared_bytes = if let CompareTarget::Value(value) = &compare.target { value.len() } else { 0 };
+        let most = if keys.end == RangeEnd::Single { 1 } else { usize::MAX };
+        let mut is_empty = true;
+        for pair in store.starting_at(&keys.start).take(most).take_while(|pair| keys.contains(pair.key)) {
+            self.budget.examine(pair.key.len() + compared_bytes.min(pair.value.len()))?;
+            if !holds_for(compare, pair) {
+                return Ok(false);
+            }
+            is_empty = false;
+        }
+        Ok(!is_empty
+            || !matches!(compare.target, CompareTarget::Value(_)) && holds_for(compare, Pair::default()))
+    }
+
+    fn put(&mut self, put: &Put) -> Result<(), StoreError> {
+        let (store, key) = (&self.keyspace.store, put.key.clone());
+        let value = put.value.clone().or_else(|| store.get_shared(&key)).ok_or(StoreError::KeyNotFound)?;
+        let lease = match put.lease {
+            None => store.pair(&key).ok_or(StoreError::KeyNotFound)?.lease,
+            Some(LeaseId::NONE) => LeaseId::NONE,
+            Some(lease) => (self.check_lease)(lease).map(|()| lease)?,
+        };
+        self.plan.steps.push(Step::Put { key, value, lease });
+        Ok(())
+    }
+
+    fn delete(&mut self, span: Span) {
+        let mut total = 0;
+        self.deleted.insert(span, |part| {
+            let count = self.keyspace.store.count(&part);
+            if count > 0 {
+                total += count as u64;
+                self.plan.steps.push(Step::DeleteAll(part));
+            }
+        });
+        put_varint(total, |byte| self.trace.push(byte));
+    }
+}
+
+fn holds_for(compare: &Compare, pair: Pair<'_>) -> bool {
+    let order = match &compare.target {
+        CompareTarget::Value(value) => pair.value.cmp(value),
+        CompareTarget::Version(version) => pair.version.cmp(version),
+        CompareTarget::Create(revision) => pair.create_revision.cmp(revision),
+        CompareTarget::Mod(revision) => pair.mod_revision.cmp(revision),
+        CompareTarget::Lease(lease) => pair.lease.cmp(lease),
+    };
+    match compare.relation {
+        Relation::Equal => order == Ordering::Equal,
+        Relation::NotEqual => order != Ordering::Equal,
+        Relation::Less => order == Ordering::Less,
+        Relation::Greater => order == Ordering::Greater,
+    }
+}

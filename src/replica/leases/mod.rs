@@ -1,0 +1,177 @@
+//! The leader's part of leases: it timestamps grants and renewals, and decides when to propose an expiry.
+//!
+//! The state machine applies all lease rules from log timestamps (`kv/lease.rs`). This module makes those
+//! timestamps safe to rely on:
+//!
+//! - **A lease never ends early.** Cluster time never runs faster than a leader's monotonic clock. So a lease
+//!   lives for its TTL after a request was sent if the request's timestamp is taken after it was read. The
+//!   time at the start of a turn is too old for that, because the process may be paused before it reads the
+//!   socket. Grants and renewals therefore wait here until the turn has read all its input and has read the
+//!   clock again.
+//! - **Elections do not make a lease immortal.** A new leader resumes from the last timestamp in the log, so
+//!   an election loses the time since that entry. While leases exist, an idle leader appends timestamps often
+//!   enough to lose little.
+//! - **An outage expires nothing.** [`ClusterClock`] stops while the leader cannot renew leases.
+
+mod reads;
+mod renewals;
+
+pub(super) use reads::{lease_info, list_leases};
+
+use super::requests::PendingRequest;
+use super::space::Space;
+use super::time::{ClusterClock, LeaseState};
+use super::transport::Waiter;
+use crate::kv::StateMachine;
+use crate::raft::Raft;
+use crate::time::{Duration, Instant};
+use crate::types::{ClusterTime, LeaseId, LogIndex, Term};
+use crate::wire::client::{Command, RequestError, ResponseBody, StoreError};
+use renewals::Renewals;
+
+/// The shortest and longest time that a leader leaves the log without a new timestamp while leases exist.
+const MIN_TIMESTAMP_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_TIMESTAMP_INTERVAL: Duration = Duration::from_secs(1);
+/// Between those limits, the interval is the leader's time in office divided by this number. An election then
+/// loses at most that fraction of the previous leader's time.
+const TENURE_DIVISOR: u32 = 10;
+/// The maximum number of `ExpireLeases` entries, one per lease, that are in the log but not yet applied.
+const MAX_PENDING_EXPIRIES: usize = 256;
+
+/// The grants and renewals that this node is handling as the leader, and its pending expiry entry.
+#[derive(Debug, Default)]
+pub(super) struct LeaseKeeper {
+    /// The grants and renewals that arrived in this turn and wait for a timestamp. The turn's read budget
+    /// limits their number.
+    arrived: Vec<PendingRequest>,
+    renewals: Renewals,
+    /// The index and term of the last `ExpireLeases` entry that this node proposed. It proposes no more
+    /// until that one is applied, which limits the log space that expiry uses.
+    last_expiry: Option<(LogIndex, Term)>,
+}
+
+impl LeaseKeeper {
+    /// Queues a grant or renewal until the end of this turn.
+    pub(super) fn push(&mut self, pending: PendingRequest) {
+        self.arrived.push(pending);
+    }
+
+    /// Returns whether any grant or renewal waits for a timestamp.
+    pub(super) fn has_arrivals(&self) -> bool {
+        !self.arrived.is_empty()
+    }
+
+    /// Takes the grants and renewals that wait for a timestamp. The caller must read the clock again first.
+    pub(super) fn take_arrivals(&mut self) -> Vec<PendingRequest> {
+        std::mem::take(&mut self.arrived)
+    }
+
+    /// Returns whether any client waits for a renewal entry to be applied.
+    pub(super) fn has_waiters(&self) -> bool {
+        self.renewals.len() > 0
+    }
+
+    /// Adds a renewal to this turn's entry, unless too many are waiting.
+    pub(super) fn add_renewal(&mut self, waiter: Waiter, id: LeaseId) -> Result<(), RequestError> {
+        self.renewals.add(waiter, id)
+    }
+
+    /// Proposes one entry with this turn's renewals, and then the `ExpireLeases` entries that are due. In this
+    /// order, a renewal that arrives at the deadline still succeeds.
+    pub(super) fn propose(
+        &mut self,
+        now: Instant,
+        clock: &ClusterClock,
+        raft: &mut Raft,
+        state: &StateMachine,
+        space: &mut Space,
+    ) {
+        let (timestamp, before) = (clock.read(now, state.cluster_time()), raft.log().uncommitted_bytes());
+        self.renewals.propose(timestamp, raft);
+        if self.next_expiry_entry(clock, raft, state, space).is_some_and(|due| due <= timestamp) {
+            let expired = state.leases().expired(timestamp).take(MAX_PENDING_EXPIRIES).count();
+            for _ in 0..expired.max(1) {
+                let index = raft.propose_reserved(timestamp, Command::ExpireLeases.to_bytes());
+                self.last_expiry = index.ok().map(|index| (index, raft.term()));
+            }
+        }
+        space.on_lease_entries(raft.log().uncommitted_bytes() - before);
+    }
+
+    /// Returns when the event loop must wake up to propose an `ExpireLeases` entry, if it must.
+    pub(super) fn deadline(
+        &self,
+        clock: &ClusterClock,
+        raft: &Raft,
+        state: &StateMachine,
+        space: &Space,
+    ) -> Option<Instant> {
+        clock.moment_of(self.next_expiry_entry(clock, raft, state, space)?)
+    }
+
+    /// Returns the cluster time at which the next `ExpireLeases` entry is due, either to expire a lease or
+    /// only to log a timestamp. Returns `None` if there are no leases or this node cannot propose one now.
+    fn next_expiry_entry(
+        &self,
+        clock: &ClusterClock,
+        raft: &Raft,
+        state: &StateMachine,
+        space: &Space,
+    ) -> Option<ClusterTime> {
+        let (started, expiry) = (clock.started()?, state.leases().next_expiry()?);
+        let log = raft.log();
+        let is_pending =
+            self.last_expiry.is_some_and(|(index, term)| term == raft.term() && index > log.applied());
+        if is_pending || raft.transferring_to().is_some() || !space.has_space_for_leases(raft) {
+            return None;
+        }
+        let interval = log.last_timestamp().since(started) / TENURE_DIVISOR;
+        Some(
+            expiry.min(
+                log.last_timestamp().plus(interval.clamp(MIN_TIMESTAMP_INTERVAL, MAX_TIMESTAMP_INTERVAL)),
+            ),
+        )
+    }
+
+    /// Returns the responses to the renewals in the entry that was just applied, if this node proposed it.
+    /// `ttls_ms` has the TTL of each lease in the entry, or `None` for one that does not exist.
+    pub(super) fn on_renewed(
+        &mut self,
+        index: LogIndex,
+        term: Term,
+        ttls_ms: Vec<Option<u64>>,
+    ) -> impl Iterator<Item = (Waiter, ResponseBody)> + use<> {
+        let renewals = self.renewals.take_applied(index, term);
+        renewals.into_iter().zip(ttls_ms).map(|((waiter, id), ttl_ms)| match ttl_ms {
+            Some(ttl_ms) => (waiter, ResponseBody::LeaseRenewed { ttl_ms }),
+            None => (waiter, ResponseBody::Error(RequestError::Store(StoreError::LeaseNotFound(id)))),
+        })
+    }
+
+    /// Takes the clients whose renewal entries another leader has truncated, or a snapshot has replaced.
+    pub(super) fn take_lost(&mut self, raft: &Raft) -> Vec<Waiter> {
+        let log = raft.log();
+        self.renewals.take_if(|index, term| index <= log.applied() || log.term_at(index) != Some(term))
+    }
+
+    /// Takes all clients that wait for a renewal entry.
+    pub(super) fn take_waiters(&mut self) -> Vec<Waiter> {
+        self.renewals.take_if(|_, _| true)
+    }
+
+    /// Returns the name, current usage and maximum of the limit on waiting renewals.
+    pub(super) fn limit(&self) -> (&'static str, usize, usize) {
+        ("waiting_renewals", self.renewals.len(), Renewals::MAX_WAITING)
+    }
+}
+
+/// Returns whether there are leases and whether they can be renewed, which limits how the cluster clock runs.
+pub(super) fn lease_state(raft: &Raft, state: &StateMachine, space: &Space) -> LeaseState {
+    if state.leases().is_empty() {
+        LeaseState::None
+    } else if space.has_space_for_leases(raft) {
+        LeaseState::Renewable
+    } else {
+        LeaseState::Unrenewable
+    }
+}

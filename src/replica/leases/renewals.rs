@@ -1,0 +1,77 @@
+//! Lease renewals that wait for their log entry to be applied.
+
+use std::collections::VecDeque;
+
+use crate::raft::Raft;
+use crate::replica::transport::{Waiter, busy};
+use crate::types::account::Usage;
+use crate::types::{ClusterTime, LeaseId, LogIndex, Term};
+use crate::wire::client::{Command, RequestError};
+
+/// The renewals in one log entry, in the order of the entry's lease ids.
+type Batch = Vec<(Waiter, LeaseId)>;
+
+/// The waiting renewals. Their limit is separate from the limit on writes, so writes cannot crowd them out.
+///
+/// Invariants: `usage` counts `next` and `proposed`. `next` is empty between turns.
+#[derive(Debug, Default)]
+pub(super) struct Renewals {
+    next: Batch,
+    /// The proposed entries with their index and term, oldest first.
+    proposed: VecDeque<(LogIndex, Term, Batch)>,
+    usage: Usage,
+}
+
+impl Renewals {
+    /// The maximum number of waiting renewals. Renewals are proposed even if the uncommitted log is full, so
+    /// this also limits how far they can overfill it.
+    pub(super) const MAX_WAITING: usize = 1 << 16;
+
+    pub(super) fn len(&self) -> usize {
+        self.usage.total()
+    }
+
+    /// Adds a renewal to the next entry, unless its identity has used its share of `MAX_WAITING`.
+    pub(super) fn add(&mut self, waiter: Waiter, id: LeaseId) -> Result<(), RequestError> {
+        if !self.usage.allows(waiter.account, 1, Self::MAX_WAITING) {
+            return Err(busy("too many lease renewals are in progress"));
+        }
+        self.usage.add(waiter.account, 1);
+        self.next.push((waiter, id));
+        Ok(())
+    }
+
+    /// Proposes one entry with all renewals that were added since the last call.
+    pub(super) fn propose(&mut self, timestamp: ClusterTime, raft: &mut Raft) {
+        if self.next.is_empty() {
+            return;
+        }
+        let command = Command::RenewLeases(self.next.iter().map(|(_, id)| *id).collect());
+        let index = raft
+            .propose_reserved(timestamp, command.to_bytes())
+            .expect("renewals are added only on a leader that is not transferring leadership");
+        self.proposed.push_back((index, raft.term(), std::mem::take(&mut self.next)));
+    }
+
+    /// Takes the renewals in the entry with this index and term. There are none if another node proposed it.
+    pub(super) fn take_applied(&mut self, index: LogIndex, term: Term) -> Batch {
+        let at = self.proposed.iter().position(|entry| (entry.0, entry.1) == (index, term));
+        let batch = at.and_then(|at| self.proposed.remove(at)).map(|entry| entry.2).unwrap_or_default();
+        batch.iter().for_each(|(waiter, _)| self.usage.remove(waiter.account, 1));
+        batch
+    }
+
+    /// Takes the clients of the entries whose index and term satisfy `is_lost`. Lost entries are always the
+    /// oldest or the newest, so only the two ends of the queue are checked.
+    pub(super) fn take_if(&mut self, is_lost: impl Fn(LogIndex, Term) -> bool) -> Vec<Waiter> {
+        let is_lost = |entry: &mut (LogIndex, Term, Batch)| is_lost(entry.0, entry.1);
+        let mut waiters = Vec::new();
+        while let Some((_, _, batch)) =
+            self.proposed.pop_front_if(is_lost).or_else(|| self.proposed.pop_back_if(is_lost))
+        {
+            waiters.extend(batch.into_iter().map(|(waiter, _)| waiter));
+        }
+        waiters.iter().for_each(|waiter| self.usage.remove(waiter.account, 1));
+        waiters
+    }
+}

@@ -1,0 +1,122 @@
+//! One watch: its position in the history, and how it reads the next frame of events from there.
+
+use super::index::Interval;
+use crate::kv::{Change, History};
+use crate::types::Revision;
+use crate::wire::client::{Event, ResponseBody};
+
+/// The maximum size of the events in one frame. A larger event gets a frame to itself.
+const FRAME_BYTES: usize = 128 << 10;
+/// The maximum number of changes that a watch examines before other watches are served.
+const MAX_EXAMINED: usize = 2048;
+
+/// The place of a change in the history: its revision, and the number of earlier changes in that revision.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Position {
+    pub(super) revision: Revision,
+    offset: usize,
+}
+
+impl Position {
+    pub(super) fn start_of(revision: Revision) -> Self {
+        Self { revision, offset: 0 }
+    }
+
+    /// Returns the position after the last change in `history`.
+    pub(super) fn end_of(history: &History) -> Self {
+        Self::start_of(Revision(history.newest().0 + 1))
+    }
+
+    /// Returns the first position at or after this one that is the start of a revision.
+    pub(super) fn rounded_up(self) -> Self {
+        Self::start_of(Revision(self.revision.0 + u64::from(self.offset > 0)))
+    }
+
+    /// Returns the last revision that lies entirely before this position.
+    pub(super) fn complete(self) -> Revision {
+        Revision(self.revision.0 - 1)
+    }
+
+    /// Returns the changes in `history` from this position on, each with its position.
+    pub(super) fn changes(self, history: &History) -> impl Iterator<Item = (Position, Change<'_>)> {
+        let mut next = self;
+        history.since(self.revision, self.offset).map(move |change| {
+            let position = next.max(Self::start_of(change.revision()));
+            next = Self { offset: position.offset + 1, ..position };
+            (position, change)
+        })
+    }
+}
+
+/// The state of one watch.
+#[derive(Debug)]
+pub(super) struct Cursor {
+    pub(super) keys: Interval,
+    /// All events before this position have been sent. It is not updated while the watch waits in the index.
+    pub(super) next: Position,
+    with_previous: bool,
+    /// The bytes of events that the client is ready to receive. Negative after a revision that exceeded it.
+    credit: i64,
+    /// The revision of the last event sent, or 0 if none was sent.
+    last_sent: Revision,
+}
+
+/// The result of [`Cursor::read`].
+pub(super) struct Read {
+    /// The frame to send, if there is anything to report.
+    pub(super) frame: Option<ResponseBody>,
+    /// The number of changes examined.
+    pub(super) examined: usize,
+    /// Whether the watch stopped at an event for which it has no credit.
+    pub(super) needs_credit: bool,
+}
+
+impl Cursor {
+    pub(super) fn new(keys: Interval, from: Revision, with_previous: bool, credit: u32) -> Self {
+        Self {
+            keys,
+            next: Position::start_of(from),
+            with_previous,
+            credit: credit.into(),
+            last_sent: Revision(0),
+        }
+    }
+
+    pub(super) fn add_credit(&mut self, bytes: u32) {
+        self.credit = self.credit.saturating_add(bytes.into());
+    }
+
+    /// Advances towards `end` by at most one frame. `history` must include the watch's next revision, and
+    /// `end` must be the start of a revision.
+    pub(super) fn read(&mut self, history: &History, end: Position) -> Read {
+        let start = self.next;
+        self.next = end.min(Position::end_of(history));
+        let (mut events, mut bytes) = (Vec::<Event>::new(), 0);
+        let (mut examined, mut needs_credit) = (0, false);
+        for (position, change) in start.changes(history).take_while(|(position, _)| *position < end) {
+            examined += 1;
+            let is_watched = self.keys.contains(change.key());
+            needs_credit = is_watched && self.credit <= 0 && position.revision != self.last_sent;
+            if needs_credit || examined > MAX_EXAMINED {
+                self.next = position;
+                break;
+            }
+            if is_watched {
+                let event = change.to_event(self.with_previous);
+                bytes += event.payload_bytes();
+                if bytes > FRAME_BYTES && !events.is_empty() {
+                    self.next = position;
+                    break;
+                }
+                self.credit -= event.payload_bytes() as i64;
+                self.last_sent = position.revision;
+                events.push(event);
+            }
+        }
+        // The client holds back the first part of a revision until it learns that no more will follow.
+        let finishes_revision = self.last_sent == start.revision && self.next.revision > start.revision;
+        let frame = (finishes_revision || !events.is_empty())
+            .then(|| ResponseBody::Events { events, complete: self.next.complete() });
+        Read { frame, examined, needs_credit }
+    }
+}

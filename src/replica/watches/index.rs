@@ -1,0 +1,237 @@
+//! An interval tree that finds the key ranges containing a key.
+//!
+//! It is an AVL tree ordered by the start of the range, in which each node also knows the furthest end in its
+//! subtree (Cormen et al., "Introduction to Algorithms", "Interval trees"). Every operation takes logarithmic
+//! time, whichever ranges the clients choose.
+
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use crate::wire::client::{KeyRange, RangeEnd};
+
+/// A key range in the one form that the tree compares: from `start` up to, but excluding, `end`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Interval {
+    start: Bytes,
+    end: End,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum End {
+    Before(Bytes),
+    Unbounded,
+}
+
+impl End {
+    fn is_after(&self, key: &[u8]) -> bool {
+        match self {
+            End::Before(end) => key < &end[..],
+            End::Unbounded => true,
+        }
+    }
+}
+
+impl Interval {
+    pub(super) fn new(keys: KeyRange) -> Self {
+        let end = match keys.end {
+            RangeEnd::Single => End::Before([&keys.start[..], &[0]].concat().into()),
+            RangeEnd::Before(end) => End::Before(end),
+            RangeEnd::Unbounded => End::Unbounded,
+        };
+        Self { start: keys.start, end }
+    }
+
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        &self.start[..] <= key && self.end.is_after(key)
+    }
+
+    /// Returns the size of the two keys that delimit the interval.
+    pub(super) fn bytes(&self) -> usize {
+        self.start.len() + if let End::Before(end) = &self.end { end.len() } else { 0 }
+    }
+}
+
+/// A set of ids for each interval.
+///
+/// Invariants: no set is empty, and the heights of a node's children differ by at most 1.
+#[derive(Debug)]
+pub(super) struct RangeIndex<Id> {
+    root: Tree<Id>,
+}
+
+type Tree<Id> = Option<Box<Node<Id>>>;
+
+const LEFT: usize = 0;
+const RIGHT: usize = 1;
+
+#[derive(Debug)]
+struct Node<Id> {
+    interval: Interval,
+    ids: BTreeSet<Id>,
+    children: [Tree<Id>; 2],
+    height: u8,
+    /// The highest end of any interval in this subtree.
+    furthest: End,
+}
+
+impl<Id> Default for RangeIndex<Id> {
+    fn default() -> Self {
+        Self { root: None }
+    }
+}
+
+impl<Id: Ord> RangeIndex<Id> {
+    pub(super) fn insert(&mut self, interval: &Interval, id: Id) {
+        edit(&mut self.root, interval, |ids| _ = ids.insert(id));
+    }
+
+    pub(super) fn remove(&mut self, interval: &Interval, id: &Id) {
+        edit(&mut self.root, interval, |ids| _ = ids.remove(id));
+    }
+
+    /// Removes one interval that contains `key` and returns its ids, or `None` if no interval contains `key`.
+    pub(super) fn take_containing(&mut self, key: &[u8]) -> Option<BTreeSet<Id>> {
+        let mut node = self.root.as_ref()?;
+        while !node.interval.contains(key) {
+            // If an interval on the left ends after the key and does not contain it, that interval starts
+            // after the key, and so does every interval on the right. One path is therefore enough.
+            let left = node.children[LEFT].as_ref().filter(|left| left.furthest.is_after(key));
+            node = left.or(node.children[RIGHT].as_ref())?;
+        }
+        let (interval, mut taken) = (node.interval.clone(), BTreeSet::new());
+        edit(&mut self.root, &interval, |ids| taken = std::mem::take(ids));
+        Some(taken)
+    }
+}
+
+/// Applies `change` to the ids of `interval`, and adds or removes its node as needed. Returns whether the
+/// shape of the tree has changed.
+fn edit<Id>(tree: &mut Tree<Id>, interval: &Interval, change: impl FnOnce(&mut BTreeSet<Id>)) -> bool {
+    let Some(node) = tree else {
+        let mut ids = BTreeSet::new();
+        change(&mut ids);
+        if !ids.is_empty() {
+            let (interval, furthest) = (interval.clone(), interval.end.clone());
+            *tree = Some(Box::new(Node { interval, ids, children: [None, None], height: 1, furthest }));
+        }
+        return tree.is_some();
+    };
+    let is_reshaped = match interval.cmp(&node.interval) {
+        Ordering::Less => edit(&mut node.children[LEFT], interval, change),
+        Ordering::Greater => edit(&mut node.children[RIGHT], interval, change),
+        Ordering::Equal => {
+            change(&mut node.ids);
+            if !node.ids.is_empty() {
+                return false;
+            }
+            match take_first(&mut node.children[RIGHT]) {
+                Some(next) => (node.interval, node.ids) = (next.interval, next.ids),
+                None => *tree = node.children[LEFT].take(),
+            }
+            true
+        }
+    };
+    if is_reshaped && let Some(node) = tree {
+        rebalance(node);
+    }
+    is_reshaped
+}
+
+/// Removes and returns the node with the lowest interval.
+fn take_first<Id>(tree: &mut Tree<Id>) -> Tree<Id> {
+    let node = tree.as_mut()?;
+    if let Some(first) = take_first(&mut node.children[LEFT]) {
+        rebalance(node);
+        return Some(first);
+    }
+    let right = node.children[RIGHT].take();
+    std::mem::replace(tree, right)
+}
+
+fn height<Id>(tree: &Tree<Id>) -> u8 {
+    tree.as_ref().map_or(0, |node| node.height)
+}
+
+/// Restores the invariants of a node after the height of one of its children has changed by 1.
+fn rebalance<Id>(node: &mut Box<Node<Id>>) {
+    for (side, other) in [(LEFT, RIGHT), (RIGHT, LEFT)] {
+        if height(&node.children[side]) > height(&node.children[other]) + 1 {
+            if let Some(child) = &mut node.children[side]
+                && height(&child.children[other]) > height(&child.children[side])
+            {
+                rotate(child, other);
+            }
+            return rotate(node, side);
+        }
+    }
+    summarize(node);
+}
+
+/// Makes the child on `side` the root of this subtree.
+fn rotate<Id>(node: &mut Box<Node<Id>>, side: usize) {
+    let mut child = node.children[side].take().expect("the higher side has a node");
+    node.children[side] = child.children[1 - side].take();
+    summarize(node);
+    let parent = std::mem::replace(node, child);
+    node.children[1 - side] = Some(parent);
+    summarize(node);
+}
+
+/// Computes a node's `height` and `furthest` from its children.
+fn summarize<Id>(node: &mut Node<Id>) {
+    node.height = 1 + height(&node.children[LEFT]).max(height(&node.children[RIGHT]));
+    let ends = node.children.iter().flatten().map(|child| &child.furthest);
+    let furthest = ends.fold(&node.interval.end, Ord::max);
+    if *furthest != node.furthest {
+        node.furthest = furthest.clone();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+
+    fn key(random: &mut StdRng) -> Bytes {
+        (0..random.random_range(0..4)).map(|_| random.random_range(0..4u8)).collect()
+    }
+
+    /// Asserts that `tree` is balanced, and returns its height.
+    fn balanced_height(tree: &Tree<u32>) -> u8 {
+        let Some(node) = tree else { return 0 };
+        let [left, right] = node.children.each_ref().map(balanced_height);
+        assert!(left.abs_diff(right) <= 1, "children of heights {left} and {right}");
+        1 + left.max(right)
+    }
+
+    #[test]
+    fn index_finds_the_same_ranges_as_a_linear_search() {
+        let mut random = StdRng::seed_from_u64(1);
+        let (mut index, mut all) = (RangeIndex::default(), Vec::<(u32, KeyRange)>::new());
+        for id in 0..5_000 {
+            let end = match random.random_range(0..20) {
+                0 => RangeEnd::Unbounded,
+                1..10 => RangeEnd::Single,
+                _ => RangeEnd::Before(key(&mut random)),
+            };
+            let keys = KeyRange { start: key(&mut random), end };
+            index.insert(&Interval::new(keys.clone()), id);
+            all.push((id, keys));
+            if id % 3 == 0 {
+                let (id, keys) = all.remove(random.random_range(0..all.len()));
+                index.remove(&Interval::new(keys), &id);
+            }
+            if id % 10 == 0 {
+                let key = key(&mut random);
+                let found = std::iter::from_fn(|| index.take_containing(&key)).flatten();
+                let expected = all.extract_if(.., |(_, keys)| keys.contains(&key)).map(|(id, _)| id);
+                assert_eq!(BTreeSet::from_iter(found), BTreeSet::from_iter(expected), "{key:?}");
+            }
+            balanced_height(&index.root);
+        }
+    }
+}

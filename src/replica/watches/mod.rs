@@ -1,0 +1,429 @@
+//! Watches: streams of the changes to a range of keys.
+//!
+//! # The rules of a stream
+//!
+//! 1. **Start.** Any node serves `Watch`. The request is a linearizable read, so it waits for a leader and
+//!    can fail like a get. Its first response is either an error or `WatchCreated`, whose revision `R`
+//!    includes every write acknowledged before the request. Events begin at `from`, or at `R + 1` if `from`
+//!    is 0. A future `from` is allowed. If `from` is below the history, the only response is `Compacted`.
+//! 2. **Events** carry the id of the `Watch` request. They are in order, unique and without gaps. `complete`
+//!    says that all events up to that revision have been sent. Events above `complete` are the first part of
+//!    a revision that later frames continue. A frame may have no events and only raise `complete`. The
+//!    revision in a frame's header is the store's, and says nothing about the stream.
+//! 3. **Credit.** Each event uses up [`Event::payload_bytes`](crate::wire::client::Event::payload_bytes) of
+//!    the watch's credit, and `WatchCredit` adds to it. The node begins a revision only while the credit is
+//!    positive, but always finishes it, so the credit can become negative. A client returns what it has
+//!    consumed, and needs no credit to receive the rest of a revision.
+//! 4. **Progress.** `WatchProgress { complete }` applies to each watch of the connection whose `WatchCreated`
+//!    came before it. It is the lowest progress of these watches, so it never overtakes events. It can be
+//!    below the start or the last `complete` of a particular watch: clients keep the maximum, and resume at
+//!    the revision after it. A connection with watches gets a notice with id 0 every 100 ms, even if nothing
+//!    has changed, so a longer silence means that the node or the network has failed. A `WatchProgress`
+//!    request gets one response, which does not wait for credit. While a watch without credit holds these
+//!    notices back, the connection's idle watches get an empty `Events` frame every 500 ms.
+//! 5. **End.** An error with the watch's id is its last frame, and may come in the middle of a revision.
+//!    `Compacted` is final. After `NoLeader` (the node is cut off or does not keep up with the leader) or
+//!    `NotLeader` (it was removed), the client resumes on another node. An election alone ends no watch.
+//! 6. **Cancellation.** `CancelWatch` and `WatchCredit` get no response. They are ignored if the watch has
+//!    ended or is not created yet, so a client that gives up early cancels when `WatchCreated` arrives.
+//!    Frames that were sent before the node read `CancelWatch` still arrive.
+//!
+//! Frames about watches keep their order, but may overtake the responses to other requests.
+//!
+//! # How events reach the watches
+//!
+//! A watch is a cursor into the store's history, so a slow watch has no queue. It is in one of two states:
+//!
+//! - *Waiting*: it has been sent everything, and is in an index of key ranges. Each new change is looked up in
+//!   the index once, so a write costs nothing for the watches that it does not concern.
+//! - *Behind*: it has changes to read. It gets one frame at a time, in rotation with the other watches of its
+//!   connection, while the connections also rotate. It pauses while it has no credit or its connection has too
+//!   much unsent output.
+
+mod cursor;
+mod index;
+mod leader_check;
+mod output;
+mod retained;
+mod round_robin;
+mod subscriber;
+
+use std::collections::BTreeMap;
+
+use super::transport::{ClientConnection, Header, Transport, Waiter, busy};
+use crate::kv::History;
+use crate::raft::{Raft, ReadState};
+use crate::time::{Duration, Instant};
+use crate::types::Revision;
+use crate::types::account::Usage;
+use crate::wire::client::{KeyRange, RangeEnd, RequestError, ResponseBody, StoreError};
+use cursor::{Cursor, Position};
+use index::{Interval, RangeIndex};
+use leader_check::LeaderCheck;
+use output::{Output, STEP_WORK};
+use retained::Retained;
+use round_robin::RoundRobin;
+use subscriber::{Ending, Subscriber};
+
+/// The maximum number of watches on one node. Further watches are rejected as busy.
+const MAX_WATCHES: usize = 1 << 16;
+/// The limit on the total size of the keys that delimit the watched ranges.
+const MAX_KEY_BYTES: usize = 32 << 20;
+/// The interval between a connection's progress notices.
+const NOTICE_INTERVAL: Duration = Duration::from_millis(100);
+/// The work that one call to `deliver` spends on newly woken watches, and again on watches that are behind.
+/// Each amounts to about 2,000 small frames or 2 MiB of events.
+const WORK: usize = 1 << 16;
+/// The maximum number of index lookups in one call to `deliver`.
+const MAX_LOOKUPS: usize = 1 << 15;
+/// The number of changes that are looked up before the watches they wake are served. A woken watch examines
+/// the rest of these changes, so a larger number wastes work, while a smaller one makes more frames.
+const MATCH_BATCH: usize = 128;
+
+/// A watch's connection, and the id of the request that created it.
+type WatchId = (ClientConnection, u64);
+
+/// Counts what this node has sent to watches since the process started.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct WatchCounters {
+    /// The number of events sent.
+    pub events: u64,
+    /// The number of watches that the node ended, because they fell behind the history or the node was cut
+    /// off.
+    pub ended: u64,
+}
+
+/// All watches of one node.
+///
+/// Invariants:
+/// - A watch in `waiting` has been sent all its events before `matched`, and before its cursor's position.
+/// - A connection that has work is in `ready`, unless its output is full.
+/// - `count` and `key_bytes` cover all watches in `subscribers`.
+#[derive(Debug, Default)]
+pub(super) struct Watches {
+    subscribers: BTreeMap<ClientConnection, Subscriber>,
+    waiting: RangeIndex<WatchId>,
+    /// The position of the next change to look up in `waiting`. It is meaningless without subscribers.
+    matched: Position,
+    ready: RoundRobin<ClientConnection>,
+    retained: Retained,
+    leader_check: LeaderCheck,
+    next_tick: Instant,
+    count: Usage,
+    key_bytes: Usage,
+    counters: WatchCounters,
+}
+
+// Requests and connections.
+impl Watches {
+    /// Starts a watch whose linearizable read has completed. The caller must send `WatchCreated` before the
+    /// next call to `deliver`.
+    pub(super) fn start(
+        &mut self,
+        waiter: Waiter,
+        keys: KeyRange,
+        from: Revision,
+        with_previous: bool,
+        credit: u32,
+        history: &History,
+    ) -> Result<(), RequestError> {
+        let Waiter { client, account, request, .. } = waiter;
+        // The error carries the id of the earlier watch too, so that watch must end.
+        if self.cancel(client, request) {
+            return Err(RequestError::Malformed(format!(
+                "request id {request} already belongs to a watch on this connection; use a new id"
+            )));
+        }
+        if keys.end == RangeEnd::Single && keys.start.is_empty() {
+            return Err(RequestError::Store(StoreError::EmptyKey));
+        }
+        let from = if from == Revision(0) { Position::end_of(history).revision } else { from };
+        if from < history.oldest() {
+            return Err(compacted(history));
+        }
+        let keys = Interval::new(keys);
+        if !self.count.allows(account, 1, MAX_WATCHES)
+            || !self.key_bytes.allows(account, keys.bytes(), MAX_KEY_BYTES)
+        {
+            return Err(busy("this node has too many watches"));
+        }
+        self.count.add(account, 1);
+        self.key_bytes.add(account, keys.bytes());
+        if self.is_empty() {
+            self.matched = Position::end_of(history);
+        }
+        self.leader_check.on_read_served();
+        let subscriber = self.subscribers.entry(client).or_insert_with(|| Subscriber::new(client, account));
+        subscriber.insert(request, Cursor::new(keys, from, with_previous, credit));
+        self.ready.insert(client);
+        Ok(())
+    }
+
+    /// Removes a watch without notifying its client. Returns whether it existed.
+    pub(super) fn cancel(&mut self, client: ClientConnection, id: u64) -> bool {
+        let Some(subscriber) = self.subscribers.get_mut(&client) else { return false };
+        let Some(cursor) = subscriber.remove(id) else { return false };
+        self.waiting.remove(&cursor.keys, &(client, id));
+        self.count.remove(subscriber.account(), 1);
+        self.key_bytes.remove(subscriber.account(), cursor.keys.bytes());
+        self.ready.insert(client);
+        true
+    }
+
+    pub(super) fn add_credit(&mut self, client: ClientConnection, id: u64, bytes: u32) {
+        self.schedule(client, |subscriber| subscriber.add_credit(id, bytes));
+    }
+
+    /// Queues a progress request. Returns `false` if the connection has no watches, in which case the caller
+    /// responds.
+    pub(super) fn request_progress(&mut self, waiter: Waiter) -> bool {
+        self.schedule(waiter.client, |subscriber| subscriber.request_progress(waiter.request))
+    }
+
+    /// Resumes the watches of a connection whose output was full.
+    pub(super) fn on_client_drained(&mut self, client: ClientConnection) {
+        self.schedule(client, |_| {});
+    }
+
+    pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
+        self.schedule(client, |subscriber| subscriber.end(Ending::Closed));
+    }
+
+    /// Makes `deliver` end all watches with `error`.
+    pub(super) fn end_all(&mut self, error: &RequestError) {
+        for (client, subscriber) in &mut self.subscribers {
+            subscriber.end(Ending::Failed(error.clone()));
+            self.ready.insert(*client);
+        }
+    }
+
+    /// Applies `change` to a connection's subscriber, and queues the connection for `deliver`. Returns `false`
+    /// if the connection has no subscriber.
+    fn schedule(&mut self, client: ClientConnection, change: impl FnOnce(&mut Subscriber)) -> bool {
+        let Some(subscriber) = self.subscribers.get_mut(&client) else { return false };
+        change(subscriber);
+        self.ready.insert(client);
+        true
+    }
+}
+
+// Events from the rest of the replica, and queries.
+impl Watches {
+    pub(super) fn is_empty(&self) -> bool {
+        self.subscribers.is_empty()
+    }
+
+    /// Returns whether `deliver` has work.
+    pub(super) fn has_work(&self, history: &History) -> bool {
+        !self.is_empty() && (!self.ready.is_empty() || self.matched < Position::end_of(history))
+    }
+
+    /// Returns when `tick` is next due, or `None` if there are no watches.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        (!self.is_empty()).then_some(self.next_tick)
+    }
+
+    /// Keeps `before` for the open watches, after a compaction or a snapshot has replaced it with `live`.
+    pub(super) fn on_history_replaced(&mut self, now: Instant, before: History, live: &History) {
+        if !self.is_empty() {
+            self.retained.push(now, before, live);
+        }
+    }
+
+    /// Takes the versions of the history that are no longer kept, for the caller to free on another thread.
+    pub(super) fn take_released(&mut self) -> Option<Vec<History>> {
+        self.retained.take_released()
+    }
+
+    /// Takes note of the result of a read index request, in case `tick` made that request.
+    pub(super) fn on_read_state(&mut self, state: &ReadState) {
+        self.leader_check.on_read_state(state);
+    }
+
+    /// Does the periodic work: checks that this node still receives commits, releases dropped changes, and
+    /// makes the progress notices due.
+    pub(super) fn tick(&mut self, now: Instant, history: &History, raft: &mut Raft) {
+        if self.deadline().is_none_or(|deadline| now < deadline) {
+            return;
+        }
+        self.next_tick = now + NOTICE_INTERVAL;
+        if self.leader_check.has_failed(now, raft) {
+            self.end_all(&RequestError::NoLeader);
+        }
+        let needed = self.subscribers.values().map(|subscriber| subscriber.progress(self.matched)).min();
+        self.retained.release(now, needed.unwrap_or(self.matched).revision);
+        for (client, subscriber) in &mut self.subscribers {
+            subscriber.tick(|revision| self.retained.find(history, revision).is_none());
+            self.ready.insert(*client);
+        }
+    }
+
+    /// Returns the name, current usage and maximum of each limit on watches.
+    pub(super) fn limits(&self) -> [(&'static str, usize, usize); 3] {
+        [
+            ("watches", self.count.total(), MAX_WATCHES),
+            ("watch_key_bytes", self.key_bytes.total(), MAX_KEY_BYTES),
+            ("watch_history_bytes", self.retained.bytes(), Retained::MAX_BYTES),
+        ]
+    }
+
+    pub(super) fn counters(&self) -> WatchCounters {
+        self.counters
+    }
+}
+
+// Delivery.
+impl Watches {
+    /// Sends a limited amount of events, progress notices and errors, and flushes `transport`.
+    pub(super) fn deliver(&mut self, history: &History, header: Header, transport: &mut impl Transport) {
+        if !self.has_work(history) {
+            return;
+        }
+        let mut out = Output::new(transport, header);
+        let mut lookups = 0;
+        while self.matched < Position::end_of(history) && lookups < MAX_LOOKUPS {
+            for (client, id) in self.match_changes(history, &mut lookups) {
+                // Matching continues when the work is used up, so that busy watches do not delay quiet ones.
+                if out.work < WORK && out.may_stream(client) {
+                    self.serve_watch(client, id, history, &mut out);
+                } else {
+                    self.schedule(client, |subscriber| subscriber.set_behind(id, true));
+                }
+            }
+        }
+        let limit = out.work + WORK;
+        while out.work < limit
+            && let Some(client) = self.ready.pop()
+        {
+            self.serve_connection(client, history, &mut out);
+        }
+        if self.is_empty() {
+            self.retained.release_all();
+        }
+        self.counters.events += out.events;
+        self.counters.ended += out.errors;
+        transport.flush();
+    }
+
+    /// Looks up the next few changes in the index. Removes and returns the watches that they concern.
+    fn match_changes(&mut self, live: &History, lookups: &mut usize) -> Vec<WatchId> {
+        let mut woken = Vec::new();
+        let Some(history) = self.retained.find(live, self.matched.revision) else {
+            self.skip_lost_changes(live);
+            return woken;
+        };
+        for (count, (position, change)) in self.matched.changes(history).enumerate() {
+            self.matched = position;
+            loop {
+                if count == MATCH_BATCH || *lookups >= MAX_LOOKUPS {
+                    return woken;
+                }
+                *lookups += 1;
+                let Some(watches) = self.waiting.take_containing(change.key()) else { break };
+                *lookups += watches.len();
+                for (client, id) in watches {
+                    let cursor = subscriber_of(&mut self.subscribers, client).cursor(id);
+                    cursor.next = cursor.next.max(position);
+                    woken.push((client, id));
+                }
+            }
+        }
+        self.matched = Position::end_of(history);
+        woken
+    }
+
+    /// Moves past changes that were dropped before they were matched, as happens when a snapshot is
+    /// installed. They may have concerned any waiting watch, so all of those are woken. They then end as
+    /// compacted, unless they start after the lost changes.
+    fn skip_lost_changes(&mut self, live: &History) {
+        self.waiting = RangeIndex::default();
+        for (client, subscriber) in &mut self.subscribers {
+            subscriber.wake_all(self.matched);
+            self.ready.insert(*client);
+        }
+        self.matched = Position::start_of(live.oldest());
+    }
+
+    /// Serves or ends one watch of a connection, and sends the connection's progress if that is due.
+    fn serve_connection(
+        &mut self,
+        client: ClientConnection,
+        live: &History,
+        out: &mut Output<impl Transport>,
+    ) {
+        out.work += STEP_WORK;
+        let subscriber = subscriber_of(&mut self.subscribers, client);
+        let ending = subscriber.ending().cloned();
+        if !matches!(ending, Some(Ending::Closed)) && !out.may_stream(client) {
+            return;
+        }
+        match (subscriber.next_runnable(), ending) {
+            (None, _) => {}
+            (Some(id), None) => self.serve_watch(client, id, live, out),
+            (Some(id), Some(Ending::Closed)) => _ = self.cancel(client, id),
+            (Some(id), Some(Ending::Failed(error))) => self.fail(client, id, error, out),
+        }
+        let subscriber = subscriber_of(&mut self.subscribers, client);
+        subscriber.send_progress(self.matched, self.matched == Position::end_of(live), out);
+        if subscriber.is_empty() {
+            self.subscribers.remove(&client);
+            self.ready.remove(client);
+        } else if subscriber.has_work() {
+            self.ready.insert(client);
+        }
+    }
+
+    /// Sends at most one frame to a watch that is neither waiting nor behind, and puts it in one of these
+    /// states or ends it.
+    fn serve_watch(
+        &mut self,
+        client: ClientConnection,
+        id: u64,
+        live: &History,
+        out: &mut Output<impl Transport>,
+    ) {
+        let subscriber = subscriber_of(&mut self.subscribers, client);
+        let cursor = subscriber.cursor(id);
+        // A watch reads to the end of a revision before it waits again, so that it can report it as complete.
+        let end = self.matched.rounded_up();
+        let mut needs_credit = false;
+        if cursor.next < end {
+            let Some(history) = self.retained.find(live, cursor.next.revision) else {
+                return self.fail(client, id, compacted(live), out);
+            };
+            let read = cursor.read(history, end);
+            needs_credit = read.needs_credit;
+            out.work += read.examined;
+            if let Some(frame) = read.frame {
+                out.stream(client, id, frame);
+            }
+        }
+        if cursor.next >= end {
+            self.waiting.insert(&cursor.keys, (client, id));
+        } else {
+            self.schedule(client, |subscriber| subscriber.set_behind(id, !needs_credit));
+        }
+    }
+
+    fn fail(
+        &mut self,
+        client: ClientConnection,
+        id: u64,
+        error: RequestError,
+        out: &mut Output<impl Transport>,
+    ) {
+        self.cancel(client, id);
+        out.stream(client, id, ResponseBody::Error(error));
+    }
+}
+
+fn subscriber_of(
+    subscribers: &mut BTreeMap<ClientConnection, Subscriber>,
+    client: ClientConnection,
+) -> &mut Subscriber {
+    subscribers.get_mut(&client).expect("a subscriber is removed only when nothing refers to it")
+}
+
+fn compacted(history: &History) -> RequestError {
+    RequestError::Store(StoreError::Compacted { oldest: history.oldest() })
+}

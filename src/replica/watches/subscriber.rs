@@ -1,0 +1,202 @@
+//! The watches of one connection, and its progress notices.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::cursor::{Cursor, Position};
+use super::output::Output;
+use super::round_robin::RoundRobin;
+use crate::replica::transport::{ClientConnection, Transport};
+use crate::types::Revision;
+use crate::types::account::Account;
+use crate::wire::client::{RequestError, ResponseBody};
+
+/// While a watch holds back a connection's progress notices, the idle watches get their progress separately
+/// once per this many notices. Otherwise a failover could make them resume from a compacted revision.
+const NOTICES_PER_SWEEP: u32 = 5;
+/// The number of watches that one step of such a sweep visits.
+const SWEEP_STEP: usize = 64;
+
+/// Why all watches of a connection are ending.
+#[derive(Clone, Debug)]
+pub(super) enum Ending {
+    /// The connection is closed.
+    Closed,
+    /// The node cannot serve them any longer. Each of them gets this error.
+    Failed(RequestError),
+}
+
+/// The watches of one connection, by the id of the request that created them.
+///
+/// Invariants:
+/// - A watch is either *waiting* in the node's index, or listed in `behind` with its cursor's position.
+/// - A watch that is behind is in `runnable`, unless it needs credit.
+#[derive(Debug)]
+pub(super) struct Subscriber {
+    client: ClientConnection,
+    account: Account,
+    /// The cursors are boxed because the map allocates space for several even if there is only one.
+    cursors: BTreeMap<u64, Box<Cursor>>,
+    behind: BTreeSet<(Position, u64)>,
+    runnable: RoundRobin<u64>,
+    ending: Option<Ending>,
+    is_notice_due: bool,
+    /// The ids of the progress requests that have no response yet.
+    progress_requests: Vec<u64>,
+    /// The number of consecutive notices that were held back by a watch that is behind.
+    late_notices: u32,
+    /// The lowest id that the current sweep over the idle watches has not visited.
+    sweep_from: Option<u64>,
+}
+
+impl Subscriber {
+    pub(super) fn new(client: ClientConnection, account: Account) -> Self {
+        Self {
+            client,
+            account,
+            cursors: BTreeMap::new(),
+            behind: BTreeSet::new(),
+            runnable: RoundRobin::default(),
+            ending: None,
+            is_notice_due: false,
+            progress_requests: Vec::new(),
+            late_notices: 0,
+            sweep_from: None,
+        }
+    }
+
+    pub(super) fn account(&self) -> Account {
+        self.account
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.cursors.is_empty()
+    }
+
+    pub(super) fn ending(&self) -> Option<&Ending> {
+        self.ending.as_ref()
+    }
+
+    /// Begins to end all watches. Thousands of them take several turns, so they are removed one at a time.
+    pub(super) fn end(&mut self, ending: Ending) {
+        if !matches!(self.ending, Some(Ending::Closed)) {
+            self.ending = Some(ending);
+        }
+    }
+
+    /// Returns whether there is anything to send or to remove.
+    pub(super) fn has_work(&self) -> bool {
+        !self.runnable.is_empty()
+            || self.ending.is_some()
+            || self.is_notice_due
+            || !self.progress_requests.is_empty()
+            || self.sweep_from.is_some()
+    }
+
+    /// Adds a watch, which starts out behind.
+    pub(super) fn insert(&mut self, id: u64, cursor: Cursor) {
+        self.cursors.insert(id, Box::new(cursor));
+        self.set_behind(id, true);
+    }
+
+    pub(super) fn remove(&mut self, id: u64) -> Option<Box<Cursor>> {
+        let cursor = self.cursors.remove(&id)?;
+        self.behind.remove(&(cursor.next, id));
+        self.runnable.remove(id);
+        Some(cursor)
+    }
+
+    pub(super) fn add_credit(&mut self, id: u64, bytes: u32) {
+        let Some(cursor) = self.cursors.get_mut(&id) else { return };
+        cursor.add_credit(bytes);
+        if self.behind.contains(&(cursor.next, id)) {
+            self.runnable.insert(id);
+        }
+    }
+
+    /// Returns the cursor of a watch that the caller has taken from the index or from [`Self::next_runnable`].
+    /// The caller must then return the watch to the index, call [`Self::set_behind`] or remove it.
+    pub(super) fn cursor(&mut self, id: u64) -> &mut Cursor {
+        self.cursors.get_mut(&id).expect("a watch leaves the index when it is removed")
+    }
+
+    pub(super) fn set_behind(&mut self, id: u64, is_runnable: bool) {
+        self.behind.insert((self.cursors[&id].next, id));
+        if is_runnable {
+            self.runnable.insert(id);
+        }
+    }
+
+    /// Makes all waiting watches runnable from `matched`, after the caller has emptied the index.
+    pub(super) fn wake_all(&mut self, matched: Position) {
+        for (id, cursor) in &mut self.cursors {
+            if !self.behind.contains(&(cursor.next, *id)) {
+                cursor.next = cursor.next.max(matched);
+                self.behind.insert((cursor.next, *id));
+                self.runnable.insert(*id);
+            }
+        }
+    }
+
+    /// Returns the watch to serve next or, if all watches are ending, the watch to end next.
+    pub(super) fn next_runnable(&mut self) -> Option<u64> {
+        if self.ending.is_some() {
+            return self.cursors.keys().next().copied();
+        }
+        let id = self.runnable.pop()?;
+        self.behind.remove(&(self.cursors[&id].next, id));
+        Some(id)
+    }
+
+    /// Returns the position before which all watches have been sent all their events. `matched` is that
+    /// position for the waiting watches.
+    pub(super) fn progress(&self, matched: Position) -> Position {
+        self.behind.first().map_or(matched, |(position, _)| matched.min(*position))
+    }
+
+    pub(super) fn request_progress(&mut self, request: u64) {
+        self.progress_requests.push(request);
+    }
+
+    /// Makes a progress notice due. Also schedules the watches whose next revision `is_lost`, so that they
+    /// end even if they never get more credit.
+    pub(super) fn tick(&mut self, is_lost: impl Fn(Revision) -> bool) {
+        self.is_notice_due = true;
+        for (_, id) in self.behind.iter().take_while(|(position, _)| is_lost(position.revision)) {
+            self.runnable.insert(*id);
+        }
+    }
+
+    /// Sends the progress notice if it is due, and responds to progress requests.
+    ///
+    /// `is_current` says whether `matched` is the end of the history. A request waits until that holds and no
+    /// watch is runnable, so that it usually reports the current revision, but never beyond the next notice.
+    pub(super) fn send_progress(
+        &mut self,
+        matched: Position,
+        is_current: bool,
+        out: &mut Output<impl Transport>,
+    ) {
+        let complete = self.progress(matched).complete();
+        if self.is_notice_due || self.is_empty() || is_current && self.runnable.is_empty() {
+            for request in std::mem::take(&mut self.progress_requests) {
+                out.reply(self.client, request, ResponseBody::WatchProgress { complete });
+            }
+        }
+        if std::mem::take(&mut self.is_notice_due) && !self.is_empty() {
+            out.stream(self.client, 0, ResponseBody::WatchProgress { complete });
+            self.late_notices = if complete < matched.complete() { self.late_notices + 1 } else { 0 };
+            if self.late_notices == NOTICES_PER_SWEEP {
+                (self.late_notices, self.sweep_from) = (0, self.sweep_from.or(Some(0)));
+            }
+        }
+        let Some(from) = self.sweep_from else { return };
+        let mut cursors = self.cursors.range(from..);
+        for (id, cursor) in cursors.by_ref().take(SWEEP_STEP) {
+            if cursor.next < matched && !self.behind.contains(&(cursor.next, *id)) {
+                let complete = matched.complete();
+                out.stream(self.client, *id, ResponseBody::Events { events: Vec::new(), complete });
+            }
+        }
+        self.sweep_from = cursors.next().map(|(id, _)| *id);
+    }
+}

@@ -1,0 +1,262 @@
+//! Runs the `kv_client` commands for revisions, transactions, watches and leases against a real cluster.
+
+use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::Cluster;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, run, running};
+
+use crate::background::{Background, kv_command};
+use crate::commands::check;
+use crate::permissions::secured;
+
+/// Checks that `object` has all fields of `expected`.
+fn has_fields(object: &Value, expected: &Value) -> Result<()> {
+    for (name, value) in expected.as_object().context("not an object")? {
+        ensure!(object.get(name) == Some(value), "{name} is not {value} in {object}");
+    }
+    Ok(())
+}
+
+/// Runs `kv_client --json` with arguments that are separated by `|`.
+fn kv_json(cluster: &Cluster, arguments: &str) -> Result<ProcessOutput> {
+    kv_client(cluster, 0, &["--json"].into_iter().chain(arguments.split('|')).collect::<Vec<_>>())
+}
+
+/// Runs `kv_client --json`, and checks its exit code and some fields of its output.
+fn expect(cluster: &Cluster, arguments: &str, status: i32, fields: &Value) -> Result<Value> {
+    let ended = kv_json(cluster, arguments)?;
+    ensure!(ended.status == status, "{arguments}: {ended:?}");
+    has_fields(&ended.json(), fields).context(arguments.to_owned())?;
+    Ok(ended.json())
+}
+
+fn grant(cluster: &Cluster, ttl: &str) -> Result<String> {
+    let id = kv(cluster, 0, &format!("lease grant --ttl {ttl}"))?.text().trim_end().to_owned();
+    ensure!(id.len() == 16 && id.bytes().all(|digit| digit.is_ascii_hexdigit()), "{id:?}");
+    Ok(id)
+}
+
+#[test]
+fn get_and_scan_read_past_revisions_until_they_are_compacted() -> Result<()> {
+    let cluster = bootstrapped(3)?;
+    check(
+        &cluster,
+        r"
+        put a/1 old => 0 OK$
+        put a/2 two => 0 OK$
+        put a/1 new => 0 OK$
+        put b three => 0 OK$
+        get a/1 --revision 3 => 0 old$
+        get a/2 --revision 2 => 1
+        scan a/ --revision 2 => 0 a/1^old$
+        scan --keys-only => 0 a/1$a/2$b$
+        scan a/ --count --limit 1 => 0 2$
+        scan nothing --count => 0 0$
+        delete a/ --prefix => 0 OK deleted=2$
+        delete a/ --prefix => 0 OK deleted=0$
+        scan --count --revision 5 => 0 3$
+        compact 4 => 0 OK$
+        ",
+    )?;
+    let pair = json!({ "key": "a/1", "value": "new", "create_revision": 2, "mod_revision": 4, "version": 2 });
+    let get = expect(&cluster, "get|a/1|--revision|4", 0, &pair)?;
+    has_fields(&get, &json!({ "revision": 6, "lease": null }))?;
+    ensure!(get["index"].as_u64() > Some(6), "{get}");
+    expect(&cluster, "scan|a/1|--revision|4", 0, &pair)?;
+    expect(&cluster, "get|b|--stale", 0, &json!({ "mod_revision": 5 }))?;
+    ensure!(expect(&cluster, "scan|--keys-only", 0, &json!({ "key": "b" }))?.get("value").is_none());
+    expect(&cluster, "scan|--count", 0, &json!({ "count": 1 }))?;
+    for command in ["get|b|--revision", "scan|--revision", "compact"] {
+        expect(&cluster, &format!("{command}|3"), 4, &json!({ "error": "compacted", "oldest_revision": 4 }))?;
+        expect(&cluster, &format!("{command}|7"), 4, &json!({ "error": "future_revision", "revision": 6 }))?;
+    }
+    expect(&cluster, "watch|b|--from|3", 4, &json!({ "error": "compacted", "oldest_revision": 4 }))?;
+    expect(&cluster, "history", 0, &json!({ "oldest_revision": 4, "max_bytes": 64 << 20 }))?;
+    expect(&cluster, "history|--max-bytes|2000000", 0, &json!({ "max_bytes": 2_000_000 }))?;
+    expect(&cluster, "delete||--prefix", 0, &json!({ "deleted": 1 }))?;
+    Ok(())
+}
+
+#[test]
+fn txn_runs_one_branch_at_one_revision_and_only_once() -> Result<()> {
+    let cluster = bootstrapped(3)?;
+    let claim =
+        "txn|--if|version('a b') = 0|--then|put 'a b' \"x y\"|--then|put c 1|--else|get 'a b'|--else|get z";
+    let once = format!("--client-id|shop|--seq|1|{claim}");
+    let puts = json!({ "succeeded": true, "revision": 2, "results": [{ "type": "put" }, { "type": "put" }] });
+    has_fields(&expect(&cluster, &once, 0, &puts)?, &json!({ "cached": false }))?;
+    has_fields(&expect(&cluster, &once, 0, &puts)?, &json!({ "cached": true }))?;
+    let failed = expect(&cluster, claim, 1, &json!({ "succeeded": false, "revision": 2 }))?;
+    has_fields(&failed["results"][0], &json!({ "found": true, "value": "x y", "mod_revision": 2 }))?;
+    has_fields(&failed["results"][1], &json!({ "found": false }))?;
+
+    let swap =
+        "txn|--if|value(c) < 2|--if|create(c) > 1|--if|mod(c) != 0|--then|get c|--then|delete c|--then|get c";
+    let text = kv_client(&cluster, 1, &swap.split('|').collect::<Vec<_>>())?;
+    ensure!((text.status, text.text()) == (0, "OK\nget\tc\t1\ndelete\t1\nget\n"), "{text:?}");
+    expect(&cluster, "--hex|txn|--if|value(612062) = 'x y'", 0, &json!({ "succeeded": true }))?;
+    Ok(())
+}
+
+#[test]
+fn retried_txn_whose_history_is_gone_reports_that_it_was_applied() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let once = "--client-id|shop|--seq|1|txn|--then|get k|--then|put k 2";
+    for arguments in ["put|k|1", once, "put|k|3", "put|k|4", "compact|5"] {
+        expect(&cluster, arguments, 0, &json!({}))?;
+    }
+    expect(&cluster, once, 3, &json!({ "error": "results_lost", "succeeded": true, "revision": 3 }))?;
+    Ok(())
+}
+
+#[test]
+fn each_bad_input_gets_a_specific_error_and_changes_nothing() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let too_many = format!("txn{}", (0..129).map(|key| format!("|--then|put {key} v")).collect::<String>());
+    let large = |key| format!("|--then|put {key} {}", "v".repeat(100_000));
+    let too_large = format!("txn{}", (0..16).map(large).collect::<String>());
+    for (arguments, status, error, words) in [
+        ("put|k|v|--lease|00000000000000ff", 4, "lease_not_found", "00000000000000ff"),
+        ("put|k|v|--lease|0000000000000000", 2, "usage", "16 hexadecimal digits"),
+        ("lease|ttl|xyz", 2, "usage", "16 hexadecimal digits"),
+        ("put|k|v|--ttl|10", 2, "usage", "such as 500ms"),
+        ("put|k|v|--ttl|499ms", 4, "ttl_out_of_range", "500 ms"),
+        ("lease|grant|--ttl|9000000001s", 4, "ttl_out_of_range", "500 ms"),
+        ("lock|job|--ttl|0s|--|true", 4, "ttl_out_of_range", "the command was not run"),
+        ("lock||--|true", 2, "invalid", "name"),
+        ("put||v|--ttl|1h", 2, "empty_key", "key"),
+        ("watch|", 2, "empty_key", "key"),
+        ("txn|--then|put a 1|--then|put '' 2", 2, "empty_key", "key"),
+        ("txn|--then|put a 1|--then|put a 2", 4, "duplicate_key", "twice"),
+        ("txn|--then|put b 1|--else|put a 1|--else|delete a", 4, "duplicate_key", "twice"),
+        (&too_many, 4, "too_many_operations", "128"),
+        (&too_large, 4, "too_large", "too large"),
+        ("txn|--if|version(a) >= 1|--then|put a 1", 2, "usage", "--if 'version(a) >= 1': the operator"),
+        ("txn|--then|put a 1|--else|put a", 2, "usage", "--else 'put a': put takes"),
+    ] {
+        let ended = kv_json(&cluster, arguments)?;
+        let is_specific = ended.json()["error"] == error && ended.stderr.contains(words);
+        ensure!(ended.status == status && is_specific, "{arguments:.80}: {}: {}", ended.status, ended.text());
+        ensure!(ended.stderr.lines().count() == 1, "{ended:?}");
+    }
+    expect(&cluster, "scan|--count", 0, &json!({ "count": 0, "revision": 1 }))?;
+    check(&cluster, "lease list => 0")
+}
+
+#[test]
+fn lease_with_keys_outside_the_permissions_cannot_be_revoked() -> Result<()> {
+    let (cluster, files) = secured(1)?;
+    let as_user = |user: &str, words: &str| {
+        let mut command = kv_command(&cluster, 0, &words.split(' ').collect::<Vec<_>>());
+        command.arg("--tls").arg(files.path().join(format!("certs/{user}.pem")));
+        run(command, b"")
+    };
+    let put = as_user("boss", "--json put secret v --ttl 1h")?.json();
+    let lease = put["lease"].as_str().context("no lease")?;
+    for words in [format!("--json lease revoke {lease}"), format!("--json put app/k v --lease {lease}")] {
+        let ended = as_user("writer", &words)?;
+        ensure!(ended.status == 4 && ended.json()["error"] == "forbidden", "{ended:?}");
+    }
+    ensure!(as_user("boss", "scan")?.text() == "secret\tv\n");
+    Ok(())
+}
+
+#[test]
+fn lease_commands_grant_inspect_renew_and_revoke() -> Result<()> {
+    let cluster = bootstrapped(3)?;
+    let id = grant(&cluster, "5m")?;
+    let script = r"
+        put k v --lease ID => 0 OK$
+        lease list => 0 ID$
+        lease keep-alive ID --once => 0 OK ttl_ms=300000$
+    ";
+    check(&cluster, &script.replace("ID", &id))?;
+    expect(&cluster, "get|k", 0, &json!({ "lease": id }))?;
+    let info = expect(&cluster, &format!("lease|ttl|{id}"), 0, &json!({ "lease": id, "ttl_ms": 300_000 }))?;
+    ensure!(info["remaining_ms"].as_u64() > Some(200_000), "{info}");
+    check(&cluster, &format!("lease revoke {id} => 0 OK$\nget k => 1\nlease list => 0"))?;
+    for command in ["ttl", "revoke", "keep-alive", "keep-alive|--once"] {
+        expect(&cluster, &format!("lease|{command}|{id}"), 1, &json!({ "error": "lease_not_found" }))?;
+    }
+    let once = "--client-id|shop|--seq|1|lease|grant|--ttl|1h";
+    let first = expect(&cluster, once, 0, &json!({}))?;
+    expect(&cluster, once, 0, &json!({ "lease": first["lease"], "cached": true }))?;
+    Ok(())
+}
+
+#[test]
+fn keep_alive_outlasts_an_expiring_key_and_exits_when_its_lease_is_revoked() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let id = grant(&cluster, "5s")?;
+    let mut keeper = Background::kv(&cluster, 0, &format!("lease keep-alive {id}"))?;
+    keeper.expect("OK ttl_ms=5000")?;
+    check(&cluster, &format!("put kept v --lease {id} => 0 OK$"))?;
+    check(&cluster, "put short v --ttl 6s => 0 OK$")?;
+    check(&cluster, "watch short --from 4 --count 1 => 0 4^delete^short$")?;
+    check(&cluster, "scan => 0 kept^v$")?;
+    check(&cluster, &format!("lease revoke {id} => 0 OK$"))?;
+    ensure!(keeper.expect_exit(1)?.contains(&id));
+    Ok(())
+}
+
+#[test]
+fn repeated_put_with_ttl_is_applied_once_and_leaves_one_lease() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let once = "--client-id|shop|--seq|1|put|k|v|--ttl|1h";
+    let first = expect(&cluster, once, 0, &json!({ "cached": false, "revision": 2 }))?;
+    let again = json!({ "cached": true, "revision": 2, "lease": first["lease"] });
+    expect(&cluster, once, 0, &again)?;
+    expect(&cluster, "--client-id|shop|--seq|1|put|k|other|--ttl|1h", 4, &json!({ "error": "seq_reused" }))?;
+    expect(&cluster, "lease|list", 0, &json!({ "lease": first["lease"] }))?;
+    expect(
+        &cluster,
+        &format!("lease|revoke|{}", first["lease"].as_str().context("no lease")?),
+        0,
+        &json!({}),
+    )?;
+    expect(&cluster, once, 0, &again)?;
+    check(&cluster, "lease list => 0")?;
+    check(&cluster, "get k => 1")
+}
+
+#[test]
+fn watch_prints_each_event_as_text_or_json() -> Result<()> {
+    let cluster = bootstrapped(3)?;
+    let mut watch = Background::kv(&cluster, 1, "--json watch a/ --prefix --from 2 --count 3")?;
+    for (words, expected) in [
+        ("put a/1 x", json!({ "type": "put", "key": "a/1", "value": "x", "revision": 2, "version": 1 })),
+        ("put a/1 y", json!({ "type": "put", "value": "y", "previous": "x", "revision": 3, "version": 2 })),
+        ("delete a/1", json!({ "type": "delete", "key": "a/1", "previous": "y", "revision": 4 })),
+    ] {
+        kv(&cluster, 0, words)?;
+        // Each line must arrive before the next write, which shows that the output is flushed.
+        let event: Value = serde_json::from_str(&watch.line()?)?;
+        has_fields(&event, &expected)?;
+        ensure!(event.get("previous").is_some() == expected.get("previous").is_some(), "{event}");
+    }
+    watch.expect_exit(0)?;
+    check(&cluster, "watch a/1 --from 3 --count 2 => 0 3^put^a/1^y$4^delete^a/1$")
+}
+
+#[test]
+fn watch_misses_nothing_while_its_node_and_then_all_nodes_are_killed() -> Result<()> {
+    let (mut cluster, leader) = running(3)?;
+    let mut watch = Background::kv(&cluster, leader, "watch k --from 2 --count 3")?;
+    let client = cluster.client()?;
+    client.put("k", "before")?;
+    watch.expect("2\tput\tk\tbefore")?;
+    for node in [leader, (leader + 1) % 3, (leader + 2) % 3] {
+        cluster.signal(node, Signal::KILL)?;
+        cluster.wait_for_exit(node)?;
+        if node == leader {
+            client.put("k", "after one")?;
+            watch.expect("3\tput\tk\tafter one")?;
+        }
+    }
+    (0..3).try_for_each(|node| cluster.start(node))?;
+    eventually("a leader", || client.get("k").ok())?;
+    client.put("k", "after all")?;
+    watch.expect("4\tput\tk\tafter all")?;
+    watch.expect_exit(0).map(drop)
+}

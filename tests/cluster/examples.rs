@@ -1,0 +1,63 @@
+//! Runs the programs in `examples/` against a real cluster. They are included as modules, because `cargo test
+//! --test cluster` does not build examples.
+
+#[expect(dead_code, reason = "the test calls `run` instead of `main`")]
+#[path = "../../examples/lock.rs"]
+mod lock;
+#[expect(dead_code, reason = "the test calls `run` instead of `main`")]
+#[path = "../../examples/transfer.rs"]
+mod transfer;
+#[expect(dead_code, reason = "the test calls `run` instead of `main`")]
+#[path = "../../examples/watch.rs"]
+mod watch;
+
+use std::error::Error;
+use std::io::{self, BufRead, BufReader};
+use std::thread;
+
+use anyhow::Result;
+use kvstore::client::Client;
+use testkit::setup::bootstrapped;
+
+/// Runs four instances of an example at the same time.
+fn run_four(client: &Client, run: fn(&Client) -> Result<(), Box<dyn Error>>) {
+    thread::scope(|scope| (0..4).for_each(|_| _ = scope.spawn(|| run(client).unwrap())));
+}
+
+#[test]
+fn lock_example_loses_no_increment() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    run_four(&client, lock::run);
+    assert_eq!(client.get("counter")?.value.unwrap(), "4");
+    Ok(())
+}
+
+#[test]
+fn transfer_example_moves_each_amount_once() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    run_four(&client, transfer::run);
+    assert_eq!(client.get("accounts/alice")?.value.unwrap(), "60");
+    assert_eq!(client.get("accounts/bob")?.value.unwrap(), "140");
+    Ok(())
+}
+
+#[test]
+fn watch_example_prints_the_settings_and_then_their_changes() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let (client, watching) = (cluster.client()?, cluster.client()?);
+    client.put("config/colour", "blue")?;
+    let (reader, mut writer) = io::pipe()?;
+    let example = thread::spawn(move || watch::run(&watching, &mut writer).unwrap());
+    let mut lines = BufReader::new(reader).lines();
+    assert_eq!(lines.next().transpose()?.as_deref(), Some("config/colour = blue"));
+
+    client.put("config/size", "3")?;
+    client.put("other", "ignored")?;
+    client.delete("config/colour")?;
+    client.put("config/stop", "")?;
+    assert_eq!(lines.collect::<io::Result<Vec<_>>>()?, ["config/size = 3", "config/colour was deleted"]);
+    example.join().unwrap();
+    Ok(())
+}

@@ -1,0 +1,273 @@
+//! Tests `kv_client lock` and `elect`: mutual exclusion, and the supervision of the command.
+
+use std::fs;
+use std::process::Command;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::{Cluster, TIMEOUT, has_ended};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use testkit::is_installed;
+use testkit::setup::{bootstrapped, eventually, kv, run, running, stop};
+
+use crate::background::{Background, kv_command};
+
+/// A script that survives SIGTERM, and has a child that ignores it. It prints the child's process id.
+const STUBBORN: &str =
+    "(trap '' TERM; exec sleep 100) & trap 'echo TERM' TERM; echo $!; until wait; do :; done";
+
+/// Returns the command that runs a shell script under the lock `job`.
+fn locked(cluster: &Cluster, node: usize, ttl: &str, script: &str) -> Command {
+    kv_command(cluster, node, &["lock", "job", "--ttl", ttl, "--", "sh", "-c", script])
+}
+
+fn pid_from(line: &str) -> Result<Pid> {
+    Pid::from_raw(line.trim().parse()?).context("not a process id")
+}
+
+/// Starts [`STUBBORN`] under the lock. Returns `kv_client` and the script's child.
+fn stubborn_holder(cluster: &Cluster, ttl: &str) -> Result<(Background, Pid)> {
+    let holder = Background::start(locked(cluster, 0, ttl, STUBBORN))?;
+    let child = pid_from(&holder.line()?)?;
+    let name = format!("/proc/{}/comm", child.as_raw_nonzero());
+    eventually("the child ignores SIGTERM", || (fs::read_to_string(&name).ok()? == "sleep\n").then_some(()))?;
+    Ok((holder, child))
+}
+
+fn wait_for_contenders(cluster: &Cluster, count: usize) -> Result<()> {
+    let has_count =
+        || kv(cluster, 0, "scan job/ --count").is_ok_and(|scan| scan.text() == format!("{count}\n"));
+    eventually(&format!("{count} contenders"), || has_count().then_some(()))
+}
+
+/// Checks that `child` has exited by the time that the next contender gets the lock.
+fn expect_end_before_next_holder(cluster: &Cluster, child: Pid) -> Result<()> {
+    let _lock = cluster.client()?.lock("job", TIMEOUT)?;
+    ensure!(has_ended(child, Duration::ZERO)?, "the command still runs although another client has the lock");
+    Ok(())
+}
+
+#[test]
+fn lock_passes_on_the_token_the_streams_and_the_exit_status() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let ended =
+        run(locked(&cluster, 0, "1h", "cat; echo $KVSTORE_LOCK_TOKEN; echo oops >&2; exit 42"), b"in ")?;
+    ensure!((ended.status, ended.text(), ended.stderr.as_str()) == (42, "in 2\n", "oops\n"), "{ended:?}");
+    // With a TTL of an hour, each of these gets the lock only if the previous one has released it.
+    ensure!(run(locked(&cluster, 0, "1h", "kill -9 $$"), b"")?.status == 137);
+    for (program, status) in [("no-such-program", 127), ("/dev/null", 126)] {
+        let ended = run(kv_command(&cluster, 0, &["lock", "job", "--ttl", "1h", "--", program]), b"")?;
+        ensure!(ended.status == status && ended.stderr.contains(program), "{ended:?}");
+    }
+    ensure!(kv(&cluster, 0, "lease list")?.stdout.is_empty());
+    Ok(())
+}
+
+#[test]
+fn lock_serves_waiters_in_order_and_an_interrupted_waiter_leaves_the_queue() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let mut contenders = Vec::new();
+    for count in 1..=3 {
+        contenders.push(Background::start(locked(&cluster, 0, "1h", "echo $KVSTORE_LOCK_TOKEN; read line"))?);
+        wait_for_contenders(&cluster, count)?;
+    }
+    contenders[0].expect("2")?;
+    let held =
+        run(kv_command(&cluster, 0, &["--json", "lock", "job", "--no-wait", "--", "echo", "ran"]), b"")?;
+    ensure!(held.status == 1 && held.json()["error"] == "lock_held", "{held:?}");
+    contenders[1].signal(Signal::INT)?;
+    contenders[1].expect_exit(130)?;
+    ensure!(contenders[1].line().is_err(), "the interrupted waiter ran its command");
+    wait_for_contenders(&cluster, 2)?;
+    contenders[0].write("\n")?;
+    contenders[0].expect_exit(0)?;
+    contenders[2].expect("4")
+}
+
+#[test]
+fn waiter_whose_lease_ended_joins_the_queue_again() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    let lock = client.lock("job", TIMEOUT)?;
+    let mut waiter = Background::start(locked(&cluster, 0, "1h", "echo $KVSTORE_LOCK_TOKEN"))?;
+    wait_for_contenders(&cluster, 2)?;
+    let lease = client.leases()?.value.into_iter().find(|id| *id != lock.lease()).context("no lease")?;
+    let revoked = client.revoke_lease(lease)?.revision;
+    lock.release()?;
+    ensure!(waiter.line()?.parse::<u64>()? > revoked.0, "the command ran with the token of a deleted key");
+    ensure!(waiter.expect_exit(0)?.contains("joining the queue again"));
+    Ok(())
+}
+
+#[test]
+fn signals_reach_the_locked_command() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let script = "for name in HUP INT QUIT USR1 USR2; do trap \"echo $name\" $name; done; trap 'exit 7' TERM; \
+                  echo ready; while :; do read line; done";
+    // `env` undoes any signals that the test runner ignores.
+    let (lock, mut command) = (locked(&cluster, 0, "1h", script), Command::new("env"));
+    command.arg("--default-signal").arg(lock.get_program()).args(lock.get_args());
+    let mut holder = Background::start(command)?;
+    holder.expect("ready")?;
+    let signals = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::USR1, Signal::USR2];
+    for (signal, name) in signals.into_iter().zip(["HUP", "INT", "QUIT", "USR1", "USR2"]) {
+        holder.signal(signal)?;
+        holder.write("\n")?; // a shell that gets the signal just before `read` runs its trap only afterwards
+        holder.expect(name)?;
+    }
+    holder.signal(Signal::TERM)?;
+    _ = holder.write("\n");
+    holder.expect_exit(7)?;
+    wait_for_contenders(&cluster, 0)
+}
+
+#[test]
+fn background_process_of_the_command_is_ended_before_the_lock_is_released() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let holder = Background::start(locked(&cluster, 0, "5s", "trap '' TERM; sleep 100 & echo $!"))?;
+    expect_end_before_next_holder(&cluster, pid_from(&holder.line()?)?)
+}
+
+#[test]
+fn command_is_terminated_and_then_killed_if_the_lease_cannot_be_renewed() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let (mut holder, child) = stubborn_holder(&cluster, "5s")?;
+    stop(&cluster, 0)?;
+    holder.expect("TERM")?;
+    ensure!(holder.expect_exit(3)?.contains("could not be renewed"));
+    ensure!(has_ended(child, Duration::ZERO)?, "the command's child still runs");
+    Ok(())
+}
+
+#[test]
+fn command_is_ended_if_the_key_of_its_lock_is_deleted() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let mut holder = Background::start(locked(&cluster, 0, "1h", "echo ready; sleep 100"))?;
+    holder.expect("ready")?;
+    kv(&cluster, 0, "delete job/ --prefix")?;
+    ensure!(holder.expect_exit(3)?.contains("its key was deleted"));
+    Ok(())
+}
+
+#[test]
+fn watchdog_ends_the_command_if_kv_client_is_killed() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let (holder, child) = stubborn_holder(&cluster, "5s")?;
+    kill_process_group(holder.pid(), Signal::KILL)?;
+    holder.expect("TERM")?;
+    expect_end_before_next_holder(&cluster, child)
+}
+
+#[test]
+fn watchdog_ends_the_command_if_kv_client_is_stopped() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let (mut holder, child) = stubborn_holder(&cluster, "5s")?;
+    kill_process_group(holder.pid(), Signal::STOP)?;
+    expect_end_before_next_holder(&cluster, child)?;
+    holder.expect("TERM")?;
+    holder.signal(Signal::CONT)?;
+    holder.expect_exit(3).map(drop)
+}
+
+#[test]
+fn command_is_ended_if_its_watchdog_is_killed() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let mut holder = Background::start(locked(&cluster, 0, "1h", "echo $$; sleep 100"))?;
+    let arguments = format!("lock-watchdog\0{}\0", holder.line()?);
+    let is_watchdog = |process: &fs::DirEntry| {
+        fs::read(process.path().join("cmdline")).is_ok_and(|line| line == arguments.as_bytes())
+    };
+    let watchdog = eventually("a watchdog", || fs::read_dir("/proc").ok()?.flatten().find(is_watchdog))?;
+    kill_process(pid_from(&watchdog.file_name().to_string_lossy())?, Signal::KILL)?;
+    ensure!(holder.expect_exit(3)?.contains("watchdog"));
+    Ok(())
+}
+
+#[test]
+fn counter_under_the_lock_loses_no_increment_while_the_leader_is_killed() -> Result<()> {
+    let (mut cluster, leader) = running(3)?;
+    let counter = cluster.directory().join("counter");
+    fs::write(&counter, "0")?;
+    let script = format!("n=$(cat {0}); sleep 0.01; echo $((n + 1)) >{0}", counter.display());
+    let count = || fs::read_to_string(&counter).ok()?.trim().parse::<u32>().ok();
+    thread::scope(|scope| {
+        let start_worker = |_| {
+            let runs: Vec<Command> =
+                (0..8).map(|_| locked(&cluster, (leader + 1) % 3, "20s", &script)).collect();
+            scope.spawn(|| {
+                runs.into_iter().try_for_each(|command| {
+                    let ended = run(command, b"")?;
+                    ensure!(ended.status == 0, "{ended:?}");
+                    Ok(())
+                })
+            })
+        };
+        let workers = [(); 3].map(start_worker);
+        eventually("some increments", || count().filter(|count| *count >= 4))?;
+        cluster.signal(leader, Signal::KILL)?;
+        workers.into_iter().try_for_each(|worker| worker.join().expect("a worker does not panic"))
+    })?;
+    cluster.wait_for_exit(leader)?;
+    ensure!(count() == Some(24), "{:?} of 24 increments", count());
+    Ok(())
+}
+
+#[test]
+fn observer_prints_the_value_of_each_elected_leader() -> Result<()> {
+    let cluster = bootstrapped(3)?;
+    let observer = Background::kv(&cluster, 1, "elect job --observe")?;
+    let mut first = Background::kv(&cluster, 0, "elect job alice --ttl 1h -- head -n 1")?;
+    observer.expect("alice")?;
+    let _second = Background::kv(&cluster, 2, "elect job bob --ttl 1h -- head -n 1")?;
+    wait_for_contenders(&cluster, 2)?;
+    first.write("\n")?;
+    first.expect_exit(0)?;
+    observer.expect("bob")?;
+    let leader = Background::kv(&cluster, 1, "--json elect job --observe")?.line()?;
+    let leader: serde_json::Value = serde_json::from_str(&leader)?;
+    ensure!(leader["value"] == "bob" && leader["token"] == 3, "{leader}");
+    Ok(())
+}
+
+/// An interactive shell on a pseudo-terminal.
+struct Shell(Background);
+
+impl Shell {
+    /// Types `input`, and waits for a line of output that contains `expected`.
+    fn enter(&mut self, input: &str, expected: &str) -> Result<()> {
+        self.0.write(input)?;
+        let mut lines = Vec::new();
+        while !lines.last().is_some_and(|line: &String| line.contains(expected)) {
+            lines.push(self.0.line().with_context(|| format!("no {expected:?} after {input:?}: {lines:?}"))?);
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn locked_command_can_use_the_terminal_and_job_control() -> Result<()> {
+    if !is_installed("script") {
+        return Ok(());
+    }
+    let cluster = bootstrapped(1)?;
+    let lock = format!("{} --port {} lock job --ttl 1h --", env!("CARGO_BIN_EXE_kv_client"), cluster.port(0));
+    let mut terminal = Command::new("env");
+    terminal.args(["--default-signal", "SHELL=/bin/sh", "HISTFILE=", "TERM=dumb", "script", "--quiet"]);
+    terminal.args(["--command", "exec bash --norc --noediting -b -i", "/dev/null"]).env("LOCK", lock);
+    let mut shell = Shell(Background::start(terminal)?);
+    // The terminal echoes what is typed, so each expected text is one that only a command can produce.
+    shell.enter("$LOCK sh -c 'echo $((6 * 7)); exec tr a-z A-Z'\n", "42")?;
+    shell.enter("first\n", "FIRST")?;
+    shell.enter("\x1a", "Stopped")?;
+    shell.enter("fg; echo status=$?\n", "exec tr")?;
+    shell.enter("second\n", "SECOND")?;
+    shell.enter("\x03", "status=130")?;
+    // In a pipeline, the command gets the terminal only when it reads from it.
+    shell.enter("$LOCK sh -c 'echo $((6 * 8)); head -n 1' | stdbuf -oL tr a-z A-Z\n", "48")?;
+    shell.enter("third\n", "THIRD")?;
+    // A script has no job control, so it relies on `kv_client` to give the terminal back.
+    shell.enter("sh -c '$LOCK true; echo $((6 * 9)); head -n 1 | tr a-z A-Z'\n", "54")?;
+    shell.enter("fourth\n", "FOURTH")?;
+    wait_for_contenders(&cluster, 0)
+}

@@ -1,0 +1,394 @@
+//! Tests that leases end neither early nor never, through elections, pauses, outages and full logs.
+
+use kvstore::types::LeaseId;
+use kvstore::wire::client::{LeaseInfo, Put, StoreError, Txn};
+
+use super::*;
+
+const LEASE: LeaseId = LeaseId(7);
+/// The id of the requests that `World::exchange` sends.
+const CALL: u64 = 1 << 40;
+
+fn renew(id: LeaseId) -> RequestBody {
+    RequestBody::RenewLease { id }
+}
+
+fn renewed(ttl_ms: u64) -> ResponseBody {
+    ResponseBody::LeaseRenewed { ttl_ms }
+}
+
+fn store_error(error: StoreError) -> ResponseBody {
+    ResponseBody::Error(RequestError::Store(error))
+}
+
+fn attach(id: LeaseId, keys: impl IntoIterator<Item = String>) -> Operation {
+    Operation::Txn(
+        keys.into_iter().fold(Txn::default(), |txn, key| txn.then(Put::new(key, "").with_lease(id))),
+    )
+}
+
+impl World {
+    /// Returns a cluster of `count` nodes with the lease `LEASE`, which was just granted and has one key.
+    fn leased(count: usize, ttl_ms: u64) -> Self {
+        let mut world = Self::bootstrapped(count);
+        world.grant_with_key(ttl_ms);
+        world
+    }
+
+    fn grant_with_key(&mut self, ttl_ms: u64) {
+        let granted = self.commit(Operation::GrantLease { id: LEASE, ttl_ms });
+        assert_eq!(granted, Outcome::LeaseGranted { id: LEASE, ttl_ms });
+        assert!(matches!(self.commit(attach(LEASE, ["app/key".to_owned()])), Outcome::Txn(_)));
+    }
+
+    /// Returns a write from a new ephemeral session.
+    fn new_write(&mut self, node: usize, operation: Operation) -> RequestBody {
+        let born = self.node(node).state().cluster_time();
+        let client = ClientId::Ephemeral { born, nonce: self.node(node).raft().log().last_index().0 << 20 };
+        RequestBody::Write(Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation })
+    }
+
+    /// Sends a request to `node` and returns the response, without advancing time.
+    fn exchange(&mut self, node: usize, body: RequestBody) -> ResponseBody {
+        self.ask(node, CALL, body);
+        self.settle();
+        self.response(CALL).expect("the request gets a response").1.body
+    }
+
+    fn commit(&mut self, operation: Operation) -> Outcome {
+        let leader = self.leader().expect("there is a leader");
+        let write = self.new_write(leader, operation);
+        match self.exchange(leader, write) {
+            ResponseBody::Written { outcome, .. } => outcome,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Returns whether every running node still has the key of `LEASE`.
+    fn has_leased_key(&mut self) -> bool {
+        self.running().into_iter().all(|node| self.node(node).state().get(b"app/key").is_some())
+    }
+
+    /// Advances time until the key of `LEASE` is gone, for at most `limit_ms`. Returns the time that passed.
+    fn time_to_expiry(&mut self, limit_ms: u64) -> u64 {
+        let expired = (1..=limit_ms).find(|_| {
+            self.pass(1);
+            !self.has_leased_key()
+        });
+        expired.expect("the lease expires")
+    }
+
+    /// Runs a turn of `node` that began `pause_ms` ago, and was paused before it read `body`.
+    fn ask_after_pause(&mut self, node: usize, pause_ms: u64, body: RequestBody) {
+        self.ask(node, CALL, body);
+        let (began, now) = (self.now, self.now + Duration::from_millis(pause_ms));
+        (self.now, self.network.sender) = (now, node);
+        self.nodes[node].as_mut().unwrap().process_ready(began, || now, &mut self.network).unwrap();
+        self.settle();
+    }
+
+    fn log_in_as(&mut self, user: &str) {
+        let identity = format!("kvstore://prod/user/{user}").parse().unwrap();
+        self.node(0).on_client_hello(CLIENT, Some(identity));
+    }
+}
+
+#[test]
+fn lease_expires_right_after_its_ttl_since_the_last_renewal() {
+    let mut world = World::leased(3, 500);
+    for _ in 0..5 {
+        world.pass(499);
+        assert_eq!(world.exchange(0, renew(LEASE)), renewed(500));
+    }
+    assert_eq!(world.time_to_expiry(600), 501);
+    assert_eq!(world.exchange(0, renew(LEASE)), store_error(StoreError::LeaseNotFound(LEASE)));
+}
+
+#[test]
+fn renewals_of_one_turn_share_an_entry() {
+    let mut world = World::leased(3, 500);
+    let before = world.node(0).raft().log().last_index();
+    (1..=100).for_each(|id| world.ask(0, id, renew(LeaseId(id.cast_signed()))));
+    world.settle();
+    assert_eq!(world.node(0).raft().log().last_index(), before.next());
+    for id in (1..=100).map(LeaseId) {
+        let expected = if id == LEASE { renewed(500) } else { store_error(StoreError::LeaseNotFound(id)) };
+        assert_eq!(world.response(id.0.cast_unsigned()).unwrap().1.body, expected);
+    }
+}
+
+#[test]
+fn leases_with_the_same_deadline_expire_together() {
+    let mut world = World::bootstrapped(3);
+    (0..300).for_each(|_| drop(world.commit(Operation::GrantLease { id: LeaseId::NONE, ttl_ms: 500 })));
+    world.pass(500);
+    assert_eq!(world.node(0).state().leases().len(), 300);
+    world.pass(2);
+    assert!(world.node(0).state().leases().is_empty());
+}
+
+#[test]
+fn pause_before_reading_a_renewal_does_not_shorten_the_lease() {
+    let mut world = World::leased(3, 500);
+    world.ask_after_pause(0, 100, renew(LEASE));
+    assert_eq!(world.response(CALL).unwrap().1.body, renewed(500));
+    assert_eq!(world.time_to_expiry(600), 501);
+}
+
+#[test]
+fn pause_before_reading_a_grant_does_not_shorten_the_lease() {
+    let mut world = World::bootstrapped(3);
+    let grant = world.new_write(0, Operation::GrantLease { id: LEASE, ttl_ms: 500 });
+    world.ask_after_pause(0, 100, grant);
+    world.response(CALL).unwrap();
+    world.commit(attach(LEASE, ["app/key".to_owned()]));
+    world.pass(100);
+    assert_eq!(world.time_to_expiry(600), 401);
+}
+
+#[test]
+fn renewal_that_waited_for_an_election_gets_the_full_ttl() {
+    let mut world = World::leased(3, 500);
+    world.pass(390);
+    world.kill(0);
+    (1..3).for_each(|node| world.ask(node, node as u64, renew(LEASE)));
+    let lived_ms = world.time_to_expiry(600);
+    assert!(lived_ms > 500, "{lived_ms} ms");
+    let leader = world.leader().unwrap();
+    assert_eq!(world.response(leader as u64).unwrap().1.body, renewed(500));
+}
+
+#[test]
+fn abandoned_lease_expires_although_the_leader_is_killed_every_second() {
+    for ttl_ms in [5_000, 60_000] {
+        let mut world = World::leased(3, ttl_ms);
+        let mut lived_ms = 0;
+        while world.node(world.leader().unwrap()).state().leases().contains(LEASE) {
+            assert!(lived_ms < ttl_ms * 5 / 4, "a lease of {ttl_ms} ms is alive after {lived_ms} ms");
+            let leader = world.leader().unwrap();
+            world.kill(leader);
+            world.pass(100);
+            world.restart(leader);
+            world.pass(900);
+            lived_ms += 1_000;
+        }
+        assert!(lived_ms > ttl_ms, "a lease of {ttl_ms} ms ended within {lived_ms} ms");
+    }
+}
+
+#[test]
+fn stable_leader_logs_one_timestamp_per_second_and_none_without_leases() {
+    let mut world = World::leased(1, 60_000);
+    let entries_in = |world: &mut World, millis| {
+        let before = world.node(0).raft().log().last_index();
+        world.pass(millis);
+        world.node(0).raft().log().last_index().0 - before.0
+    };
+    assert_eq!(entries_in(&mut world, 1_000), 10);
+    world.pass(11_000);
+    assert_eq!(entries_in(&mut world, 3_000), 3);
+    world.commit(Operation::RevokeLease { id: LEASE });
+    assert_eq!(entries_in(&mut world, 3_000), 0);
+}
+
+#[test]
+fn paused_leader_expires_no_lease_when_it_resumes() {
+    let mut world = World::leased(1, 500);
+    world.pass(200);
+    world.now += Duration::from_secs(60);
+    world.pass(100);
+    assert_eq!(world.exchange(0, renew(LEASE)), renewed(500));
+}
+
+#[test]
+fn leader_that_cannot_commit_expires_no_lease() {
+    let mut world = World::leased(3, 500);
+    // The followers respond to heartbeats, so the leader stays, but they receive no entries.
+    for _ in 0..5_000 {
+        world.now += Duration::from_millis(1);
+        (0..3).for_each(|node| world.turn(node));
+        world.network.queue.retain(|(.., message)| !matches!(message, Message::AppendEntries(_)));
+        world.deliver_all();
+    }
+    assert_eq!(world.leader(), Some(0));
+    world.pass(200);
+    assert_eq!(world.exchange(0, renew(LEASE)), renewed(500));
+}
+
+#[test]
+fn lease_keeps_its_remaining_time_through_a_restart_of_all_nodes() {
+    let mut world = World::leased(3, 2_000);
+    world.pass(1_000);
+    (0..3).for_each(|node| world.kill(node));
+    world.now += Duration::from_secs(3_600);
+    (0..3).for_each(|node| world.restart(node));
+    world.pass(600);
+    assert!(world.has_leased_key());
+    assert!(world.time_to_expiry(1_000) > 400);
+}
+
+/// etcd issues 15247 and 12528.
+#[test]
+fn deposed_leader_neither_expires_nor_renews_a_lease() {
+    let mut world = World::leased(3, 1_000);
+    let paused = world.nodes[0].take();
+    for _ in 0..10 {
+        world.pass(600);
+        assert_eq!(world.exchange(world.leader().unwrap(), renew(LEASE)), renewed(1_000));
+    }
+    world.nodes[0] = paused;
+    world.ask(0, 1, renew(LEASE));
+    let now = world.now;
+    world.network.sender = 0;
+    world.nodes[0].as_mut().unwrap().process_ready(now, || now, &mut world.network).unwrap();
+    world.pass(600);
+    assert_eq!(world.response(1).unwrap().1.body, ResponseBody::Error(RequestError::LeadershipLost));
+    assert!(world.has_leased_key());
+}
+
+/// etcd issue 13690.
+#[test]
+fn renewal_right_after_the_grant_finds_the_lease_through_any_node() {
+    let mut world = World::leased(3, 500);
+    let redirect = world.exchange(1, renew(LEASE));
+    assert!(matches!(redirect, ResponseBody::Error(RequestError::NotLeader { .. })), "{redirect:?}");
+    // The new leader gets the renewal before it has applied the grant.
+    let grant = world.new_write(0, Operation::GrantLease { id: LeaseId(8), ttl_ms: 900 });
+    world.ask(0, 1, grant);
+    while world.response(1).is_none() {
+        world.deliver_all();
+        (0..3).for_each(|node| world.turn(node));
+    }
+    world.network.queue.clear();
+    world.kill(0);
+    assert!(!world.node(1).state().leases().contains(LeaseId(8)));
+    (1..3).for_each(|node| world.ask(node, node as u64, renew(LeaseId(8))));
+    world.pass(60);
+    assert_eq!(world.response(world.leader().unwrap() as u64).unwrap().1.body, renewed(900));
+}
+
+/// etcd issues 20590 and 21389.
+#[test]
+fn renewal_that_races_with_expiry_succeeds_only_if_the_keys_stay() {
+    for is_expiry_first in [false, true] {
+        let mut world = World::leased(3, 500);
+        world.pass(500);
+        world.now += Duration::from_millis(1);
+        if is_expiry_first {
+            world.turn(0);
+        }
+        let response = world.exchange(0, renew(LEASE));
+        world.pass(100);
+        assert_eq!((response == renewed(500), world.has_leased_key()), (!is_expiry_first, !is_expiry_first));
+    }
+}
+
+/// etcd issue 10686.
+#[test]
+fn expiry_that_was_lost_with_the_quorum_is_proposed_again() {
+    let mut world = World::leased(3, 500);
+    world.pass(499);
+    world.cut_off.extend(0..3);
+    world.pass(2_000);
+    assert!(world.has_leased_key());
+    world.kill(0);
+    world.cut_off.clear();
+    world.time_to_expiry(1_000);
+}
+
+#[test]
+fn renewal_is_accepted_while_the_uncommitted_log_is_full() {
+    let mut world = World::leased(3, 500);
+    let large = "x".repeat(1 << 20);
+    (1..=20).for_each(|id| world.ask(0, id, put(id, "key", &large)));
+    assert_eq!(world.exchange(0, renew(LEASE)), renewed(500));
+    assert!(matches!(world.response(20).unwrap().1.body, ResponseBody::Error(RequestError::Busy(_))));
+}
+
+#[test]
+fn waiting_renewals_are_limited() {
+    let mut world = World::leased(3, 500);
+    (0..=1 << 16).for_each(|id| world.ask(0, id, renew(LEASE)));
+    world.settle();
+    assert!(matches!(world.response(1 << 16).unwrap().1.body, ResponseBody::Error(RequestError::Busy(_))));
+    assert_eq!(world.response((1 << 16) - 1).unwrap().1.body, renewed(500));
+    assert_eq!(world.exchange(0, renew(LEASE)), renewed(500));
+}
+
+#[test]
+fn renewals_outlast_deletes_on_a_full_disk_and_leases_outlast_renewals() {
+    let mut world = World::leased(1, 1_000);
+    world.free[0].set(0);
+    let is_no_space = |body: &ResponseBody| matches!(body, ResponseBody::Error(RequestError::NoSpace(_)));
+    let delete = || Operation::Delete { key: vec![7; 500].into() };
+    for _ in 0..10_000 {
+        let write = world.new_write(0, delete());
+        if is_no_space(&world.exchange(0, write)) {
+            break;
+        }
+        world.pass(10);
+        assert_eq!(world.exchange(0, renew(LEASE)), renewed(1_000));
+    }
+    let mut renewals = 0;
+    while !is_no_space(&world.exchange(0, renew(LEASE))) {
+        renewals += 1;
+        assert!(renewals < 10_000, "renewals would fill the disk");
+        world.pass(10);
+    }
+    assert!(renewals > 100, "only {renewals} renewals fit after the last delete");
+    world.pass(5_000);
+    assert!(world.has_leased_key(), "cluster time stands still while renewals are rejected");
+    world.free[0].set(1 << 30);
+    assert!(world.time_to_expiry(1_200) > 900);
+}
+
+#[test]
+fn lease_info_has_the_remaining_time_and_keys() {
+    let mut world = World::leased(3, 900);
+    world.pass(250);
+    let info = |keys| LeaseInfo { id: LEASE, ttl_ms: 900, remaining_ms: 650, keys };
+    for keys in [vec![], vec![Bytes::from("app/key")]] {
+        let request = RequestBody::LeaseInfo { id: LEASE, keys: !keys.is_empty() };
+        assert_eq!(world.exchange(0, request), ResponseBody::Lease(Some(info(keys))));
+    }
+    let unknown = RequestBody::LeaseInfo { id: LeaseId(8), keys: true };
+    assert_eq!(world.exchange(0, unknown), ResponseBody::Lease(None));
+    assert_eq!(world.exchange(2, RequestBody::ListLeases), ResponseBody::Leases(vec![LEASE]));
+}
+
+#[test]
+fn lease_with_keys_outside_the_permissions_cannot_be_used_revoked_or_listed() {
+    let mut world = World::leased(3, 900);
+    let (forbidden, list) =
+        (StoreError::LeaseForbidden(LEASE), RequestBody::LeaseInfo { id: LEASE, keys: true });
+    world.log_in_as("mallory?can=write:other/");
+    assert_eq!(world.commit(attach(LEASE, ["other/key".to_owned()])), Outcome::Failed(forbidden));
+    assert_eq!(world.exchange(0, list.clone()), store_error(forbidden));
+    world.log_in_as("bob?can=write:other/,read:app/");
+    assert_eq!(world.commit(Operation::RevokeLease { id: LEASE }), Outcome::Failed(forbidden));
+    assert!(matches!(world.exchange(0, list), ResponseBody::Lease(Some(_))));
+    world.pass(50);
+    assert!(world.has_leased_key(), "every node makes the same decision");
+    world.log_in_as("alice?can=write:app/");
+    assert_eq!(world.commit(Operation::RevokeLease { id: LEASE }), Outcome::Done);
+}
+
+/// Kubernetes issue 110210 needs the keys to go in one revision.
+#[test]
+fn lease_with_100_000_keys_expires_in_one_revision_over_many_turns() {
+    let mut world = World::leased(1, 500);
+    for batch in 0..800 {
+        world.commit(attach(LEASE, (0..125).map(|key| format!("app/{batch:03}/{key:03}"))));
+    }
+    world.pass(500);
+    world.now += Duration::from_millis(1);
+    let (before, mut turns) = (world.node(0).state().revision(), 0);
+    while world.node(0).state().key_count() > 0 {
+        assert_eq!(world.node(0).state().key_count(), 100_001, "no read sees a part of the expiry");
+        world.turn(0);
+        turns += 1;
+        assert!(turns < 10_000, "the lease does not expire");
+    }
+    assert!(turns > 5, "the expiry took only {turns} turns");
+    assert_eq!(world.node(0).state().revision(), before.next());
+}

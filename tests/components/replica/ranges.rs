@@ -1,0 +1,338 @@
+//! Tests ranges, transactions and compaction as a replica serves them: paged scans, and entries that take
+//! several turns to apply.
+
+use kvstore::types::Revision;
+
+use kvstore::wire::client::{
+    Compare, DeleteRange, KeyRange, OpResult, Put, Range, RangeResult, Relation, SortTarget, StoreError, Txn,
+    TxnResult,
+};
+
+use super::*;
+
+/// The number of keys in the tests of large deletes.
+const MANY: u64 = 40_000;
+
+/// Returns a write of `operation` in the same session as [`put`].
+pub(crate) fn write(sequence: u64, operation: Operation) -> RequestBody {
+    let RequestBody::Write(write) = put(sequence, "key", "") else { unreachable!() };
+    RequestBody::Write(Write { operation, ..write })
+}
+
+pub(crate) fn delete_prefix(prefix: &'static str) -> Operation {
+    Operation::Txn(Txn::default().then(DeleteRange::new(KeyRange::prefix(prefix))))
+}
+
+fn everything() -> Range {
+    Range::new(KeyRange::prefix(""))
+}
+
+fn linearizable(range: Range) -> RequestBody {
+    RequestBody::Range { range, stale: false }
+}
+
+fn count(stale: bool) -> RequestBody {
+    RequestBody::Range { range: Range { count_only: true, ..everything() }, stale }
+}
+
+fn page_of(response: Response) -> RangeResult {
+    match response.body {
+        ResponseBody::Range(page) => page,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Returns the request for the page that follows `page` in an ascending scan of all keys.
+fn page_after(page: &RangeResult, revision: Revision) -> RequestBody {
+    let mut range = Range { revision, ..everything() };
+    range.keys.start = [&page.pairs.last().unwrap().key[..], &[0]].concat().into();
+    linearizable(range)
+}
+
+fn is_compacted(response: &Response) -> bool {
+    matches!(response.body, ResponseBody::Error(RequestError::Store(StoreError::Compacted { .. })))
+}
+
+impl World {
+    /// Keeps only the newest revision from now on, so that the size of a snapshot depends only on the keys.
+    pub(crate) fn turn_off_history(&mut self) {
+        let client = ClientId::Named(ClientName::new(b"history").unwrap());
+        let operation = Operation::SetHistoryLimit { max_bytes: 0 };
+        let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
+        assert!(matches!(self.call(0, RequestBody::Write(write)).body, ResponseBody::Written { .. }));
+    }
+
+    /// Sends a request, runs all nodes until they are idle, and returns the response.
+    fn call(&mut self, node: usize, body: RequestBody) -> Response {
+        self.ask(node, 7_777, body);
+        self.settle();
+        self.response(7_777).expect("the request gets a response").1
+    }
+
+    /// Sends a request, and returns the response that `node` gives in a single turn.
+    fn call_in_one_turn(&mut self, node: usize, body: RequestBody) -> Response {
+        self.ask(node, 7_778, body);
+        self.turn(node);
+        self.response(7_778).expect("the request gets an immediate response").1
+    }
+
+    /// Sets four keys to values so large that each fills a page. Uses four sequence numbers from `sequence`.
+    fn put_pages(&mut self, sequence: u64, letter: &str) {
+        for (sequence, key) in (sequence..).zip(["a", "b", "c", "d"]) {
+            assert_eq!(self.call(0, put(sequence, key, &letter.repeat(700_000))).body, written(false));
+        }
+    }
+
+    /// Overwrites the keys of `put_pages` and drops all older revisions. Uses the sequence numbers 5 to 9.
+    fn overwrite_and_compact(&mut self) {
+        self.put_pages(5, "n");
+        let revision = self.node(0).state().revision();
+        assert_eq!(self.call(0, write(9, Operation::Compact { revision })).body, written(false));
+    }
+
+    /// Puts `MANY` keys, and returns the next unused sequence number.
+    fn put_many(&mut self) -> u64 {
+        for batch in 0..MANY / 100 {
+            let keys = (0..100).map(|number| format!("many/{:06}", batch * 100 + number));
+            let txn = keys.fold(Txn::default(), |txn, key| txn.then(Put::new(key, "")));
+            self.ask(0, batch, write(batch + 1, Operation::Txn(txn)));
+            if batch % 100 == 99 {
+                self.settle();
+            }
+        }
+        self.network.responses.clear();
+        assert_eq!(self.node(0).state().key_count() as u64, MANY);
+        MANY / 100 + 1
+    }
+
+    /// Runs turns until `node` is in the middle of applying an entry.
+    fn run_until_busy(&mut self, node: usize) {
+        for _ in 0..10 {
+            self.running().into_iter().for_each(|node| self.turn(node));
+            self.deliver_all();
+            if self.node(node).state().is_busy() {
+                return;
+            }
+        }
+        panic!("node {node} applied the entry in one turn");
+    }
+}
+
+#[test]
+fn read_only_transaction_is_served_by_any_node_without_a_log_entry() {
+    let mut world = World::bootstrapped(3);
+    let revision = world.call(0, put(1, "key", "value")).revision;
+    let last_index = world.node(0).raft().log().last_index();
+    let txn = Txn::default().when(Compare::value("key", Relation::Equal, "value")).then(everything());
+    for (node, stale) in [(0, false), (1, false), (2, true)] {
+        let response = world.call(node, RequestBody::Read { txn: txn.clone(), stale });
+        assert_eq!(response.revision, revision);
+        let ResponseBody::Txn(TxnResult { succeeded: true, results }) = response.body else { panic!() };
+        assert!(matches!(&results[..], [OpResult::Range(page)] if page.pairs[0].value == "value"));
+    }
+    assert_eq!(world.node(0).raft().log().last_index(), last_index);
+}
+
+#[test]
+fn transaction_with_a_put_is_rejected_as_a_read() {
+    let mut world = World::bootstrapped(1);
+    let txn = Txn::default().otherwise(Put::new("key", "value"));
+    let body = world.call(0, RequestBody::Read { txn, stale: false }).body;
+    assert!(matches!(body, ResponseBody::Error(RequestError::Malformed(_))), "{body:?}");
+}
+
+#[test]
+fn isolated_leader_serves_only_stale_ranges_and_transactions() {
+    let mut world = World::bootstrapped(3);
+    world.cut_off.insert(0);
+    let read = |stale| RequestBody::Read { txn: Txn::default().then(everything()), stale };
+    let requests = [count(true), read(true), count(false), read(false), RequestBody::History];
+    (0..).zip(requests).for_each(|(id, body)| world.ask(0, id, body));
+    world.pass(5);
+    let served: Vec<u64> = world.network.responses.iter().map(|(_, response)| response.id).collect();
+    assert_eq!(served, [0, 1]);
+}
+
+/// Scenario: kine 60bd963.
+#[test]
+fn read_of_the_past_carries_the_current_revision() {
+    let mut world = World::bootstrapped(1);
+    let past = world.call(0, put(1, "key", "old")).revision;
+    let current = world.call(0, put(2, "key", "new")).revision;
+    let response = world.call(0, linearizable(Range { revision: past, ..everything() }));
+    assert_eq!(response.revision, current);
+    assert_eq!(page_of(response).pairs[0].value, "old");
+
+    let future = Range { revision: Revision(current.0 + 1), ..everything() };
+    let expected = RequestError::Store(StoreError::FutureRevision { current });
+    assert_eq!(world.call(0, linearizable(future)).body, ResponseBody::Error(expected));
+}
+
+/// Scenario: Xline#848.
+#[test]
+fn concurrent_writes_each_get_their_own_revision() {
+    let mut world = World::bootstrapped(3);
+    (1..=6).for_each(|id| world.ask(0, id, put(id, "key", "value")));
+    world.settle();
+    let revisions: Vec<u64> = (1..=6).map(|id| world.response(id).unwrap().1.revision.0).collect();
+    assert_eq!(revisions, [2, 3, 4, 5, 6, 7]);
+}
+
+#[test]
+fn transaction_retried_after_failover_gets_the_first_results() {
+    let mut world = World::bootstrapped(3);
+    world.call(0, put(1, "key", "old"));
+    let txn = write(2, Operation::Txn(Txn::default().then(everything()).then(Put::new("key", "new"))));
+    let first = world.call(0, txn.clone());
+    let ResponseBody::Written { outcome: outcome @ Outcome::Txn(_), cached: false } = first.body else {
+        panic!()
+    };
+    world.call(0, put(3, "key", "newest"));
+    world.kill(0);
+    world.pass(30);
+    let leader = world.leader().expect("a survivor leads");
+    let again = world.call(leader, txn);
+    assert_eq!(
+        (again.body, again.revision),
+        (ResponseBody::Written { outcome, cached: true }, first.revision)
+    );
+}
+
+#[test]
+fn history_reports_compaction_and_its_limit_on_every_node() {
+    let mut world = World::bootstrapped(3);
+    world.call(0, put(1, "key", "old"));
+    let revision = world.call(0, put(2, "key", "new")).revision;
+    world.call(0, write(3, Operation::Compact { revision }));
+    world.call(0, write(4, Operation::SetHistoryLimit { max_bytes: 5 << 20 }));
+    for node in 0..3 {
+        let ResponseBody::History(history) = world.call(node, RequestBody::History).body else { panic!() };
+        assert_eq!((history.oldest, history.max_bytes), (revision, 5 << 20));
+    }
+}
+
+#[test]
+fn scan_finishes_at_its_revision_after_the_history_has_dropped_it() {
+    let mut world = World::bootstrapped(1);
+    world.put_pages(1, "o");
+    let first = world.call(0, linearizable(everything()));
+    let (revision, mut page) = (first.revision, page_of(first));
+    world.overwrite_and_compact();
+    let restarted = world.call(0, linearizable(Range { revision, ..everything() }));
+    assert!(is_compacted(&restarted), "a new scan cannot use the pin");
+
+    let mut pairs = page.pairs.clone();
+    while page.more {
+        assert_eq!(world.used(0, "pinned_scans"), 1);
+        page = page_of(world.call(0, page_after(&page, revision)));
+        pairs.extend(page.pairs.clone());
+    }
+    assert_eq!(pairs.iter().map(|pair| pair.value[0]).collect::<Vec<_>>(), b"oooo");
+    assert_eq!(world.used(0, "pinned_scans"), 0);
+}
+
+#[test]
+fn page_that_ends_at_the_clients_limit_pins_nothing() {
+    let mut world = World::bootstrapped(1);
+    world.put_pages(1, "o");
+    assert!(page_of(world.call(0, linearizable(Range { limit: 1, ..everything() }))).more);
+    assert_eq!(world.used(0, "pinned_scans"), 0);
+}
+
+#[test]
+fn abandoned_scan_is_unpinned() {
+    let mut world = World::bootstrapped(1);
+    world.put_pages(1, "o");
+    world.call(0, linearizable(everything()));
+    world.node(0).on_client_gone(CLIENT);
+    assert_eq!(world.used(0, "pinned_scans"), 0);
+
+    let first = world.call(0, linearizable(everything()));
+    world.overwrite_and_compact();
+    world.now += Duration::from_secs(30);
+    world.settle();
+    let revision = first.revision;
+    assert!(is_compacted(&world.call(0, page_after(&page_of(first), revision))));
+}
+
+#[test]
+fn one_identity_cannot_take_all_pins() {
+    let mut world = World::bootstrapped(1);
+    world.put_pages(1, "o");
+    for (account, pinned) in [(1, 15), (2, 16), (3, 16)] {
+        world
+            .node(0)
+            .on_client_hello(CLIENT, Some(format!("kvstore://prod/user/{account}").parse().unwrap()));
+        for _ in 0..20 {
+            assert!(page_of(world.call(0, linearizable(everything()))).more, "a scan needs no pin");
+        }
+        assert_eq!(world.used(0, "pinned_scans"), pinned);
+    }
+}
+
+#[test]
+fn deleting_very_many_keys_takes_several_turns_and_no_read_sees_a_part_of_it() {
+    let mut world = World::bootstrapped(1);
+    let sequence = world.put_many();
+    let before = world.node(0).raft().log().applied();
+    world.ask(0, 1, write(sequence, delete_prefix("many/")));
+    world.ask(0, 2, put(sequence + 1, "later", "value"));
+    world.run_until_busy(0);
+    world.ask(0, 3, count(false));
+    let mut turns = 0;
+    loop {
+        let stale = world.call_in_one_turn(0, count(true));
+        if !world.node(0).state().is_busy() {
+            break;
+        }
+        turns += 1;
+        assert_eq!((stale.index, page_of(stale).count), (before, MANY));
+        assert_eq!(world.network.responses, [], "the write and the linearizable read wait");
+        assert!(world.has_work(0));
+    }
+    assert!(turns >= 2, "{turns} turns");
+    world.settle();
+    let [deleted, later, counted] = [1, 2, 3].map(|id| world.response(id).unwrap().1);
+    let results = vec![OpResult::Delete { deleted: MANY, previous: Vec::new() }];
+    let outcome = Outcome::Txn(TxnResult { succeeded: true, results });
+    assert_eq!(deleted.body, ResponseBody::Written { outcome, cached: false });
+    assert_eq!(later.revision.0, deleted.revision.0 + 1);
+    assert_eq!(page_of(counted).count, 1);
+}
+
+#[test]
+fn snapshot_taken_during_a_large_delete_has_none_of_it() {
+    let mut world = World::bootstrapped(1);
+    let sequence = world.put_many();
+    let before = world.node(0).raft().log().applied();
+    world.ask(0, 1, write(sequence, delete_prefix("many/")));
+    world.run_until_busy(0);
+    let ResponseBody::SnapshotSaved(snapshot) = world.call(0, RequestBody::Snapshot).body else { panic!() };
+    assert_eq!(snapshot.index, before);
+    let revision = world.node(0).state().revision();
+    world.kill(0);
+    world.restart(0);
+    assert_eq!(world.node(0).state().key_count() as u64, MANY);
+    world.pass(600);
+    let state = world.node(0).state();
+    assert_eq!((state.revision(), state.key_count()), (revision, 0));
+}
+
+#[test]
+fn small_responses_that_examine_many_keys_are_spread_over_turns() {
+    let mut world = World::bootstrapped(1);
+    let sequence = world.put_many();
+    let newest = Range { sort: SortTarget::Mod, descending: true, limit: 1, ..everything() };
+    let txn = Txn::default().then(newest.clone());
+    let ephemeral = ClientId::Ephemeral { born: ClusterTime(0), nonce: 7 };
+    let RequestBody::Write(retry) = write(sequence, Operation::Txn(txn.clone())) else { unreachable!() };
+    let retry = RequestBody::Write(Write { client: ephemeral, ..retry });
+    world.call(0, retry.clone());
+    for body in [linearizable(newest), RequestBody::Read { txn, stale: true }, retry] {
+        (0..5).for_each(|id| world.ask(0, id, body.clone()));
+        world.turn(0);
+        assert!((1..=2).contains(&world.network.responses.len()), "{body:?}");
+        world.settle();
+        assert_eq!(std::mem::take(&mut world.network.responses).len(), 5);
+    }
+}

@@ -1,0 +1,515 @@
+//! Tests the node's side of watches. The numbers in comments such as "etcd#15220" name bugs that other stores
+//! shipped.
+
+use kvstore::types::Revision;
+use kvstore::wire::client::{DeleteRange, Event, EventKind, KeyRange, Op, Put, StoreError, Txn};
+
+use super::taking_snapshots::IMPATIENT;
+use super::*;
+
+const WATCH: u64 = 1;
+const OTHER_WATCH: u64 = 2;
+const PROGRESS: u64 = 3;
+const WRITE: u64 = 1 << 40;
+const OTHER: ClientConnection = ClientConnection(2);
+
+fn bytes(text: &str) -> Bytes {
+    Bytes::copy_from_slice(text.as_bytes())
+}
+
+fn watch_with(prefix: &str, from: u64, credit: u32) -> RequestBody {
+    RequestBody::Watch { keys: KeyRange::prefix(bytes(prefix)), from: Revision(from), previous: true, credit }
+}
+
+fn watch(prefix: &str, from: u64) -> RequestBody {
+    watch_with(prefix, from, u32::MAX)
+}
+
+fn put_of(key: &str, value: &str) -> Operation {
+    Operation::Put { key: bytes(key), value: bytes(value) }
+}
+
+fn delete_prefix(prefix: &str) -> Operation {
+    let delete = DeleteRange { keys: KeyRange::prefix(bytes(prefix)), previous: false };
+    Operation::Txn(Txn { then: vec![Op::Delete(delete)], ..Txn::default() })
+}
+
+fn compact(revision: u64) -> Operation {
+    Operation::Compact { revision: Revision(revision) }
+}
+
+fn compacted(oldest: u64) -> RequestError {
+    RequestError::Store(StoreError::Compacted { oldest: Revision(oldest) })
+}
+
+/// The frames that one watch has received.
+#[derive(Debug, Default)]
+struct Received {
+    events: Vec<Event>,
+    /// The number of events and the `complete` revision of each frame.
+    frames: Vec<(usize, u64)>,
+    error: Option<RequestError>,
+}
+
+impl Received {
+    fn revisions(&self) -> Vec<u64> {
+        self.events.iter().map(|event| event.pair.mod_revision.0).collect()
+    }
+}
+
+impl World {
+    /// Sends a write to the leader without running a turn.
+    fn propose(&mut self, operation: Operation) {
+        let leader = self.leader().expect("there is a leader");
+        let sequence = self.node(leader).raft().log().last_index().0;
+        let client = ClientId::Ephemeral { born: ClusterTime(0), nonce: 7 };
+        let write =
+            Write { client, sequence: Sequence(sequence), acknowledged: Sequence(sequence - 1), operation };
+        self.ask(leader, WRITE, RequestBody::Write(write));
+    }
+
+    /// Applies a write without advancing time, and returns the revision after it.
+    fn change(&mut self, operation: Operation) -> u64 {
+        self.propose(operation);
+        self.settle();
+        let response = self.response(WRITE).expect("the write gets a response").1;
+        assert!(matches!(response.body, ResponseBody::Written { .. }), "{response:?}");
+        response.revision.0
+    }
+
+    /// Creates a watch, and returns the revision in `WatchCreated`.
+    fn open_watch(&mut self, node: usize, id: u64, body: RequestBody) -> u64 {
+        self.ask(node, id, body);
+        self.settle();
+        let response = self.response(id).expect("the watch gets a response").1;
+        assert_eq!(response.body, ResponseBody::WatchCreated);
+        response.revision.0
+    }
+
+    fn send_as(&mut self, client: ClientConnection, id: u64, body: RequestBody) {
+        let now = self.now;
+        self.node(0).on_request(
+            now,
+            client,
+            Request { id, time_left_ms: 5_000, unresponsive_leader: None, body },
+        );
+    }
+
+    /// Takes the frames of a watch, and checks that no event follows a notice or frame that covers it.
+    fn received(&mut self, id: u64) -> Received {
+        let (mut received, mut covered) = (Received::default(), Revision(0));
+        for (_, response) in &self.network.responses {
+            match &response.body {
+                ResponseBody::WatchProgress { complete } => covered = covered.max(*complete),
+                _ if response.id != id => {}
+                body if received.error.is_some() => panic!("{body:?} follows the end of the watch"),
+                ResponseBody::Events { events, complete } => {
+                    assert!(events.iter().all(|event| event.pair.mod_revision > covered), "after {covered}");
+                    covered = covered.max(*complete);
+                    received.events.extend_from_slice(events);
+                    received.frames.push((events.len(), complete.0));
+                }
+                ResponseBody::Error(error) => received.error = Some(error.clone()),
+                other => panic!("unexpected frame: {other:?}"),
+            }
+        }
+        self.network.responses.retain(|(_, response)| response.id != id);
+        received
+    }
+
+    fn request_progress(&mut self, node: usize) -> Option<u64> {
+        self.ask(node, PROGRESS, RequestBody::WatchProgress);
+        self.settle();
+        self.response(PROGRESS).map(|(_, response)| progress_in(response))
+    }
+
+    /// Takes the periodic progress notices.
+    fn notices(&mut self) -> Vec<u64> {
+        std::iter::from_fn(|| self.response(0)).map(|(_, response)| progress_in(response)).collect()
+    }
+
+    fn usage(&mut self, node: usize, name: &str) -> u64 {
+        self.node(node).status().resources.iter().find(|resource| resource.name == name).unwrap().used
+    }
+}
+
+fn progress_in(response: Response) -> u64 {
+    let ResponseBody::WatchProgress { complete } = response.body else { panic!("{response:?}") };
+    complete.0
+}
+
+#[test]
+fn watch_on_any_node_gets_its_events_without_waiting_for_a_timer() {
+    for node in 0..3 {
+        let mut world = World::bootstrapped(3);
+        world.open_watch(node, WATCH, watch("a", 0));
+        for idle_millis in [0, 1_500] {
+            world.pass(idle_millis);
+            let revisions = ["a1", "b", "a2"].map(|key| world.change(put_of(key, "")));
+            assert_eq!(world.received(WATCH).revisions(), [revisions[0], revisions[2]], "node {node}");
+        }
+    }
+}
+
+#[test]
+fn watch_from_now_on_a_lagging_follower_starts_after_every_acknowledged_write() {
+    let mut world = World::bootstrapped(3);
+    world.cut_off.insert(2);
+    let acknowledged = world.change(put_of("a", ""));
+    world.ask(2, WATCH, watch("a", 0));
+    world.pass(20);
+    assert_eq!(world.response(WATCH), None);
+    world.cut_off.clear();
+    world.pass(200);
+    let created = world.response(WATCH).unwrap().1;
+    assert_eq!((created.body, created.revision.0), (ResponseBody::WatchCreated, acknowledged));
+    assert_eq!(world.received(WATCH).events, []);
+}
+
+/// etcd#15220.
+#[test]
+fn progress_does_not_overtake_the_events_of_a_watch_without_credit() {
+    let mut world = World::bootstrapped(1);
+    world.open_watch(0, WATCH, watch_with("a", 0, 1));
+    (0..3).for_each(|_| _ = world.change(put_of("a", "")));
+    assert_eq!(world.request_progress(0), Some(2));
+    world.pass(250);
+    assert_eq!(world.received(WATCH).revisions(), [2]);
+    world.ask(0, 9, RequestBody::WatchCredit { watch: WATCH, bytes: 1 << 20 });
+    assert_eq!(world.request_progress(0), Some(4));
+    assert_eq!(world.received(WATCH).revisions(), [3, 4]);
+    assert_eq!(world.response(9), None);
+}
+
+#[test]
+fn connection_with_full_output_gets_nothing_until_it_drains_and_delays_no_other() {
+    let mut world = World::bootstrapped(1);
+    world.open_watch(0, WATCH, watch("a", 0));
+    world.send_as(OTHER, OTHER_WATCH, watch("a", 0));
+    world.settle();
+    world.network.responses.clear();
+    world.network.full.insert(CLIENT);
+    (0..3).for_each(|_| _ = world.change(put_of("a", "")));
+    assert_eq!(world.request_progress(0), None);
+    assert_eq!(world.received(WATCH).events, []);
+    assert_eq!(world.received(OTHER_WATCH).revisions(), [2, 3, 4]);
+    world.network.full.clear();
+    world.node(0).on_client_drained(CLIENT);
+    world.settle();
+    assert_eq!(world.received(WATCH).revisions(), [2, 3, 4]);
+    assert_eq!(world.response(PROGRESS).map(|(_, response)| progress_in(response)), Some(4));
+}
+
+/// etcd#17557.
+#[test]
+fn watch_that_never_had_an_event_gets_progress() {
+    let mut world = World::bootstrapped(1);
+    (0..5).for_each(|_| _ = world.change(put_of("b", "")));
+    world.open_watch(0, WATCH, watch("a", 2));
+    assert_eq!(world.request_progress(0), Some(6));
+    world.open_watch(0, OTHER_WATCH, watch("c", 0));
+    world.pass(1_000);
+    let notices = world.notices();
+    assert!(
+        (9..=11).contains(&notices.len()) && notices.iter().all(|complete| *complete == 6),
+        "{notices:?}"
+    );
+}
+
+/// kine#568.
+#[test]
+fn progress_on_an_empty_store_is_its_revision() {
+    let mut world = World::bootstrapped(1);
+    assert_eq!(world.request_progress(0), Some(1));
+    assert_eq!(world.open_watch(0, WATCH, watch("", 0)), 1);
+    assert_eq!(world.request_progress(0), Some(1));
+}
+
+/// etcd#20221.
+#[test]
+fn watch_from_a_future_revision_gets_nothing_below_its_start() {
+    let mut world = World::bootstrapped(1);
+    world.open_watch(0, WATCH, watch("a", 5));
+    world.open_watch(0, OTHER_WATCH, watch("a", u64::MAX));
+    assert_eq!(world.request_progress(0), Some(1));
+    (0..5).for_each(|_| _ = world.change(put_of("a", "")));
+    assert_eq!(world.received(WATCH).frames, [(1, 5), (1, 6)]);
+    assert_eq!(world.received(OTHER_WATCH).frames, []);
+}
+
+/// Makes node 2 miss 100 puts, up to revision 102, and then `last`. It catches up through a snapshot.
+fn watches_across_a_snapshot(starts: [u64; 2], last: Operation) -> [Received; 2] {
+    let mut world = World::bootstrapped_with(3, IMPATIENT);
+    world.open_watch(2, WATCH, watch("a", starts[0]));
+    world.open_watch(2, OTHER_WATCH, watch("a", starts[1]));
+    world.change(put_of("a", ""));
+    world.cut_off.insert(2);
+    // The leader keeps no entries for a follower that it considers dead.
+    let now = world.now;
+    world.node(0).on_link_down(now, member(3));
+    world.node(0).on_peer_dead(now, member(3));
+    (0..100).for_each(|_| _ = world.change(put_of("a", "")));
+    world.change(last);
+    world.ask(0, 9, RequestBody::Snapshot);
+    world.pass(50);
+    let missed = world.node(2).raft().log().last_index().next();
+    assert!(world.node(0).raft().log().first_index() > missed, "the log no longer has the missed entries");
+    world.cut_off.clear();
+    world.link(0, 2);
+    world.pass(300);
+    world.change(put_of("a", ""));
+    [WATCH, OTHER_WATCH].map(|id| world.received(id))
+}
+
+/// etcd#15271, etcd#9281 and etcd#19487.
+#[test]
+fn installing_a_snapshot_repeats_no_event_and_skips_none() {
+    let [from_now, from_future] = watches_across_a_snapshot([0, 50], put_of("a", ""));
+    assert_eq!((from_now.revisions(), from_now.error), ((2..=104).collect(), None));
+    assert_eq!((from_future.revisions(), from_future.error), ((50..=104).collect(), None));
+}
+
+/// etcd#9281.
+#[test]
+fn installing_a_snapshot_without_the_missed_changes_ends_the_watches_that_need_them() {
+    let [from_now, from_future] = watches_across_a_snapshot([0, 101], compact(100));
+    assert_eq!((from_now.revisions(), from_now.error), (vec![2], Some(compacted(100))));
+    assert_eq!((from_future.revisions(), from_future.error), (vec![101, 102, 103], None));
+}
+
+/// etcd#17529.
+#[test]
+fn stalled_watch_continues_shortly_after_a_compaction_and_is_ended_later() {
+    let mut world = World::bootstrapped(1);
+    world.open_watch(0, WATCH, watch_with("a", 0, 0));
+    world.open_watch(0, OTHER_WATCH, watch_with("a", 0, 0));
+    (0..3).for_each(|_| _ = world.change(put_of("a", "")));
+    world.change(compact(4));
+    world.pass(1_000);
+    world.ask(0, 9, RequestBody::WatchCredit { watch: WATCH, bytes: 1 << 20 });
+    world.pass(4_200);
+    let [resumed, stalled] = [WATCH, OTHER_WATCH].map(|id| world.received(id));
+    assert_eq!((resumed.revisions(), resumed.error), (vec![2, 3, 4], None));
+    assert_eq!((stalled.revisions(), stalled.error), (vec![], Some(compacted(4))));
+    assert_eq!((world.usage(0, "watches"), world.usage(0, "watch_history_bytes")), (1, 0));
+}
+
+#[test]
+fn watch_that_keeps_up_survives_a_compaction_in_the_same_turn_as_its_events() {
+    for drop_history in [compact(4), Operation::SetHistoryLimit { max_bytes: 1 }] {
+        let mut world = World::bootstrapped(3);
+        world.open_watch(1, WATCH, watch("a", 0));
+        (0..3).for_each(|_| world.propose(put_of("a", "")));
+        world.propose(drop_history);
+        (0..3).for_each(|_| world.propose(put_of("a", "")));
+        world.pass(200);
+        assert!(world.node(1).state().oldest_revision() >= Revision(4));
+        let received = world.received(WATCH);
+        assert_eq!((received.revisions(), received.error), ((2..=7).collect(), None));
+        assert_eq!(world.usage(1, "watch_history_bytes"), 0);
+    }
+}
+
+/// etcd#18089 and etcd#10681.
+#[test]
+fn watch_from_the_compacted_revision_gets_its_event_with_the_previous_value() {
+    for (change, kind) in [(delete_prefix("a"), EventKind::Delete), (put_of("a", "new"), EventKind::Put)] {
+        let mut world = World::bootstrapped(1);
+        world.change(put_of("a", "old"));
+        let revision = world.change(change);
+        world.change(compact(revision));
+        world.open_watch(0, WATCH, watch("a", revision));
+        let [event] = &world.received(WATCH).events[..] else { panic!("expected one event") };
+        assert_eq!((event.kind, &event.previous.as_ref().unwrap().value[..]), (kind, &b"old"[..]));
+    }
+}
+
+/// kine commit f60f259.
+#[test]
+fn creation_after_a_delete_has_no_previous_value() {
+    let mut world = World::bootstrapped(1);
+    world.open_watch(0, WATCH, watch("a", 0));
+    for operation in [put_of("a", "old"), delete_prefix("a"), put_of("a", "new")] {
+        world.change(operation);
+    }
+    let last = world.received(WATCH).events.pop().unwrap();
+    assert_eq!((last.pair.mod_revision.0, last.pair.version, last.previous), (4, 1, None));
+}
+
+/// etcd#8231.
+#[test]
+fn watch_below_the_history_gets_only_an_error() {
+    let mut world = World::bootstrapped(1);
+    (0..3).for_each(|_| _ = world.change(put_of("a", "")));
+    world.change(compact(3));
+    world.ask(0, WATCH, watch("a", 2));
+    world.pass(200);
+    let received = world.received(WATCH);
+    assert_eq!((received.frames, received.error), (vec![], Some(compacted(3))));
+}
+
+/// kine commit e60c427.
+#[test]
+fn repeated_and_unknown_cancellations_get_no_response_and_affect_no_other_watch() {
+    let mut world = World::bootstrapped(1);
+    world.open_watch(0, WATCH, watch("a", 0));
+    world.open_watch(0, OTHER_WATCH, watch("a", 0));
+    for watch in [WATCH, WATCH, 77] {
+        world.ask(0, 9, RequestBody::CancelWatch { watch });
+    }
+    world.send_as(OTHER, 9, RequestBody::CancelWatch { watch: OTHER_WATCH });
+    world.change(put_of("a", ""));
+    assert_eq!(world.received(OTHER_WATCH).revisions(), [2]);
+    world.notices();
+    assert_eq!(world.network.responses, []);
+}
+
+#[test]
+fn reused_watch_id_ends_the_earlier_watch() {
+    let mut world = World::bootstrapped(1);
+    world.open_watch(0, WATCH, watch("a", 0));
+    world.ask(0, WATCH, watch("a", 0));
+    world.settle();
+    world.change(put_of("a", ""));
+    assert!(matches!(world.received(WATCH).error, Some(RequestError::Malformed(_))));
+    assert_eq!(world.usage(0, "watches"), 0);
+}
+
+/// kubernetes#110210.
+#[test]
+fn large_revision_is_finished_without_credit_and_is_complete_only_in_its_last_frame() {
+    let mut world = World::bootstrapped(1);
+    for batch in 0..40 {
+        let put = |key| Op::Put(Put::new(bytes(&format!("k{batch:02}/{key}")), bytes(&"v".repeat(100))));
+        world.change(Operation::Txn(Txn { then: (0..100).map(put).collect(), ..Txn::default() }));
+    }
+    world.open_watch(0, WATCH, watch_with("k", 0, 1));
+    world.open_watch(0, OTHER_WATCH, watch("k00/", 0));
+    let revision = world.change(delete_prefix("k"));
+    world.change(put_of("k", ""));
+    for (id, count) in [(WATCH, 4_000), (OTHER_WATCH, 100)] {
+        let received = world.received(id);
+        assert_eq!(received.revisions(), vec![revision; count]);
+        let (last, earlier) = received.frames.split_last().unwrap();
+        assert!(!earlier.is_empty() && earlier.iter().all(|(_, complete)| *complete == revision - 1));
+        assert!(last.1 >= revision, "{:?}", received.frames);
+    }
+}
+
+#[test]
+fn idle_watch_gets_progress_while_a_stalled_one_holds_back_the_notices() {
+    let mut world = World::bootstrapped(1);
+    world.open_watch(0, WATCH, watch("a", 0));
+    world.open_watch(0, OTHER_WATCH, watch_with("b", 0, 0));
+    (0..3).for_each(|_| _ = world.change(put_of("b", "")));
+    world.pass(700);
+    assert_eq!(world.received(WATCH).frames, [(0, 4)]);
+    assert_eq!(world.received(OTHER_WATCH).frames, []);
+    assert_eq!(world.notices().last(), Some(&1));
+}
+
+#[test]
+fn large_backlog_takes_several_turns_and_does_not_delay_other_watches() {
+    let mut world = World::bootstrapped(1);
+    (0..40).for_each(|_| _ = world.change(put_of("big", &"x".repeat(100_000))));
+    world.open_watch(0, 99, watch("a", 0));
+    (10..20).for_each(|id| world.ask(0, id, watch("big", 1)));
+    world.propose(put_of("a", ""));
+    (0..2).for_each(|_| world.turn(0));
+    assert_eq!(world.received(99).events.len(), 1);
+    for id in 10..20 {
+        assert_eq!(world.response(id).unwrap().1.body, ResponseBody::WatchCreated);
+        assert!((1..20).contains(&world.received(id).events.len()), "watch {id}");
+    }
+    world.settle();
+    assert_eq!(world.received(19).revisions().last(), Some(&41));
+}
+
+#[test]
+fn election_ends_no_watch() {
+    let mut world = World::bootstrapped(3);
+    world.open_watch(2, WATCH, watch("a", 0));
+    world.change(put_of("a", ""));
+    world.nodes[0] = None;
+    world.pass(1_500);
+    world.change(put_of("a", ""));
+    let received = world.received(WATCH);
+    assert_eq!((received.revisions(), received.error), (vec![2, 3], None));
+}
+
+#[test]
+fn node_that_is_cut_off_ends_its_watches() {
+    for node in [0, 2] {
+        let mut world = World::bootstrapped(3);
+        world.open_watch(node, WATCH, watch("a", 0));
+        world.cut_off.insert(node);
+        world.pass(1_000);
+        assert_eq!(world.received(WATCH).error, Some(RequestError::NoLeader), "node {node}");
+        assert_eq!(world.usage(node, "watches"), 0);
+    }
+}
+
+#[test]
+fn follower_that_hears_the_leader_but_gets_no_entries_ends_its_watches() {
+    let mut world = World::bootstrapped(3);
+    world.open_watch(2, WATCH, watch("a", 0));
+    world.propose(put_of("a", ""));
+    for _ in 0..1_200 {
+        world.now += Duration::from_millis(1);
+        (0..3).for_each(|node| world.turn(node));
+        world
+            .network
+            .queue
+            .retain(|(_, to, message)| to.0 != 3 || !matches!(message, Message::AppendEntries(_)));
+        world.deliver_all();
+    }
+    assert_eq!(world.node(2).leader(), Some(member(1)));
+    assert_eq!(world.received(WATCH).error, Some(RequestError::NoLeader));
+}
+
+#[test]
+fn removed_node_ends_its_watches() {
+    let mut world = World::bootstrapped(3);
+    world.open_watch(2, WATCH, watch("a", 0));
+    world.nodes[2].as_mut().unwrap().dismiss_clients(&mut world.network);
+    assert!(matches!(world.received(WATCH).error, Some(RequestError::NotLeader { .. })));
+}
+
+#[test]
+fn watch_catches_up_while_the_log_is_full() {
+    let mut world = World::bootstrapped(3);
+    world.open_watch(0, WATCH, watch("a", 0));
+    world.network.full.insert(CLIENT);
+    world.change(put_of("a", ""));
+    world.cut_off.insert(0);
+    (0..17).for_each(|_| world.propose(put_of("b", &"x".repeat(1 << 20))));
+    world.turn(0);
+    let now = world.now;
+    assert!(!world.node(0).takes_requests(now));
+    world.network.full.clear();
+    world.node(0).on_client_drained(CLIENT);
+    world.turn(0);
+    assert_eq!(world.received(WATCH).revisions(), [2]);
+}
+
+#[test]
+fn one_identity_cannot_use_up_the_limit_and_a_closed_connection_releases_its_share() {
+    let mut world = World::bootstrapped(1);
+    world.node(0).on_client_hello(CLIENT, Some("kvstore://prod/user/mallory".parse().unwrap()));
+    world.node(0).on_client_hello(OTHER, Some("kvstore://prod/user/alice".parse().unwrap()));
+    let prefix = "k".repeat(4_000);
+    for id in 1..=4_200 {
+        world.ask(0, id, watch(&prefix, 0));
+        if id % 1_000 == 0 {
+            world.settle();
+        }
+    }
+    world.settle();
+    assert!(matches!(world.response(4_200).unwrap().1.body, ResponseBody::Error(RequestError::Busy(_))));
+    world.send_as(OTHER, 9_000, watch(&prefix, 0));
+    world.settle();
+    assert_eq!(world.response(9_000).unwrap().1.body, ResponseBody::WatchCreated);
+    world.node(0).on_client_gone(CLIENT);
+    world.settle();
+    assert_eq!((world.usage(0, "watches"), world.usage(0, "watch_key_bytes")), (1, 8_000));
+}

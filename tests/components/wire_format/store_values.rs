@@ -1,0 +1,181 @@
+//! Proptest strategies for ranges, transactions, leases and watches.
+
+use kvstore::types::{LeaseId, Revision};
+use kvstore::wire::client::*;
+use proptest::collection::vec;
+use proptest::option;
+use proptest::prelude::*;
+use proptest::sample::select;
+
+use super::values::{bytes, key, value};
+
+pub(super) fn lease() -> impl Strategy<Value = LeaseId> {
+    any::<i64>().prop_map(LeaseId)
+}
+
+fn revision() -> impl Strategy<Value = Revision> {
+    any::<u64>().prop_map(Revision)
+}
+
+fn keys() -> impl Strategy<Value = KeyRange> {
+    let end = prop_oneof![
+        Just(RangeEnd::Single),
+        bytes(0..4).prop_map(RangeEnd::Before),
+        Just(RangeEnd::Unbounded)
+    ];
+    (bytes(0..4), end).prop_map(|(start, end)| KeyRange { start, end })
+}
+
+fn range() -> BoxedStrategy<Range> {
+    use SortTarget::{Create, Key, Mod, Value, Version};
+    let bounds = || (revision(), revision()).prop_map(|(min, max)| RevisionBounds { min, max });
+    let sort = select(vec![Key, Version, Create, Mod, Value]);
+    (keys(), revision(), any::<(u64, [bool; 3])>(), sort, bounds(), bounds())
+        .prop_map(|(keys, revision, (limit, flags), sort, create, modified)| {
+            let [keys_only, count_only, descending] = flags;
+            Range { keys, revision, limit, keys_only, count_only, sort, descending, create, modified }
+        })
+        .boxed()
+}
+
+fn compare() -> impl Strategy<Value = Compare> {
+    let relation = select(vec![Relation::Equal, Relation::NotEqual, Relation::Less, Relation::Greater]);
+    let target = prop_oneof![
+        value().prop_map(CompareTarget::Value),
+        any::<u64>().prop_map(CompareTarget::Version),
+        revision().prop_map(CompareTarget::Create),
+        revision().prop_map(CompareTarget::Mod),
+        lease().prop_map(CompareTarget::Lease),
+    ];
+    (keys(), relation, target).prop_map(|(keys, relation, target)| Compare { keys, relation, target })
+}
+
+/// Returns transactions with at most `levels` levels.
+fn txn(levels: usize) -> BoxedStrategy<Txn> {
+    let put = (bytes(0..4), option::of(value()), option::of(lease()), any::<bool>())
+        .prop_map(|(key, value, lease, previous)| Op::Put(Put { key, value, lease, previous }));
+    let delete =
+        (keys(), any::<bool>()).prop_map(|(keys, previous)| Op::Delete(DeleteRange { keys, previous }));
+    let mut op = prop_oneof![range().prop_map(Op::Range), put, delete].boxed();
+    if levels > 1 {
+        op = prop_oneof![3 => op, 1 => txn(levels - 1).prop_map(Op::Txn)].boxed();
+    }
+    (vec(compare(), 0..2), vec(op.clone(), 0..3), vec(op, 0..2))
+        .prop_map(|(compares, then, otherwise)| Txn { compares, then, otherwise })
+        .boxed()
+}
+
+fn pair() -> impl Strategy<Value = KeyValue> {
+    (key(), value(), revision(), revision(), any::<u64>(), lease()).prop_map(
+        |(key, value, create_revision, mod_revision, version, lease)| KeyValue {
+            key,
+            value,
+            create_revision,
+            mod_revision,
+            version,
+            lease,
+        },
+    )
+}
+
+fn range_result() -> impl Strategy<Value = RangeResult> {
+    (vec(pair(), 0..3), any::<(bool, u64)>()).prop_map(|(pairs, (more, count))| RangeResult {
+        pairs,
+        more,
+        count,
+    })
+}
+
+/// Returns results with at most `levels` levels.
+fn txn_result(levels: usize) -> BoxedStrategy<TxnResult> {
+    let mut result = prop_oneof![
+        range_result().prop_map(OpResult::Range),
+        option::of(pair()).prop_map(|previous| OpResult::Put { previous }),
+        (any::<u64>(), vec(pair(), 0..2))
+            .prop_map(|(deleted, previous)| OpResult::Delete { deleted, previous }),
+    ]
+    .boxed();
+    if levels > 1 {
+        result = prop_oneof![3 => result, 1 => txn_result(levels - 1).prop_map(OpResult::Txn)].boxed();
+    }
+    (any::<bool>(), vec(result, 0..3))
+        .prop_map(|(succeeded, results)| TxnResult { succeeded, results })
+        .boxed()
+}
+
+pub(super) fn store_error() -> impl Strategy<Value = StoreError> {
+    (revision(), lease()).prop_flat_map(|(revision, lease)| {
+        select(vec![
+            StoreError::Compacted { oldest: revision },
+            StoreError::FutureRevision { current: revision },
+            StoreError::LeaseNotFound(lease),
+            StoreError::LeaseExists(lease),
+            StoreError::KeyNotFound,
+            StoreError::EmptyKey,
+            StoreError::DuplicateKey,
+            StoreError::TooManyOperations,
+            StoreError::TooDeep,
+            StoreError::TtlOutOfRange,
+            StoreError::LeaseForbidden(lease),
+            StoreError::TooExpensive,
+        ])
+    })
+}
+
+pub(super) fn store_operation() -> BoxedStrategy<Operation> {
+    prop_oneof![
+        4 => txn(3).prop_map(Operation::Txn),
+        1 => (lease(), any::<u64>()).prop_map(|(id, ttl_ms)| Operation::GrantLease { id, ttl_ms }),
+        1 => lease().prop_map(|id| Operation::RevokeLease { id }),
+        1 => revision().prop_map(|revision| Operation::Compact { revision }),
+        1 => any::<u64>().prop_map(|max_bytes| Operation::SetHistoryLimit { max_bytes }),
+    ]
+    .boxed()
+}
+
+pub(super) fn store_outcome() -> BoxedStrategy<Outcome> {
+    prop_oneof![
+        txn_result(3).prop_map(Outcome::Txn),
+        any::<bool>().prop_map(|succeeded| Outcome::ResultsLost { succeeded }),
+        (lease(), any::<u64>()).prop_map(|(id, ttl_ms)| Outcome::LeaseGranted { id, ttl_ms }),
+        store_error().prop_map(Outcome::Failed),
+    ]
+    .boxed()
+}
+
+pub(super) fn store_request() -> BoxedStrategy<RequestBody> {
+    prop_oneof![
+        (range(), any::<bool>()).prop_map(|(range, stale)| RequestBody::Range { range, stale }),
+        (txn(3), any::<bool>()).prop_map(|(txn, stale)| RequestBody::Read { txn, stale }),
+        select(vec![RequestBody::History, RequestBody::ListLeases, RequestBody::WatchProgress]),
+        lease().prop_map(|id| RequestBody::RenewLease { id }),
+        (lease(), any::<bool>()).prop_map(|(id, keys)| RequestBody::LeaseInfo { id, keys }),
+        (keys(), revision(), any::<(bool, u32)>())
+            .prop_map(|(keys, from, (previous, credit))| RequestBody::Watch { keys, from, previous, credit }),
+        any::<(u64, u32)>().prop_map(|(watch, bytes)| RequestBody::WatchCredit { watch, bytes }),
+        any::<u64>().prop_map(|watch| RequestBody::CancelWatch { watch }),
+    ]
+    .boxed()
+}
+
+pub(super) fn store_response() -> BoxedStrategy<ResponseBody> {
+    let event = (select(vec![EventKind::Put, EventKind::Delete]), pair(), option::of(pair()))
+        .prop_map(|(kind, pair, previous)| Event { kind, pair, previous });
+    let info = (lease(), any::<[u64; 2]>(), vec(key(), 0..3))
+        .prop_map(|(id, [ttl_ms, remaining_ms], keys)| LeaseInfo { id, ttl_ms, remaining_ms, keys });
+    let history = (revision(), any::<[u64; 3]>())
+        .prop_map(|(oldest, [bytes, max_bytes, age_ms])| HistoryInfo { oldest, bytes, max_bytes, age_ms });
+    prop_oneof![
+        range_result().prop_map(ResponseBody::Range),
+        txn_result(3).prop_map(ResponseBody::Txn),
+        history.prop_map(ResponseBody::History),
+        any::<u64>().prop_map(|ttl_ms| ResponseBody::LeaseRenewed { ttl_ms }),
+        option::of(info).prop_map(ResponseBody::Lease),
+        vec(lease(), 0..3).prop_map(ResponseBody::Leases),
+        Just(ResponseBody::WatchCreated),
+        (vec(event, 0..3), revision())
+            .prop_map(|(events, complete)| ResponseBody::Events { events, complete }),
+        revision().prop_map(|complete| ResponseBody::WatchProgress { complete }),
+    ]
+    .boxed()
+}

@@ -1,0 +1,229 @@
+//! A plain model of the store: a map of pairs, a set of leases and a list of all changes.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use kvstore::kv::StateMachine;
+use kvstore::types::{LeaseId, Revision};
+use kvstore::wire::client::{
+    Compare, CompareTarget, DeleteRange, Event, EventKind, KeyRange, KeyValue, Op, OpResult, Operation,
+    Outcome, Put, Range, RangeResult, Relation, RequestBody, ResponseBody, SortTarget, StoreError, Txn,
+    TxnResult,
+};
+
+type Pairs = BTreeMap<Bytes, KeyValue>;
+
+/// The store after the committed history. It covers the requests that the workload sends.
+///
+/// The state machine decides when leases expire and how much history is dropped, and the model follows it.
+/// [`Guarantees`](super::Guarantees) checks the time of each expiry.
+///
+/// Invariant: `events` is ordered by revision, and is never compacted.
+#[derive(Default)]
+pub(crate) struct Model {
+    pairs: Pairs,
+    leases: BTreeSet<LeaseId>,
+    events: Vec<Event>,
+    expired: Vec<LeaseId>,
+    oldest: Revision,
+    has_history_limit: bool,
+}
+
+impl Model {
+    pub(crate) fn revision(&self) -> Revision {
+        self.events.last().map_or(Revision::FIRST, |event| event.pair.mod_revision)
+    }
+
+    /// Returns the oldest revision that is still in the store's history.
+    pub(crate) fn oldest(&self) -> Revision {
+        self.oldest
+    }
+
+    pub(crate) fn leases(&self) -> &BTreeSet<LeaseId> {
+        &self.leases
+    }
+
+    /// Returns the leases that ended without being revoked, in order.
+    pub(crate) fn expired(&self) -> &[LeaseId] {
+        &self.expired
+    }
+
+    pub(crate) fn has_history_limit(&self) -> bool {
+        self.has_history_limit
+    }
+
+    /// Returns all changes from `revision` on.
+    pub(crate) fn events_from(&self, revision: Revision) -> &[Event] {
+        &self.events[self.events.partition_point(|event| event.pair.mod_revision < revision)..]
+    }
+
+    /// Sets or deletes one key, for the short forms of transactions.
+    pub(crate) fn set(&mut self, key: Bytes, value: Option<Bytes>) {
+        let op: Op = match value {
+            Some(value) => Put::new(key, value).into(),
+            None => DeleteRange::new(KeyRange::key(key)).into(),
+        };
+        self.txn(&Txn::default().then(op)).expect("a write without a lease cannot fail");
+    }
+
+    /// Applies a write and returns its expected outcome. `actual` supplies only what the cluster may choose.
+    pub(crate) fn write(&mut self, operation: &Operation, actual: &Outcome) -> Outcome {
+        match *operation {
+            Operation::Txn(ref txn) => self.txn(txn).map_or_else(Outcome::Failed, Outcome::Txn),
+            Operation::GrantLease { id, ttl_ms } => {
+                let id = match *actual {
+                    Outcome::LeaseGranted { id: chosen, .. } if id == LeaseId::NONE => chosen,
+                    _ => id,
+                };
+                match self.leases.insert(id) {
+                    true => Outcome::LeaseGranted { id, ttl_ms },
+                    false => Outcome::Failed(StoreError::LeaseExists(id)),
+                }
+            }
+            Operation::RevokeLease { id } if self.leases.contains(&id) => {
+                self.end_lease(id);
+                Outcome::Done
+            }
+            Operation::RevokeLease { id } => Outcome::Failed(StoreError::LeaseNotFound(id)),
+            Operation::Compact { revision } if revision <= self.oldest => {
+                Outcome::Failed(StoreError::Compacted { oldest: self.oldest })
+            }
+            Operation::Compact { revision } if revision > self.revision() => {
+                Outcome::Failed(StoreError::FutureRevision { current: self.revision() })
+            }
+            Operation::Compact { .. } => Outcome::Done,
+            Operation::SetHistoryLimit { .. } => {
+                self.has_history_limit = true;
+                Outcome::Done
+            }
+            _ => unreachable!("the workload does not send {operation:?}"),
+        }
+    }
+
+    /// Adopts the expiries and the compaction that `state` has just applied.
+    pub(crate) fn follow(&mut self, state: &StateMachine) {
+        self.oldest = state.oldest_revision();
+        for id in Vec::from_iter(self.leases.iter().copied().filter(|id| !state.leases().contains(*id))) {
+            self.end_lease(id);
+            self.expired.push(id);
+        }
+    }
+
+    /// Returns whether `response` is the result of `request` when the store is at `revision`.
+    pub(crate) fn is_result(
+        &self,
+        request: &RequestBody,
+        response: &ResponseBody,
+        revision: Revision,
+    ) -> bool {
+        match (request, response) {
+            (RequestBody::Range { range, .. }, ResponseBody::Range(result)) => {
+                let read_at = if range.revision == Revision(0) { revision } else { range.revision };
+                read_at <= revision && read(range, &self.pairs_at(read_at)) == *result
+            }
+            (RequestBody::Read { txn, .. }, ResponseBody::Txn(result)) => {
+                Self { pairs: self.pairs_at(revision), ..Self::default() }.txn(txn).as_ref() == Ok(result)
+            }
+            (RequestBody::RenewLease { .. }, ResponseBody::LeaseRenewed { .. }) => true,
+            _ => false,
+        }
+    }
+
+    fn pairs_at(&self, revision: Revision) -> Pairs {
+        let mut pairs = self.pairs.clone();
+        for event in self.events_from(revision.next()).iter().rev() {
+            pairs.remove(&event.pair.key);
+            pairs.extend(event.previous.clone().map(|pair| (pair.key.clone(), pair)));
+        }
+        pairs
+    }
+
+    fn end_lease(&mut self, id: LeaseId) {
+        self.leases.remove(&id);
+        self.delete(self.revision().next(), |pair| pair.lease == id);
+    }
+
+    fn txn(&mut self, txn: &Txn) -> Result<TxnResult, StoreError> {
+        let (before, event_count) = (self.pairs.clone(), self.events.len());
+        self.run(txn, &before, self.revision().next()).inspect_err(|_| {
+            self.pairs = before;
+            self.events.truncate(event_count);
+        })
+    }
+
+    /// Runs one level of a transaction. Compares at every level see the pairs `before` the transaction.
+    fn run(&mut self, txn: &Txn, before: &Pairs, revision: Revision) -> Result<TxnResult, StoreError> {
+        let succeeded = txn.compares.iter().all(|compare| holds(compare, before));
+        let results = if succeeded { &txn.then } else { &txn.otherwise }.iter().map(|op| match op {
+            Op::Range(range) => Ok(OpResult::Range(read(range, &self.pairs))),
+            Op::Put(put) => self.put(revision, put),
+            Op::Delete(DeleteRange { keys, previous }) => {
+                let deleted = self.delete(revision, |pair| keys.contains(&pair.key));
+                let count = deleted.len() as u64;
+                Ok(OpResult::Delete {
+                    deleted: count,
+                    previous: if *previous { deleted } else { Vec::new() },
+                })
+            }
+            Op::Txn(nested) => self.run(nested, before, revision).map(OpResult::Txn),
+        });
+        Ok(TxnResult { succeeded, results: results.collect::<Result<_, _>>()? })
+    }
+
+    fn put(&mut self, revision: Revision, put: &Put) -> Result<OpResult, StoreError> {
+        let (value, lease) = put.value.clone().zip(put.lease).expect("the workload sets both");
+        if lease != LeaseId::NONE && !self.leases.contains(&lease) {
+            return Err(StoreError::LeaseNotFound(lease));
+        }
+        let (key, previous) = (put.key.clone(), self.pairs.get(&put.key).cloned());
+        let (create_revision, version) =
+            previous.as_ref().map_or((revision, 1), |old| (old.create_revision, old.version + 1));
+        let pair = KeyValue { key, value, create_revision, mod_revision: revision, version, lease };
+        self.pairs.insert(put.key.clone(), pair.clone());
+        self.events.push(Event { kind: EventKind::Put, pair, previous: previous.clone() });
+        Ok(OpResult::Put { previous: previous.filter(|_| put.previous) })
+    }
+
+    fn delete(&mut self, revision: Revision, is_deleted: impl Fn(&KeyValue) -> bool) -> Vec<KeyValue> {
+        let deleted: Vec<KeyValue> = self.pairs.values().filter(|pair| is_deleted(pair)).cloned().collect();
+        for KeyValue { key, .. } in &deleted {
+            let pair = KeyValue { key: key.clone(), mod_revision: revision, ..KeyValue::default() };
+            self.events.push(Event { kind: EventKind::Delete, pair, previous: self.pairs.remove(key) });
+        }
+        deleted
+    }
+}
+
+fn within(keys: &KeyRange, pairs: &Pairs) -> Vec<KeyValue> {
+    pairs.values().filter(|pair| keys.contains(&pair.key)).cloned().collect()
+}
+
+fn read(range: &Range, pairs: &Pairs) -> RangeResult {
+    let mut pairs = within(&range.keys, pairs);
+    let count = pairs.len() as u64;
+    if range.sort == SortTarget::Create {
+        pairs.sort_by_key(|pair| pair.create_revision);
+    }
+    let more = range.limit > 0 && count > range.limit;
+    pairs.truncate(if more { range.limit as usize } else { usize::MAX });
+    RangeResult { pairs, more, count }
+}
+
+fn holds(compare: &Compare, pairs: &Pairs) -> bool {
+    let pair = within(&compare.keys, pairs).pop().unwrap_or_default();
+    let order = match &compare.target {
+        CompareTarget::Value(_) if pair.version == 0 => return false,
+        CompareTarget::Value(value) => pair.value.cmp(value),
+        CompareTarget::Version(version) => pair.version.cmp(version),
+        CompareTarget::Create(revision) => pair.create_revision.cmp(revision),
+        CompareTarget::Mod(revision) => pair.mod_revision.cmp(revision),
+        CompareTarget::Lease(lease) => pair.lease.cmp(lease),
+    };
+    matches!(
+        (compare.relation, order),
+        (Relation::Equal, Ordering::Equal)
+            | (Relation::Less | Relation::NotEqual, Ordering::Less)
+            | (Relation::Greater | Relation::NotEqual, Ordering::Greater)
+    )
+}
