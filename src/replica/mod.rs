@@ -55,7 +55,7 @@ use crate::types::{BootNumber, LogIndex, Term};
 use crate::wire::client::{Command, Request, ResponseBody};
 use crate::wire::cluster_version::VersionRange;
 use crate::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload};
-use crate::wire::peer::{JoinRequest, Message};
+use crate::wire::peer::{AppendEntries, JoinRequest, Message};
 use event_log::EventLog;
 use leases::LeaseKeeper;
 use membership::{LeadershipTransfers, LocalNode, Membership, Removal};
@@ -200,6 +200,10 @@ impl<D: Disk> Replica<D> {
             Message::JoinRequest(_) => {}
             Message::PeerStatus(status) => {
                 self.membership.on_peer_status(from, &status, &self.raft, &mut self.space)
+            }
+            Message::AppendEntries(AppendEntries { leader_commit, .. }) => {
+                self.membership.on_append_entries(leader_commit);
+                self.raft.step(now, from, message);
             }
             message => self.raft.step(now, from, message),
         }

@@ -42,8 +42,8 @@ impl Hello {
         self.cluster.is_some()
     }
 
-    /// Decides whether to link, as the server does in `server/peers/may_link.rs`. `listed` holds the nodes in
-    /// `--peers`.
+    /// Decides whether to link, as the server does in `server/peers/link_rules.rs`. `listed` holds the nodes
+    /// in `--peers`.
     pub(crate) fn judge(&self, local: &MembershipView, listed: &[usize]) -> Verdict {
         let has = |all: &Configuration| all.member(self.member.id) == Some(self.member);
         let is_in = local.configurations.iter().any(has);

@@ -8,6 +8,10 @@
 //! An accepted node takes part in Raft immediately, but stores its cluster id only together with its first
 //! entries. Until then it has made no promises and may join a different cluster, so a failed bootstrap node
 //! can be replaced.
+//!
+//! A node that is removed before it stores anything may be added again with the same data directory, and may
+//! miss both events. A lagging member can report that old removal at any later time. A node therefore obeys a
+//! removal only if it follows every index at which the node is known to have been a member.
 
 use std::collections::BTreeMap;
 
@@ -31,6 +35,10 @@ pub(super) struct JoinState {
     /// local log may list none of the current members, so this configuration supplies them until the log
     /// catches up.
     joined: Option<(JoinRecord, Configuration, Member)>,
+    /// The highest commit index at which another node has treated this process as a member, by accepting it or
+    /// by replicating to it. The join record is stored with this index, because the first entries may arrive
+    /// in a later membership than the last `JoinAccept` did.
+    member_at: LogIndex,
     /// The members whose removal this process has applied, each with the log index of the removal. A restart
     /// rebuilds the map from the entries after the snapshot.
     removed: BTreeMap<Member, LogIndex>,
@@ -42,7 +50,8 @@ pub(super) struct JoinState {
 /// What happens to this node when it learns of a configuration that does not contain it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Removal {
-    /// Nothing happens: this node is not in a cluster, or it joined after the configuration that omits it.
+    /// Nothing happens: this node is not in a cluster, or it was a member after the configuration that omits
+    /// it.
     Ignored,
     /// This node was removed before it stored any of the cluster's state. It may join again, or join another
     /// cluster.
@@ -64,7 +73,8 @@ impl JoinState {
     /// Returns the join record (which cluster this node belongs to) if it is not on disk yet. It is stored
     /// together with the node's first log entries.
     pub(super) fn unstored(&self) -> Option<JoinRecord> {
-        self.joined.as_ref().filter(|_| self.join_record.is_none()).map(|(join_record, ..)| *join_record)
+        let (join_record, ..) = self.joined.as_ref().filter(|_| self.join_record.is_none())?;
+        Some(JoinRecord { index: self.member_at, ..*join_record })
     }
 
     /// Notes that the join record, which names this node's cluster, has been written to disk.
@@ -81,6 +91,9 @@ impl JoinState {
 
     pub(super) fn join(&mut self, by: Member, index: LogIndex, configuration: Configuration) {
         let join_record = JoinRecord { cluster: configuration.cluster, index, removed: None };
+        // The indexes of different clusters are not comparable.
+        let is_same_cluster = self.join_record().is_some_and(|known| known.cluster == configuration.cluster);
+        self.member_at = if is_same_cluster { self.member_at.max(index) } else { index };
         let before = self.joined.as_ref();
         self.version += u64::from(before.is_none_or(|(_, before, _)| *before != configuration));
         self.joined = Some((join_record, configuration, by));
@@ -116,6 +129,13 @@ impl JoinState {
             log::info!("joined cluster={cluster} through node {from}");
         }
         self.join(from, index, configuration);
+    }
+
+    /// Notes that a leader with the commit index `leader_commit` replicates to this node. A leader stops
+    /// replicating to a member when it commits the member's removal, so any removal up to that index is
+    /// outdated.
+    pub(super) fn on_append_entries(&mut self, leader_commit: LogIndex) {
+        self.member_at = self.member_at.max(leader_commit);
     }
 
     /// Returns whether to handle messages from `from`. While its log is empty, a node listens only to members
@@ -163,7 +183,7 @@ impl JoinState {
         index: LogIndex,
         storage: &mut Storage<impl Disk>,
     ) -> Result<Removal, WriteError> {
-        if self.join_record().is_none_or(|join_record| join_record.index >= index) {
+        if self.join_record().is_none_or(|join_record| join_record.index.max(self.member_at) >= index) {
             return Ok(Removal::Ignored);
         }
         let Some(join_record) = self.join_record else {

@@ -95,6 +95,11 @@ impl Membership {
         self.join.on_join_accept(from, join_accept, raft, &self.members);
     }
 
+    /// Notes that a leader with the commit index `leader_commit` treats this node as a member.
+    pub(super) fn on_append_entries(&mut self, leader_commit: LogIndex) {
+        self.join.on_append_entries(leader_commit);
+    }
+
     /// Returns the cluster that this node belongs to, or `None` before it has joined one.
     pub(super) fn join_record(&self) -> Option<JoinRecord> {
         self.join.join_record()

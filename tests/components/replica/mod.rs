@@ -34,6 +34,7 @@ mod limited_disk;
 mod peer_status;
 mod quorum;
 mod ranges;
+mod rejoining;
 mod space;
 mod taking_snapshots;
 mod waiting;
