@@ -203,6 +203,8 @@ fn nodes_sharing_a_full_disk_survive_and_accept_writes_again() -> Result<()> {
     (0..3).try_for_each(|node| cluster.start(node))?;
     cluster.wait_until_whole()?;
     let client = &mut cluster.client()?;
+    // Overwritten values stay in snapshots for as long as they are in the history.
+    client.set_history_limit(1 << 20)?;
     // This writes about 60 MB of log, of which 20 MB is live data for a snapshot.
     let value = vec![7; 1_000_000];
     for number in 0..60_u32 {

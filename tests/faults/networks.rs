@@ -189,8 +189,10 @@ fn follower_sent_a_snapshot_over_long_links_under_load_catches_up() -> Result<()
     config.play(|scenario| {
         let follower = scenario.follower()?;
         scenario.kill(follower)?;
-        // Write the state, and then more log than the leader keeps for an absent follower.
         let client = scenario.cluster.client()?;
+        // The leader keeps more log the larger its snapshot is, and the history is part of the snapshot.
+        client.set_history_limit(1 << 20)?;
+        // Write the state, and then more log than the leader keeps for an absent follower.
         for number in 0..4 * PAIRS {
             client.put(format!("row/{}", number % PAIRS), vec![b'x'; PAIR_BYTES])?;
         }
