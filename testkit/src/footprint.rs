@@ -10,7 +10,7 @@ use kvstore::local_cluster::Cluster;
 #[derive(Clone, Copy, Debug)]
 pub struct Footprint {
     /// Resident memory.
-    resident_kib: u64,
+    pub resident_kib: u64,
     /// Peak resident memory.
     peak_kib: u64,
     /// The number of open sockets.

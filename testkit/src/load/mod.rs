@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::{Cluster, Port, free_ports, list_of_others};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::binary;
@@ -60,18 +60,8 @@ impl Nodes {
 
     /// Starts `kv_client bench` and returns once its measurement begins.
     pub fn begin_bench(&self, words: &str) -> Result<Load> {
-        let ports: Vec<String> = (0..self.count).map(|node| self.cluster.port(node).to_string()).collect();
-        let mut command = Command::new(binary("kv_client"));
-        command.args(["--json", "--timeout-ms", "20000", "--port", &ports.join(","), "bench"]);
-        command.args(words.split_whitespace()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut process = command.spawn().context("cannot start kv_client")?;
-        let mut lines = BufReader::new(process.stderr.take().context("no stderr")?).lines();
-        // The client prints a description of the load just before the measurement begins.
-        let said = lines.by_ref().map_while(Result::ok).take_while(|line| !line.contains("in flight each"));
-        let said: Vec<String> = said.collect();
-        let began = Instant::now();
-        let progress = thread::spawn(move || said.into_iter().chain(lines.map_while(Result::ok)).collect());
-        Ok(Load { process, began, progress })
+        let ports: Vec<u16> = (0..self.count).map(|node| self.cluster.port(node)).collect();
+        Load::begin(&binary("kv_client"), &ports, words)
     }
 
     /// Kills the initial leader.
@@ -135,6 +125,29 @@ impl Nodes {
 }
 
 impl Load {
+    /// Starts `kv_client bench` against `ports` with the options in `words`, and returns once its measurement
+    /// begins.
+    pub fn begin(kv_client: &Path, ports: &[u16], words: &str) -> Result<Self> {
+        let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
+        let mut command = Command::new(kv_client);
+        command.args(["--json", "--timeout-ms", "20000", "--port", &ports.join(","), "bench"]);
+        command.args(words.split_whitespace()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut process = command.spawn().context("cannot start kv_client")?;
+        let mut lines = BufReader::new(process.stderr.take().context("no stderr")?).lines();
+        // The client prints a description of the load just before the measurement begins.
+        let said = lines.by_ref().map_while(Result::ok).take_while(|line| !line.contains("in flight each"));
+        let said: Vec<String> = said.collect();
+        let began = Instant::now();
+        let progress = thread::spawn(move || said.into_iter().chain(lines.map_while(Result::ok)).collect());
+        Ok(Self { process, began, progress })
+    }
+
+    /// Ends the benchmark as soon as its requests in flight have completed, and returns its JSON summary.
+    pub fn interrupt(self) -> Result<Value> {
+        kill_process(Pid::from_child(&self.process), Signal::INT)?;
+        self.finish()
+    }
+
     /// Returns the time at which the measurement began.
     pub fn began(&self) -> Instant {
         self.began
