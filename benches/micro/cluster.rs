@@ -18,13 +18,13 @@ pub(crate) fn run() -> Result<()> {
     let leader = nodes.wait_until_whole()?;
     let follower = (leader + 1) % 3;
 
-    let mut client = nodes.client()?;
+    let client = nodes.client()?;
     client.put("key", VALUE)?;
     criterion.bench_function("cluster/put", |bencher| {
         bencher.iter(|| client.put("key", VALUE).expect("a put"));
     });
     for (name, node) in [("leader", leader), ("follower", follower)] {
-        let mut client = nodes.client_of(node)?;
+        let client = nodes.client_of(node)?;
         criterion.bench_function(&format!("cluster/linearizable get at the {name}"), |bencher| {
             bencher.iter(|| client.get("key").expect("a get"));
         });
