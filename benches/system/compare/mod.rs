@@ -11,8 +11,11 @@
 
 mod bare;
 mod driver;
-mod etcd;
+pub(crate) mod etcd;
+pub(crate) mod etcd_client;
+mod grpc;
 mod kvstore_cluster;
+mod protobuf;
 mod redis;
 mod work;
 
@@ -45,8 +48,7 @@ What a successful response guarantees:
   if it is retried, and it survives the loss of any one node without operator action. A get on any node sees every put
   that was acknowledged before the get was sent. A stale get may not.
 - **etcd**: the same for puts, except that a retried put is applied again. A get is etcd's linearizable read, and a stale
-  get is its `serializable` read. etcd also has transactions, leases, watches and users, which have a cost and which
-  kvstore lacks.
+  get is its `serializable` read.
 - **Redis**: a put is on the master's disk, and one replica has acknowledged receiving it. There is no automatic failover
   here (Sentinel would add it), and a failover can lose an acknowledged put. A get reads from the master, and is
   linearizable only while there can be no other master. Its protocol and data types do far more than kvstore's.
@@ -100,20 +102,12 @@ impl System {
 
     /// Returns the system's version and configuration, or `None` if it is not installed.
     fn version(self) -> Option<String> {
-        let first_line = |program: &str| {
-            let output = Command::new(program).arg("--version").output().ok()?;
-            Some(String::from_utf8_lossy(&output.stdout).lines().next()?.to_owned())
-        };
         match self {
             System::Ours => Some(format!("kvstore {}, no flags", env!("CARGO_PKG_VERSION"))),
-            System::Etcd => {
-                let control = Command::new("etcdctl").arg("version").output();
-                let version = first_line(etcd::PROGRAM).filter(|_| control.is_ok())?;
-                Some(format!("{version}, defaults, `--initial-cluster` of three"))
-            }
+            System::Etcd => Some(format!("{}, defaults, `--initial-cluster` of three", etcd::version()?)),
             System::Redis => Some(format!(
                 "{}, `{}`, two of three `--replicaof`",
-                first_line(redis::PROGRAM)?,
+                version_of(redis::PROGRAM)?,
                 redis::FLAGS
             )),
             System::Floor => Some("no protocol, log or state; two of three disks".to_owned()),
@@ -132,6 +126,12 @@ impl System {
             System::Floor => Ok(row(&bare::measure(work, time)?)),
         }
     }
+}
+
+/// Returns the first line that `program --version` prints, or `None` if the program is not installed.
+fn version_of(program: &str) -> Option<String> {
+    let output = Command::new(program).arg("--version").output().ok()?;
+    Some(String::from_utf8_lossy(&output.stdout).lines().next()?.to_owned())
 }
 
 fn row(measured: &Measured) -> Row {
