@@ -5,6 +5,7 @@
 
 mod bounded;
 mod compare;
+mod coordination;
 mod failover;
 mod figures;
 mod floor;
@@ -16,7 +17,7 @@ use anyhow::{Result, bail};
 /// Runs one benchmark with the arguments that follow its name.
 type Bench = fn(&[String]) -> Result<()>;
 
-const BENCHES: [(&str, Bench); 7] = [
+const BENCHES: [(&str, Bench); 8] = [
     ("floor", floor::run),
     ("failover", failover::run),
     ("growth", growth::run),
@@ -24,6 +25,7 @@ const BENCHES: [(&str, Bench); 7] = [
     ("tls", tls::run),
     ("figures", figures::run),
     ("compare", compare::run),
+    ("coordination", coordination::run),
 ];
 
 fn main() -> Result<()> {
