@@ -74,7 +74,7 @@ const NOTICE_INTERVAL: Duration = Duration::from_millis(100);
 /// The work that one call to `deliver` spends on newly woken watches, and again on watches that are behind.
 /// Each amounts to about 2,000 small frames or 2 MiB of events.
 const WORK: usize = 1 << 16;
-/// The maximum number of index lookups in one call to `deliver`.
+/// One call to `deliver` begins no further change after this many index lookups.
 const MAX_LOOKUPS: usize = 1 << 15;
 /// The number of changes that are looked up before the watches they wake are served. A woken watch examines
 /// the rest of these changes, so a larger number wastes work, while a smaller one makes more frames.
@@ -314,13 +314,14 @@ impl Watches {
         };
         for (count, (position, change)) in self.matched.changes(history).enumerate() {
             self.matched = position;
-            loop {
-                if count == MATCH_BATCH || *lookups >= MAX_LOOKUPS {
-                    return woken;
-                }
-                *lookups += 1;
-                let Some(watches) = self.waiting.take_containing(change.key()) else { break };
-                *lookups += watches.len();
+            if count == MATCH_BATCH || *lookups >= MAX_LOOKUPS {
+                return woken;
+            }
+            *lookups += 1;
+            // A change is matched completely. If it were interrupted, the watches that it has woken could be
+            // back in the index before the next attempt, which would then get no further.
+            while let Some(watches) = self.waiting.take_containing(change.key()) {
+                *lookups += 1 + watches.len();
                 for (client, id) in watches {
                     let cursor = subscriber_of(&mut self.subscribers, client).cursor(id);
                     cursor.next = cursor.next.max(position);
@@ -397,6 +398,9 @@ impl Watches {
             if let Some(frame) = read.frame {
                 out.stream(client, id, frame);
             }
+        } else {
+            // The watch was woken in vain, for example because it starts in the future. That takes time too.
+            out.work += STEP_WORK;
         }
         if cursor.next >= end {
             self.waiting.insert(&cursor.keys, (client, id));

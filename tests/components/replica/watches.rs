@@ -1,7 +1,7 @@
 //! Tests the node's side of watches. The numbers in comments such as "etcd#15220" name bugs that other stores
 //! shipped.
 
-use kvstore::types::Revision;
+use kvstore::types::{LeaseId, Revision};
 use kvstore::wire::client::{DeleteRange, Event, EventKind, KeyRange, Op, Put, StoreError, Txn};
 
 use super::taking_snapshots::IMPATIENT;
@@ -364,6 +364,20 @@ fn repeated_and_unknown_cancellations_get_no_response_and_affect_no_other_watch(
     assert_eq!(world.network.responses, []);
 }
 
+/// etcd#14296.
+#[test]
+fn rejected_watch_ends_no_other_watch() {
+    let mut world = World::bootstrapped(1);
+    world.change(put_of("a", ""));
+    world.change(compact(2));
+    world.open_watch(0, WATCH, watch("a", 0));
+    world.ask(0, OTHER_WATCH, watch("a", 1));
+    world.change(put_of("a", ""));
+    let [first, rejected] = [WATCH, OTHER_WATCH].map(|id| world.received(id));
+    assert_eq!((first.revisions(), first.error), (vec![3], None));
+    assert_eq!(rejected.error, Some(compacted(2)));
+}
+
 #[test]
 fn reused_watch_id_ends_the_earlier_watch() {
     let mut world = World::bootstrapped(1);
@@ -396,6 +410,26 @@ fn large_revision_is_finished_without_credit_and_is_complete_only_in_its_last_fr
     }
 }
 
+/// kubernetes#110210.
+#[test]
+fn expiry_of_a_lease_with_1000_keys_is_one_revision_in_key_order() {
+    let (mut world, lease) = (World::bootstrapped(1), LeaseId(7));
+    world.change(Operation::GrantLease { id: lease, ttl_ms: 500 });
+    for batch in (0..10).rev() {
+        let put = |key| Op::Put(Put::new(format!("k{batch}{key:02}"), "").with_lease(lease));
+        world.change(Operation::Txn(Txn { then: (0..100).map(put).collect(), ..Txn::default() }));
+    }
+    let revision = world.open_watch(0, WATCH, watch("k", 0)) + 1;
+    world.pass(600);
+    let Received { events, frames, .. } = world.received(WATCH);
+    assert!(
+        events.iter().all(|event| (event.kind, event.pair.mod_revision.0) == (EventKind::Delete, revision))
+    );
+    let keys = Vec::from_iter(events.into_iter().map(|event| event.pair.key));
+    assert_eq!(keys, Vec::from_iter((0..1_000).map(|key| format!("k{key:03}"))));
+    assert_eq!(frames.iter().position(|(_, complete)| *complete == revision), Some(frames.len() - 1));
+}
+
 #[test]
 fn idle_watch_gets_progress_while_a_stalled_one_holds_back_the_notices() {
     let mut world = World::bootstrapped(1);
@@ -423,6 +457,20 @@ fn large_backlog_takes_several_turns_and_does_not_delay_other_watches() {
     }
     world.settle();
     assert_eq!(world.received(19).revisions().last(), Some(&41));
+}
+
+#[test]
+fn change_that_wakes_more_watches_than_one_turn_looks_up_reaches_all_of_them() {
+    const COUNT: u64 = 33_000;
+    let mut world = World::bootstrapped(1);
+    (10..10 + COUNT).for_each(|id| world.ask(0, id, watch("a", 0)));
+    world.ask(0, WATCH, watch("a", u64::MAX));
+    (0..100).for_each(|_| world.turn(0));
+    assert_eq!(world.usage(0, "watches"), COUNT + 1);
+    world.propose(put_of("a", ""));
+    (0..100).for_each(|_| world.turn(0));
+    assert_eq!(world.node(0).watch_counters().events, COUNT);
+    assert_eq!(world.request_progress(0), Some(2));
 }
 
 #[test]
