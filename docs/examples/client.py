@@ -148,7 +148,7 @@ class Client:
 
     def watch(self, prefix, start=0):
         """Yields the events from revision `start` on, or from now on. Resumes on another node after any failure."""
-        self.watch_from = start
+        self.watch_from, self.watch_resumed = start, False
         for turn in itertools.count():
             address = self.addresses[turn % len(self.addresses)]
             try:
@@ -163,7 +163,8 @@ class Client:
             self.request_id += 1
             connection.socket.sendall(frame(REQUEST, struct.pack("<QI", self.request_id, 1000) + NONE + body))
             return self.request_id
-        watch, held, created = send(b"\x12" + prefixed(prefix) + struct.pack("<QBI", self.watch_from, 0, 1 << 20)), [], False
+        options = struct.pack("<QBIB", self.watch_from, 0, 1 << 20, self.watch_resumed)
+        watch, held, created = send(b"\x12" + prefixed(prefix) + options), [], False
         while True:
             response = connection.read(RESPONSE, 1.0).header()  # A healthy node reports progress every 100 ms.
             if response.request != watch and not (response.request == 0 and created):
@@ -174,7 +175,7 @@ class Client:
                 assert code in (STORE, FORBIDDEN), "this node cannot serve the watch"
                 raise NotApplied(STORE_ERRORS[response.u8()] if code == STORE else response.blob().decode())
             if kind == WATCH_CREATED:
-                self.watch_from, created = self.watch_from or response.revision + 1, True
+                self.watch_from, self.watch_resumed, created = self.watch_from or response.revision + 1, True, True
                 continue
             if kind == EVENTS:
                 events = response.list(response.event)

@@ -132,7 +132,7 @@ impl StateMachine {
         Some(applied)
     }
 
-    /// Takes the history as it was just before the last entry compacted it, if that entry did. Open watches
+    /// Takes the history as it was just before the last entry compacted it, if that entry did. Watches
     /// may still need the dropped changes.
     pub fn take_uncompacted(&mut self) -> Option<History> {
         self.uncompacted.take()

@@ -7,6 +7,7 @@
 use super::membership::is_joining;
 use super::requests::PendingRequest;
 use super::transport::{Header, Transport, Waiter, busy};
+use super::watches::NewWatch;
 use super::{Replica, leases};
 use crate::kv::{self, Recorded};
 use crate::raft::ProposeError;
@@ -302,9 +303,9 @@ impl<D: Disk> Replica<D> {
                 .read_counted(&txn, &mut work_bytes)
                 .map_or_else(ResponseBody::Error, ResponseBody::Txn),
             RequestBody::History => ResponseBody::History(self.state.history()),
-            RequestBody::Watch { keys, from, previous, credit } => self
+            RequestBody::Watch { keys, from, previous, credit, resumed } => self
                 .watches
-                .start(waiter, keys, from, previous, credit, self.state.changes())
+                .start(waiter, NewWatch { keys, from, previous, credit, resumed }, self.state.changes())
                 .map_or_else(ResponseBody::Error, |()| ResponseBody::WatchCreated),
             RequestBody::ListSessions => ResponseBody::Sessions(self.state.sessions()),
             RequestBody::ListLeases => leases::list_leases(self.state.leases()),

@@ -603,11 +603,9 @@ impl<D: Disk> Replica<D> {
             storage::StorageEvent::SnapshotWritten => {
                 if let Some(received) = self.snapshots.take_received(&self.raft, &mut self.storage) {
                     self.membership.store_join_record(&mut self.storage)?;
-                    let before = (!self.watches.is_empty()).then(|| self.state.changes().clone());
+                    let before = self.state.changes().clone();
                     self.snapshots.install(received, &mut self.raft, &mut self.storage, &mut self.state)?;
-                    if let Some(before) = before {
-                        self.watches.on_history_replaced(now, before, self.state.changes());
-                    }
+                    self.watches.on_history_replaced(now, before, self.state.changes());
                 }
             }
             storage::StorageEvent::NoSpaceForSegment => {

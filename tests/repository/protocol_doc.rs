@@ -201,6 +201,7 @@ fn store_messages() -> Vec<(&'static str, Vec<u8>)> {
         from: Revision(46),
         previous: false,
         credit: 65_536,
+        resumed: false,
     };
     let events = vec![Event { kind: EventKind::Put, pair: pair("red", 46, 2), previous: None }];
     let compacted = RequestError::Store(StoreError::Compacted { oldest: Revision(30) });

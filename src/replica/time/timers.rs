@@ -18,7 +18,7 @@ pub(crate) enum ReplicaTimer {
     Announcements,
     /// A snapshot that did not fit on disk can be retried.
     Snapshot,
-    /// The watches are due their progress notices.
+    /// The watches are due their progress notices, or retained changes may have expired.
     Watches,
 }
 

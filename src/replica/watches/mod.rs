@@ -5,7 +5,8 @@
 //! 1. **Start.** Any node serves `Watch`. The request is a linearizable read, so it waits for a leader and
 //!    can fail like a get. Its first response is either an error or `WatchCreated`, whose revision `R`
 //!    includes every write acknowledged before the request. Events begin at `from`, or at `R + 1` if `from`
-//!    is 0. A future `from` is allowed. If `from` is below the history, the only response is `Compacted`.
+//!    is 0. A future `from` is allowed. If `from` is below the history, the only response is `Compacted`,
+//!    unless the watch is `resumed` from an earlier stream and this node has retained the changes.
 //! 2. **Events** carry the id of the `Watch` request. They are in order, unique and without gaps. `complete`
 //!    says that all events up to that revision have been sent. Events above `complete` are the first part of
 //!    a revision that later frames continue. A frame may have no events and only raise `complete`. The
@@ -83,6 +84,16 @@ const MATCH_BATCH: usize = 128;
 /// A watch's connection, and the id of the request that created it.
 type WatchId = (ClientConnection, u64);
 
+/// The fields of a `Watch` request.
+#[derive(Debug)]
+pub(super) struct NewWatch {
+    pub(super) keys: KeyRange,
+    pub(super) from: Revision,
+    pub(super) previous: bool,
+    pub(super) credit: u32,
+    pub(super) resumed: bool,
+}
+
 /// Counts what this node has sent to watches since the process started.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WatchCounters {
@@ -121,10 +132,7 @@ impl Watches {
     pub(super) fn start(
         &mut self,
         waiter: Waiter,
-        keys: KeyRange,
-        from: Revision,
-        with_previous: bool,
-        credit: u32,
+        NewWatch { keys, from, previous, credit, resumed }: NewWatch,
         history: &History,
     ) -> Result<(), RequestError> {
         let Waiter { client, account, request, .. } = waiter;
@@ -138,7 +146,7 @@ impl Watches {
             return Err(RequestError::Store(StoreError::EmptyKey));
         }
         let from = if from == Revision(0) { Position::end_of(history).revision } else { from };
-        if from < history.oldest() {
+        if from < history.oldest() && !(resumed && self.retained.find(history, from).is_some()) {
             return Err(compacted(history));
         }
         let keys = Interval::new(keys);
@@ -154,7 +162,7 @@ impl Watches {
         }
         self.leader_check.on_read_served();
         let subscriber = self.subscribers.entry(client).or_insert_with(|| Subscriber::new(client, account));
-        subscriber.insert(request, Cursor::new(keys, from, with_previous, credit));
+        subscriber.insert(request, Cursor::new(keys, from, previous, credit));
         self.ready.insert(client);
         Ok(())
     }
@@ -218,16 +226,16 @@ impl Watches {
         !self.is_empty() && (!self.ready.is_empty() || self.matched < Position::end_of(history))
     }
 
-    /// Returns when `tick` is next due, or `None` if there are no watches.
+    /// Returns when `tick` is next due, or `None` if there are neither watches nor retained changes.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        (!self.is_empty()).then_some(self.next_tick)
+        (!self.is_empty() || !self.retained.is_empty()).then_some(self.next_tick)
     }
 
-    /// Keeps `before` for the open watches, after a compaction or a snapshot has replaced it with `live`.
+    /// Keeps `before` for open and resuming watches, after a compaction or a snapshot has replaced it with `live`.
     pub(super) fn on_history_replaced(&mut self, now: Instant, before: History, live: &History) {
-        if !self.is_empty() {
-            self.retained.push(now, before, live);
-        }
+        self.retained.push(now, before, live);
+        // Finding the slowest watch visits every connection, so that is left to `tick`.
+        self.retained.release(now, (!self.is_empty()).then_some(Revision::FIRST), live);
     }
 
     /// Takes the versions of the history that are no longer kept, for the caller to free on another thread.
@@ -247,11 +255,15 @@ impl Watches {
             return;
         }
         self.next_tick = now + NOTICE_INTERVAL;
-        if self.leader_check.has_failed(now, raft) {
+        if !self.is_empty() && self.leader_check.has_failed(now, raft) {
             self.end_all(&RequestError::NoLeader);
         }
+        // No watch can resume without a leader, so an outage must not use up the retention time.
+        if raft.leader().is_none() {
+            self.retained.prolong(now);
+        }
         let needed = self.subscribers.values().map(|subscriber| subscriber.progress(self.matched)).min();
-        self.retained.release(now, needed.unwrap_or(self.matched).revision);
+        self.retained.release(now, needed.map(|position| position.revision), history);
         for (client, subscriber) in &mut self.subscribers {
             subscriber.tick(|revision| self.retained.find(history, revision).is_none());
             self.ready.insert(*client);
@@ -296,9 +308,6 @@ impl Watches {
             && let Some(client) = self.ready.pop()
         {
             self.serve_connection(client, history, &mut out);
-        }
-        if self.is_empty() {
-            self.retained.release_all();
         }
         self.counters.events += out.events;
         self.counters.ended += out.errors;

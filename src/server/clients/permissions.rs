@@ -242,8 +242,10 @@ mod tests {
             let deletes = placed(DeleteRange::new(keys.clone()).into());
             requests.extend(deletes.map(|txn| (writes, logged(Operation::Txn(txn)))));
             requests.push((reads, RequestBody::Range { range, stale: true }));
-            requests
-                .push((reads, RequestBody::Watch { keys, from: Revision(0), previous: false, credit: 1 }));
+            requests.push((
+                reads,
+                RequestBody::Watch { keys, from: Revision(0), previous: false, credit: 1, resumed: false },
+            ));
         }
         requests
     }

@@ -119,6 +119,9 @@ pub enum RequestBody {
         /// The initial credit: how many bytes of events the node may send (see
         /// [`super::Event::payload_bytes`]).
         credit: u32,
+        /// Whether this request continues an earlier stream of the same watch. It may then start below the
+        /// oldest revision, if the node still has the changes of a recent compaction.
+        resumed: bool,
     },
     /// Lets the node send more events of a watch. It gets no response.
     WatchCredit {
@@ -236,7 +239,7 @@ layout! {
         15 => RenewLease { id },
         16 => LeaseInfo { id, keys },
         17 => ListLeases,
-        18 => Watch { keys, from, previous, credit },
+        18 => Watch { keys, from, previous, credit, resumed },
         19 => WatchCredit { watch, bytes },
         20 => CancelWatch { watch },
         21 => WatchProgress,

@@ -18,7 +18,13 @@ fn bytes(text: &str) -> Bytes {
 }
 
 fn watch_with(prefix: &str, from: u64, credit: u32) -> RequestBody {
-    RequestBody::Watch { keys: KeyRange::prefix(bytes(prefix)), from: Revision(from), previous: true, credit }
+    let (keys, from) = (KeyRange::prefix(bytes(prefix)), Revision(from));
+    RequestBody::Watch { keys, from, previous: true, credit, resumed: false }
+}
+
+fn resume(prefix: &str, from: u64) -> RequestBody {
+    let (keys, from) = (KeyRange::prefix(bytes(prefix)), Revision(from));
+    RequestBody::Watch { keys, from, previous: true, credit: u32::MAX, resumed: true }
 }
 
 fn watch(prefix: &str, from: u64) -> RequestBody {
@@ -306,8 +312,68 @@ fn watch_that_keeps_up_survives_a_compaction_in_the_same_turn_as_its_events() {
         assert!(world.node(1).state().oldest_revision() >= Revision(4));
         let received = world.received(WATCH);
         assert_eq!((received.revisions(), received.error), ((2..=7).collect(), None));
-        assert_eq!(world.usage(1, "watch_history_bytes"), 0);
     }
+}
+
+/// Returns a cluster without watches that has put revisions 2 to 4, and has just compacted to 4.
+fn just_compacted() -> World {
+    let mut world = World::bootstrapped(3);
+    (0..3).for_each(|_| _ = world.change(put_of("a", "")));
+    world.change(compact(4));
+    world.pass(50);
+    world
+}
+
+#[test]
+fn resumed_watch_survives_a_compaction_during_a_failover_and_a_new_watch_does_not() {
+    let mut world = just_compacted();
+    world.kill(0);
+    world.pass(500);
+    world.open_watch(2, WATCH, resume("a", 3));
+    world.ask(2, OTHER_WATCH, watch("a", 3));
+    world.change(put_of("a", ""));
+    let [resumed, new] = [WATCH, OTHER_WATCH].map(|id| world.received(id));
+    assert_eq!((resumed.revisions(), resumed.error), (vec![3, 4, 5], None));
+    assert_eq!((new.revisions(), new.error), (vec![], Some(compacted(4))));
+}
+
+#[test]
+fn node_without_watches_frees_compacted_changes_after_5_seconds() {
+    let mut world = just_compacted();
+    world.pass(4_800);
+    assert!(world.usage(2, "watch_history_bytes") > 0);
+    world.pass(400);
+    assert_eq!(world.usage(2, "watch_history_bytes"), 0);
+    world.ask(2, WATCH, resume("a", 3));
+    world.settle();
+    assert_eq!(world.received(WATCH).error, Some(compacted(4)));
+}
+
+#[test]
+fn watch_resumes_below_a_compaction_after_a_long_outage() {
+    let mut world = just_compacted();
+    world.cut_off.extend(0..3);
+    world.pass(6_000);
+    world.cut_off.clear();
+    world.pass(1_000);
+    world.open_watch(2, WATCH, resume("a", 3));
+    assert_eq!(world.received(WATCH).revisions(), [3, 4]);
+}
+
+#[test]
+fn large_history_keeps_compacted_changes_only_for_open_watches() {
+    let mut world = World::bootstrapped(1);
+    (0..2).for_each(|_| _ = world.change(put_of("a", "")));
+    // Each change holds the old and the new value, so these make 33 MiB.
+    (0..17).for_each(|_| _ = world.change(put_of("b", &"x".repeat(1 << 20))));
+    world.change(compact(3));
+    assert_eq!(world.usage(0, "watch_history_bytes"), 0);
+    world.open_watch(0, WATCH, watch_with("a", 3, 0));
+    world.change(compact(4));
+    world.pass(200);
+    world.ask(0, 9, RequestBody::WatchCredit { watch: WATCH, bytes: 1 << 20 });
+    world.pass(200);
+    assert_eq!((world.received(WATCH).revisions(), world.usage(0, "watch_history_bytes")), (vec![3], 0));
 }
 
 /// etcd#18089 and etcd#10681.

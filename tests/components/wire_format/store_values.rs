@@ -150,8 +150,15 @@ pub(super) fn store_request() -> BoxedStrategy<RequestBody> {
         select(vec![RequestBody::History, RequestBody::ListLeases, RequestBody::WatchProgress]),
         lease().prop_map(|id| RequestBody::RenewLease { id }),
         (lease(), any::<bool>()).prop_map(|(id, keys)| RequestBody::LeaseInfo { id, keys }),
-        (keys(), revision(), any::<(bool, u32)>())
-            .prop_map(|(keys, from, (previous, credit))| RequestBody::Watch { keys, from, previous, credit }),
+        (keys(), revision(), any::<(bool, u32, bool)>()).prop_map(
+            |(keys, from, (previous, credit, resumed))| RequestBody::Watch {
+                keys,
+                from,
+                previous,
+                credit,
+                resumed
+            }
+        ),
         any::<(u64, u32)>().prop_map(|(watch, bytes)| RequestBody::WatchCredit { watch, bytes }),
         any::<u64>().prop_map(|watch| RequestBody::CancelWatch { watch }),
     ]

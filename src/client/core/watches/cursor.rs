@@ -54,15 +54,16 @@ impl Cursor {
         Self { keys, previous, complete, buffer: VecDeque::new(), buffered_bytes: 0, credit: 0 }
     }
 
-    /// Returns the request for a new stream, which starts after the last whole revision.
-    pub(super) fn restart(&mut self) -> RequestBody {
+    /// Returns the request for a new stream, which starts after the last whole revision. `resumed` says
+    /// whether an earlier stream was created.
+    pub(super) fn restart(&mut self, resumed: bool) -> RequestBody {
         while let Some(partial) = self.buffer.pop_back_if(|last| Some(last.revision) > self.complete) {
             self.buffered_bytes -= bytes_of(&partial);
         }
         let credit = self.free_bytes();
         self.credit = credit.into();
         let from = self.complete.map_or(Revision(0), Revision::next);
-        RequestBody::Watch { keys: self.keys.clone(), from, previous: self.previous, credit }
+        RequestBody::Watch { keys: self.keys.clone(), from, previous: self.previous, credit, resumed }
     }
 
     /// Records that a node created the stream when its store was at `revision`.

@@ -11,7 +11,7 @@
 //! | the node sends nothing for [`SILENCE_LIMIT`] | cancel its streams, and resume on another node |
 //! | the node ends the stream because it is cut off or removed | resume on another node |
 //! | no node creates the stream | keep trying, however long the outage lasts |
-//! | the next revision has been compacted | fail, after the consumer has taken the earlier ones |
+//! | the new node no longer has the next revision | fail, after the consumer has taken the earlier ones |
 
 mod cursor;
 
@@ -175,7 +175,7 @@ impl Watches {
         let (_, id) = self.due.pop_first()?;
         let watch = self.get_mut(id);
         watch.next_call = now + RESUME_INTERVAL;
-        Some((id, watch.cursor.restart(), watch.create_by.unwrap_or(now + RESUME_TIMEOUT)))
+        Some((id, watch.cursor.restart(watch.is_created), watch.create_by.unwrap_or(now + RESUME_TIMEOUT)))
     }
 
     /// Returns the next request to send outside a call, with its watch and connection.

@@ -90,6 +90,22 @@ fn idle_watch_resumes_after_its_creation_or_the_last_progress_notice() {
     assert_eq!(script.call().0, 41);
 }
 
+#[test]
+fn request_is_marked_as_resumed_only_after_a_stream_was_created() {
+    let mut watches = Watches::default();
+    let is_resumed = |watches: &mut Watches, millis| match watches.next_call(Instant::from_millis(millis)) {
+        Some((WATCH, RequestBody::Watch { resumed, .. }, _)) => resumed,
+        other => panic!("not a watch request: {other:?}"),
+    };
+    watches.open(WATCH, KeyRange::prefix(""), WatchOptions { from: Revision(5), previous: false }, None);
+    assert!(!is_resumed(&mut watches, 0));
+    watches.on_call_failed(WATCH, Error::NoLeader);
+    assert!(!is_resumed(&mut watches, 100));
+    watches.on_created(Instant::from_millis(100), WATCH, A, Revision(10));
+    watches.on_link_lost(A.link);
+    assert!(is_resumed(&mut watches, 200));
+}
+
 /// kubernetes#110210.
 #[test]
 fn watch_interrupted_inside_a_revision_delivers_that_revision_whole_and_once() {
