@@ -192,7 +192,10 @@ impl Checker {
             let is_write = matches!(response.body, ResponseBody::Written { .. });
             self.check_response(node, raft, response.index, is_write);
         }
-        check_limits(node, replica);
+        check_log_limit(node, raft);
+        if before.is_none_or(|before| before.applied != view.applied) {
+            check_state_limits(node, replica);
+        }
         self.note_snapshot(node, raft, is_installed)
     }
 
@@ -469,8 +472,7 @@ impl Checker {
     }
 }
 
-fn check_limits(node: Member, replica: &Replica<SimDisk>) {
-    let raft = replica.raft();
+fn check_log_limit(node: Member, raft: &Raft) {
     // The leader accepts an entry whenever it is below the limit, so it may exceed the limit by one entry.
     let slack = kvstore::wire::entry::MAX_ENTRY_BYTES;
     let used = raft.log().uncommitted_bytes();
@@ -478,6 +480,9 @@ fn check_limits(node: Member, replica: &Replica<SimDisk>) {
     if is_leader && used > raft.config().max_uncommitted_bytes + slack {
         violated!("limits hold", "node {} holds {used} uncommitted bytes", node);
     }
+}
+
+fn check_state_limits(node: Member, replica: &Replica<SimDisk>) {
     for resource in replica.state().resources() {
         if resource.used > resource.limit {
             violated!(

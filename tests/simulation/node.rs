@@ -317,13 +317,13 @@ impl SimNode {
         Ok(recovered)
     }
 
-    /// Runs one turn of the process.
-    pub(crate) fn turn(&mut self, now: Instant) -> TurnEffects {
+    /// Runs one turn of the process, which read its clock at `began` and reads its inputs at `now`.
+    pub(crate) fn turn(&mut self, began: Instant, now: Instant) -> TurnEffects {
         let process = self.process.as_mut().expect("the process runs");
-        let local = process.clock.at(now);
+        let (began, now) = (process.clock.at(began), process.clock.at(now));
         match &mut process.engine {
-            Engine::Messages(messages) => messages.turn(local, &self.disk),
-            Engine::Bytes(bytes) => bytes.turn(local, &self.disk),
+            Engine::Messages(messages) => messages.turn(began, now, &self.disk),
+            Engine::Bytes(bytes) => bytes.turn(began, now, &self.disk),
         }
     }
 }

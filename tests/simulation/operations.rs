@@ -11,7 +11,7 @@ use bytes::Bytes;
 use kvstore::client::session::Completion;
 use kvstore::client::{Error, WriteId};
 use kvstore::time::Instant;
-use kvstore::types::{ClientId, NodeId, Sequence};
+use kvstore::types::{ClientId, NodeId, Revision, Sequence};
 use kvstore::wire::client::{KeyRange, Operation, Outcome, Range, RequestBody, ResponseBody, Write};
 use kvstore::wire::entry::SnapshotId;
 
@@ -152,6 +152,22 @@ impl Operations {
             self.check_response(number, response, reference);
             self.answered += 1;
             self.highest_heard = self.highest_heard.max(response.index.0);
+        } else if let (Asked::Other(request), Err(Error::Store(error))) = (&record.asked, result)
+            && !reference.model().is_error(request, error, reference.revision_at(record.floor))
+        {
+            violated!("responses are correct", "operation {number}: {record:?} failed with {error:?}");
+        }
+    }
+
+    /// Returns the highest applied index that any client has seen.
+    pub(crate) fn highest_heard(&self) -> u64 {
+        self.highest_heard
+    }
+
+    /// Records that a watch has delivered `revision`, so that no later operation may miss it.
+    pub(crate) fn on_revision_seen(&mut self, revision: Revision, reference: &Reference) {
+        if reference.revision_at(self.highest_heard) < revision {
+            self.highest_heard = reference.index_of(revision);
         }
     }
 
@@ -182,6 +198,9 @@ impl Operations {
                 let expected = reference.pairs_at(prefix, *limit, index);
                 let pairs = page.pairs.iter().map(|pair| (pair.key.clone(), pair.value.clone()));
                 (expected == (pairs.collect(), page.more), !stale && index < record.floor)
+            }
+            (Asked::Other(RequestBody::RenewLease { id }), ResponseBody::LeaseRenewed { .. }) => {
+                (!reference.model().has_ended(*id, record.floor), index < record.floor)
             }
             (Asked::Other(request), body) => {
                 let may_be_stale = matches!(

@@ -58,6 +58,11 @@ impl Reference {
         self.revisions[index as usize]
     }
 
+    /// Returns the index of the entry that created `revision`, or 0 for the first revision.
+    pub(crate) fn index_of(&self, revision: Revision) -> u64 {
+        self.revisions.partition_point(|earlier| *earlier < revision) as u64
+    }
+
     /// Returns whether any session limit is reached or nearly reached.
     pub(crate) fn is_near_limits(&self) -> bool {
         let slack = |name: &str| if name.ends_with("_bytes") { 4_096 } else { 8 };
@@ -106,7 +111,7 @@ impl Reference {
             Operation::CompareAndSet { .. } => (mismatch(current), None),
             // Clients of this workload close their own sessions only.
             Operation::CloseSession { .. } => (Outcome::Done, None),
-            other => (self.model.write(other, &outcome), None),
+            other => (self.model.write(index, other, &outcome), None),
         };
         if outcome != expected {
             violated!(

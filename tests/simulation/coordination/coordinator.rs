@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use kvstore::client::Error;
-use kvstore::client::session::{CallId, Completion};
+use kvstore::client::session::{CallId, Completion, LinkId};
 use kvstore::time::{Duration, Instant};
 use kvstore::types::{LeaseId, Revision};
 use kvstore::wire::client::{
@@ -25,6 +25,8 @@ pub(crate) struct Coordinator {
     /// The operation number of each call in flight, and the fastest clock's time when it began.
     pub(crate) calls: BTreeMap<CallId, (usize, Instant)>,
     pub(crate) watchers: Vec<Watcher>,
+    /// The link and request id of each watch stream whose credit is withheld.
+    pub(crate) slow_streams: Vec<(LinkId, u64)>,
     lease: Option<LeaseId>,
     /// Whether `lease` has acquired the lock.
     has_lock: bool,

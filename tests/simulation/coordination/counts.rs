@@ -20,9 +20,12 @@ pub(crate) enum Counter {
     WatchedMultiKeyRevisions,
     ResumedWatches,
     CompactedWatches,
+    SlowWatches,
+    /// Occurs only in message mode, so no minimum applies.
+    SplitFrames,
 }
 
-const COUNTERS: [Counter; 15] = [
+const COUNTERS: [Counter; 16] = [
     Counter::ConcurrentCalls,
     Counter::ThenBranches,
     Counter::ElseBranches,
@@ -38,6 +41,7 @@ const COUNTERS: [Counter; 15] = [
     Counter::WatchedMultiKeyRevisions,
     Counter::ResumedWatches,
     Counter::CompactedWatches,
+    Counter::SlowWatches,
 ];
 
 /// Counts over one run or many.

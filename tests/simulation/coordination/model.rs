@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvstore::kv::StateMachine;
-use kvstore::types::{LeaseId, Revision};
+use kvstore::time::Duration;
+use kvstore::types::{ClusterTime, LeaseId, Revision};
 use kvstore::wire::client::{
     Compare, CompareTarget, DeleteRange, Event, EventKind, KeyRange, KeyValue, Op, OpResult, Operation,
     Outcome, Put, Range, RangeResult, Relation, RequestBody, ResponseBody, SortTarget, StoreError, Txn,
@@ -26,8 +27,12 @@ pub(crate) struct Model {
     leases: BTreeSet<LeaseId>,
     events: Vec<Event>,
     expired: Vec<LeaseId>,
+    /// The index of the entry that revoked or expired each lease.
+    ended_at: BTreeMap<LeaseId, u64>,
     oldest: Revision,
     has_history_limit: bool,
+    time: ClusterTime,
+    longest_step: Duration,
 }
 
 impl Model {
@@ -49,6 +54,16 @@ impl Model {
         &self.expired
     }
 
+    /// Returns whether `lease` was revoked or had expired by the entry at `index`.
+    pub(crate) fn has_ended(&self, lease: LeaseId, index: u64) -> bool {
+        self.ended_at.get(&lease).is_some_and(|ended_at| *ended_at <= index)
+    }
+
+    /// Returns the most that an entry which expired a lease has advanced cluster time.
+    pub(crate) fn longest_step(&self) -> Duration {
+        self.longest_step
+    }
+
     pub(crate) fn has_history_limit(&self) -> bool {
         self.has_history_limit
     }
@@ -67,8 +82,9 @@ impl Model {
         self.txn(&Txn::default().then(op)).expect("a write without a lease cannot fail");
     }
 
-    /// Applies a write and returns its expected outcome. `actual` supplies only what the cluster may choose.
-    pub(crate) fn write(&mut self, operation: &Operation, actual: &Outcome) -> Outcome {
+    /// Applies the write at `index` and returns its expected outcome. `actual` supplies only what the cluster
+    /// may choose.
+    pub(crate) fn write(&mut self, index: u64, operation: &Operation, actual: &Outcome) -> Outcome {
         match *operation {
             Operation::Txn(ref txn) => self.txn(txn).map_or_else(Outcome::Failed, Outcome::Txn),
             Operation::GrantLease { id, ttl_ms } => {
@@ -82,7 +98,7 @@ impl Model {
                 }
             }
             Operation::RevokeLease { id } if self.leases.contains(&id) => {
-                self.end_lease(id);
+                self.end_lease(index, id);
                 Outcome::Done
             }
             Operation::RevokeLease { id } => Outcome::Failed(StoreError::LeaseNotFound(id)),
@@ -104,9 +120,11 @@ impl Model {
     /// Adopts the expiries and the compaction that `state` has just applied.
     pub(crate) fn follow(&mut self, state: &StateMachine) {
         self.oldest = state.oldest_revision();
+        let step = state.cluster_time().since(std::mem::replace(&mut self.time, state.cluster_time()));
         for id in Vec::from_iter(self.leases.iter().copied().filter(|id| !state.leases().contains(*id))) {
-            self.end_lease(id);
+            self.end_lease(state.index().0, id);
             self.expired.push(id);
+            self.longest_step = self.longest_step.max(step);
         }
     }
 
@@ -125,7 +143,21 @@ impl Model {
             (RequestBody::Read { txn, .. }, ResponseBody::Txn(result)) => {
                 Self { pairs: self.pairs_at(revision), ..Self::default() }.txn(txn).as_ref() == Ok(result)
             }
-            (RequestBody::RenewLease { .. }, ResponseBody::LeaseRenewed { .. }) => true,
+            _ => false,
+        }
+    }
+
+    /// Returns whether `request` may fail with `error`, if `known` was the newest revision that any client had
+    /// seen when it began.
+    pub(crate) fn is_error(&self, request: &RequestBody, error: &StoreError, known: Revision) -> bool {
+        match (request, error) {
+            (RequestBody::Range { range, .. }, StoreError::Compacted { oldest }) => {
+                range.revision < *oldest && *oldest <= self.oldest
+            }
+            (RequestBody::Range { range, stale }, StoreError::FutureRevision { current }) => {
+                *current < range.revision && (*stale || known <= *current)
+            }
+            (RequestBody::RenewLease { id }, StoreError::LeaseNotFound(_)) => !self.leases.contains(id),
             _ => false,
         }
     }
@@ -139,7 +171,8 @@ impl Model {
         pairs
     }
 
-    fn end_lease(&mut self, id: LeaseId) {
+    fn end_lease(&mut self, index: u64, id: LeaseId) {
+        self.ended_at.insert(id, index);
         self.leases.remove(&id);
         self.delete(self.revision().next(), |pair| pair.lease == id);
     }

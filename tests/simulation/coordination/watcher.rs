@@ -20,13 +20,27 @@ pub(crate) struct Watcher {
     previous: bool,
     /// The first revision that has not been checked. `None` until a node has chosen the start.
     next: Option<Revision>,
+    /// The newest revision that any client had seen when the watch was opened.
+    known: Revision,
+    delivered: Revision,
     is_created: bool,
 }
 
 impl Watcher {
-    pub(crate) fn open(session: &mut Session, keys: KeyRange, options: WatchOptions) -> Self {
+    pub(crate) fn open(
+        session: &mut Session,
+        keys: KeyRange,
+        options: WatchOptions,
+        known: Revision,
+    ) -> Self {
         let (id, next) = (session.watch(keys.clone(), options, None), Some(options.from));
-        Self { id, keys, previous: options.previous, next: next.filter(|from| from.0 > 0), is_created: false }
+        let (previous, next) = (options.previous, next.filter(|from| from.0 > 0));
+        Self { id, keys, previous, next, known, delivered: Revision(0), is_created: false }
+    }
+
+    /// Returns the revision of the last delivery, or 0 if there was none.
+    pub(crate) fn delivered(&self) -> Revision {
+        self.delivered
     }
 
     pub(crate) fn cancel(self, session: &mut Session) {
@@ -72,6 +86,9 @@ impl Watcher {
         if self.next > Some(complete) {
             return;
         }
+        if self.next.is_none() && complete < self.known {
+            violated!("linearizable by revision", "{self:?} starts after revision {complete}");
+        }
         if complete > model.revision() {
             violated!("responses reflect committed state", "{self:?} is complete up to {complete}");
         }
@@ -93,7 +110,7 @@ impl Watcher {
         if expected.is_empty() || changes.events != expected {
             violated!("watch events match the model", "{self:?} received {changes:?}, not {expected:?}");
         }
-        self.next = Some(changes.revision.next());
+        (self.delivered, self.next) = (changes.revision, Some(changes.revision.next()));
         counts.count(Counter::WatchedRevisions);
         if expected.len() > 1 {
             counts.count(Counter::WatchedMultiKeyRevisions);

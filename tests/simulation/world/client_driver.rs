@@ -66,7 +66,10 @@ impl World {
         loop {
             match self.clients.all[client].session.pull(self.now) {
                 Action::Dial { link, address } => self.dial_node(client, link, &address),
-                Action::Send { link, request } => self.send_request(client, link, &request),
+                Action::Send { link, mut request } => {
+                    self.withhold_credit(client, link, &mut request);
+                    self.send_request(client, link, &request);
+                }
                 Action::Close { link } => self.close_link(client, link),
                 Action::Finished { call, result } => {
                     if !self.finish_call(client, call, &result) {
@@ -115,7 +118,7 @@ impl World {
         self.queue.add(at, SimEvent::ToClient { client, life, link, what: ToClient::Lost(why) });
     }
 
-    fn send_request(&mut self, client: usize, link: LinkId, request: &Request) {
+    pub(super) fn send_request(&mut self, client: usize, link: LinkId, request: &Request) {
         let site = self.site_of(client);
         self.count_resumed_watch(client, &request.body);
         let this = &self.clients.all[client];
@@ -195,7 +198,7 @@ impl World {
     }
 
     /// Notifies a node that a client's connection has closed.
-    fn drop_connection(&mut self, connection: Connection) {
+    pub(super) fn drop_connection(&mut self, connection: Connection) {
         if let Some(ClientEnd { node, process, .. }) = self.clients.ends.remove(&connection) {
             let at = self.now + self.network.latency();
             let input = Input::ClientGone { connection };

@@ -1,13 +1,16 @@
 //! Runs the [coordination workload](crate::coordination) on the clients' sessions.
 
+use bytes::Bytes;
 use kvstore::client::Error;
-use kvstore::client::session::{CallId, Completion};
+use kvstore::client::session::{CallId, Completion, LinkId};
 use kvstore::time::Duration;
-use kvstore::wire::client::{Operation, RequestBody};
+use kvstore::types::Revision;
+use kvstore::wire::client::{Operation, Request, RequestBody, Response, ResponseBody};
 
 use super::{Phase, SimEvent, World};
 use crate::checker::violated;
 use crate::coordination::{Counter, Watcher};
+use crate::node::encoded;
 use crate::operations::Asked;
 
 /// The mean time between two bursts of a client's requests.
@@ -27,7 +30,12 @@ impl World {
 
     /// Starts a few calls at once, and sometimes opens or cancels a watch.
     pub(super) fn on_burst(&mut self, client: usize) {
+        self.grant_credit(client);
         if self.phase == Phase::Calm {
+            if !self.clients.all[client].coordinator.slow_streams.is_empty() {
+                self.pull(client);
+                self.schedule_burst(client);
+            }
             return;
         }
         for _ in 0..self.clients.requests.rng.between(1, 3) {
@@ -39,7 +47,8 @@ impl World {
                 this.coordinator.watchers.remove(0).cancel(&mut this.session);
             } else {
                 let (keys, options) = requests.watch(self.checker.reference.model());
-                this.coordinator.watchers.push(Watcher::open(&mut this.session, keys, options));
+                let known = self.checker.reference.revision_at(self.operations.highest_heard());
+                this.coordinator.watchers.push(Watcher::open(&mut this.session, keys, options, known));
             }
         }
         self.pull(client);
@@ -102,10 +111,59 @@ impl World {
         let (this, model) = (&mut self.clients.all[client], self.checker.reference.model());
         for mut watcher in std::mem::take(&mut this.coordinator.watchers) {
             match watcher.consume(&mut this.session, model, &mut self.stats.coordination) {
-                true => this.coordinator.watchers.push(watcher),
+                true => {
+                    self.operations.on_revision_seen(watcher.delivered(), &self.checker.reference);
+                    this.coordinator.watchers.push(watcher);
+                }
                 false => watcher.cancel(&mut this.session),
             }
         }
+    }
+
+    /// Starts some watch streams with almost no credit, which [`Self::grant_credit`] then supplies slowly.
+    ///
+    /// A run writes too little to use up the credit that the library grants, so no watch would fall behind.
+    pub(super) fn withhold_credit(&mut self, client: usize, link: LinkId, request: &mut Request) {
+        let (streams, rng) =
+            (&mut self.clients.all[client].coordinator.slow_streams, &mut self.clients.requests.rng);
+        match &mut request.body {
+            RequestBody::Watch { credit, .. } if self.phase == Phase::Faults && rng.chance(300_000) => {
+                *credit = rng.below(200) as u32;
+                streams.push((link, request.id));
+                self.stats.coordination.count(Counter::SlowWatches);
+            }
+            RequestBody::CancelWatch { watch } => streams.retain(|stream| *stream != (link, *watch)),
+            _ => {}
+        }
+    }
+
+    /// Grants a little credit to one of the client's slow streams, or plenty once the cluster is calm.
+    fn grant_credit(&mut self, client: usize) {
+        let (this, rng) = (&mut self.clients.all[client], &mut self.clients.requests.rng);
+        let streams = &mut this.coordinator.slow_streams;
+        streams.retain(|(link, _)| this.links.contains_key(link));
+        let Some(&(link, watch)) = streams.first() else { return };
+        streams.rotate_left(1);
+        let bytes = if self.phase == Phase::Calm { 1 << 24 } else { rng.below(500) as u32 };
+        let body = RequestBody::WatchCredit { watch, bytes };
+        let request = Request { id: u64::MAX, time_left_ms: 1, unresponsive_leader: None, body };
+        self.send_request(client, link, &request);
+    }
+
+    /// Sometimes encodes only the first few of a frame's events. The caller then breaks the connection.
+    ///
+    /// A node may end a frame after any event, but a run's revisions are too small to need several frames.
+    pub(super) fn split_events(&mut self, response: &Response) -> Option<Bytes> {
+        let ResponseBody::Events { events, .. } = &response.body else { return None };
+        let rng = &mut self.clients.requests.rng;
+        if events.len() < 2 || self.phase != Phase::Faults || !rng.chance(20_000) {
+            return None;
+        }
+        self.stats.coordination.count(Counter::SplitFrames);
+        let (sent, lost) = events.split_at(1 + rng.index(events.len() - 1));
+        let complete = Revision(lost[0].pair.mod_revision.0 - 1);
+        let body = ResponseBody::Events { events: sent.to_vec(), complete };
+        Some(encoded(|out| Response { body, ..*response }.encode(out)))
     }
 
     pub(super) fn count_resumed_watch(&mut self, client: usize, request: &RequestBody) {
@@ -118,6 +176,12 @@ impl World {
     pub(super) fn check_expiries(&mut self) {
         for _ in 0..self.guarantees.on_commits(self.now, self.checker.reference.model()) {
             self.stats.coordination.count(Counter::ExpiredLeases);
+            // A working leader logs a timestamp every second, except during a leadership transfer. A stalled
+            // leader's clock runs on for at most an election timeout.
+            let step = self.checker.reference.model().longest_step();
+            if step > Duration::from_secs(1) + self.plan.timing.election_max * 2 {
+                violated!("an outage expires nothing", "a lease expired when cluster time leapt by {step:?}");
+            }
         }
     }
 

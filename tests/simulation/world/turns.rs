@@ -147,9 +147,9 @@ impl World {
 
     fn take_turn(&mut self, node: usize) {
         self.interrupt_poll(node);
-        let before = self.before_turn(node);
+        let (before, began) = (self.before_turn(node), self.draw_turn_start(node));
         self.trace.speaker(Some((self.now, node)));
-        let effects = self.nodes[node].turn(self.now);
+        let effects = self.nodes[node].turn(began, self.now);
         self.trace.speaker(None);
         let replica = self.nodes[node].process.as_ref().expect("the process is running").replica();
         let raft = replica.raft();
@@ -194,6 +194,18 @@ impl World {
             self.begin_jobs(node);
             self.bootstrap_if_all_met();
         }
+    }
+
+    /// Returns when the process read its clock for the turn that reads its inputs now. Sometimes it was
+    /// descheduled in between, so that the turn's time is older than the requests that it reads.
+    fn draw_turn_start(&mut self, node: usize) -> Instant {
+        let rng = &mut self.clients.requests.rng;
+        if !self.plan.clients.coordinates || self.phase != Phase::Faults || !rng.chance(100_000) {
+            return self.now;
+        }
+        let idle_since =
+            self.nodes[node].process.as_ref().expect("the process is running").schedule.busy_until;
+        idle_since + rng.duration(Duration::ZERO, self.now.since(idle_since))
     }
 
     /// Sometimes interrupts the first poll of a process after a pause.
@@ -287,10 +299,14 @@ impl World {
             let Some(end) = self.clients.ends.get(connection).copied() else { continue };
             self.trace.line(self.now, || format!("node {} -> client {}: {response:?}", node + 1, end.client));
             let depart = departures[*syncs as usize];
+            let first_part = self.split_events(response);
             for at in self.send_response(*connection, &response.body, depart).into_iter().flatten() {
-                let what = ToClient::Response(bytes.clone());
+                let what = ToClient::Response(first_part.as_ref().unwrap_or(bytes).clone());
                 self.queue
                     .add(at, SimEvent::ToClient { client: end.client, life: end.life, link: end.link, what });
+            }
+            if first_part.is_some() {
+                self.drop_connection(*connection);
             }
         }
         if effects.is_joined {
